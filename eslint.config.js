@@ -2,4 +2,10 @@
 const js = require('@eslint/js');
 const globals = require('globals');
 
-module.exports = [js.configs.recommended, { languageOptions: { globals: globals.node } }];
+const browserCode = ['crates/tools/console/assets/*.js'];
+
+module.exports = [
+  js.configs.recommended,
+  { ignores: browserCode, languageOptions: { globals: globals.node } },
+  { files: browserCode, languageOptions: { globals: globals.browser } },
+];

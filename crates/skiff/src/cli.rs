@@ -173,6 +173,8 @@ pub enum Command {
     Why(why::command::WhyFlags),
     /// Show who changed which field of an object and when, or put an earlier version back
     History(why::history::command::HistoryCommand),
+    /// Show the cluster, its problems and its changes in a web browser
+    Console(console::command::ConsoleFlags),
     /// Check that this machine can run a server or an agent with the given flags, and show how to fix it
     CheckConfig(preflight::CheckConfigFlags),
     /// Run a benchmark

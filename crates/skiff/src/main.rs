@@ -134,6 +134,9 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         Command::Bench(flags) => bench::run(flags, shutdown).await,
         Command::Why(flags) => ::why::command::run(flags, settings::config_file::data_dir).await,
         Command::History(flags) => ::why::history::command::run(flags, settings::config_file::data_dir).await,
+        Command::Console(flags) => {
+            console::command::run(flags, settings::config_file::data_dir, shutdown).await
+        }
         Command::CheckConfig(flags) => checks::run(flags).await,
         Command::Install(flags) => installer::install::run(flags, cli::parse_service).await,
         Command::Upgrade(flags) => installer::upgrade::run(flags, cli::parse_service).await,

@@ -9,10 +9,9 @@ use clap::{Args, ValueEnum};
 use kube::Client;
 use serde_json::{Value, json};
 
-use crate::cluster;
 use crate::explanation::Explanation;
 use crate::kubeconfig::{KubeconfigFlags, Session};
-use crate::query::{ObjectQuery, add_cluster_problems, explain_object, find_unhealthy};
+use crate::query::{ObjectQuery, explain_object, explain_problems};
 use crate::reader::{self, Error};
 
 /// Flags of `skiff why`.
@@ -46,7 +45,7 @@ enum Output {
 
 /// Runs the command. `data_dir` gives the data directory of a server on this machine.
 pub async fn run(flags: WhyFlags, data_dir: fn() -> Result<PathBuf>) -> Result<()> {
-    let Session { client, namespace, address } = flags.kubeconfig.connect(flags.namespace, data_dir)?;
+    let Session { client, namespace, address, .. } = flags.kubeconfig.connect(flags.namespace, data_dir)?;
     let output = match flags.object.as_slice() {
         [] => {
             report_problems(&client, (!flags.all_namespaces).then_some(namespace.as_str()), flags.output)
@@ -92,17 +91,7 @@ async fn report_object(
 }
 
 async fn report_problems(client: &Client, namespace: Option<&str>, output: Output) -> Result<String, Error> {
-    let mut unseen = Vec::new();
-    let problems = cluster::problems(client, &mut unseen).await;
-    let mut found = Vec::new();
-    if cluster::is_store_down(&problems) {
-        unseen.push("the workloads while the store is down".to_owned());
-    } else {
-        let (troubled, also_unseen) = find_unhealthy(client, namespace).await?;
-        found = troubled;
-        unseen.extend(also_unseen);
-    }
-    add_cluster_problems(&mut found, problems);
+    let (found, unseen) = explain_problems(client, namespace).await?;
     if found.is_empty()
         && let Some(namespace) = namespace
     {

@@ -44,9 +44,16 @@ pub struct Session {
     pub namespace: String,
     /// The server's URL without any credentials.
     pub address: String,
+    /// The selected cluster and user.
+    pub config: Kubeconfig,
 }
 
 impl KubeconfigFlags {
+    /// The arguments that select the same cluster in kubectl.
+    pub fn to_arguments(&self) -> Vec<String> {
+        let file = self.kubeconfig.iter().map(|path| format!("--kubeconfig={}", path.display()));
+        file.chain(self.context.iter().map(|context| format!("--context={context}"))).collect()
+    }
     /// Creates a client. `namespace` is the flag's value, and `data_dir` gives the data directory of a server on this
     /// machine.
     pub fn connect(&self, namespace: Option<String>, data_dir: fn() -> Result<PathBuf>) -> Result<Session> {
@@ -59,7 +66,7 @@ impl KubeconfigFlags {
             bail!("invalid namespace {namespace:?}: {problem}");
         }
         let address = config.endpoint.server.rsplit('@').next().unwrap_or_default().to_owned();
-        Ok(Session { client, namespace, address })
+        Ok(Session { client, namespace, address, config })
     }
 
     /// The selected kubeconfig and the namespace of its context. `variable` reads the environment, and `local` gives the

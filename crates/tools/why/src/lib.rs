@@ -32,7 +32,8 @@ mod text;
 mod workloads;
 
 pub use explanation::{Cause, Explanation};
-pub use query::{ObjectQuery, explain_object, explain_unhealthy};
-pub use reader::Error;
+pub use kubeconfig::{KubeconfigFlags, Session};
+pub use query::{ObjectQuery, explain_object, explain_problems, explain_unhealthy};
+pub use reader::{Error, ResourcePath, discover, read_health};
 pub use rules::explain;
 pub use snapshot::{ClusterSnapshot, DraView, NetworkView};

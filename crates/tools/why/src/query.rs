@@ -109,8 +109,30 @@ pub async fn explain_unhealthy(
     Ok(found.into_iter().map(|explanation| (explanation.namespace.clone(), explanation)).collect())
 }
 
+/// The problems of the cluster itself and of the objects in one namespace or all, and what could not be read.
+///
+/// # Errors
+/// A list request failed.
+pub async fn explain_problems(
+    client: &Client,
+    namespace: Option<&str>,
+) -> Result<(Vec<Explanation>, Vec<String>), Error> {
+    let mut unseen = Vec::new();
+    let problems = cluster::problems(client, &mut unseen).await;
+    let mut found = Vec::new();
+    if cluster::is_store_down(&problems) {
+        unseen.push("the workloads while the store is down".to_owned());
+    } else {
+        let (troubled, also_unseen) = find_unhealthy(client, namespace).await?;
+        found = troubled;
+        unseen.extend(also_unseen);
+    }
+    add_cluster_problems(&mut found, problems);
+    Ok((found, unseen))
+}
+
 /// Puts the cluster's own problems first. A Node is explained once.
-pub fn add_cluster_problems(found: &mut Vec<Explanation>, problems: Vec<Explanation>) {
+fn add_cluster_problems(found: &mut Vec<Explanation>, problems: Vec<Explanation>) {
     for problem in problems.into_iter().rev() {
         match found.iter_mut().find(|known| known.kind == problem.kind && known.name == problem.name) {
             Some(known) => known.add_causes(problem.causes),

@@ -249,7 +249,13 @@ pub async fn discover_namespaced(client: &Client) -> Result<Vec<ResourcePath>, E
 /// Lists objects. On failure, returns none and records the error in `unseen`.
 async fn list<K: Object>(api: Api<K>, what: &str, unseen: &mut Vec<String>) -> Vec<K> {
     match api.list(&ListParams::default()).await {
-        Ok(list) => list.items,
+        Ok(list) => {
+            // The console hands over only a part of a long list.
+            if let Some(omitted @ 1..) = list.metadata.remaining_item_count {
+                unseen.push(format!("{what} ({omitted} of them were left out)"));
+            }
+            list.items
+        }
         Err(error) => {
             unseen.push(format!("{what} ({})", api_message(&error)));
             Vec::new()

@@ -64,7 +64,7 @@ pub async fn run(flags: HistoryCommand, data_dir: fn() -> Result<PathBuf>) -> Re
     if let Some(problem) = names::is_path_segment(&name).into_iter().next() {
         return Err(Error::Name(name, problem).into());
     }
-    let Session { client, namespace, address } =
+    let Session { client, namespace, address, .. } =
         flags.kubeconfig.connect(flags.namespace.clone(), data_dir)?;
     let resource = match crate::reader::discover(&client, &kind).await {
         Err(error @ Error::Api(kube::Error::Service(_))) => bail!("cannot reach {address}: {error}"),

@@ -17,9 +17,11 @@ const IGNORED: [&str; 4] =
 pub struct FieldChange {
     /// Such as `spec.containers[name=web].image`.
     pub path: String,
+    /// `None` if the field was added.
     pub before: Option<Value>,
+    /// `None` if the field was removed.
     pub after: Option<Value>,
-    /// Whether the values are [`HIDDEN`].
+    /// Whether the values are replaced by a placeholder.
     pub is_hidden: bool,
 }
 

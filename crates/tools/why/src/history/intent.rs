@@ -31,7 +31,8 @@ pub enum NoIntent {
     Gap,
 }
 
-fn is_component(user: &str) -> bool {
+/// Whether the user is a node or a part of the control plane.
+pub fn is_component(user: &str) -> bool {
     let account = user.strip_prefix("system:serviceaccount:kube-system:");
     COMPONENT_USERS.contains(&user)
         || COMPONENT_PREFIXES.iter().any(|prefix| user.starts_with(prefix))

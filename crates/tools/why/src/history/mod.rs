@@ -14,3 +14,10 @@ mod target;
 mod text;
 mod timeline;
 mod undo;
+
+pub use diff::{FieldChange, changes, redact};
+pub use intent::is_component;
+pub use revert::{create_again, user_fields};
+pub use target::{Page, Target, read_page};
+pub use timeline::{Entry, transition};
+pub use undo::{Conflict, undo};

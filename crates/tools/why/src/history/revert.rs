@@ -179,28 +179,32 @@ async fn recreate_revision(target: &Target, version: &Value, revision: u64, opti
 
 /// Creates a deleted object again, and warns of what does not come back with it.
 pub async fn recreate(target: &Target, version: &Value, options: Options) -> Result<()> {
-    let label = target.label();
-    let failed = || format!("cannot recreate {label}");
+    for warning in create_again(target, version, options.is_dry_run).await? {
+        eprintln!("Warning: {}: {}", target.label(), escape(&warning));
+    }
+    Ok(())
+}
+
+/// Creates a deleted object again. Returns warnings about what does not come back with it.
+pub async fn create_again(target: &Target, version: &Value, is_dry_run: bool) -> Result<Vec<String>> {
+    let failed = || format!("cannot recreate {}", target.label());
     let mut object = object_to_write(version, None);
     let mut warnings = bindings::release(&target.client, version, &mut object).await.with_context(failed)?;
     let path = target.path_for(version);
     let collection = path.rsplit_once('/').map_or("", |(collection, _)| collection);
     let mut attempts = 1;
-    while let Err(error) = target.write(Method::POST, collection, &object, options.is_dry_run).await {
+    while let Err(error) = target.write(Method::POST, collection, &object, is_dry_run).await {
         match bindings::release_taken_address(&mut object, &error.to_string()) {
             Some(warning) if attempts < MAX_ATTEMPTS => warnings.push(warning),
             _ => return Err(anyhow::Error::new(error).context(failed())),
         }
         attempts += 1;
     }
-    for warning in warnings {
-        eprintln!("Warning: {label}: {}", escape(&warning));
-    }
-    Ok(())
+    Ok(warnings)
 }
 
 /// The part of a state that an undo compares.
-fn user_fields(state: &Value) -> Value {
+pub fn user_fields(state: &Value) -> Value {
     let mut object = object_to_write(state, None);
     bindings::remove_keys(&mut object, "/metadata/annotations", &ROLLOUT_COUNTERS);
     object

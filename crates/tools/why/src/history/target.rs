@@ -15,9 +15,13 @@ const FIELD_MANAGER: &str = "skiff-history";
 
 /// An object, which need not exist.
 pub struct Target {
+    /// Acts as the user.
     pub client: Client,
+    /// The object's resource.
     pub resource: ResourcePath,
+    /// Ignored for a cluster-scoped resource.
     pub namespace: String,
+    /// The object's name.
     pub name: String,
 }
 
@@ -37,9 +41,12 @@ pub struct Page {
     pub entries: Vec<Entry>,
     /// The revision below which the next page starts.
     pub next: Option<u64>,
+    /// Whether the server's history is undamaged.
     pub is_complete: bool,
-    is_confidential: bool,
-    is_shared: bool,
+    /// Whether the resource is encrypted, so that its values should be hidden.
+    pub is_confidential: bool,
+    /// Whether other servers write too, whose changes are missing.
+    pub is_shared: bool,
 }
 
 /// Reads the changes of an object or the deletions in a collection between two revisions, which are both excluded.
@@ -87,22 +94,22 @@ pub fn status_code(error: &Error) -> Option<u16> {
 
 impl Target {
     /// `Deployment shop/web`.
-    pub fn label(&self) -> String {
+    pub(super) fn label(&self) -> String {
         let namespace =
             if self.resource.is_namespaced { format!("{}/", self.namespace) } else { String::new() };
         terminal::escape(&format!("{} {namespace}{}", self.resource.kind, self.name))
     }
 
-    pub fn is_namespace(&self) -> bool {
+    pub(super) fn is_namespace(&self) -> bool {
         self.resource.collection("") == "/api/v1/namespaces"
     }
 
-    pub fn path(&self) -> String {
+    pub(super) fn path(&self) -> String {
         self.resource.object(&self.namespace, &self.name)
     }
 
     /// The path of the object in the API version of `state`, which is the one that it was stored in.
-    pub fn path_for(&self, state: &Value) -> String {
+    pub(super) fn path_for(&self, state: &Value) -> String {
         let path = self.path();
         let version = state["apiVersion"].str_or_empty();
         let number = version.rsplit('/').next().filter(|number| names::is_dns1123_label(number).is_empty());
@@ -112,12 +119,12 @@ impl Target {
         segments.join("/")
     }
 
-    pub async fn current(&self, path: &str) -> Result<Option<Value>> {
+    pub(super) async fn current(&self, path: &str) -> Result<Option<Value>> {
         Ok(read_optional(&self.client, path).await?)
     }
 
     /// Reads pages, from the newest change on, until `is_enough` or the end.
-    pub async fn changes(&self, is_enough: &dyn Fn(&[Entry]) -> bool) -> Result<Changes> {
+    pub(super) async fn changes(&self, is_enough: &dyn Fn(&[Entry]) -> bool) -> Result<Changes> {
         let mut changes = Changes::default();
         let mut below = u64::MAX;
         let mut is_complete = true;
@@ -146,7 +153,7 @@ impl Target {
     }
 
     /// The object at a revision, and whether its values are confidential.
-    pub async fn version(&self, revision: u64) -> Result<(Value, bool)> {
+    pub(super) async fn version(&self, revision: u64) -> Result<(Value, bool)> {
         let find = |entries: &[Entry]| entries.iter().find_map(|entry| entry.state_at(revision)).cloned();
         let changes = self.changes(&|entries| find(entries).is_some()).await?;
         let missing = || format!("the history of {} has no revision {revision}", self.label());
@@ -154,7 +161,7 @@ impl Target {
     }
 
     /// Creates or updates an object.
-    pub async fn write(
+    pub(super) async fn write(
         &self,
         method: http::Method,
         path: &str,

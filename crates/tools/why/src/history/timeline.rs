@@ -7,17 +7,24 @@ use super::diff::{self, FieldChange};
 /// A change as the server sends it.
 #[derive(Clone, Debug, Default)]
 pub struct Entry {
+    /// The store's revision of the write.
     pub revision: u64,
+    /// In RFC 3339.
     pub time: String,
+    /// The authenticated or impersonated user.
     pub user: String,
+    /// The field manager or the client program.
     pub manager: String,
+    /// The revision of `before`.
     pub before_revision: Option<u64>,
+    /// `None` for a creation.
     pub before: Option<Value>,
+    /// `None` for a deletion.
     pub after: Option<Value>,
 }
 
 impl Entry {
-    pub fn parse(mut item: Value) -> Option<Entry> {
+    pub(super) fn parse(mut item: Value) -> Option<Entry> {
         let mut state = |field: &str| item.get_mut(field).map(Value::take).filter(Value::is_object);
         let before = state("before");
         let after = state("after");

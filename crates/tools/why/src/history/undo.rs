@@ -15,7 +15,8 @@ const ITEM_KEYS: [&str; 2] = ["name", "key"];
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{} was changed again later; give --revert a revision to overwrite that", escape(.path.trim_start_matches('.')))]
 pub struct Conflict {
-    path: String,
+    /// The field, with a leading dot.
+    pub path: String,
 }
 
 /// `current` without the change from `before` to `after`.

@@ -1,5 +1,6 @@
 //! Failures, recovery and the duties of a long-lived cluster.
 
+pub mod console;
 pub mod etcd;
 pub mod failures;
 pub mod kills;

@@ -1,0 +1,305 @@
+// Uses `skiff console` in Chromium. console.rs creates the cluster, and sets SKIFF, SKIFF_CLUSTERS and KUBECONFIG.
+/* global document, innerWidth */
+import assert from 'node:assert/strict';
+import { execFileSync, spawn } from 'node:child_process';
+import { once } from 'node:events';
+import { existsSync, readFileSync, statSync, writeFileSync } from 'node:fs';
+import http from 'node:http';
+import { createRequire } from 'node:module';
+import { after, afterEach, test } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
+
+const require = createRequire(`${process.cwd()}/out/browser/`);
+const { SKIFF, KUBECONFIG } = process.env;
+const WEB = '/resources/deployments.apps/shop/web';
+const ORDERS = '/resources/pods/shop/orders-0';
+const GOOD_IMAGE = 'skiff.local/busybox:1.35';
+
+const shell = (line, input) =>
+  execFileSync('sh', ['-c', `PATH="$PWD/out/bin:$PATH"; ${line}`], { encoding: 'utf8', input }).trim();
+const kubectl = (line, input) => shell(`kubectl -n shop ${line}`, input);
+const field = (object, path) => kubectl(`get ${object} -o 'jsonpath={${path}}'`);
+const image = (workload) => field(workload, '.spec.template.spec.containers[0].image');
+
+kubectl(`apply -f ${import.meta.dirname}/shop.yaml`);
+kubectl('wait --for=condition=Established crd/boats.example.com');
+const browser = await require('playwright-core').chromium.launch({
+  executablePath: '/usr/bin/chromium',
+  args: ['--no-proxy-server', '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1'],
+});
+const consoles = [];
+const faults = [];
+afterEach(() => assert.deepEqual(faults.splice(0), []));
+after(async () => {
+  for (const child of consoles) child.kill();
+  await browser.close();
+});
+
+async function startConsole(flags, env = {}) {
+  const child = spawn(SKIFF, ['console', ...flags], { env: { ...process.env, ...env }, stdio: ['ignore', 'pipe', 'inherit'] });
+  consoles.push(child);
+  const [output] = await once(child.stdout, 'data', { signal: AbortSignal.timeout(60_000) });
+  return new URL(/http:\S+/.exec(output)[0]);
+}
+
+async function openPage(link, start = link.href) {
+  const page = await browser.newPage({ baseURL: link.origin, reducedMotion: 'reduce' });
+  page.setDefaultTimeout(60_000);
+  page.on('pageerror', (error) => faults.push(error.message));
+  page.on('console', (message) => message.text().includes('Content Security Policy') && faults.push(message.text()));
+  await page.goto(start);
+  await see(page, 'h1');
+  return page;
+}
+
+async function see(page, selector, hasText) {
+  try {
+    await page.locator(selector, { hasText }).filter({ visible: true }).first().waitFor();
+  } catch (cause) {
+    throw new Error(`no ${selector} with ${hasText} in:\n${await page.innerText('body')}`, { cause });
+  }
+}
+
+async function visit(page, path) {
+  await page.goto(path);
+  await see(page, 'main[aria-busy=false]');
+}
+
+async function assertAccessible(page) {
+  if (!(await page.evaluate('"axe" in window'))) await page.evaluate(readFileSync(require.resolve('axe-core/axe.min.js'), 'utf8'));
+  const violations = await page.evaluate('axe.run({resultTypes: ["violations"]}).then((result) => result.violations)');
+  assert.deepEqual(violations.map(({ id, nodes }) => `${page.url()}: ${id}: ${nodes[0].html} ${nodes[0].failureSummary}`), []);
+}
+
+const link = await startConsole(['--no-browser']);
+const page = await openPage(link);
+const press = (name, within = '#actions') => page.locator(within).getByRole('button', { name, exact: true }).first().click();
+
+/** Confirms the open dialog, once kubectl has accepted the command that it shows. */
+async function confirm(expectedCommand) {
+  await see(page, '.command code', expectedCommand);
+  const command = await page.innerText('.command code');
+  if (command.startsWith('kubectl')) shell(`${command} --dry-run=server`);
+  await page.click('#dialog [value=Confirm]');
+  await page.locator('#dialog').waitFor({ state: 'hidden' });
+}
+
+function statusOf(server, path, headers, body) {
+  return new Promise((resolve, reject) => {
+    const request = http.request(server.origin + path, { method: body ? 'POST' : 'GET', headers }, (response) => {
+      resolve(response.statusCode);
+      response.destroy();
+    });
+    request.on('error', reject).end(body);
+  });
+}
+const keyOf = (server) => ({ authorization: `Bearer ${server.hash.split('=')[1]}` });
+
+// A node takes most of a minute to count as dead, so the other tests run meanwhile.
+kubectl('wait --for=condition=Available deployment --all --timeout=120s');
+const cartMap = await openPage(link);
+await cartMap.goto('/resources/deployments.apps/shop/cart');
+await see(cartMap, '.vertex.healthy', 'on node-3');
+shell('"$SKIFF" cluster kill node-3');
+
+test('a bad image is found, explained and reverted', async () => {
+  await see(page, '#control-plane', /Scheduler\s*Healthy.*Store\s*Available.*API server\s*Valid for/);
+  kubectl('set image deployment/web web=skiff.local/busybox:typo');
+  await see(page, '.problem:has(.remedy)', /Deployment web.*busybox:typo/);
+  await assertAccessible(page);
+  await page.click('.problem h3 a:text("Deployment web")');
+  await see(page, '.vertex.broken', 'ErrImageNeverPull');
+  await see(page, '#map:has(path.broken[d])', /Ingress.*Service.*Deployment.*ReplicaSet.*Pod.*Node.*ConfigMap.*Secret/);
+  await assertAccessible(page);
+  await page.click('#sidebar a:text("Timeline")');
+  await see(page, '.change', /updated Deployment web.*kubectl-set.*busybox:typo.*ErrImageNeverPull/);
+  await assertAccessible(page);
+  await press('Revert', '.change:has-text("busybox:typo")');
+  await see(page, '#dialog ins', GOOD_IMAGE);
+  await assertAccessible(page);
+  assert.match(image('deployment/web'), /typo/);
+  await confirm('kubectl patch deployments.apps/web');
+  assert.equal(image('deployment/web'), GOOD_IMAGE);
+  await page.goBack();
+  await see(page, '.heading .healthy', '2/2 ready');
+});
+
+test('a workload is scaled, restarted and rolled back', async () => {
+  await visit(page, WEB);
+  await press('Scale');
+  await page.fill('#dialog input', '1');
+  await press('Review', '#dialog');
+  await see(page, '#dialog del', '2');
+  kubectl('scale deployment/web --replicas=3');
+  await press('Scale', '#dialog');
+  await see(page, '#dialog', 'changed in the meantime');
+  assert.equal(field('deployment/web', '.spec.replicas'), '3');
+  await confirm('--replicas=1');
+  assert.equal(field('deployment/web', '.spec.replicas'), '1');
+  await press('Restart');
+  await see(page, '.command', 'kubectl rollout restart');
+  await press('Restart', '#dialog');
+  await see(page, '#toast', 'Restart');
+  assert.match(field('deployment/web', '.spec.template.metadata'), /restartedAt/);
+  kubectl('rollout status deployment/web --timeout=60s');
+  await press('Roll back');
+  await confirm('kubectl rollout undo');
+  assert.doesNotMatch(field('deployment/web', '.spec.template.metadata'), /restartedAt/);
+});
+
+test('markup in an annotation stays text, through an edit, a deletion and its revert', async () => {
+  const note = field('configmap/settings', '.metadata.annotations.note');
+  await visit(page, '/resources/configmaps/shop/settings');
+  await see(page, 'dd', note);
+  await press('Edit');
+  const yaml = await page.inputValue('textarea');
+  await page.fill('textarea', `${yaml}misspelled: 1\n`);
+  await press('Review', '#dialog');
+  await see(page, '#dialog [role=alert]', 'misspelled');
+  await page.fill('textarea', yaml.replace('greeting: hello', "greeting: it's <b id=injected>"));
+  await press('Review', '#dialog');
+  await see(page, '#dialog ins', '<b id=injected>');
+  assert.equal(await page.locator('#injected').count(), 0);
+  await confirm('kubectl patch');
+  await press('Delete');
+  await confirm('kubectl delete');
+  await see(page, '.empty', 'does not exist');
+  await page.click('.tabs a:text("Timeline")');
+  await press('Recreate', '#changes');
+  await confirm('skiff history');
+  assert.equal(field('configmap/settings', '.data.greeting'), "it's <b id=injected>");
+  assert.equal(field('configmap/settings', '.metadata.annotations.note'), note);
+});
+
+test('a pod has plots, and a log that is followed and searched as text', async () => {
+  await page.emulateMedia({ colorScheme: 'dark' });
+  await visit(page, ORDERS);
+  await see(page, '#usage:has(polyline)', 'MiB');
+  await see(page, '#details', /Owner\s*StatefulSet orders.*PodScheduled.*Started/);
+  await assertAccessible(page);
+  await page.click('.tabs a:text("Logs")');
+  await see(page, '#log', '<img id=injected src=x>');
+  assert.equal(await page.locator('#injected').count(), 0);
+  await see(page, '#log', `order ${(await page.locator('#log div').count()) + 1}.`);
+  await page.fill('#search', 'ORDER 1.');
+  await see(page, '#log mark');
+  assert.equal(await page.innerText('#log'), 'order 1.');
+  await assertAccessible(page);
+  await page.goto(`${ORDERS}?tab=logs&mode=previous`);
+  await see(page, '#log', 'first run');
+});
+
+test("a custom kind is reached by keyboard, and has the server's columns", async () => {
+  await visit(page, '/?ns=shop');
+  await page.keyboard.type('gr');
+  await see(page, 'h1', 'Resources');
+  await page.keyboard.type('/boat');
+  await see(page, '.kinds .card:only-child', 'Boats');
+  await page.keyboard.press('ArrowDown');
+  await page.keyboard.press('Enter');
+  await see(page, '.empty', 'No Boats in shop');
+  const boat = (name, oars) => JSON.stringify({ apiVersion: 'example.com/v1', kind: 'Boat', metadata: { name }, oars });
+  kubectl('create -f -', boat('galley', 10) + boat('skiff', 2));
+  await see(page, 'tbody', /galley10skiff2/);
+  await page.click('th a:text("Oars")');
+  await see(page, 'tbody', /skiff2galley10/);
+  await assertAccessible(page);
+  await page.fill('#search', 'gal');
+  await see(page, 'tbody', /^galley10$/);
+  await page.selectOption('#namespace', 'default');
+  await see(page, '.empty', 'No Boats in default');
+});
+
+test('a Secret stays hidden until it is asked for', async () => {
+  kubectl(`patch secret database -p '{"stringData": {"password": "correct-pony"}}'`);
+  for (const tab of ['details', 'yaml', 'timeline']) {
+    await visit(page, `/resources/secrets/shop/database?tab=${tab}`);
+    await see(page, '#main', '(hidden)');
+    assert.doesNotMatch(await page.content(), new RegExp(`correct-|${btoa('correc')}`));
+  }
+  await press('Reveal');
+  await see(page, '#dialog', 'correct-pony');
+});
+
+test('a restricted user sees one namespace and no actions, on a phone', async () => {
+  const config = JSON.parse(kubectl('config view --raw --minify -o json'));
+  config.users[0].user = { token: kubectl('create token viewer') };
+  config.contexts[0].context.namespace = 'shop';
+  writeFileSync(`${KUBECONFIG}.viewer`, JSON.stringify(config), { mode: 0o600 });
+  const viewer = await openPage(await startConsole(['--no-browser', '--kubeconfig', `${KUBECONFIG}.viewer`]));
+  await viewer.setViewportSize({ width: 375, height: 700 });
+  const expected = {
+    '/': /problems? (found )?in shop.*You do not have access/,
+    '/applications': 'orders',
+    '/timeline': 'updated Deployment web',
+    '/resources/secrets': 'You do not have access',
+    '/resources/statefulsets.apps/shop/orders': /data-orders-0.*PersistentVolume.*No access/,
+  };
+  for (const [path, text] of Object.entries(expected)) {
+    await visit(viewer, path);
+    await see(viewer, '#main', text);
+    assert.equal(await viewer.locator('[data-action]').count(), 0, path);
+    assert.ok(await viewer.evaluate(() => document.documentElement.scrollWidth <= innerWidth), path);
+  }
+  await viewer.close();
+});
+
+test('a read-only console opens the browser through a private file, and takes no action', async () => {
+  const recorder = `${KUBECONFIG}.browser`;
+  writeFileSync(recorder, '#!/bin/sh\nprintf %s "$*" > "$0.part" && mv "$0.part" "$0.arguments"\n', { mode: 0o700 });
+  const readOnly = await startConsole(['--read-only'], { BROWSER: recorder });
+  for (let tries = 0; tries < 300 && !existsSync(`${recorder}.arguments`); tries++) await sleep(100);
+  const file = readFileSync(`${recorder}.arguments`, 'utf8');
+  assert.equal(statSync(file).mode & 0o777, 0o600);
+  const reader = await openPage(readOnly, `file://${file}`);
+  await visit(reader, WEB);
+  assert.equal(await reader.locator('[data-action]').count(), 0);
+  await reader.close();
+  const form = JSON.stringify({ action: 'Delete', resource: 'services', namespace: 'shop', name: 'web' });
+  assert.equal(await statusOf(readOnly, '/data/action', keyOf(readOnly), form), 403);
+  assert.equal(await statusOf(link, '/data/action', keyOf(readOnly), form), 401);
+});
+
+test('requests need the key, the host and the origin', async () => {
+  assert.equal(await statusOf(link, '/data/page', keyOf(link)), 200);
+  for (const path of ['/data/page', '/data/log']) assert.equal(await statusOf(link, path, {}), 401);
+  for (const header of [{ host: `other.invalid:${link.port}` }, { origin: 'http://127.0.0.1:1' }, { origin: 'null' }]) {
+    assert.equal(await statusOf(link, '/data/page', { ...keyOf(link), ...header }), 403);
+  }
+  assert.equal(await statusOf(link, '/data/action', keyOf(link), '{'), 400);
+  const response = await page.goto('/');
+  assert.match(response.headers()['content-security-policy'], /^default-src 'none'; script-src 'self';/);
+  assert.deepEqual(await page.context().cookies(), []);
+});
+
+test('pods are seen to leave a node that was killed', async () => {
+  await see(cartMap, '.vertex.broken', /node-3\s*Not ready/);
+  await see(cartMap, '.vertex.healthy', /on node-[12]/);
+  await cartMap.close();
+  await see(page, '.problem', /Node node-3.*stopped reporting/);
+});
+
+test('a node is cordoned, drained and uncordoned', async () => {
+  await visit(page, '/resources/nodes/node-2');
+  await press('Cordon');
+  await confirm('kubectl cordon');
+  await see(page, '.heading', 'Cordoned');
+  await press('Drain');
+  await see(page, '#dialog', 'shop/orders-0');
+  await confirm('kubectl drain');
+  await see(page, '.node', '0 pods');
+  await press('Uncordon');
+  await confirm('kubectl uncordon');
+  assert.equal(field('node/node-2', '.spec.unschedulable'), '');
+});
+
+test('a page recovers when the API server restarts', async () => {
+  await visit(page, '/resources/configmaps');
+  shell('"$SKIFF" cluster kill node-1');
+  await see(page, '#outage', 'Disconnected');
+  await see(page, 'tbody', 'settings');
+  shell('"$SKIFF" cluster start node-1');
+  await see(page, '.top', 'Live');
+  kubectl('create configmap afterwards');
+  await see(page, 'tbody', 'afterwards');
+});

@@ -1,0 +1,76 @@
+//! Evicts the pods of a node, as `kubectl drain` does.
+
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use api_machinery::value_ext::ValueExt;
+use http::Method;
+use kube::Client;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use crate::api;
+use crate::location::encode;
+
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub struct Eviction {
+    pub namespace: String,
+    pub name: String,
+    uid: String,
+    /// Whether no controller will replace the pod.
+    pub is_unmanaged: bool,
+    pub has_local_data: bool,
+}
+
+/// All pods but those of DaemonSets and static ones, which would come straight back.
+pub async fn list_evictions(client: &Client, node: &str) -> Result<Vec<Eviction>> {
+    let pods =
+        api::get(client, &format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{}", encode(node))).await?;
+    Ok(pods.array_field("items").iter().filter_map(eviction_of).collect())
+}
+
+fn eviction_of(pod: &Value) -> Option<Eviction> {
+    let metadata = &pod["metadata"];
+    let controller = metadata.array_field("ownerReferences").iter().find(|owner| owner["controller"] == true);
+    let is_static = metadata["annotations"].get("kubernetes.io/config.mirror").is_some();
+    if is_static || controller.is_some_and(|owner| owner["kind"] == "DaemonSet") {
+        return None;
+    }
+    Some(Eviction {
+        namespace: metadata.str_field("namespace").to_owned(),
+        name: metadata.str_field("name").to_owned(),
+        uid: metadata.str_field("uid").to_owned(),
+        is_unmanaged: controller.is_none(),
+        has_local_data: pod.array_at("/spec/volumes").iter().any(|volume| volume["emptyDir"].is_object()),
+    })
+}
+
+/// Returns once every eviction is accepted. Those that a PodDisruptionBudget refuses are retried until the timeout.
+pub async fn evict_all(client: &Client, mut remaining: Vec<Eviction>) -> Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        for pod in std::mem::take(&mut remaining) {
+            let Eviction { namespace, name, uid, .. } = &pod;
+            let path = format!("/api/v1/namespaces/{}/pods/{}/eviction", encode(namespace), encode(name));
+            let eviction = json!({
+                "apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"namespace": namespace, "name": name},
+                "deleteOptions": {"preconditions": {"uid": uid}},
+            });
+            match api::write(client, Method::POST, &path, &eviction).await {
+                Ok(_) => {}
+                // The pod is gone, or its name is a successor's.
+                Err(error)
+                    if error.has_code(404) || (error.has_code(409) && error.to_string().contains("UID")) => {}
+                Err(error) if error.has_code(429) && Instant::now() < deadline => remaining.push(pod),
+                Err(error) => bail!("the node is cordoned, but {namespace}/{name} was not evicted: {error}"),
+            }
+        }
+        if remaining.is_empty() {
+            return Ok(());
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}

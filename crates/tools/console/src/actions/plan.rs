@@ -1,0 +1,287 @@
+//! What an action would write, what that would change, and the command that does the same.
+
+use anyhow::{Context as _, Result, bail, ensure};
+use api_machinery::value_ext::ValueExt;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use http::Method;
+use kube::Client;
+use ring::digest::{SHA256, digest};
+use serde_json::{Value, json};
+use why::history::{self, FieldChange};
+
+use super::drain::{self, Eviction};
+use super::{Action, Form, patch, rollback};
+use crate::api;
+use crate::cluster::Cluster;
+use crate::cluster::discovery::ObjectRef;
+
+const PATCH_OPTIONS: &str = "fieldManager=skiff-console&fieldValidation=Strict";
+
+#[derive(Debug)]
+enum Write {
+    /// A merge patch, or the operations of a JSON patch.
+    Patch(Value),
+    Delete,
+    Recreate(Value),
+}
+
+pub struct Plan {
+    pub command: String,
+    pub warnings: Vec<String>,
+    pub fields: Vec<FieldChange>,
+    pub evictions: Vec<Eviction>,
+    write: Write,
+    path: String,
+    /// What is at `path` now.
+    current: Value,
+    is_confidential: bool,
+}
+
+impl Plan {
+    pub async fn prepare(cluster: &Cluster, target: &ObjectRef, form: &Form) -> Result<Plan> {
+        let client = &cluster.session.client;
+        let path =
+            if form.action == Action::Scale { format!("{}/scale", target.path()) } else { target.path() };
+        let current =
+            if form.action == Action::Recreate { Value::Null } else { api::get(client, &path).await? };
+        let planner = Planner { cluster, target, form, path, current };
+        let mut plan = match form.action {
+            Action::Scale => planner.scale()?,
+            Action::Restart => planner.restart()?,
+            Action::RollBack => planner.roll_back().await?,
+            Action::Cordon => planner.plan(set_unschedulable(true), "kubectl cordon", &[]),
+            Action::Uncordon => planner.plan(set_unschedulable(false), "kubectl uncordon", &[]),
+            Action::Drain => planner.drain().await?,
+            Action::Edit => planner.edit()?,
+            Action::Delete => planner.delete(),
+            Action::Revert | Action::Recreate => planner.revert().await?,
+            Action::Reveal => bail!("revealing a Secret writes nothing"),
+        };
+        plan.send(client, target, true).await?;
+        let has_effect =
+            !matches!(plan.write, Write::Patch(_)) || !plan.fields.is_empty() || !plan.evictions.is_empty();
+        ensure!(has_effect, "this would change nothing");
+        Ok(plan)
+    }
+
+    /// Differs if the write, the values that it replaces, or the object's identity do. What admission adds is left out,
+    /// since a webhook may add something else each time.
+    pub fn fingerprint(&self) -> String {
+        let replaced: Vec<&Value> = self.fields.iter().filter_map(|field| field.before.as_ref()).collect();
+        let uid = self.current.str_at("/metadata/uid");
+        let description = format!("{uid} {:?} {replaced:?} {:?}", self.write, self.evictions);
+        STANDARD.encode(digest(&SHA256, description.as_bytes()))
+    }
+
+    pub async fn execute(mut self, client: &Client, target: &ObjectRef) -> Result<()> {
+        self.send(client, target, false).await?;
+        drain::evict_all(client, self.evictions).await
+    }
+
+    /// Sends the write, and records what it changes.
+    async fn send(&mut self, client: &Client, target: &ObjectRef, is_dry_run: bool) -> Result<()> {
+        let metadata = &self.current["metadata"];
+        match &self.write {
+            Write::Patch(patch) => {
+                // With the version, a write after the plan's read is a conflict.
+                let version = &metadata["resourceVersion"];
+                let mut patch = patch.clone();
+                match patch.as_array_mut() {
+                    Some(operations) => {
+                        operations.push(
+                            json!({"op": "add", "path": "/metadata/resourceVersion", "value": version}),
+                        );
+                    }
+                    None => patch["metadata"] = json!({"resourceVersion": version}),
+                }
+                let url =
+                    format!("{}?{PATCH_OPTIONS}{}", self.path, if is_dry_run { "&dryRun=All" } else { "" });
+                let result = api::write(client, Method::PATCH, &url, &patch).await?;
+                self.fields = history::changes(&self.current, &result, self.is_confidential);
+            }
+            Write::Delete => {
+                let options = json!({
+                    "apiVersion": "v1", "kind": "DeleteOptions", "propagationPolicy": "Background",
+                    "preconditions": {"uid": metadata["uid"]}, "dryRun": is_dry_run.then_some(["All"]),
+                });
+                api::write(client, Method::DELETE, &self.path, &options).await?;
+            }
+            Write::Recreate(version) => {
+                let target = history::Target {
+                    client: client.clone(),
+                    resource: why::discover(client, &target.resource.id).await?,
+                    namespace: target.namespace.clone(),
+                    name: target.name.clone(),
+                };
+                self.warnings = history::create_again(&target, version, is_dry_run).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn set_unschedulable(is_unschedulable: bool) -> Write {
+    Write::Patch(json!({"spec": {"unschedulable": is_unschedulable.then_some(true)}}))
+}
+
+struct Planner<'a> {
+    cluster: &'a Cluster,
+    target: &'a ObjectRef,
+    form: &'a Form,
+    path: String,
+    current: Value,
+}
+
+impl Planner<'_> {
+    fn plan(self, write: Write, program: &str, flags: &[String]) -> Plan {
+        let ObjectRef { resource, namespace, name } = self.target;
+        let mut arguments = vec![format!("{}/{name}", resource.id)];
+        if resource.is_namespaced {
+            arguments.push(format!("--namespace={namespace}"));
+        }
+        let arguments = arguments.iter().chain(flags).chain(&self.cluster.kubeconfig_arguments);
+        let quoted: Vec<String> = arguments.map(|argument| shell_quote(argument)).collect();
+        Plan {
+            command: format!("{program} {}", quoted.join(" ")),
+            warnings: Vec::new(),
+            fields: Vec::new(),
+            evictions: Vec::new(),
+            write,
+            path: self.path,
+            current: self.current,
+            is_confidential: false,
+        }
+    }
+
+    fn scale(self) -> Result<Plan> {
+        let replicas: u32 =
+            self.form.input.trim().parse().context("the replicas must be a whole number from 0")?;
+        let write = Write::Patch(json!({"spec": {"replicas": replicas}}));
+        Ok(self.plan(write, "kubectl scale", &[format!("--replicas={replicas}")]))
+    }
+
+    fn ensure_not_paused(&self) -> Result<()> {
+        ensure!(
+            self.current["spec"]["paused"] != true,
+            "the rollout is paused; run `kubectl rollout resume` first"
+        );
+        Ok(())
+    }
+
+    fn restart(self) -> Result<Plan> {
+        self.ensure_not_paused()?;
+        let metadata = json!({"annotations": {"kubectl.kubernetes.io/restartedAt": self.form.input}});
+        let write = Write::Patch(json!({"spec": {"template": {"metadata": metadata}}}));
+        Ok(self.plan(write, "kubectl rollout restart", &[]))
+    }
+
+    async fn roll_back(self) -> Result<Plan> {
+        self.ensure_not_paused()?;
+        let revision = rollback::previous_revision(self.cluster, self.target, &self.current).await?;
+        let write =
+            Write::Patch(json!([{"op": "replace", "path": "/spec/template", "value": revision.template}]));
+        Ok(self.plan(write, "kubectl rollout undo", &[format!("--to-revision={}", revision.number)]))
+    }
+
+    async fn drain(self) -> Result<Plan> {
+        let evictions = drain::list_evictions(&self.cluster.session.client, &self.target.name).await?;
+        let mut flags =
+            vec!["--ignore-daemonsets".to_owned(), format!("--timeout={}s", drain::TIMEOUT.as_secs())];
+        let mut warnings = Vec::new();
+        let mut warn = |flag: &str, consequence: &str, is_affected: fn(&&Eviction) -> bool| {
+            let names: Vec<&str> =
+                evictions.iter().filter(is_affected).map(|pod| pod.name.as_str()).collect();
+            if !names.is_empty() {
+                flags.push(flag.to_owned());
+                warnings.push(format!("{consequence}: {}", names.join(", ")));
+            }
+        };
+        warn("--force", "These pods have no controller, and will not come back", |pod| pod.is_unmanaged);
+        warn("--delete-emptydir-data", "These pods lose their emptyDir data", |pod| pod.has_local_data);
+        Ok(Plan { evictions, warnings, ..self.plan(set_unschedulable(true), "kubectl drain", &flags) })
+    }
+
+    fn edit(self) -> Result<Plan> {
+        let original = patch::parse_edit(&self.form.original)?;
+        let edited = patch::parse_edit(&self.form.input)?;
+        ensure!(
+            original["metadata"]["uid"] == self.current["metadata"]["uid"],
+            "the object was deleted and created again"
+        );
+        ensure!(edited.get("status").is_none(), "the status cannot be edited here");
+        let operations = patch::rebase(&original, &edited, &self.current)?;
+        Ok(self.json_patch(operations, false))
+    }
+
+    fn json_patch(self, operations: Vec<Value>, is_confidential: bool) -> Plan {
+        let operations = Value::from(operations);
+        // Secret values do not belong in a shell's history.
+        if is_confidential || self.target.is_secret() {
+            return Plan { is_confidential, ..self.plan(Write::Patch(operations), "kubectl edit", &[]) };
+        }
+        let flags = ["--type=json".to_owned(), "--patch".to_owned(), operations.to_string()];
+        self.plan(Write::Patch(operations), "kubectl patch", &flags)
+    }
+
+    fn delete(self) -> Plan {
+        let warning = match self.target.resource.kind.as_str() {
+            "Namespace" => "Everything in this namespace is deleted with it.",
+            "CustomResourceDefinition" => "All objects of this kind are deleted with it.",
+            "PersistentVolumeClaim" | "PersistentVolume" => {
+                "Unless the volume is retained, its data is lost."
+            }
+            _ => "The object and everything that it owns are deleted.",
+        };
+        Plan { warnings: vec![warning.to_owned()], ..self.plan(Write::Delete, "kubectl delete", &[]) }
+    }
+
+    /// Undoes the one change with the form's revision.
+    async fn revert(self) -> Result<Plan> {
+        let revision: u64 = self.form.input.parse().context("invalid revision")?;
+        let client = &self.cluster.session.client;
+        let page =
+            history::read_page(client, &self.path, revision.saturating_sub(1), revision.saturating_add(1));
+        let page = page.await?.context("the server keeps no history")?;
+        let entry = page.entries.into_iter().find(|entry| entry.revision == revision);
+        let entry = entry.context("this change is no longer in the history")?;
+        match (self.form.action, entry.before, entry.after) {
+            (Action::Recreate, Some(before), None) => {
+                Ok(self.plan(Write::Recreate(before), "skiff history", &[format!("--revert={revision}")]))
+            }
+            (Action::Revert, Some(before), Some(after)) => {
+                ensure!(
+                    [&before, &after].iter().all(|state| state["apiVersion"] == self.current["apiVersion"]),
+                    "the change was stored in another API version; use `skiff history --revert`"
+                );
+                let operations = patch::rebase(
+                    &history::user_fields(&after),
+                    &history::user_fields(&before),
+                    &self.current,
+                )?;
+                let is_confidential = page.is_confidential || self.target.is_secret();
+                Ok(self.json_patch(operations, is_confidential))
+            }
+            _ => bail!("this action cannot undo revision {revision}"),
+        }
+    }
+}
+
+/// One word of a POSIX shell. Control characters are spelled out, since a terminal would act on them when pasted.
+fn shell_quote(word: &str) -> String {
+    if word.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_./=:@".contains(letter)) {
+        return word.to_owned();
+    }
+    format!("'{}'", api_machinery::terminal::escape(word).replace('\'', r"'\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_stays_one_word_in_a_shell() {
+        assert_eq!(shell_quote("roles/system:view"), "roles/system:view");
+        assert_eq!(shell_quote(r#"a'; $(b) "\n""#), r#"'a'\''; $(b) "\n"'"#);
+    }
+}

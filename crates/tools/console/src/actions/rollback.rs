@@ -1,0 +1,52 @@
+//! Finds the pod template that a workload had before its last rollout, as `kubectl rollout undo` does.
+
+use anyhow::{Result, bail};
+use api_machinery::selector::LabelSelector;
+use api_machinery::value_ext::ValueExt;
+use serde_json::Value;
+use small_code::StableSort;
+
+use crate::api;
+use crate::cluster::Cluster;
+use crate::cluster::discovery::ObjectRef;
+use crate::location::encode;
+
+pub struct Revision {
+    pub number: i64,
+    pub template: Value,
+}
+
+/// The resource that holds a workload's revisions.
+pub fn revision_resource(target: &ObjectRef) -> &'static str {
+    if target.resource.id == "deployments.apps" { "replicasets.apps" } else { "controllerrevisions.apps" }
+}
+
+pub async fn previous_revision(cluster: &Cluster, target: &ObjectRef, workload: &Value) -> Result<Revision> {
+    let collection = cluster.resource(revision_resource(target))?.collection_path(&target.namespace);
+    let selector = LabelSelector::from_object(workload.pointer("/spec/selector"))?;
+    let path = format!("{collection}?labelSelector={}", encode(&selector.to_string()));
+    let list = api::get(&cluster.session.client, &path).await?;
+    let owned = list.array_field("items").iter().filter(|item| {
+        item.array_at("/metadata/ownerReferences")
+            .iter()
+            .any(|owner| owner["uid"] == workload["metadata"]["uid"])
+    });
+    let mut revisions: Vec<Revision> = owned.filter_map(parse_revision).collect();
+    revisions.stable_sort_by_key(|revision| revision.number);
+    let Some(previous) = revisions.into_iter().nth_back(1) else { bail!("there is no earlier revision") };
+    Ok(previous)
+}
+
+fn parse_revision(holder: &Value) -> Option<Revision> {
+    if let Some(number) = holder["revision"].as_i64() {
+        // A ControllerRevision holds a strategic merge patch that replaces the template.
+        let mut template = holder["data"]["spec"]["template"].clone();
+        template.as_object_mut()?.remove("$patch");
+        return Some(Revision { number, template });
+    }
+    let number =
+        holder["metadata"]["annotations"].str_field("deployment.kubernetes.io/revision").parse().ok()?;
+    let mut template = holder["spec"]["template"].clone();
+    template.pointer_mut("/metadata/labels")?.as_object_mut()?.remove("pod-template-hash");
+    Some(Revision { number, template })
+}

@@ -1,0 +1,139 @@
+//! Requests to the API server, bounded in time and size.
+
+use std::time::Duration;
+
+use api_client::connect::NoRetry;
+use http::header::{ACCEPT, CONTENT_TYPE};
+use http::{Method, Request};
+use http_body_util::BodyExt;
+use kube::Client;
+use kube::client::Body;
+use serde_json::Value;
+use tokio::time::timeout;
+
+pub const JSON: &str = "application/json";
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The largest response, or event of a watch.
+pub const MAX_RESPONSE_BYTES: usize = 64 << 20;
+
+/// Why there is no data.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unavailable {
+    #[error("the API server has not responded yet")]
+    Loading,
+    #[error("{message}")]
+    Refused { code: u16, message: String },
+    #[error("cannot reach the API server: {0}")]
+    Unreachable(String),
+    #[error("{0}")]
+    Invalid(String),
+    #[error("the API server's response is larger than 64 MiB")]
+    TooLarge,
+}
+
+impl Unavailable {
+    pub fn has_code(&self, wanted: u16) -> bool {
+        matches!(self, Self::Refused { code, .. } if *code == wanted)
+    }
+
+    /// Whether earlier data is still the best that there is.
+    pub fn is_outage(&self) -> bool {
+        matches!(self, Self::Unreachable(_))
+    }
+}
+
+impl From<why::Error> for Unavailable {
+    fn from(error: why::Error) -> Self {
+        let message = error.to_string();
+        match error {
+            why::Error::Api(kube::Error::Api(status)) => Self::Refused { code: status.code, message },
+            why::Error::Api(kube::Error::Service(_) | kube::Error::HyperError(_)) => {
+                Self::Unreachable(message)
+            }
+            _ => Self::Invalid(message),
+        }
+    }
+}
+
+impl From<kube::Error> for Unavailable {
+    fn from(error: kube::Error) -> Self {
+        why::Error::from(error).into()
+    }
+}
+
+impl From<serde_json::Error> for Unavailable {
+    fn from(error: serde_json::Error) -> Self {
+        Self::Invalid(format!("the API server's response is invalid: {error}"))
+    }
+}
+
+impl From<tokio::time::error::Elapsed> for Unavailable {
+    fn from(_: tokio::time::error::Elapsed) -> Self {
+        Self::Unreachable("the request timed out".to_owned())
+    }
+}
+
+async fn send(client: &Client, request: http::Result<Request<Body>>) -> Result<Body, Unavailable> {
+    let request = request.map_err(kube::Error::HttpError)?;
+    let response = timeout(REQUEST_TIMEOUT, Box::pin(client.send(request))).await??;
+    let status = response.status();
+    if status.is_success() {
+        return Ok(response.into_body());
+    }
+    let details = parse(&collect(response.into_body()).await?).unwrap_or_default();
+    let message = details["message"].as_str().map_or_else(|| status.to_string(), str::to_owned);
+    Err(Unavailable::Refused { code: status.as_u16(), message })
+}
+
+async fn collect(mut body: Body) -> Result<Vec<u8>, Unavailable> {
+    let mut bytes = Vec::new();
+    while timeout(REQUEST_TIMEOUT, read_more(&mut body, &mut bytes)).await?? {}
+    Ok(bytes)
+}
+
+/// Appends the next part of a body. Returns `false` at its end.
+pub async fn read_more(body: &mut Body, buffer: &mut Vec<u8>) -> Result<bool, Unavailable> {
+    let Some(frame) = body.frame().await else { return Ok(false) };
+    if let Some(data) = frame?.data_ref() {
+        buffer.extend_from_slice(data);
+    }
+    if buffer.len() > MAX_RESPONSE_BYTES { Err(Unavailable::TooLarge) } else { Ok(true) }
+}
+
+pub fn parse(bytes: &[u8]) -> Result<Value, Unavailable> {
+    Ok(api_machinery::encode::parse_nested(bytes)?)
+}
+
+/// Starts a GET whose response is a stream.
+pub async fn open(client: &Client, path: &str, accept: &str) -> Result<Body, Unavailable> {
+    send(client, Request::get(path).header(ACCEPT, accept).body(Body::empty())).await
+}
+
+pub async fn get_bytes(client: &Client, path: &str, accept: &str) -> Result<Vec<u8>, Unavailable> {
+    collect(open(client, path, accept).await?).await
+}
+
+pub async fn get(client: &Client, path: &str) -> Result<Value, Unavailable> {
+    parse(&get_bytes(client, path, JSON).await?)
+}
+
+/// Sends JSON. A PATCH is a JSON patch if the body is a list, and else a merge patch.
+pub async fn write(client: &Client, method: Method, path: &str, body: &Value) -> Result<Value, Unavailable> {
+    let content_type = match method {
+        Method::PATCH if body.is_array() => "application/json-patch+json",
+        Method::PATCH => "application/merge-patch+json",
+        _ => JSON,
+    };
+    // A 429 is also how a PodDisruptionBudget refuses an eviction, which the user should learn.
+    let request =
+        Request::builder().method(method).uri(path).header(CONTENT_TYPE, content_type).extension(NoRetry);
+    let response = send(client, request.body(body.to_string().into_bytes().into())).await?;
+    parse(&collect(response).await?)
+}
+
+/// Removes `managedFields`, which is half of an object and no page shows.
+pub fn strip_managed_fields(object: &mut Value) {
+    if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
+        metadata.remove("managedFields");
+    }
+}

@@ -1,0 +1,107 @@
+//! Runs the rules of `skiff why` on the watched objects.
+//!
+//! The rules list whole collections through a client. Theirs gets the large collections from the watches, and only the
+//! least healthy part of each, which spares the API server and bounds the memory.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use http::{Request, Response};
+use kube::Client;
+use kube::client::Body;
+use serde_json::json;
+use small_code::StableSort;
+use why::{Explanation, ObjectQuery};
+
+use super::Cluster;
+use super::discovery::{ObjectRef, Resource};
+use super::lookups::{Freshness, Loaded};
+use super::watches::Listing;
+use crate::api::Unavailable;
+
+const SERVED_FROM_WATCHES: [&str; 5] =
+    ["pods", "events", "replicasets.apps", "deployments.apps", "jobs.batch"];
+/// The most that the rules get of one collection.
+const MAX_OBJECTS: usize = 1000;
+const MAX_BYTES: usize = 8 << 20;
+
+pub struct Problems {
+    pub found: Vec<Explanation>,
+    /// What could not be read.
+    pub unseen: Vec<String>,
+}
+
+/// The problems in one namespace, or in all if it is empty.
+pub fn problems(cluster: &Arc<Cluster>, namespace: &str) -> Loaded<Problems> {
+    let source = cluster.clone();
+    let scope = Some(namespace.to_owned()).filter(|namespace| !namespace.is_empty());
+    cluster.lookups.get(&format!("problems {namespace}"), freshness(cluster, namespace), async move {
+        let (found, unseen) = why::explain_problems(&caching_client(source), scope.as_deref()).await?;
+        Ok(Problems { found, unseen })
+    })
+}
+
+pub fn explain(cluster: &Arc<Cluster>, target: &ObjectRef) -> Loaded<Explanation> {
+    let source = cluster.clone();
+    let namespace = target.namespace.clone();
+    let query = ObjectQuery { kind: target.resource.id.clone(), name: target.name.clone() };
+    cluster.lookups.get(&format!("why {}", target.path()), freshness(cluster, &namespace), async move {
+        Ok(why::explain_object(&caching_client(source), &namespace, &query).await?)
+    })
+}
+
+fn freshness(cluster: &Cluster, namespace: &str) -> Freshness {
+    let watched = SERVED_FROM_WATCHES.iter().chain(&["nodes", "services"]);
+    Freshness::seconds(10).or_change_of(watched.map(|id| cluster.list(id, namespace).version).sum())
+}
+
+fn caching_client(cluster: Arc<Cluster>) -> Client {
+    Client::new(tower::service_fn(move |request| respond(cluster.clone(), request).boxed()), "default")
+}
+
+async fn respond(cluster: Arc<Cluster>, request: Request<Body>) -> Result<Response<Body>, kube::Error> {
+    let uri = request.uri().clone();
+    let namespace = uri.path().split('/').skip_while(|segment| *segment != "namespaces").nth(1).unwrap_or("");
+    let resource = SERVED_FROM_WATCHES
+        .iter()
+        .filter_map(|id| cluster.resource(id).ok())
+        .find(|resource| resource.collection_path(namespace) == uri.path());
+    if let Some(resource) = resource.filter(|_| uri.query().is_none_or(str::is_empty)) {
+        // The lookup's timeout bounds this loop.
+        loop {
+            let listing = cluster.list(&resource.id, namespace);
+            match listing.problem {
+                None => return Ok(Response::new(write_list(&resource, listing).into())),
+                Some(Unavailable::Loading) => tokio::time::sleep(Duration::from_millis(50)).await,
+                Some(Unavailable::Refused { code: 403, .. }) => break,
+                Some(problem) => return Err(kube::Error::Service(problem.into())),
+            }
+        }
+    }
+    cluster.session.client.send(request).await
+}
+
+fn write_list(resource: &Resource, mut listing: Listing) -> Vec<u8> {
+    if listing.entries.len() > MAX_OBJECTS {
+        listing.entries.stable_sort_by_key(|entry| (entry.state.health, Reverse(entry.changed)));
+    }
+    let mut list = br#"{"items":["#.to_vec();
+    let mut count = 0;
+    for entry in listing.entries.iter().take(MAX_OBJECTS) {
+        if list.len() > MAX_BYTES {
+            break;
+        }
+        if count > 0 {
+            list.push(b',');
+        }
+        list.extend(entry.json());
+        count += 1;
+    }
+    let kind = json!(format!("{}List", resource.kind));
+    let version = json!(resource.api_version);
+    let metadata = json!({"remainingItemCount": listing.entries.len() - count});
+    list.extend(format!(r#"],"kind":{kind},"apiVersion":{version},"metadata":{metadata}}}"#).bytes());
+    list
+}

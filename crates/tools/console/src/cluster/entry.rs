@@ -1,0 +1,291 @@
+//! A watched object: what pages read of all objects is decoded, and the rest is compressed or dropped.
+
+use api_machinery::clock;
+use api_machinery::value_ext::ValueExt;
+use pod_rules::amounts::{self, Amounts, Side};
+use serde_json::Value;
+
+use super::discovery::{Resource, WORKLOADS};
+use crate::api;
+
+/// With the workloads, the resources whose objects are kept whole. Of others, such as Secrets, only metadata is read.
+const KEPT_WHOLE: [&str; 10] = [
+    "pods",
+    "nodes",
+    "events",
+    "services",
+    "persistentvolumes",
+    "persistentvolumeclaims",
+    "replicasets.apps",
+    "ingresses.networking.k8s.io",
+    "endpointslices.discovery.k8s.io",
+    "leases.coordination.k8s.io",
+];
+const MAX_CELL_CHARACTERS: usize = 400;
+
+pub fn is_kept_whole(resource: &Resource) -> bool {
+    KEPT_WHOLE.iter().chain(&WORKLOADS).any(|id| *id == resource.id)
+}
+
+/// Worst first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Health {
+    Broken,
+    Changing,
+    Healthy,
+    /// Finished, scaled to zero, or of a kind without a state.
+    #[default]
+    Neutral,
+}
+
+impl Health {
+    pub fn of(is_healthy: bool) -> Health {
+        if is_healthy { Health::Healthy } else { Health::Broken }
+    }
+}
+
+/// An object's state in a word or two.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct State {
+    pub health: Health,
+    pub text: String,
+}
+
+impl State {
+    pub fn new(health: Health, text: &str) -> State {
+        State { health, text: text.to_owned() }
+    }
+
+    pub fn of(resource: &Resource, object: &Value) -> State {
+        if object["metadata"]["deletionTimestamp"].is_string() {
+            return State::new(Health::Changing, "Terminating");
+        }
+        let status = &object["status"];
+        match resource.id.as_str() {
+            "pods" => pod_state(object),
+            "nodes" if condition(object, "Ready") != "True" => State::new(Health::Broken, "Not ready"),
+            "nodes" if object["spec"]["unschedulable"] == true => State::new(Health::Changing, "Cordoned"),
+            "nodes" => State::new(Health::Healthy, "Ready"),
+            "deployments.apps" | "statefulsets.apps" | "replicasets.apps" => {
+                replica_state(object, &status["readyReplicas"], &object["spec"]["replicas"])
+            }
+            "daemonsets.apps" => {
+                replica_state(object, &status["numberReady"], &status["desiredNumberScheduled"])
+            }
+            "jobs.batch" if condition(object, "Failed") == "True" => State::new(Health::Broken, "Failed"),
+            "jobs.batch" if condition(object, "Complete") == "True" => {
+                State::new(Health::Neutral, "Complete")
+            }
+            "jobs.batch" | "cronjobs.batch" if object["spec"]["suspend"] == true => {
+                State::new(Health::Neutral, "Suspended")
+            }
+            "jobs.batch" => State::new(Health::Healthy, "Running"),
+            "cronjobs.batch" => State::new(Health::Healthy, "Scheduled"),
+            "persistentvolumes" | "persistentvolumeclaims" => match status.str_field("phase") {
+                phase @ ("Bound" | "Available") => State::new(Health::Healthy, phase),
+                phase @ ("Lost" | "Failed") => State::new(Health::Broken, phase),
+                phase => State::new(Health::Changing, phase),
+            },
+            "ingresses.networking.k8s.io" if status.array_at("/loadBalancer/ingress").is_empty() => {
+                State::new(Health::Changing, "No address")
+            }
+            "events" if object["type"] == "Warning" => {
+                State::new(Health::Changing, object.str_field("reason"))
+            }
+            "events" => State::new(Health::Neutral, object.str_field("reason")),
+            _ => State::default(),
+        }
+    }
+}
+
+fn condition<'a>(object: &'a Value, kind: &str) -> &'a str {
+    let found = object.array_at("/status/conditions").iter().find(|condition| condition["type"] == kind);
+    found.map_or("", |condition| condition.str_field("status"))
+}
+
+fn replica_state(object: &Value, ready: &Value, desired: &Value) -> State {
+    let ready = ready.as_i64().unwrap_or(0);
+    let desired = desired.as_i64().unwrap_or(0);
+    let has_surplus = object["status"]["replicas"].as_i64().unwrap_or(0) > desired;
+    let health = match ready {
+        _ if condition(object, "Progressing") == "False" => Health::Broken,
+        0 if desired == 0 => Health::Neutral,
+        0 => Health::Broken,
+        _ if ready < desired || has_surplus => Health::Changing,
+        _ => Health::Healthy,
+    };
+    State { health, text: format!("{ready}/{desired} ready{}", if has_surplus { ", updating" } else { "" }) }
+}
+
+fn pod_state(pod: &Value) -> State {
+    match pod.str_at("/status/phase") {
+        "Succeeded" => return State::new(Health::Neutral, "Completed"),
+        "Failed" => return State::new(Health::Broken, pod["status"]["reason"].as_str().unwrap_or("Failed")),
+        _ if condition(pod, "Ready") == "True" => return State::new(Health::Healthy, "Running"),
+        _ if condition(pod, "PodScheduled") == "False" => return State::new(Health::Broken, "Not scheduled"),
+        _ => {}
+    }
+    let initializers = pod.array_at("/status/initContainerStatuses");
+    for container in initializers.iter().chain(pod.array_at("/status/containerStatuses")) {
+        let waiting = container.str_at("/state/waiting/reason");
+        if !["", "ContainerCreating", "PodInitializing"].contains(&waiting) {
+            return State::new(Health::Broken, waiting);
+        }
+        let terminated = &container["state"]["terminated"];
+        if terminated["exitCode"].as_i64().is_some_and(|code| code != 0) {
+            return State::new(Health::Broken, terminated["reason"].as_str().unwrap_or("Error"));
+        }
+    }
+    State::new(Health::Changing, if pod["status"]["phase"] == "Running" { "Not ready" } else { "Starting" })
+}
+
+/// CPU in cores and memory in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Compute {
+    pub cpu: f32,
+    pub memory: f32,
+}
+
+impl Compute {
+    fn from_amounts(amounts: &Amounts) -> Compute {
+        let amount = |name: &str| amounts.get(name).map_or(0.0, |quantity| quantity.nanos() as f32 / 1e9);
+        Compute { cpu: amount("cpu"), memory: amount("memory") }
+    }
+
+    pub fn parse(resource_list: &Value) -> Compute {
+        Compute::from_amounts(&amounts::read(Some(resource_list)))
+    }
+
+    pub fn plus(self, other: Compute) -> Compute {
+        Compute { cpu: self.cpu + other.cpu, memory: self.memory + other.memory }
+    }
+}
+
+/// Times are Unix seconds.
+#[derive(Default)]
+pub struct Entry {
+    pub namespace: String,
+    pub name: String,
+    pub uid: String,
+    /// The `resourceVersion`, if it is a number.
+    pub version: u64,
+    pub created: i64,
+    /// When an Event was last seen, or about when another object was last edited.
+    pub changed: i64,
+    pub owner_uids: Vec<String>,
+    /// `key=value`, separated by spaces.
+    pub labels: String,
+    /// The server's table row.
+    pub cells: Vec<String>,
+    pub state: State,
+    /// The name of a pod's node, or of an Event's object.
+    pub refers_to: String,
+    /// What an unfinished pod requests, or a node can allocate.
+    pub compute: Compute,
+    compressed_json: Box<[u8]>,
+}
+
+impl Entry {
+    pub fn new(resource: &Resource, mut object: Value, cells: &[Value]) -> Entry {
+        let metadata = &object["metadata"];
+        let labels = metadata["labels"].as_object().into_iter().flatten();
+        let labels: Vec<String> =
+            labels.map(|(key, value)| format!("{key}={}", value.str_or_empty())).collect();
+        let owners = metadata.array_field("ownerReferences").iter();
+        let mut entry = Entry {
+            namespace: metadata.str_field("namespace").to_owned(),
+            name: metadata.str_field("name").to_owned(),
+            uid: metadata.str_field("uid").to_owned(),
+            version: metadata.str_field("resourceVersion").parse().unwrap_or(0),
+            created: seconds(&metadata["creationTimestamp"]),
+            changed: change_time(&object),
+            owner_uids: owners.map(|owner| owner.str_field("uid").to_owned()).collect(),
+            labels: labels.join(" "),
+            cells: cells.iter().map(|cell| abbreviate(cell, MAX_CELL_CHARACTERS)).collect(),
+            state: State::of(resource, &object),
+            ..Entry::default()
+        };
+        match resource.id.as_str() {
+            "pods" => {
+                entry.refers_to = object.str_at("/spec/nodeName").to_owned();
+                if !matches!(object.str_at("/status/phase"), "Succeeded" | "Failed") {
+                    entry.compute = Compute::from_amounts(&amounts::of_pod(&object, Side::Requests));
+                }
+            }
+            "nodes" => entry.compute = Compute::parse(&object["status"]["allocatable"]),
+            "events" => entry.refers_to = object.str_at("/involvedObject/name").to_owned(),
+            _ => {}
+        }
+        if is_kept_whole(resource) {
+            api::strip_managed_fields(&mut object);
+            let json = serde_json::to_vec(&object).expect("a Value can be written");
+            // A copy, because the compressor's buffer is larger than its input.
+            entry.compressed_json = lz4_flex::compress_prepend_size(&json).as_slice().into();
+        }
+        entry
+    }
+
+    /// Empty unless the resource [is kept whole](is_kept_whole).
+    pub fn json(&self) -> Vec<u8> {
+        lz4_flex::decompress_size_prepended(&self.compressed_json).unwrap_or_default()
+    }
+
+    /// Null unless the resource [is kept whole](is_kept_whole).
+    pub fn object(&self) -> Value {
+        api::parse(&self.json()).unwrap_or_default()
+    }
+
+    pub fn label(&self, key: &str) -> Option<&str> {
+        self.labels.split(' ').find_map(|label| label.strip_prefix(key)?.strip_prefix('='))
+    }
+
+    pub fn is_owned_by(&self, uid: &str) -> bool {
+        self.owner_uids.iter().any(|owner| owner == uid)
+    }
+
+    /// Whether each of the lowercase words occurs in the name, namespace, labels or cells.
+    pub fn matches(&self, words: &str) -> bool {
+        words.split_whitespace().all(|word| {
+            let mut texts = [&self.name, &self.namespace, &self.labels].into_iter().chain(&self.cells);
+            texts.any(|text| text.to_lowercase().contains(word))
+        })
+    }
+
+    /// About how much memory it takes.
+    pub fn size(&self) -> usize {
+        let fields =
+            [&self.name, &self.namespace, &self.uid, &self.labels, &self.refers_to, &self.state.text];
+        let texts = fields.into_iter().chain(&self.cells).chain(&self.owner_uids);
+        size_of::<Entry>() + self.compressed_json.len() + texts.map(|text| text.len() + 32).sum::<usize>()
+    }
+}
+
+/// A timestamp in Unix seconds; 0 without one.
+pub fn seconds(timestamp: &Value) -> i64 {
+    timestamp.as_str().and_then(clock::parse).map_or(0, |time| time.as_second())
+}
+
+fn change_time(object: &Value) -> i64 {
+    // Scaling records no time, but the status that follows it does. A node's status is only its heartbeat.
+    let managers = object.array_at("/metadata/managedFields").iter();
+    let edits = managers.filter(|entry| object["kind"] != "Node" || entry["subresource"] != "status");
+    let others = [
+        &object["metadata"]["creationTimestamp"],
+        &object["lastTimestamp"],
+        &object["series"]["lastObservedTime"],
+    ];
+    edits.map(|entry| &entry["time"]).chain(others).map(seconds).max().unwrap_or(0)
+}
+
+/// A value as text of a limited length.
+pub fn abbreviate(value: &Value, max_characters: usize) -> String {
+    let text = match value {
+        Value::String(text) => text.clone(),
+        Value::Null => String::new(),
+        other => other.to_string(),
+    };
+    match text.char_indices().nth(max_characters) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text,
+    }
+}

@@ -1,0 +1,143 @@
+//! The results of requests that cannot be watched. A stale result is served while its successor is read.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::background::Background;
+use super::lock;
+use crate::api::{REQUEST_TIMEOUT, Unavailable};
+
+const MAX_LOOKUPS: usize = 1024;
+const MAX_CONCURRENT: usize = 16;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const MIN_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+pub type Loaded<T> = Result<Arc<T>, Unavailable>;
+type Untyped = Loaded<dyn Any + Send + Sync>;
+
+/// When a result is read again.
+#[derive(Clone, Copy)]
+pub struct Freshness {
+    max_age: Duration,
+    version: u64,
+}
+
+impl Freshness {
+    pub fn seconds(max_age: u64) -> Freshness {
+        Freshness { max_age: Duration::from_secs(max_age), version: 0 }
+    }
+
+    /// Also when this number, which comes from a watch, changes.
+    pub fn or_change_of(self, version: u64) -> Freshness {
+        Freshness { version, ..self }
+    }
+}
+
+struct Slot {
+    result: Untyped,
+    version: u64,
+    last_used: Instant,
+    not_before: Instant,
+    expires: Instant,
+    request: Option<AbortOnDropHandle<()>>,
+}
+
+#[derive(Clone)]
+pub struct Lookups {
+    slots: Arc<Mutex<BTreeMap<String, Slot>>>,
+    permits: Arc<Semaphore>,
+    background: Background,
+}
+
+impl Lookups {
+    pub fn new(background: Background) -> Lookups {
+        Lookups { slots: Arc::default(), permits: Arc::new(Semaphore::new(MAX_CONCURRENT)), background }
+    }
+
+    /// The latest result for `key`. `read` runs only if that is missing or stale.
+    pub fn get<T: Any + Send + Sync>(
+        &self,
+        key: &str,
+        freshness: Freshness,
+        read: impl Future<Output = Result<T, Unavailable>> + Send + 'static,
+    ) -> Loaded<T> {
+        let read = Box::pin(async { Untyped::Ok(Arc::new(read.await?)) });
+        Ok(self.get_untyped(key, freshness, read)?.downcast().expect("a key always has the same type"))
+    }
+
+    fn get_untyped(&self, key: &str, freshness: Freshness, read: BoxFuture<'static, Untyped>) -> Untyped {
+        let now = Instant::now();
+        let mut slots = lock(&self.slots);
+        if slots.len() >= MAX_LOOKUPS && !slots.contains_key(key) {
+            let oldest = slots.values().map(|slot| slot.last_used).min();
+            slots.retain(|_, slot| Some(slot.last_used) != oldest);
+        }
+        let slot = slots.entry(key.to_owned()).or_insert_with(|| Slot {
+            result: Err(Unavailable::Loading),
+            version: freshness.version,
+            last_used: now,
+            not_before: now,
+            expires: now,
+            request: None,
+        });
+        slot.last_used = now;
+        let is_stale = now >= slot.expires || slot.version != freshness.version;
+        if is_stale && now >= slot.not_before && slot.request.as_ref().is_none_or(|task| task.is_finished()) {
+            slot.version = freshness.version;
+            let refresh = self.clone().refresh(key.to_owned(), freshness.max_age, read);
+            slot.request = Some(AbortOnDropHandle::new(self.background.spawn(Box::pin(refresh))));
+        }
+        slot.result.clone()
+    }
+
+    async fn refresh(self, key: String, max_age: Duration, read: BoxFuture<'static, Untyped>) {
+        let _permit = self.permits.acquire().await;
+        let started = Instant::now();
+        let result = timeout(REQUEST_TIMEOUT, read).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let mut slots = lock(&self.slots);
+        let Some(slot) = slots.get_mut(&key) else { return };
+        let is_definite =
+            result.as_ref().err().is_none_or(|error| error.has_code(403) || error.has_code(404));
+        let lifetime = if is_definite { max_age } else { RETRY_INTERVAL };
+        slot.expires = Instant::now() + lifetime;
+        // What is expensive is repeated less often.
+        slot.not_before = Instant::now() + (started.elapsed() * 4).max(MIN_INTERVAL).min(lifetime);
+        if slot.result.is_err() || !result.as_ref().is_err_and(Unavailable::is_outage) {
+            slot.result = result;
+        }
+        self.background.notify();
+    }
+
+    pub fn evict_idle(&self) {
+        lock(&self.slots).retain(|_, slot| slot.last_used.elapsed() < IDLE_TIMEOUT);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_result_outlasts_an_outage_but_not_a_refusal() {
+        let lookups = Lookups::new(Background::new(CancellationToken::new()));
+        let read = async |response: Result<u8, Unavailable>| {
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            lookups.get("key", Freshness::seconds(1), async { response }).map(|number| *number)
+        };
+        let refusal = Unavailable::Refused { code: 403, message: "forbidden".into() };
+        assert_eq!(read(Ok(1)).await, Err(Unavailable::Loading));
+        assert_eq!(read(Err(Unavailable::Unreachable("down".into()))).await, Ok(1));
+        assert_eq!(read(Err(refusal.clone())).await, Ok(1));
+        assert_eq!(read(Ok(2)).await, Err(refusal));
+    }
+}

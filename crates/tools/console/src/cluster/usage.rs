@@ -1,0 +1,131 @@
+//! The CPU and memory of pods since the console started, sampled from the metrics API.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use api_machinery::value_ext::ValueExt;
+use kube::Client;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use super::entry::Compute;
+use super::lock;
+use crate::api::{self, Unavailable};
+use crate::location::encode;
+
+pub const METRICS_API: &str = "/apis/metrics.k8s.io/v1beta1";
+const MAX_PODS: usize = 20_000;
+const MAX_SAMPLES: usize = 128;
+const MAX_NAMESPACES: usize = 8;
+/// A pod has no metrics while its containers restart, so its samples are kept for a while.
+const RETENTION_SECONDS: i64 = 600;
+
+#[derive(Clone, Copy)]
+pub struct Sample {
+    pub time: i64,
+    pub used: Compute,
+}
+
+/// Items are decoded one at a time, since the metrics API has no pages.
+#[derive(Deserialize)]
+struct MetricsList<'a> {
+    #[serde(borrow)]
+    items: Vec<&'a RawValue>,
+}
+
+#[derive(Default)]
+struct Recorded {
+    by_pod: BTreeMap<String, Vec<Sample>>,
+    /// Sampled if the user may not read the metrics of all namespaces. The last one was viewed last.
+    namespaces: Vec<String>,
+    /// By namespace; empty for all.
+    problems: BTreeMap<String, Unavailable>,
+}
+
+pub struct UsageHistory(Mutex<Recorded>);
+
+impl UsageHistory {
+    pub fn new(namespace: &str) -> UsageHistory {
+        UsageHistory(Mutex::new(Recorded { namespaces: vec![namespace.to_owned()], ..Recorded::default() }))
+    }
+
+    /// Oldest first.
+    pub fn of_pod(&self, namespace: &str, name: &str) -> Result<Vec<Sample>, Unavailable> {
+        let mut recorded = lock(&self.0);
+        recorded.namespaces.retain(|known| known != namespace);
+        recorded.namespaces.push(namespace.to_owned());
+        if recorded.namespaces.len() > MAX_NAMESPACES {
+            recorded.namespaces.remove(0);
+        }
+        if let Some(samples) = recorded.by_pod.get(&format!("{namespace}/{name}")) {
+            return Ok(samples.clone());
+        }
+        let problem = recorded.problems.get(namespace).or(recorded.problems.get(""));
+        problem.cloned().map_or(Ok(Vec::new()), Err)
+    }
+
+    pub async fn sample(&self, client: &Client, now: i64) {
+        let mut problems = BTreeMap::new();
+        match self.record(client, &format!("{METRICS_API}/pods"), now).await {
+            Ok(()) => {}
+            Err(problem) if problem.has_code(403) => {
+                let namespaces = lock(&self.0).namespaces.clone();
+                for namespace in namespaces {
+                    let path = format!("{METRICS_API}/namespaces/{}/pods", encode(&namespace));
+                    if let Err(problem) = self.record(client, &path, now).await {
+                        problems.insert(namespace, problem);
+                    }
+                }
+            }
+            Err(problem) => {
+                problems.insert(String::new(), problem);
+            }
+        }
+        let mut recorded = lock(&self.0);
+        recorded.problems = problems;
+        recorded
+            .by_pod
+            .retain(|_, samples| samples.last().is_some_and(|last| now - last.time < RETENTION_SECONDS));
+    }
+
+    async fn record(&self, client: &Client, path: &str, now: i64) -> Result<(), Unavailable> {
+        let bytes = api::get_bytes(client, path, api::JSON).await?;
+        for item in serde_json::from_slice::<MetricsList<'_>>(&bytes)?.items {
+            let pod = api::parse(item.get().as_bytes())?;
+            let containers = pod.array_field("containers").iter().map(|one| Compute::parse(&one["usage"]));
+            let used = containers.fold(Compute::default(), Compute::plus);
+            let key = format!("{}/{}", pod.str_at("/metadata/namespace"), pod.str_at("/metadata/name"));
+            let by_pod = &mut lock(&self.0).by_pod;
+            if by_pod.len() < MAX_PODS || by_pod.contains_key(&key) {
+                append(by_pod.entry(key).or_default(), Sample { time: now, used });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A full series loses a sample where it is densest, so it always reaches back to its start.
+fn append(samples: &mut Vec<Sample>, sample: Sample) {
+    if samples.len() == MAX_SAMPLES
+        && let Some(densest) =
+            (1..MAX_SAMPLES - 1).min_by_key(|at| samples[at + 1].time - samples[at - 1].time)
+    {
+        samples.remove(densest);
+    }
+    samples.push(sample);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_series_is_thinned_evenly() {
+        let mut samples = Vec::new();
+        for time in 0..5000 {
+            append(&mut samples, Sample { time, used: Compute::default() });
+        }
+        assert_eq!((samples.len(), samples[0].time, samples[MAX_SAMPLES - 1].time), (MAX_SAMPLES, 0, 4999));
+        assert!(samples.windows(2).all(|pair| pair[1].time - pair[0].time < 100));
+    }
+}

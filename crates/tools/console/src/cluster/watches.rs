@@ -1,0 +1,345 @@
+//! Collections that are listed and watched as the server's tables, within one memory budget.
+//!
+//! `api_client`'s informers do not fit: they are typed, unbounded, and have no table columns.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use api_machinery::value_ext::ValueExt;
+use kube::Client;
+use serde_json::Value;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use transport::retry::Backoff;
+
+use super::background::Background;
+use super::discovery::Resource;
+use super::entry::{self, Entry};
+use super::lock;
+use crate::api::{self, Unavailable};
+use crate::location::encode;
+
+const TABLE: &str = "application/json;as=Table;g=meta.k8s.io;v=v1,application/json";
+const PAGE_SIZE: usize = 250;
+const MAX_WATCHES: usize = 96;
+const MAX_TOTAL_BYTES: usize = 256 << 20;
+const MAX_COLLECTION_BYTES: usize = 64 << 20;
+const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
+/// After this time a collection is listed again, which also renews the cells that hold an age.
+const WATCH_DURATION: Duration = Duration::from_mins(10);
+/// For what the user may not watch, or the server cannot.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Clone)]
+pub struct Column {
+    pub name: String,
+    /// Whether kubectl shows it only with `-o wide`.
+    pub is_wide: bool,
+}
+
+/// A collection at one moment.
+#[derive(Default)]
+pub struct Listing {
+    pub columns: Vec<Column>,
+    /// Sorted by namespace and name.
+    pub entries: Vec<Arc<Entry>>,
+    /// Why the entries are missing, incomplete or stale.
+    pub problem: Option<Unavailable>,
+    /// Whether objects were left out for lack of memory.
+    pub is_truncated: bool,
+    /// Advances with every change.
+    pub version: u64,
+}
+
+impl Listing {
+    pub fn find(&self, name: &str) -> Option<&Arc<Entry>> {
+        self.entries.iter().find(|entry| entry.name == name)
+    }
+
+    pub fn is_forbidden(&self) -> bool {
+        self.problem.as_ref().is_some_and(|problem| problem.has_code(403))
+    }
+
+    /// Whether an object that is absent here does not exist.
+    pub fn is_complete(&self) -> bool {
+        self.problem.is_none() && !self.is_truncated
+    }
+}
+
+struct Stored {
+    entry: Arc<Entry>,
+    /// The last list that it was seen in, or after.
+    list_number: u64,
+}
+
+#[derive(Default)]
+struct Collection {
+    columns: Vec<Column>,
+    entries: BTreeMap<String, Stored>,
+    problem: Option<Unavailable>,
+    list_number: u64,
+    /// The last list in or after which an object was left out.
+    truncated_in: Option<u64>,
+    version: u64,
+    bytes: usize,
+    total_bytes: Arc<AtomicUsize>,
+}
+
+impl Collection {
+    /// A space sorts before all characters of a namespace.
+    fn key(entry: &Entry) -> String {
+        format!("{} {}", entry.namespace, entry.name)
+    }
+
+    fn remove(&mut self, key: &str) {
+        self.version += 1;
+        if let Some(stored) = self.entries.remove(key) {
+            self.bytes -= stored.entry.size();
+            self.total_bytes.fetch_sub(stored.entry.size(), Ordering::Relaxed);
+        }
+    }
+
+    fn insert(&mut self, entry: Entry) {
+        let key = Self::key(&entry);
+        self.remove(&key);
+        let size = entry.size();
+        if self.bytes + size > MAX_COLLECTION_BYTES
+            || self.total_bytes.load(Ordering::Relaxed) + size > MAX_TOTAL_BYTES
+        {
+            self.truncated_in = Some(self.list_number);
+            return;
+        }
+        self.bytes += size;
+        self.total_bytes.fetch_add(size, Ordering::Relaxed);
+        self.entries.insert(key, Stored { entry: Arc::new(entry), list_number: self.list_number });
+    }
+
+    /// Drops what the current list did not have. Lists replace entries in place, so there is never a second copy.
+    fn finish_list(&mut self) {
+        let gone = self.entries.iter().filter(|(_, stored)| stored.list_number != self.list_number);
+        for key in gone.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            self.remove(&key);
+        }
+        self.truncated_in = self.truncated_in.filter(|list| *list == self.list_number);
+        self.problem = None;
+    }
+}
+
+impl Drop for Collection {
+    fn drop(&mut self) {
+        self.total_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+struct Watch {
+    collection: Arc<Mutex<Collection>>,
+    last_used: Instant,
+    _task: AbortOnDropHandle<()>,
+}
+
+pub struct Watches {
+    client: Client,
+    background: Background,
+    by_path: Mutex<BTreeMap<String, Watch>>,
+    total_bytes: Arc<AtomicUsize>,
+}
+
+impl Watches {
+    pub fn new(client: Client, background: Background) -> Watches {
+        Watches { client, background, by_path: Mutex::default(), total_bytes: Arc::default() }
+    }
+
+    /// The objects of a watch on exactly this namespace, or on all if it is empty.
+    pub fn list(&self, resource: &Arc<Resource>, namespace: &str) -> Listing {
+        let path = resource.collection_path(namespace);
+        let mut watches = lock(&self.by_path);
+        if watches.len() >= MAX_WATCHES && !watches.contains_key(&path) {
+            let oldest = watches.values().map(|watch| watch.last_used).min();
+            watches.retain(|_, watch| Some(watch.last_used) != oldest);
+        }
+        let watch = watches.entry(path).or_insert_with_key(|path| self.start(resource, path));
+        watch.last_used = Instant::now();
+        let collection = lock(&watch.collection);
+        Listing {
+            columns: collection.columns.clone(),
+            entries: collection.entries.values().map(|stored| stored.entry.clone()).collect(),
+            problem: collection.problem.clone(),
+            is_truncated: collection.truncated_in.is_some(),
+            version: collection.version,
+        }
+    }
+
+    fn start(&self, resource: &Arc<Resource>, path: &str) -> Watch {
+        let mut collection = Collection::default();
+        collection.problem = Some(Unavailable::Loading);
+        collection.total_bytes = self.total_bytes.clone();
+        let collection = Arc::new(Mutex::new(collection));
+        let included = if entry::is_kept_whole(resource) { "Object" } else { "Metadata" };
+        let reflector = Reflector {
+            client: self.client.clone(),
+            background: self.background.clone(),
+            resource: resource.clone(),
+            url: format!("{path}?includeObject={included}"),
+            collection: collection.clone(),
+        };
+        let task = self.background.spawn(Box::pin(reflector.run()));
+        Watch { collection, last_used: Instant::now(), _task: AbortOnDropHandle::new(task) }
+    }
+
+    pub fn evict_idle(&self) {
+        lock(&self.by_path).retain(|_, watch| watch.last_used.elapsed() < IDLE_TIMEOUT);
+    }
+}
+
+/// Keeps one collection current.
+struct Reflector {
+    client: Client,
+    background: Background,
+    resource: Arc<Resource>,
+    url: String,
+    collection: Arc<Mutex<Collection>>,
+}
+
+impl Reflector {
+    /// Every watch starts with a list: a server that comes back may have been restored to an earlier revision.
+    async fn run(self) {
+        let mut backoff = Backoff::from_millis(500, 4000);
+        loop {
+            let started = Instant::now();
+            let outcome = match self.list().await {
+                Ok(version) => timeout(WATCH_DURATION, self.watch(&version)).await.unwrap_or(Ok(())),
+                Err(problem) => {
+                    self.record_failed_list(problem.clone());
+                    Err(problem)
+                }
+            };
+            if started.elapsed() > api::REQUEST_TIMEOUT {
+                backoff.reset();
+            }
+            match outcome {
+                Err(Unavailable::Refused { code: 403..=405, .. }) => sleep(POLL_INTERVAL).await,
+                // The next list shows the user whether a failure of the watch lasts.
+                _ => backoff.wait().await,
+            }
+        }
+    }
+
+    fn record_failed_list(&self, problem: Unavailable) {
+        let mut collection = lock(&self.collection);
+        if matches!(problem, Unavailable::Refused { code: 401..=404, .. }) {
+            collection.finish_list();
+        }
+        collection.problem = Some(problem);
+        self.background.notify();
+    }
+
+    /// Returns the `resourceVersion` of the list.
+    async fn list(&self) -> Result<String, Unavailable> {
+        lock(&self.collection).list_number += 1;
+        let mut token = String::new();
+        loop {
+            let url = format!("{}&limit={PAGE_SIZE}&continue={token}", self.url);
+            let mut table = api::parse(&api::get_bytes(&self.client, &url, TABLE).await?)?;
+            token = encode(table.str_at("/metadata/continue"));
+            let entries = self.take_entries(&mut table);
+            let columns = table.array_field("columnDefinitions").iter().map(|column| Column {
+                name: column.str_field("name").to_owned(),
+                is_wide: column["priority"].as_i64() > Some(0),
+            });
+            let mut collection = lock(&self.collection);
+            collection.columns = columns.collect();
+            for entry in entries {
+                collection.insert(entry);
+            }
+            self.background.notify();
+            if token.is_empty() || collection.truncated_in == Some(collection.list_number) {
+                collection.finish_list();
+                return Ok(encode(table.str_at("/metadata/resourceVersion")));
+            }
+        }
+    }
+
+    async fn watch(&self, version: &str) -> Result<(), Unavailable> {
+        if !self.resource.supports("watch") {
+            sleep(POLL_INTERVAL).await;
+            return Ok(());
+        }
+        let url = format!("{}&watch=true&resourceVersion={version}", self.url);
+        let mut body = api::open(&self.client, &url, TABLE).await?;
+        let mut buffer = Vec::new();
+        while api::read_more(&mut body, &mut buffer).await? {
+            let Some(end) = buffer.iter().rposition(|byte| *byte == b'\n') else { continue };
+            for line in buffer[..end].split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
+                self.apply_event(api::parse(line)?)?;
+            }
+            buffer.drain(..=end);
+            self.background.notify();
+        }
+        Ok(())
+    }
+
+    fn apply_event(&self, mut event: Value) -> Result<(), Unavailable> {
+        let mut object = event.get_mut("object").map(Value::take).unwrap_or_default();
+        if event["type"] == "ERROR" {
+            return Err(Unavailable::Invalid(object.str_field("message").to_owned()));
+        }
+        let entries = if object.get("rows").is_some() {
+            self.take_entries(&mut object)
+        } else {
+            vec![Entry::new(&self.resource, object, &[])]
+        };
+        let mut collection = lock(&self.collection);
+        for entry in entries {
+            match event.str_field("type") {
+                "ADDED" | "MODIFIED" => collection.insert(entry),
+                "DELETED" => collection.remove(&Collection::key(&entry)),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// The rows of a table, or the items of a list from an aggregated server that has no tables.
+    fn take_entries(&self, table: &mut Value) -> Vec<Entry> {
+        let mut entries = Vec::new();
+        for row in table.get_mut("rows").and_then(Value::as_array_mut).into_iter().flatten() {
+            let object = row.get_mut("object").map(Value::take).unwrap_or_default();
+            entries.push(Entry::new(&self.resource, object, row.array_field("cells")));
+        }
+        for item in table.get_mut("items").and_then(Value::as_array_mut).into_iter().flatten() {
+            entries.push(Entry::new(&self.resource, item.take(), &[]));
+        }
+        entries
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_collection_stays_within_its_budget_and_returns_it() {
+        let large_entry = |number: usize| {
+            let mut entry = Entry::default();
+            entry.name = number.to_string();
+            entry.labels = "x".repeat(MAX_COLLECTION_BYTES / 4);
+            entry
+        };
+        let mut collection = Collection::default();
+        let total_bytes = collection.total_bytes.clone();
+        for number in 0..5 {
+            collection.insert(large_entry(number));
+        }
+        collection.finish_list();
+        assert_eq!((collection.entries.len(), collection.truncated_in), (3, Some(0)));
+
+        collection.list_number += 1;
+        collection.insert(large_entry(1));
+        collection.finish_list();
+        assert_eq!((collection.entries.len(), collection.truncated_in), (1, None));
+        drop(collection);
+        assert_eq!(total_bytes.load(Ordering::Relaxed), 0);
+    }
+}

@@ -1,0 +1,63 @@
+//! The command `skiff console`.
+
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result};
+use api_machinery::entropy::Entropy;
+use api_machinery::terminal;
+use clap::Args;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+use why::KubeconfigFlags;
+
+use crate::cluster::Cluster;
+use crate::guard::Guard;
+use crate::{browser, server};
+
+/// Flags of `skiff console`.
+#[derive(Args, Clone, Debug)]
+pub struct ConsoleFlags {
+    /// Port on 127.0.0.1 to listen on; 0 picks a free one
+    #[arg(long, default_value_t = 0)]
+    port: u16,
+    /// Print the link without opening a browser
+    #[arg(long)]
+    no_browser: bool,
+    /// Offer and accept no action that changes the cluster
+    #[arg(long)]
+    read_only: bool,
+    /// Namespace to show first; by default all, or that of the context if you may not list all
+    #[arg(long, short = 'n')]
+    namespace: Option<String>,
+    #[command(flatten)]
+    kubeconfig: KubeconfigFlags,
+}
+
+/// Serves the console until `shutdown`. `data_dir` gives the data directory of a server on this machine.
+pub async fn run(
+    flags: ConsoleFlags,
+    data_dir: fn() -> Result<PathBuf>,
+    shutdown: CancellationToken,
+) -> Result<()> {
+    let session = flags.kubeconfig.connect(flags.namespace.clone(), data_dir)?;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, flags.port))
+        .await
+        .with_context(|| format!("failed to listen on 127.0.0.1:{}; choose another --port", flags.port))?;
+    let address = listener.local_addr()?;
+    let key = Entropy::from_os().uuid();
+    let query = flags.namespace.map(|namespace| format!("?ns={namespace}")).unwrap_or_default();
+    // Browsers send a fragment to no server.
+    let link = format!("http://{address}/{query}#key={key}");
+    why::command::print(&format!(
+        "The console for {} is at\n\n    {link}\n\nThe link acts with your permissions: keep it to yourself. Ctrl-C stops the console.\n",
+        terminal::escape(&session.address)
+    ))?;
+    let launch = if flags.no_browser { None } else { Some(browser::open(&link)) };
+    if let Some(Err(error)) = &launch {
+        eprintln!("Could not open a browser ({error:#}); open the link yourself.");
+    }
+    let cluster = Cluster::start(session, flags.kubeconfig.to_arguments(), flags.read_only, shutdown.clone());
+    shutdown.run_until_cancelled(server::serve(listener, Guard::new(address.port(), &key), cluster)).await;
+    Ok(())
+}

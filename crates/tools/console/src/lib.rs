@@ -1,0 +1,26 @@
+//! `skiff console`: a web page on loopback that shows a cluster, why something in it is broken, and what changed.
+//!
+//! It is an ordinary API client. A page is a synchronous function from caches to HTML: reading a cache starts the watch or
+//! the request that fills it, and the page is rendered again when that changes. The browser only merges the HTML into its
+//! document.
+//!
+//! Layers, from the top:
+//!
+//! - `command`, `browser`, `server`, `guard`: the process and its HTTP endpoints.
+//! - `pages`; below them `actions`, the only code that changes the cluster.
+//! - `widgets` and `view`: shared markup, and what one rendering reads.
+//! - `cluster`: the caches.
+//! - `api`, `location`, `yaml`: requests and formats.
+
+mod actions;
+mod api;
+mod browser;
+mod cluster;
+pub mod command;
+mod guard;
+mod location;
+mod pages;
+mod server;
+mod view;
+mod widgets;
+mod yaml;

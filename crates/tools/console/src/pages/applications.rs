@@ -1,0 +1,79 @@
+//! All workloads with their pods, the least healthy first.
+
+use std::collections::BTreeMap;
+
+use api_machinery::value_ext::ValueExt;
+use maud::{Markup, html};
+use small_code::{CollectBTree, StableSort};
+
+use super::{Page, map};
+use crate::cluster::discovery::WORKLOADS;
+use crate::cluster::entry::Entry;
+use crate::view::View;
+use crate::widgets;
+
+const APPLICATIONS_PER_PAGE: usize = 48;
+
+pub fn page(view: &View<'_>) -> Page {
+    let search = view.search();
+    let listings = WORKLOADS.map(|id| view.list(id, view.namespace));
+    let mut applications = Vec::new();
+    for (id, listing) in WORKLOADS.into_iter().zip(&listings) {
+        // A CronJob's Jobs are a part of it.
+        let standalone =
+            listing.entries.iter().filter(|entry| id != "jobs.batch" || entry.owner_uids.is_empty());
+        applications.extend(standalone.filter(|entry| entry.matches(&search)).map(|entry| (id, entry)));
+    }
+    applications.stable_sort_by_key(|(_, entry)| entry.state.health);
+    let (shown, pager) = widgets::paginate(view, &applications, APPLICATIONS_PER_PAGE);
+
+    let intermediates =
+        ["replicasets.apps", "jobs.batch"].map(|id| view.list(id, view.namespace).entries).concat();
+    let owners: BTreeMap<&str, &str> = intermediates
+        .iter()
+        .filter_map(|entry| Some((entry.uid.as_str(), entry.owner_uids.first()?.as_str())))
+        .collect_btree();
+    let pods = view.list("pods", view.namespace);
+    let mut pods_by_workload = BTreeMap::<&str, Vec<&Entry>>::new();
+    for pod in &pods.entries {
+        for owner in &pod.owner_uids {
+            pods_by_workload
+                .entry(owners.get(owner.as_str()).copied().unwrap_or(owner))
+                .or_default()
+                .push(pod);
+        }
+    }
+    let content = html! {
+        div.grid {
+            @for (id, entry) in shown {
+                (card(view, id, entry, pods_by_workload.get(entry.uid.as_str()).map_or(&[], Vec::as_slice)))
+            }
+        }
+        @if let Some(incomplete) = listings.iter().find(|listing| !listing.is_complete()) {
+            (widgets::listing_notice(incomplete))
+        } @else if shown.is_empty() && search.is_empty() {
+            (widgets::empty("No applications here", "Start one with: kubectl create deployment NAME --image=IMAGE"))
+        } @else if shown.is_empty() {
+            (widgets::empty("Nothing matches", "The search covers names, labels and images."))
+        }
+        (pager)
+    };
+    Page::new("Applications", widgets::search_box(view, "Search applications"), content)
+}
+
+fn card(view: &View<'_>, resource_id: &str, entry: &Entry, pods: &[&Entry]) -> Markup {
+    let workload = entry.object();
+    html! {
+        article.card.application.(entry.state.health) id=(entry.uid) {
+            div.line {
+                a.name data-row href=(view.object_link(resource_id, &entry.namespace, &entry.name)) { (entry.name) }
+                span.end { (entry.state) }
+            }
+            p.muted { (workload.str_field("kind")) " in " (entry.namespace) " · " (view.age(entry.created)) }
+            ul.chips {
+                @for container in map::pod_template(&workload).array_at("/spec/containers") { li { (container.str_field("image")) } }
+            }
+            (widgets::pod_squares(view, pods))
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! What surrounds every page: navigation, the namespace filter and the state of the connection.
+
+use api_machinery::value_ext::ValueExt;
+use maud::{Markup, html};
+
+use crate::api::Unavailable;
+use crate::cluster::entry::{Health, State};
+use crate::view::View;
+use crate::widgets;
+
+/// The path and the title of each section.
+const SECTIONS: [(&str, &str); 4] = [
+    ("", "Overview"),
+    ("applications", "Applications"),
+    ("timeline", "Timeline"),
+    ("resources", "Resources"),
+];
+const SHORTCUTS: [(&str, &[&str]); 4] = [
+    ("Workloads", &["pods", "deployments.apps", "statefulsets.apps", "daemonsets.apps", "jobs.batch"]),
+    ("Network", &["services", "ingresses.networking.k8s.io"]),
+    ("Data", &["configmaps", "secrets", "persistentvolumeclaims"]),
+    ("Cluster", &["nodes", "namespaces", "events"]),
+];
+/// With more, the namespace is typed.
+const MAX_NAMESPACE_OPTIONS: usize = 500;
+
+pub fn frame(view: &View<'_>, content: Markup) -> Markup {
+    let version = view.server_version();
+    let identity = view.review("authentication.k8s.io", "SelfSubjectReview", None);
+    let outage =
+        version.as_ref().err().filter(|problem| **problem != Unavailable::Loading && !problem.has_code(403));
+    html! {
+        (navigation(view))
+        div #content {
+            header.top {
+                (namespace_filter(view))
+                span.server {
+                    (view.cluster.session.address)
+                    @if let Ok(version) = &version { " · " (version.str_field("gitVersion")) }
+                }
+                @if view.cluster.is_read_only { span.tag { "Read-only" } }
+                @if let Ok(identity) = &identity { span.tag.user { (identity.str_at("/status/userInfo/username")) } }
+                (State::new(Health::of(outage.is_none()), if outage.is_some() { "Offline" } else { "Live" }))
+                button #theme .icon type="button" data-theme-toggle aria-label="Switch between light and dark" { (icon("theme")) }
+                button #keys .icon type="button" data-help aria-label="Keyboard shortcuts" { "?" }
+            }
+            @if let Some(problem) = outage {
+                p #outage .banner role="alert" {
+                    @if problem.has_code(401) {
+                        strong { "The cluster rejects your credentials. " } "Renew them and start the console again. "
+                    } @else {
+                        strong { "Disconnected from the cluster. " } "This is the last known state; reconnecting. "
+                    }
+                    small { (problem) }
+                }
+            }
+            main #main tabindex="-1" aria-busy=(view.is_loading()) { (content) }
+        }
+    }
+}
+
+/// A symbol of `index.html`.
+fn icon(name: &str) -> Markup {
+    html! { svg.symbol aria-hidden="true" { use href={ "#icon-" (name) } {} } }
+}
+
+fn navigation(view: &View<'_>) -> Markup {
+    let segments = view.location.segments();
+    let shortcut = segments.get(1).filter(|id| SHORTCUTS.iter().any(|(_, ids)| ids.contains(id)));
+    let current = shortcut.or(segments.first()).copied().unwrap_or("");
+    let marker = |name: &str| (name == current).then_some("page");
+    html! {
+        nav #sidebar aria-label="Main" {
+            a.brand href=(view.link(&[])) { img src="/icon.svg" alt=""; "Skiff" }
+            @for (path, title) in SECTIONS {
+                @let name = title.to_lowercase();
+                a.section href=(view.link(&[path])) aria-current=[marker(path)] data-key=(&name[..1]) { (icon(&name)) (title) }
+            }
+            @for (heading, ids) in SHORTCUTS {
+                div.group {
+                    p { (heading) }
+                    @for resource in ids.iter().filter_map(|id| view.cluster.resource(id).ok()) {
+                        a href=(view.link(&["resources", &resource.id])) aria-current=[marker(&resource.id)] { (resource.title()) }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn namespace_filter(view: &View<'_>) -> Markup {
+    let namespaces = view.list("namespaces", "");
+    html! {
+        @if namespaces.is_forbidden() || namespaces.entries.len() > MAX_NAMESPACE_OPTIONS {
+            input #namespace data-parameter="ns" aria-label="Namespace" placeholder="Namespace" maxlength="63" value=(view.namespace);
+        } @else {
+            select #namespace data-parameter="ns" aria-label="Namespace" {
+                @if !view.is_restricted { (widgets::option("", "All namespaces", view.namespace)) }
+                @for entry in &namespaces.entries { (widgets::option(&entry.name, &entry.name, view.namespace)) }
+                @if !view.namespace.is_empty() && namespaces.find(view.namespace).is_none() {
+                    (widgets::option(view.namespace, view.namespace, view.namespace))
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! The index of all kinds, and the table of any one.
+
+use api_machinery::quantity::Quantity;
+use maud::{Markup, html};
+use small_code::StableSort;
+
+use super::Page;
+use crate::cluster::discovery::{Catalog, Resource};
+use crate::cluster::entry::{Entry, Health, State};
+use crate::cluster::watches::Listing;
+use crate::view::View;
+use crate::widgets;
+
+const ROWS_PER_PAGE: usize = 100;
+
+pub fn index(view: &View<'_>, catalog: &Catalog) -> Page {
+    let search = view.search();
+    let matching: Vec<_> = catalog
+        .resources
+        .iter()
+        .filter(|resource| resource.id.contains(&search) || resource.kind.to_lowercase().contains(&search))
+        .collect();
+    let content = html! {
+        div.kinds {
+            @for group in matching.chunk_by(|a, b| a.group == b.group) {
+                section.card {
+                    h2 { @if group[0].group.is_empty() { "core" } @else { (group[0].group) } }
+                    @for resource in group { a data-row href=(view.link(&["resources", &resource.id])) { (resource.title()) } }
+                }
+            }
+        }
+        @if matching.is_empty() { (widgets::empty("No such kind", "A new CRD appears here within half a minute.")) }
+    };
+    Page::new("Resources", widgets::search_box(view, "Search kinds"), content)
+}
+
+/// Where the values of a column come from. Ages are computed here, because the server's grow stale.
+#[derive(Clone, Copy)]
+enum Source {
+    Name,
+    Namespace,
+    Age,
+    LastSeen,
+    Cell(usize),
+}
+
+struct Column<'a> {
+    name: &'a str,
+    source: Source,
+}
+
+impl Column<'_> {
+    fn text<'a>(&self, entry: &'a Entry) -> &'a str {
+        match self.source {
+            Source::Name => &entry.name,
+            Source::Namespace => &entry.namespace,
+            Source::Cell(index) => entry.cells.get(index).map_or("", String::as_str),
+            Source::Age | Source::LastSeen => "",
+        }
+    }
+
+    fn sort_key(&self, entry: &Entry) -> SortKey {
+        match self.source {
+            Source::Age => SortKey::Number(-i128::from(entry.created)),
+            Source::LastSeen => SortKey::Number(-i128::from(entry.changed)),
+            _ => SortKey::of(self.text(entry)),
+        }
+    }
+
+    fn cell(&self, view: &View<'_>, resource: &Resource, entry: &Entry) -> Markup {
+        let text = self.text(entry);
+        let State { health, text: state } = &entry.state;
+        html! {
+            @match self.source {
+                Source::Name => {
+                    @if !state.is_empty() { span.dot.(health) role="img" aria-label=(state) title=(state) {} }
+                    a data-row href=(view.object_link(&resource.id, &entry.namespace, &entry.name)) { (text) }
+                }
+                Source::Age => { (view.age(entry.created)) }
+                Source::LastSeen => { (view.age(entry.changed)) }
+                _ if self.name == "Status" && *health < Health::Healthy => { (State::new(*health, text)) }
+                // Without the server's "(5m ago)".
+                _ if self.name == "Restarts" => { (text.split(" (").next().unwrap_or(text)) }
+                _ if text == "<none>" => { span.muted { "–" } }
+                _ if text.len() > 48 => { div.long { (text) } }
+                _ => { (text) }
+            }
+        }
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum SortKey {
+    Number(i128),
+    /// With its numbers padded, so that `web-9` comes before `web-10`.
+    Text(Vec<u8>),
+}
+
+impl SortKey {
+    fn of(text: &str) -> SortKey {
+        if text.starts_with(|first: char| first.is_ascii_digit() || first == '-')
+            && let Ok(quantity) = Quantity::parse(text.split(' ').next().unwrap_or(text))
+        {
+            return SortKey::Number(quantity.nanos());
+        }
+        let mut padded = Vec::new();
+        for run in text.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()) {
+            if run[0].is_ascii_digit() {
+                padded.resize(padded.len() + 10_usize.saturating_sub(run.len()), b'0');
+            }
+            padded.extend_from_slice(run);
+        }
+        SortKey::Text(padded)
+    }
+}
+
+fn columns<'a>(view: &View<'_>, resource: &Resource, listing: &'a Listing) -> Vec<Column<'a>> {
+    let mut columns = vec![Column { name: "Name", source: Source::Name }];
+    if resource.is_namespaced && view.namespace.is_empty() {
+        columns.push(Column { name: "Namespace", source: Source::Namespace });
+    }
+    for (index, column) in listing.columns.iter().enumerate() {
+        let source = match column.name.as_str() {
+            "Name" if index == 0 || resource.kind == "Event" => continue,
+            name if column.is_wide && name != "Node" && view.location.get("wide").is_empty() => continue,
+            "Age" => Source::Age,
+            "Last Seen" if resource.kind == "Event" => Source::LastSeen,
+            _ => Source::Cell(index),
+        };
+        columns.push(Column { name: &column.name, source });
+    }
+    columns
+}
+
+pub fn table(view: &View<'_>, resource: &Resource) -> Page {
+    let listing = view.list(&resource.id, view.namespace);
+    let columns = columns(view, resource, &listing);
+    let search = view.search();
+    let mut rows: Vec<_> = listing.entries.iter().filter(|entry| entry.matches(&search)).collect();
+    let sorted_by = match view.location.get("sort") {
+        "" if resource.kind == "Event" => "Last Seen",
+        chosen => chosen,
+    };
+    if let Some(column) = columns.iter().find(|column| column.name == sorted_by) {
+        rows.stable_sort_by_cached_key(|entry| column.sort_key(entry));
+    }
+    if view.location.get("order") == "descending" {
+        rows.reverse();
+    }
+    let (shown, pager) = widgets::paginate(view, &rows, ROWS_PER_PAGE);
+    let title = resource.title();
+    let tools = html! {
+        span #count .muted { @if !search.is_empty() { (rows.len()) " of " } (widgets::count(listing.entries.len(), "object")) }
+        @if listing.columns.iter().any(|column| column.is_wide) { (widgets::checkbox(view, "wide", "All columns")) }
+        (widgets::search_box(view, "Search names, labels, columns"))
+    };
+    let content = html! {
+        (widgets::listing_notice(&listing))
+        @if !shown.is_empty() {
+            div #table .card.scroll {
+                table {
+                    thead { tr { @for column in &columns { (heading(view, column.name, sorted_by)) } } }
+                    tbody {
+                        @for entry in shown {
+                            tr id={ (entry.namespace) "/" (entry.name) } {
+                                @for column in &columns { td { (column.cell(view, resource, entry)) } }
+                            }
+                        }
+                    }
+                }
+            }
+        } @else if !listing.entries.is_empty() {
+            (widgets::empty("Nothing matches", "Try fewer words, or a label such as app=web."))
+        } @else if listing.is_complete() {
+            @let scope = if resource.is_namespaced && !view.namespace.is_empty() { view.namespace } else { "the cluster" };
+            (widgets::empty(&format!("No {title} in {scope}"), "New ones appear here as they are created."))
+        }
+        (pager)
+    };
+    Page::new(&title, tools, content)
+}
+
+fn heading(view: &View<'_>, name: &str, sorted_by: &str) -> Markup {
+    let order = if view.location.get("order") == "descending" { "descending" } else { "ascending" };
+    let order = (name == sorted_by).then_some(order);
+    let next_order = if order == Some("ascending") { "descending" } else { "" };
+    let link = view.location.with("sort", name).with("order", next_order).with("page", "");
+    html! { th aria-sort=[order] { a href=(link) { (name) } } }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_and_quantities_sort_by_value() {
+        for [less, more] in
+            [["web-9", "web-10"], ["512Mi", "1Gi"], ["9 (1m ago)", "10"], ["10.0.0.9", "10.0.0.10"]]
+        {
+            assert!(SortKey::of(less) < SortKey::of(more), "{less} {more}");
+        }
+    }
+}

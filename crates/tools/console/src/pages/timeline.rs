@@ -1,0 +1,239 @@
+//! Who changed what and when, beside the events that followed.
+//!
+//! The server keeps a history for each object, so the cluster's is put together from the most recently changed ones.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use api_machinery::value_ext::ValueExt;
+use maud::{Markup, html};
+use small_code::StableSort;
+use why::history::is_component;
+
+use super::Page;
+use crate::actions::{self, Action};
+use crate::api::Unavailable;
+use crate::cluster::discovery::{Catalog, ObjectRef, WORKLOADS};
+use crate::cluster::entry::{Entry, Health};
+use crate::cluster::history::{self, Change, Changes};
+use crate::cluster::lookups::Loaded;
+use crate::view::View;
+use crate::widgets;
+
+/// With the workloads, what the timeline covers unless a kind is chosen.
+const COMMON_KINDS: [&str; 9] = [
+    "services",
+    "ingresses.networking.k8s.io",
+    "networkpolicies.networking.k8s.io",
+    "horizontalpodautoscalers.autoscaling",
+    "configmaps",
+    "secrets",
+    "persistentvolumeclaims",
+    "nodes",
+    "namespaces",
+];
+const MAX_OBJECTS: usize = 60;
+const CHANGES_PER_PAGE: usize = 25;
+const EVENTS_PER_CHANGE: usize = 3;
+const MAX_EVENTS_ALONE: usize = 50;
+/// How long after a change an event is shown beside it.
+const AFTERMATH_SECONDS: i64 = 600;
+
+type History = Loaded<Option<Changes>>;
+
+pub fn page(view: &View<'_>, catalog: &Catalog) -> Page {
+    let kind = view.location.get("kind");
+    let tools = html! {
+        (widgets::checkbox(view, "controllers", "Include controllers"))
+        select data-parameter="kind" aria-label="Kind" {
+            (widgets::option("", "Common kinds", kind))
+            @for resource in catalog.resources.iter().filter(|resource| resource.supports("watch")) {
+                (widgets::option(&resource.id, &resource.id, kind))
+            }
+        }
+        (widgets::search_box(view, "Search objects"))
+    };
+    let events = view.list("events", view.namespace);
+    let content = html! { (changes_and_events(view, &recent_histories(view, catalog), &events.entries)) (widgets::listing_notice(&events)) };
+    Page::new("Timeline", tools, content)
+}
+
+fn recent_histories(view: &View<'_>, catalog: &Catalog) -> Vec<History> {
+    let search = view.search();
+    let resources = catalog.resources.iter().filter(|resource| match view.location.get("kind") {
+        "" if !resource.is_namespaced && !view.namespace.is_empty() => false,
+        "" => WORKLOADS.iter().chain(&COMMON_KINDS).any(|id| *id == resource.id),
+        kind => resource.id == kind,
+    });
+    let mut objects = Vec::new();
+    let mut collections = Vec::new();
+    for resource in resources {
+        let listing = view.list(&resource.id, view.namespace);
+        collections.push((resource, listing.entries.len() as u64));
+        let matching = listing.entries.into_iter().filter(|entry| entry.name.contains(&search));
+        objects.extend(matching.map(|entry| (resource, entry)));
+    }
+    objects.stable_sort_by_key(|(_, entry)| Reverse((entry.changed, entry.version)));
+    let mut histories = Vec::new();
+    for (resource, entry) in objects.iter().take(MAX_OBJECTS) {
+        let path = ObjectRef::new(resource, &entry.namespace, &entry.name).path();
+        histories.push(view.track(history::read(view.cluster, resource, path, entry.version)));
+        // A server without a history has none of any object.
+        if histories[0].as_ref().is_ok_and(|first| first.is_none()) {
+            return histories;
+        }
+    }
+    for (resource, count) in collections {
+        let path = resource.collection_path(view.namespace);
+        histories.push(view.track(history::read(view.cluster, resource, path, count)));
+    }
+    histories
+}
+
+pub fn of_object(view: &View<'_>, target: &ObjectRef) -> Markup {
+    let history =
+        view.track(history::read(view.cluster, &target.resource, target.path(), view.version_of(target)));
+    let mut events = view.list("events", &target.namespace);
+    let family = Family::of(view, target);
+    events.entries.retain(|event| family.is_subject_of(event));
+    html! {
+        div.tools { (widgets::checkbox(view, "controllers", "Include controllers")) }
+        (changes_and_events(view, &[history], &events.entries))
+        (widgets::listing_notice(&events))
+    }
+}
+
+/// An object and, if it is a workload, what it created. Those are known by their names, since they may be gone.
+struct Family<'a> {
+    target: &'a ObjectRef,
+    is_workload: bool,
+    /// Other workloads whose names begin with this one's, such as `web-cache` beside `web`.
+    lookalikes: Vec<Arc<Entry>>,
+}
+
+fn is_named_after(name: &str, parent: &str) -> bool {
+    name.strip_prefix(parent).is_some_and(|suffix| suffix.starts_with('-'))
+}
+
+impl<'a> Family<'a> {
+    fn of(view: &View<'_>, target: &'a ObjectRef) -> Family<'a> {
+        let is_workload = WORKLOADS.contains(&target.resource.id.as_str());
+        let workloads =
+            WORKLOADS.iter().filter(|_| is_workload).flat_map(|id| view.list(id, &target.namespace).entries);
+        let lookalikes = workloads
+            .filter(|other| other.owner_uids.is_empty() && is_named_after(&other.name, &target.name));
+        Family { target, is_workload, lookalikes: lookalikes.collect() }
+    }
+
+    fn is_subject_of(&self, event: &Entry) -> bool {
+        let ObjectRef { resource, namespace, name } = self.target;
+        let subject = &event.refers_to;
+        if resource.is_namespaced && event.namespace != *namespace {
+            return false;
+        }
+        if subject == name {
+            return event.object().str_at("/involvedObject/kind") == resource.kind;
+        }
+        self.is_workload
+            && is_named_after(subject, name)
+            && !self
+                .lookalikes
+                .iter()
+                .any(|other| *subject == other.name || is_named_after(subject, &other.name))
+    }
+}
+
+fn changes_and_events(view: &View<'_>, histories: &[History], events: &[Arc<Entry>]) -> Markup {
+    let recorded: Vec<&Changes> =
+        histories.iter().flatten().filter_map(|history| history.as_ref().as_ref()).collect();
+    let problems: Vec<&Unavailable> = histories.iter().filter_map(|history| history.as_ref().err()).collect();
+    if recorded.is_empty() {
+        return html! {
+            @if let Some(problem) = problems.first().filter(|_| problems.len() == histories.len()) {
+                (widgets::unavailable(problem))
+            } @else {
+                p.notice.neutral { "This server keeps no history of changes; a Skiff server does. These are the recent events." }
+            }
+            @if !events.is_empty() { (widgets::card("Events", widgets::event_list(view, events.iter().collect(), MAX_EVENTS_ALONE))) }
+        };
+    }
+    let search = view.search();
+    let includes_controllers = !view.location.get("controllers").is_empty();
+    let mut changes: Vec<&Change> = recorded.iter().flat_map(|history| &history.changes).collect();
+    changes.retain(|change| {
+        (includes_controllers || !is_component(&change.user)) && change.target.name.contains(&search)
+    });
+    changes.stable_sort_by_key(|change| Reverse(change.revision));
+    changes.dedup_by_key(|change| change.revision);
+    let (shown, pager) = widgets::paginate(view, &changes, CHANGES_PER_PAGE);
+    let failures = problems.into_iter().filter(|problem| **problem != Unavailable::Loading);
+    html! {
+        @if recorded.iter().any(|history| history.may_have_gaps) {
+            p.notice.neutral { "Changes may be missing: each server shows only the writes that it served and could record." }
+        }
+        @if shown.is_empty() && !view.is_loading() {
+            (widgets::empty("No recorded changes", "Changes by controllers and nodes are hidden unless you include them."))
+        }
+        ol #changes {
+            @for change in shown {
+                @let successor = changes.iter().rfind(|later| later.revision > change.revision && is_same_object(later, change));
+                (row(view, change, successor.copied(), events))
+            }
+        }
+        (pager)
+        (widgets::unseen_note(&failures.map(ToString::to_string).collect::<Vec<_>>()))
+    }
+}
+
+fn is_same_object(one: &Change, other: &Change) -> bool {
+    one.target.name == other.target.name && one.target.path() == other.target.path()
+}
+
+fn row(view: &View<'_>, change: &Change, successor: Option<&Change>, events: &[Arc<Entry>]) -> Markup {
+    let target = &change.target;
+    let end = successor.map_or(i64::MAX, |later| later.time).min(change.time + AFTERMATH_SECONDS);
+    let family = Family::of(view, target);
+    let mut followed: Vec<&Arc<Entry>> = events
+        .iter()
+        .filter(|event| (change.time..end).contains(&event.created) && family.is_subject_of(event))
+        .collect();
+    let total = followed.len();
+    // Warnings are what the reader is after.
+    followed.stable_sort_by_key(|event| (event.state.health, Reverse(event.version)));
+    followed.truncate(EVENTS_PER_CHANGE);
+    let health = followed.first().map_or(Health::Neutral, |event| event.state.health);
+    let exists = || view.list(&target.resource.id, &target.namespace).find(&target.name).is_some();
+    let undo = match change.verb {
+        "updated" => Some(Action::Revert),
+        "deleted" if !exists() => Some(Action::Recreate),
+        _ => None,
+    };
+    html! {
+        li.change.card.(health) id={ "change-" (change.revision) } {
+            div {
+                div.line {
+                    span {
+                        strong { (change.user) } " " (change.verb) " "
+                        a data-row href=(view.link_to(target)) { (target.resource.kind) " " (target.name) }
+                    }
+                    @if let Some(undo) = undo { span.end { (actions::button(view, undo, target, &change.revision.to_string())) } }
+                }
+                p.muted {
+                    (widgets::time_ago(view, change.time))
+                    @if !target.namespace.is_empty() { " · in " (target.namespace) }
+                    @if !change.manager.is_empty() { " · with " (change.manager) }
+                    " · revision " (change.revision)
+                }
+                (widgets::diff(&change.fields))
+                (widgets::remainder(change.omitted_fields, 0))
+            }
+            @if total > 0 {
+                div.aftermath {
+                    p.label { "What followed" }
+                    (widgets::event_list(view, followed, EVENTS_PER_CHANGE))
+                    (widgets::remainder(total, EVENTS_PER_CHANGE))
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! What one rendering of a page reads: its URL, and the caches.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_machinery::table::human_duration;
+use http::Method;
+use serde_json::{Value, json};
+
+use crate::api::{self, Unavailable};
+use crate::cluster::Cluster;
+use crate::cluster::discovery::{ObjectRef, Resource};
+use crate::cluster::lookups::{Freshness, Loaded};
+use crate::cluster::watches::Listing;
+use crate::location::Location;
+
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub struct View<'a> {
+    pub cluster: &'a Arc<Cluster>,
+    pub location: &'a Location,
+    /// The namespace filter; empty for all.
+    pub namespace: &'a str,
+    /// Whether the user may not list the pods of all namespaces.
+    pub is_restricted: bool,
+    /// Unix seconds.
+    pub now: i64,
+    is_loading: Cell<bool>,
+}
+
+impl<'a> View<'a> {
+    pub fn new(cluster: &'a Arc<Cluster>, location: &'a Location) -> View<'a> {
+        let is_restricted = cluster.list("pods", "").is_forbidden();
+        let namespace = match location.get("ns") {
+            "" if is_restricted => &cluster.session.namespace,
+            chosen => chosen,
+        };
+        let now = cluster.clock.now().as_second();
+        View { cluster, location, namespace, is_restricted, now, is_loading: Cell::new(false) }
+    }
+
+    /// Whether the page read something that has not arrived yet.
+    pub fn is_loading(&self) -> bool {
+        self.is_loading.get()
+    }
+
+    fn note_problem(&self, problem: Option<&Unavailable>) {
+        if problem == Some(&Unavailable::Loading) {
+            self.is_loading.set(true);
+        }
+    }
+
+    /// Counts a lookup towards [`View::is_loading`].
+    pub fn track<T>(&self, loaded: Loaded<T>) -> Loaded<T> {
+        self.note_problem(loaded.as_ref().err());
+        loaded
+    }
+
+    pub fn list(&self, resource_id: &str, namespace: &str) -> Listing {
+        let listing = self.cluster.list(resource_id, namespace);
+        self.note_problem(listing.problem.as_ref());
+        listing
+    }
+
+    /// A document that cannot be watched.
+    pub fn poll(&self, path: &str) -> Loaded<Value> {
+        let client = self.cluster.session.client.clone();
+        let url = path.to_owned();
+        self.track(
+            self.cluster.lookups.get(
+                path,
+                Freshness::seconds(10),
+                async move { api::get(&client, &url).await },
+            ),
+        )
+    }
+
+    /// Changes with the object; or with time, for a user who may not list it.
+    pub fn version_of(&self, target: &ObjectRef) -> u64 {
+        let listing = self.list(&target.resource.id, &target.namespace);
+        listing.find(&target.name).map_or(self.now.unsigned_abs() / 5, |entry| entry.version)
+    }
+
+    /// A whole object. A Secret's values are dropped before it is cached, so no page can show them.
+    pub fn object(&self, target: &ObjectRef) -> Loaded<Value> {
+        let client = self.cluster.session.client.clone();
+        let freshness = Freshness::seconds(10).or_change_of(self.version_of(target));
+        let target = target.clone();
+        self.track(self.cluster.lookups.get(&format!("object {}", target.path()), freshness, async move {
+            let mut object = api::get(&client, &target.path()).await?;
+            api::strip_managed_fields(&mut object);
+            if target.is_secret() && object.is_object() {
+                let secret_type = object["type"].take();
+                object = why::history::redact(&object);
+                object["type"] = secret_type;
+            }
+            Ok(object)
+        }))
+    }
+
+    /// The server's version, or why it does not respond right now.
+    pub fn server_version(&self) -> Result<Value, Unavailable> {
+        let client = self.cluster.session.client.clone();
+        // A failure is this lookup's value, so that it replaces the last success.
+        let outcome = self.cluster.lookups.get("ping", Freshness::seconds(2), async move {
+            let response = tokio::time::timeout(PING_TIMEOUT, api::get(&client, "/version")).await;
+            Ok(response.unwrap_or_else(|elapsed| Err(elapsed.into())))
+        });
+        Arc::unwrap_or_clone(self.track(outcome)?)
+    }
+
+    /// Creates a review, which stores nothing.
+    pub fn review(&self, group: &str, kind: &str, spec: Option<Value>) -> Loaded<Value> {
+        let client = self.cluster.session.client.clone();
+        let path = format!("/apis/{group}/v1/{}s", kind.to_lowercase());
+        let mut review = json!({"apiVersion": format!("{group}/v1"), "kind": kind});
+        if let Some(spec) = spec {
+            review["spec"] = spec;
+        }
+        self.track(self.cluster.lookups.get(&review.to_string(), Freshness::seconds(30), async move {
+            api::write(&client, Method::POST, &path, &review).await
+        }))
+    }
+
+    /// Whether the server has confirmed that the user may do this.
+    pub fn is_allowed(&self, verb: &str, target: &ObjectRef, subresource: &str) -> bool {
+        let Resource { group, plural, id, .. } = &*target.resource;
+        // Requests for a Namespace are authorized as requests in it.
+        let namespace = if id == "namespaces" { &target.name } else { &target.namespace };
+        let spec = json!({"resourceAttributes": {
+            "verb": verb, "group": group, "resource": plural, "subresource": subresource,
+            "namespace": namespace, "name": target.name,
+        }});
+        let review = self.review("authorization.k8s.io", "SelfSubjectAccessReview", Some(spec));
+        review.is_ok_and(|review| review["status"]["allowed"] == true)
+    }
+
+    /// Another page, with the same namespace filter.
+    pub fn link(&self, segments: &[&str]) -> Location {
+        Location::new(segments).with("ns", self.location.get("ns"))
+    }
+
+    pub fn object_link(&self, resource_id: &str, namespace: &str, name: &str) -> Location {
+        self.link(&["resources", resource_id, namespace, name])
+    }
+
+    pub fn link_to(&self, target: &ObjectRef) -> Location {
+        self.object_link(&target.resource.id, &target.namespace, &target.name)
+    }
+
+    /// The search words, in lowercase.
+    pub fn search(&self) -> String {
+        self.location.get("q").to_lowercase()
+    }
+
+    pub fn age(&self, time: i64) -> String {
+        if time == 0 { "–".to_owned() } else { human_duration((self.now - time).max(0)) }
+    }
+}

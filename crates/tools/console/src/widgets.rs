@@ -1,0 +1,261 @@
+//! Markup that several pages share. `html!` escapes every value, and nothing in this crate bypasses that.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use api_machinery::value_ext::ValueExt;
+use maud::{Markup, Render, html};
+use serde_json::Value;
+use small_code::StableSort;
+use why::Cause;
+use why::history::FieldChange;
+
+use crate::api::Unavailable;
+use crate::cluster::discovery::ObjectRef;
+use crate::cluster::entry::{Entry, Health, State, abbreviate};
+use crate::cluster::watches::Listing;
+use crate::view::View;
+
+const MAX_CAUSES: usize = 8;
+const MAX_NAMED_OBJECTS: usize = 3;
+const MAX_POD_SQUARES: usize = 40;
+
+/// As a CSS class.
+impl Render for Health {
+    fn render_to(&self, out: &mut String) {
+        out.push_str(match self {
+            Health::Broken => "broken",
+            Health::Changing => "changing",
+            Health::Healthy => "healthy",
+            Health::Neutral => "neutral",
+        });
+    }
+}
+
+impl Render for State {
+    fn render(&self) -> Markup {
+        html! { @if !self.text.is_empty() { span.state.(self.health) { (self.text) } } }
+    }
+}
+
+pub fn card(title: &str, content: Markup) -> Markup {
+    html! { section.card { h2 { (title) } (content) } }
+}
+
+pub fn empty(title: &str, advice: &str) -> Markup {
+    html! { div.empty { strong { (title) } p { (advice) } } }
+}
+
+pub fn unavailable(problem: &Unavailable) -> Markup {
+    match problem {
+        Unavailable::Loading => html! { p.loading { "Loading…" } },
+        Unavailable::Refused { code: 403, message } => {
+            empty("You do not have access", &format!("{message}. An administrator can grant it with a role."))
+        }
+        Unavailable::Refused { code: 404, message } => empty("Not found", message),
+        other => empty("Not available", &format!("{other}. The console keeps trying.")),
+    }
+}
+
+/// Says why a listing is not the whole truth, if it is not.
+pub fn listing_notice(listing: &Listing) -> Markup {
+    html! {
+        @if let Some(problem) = &listing.problem {
+            // The banner of the page covers stale entries.
+            @if listing.entries.is_empty() || !problem.is_outage() { (unavailable(problem)) }
+        }
+        @if listing.is_truncated {
+            p.notice { "There are more objects than the console keeps in memory. Choose a namespace to see the others." }
+        }
+    }
+}
+
+/// Counts what a list of `total` items leaves out after `shown`.
+pub fn remainder(total: usize, shown: usize) -> Markup {
+    html! { @if total > shown { span.more { " and " (total - shown) " more" } } }
+}
+
+pub fn count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+pub fn search_box(view: &View<'_>, label: &str) -> Markup {
+    html! {
+        input #search type="search" data-parameter="q" value=(view.location.get("q")) placeholder=(label)
+            aria-label=(label) maxlength="200" autocomplete="off";
+    }
+}
+
+pub fn checkbox(view: &View<'_>, parameter: &str, label: &str) -> Markup {
+    let is_checked = !view.location.get(parameter).is_empty();
+    html! { label.check { input type="checkbox" data-parameter=(parameter) checked[is_checked]; (label) } }
+}
+
+/// The items of the current page, and the links to the others.
+pub fn paginate<'a, T>(view: &View<'_>, items: &'a [T], size: usize) -> (&'a [T], Markup) {
+    let pages = items.len().div_ceil(size).max(1);
+    let page = view.location.get("page").parse().unwrap_or(1).clamp(1, pages);
+    (&items[(page - 1) * size..items.len().min(page * size)], pager(view, page, pages))
+}
+
+fn pager(view: &View<'_>, page: usize, pages: usize) -> Markup {
+    let link = |page: usize| view.location.with("page", &page.to_string());
+    html! {
+        @if pages > 1 {
+            nav.pager aria-label="Pages" {
+                @if page > 1 { a.button href=(link(page - 1)) { "Previous" } }
+                span { "Page " (page) " of " (pages) }
+                @if page < pages { a.button href=(link(page + 1)) { "Next" } }
+            }
+        }
+    }
+}
+
+pub fn table(label: &str, headings: &[&str], rows: Markup) -> Markup {
+    html! {
+        div.scroll tabindex="0" role="group" aria-label=(label) {
+            table { thead { tr { @for heading in headings { th { (heading) } } } } tbody { (rows) } }
+        }
+    }
+}
+
+pub fn time_ago(view: &View<'_>, time: i64) -> Markup {
+    let exact = jiff::Timestamp::from_second(time).unwrap_or_default().to_string();
+    html! { @if time == 0 { "–" } @else { time datetime=(exact) title=(exact) { (view.age(time)) " ago" } } }
+}
+
+/// A link to an object that is named by its kind; plain text if the cluster has no such kind.
+pub fn kind_link(view: &View<'_>, api_version: &str, kind: &str, namespace: &str, name: &str) -> Markup {
+    let resource =
+        view.cluster.catalog().ok().and_then(|catalog| catalog.find_kind(api_version, kind).cloned());
+    html! {
+        @match resource {
+            Some(resource) => { a href=(view.link_to(&ObjectRef::new(&resource, namespace, name))) { (kind) " " (name) } }
+            None => { (kind) " " (name) }
+        }
+    }
+}
+
+/// A link to the object of an owner reference or an Event.
+pub fn reference_link(view: &View<'_>, reference: &Value, namespace: &str) -> Markup {
+    let field = |name: &str| reference.str_field(name);
+    kind_link(view, field("apiVersion"), field("kind"), namespace, field("name"))
+}
+
+/// One square for each pod, the least healthy first. Tables reach the same pods by keyboard.
+pub fn pod_squares(view: &View<'_>, pods: &[&Entry]) -> Markup {
+    let mut pods = pods.to_vec();
+    pods.stable_sort_by_key(|pod| pod.state.health);
+    html! {
+        div.pods {
+            @for pod in pods.iter().take(MAX_POD_SQUARES) {
+                a.pod.(pod.state.health) id={ "pod-" (pod.uid) } tabindex="-1" title={ (pod.name) ": " (pod.state.text) }
+                    href=(view.object_link("pods", &pod.namespace, &pod.name)) {}
+            }
+            (remainder(pods.len(), MAX_POD_SQUARES))
+        }
+    }
+}
+
+pub fn cause_tree(view: &View<'_>, namespace: &str, causes: &[Cause]) -> Markup {
+    // Causes name an object as `Kind name` or `Kind namespace/name`.
+    let link = |label: &str| {
+        let (kind, name) = label.split_once(' ').unwrap_or(("", label));
+        let (namespace, name) = name.split_once('/').unwrap_or((namespace, name));
+        kind_link(view, "", kind, namespace, name)
+    };
+    html! {
+        ul.causes {
+            @for cause in causes.iter().take(MAX_CAUSES) {
+                li {
+                    @if !cause.objects.is_empty() {
+                        span.subjects {
+                            @for (index, label) in cause.objects.iter().take(MAX_NAMED_OBJECTS).enumerate() {
+                                @if index > 0 { ", " }
+                                (link(label))
+                            }
+                            (remainder(cause.objects.len(), MAX_NAMED_OBJECTS)) ": "
+                        }
+                    }
+                    (cause.what)
+                    @if !cause.because.is_empty() { (cause_tree(view, namespace, &cause.because)) }
+                    @if let Some(fix) = &cause.fix { p.remedy { strong { "Remedy" } " " (fix) } }
+                }
+            }
+        }
+        (remainder(causes.len(), MAX_CAUSES))
+    }
+}
+
+/// What an explanation could not take into account.
+pub fn unseen_note(unseen: &[String]) -> Markup {
+    html! {
+        @if !unseen.is_empty() {
+            details.unseen {
+                summary { "Not everything was read, so this may be incomplete" }
+                ul { @for what in unseen { li { (what) } } }
+            }
+        }
+    }
+}
+
+/// The newest `limit` events.
+pub fn event_list(view: &View<'_>, mut events: Vec<&Arc<Entry>>, limit: usize) -> Markup {
+    events.stable_sort_by_key(|event| Reverse((event.changed, event.version)));
+    html! {
+        ul.events {
+            @for entry in events.iter().take(limit) {
+                @let event = entry.object();
+                li {
+                    div.line {
+                        (entry.state)
+                        (reference_link(view, &event["involvedObject"], &entry.namespace))
+                        @if let Some(repeats @ 2..) = event["count"].as_i64() { span.muted { "×" (repeats) } }
+                        (time_ago(view, entry.changed))
+                    }
+                    p { (abbreviate(&event["message"], 1024)) }
+                }
+            }
+        }
+        (remainder(events.len(), limit))
+    }
+}
+
+pub fn diff(fields: &[FieldChange]) -> Markup {
+    html! {
+        @for field in fields {
+            div.diff {
+                div.path { (field.path) }
+                @if let Some(before) = &field.before { del { (abbreviate(before, usize::MAX)) } }
+                @if let Some(after) = &field.after { ins { (abbreviate(after, usize::MAX)) } }
+            }
+        }
+    }
+}
+
+pub fn format_cores(cores: f32) -> String {
+    match cores {
+        0.0 => "0".to_owned(),
+        ..0.01 => format!("{:.1}m", cores * 1000.0),
+        ..1.0 => format!("{:.0}m", cores * 1000.0),
+        _ => format!("{cores:.1} cores"),
+    }
+}
+
+pub fn format_bytes(bytes: f32) -> String {
+    match bytes / 1_048_576.0 {
+        0.0 => "0".to_owned(),
+        mebibytes @ ..10.0 => format!("{mebibytes:.1} MiB"),
+        mebibytes @ ..1024.0 => format!("{mebibytes:.0} MiB"),
+        mebibytes => format!("{:.1} GiB", mebibytes / 1024.0),
+    }
+}
+
+pub fn option(value: &str, label: &str, chosen: &str) -> Markup {
+    html! { option value=(value) selected[value == chosen] { (label) } }
+}
+
+/// A row of a `dl.facts`.
+pub fn fact(name: &str, value: &dyn Render) -> Markup {
+    html! { div { dt { (name) } dd { (value.render()) } } }
+}

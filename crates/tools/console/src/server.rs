@@ -29,7 +29,7 @@ const MAX_HEADER_BYTES: usize = 64 << 10;
 const MAX_BODY_BYTES: usize = 8 << 20;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the first frame waits for data, so that quick responses cause no flicker.
-const FIRST_FRAME_PATIENCE: Duration = Duration::from_millis(300);
+const FIRST_FRAME_PATIENCE: Duration = Duration::from_millis(200);
 const MIN_FRAME_INTERVAL: Duration = Duration::from_millis(200);
 /// Ages advance, and lookups expire, without any change.
 const MAX_FRAME_INTERVAL: Duration = Duration::from_secs(1);
@@ -176,8 +176,9 @@ impl LivePage {
                 self.pause = FIRST_FRAME_PATIENCE / 10;
                 continue;
             }
-            // However busy the cluster is, a page takes about a tenth of a core.
-            self.pause = MIN_FRAME_INTERVAL.max(started.elapsed() * 10);
+            // However busy the cluster is, a page that has loaded takes about a tenth of a core.
+            let idle_factor = if view.is_loading() { 2 } else { 10 };
+            self.pause = MIN_FRAME_INTERVAL.max(started.elapsed() * idle_factor);
             let frame = Bytes::from(format!("{}\n", json!({"title": page.title, "html": page.body.0})));
             if frame != self.last_frame {
                 self.last_frame = frame.clone();

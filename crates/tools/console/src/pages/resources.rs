@@ -38,6 +38,8 @@ pub fn index(view: &View<'_>, catalog: &Catalog) -> Page {
 #[derive(Clone, Copy)]
 enum Source {
     Name,
+    /// Stands in for an Event's name, which says nothing.
+    Reason,
     Namespace,
     Age,
     LastSeen,
@@ -53,6 +55,8 @@ impl Column<'_> {
     fn text<'a>(&self, entry: &'a Entry) -> &'a str {
         match self.source {
             Source::Name => &entry.name,
+            Source::Reason if entry.state.text.is_empty() => &entry.name,
+            Source::Reason => &entry.state.text,
             Source::Namespace => &entry.namespace,
             Source::Cell(index) => entry.cells.get(index).map_or("", String::as_str),
             Source::Age | Source::LastSeen => "",
@@ -72,7 +76,7 @@ impl Column<'_> {
         let State { health, text: state } = &entry.state;
         html! {
             @match self.source {
-                Source::Name => {
+                Source::Name | Source::Reason => {
                     @if !state.is_empty() { span.dot.(health) role="img" aria-label=(state) title=(state) {} }
                     a data-row href=(view.object_link(&resource.id, &entry.namespace, &entry.name)) { (text) }
                 }
@@ -115,13 +119,16 @@ impl SortKey {
 }
 
 fn columns<'a>(view: &View<'_>, resource: &Resource, listing: &'a Listing) -> Vec<Column<'a>> {
-    let mut columns = vec![Column { name: "Name", source: Source::Name }];
+    let mut columns = vec![match resource.id.as_str() {
+        "events" => Column { name: "Reason", source: Source::Reason },
+        _ => Column { name: "Name", source: Source::Name },
+    }];
     if resource.is_namespaced && view.namespace.is_empty() {
         columns.push(Column { name: "Namespace", source: Source::Namespace });
     }
     for (index, column) in listing.columns.iter().enumerate() {
         let source = match column.name.as_str() {
-            "Name" if index == 0 || resource.kind == "Event" => continue,
+            name if name == columns[0].name && (index == 0 || resource.kind == "Event") => continue,
             name if column.is_wide && name != "Node" && view.location.get("wide").is_empty() => continue,
             "Age" => Source::Age,
             "Last Seen" if resource.kind == "Event" => Source::LastSeen,

@@ -43,19 +43,32 @@ type History = Loaded<Option<Changes>>;
 
 pub fn page(view: &View<'_>, catalog: &Catalog) -> Page {
     let kind = view.location.get("kind");
+    let histories = recent_histories(view, catalog);
     let tools = html! {
-        (widgets::checkbox(view, "controllers", "Include controllers"))
-        select data-parameter="kind" aria-label="Kind" {
-            (widgets::option("", "Common kinds", kind))
-            @for resource in catalog.resources.iter().filter(|resource| resource.supports("watch")) {
-                (widgets::option(&resource.id, &resource.id, kind))
+        @if !kind.is_empty() || !lacks_history(&histories) {
+            (widgets::checkbox(view, "controllers", "Include controllers"))
+            select data-parameter="kind" aria-label="Kind" {
+                (widgets::option("", "Common kinds", kind))
+                @for resource in catalog.resources.iter().filter(|resource| resource.supports("watch")) {
+                    (widgets::option(&resource.id, &resource.id, kind))
+                }
             }
         }
         (widgets::search_box(view, "Search objects"))
     };
-    let events = view.list("events", view.namespace);
-    let content = html! { (changes_and_events(view, &recent_histories(view, catalog), &events.entries)) (widgets::listing_notice(&events)) };
+    let search = view.search();
+    let mut events = view.list("events", view.namespace);
+    events.entries.retain(|event| event.refers_to.contains(&search));
+    let content = html! {
+        (changes_and_events(view, &histories, &events.entries))
+        (widgets::listing_notice(&events))
+    };
     Page::new("Timeline", tools, content)
+}
+
+/// A server without a history of one object has none of any.
+fn lacks_history(histories: &[History]) -> bool {
+    matches!(histories.first(), Some(Ok(first)) if first.is_none())
 }
 
 fn recent_histories(view: &View<'_>, catalog: &Catalog) -> Vec<History> {
@@ -78,8 +91,7 @@ fn recent_histories(view: &View<'_>, catalog: &Catalog) -> Vec<History> {
     for (resource, entry) in objects.iter().take(MAX_OBJECTS) {
         let path = ObjectRef::new(resource, &entry.namespace, &entry.name).path();
         histories.push(view.track(history::read(view.cluster, resource, path, entry.version)));
-        // A server without a history has none of any object.
-        if histories[0].as_ref().is_ok_and(|first| first.is_none()) {
+        if lacks_history(&histories) {
             return histories;
         }
     }
@@ -97,7 +109,9 @@ pub fn of_object(view: &View<'_>, target: &ObjectRef) -> Markup {
     let family = Family::of(view, target);
     events.entries.retain(|event| family.is_subject_of(event));
     html! {
-        div.tools { (widgets::checkbox(view, "controllers", "Include controllers")) }
+        @if !lacks_history(std::slice::from_ref(&history)) {
+            div.tools { (widgets::checkbox(view, "controllers", "Include controllers")) }
+        }
         (changes_and_events(view, &[history], &events.entries))
         (widgets::listing_notice(&events))
     }

@@ -30,8 +30,11 @@ const browser = await require('playwright-core').chromium.launch({
 const consoles = [];
 const faults = [];
 afterEach(() => assert.deepEqual(faults.splice(0), []));
+const stopConsoles = () => consoles.forEach((child) => child.kill());
+// Hooks do not run if the set-up fails.
+process.on('exit', stopConsoles);
 after(async () => {
-  for (const child of consoles) child.kill();
+  stopConsoles();
   await browser.close();
 });
 
@@ -295,7 +298,7 @@ test('a node is cordoned, drained and uncordoned', async () => {
 
 test('a page recovers when the API server restarts', async () => {
   await visit(page, '/resources/configmaps');
-  shell('"$SKIFF" cluster kill node-1');
+  shell('"$SKIFF" cluster stop node-1');
   await see(page, '#outage', 'Disconnected');
   await see(page, 'tbody', 'settings');
   shell('"$SKIFF" cluster start node-1');

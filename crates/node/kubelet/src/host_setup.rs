@@ -45,6 +45,19 @@ pub fn check(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The host's cgroups. A node in a user namespace may have none, and then gets a hierarchy without controllers, which
+/// limits and measures nothing.
+pub(crate) fn detect_cgroups() -> std::io::Result<Hierarchy> {
+    let is_in_user_namespace = image_store::Store::uses_user_xattrs();
+    match Hierarchy::detect() {
+        Err(error) if is_in_user_namespace => {
+            tracing::warn!(%error, "the CPU and memory of pods are neither limited nor measured");
+            Ok(Hierarchy::V1([].into()))
+        }
+        detected => detected,
+    }
+}
+
 fn check_kernel_defaults(read: impl Fn(&str) -> std::io::Result<i64>) -> anyhow::Result<()> {
     let mut wrong = Vec::new();
     for (name, expected) in KERNEL_DEFAULTS {

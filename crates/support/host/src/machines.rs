@@ -35,7 +35,8 @@ pub fn command_inside<A: Into<OsString>>(
     command_line: impl IntoIterator<Item = A>,
 ) -> Command {
     let target = format!("--target={}", init.pid);
-    let options = [target.as_str(), "--wd=/"].into_iter().chain(NAMESPACE_FLAGS).chain(["--"]);
+    // Entering the mount namespace changes to its root. `--wd=/` would be the caller's root.
+    let options = [target.as_str()].into_iter().chain(NAMESPACE_FLAGS).chain(["--"]);
     Command::new("nsenter").args(options).args(command_line)
 }
 

@@ -80,7 +80,12 @@ impl Socket {
     /// Sends requests. The kernel executes them during this call.
     pub(crate) fn send(&self, requests: &[u8]) -> io::Result<()> {
         if requests.len() > SMALL_REQUEST_BYTES {
-            sockopt::set_socket_send_buffer_size_force(&self.fd, requests.len() * 2 + (1 << 16))?;
+            let size = requests.len() * 2 + (1 << 16);
+            match sockopt::set_socket_send_buffer_size_force(&self.fd, size) {
+                // The root of a user namespace gets no more than `wmem_max`.
+                Err(rustix::io::Errno::PERM) => sockopt::set_socket_send_buffer_size(&self.fd, size)?,
+                forced => forced?,
+            }
         }
         match rustix::net::send(&self.fd, requests, SendFlags::empty())? {
             sent if sent == requests.len() => Ok(()),

@@ -1,13 +1,20 @@
 //! Disables NSS plugins in static builds.
 //!
 //! The plugins that nsswitch.conf may name (containers, mDNS, a local resolver) are built for the system's libc. Loaded
-//! into a static program with another libc, they may crash it. A static build therefore uses only the hosts file and
+//! into a static program with another libc, they may crash it. A static build therefore uses only files and
 //! DNS; a dynamic build follows the system's configuration.
 
 /// To be called before the first name is resolved.
 pub fn disable_plugins() {
-    if !glibc::configure(c"hosts", c"files dns") {
-        tracing::warn!("failed to disable NSS plugins; host names are resolved as nsswitch.conf says");
+    let sources =
+        [(c"hosts", c"files dns"), (c"passwd", c"files"), (c"group", c"files"), (c"initgroups", c"files")];
+    for (database, line) in sources {
+        if !glibc::configure(database, line) {
+            tracing::warn!(
+                ?database,
+                "failed to disable NSS plugins; names are resolved as nsswitch.conf says"
+            );
+        }
     }
 }
 

@@ -138,7 +138,7 @@ impl Kubelet {
         let (health, healthy) = watch::channel(RuntimeHealth::Down("no response yet".to_owned()));
         let output = PlegOutput { health, workers: workers.clone() };
         self.spawn(pleg::run(context.clone(), runtime.clone(), output));
-        let hierarchy = Hierarchy::detect().map_err(Error::file("/proc/self/mountinfo"))?;
+        let hierarchy = crate::host_setup::detect_cgroups().map_err(Error::file("/proc/self/mountinfo"))?;
         let machine = crate::cpu_set::machine_with_online_cpus().map_err(Error::file("/proc"))?;
         let sources = crate::stats::UsageSources {
             hierarchy: hierarchy.clone(),

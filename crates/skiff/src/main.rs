@@ -45,8 +45,13 @@ fn main() -> ExitCode {
     crate::logging::init(&flags.logging, &line);
     host::memory::configure_allocator();
     host::nss::disable_plugins();
+    let is_interactive = matches!(flags.command, Command::Cluster(_) | Command::Tool(_));
     match run(flags.command) {
         Ok(()) => ExitCode::SUCCESS,
+        Err(error) if is_interactive => {
+            crate::logging::print_error(&error);
+            ExitCode::FAILURE
+        }
         Err(error) => {
             crate::logging::fatal(&sources.locate(error));
             ExitCode::FAILURE
@@ -74,10 +79,8 @@ fn run(command: Command) -> Result<()> {
         return tool.run(Flags::command(), settings::config_file::data_dir);
     }
     // These change namespaces, which must happen before any thread starts.
-    if let Command::Cluster(flags) = &command
-        && let Some(outcome) = local_cluster::commands::run_process(flags)
-    {
-        return outcome;
+    if let Command::Cluster(flags) = command {
+        return local_cluster::commands::run(flags);
     }
     if let Command::Bench(flags) = &command {
         bench::isolate(flags)?;
@@ -117,7 +120,6 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         Command::Snapshot(flags) => backup::command::run(*flags, shutdown).await,
         Command::Store(flags) => backup::repair::run(flags, shutdown).await,
         Command::Token(flags) => join::token_command::run(flags).await,
-        Command::Cluster(flags) => local_cluster::commands::run(flags, shutdown).await,
         Command::KubeApiserver(flags) => components::kube_apiserver::run(*flags, shutdown).await,
         Command::KubeScheduler(flags) => components::control_plane::kube_scheduler(*flags, shutdown).await,
         Command::CloudControllerManager(flags) => {
@@ -142,7 +144,7 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         Command::Upgrade(flags) => installer::upgrade::run(flags, cli::parse_service).await,
         Command::Stop(flags) => installer::uninstall::stop::run(flags).await,
         Command::Uninstall(flags) => installer::uninstall::run(flags).await,
-        Command::Tool(_) => unreachable!("run above"),
+        Command::Cluster(_) | Command::Tool(_) => unreachable!("run above"),
     }
 }
 

@@ -27,13 +27,16 @@ pub struct StockFlags {
     arguments: Vec<OsString>,
 }
 
-/// Runs kubectl with the admin kubeconfig, unless `KUBECONFIG` or `--kubeconfig` selects another. It never falls back
-/// to `~/.kube/config`, which may be another cluster's.
+/// Runs kubectl on this machine's server or else on a local cluster, unless `KUBECONFIG` or `--kubeconfig` selects another.
+/// It never falls back to other contexts in `~/.kube/config`.
 pub fn kubectl(flags: StockFlags, data_dir: fn() -> Result<PathBuf>) -> Result<()> {
     let program = find_program("kubectl", "install kubectl, for example Debian's kubernetes-client")?;
     let mut env = Vec::new();
     if var_os("KUBECONFIG").is_none_or(|value| value.is_empty()) && !names_kubeconfig(&flags.arguments) {
-        let path = flags.data_dir.map_or_else(data_dir, Ok)?.join(ADMIN_KUBECONFIG);
+        let path = match flags.data_dir {
+            Some(directory) => directory.join(ADMIN_KUBECONFIG),
+            None => default_kubeconfig(data_dir)?,
+        };
         // Not fatal: `kubectl help` and `kubectl version --client` need no cluster.
         if let Err(error) = File::open(&path) {
             let problem = escape(&format!("cannot read {}: {error}", path.display()));
@@ -42,6 +45,14 @@ pub fn kubectl(flags: StockFlags, data_dir: fn() -> Result<PathBuf>) -> Result<(
         env.push(("KUBECONFIG", path.into()));
     }
     Err(host::process::exec(&program, &flags.arguments, &env).into())
+}
+
+fn default_kubeconfig(data_dir: fn() -> Result<PathBuf>) -> Result<PathBuf> {
+    let of_server = data_dir().map(|directory| directory.join(ADMIN_KUBECONFIG));
+    if of_server.as_ref().is_ok_and(|path| File::open(path).is_ok()) {
+        return of_server;
+    }
+    local_cluster::selection::find_kubeconfig()?.map_or(of_server, Ok)
 }
 
 /// Runs ctr on Skiff's containerd, in the namespace of Kubernetes' containers, unless the user selects others.

@@ -101,6 +101,15 @@ pub fn fatal(error: &anyhow::Error) {
     }
 }
 
+/// Reports the failure of a command that a person typed: a sentence without time or level, unless the log is JSON.
+pub fn print_error(error: &anyhow::Error) {
+    if log_format() == LogFormat::Json {
+        return fatal(error);
+    }
+    let lines: Vec<String> = format!("{error:#}").lines().map(escape).collect();
+    eprintln!("error: {}", lines.join("\n    "));
+}
+
 /// Chooses the format for each record, since a configuration file may select it after the log was installed.
 struct SelectedFormat {
     text: Format,

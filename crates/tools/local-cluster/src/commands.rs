@@ -1,21 +1,27 @@
 //! The subcommands of `skiff cluster`.
 
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
-use clap::{Args, Subcommand};
-use tokio_util::sync::CancellationToken;
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, Subcommand, ValueEnum};
 
-use crate::create::{self, CreateFlags};
-use crate::layout::{self, Layout};
-use crate::{init, kubeconfig, load, nodes, remove, requirements, switch};
+use crate::layout::{self, DEFAULT_NAME, Layout};
+use crate::load::{self, Archive};
+use crate::options::CreateFlags;
+use crate::sudo::{self, Caller};
+use crate::{
+    context, create, egress, init, kubeconfig, membership, nodes, process, progress, remove, requirements,
+    selection, switch, switch_process, user_namespace,
+};
 
 /// Flags of `skiff cluster`.
 #[derive(Args, Clone, Debug)]
 pub struct ClusterFlags {
-    /// Name of the cluster
-    #[arg(long, global = true, env = "SKIFF_CLUSTER", default_value = "default")]
-    name: String,
+    /// Name of the cluster; defaults to "default". If there is no such cluster, commands other than create and delete use
+    /// that of the current context, or the only one
+    #[arg(long, global = true, env = "SKIFF_CLUSTER")]
+    name: Option<String>,
     /// Directory for the state of all clusters; defaults to ~/.local/share/skiff/clusters
     #[arg(long, global = true, env = "SKIFF_CLUSTERS")]
     data_dir: Option<PathBuf>,
@@ -26,15 +32,32 @@ pub struct ClusterFlags {
 #[derive(Subcommand, Clone, Debug)]
 enum ClusterCommand {
     /// Create a cluster and wait until its nodes are ready
-    Create(CreateFlags),
+    Create(Box<CreateFlags>),
     /// List clusters and their running nodes
     List,
     /// Stop a cluster and delete all of its state
-    Delete,
-    /// Import images from an archive into every node
+    Delete {
+        /// Name of the cluster
+        #[arg(value_name = "NAME")]
+        cluster: Option<String>,
+    },
+    /// Load images into every node
     LoadImage {
-        /// Image archive, as written by `docker save` or `ctr images export`
-        file: PathBuf,
+        /// An image's name in Docker or Podman; an archive, plain or compressed with gzip or zstd; or - for standard input
+        #[arg(required = true, value_name = "IMAGE")]
+        images: Vec<String>,
+    },
+    /// Show whether the cluster has network access, or switch that on or off
+    Network {
+        /// The new state
+        access: Option<Access>,
+    },
+    /// Add a node and wait until it is ready
+    AddNode,
+    /// Stop a node, and delete it with its pods and files
+    RemoveNode {
+        /// Node name
+        node: String,
     },
     /// Print the cluster's admin kubeconfig
     Kubeconfig,
@@ -77,86 +100,139 @@ struct Nodes {
     nodes: Vec<String>,
 }
 
-/// Runs the hidden commands of a switch or a node's init; `None` for the others.
-pub fn run_process(flags: &ClusterFlags) -> Option<Result<()>> {
+#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+enum Access {
+    On,
+    Off,
+}
+
+/// Runs one command. It changes namespaces, so the process must not have started a thread.
+pub fn run(flags: ClusterFlags) -> Result<()> {
     match &flags.command {
-        ClusterCommand::RunSwitch { directory } => Some(switch::run(directory)),
-        ClusterCommand::RunNode { directory, node } => Some(init::run(directory, node)),
-        _ => None,
+        ClusterCommand::RunSwitch { directory } => return switch_process::run(directory),
+        ClusterCommand::RunNode { directory, node } => return init::run(directory, node),
+        _ => requirements::ensure_system_path()?,
+    }
+    let caller = Caller::detect().filter(|caller| caller.has_clusters(flags.data_dir.as_deref()));
+    let root = layout::root(flags.data_dir)?;
+    let layout = match &flags.command {
+        ClusterCommand::List => return list(&root, caller),
+        ClusterCommand::Create(create) => return create_cluster(&root, flags.name, create),
+        // It never guesses.
+        ClusterCommand::Delete { cluster } => {
+            Layout::new(&root, cluster.as_deref().or(flags.name.as_deref()).unwrap_or(DEFAULT_NAME))?
+        }
+        _ => selection::select(&root, flags.name.as_deref())?,
+    };
+    if let Some(caller) = caller
+        && !is_own(&layout)
+    {
+        return caller.take_over();
+    }
+    requirements::check_owner(&layout)?;
+    match flags.command {
+        ClusterCommand::Delete { .. } => delete(&layout),
+        command => run_on_cluster(&layout, command),
     }
 }
 
-/// Runs one command.
-pub async fn run(flags: ClusterFlags, shutdown: CancellationToken) -> Result<()> {
-    if !matches!(
-        flags.command,
-        ClusterCommand::List
-            | ClusterCommand::Kubeconfig
-            | ClusterCommand::Kubectl { .. }
-            | ClusterCommand::Delete
-    ) {
-        requirements::check_privileges()?;
+fn is_own(layout: &Layout) -> bool {
+    layout.directory.metadata().is_ok_and(|found| found.uid() == nix::unistd::geteuid().as_raw())
+}
+
+fn create_cluster(root: &Path, name: Option<String>, flags: &CreateFlags) -> Result<()> {
+    let is_ordinary_user = !user_namespace::is_privileged() && !sudo::has_dropped_root();
+    let layout = Layout::new(root, flags.cluster_name(name)?.as_deref().unwrap_or(DEFAULT_NAME))?;
+    // If root has a cluster of this name, it would hide the caller's from all commands under sudo.
+    if let Some(caller) = Caller::detect().filter(|_| !flags.as_root && !is_own(&layout)) {
+        if caller.can_create()? {
+            progress::note(&format!("the cluster will belong to {}, who needs no sudo for it", caller.name));
+            return caller.take_over();
+        }
+        progress::note(&format!("{} cannot run this cluster; continuing as root", caller.name));
     }
-    let root = layout::root(flags.data_dir)?;
-    if let ClusterCommand::List = flags.command {
-        return list(&root);
+    ensure!(!flags.as_root || user_namespace::is_privileged(), "--as-root needs root; run it with sudo");
+
+    create::create(&layout, flags.plan(is_ordinary_user)?, flags)
+}
+
+fn delete(layout: &Layout) -> Result<()> {
+    // Not an error: scripts delete before they create.
+    if !layout.directory.exists() && process::find_of_cluster(layout)?.is_empty() {
+        progress::note(&format!("nothing was deleted: {}", layout.not_found_message()));
+        return process::block_on(remove::remove_cgroups(&layout.cgroup()));
     }
-    let layout = Layout::new(&root, &flags.name)?;
-    if let ClusterCommand::Create(_) | ClusterCommand::Start(_) = flags.command {
-        requirements::check_owners(&layout.directory)?;
-    }
-    if let ClusterCommand::Create(create) = flags.command {
-        return create::create(&layout, &create, &shutdown).await;
-    }
-    if let ClusterCommand::Delete = flags.command {
-        let removed = remove::remove(&layout).await;
-        return removed.map_err(|error| match requirements::check_privileges() {
-            Ok(()) => error,
-            Err(unprivileged) => error.context(unprivileged),
-        });
-    }
-    let all_nodes = layout.nodes()?;
-    match flags.command {
-        ClusterCommand::LoadImage { file } => load::load(&layout, &all_nodes, &file).await,
+    user_namespace::enter(layout)?;
+    process::block_on(progress::step(&format!("deleting cluster {:?}", layout.name), remove::remove(layout)))
+}
+
+fn run_on_cluster(layout: &Layout, command: ClusterCommand) -> Result<()> {
+    let description = layout.description()?;
+    let mut archives = Vec::new();
+    // What has to happen outside the cluster's user namespace.
+    match &command {
         ClusterCommand::Kubeconfig => {
-            print!("{}", kubeconfig::read(&layout)?);
-            Ok(())
+            print!("{}", kubeconfig::read(layout)?);
+            return Ok(());
         }
-        ClusterCommand::Exec { node, command } => exec(&layout, &all_nodes, &node, command),
-        ClusterCommand::Kubectl { arguments } => kubectl(&layout, arguments),
-        ClusterCommand::Stop(chosen) => {
-            for node in chosen.resolve(&all_nodes)? {
-                nodes::stop(&layout, &node).await?;
+        ClusterCommand::Network { access: None } => {
+            println!("{}", create::describe_network(layout, description.internet));
+            return Ok(());
+        }
+        ClusterCommand::Kubectl { arguments } => return kubectl(layout, arguments),
+        ClusterCommand::Exec { node, command } => return exec(layout, &description.nodes, node, command),
+        ClusterCommand::LoadImage { images } => {
+            archives =
+                images.iter().map(|image| Archive::open(image, &layout.directory)).collect::<Result<_>>()?;
+        }
+        ClusterCommand::Start(_) | ClusterCommand::AddNode => {
+            requirements::check_machine(layout, &description)?;
+            requirements::request_cgroups(layout);
+        }
+        _ => {}
+    }
+    // Failures may be injected at any time. Other commands take turns, or two could each create a user namespace.
+    let is_failure = matches!(
+        command,
+        ClusterCommand::Kill(_) | ClusterCommand::Partition { .. } | ClusterCommand::Heal(_)
+    );
+    let _lock = (!is_failure).then(|| layout.lock()).transpose()?;
+    user_namespace::enter(layout)?;
+    process::block_on(change_cluster(layout, command, archives))
+}
+
+async fn change_cluster(layout: &Layout, command: ClusterCommand, archives: Vec<Archive>) -> Result<()> {
+    let all_nodes = layout.nodes()?;
+    match command {
+        ClusterCommand::LoadImage { .. } => {
+            for archive in archives {
+                load::load(layout, archive).await?;
             }
-            Ok(())
         }
+        ClusterCommand::Network { access } => set_network(layout, access == Some(Access::On)).await?,
+        ClusterCommand::AddNode => membership::add_node(layout).await?,
+        ClusterCommand::RemoveNode { node } => membership::remove_node(layout, &node).await?,
+        ClusterCommand::Stop(chosen) => stop(layout, &chosen.resolve(&all_nodes)?).await?,
         ClusterCommand::Kill(chosen) => {
             for node in chosen.resolve(&all_nodes)? {
-                nodes::kill(&layout, &node).await?;
+                nodes::kill(layout, &node).await?;
             }
-            Ok(())
         }
-        ClusterCommand::Start(chosen) => {
-            start(&layout, &all_nodes, &chosen.resolve(&all_nodes)?, &shutdown).await
-        }
-        ClusterCommand::Partition { node } => nodes::partition(&layout, &all_nodes, &node).await,
+        ClusterCommand::Start(chosen) => start(layout, &all_nodes, &chosen.resolve(&all_nodes)?).await?,
+        ClusterCommand::Partition { node } => nodes::partition(layout, &all_nodes, &node).await?,
         ClusterCommand::Heal(chosen) => {
             for node in chosen.resolve(&all_nodes)? {
-                nodes::heal(&layout, &all_nodes, &node).await?;
+                nodes::heal(layout, &all_nodes, &node).await?;
             }
-            Ok(())
         }
         _ => bail!("unexpected cluster command"),
     }
+    Ok(())
 }
 
-async fn start(
-    layout: &Layout,
-    all_nodes: &[String],
-    chosen: &[String],
-    shutdown: &CancellationToken,
-) -> Result<()> {
-    let _starting = shutdown.run_until_cancelled(layout.lock_start()).await.context("interrupted")??;
+async fn start(layout: &Layout, all_nodes: &[String], chosen: &[String]) -> Result<()> {
+    progress::note(&format!("starting {} ...", chosen.join(", ")));
+    let previous_port = layout.api_port();
     let switch = switch::ensure_running(layout).await?;
     // No server starts before its etcd has a quorum.
     for node in chosen {
@@ -165,6 +241,51 @@ async fn start(
     for node in chosen {
         nodes::start(layout, switch, all_nodes, node).await?;
     }
+    if layout.api_port() != previous_port {
+        context::update_server(layout)
+            .await
+            .context("cannot put the API server's new port into your kubeconfig")?;
+    }
+    Ok(())
+}
+
+async fn stop(layout: &Layout, chosen: &[String]) -> Result<()> {
+    let stopping = futures::future::try_join_all(chosen.iter().map(|node| nodes::stop(layout, node)));
+    progress::step(&format!("stopping {}", chosen.join(", ")), stopping).await?;
+    let description = layout.description()?;
+    if nodes::count_running(layout, &description.nodes)? == 0 {
+        // This releases its ports for another cluster.
+        process::kill_all(switch::find_process(layout)?.as_slice()).await?;
+        if description.internet {
+            egress::close(layout, None).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn set_network(layout: &Layout, is_on: bool) -> Result<()> {
+    let mut description = layout.description()?;
+    let switch = switch::find_process(layout)?;
+    ensure!(
+        !description.is_first_format() || switch.is_none(),
+        "an earlier version created this cluster; run `skiff cluster stop --name {}` first, and start it afterwards",
+        layout.name
+    );
+    // After an interruption, the record must not say "off" for a cluster that has a way out.
+    if !is_on {
+        egress::close(layout, switch).await?;
+    }
+    description.internet = is_on;
+    layout.save(&description)?;
+    if let Some(switch) = switch.filter(|_| is_on) {
+        egress::open(layout, switch).await?;
+        for node in &description.nodes {
+            if let Some(init) = nodes::init_process(layout, node)? {
+                switch::add_default_route(init).await?;
+            }
+        }
+    }
+    println!("{}", create::describe_network(layout, is_on));
     Ok(())
 }
 
@@ -175,36 +296,44 @@ impl Nodes {
             return Ok(all_nodes.to_vec());
         }
         for node in &self.nodes {
-            layout::node_index(all_nodes, node)?;
+            if let Err(error) = layout::node_index(all_nodes, node) {
+                bail!("{error}; a cluster is selected with --name");
+            }
         }
         Ok(self.nodes)
     }
 }
 
-fn list(root: &std::path::Path) -> Result<()> {
-    println!("{:<20} {:<8} {:<10} SERVER", "NAME", "NODES", "RUNNING");
-    for name in layout::list_clusters(root)? {
-        let layout = Layout::new(root, &name)?;
-        let nodes = layout.nodes().unwrap_or_default();
-        let mut running = 0;
-        for node in &nodes {
-            running += usize::from(nodes::init_process(&layout, node)?.is_some());
-        }
-        let server = switch::port(&layout).map_or_else(|| "-".to_owned(), kubeconfig::url);
-        println!("{name:<20} {:<8} {running:<10} {server}", nodes.len());
+/// Under sudo, lists root's clusters and then the caller's.
+fn list(root: &Path, caller: Option<Caller>) -> Result<()> {
+    if !sudo::has_dropped_root() {
+        println!("{:<20} {:<8} {:<10} SERVER", "NAME", "NODES", "RUNNING");
     }
-    Ok(())
+    for layout in selection::all_clusters(root)?.iter().filter(|layout| is_own(layout)) {
+        let nodes = layout.nodes().unwrap_or_default();
+        let running = nodes::count_running(layout, &nodes)?;
+        let server = kubeconfig::server_url(layout).unwrap_or_else(|_| "-".to_owned());
+        println!("{:<20} {:<8} {running:<10} {server}", layout.name, nodes.len());
+    }
+    caller.map_or(Ok(()), |caller| caller.take_over())
 }
 
-fn exec(layout: &Layout, all_nodes: &[String], node: &str, command: Vec<String>) -> Result<()> {
+fn exec(layout: &Layout, all_nodes: &[String], node: &str, command: &[String]) -> Result<()> {
     layout::node_index(all_nodes, node)?;
     let init = nodes::require_running(layout, node)?;
+    user_namespace::enter(layout)?;
     let error = host::machines::become_command(&host::machines::command_inside(init, command));
     Err(error).context("cannot run nsenter")
 }
 
-fn kubectl(layout: &Layout, arguments: Vec<String>) -> Result<()> {
-    let command = host::process::Command::new("kubectl")
+fn kubectl(layout: &Layout, arguments: &[String]) -> Result<()> {
+    // These need no server.
+    if !arguments.iter().any(|word| word == "config" || word == "--client") {
+        nodes::require_server(layout)?;
+    }
+    let program = host::access::find_program("kubectl")
+        .context("kubectl was not found in PATH; install it, for example Debian's kubernetes-client")?;
+    let command = host::process::Command::new(program)
         .args(["--kubeconfig".into(), layout.kubeconfig().into_os_string()])
         .args(arguments);
     Err(host::machines::become_command(&command)).context("cannot run kubectl")

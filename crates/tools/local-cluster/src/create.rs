@@ -1,187 +1,197 @@
 //! `skiff cluster create`. A failed creation is rolled back.
 
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use api_client::Api;
-use api_client::informer::{Informer, Selection};
-use clap::Args;
-use data_dir::layout::SHARED_SERVER_FILES;
-use k8s_openapi::api::core::v1::Node;
-use pod_network::options::PodNetwork;
-use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use k8s_openapi::api::core::v1::{ConfigMap, ServiceAccount};
+use serde_json::json;
+use transport::retry::Backoff;
 
-use crate::init::RESOLVER;
-use crate::layout::{Description, Layout, TOKEN};
-use crate::{kubeconfig, load, nodes, remove, requirements, switch};
-
-/// Flags of `skiff cluster create`.
-#[derive(Args, Clone, Debug)]
-pub struct CreateFlags {
-    /// Number of nodes, including servers
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=100))]
-    nodes: u8,
-    /// Number of nodes that run a control plane; must be odd. With more than one, each runs an etcd member
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
-    servers: u8,
-    /// Image archives to import into every node
-    #[arg(long)]
-    image: Vec<PathBuf>,
-    /// Container runtime of the nodes; defaults to containerd if that is installed with runc and the CNI plugins
-    #[arg(long, env = "SKIFF_CONTAINER_RUNTIME", value_name = "RUNTIME", value_parser = ["builtin", "containerd"])]
-    container_runtime: Option<String>,
-    /// Pod network backend
-    #[arg(long, value_enum, default_value_t = PodNetwork::Vxlan)]
-    pod_network: PodNetwork,
-    /// Give nodes and pods egress through this machine, with NAT; by default the cluster is isolated
-    #[arg(long)]
-    internet: bool,
-    /// Seconds to wait for all nodes to be ready
-    #[arg(long, default_value_t = 120)]
-    timeout: u64,
-}
+use crate::layout::{self, Description, HOST_NAME, Layout, SWITCH};
+use crate::load::{self, Archive};
+use crate::options::{CreateFlags, Plan};
+use crate::process::{self, Interruption};
+use crate::readiness::{wait_until_ready, while_running};
+use crate::switch_process::HostListeners;
+use crate::{
+    context, kubeconfig, membership, nodes, progress, registry, remove, requirements, sudo, switch,
+    user_namespace,
+};
 
 /// Creates a cluster and waits for its nodes. Removes it again on failure or interruption.
-pub async fn create(layout: &Layout, flags: &CreateFlags, shutdown: &CancellationToken) -> Result<()> {
-    if flags.servers.is_multiple_of(2) || flags.servers > flags.nodes {
-        bail!(
-            "--servers {} must be an odd number, for etcd's quorum, and at most --nodes {}",
-            flags.servers,
-            flags.nodes
-        );
+pub fn create(layout: &Layout, plan: Plan, flags: &CreateFlags) -> Result<()> {
+    let mut description = plan.description;
+    if layout.directory.exists() {
+        // The dry run that decides who gets the cluster must not lead to a second one of this name, for root.
+        ensure!(flags.dry_run && sudo::has_dropped_root(), exists_message(layout));
+        return Ok(());
     }
-    let runtime = match flags.container_runtime.as_deref() {
-        Some("containerd") => preflight::Runtime::Containerd,
-        // Without the flag, nodes use containerd only if nothing that it needs is missing.
-        _ => preflight::Runtime::Builtin { oci_programs: Vec::new() },
-    };
-    requirements::check_programs(flags.servers > 1, runtime)?;
-    if flags.internet && !Path::new(RESOLVER).exists() {
-        bail!("--internet requires {RESOLVER}");
+    if !user_namespace::is_privileged() || user_namespace::is_inside() {
+        let runtime = description.container_runtime.get_or_insert_with(|| "builtin".to_owned());
+        ensure!(runtime == "builtin", "{runtime} needs root; use the built-in runtime, or sudo");
     }
-    let exists = || format!("cluster {:?} already exists (skiff cluster delete --name {0})", layout.name);
+    requirements::check_machine(layout, &description)?;
+    requirements::check_subordinate_ids()?;
+    HostListeners::bind(layout, &description)?;
+    if flags.dry_run {
+        for archive in plan.images.iter().filter(|image| !load::is_image_name(image) && *image != "-") {
+            rustix::fs::access(archive, rustix::fs::Access::READ_OK)
+                .with_context(|| format!("cannot read {archive}"))?;
+        }
+        user_namespace::enter(layout)?;
+        println!("{:#}", json!({"name": layout.name, "images": plan.images, "settings": description}));
+        return Ok(());
+    }
+    std::fs::create_dir_all(layout.root())
+        .with_context(|| format!("cannot create {}", layout.root().display()))?;
+    let archives =
+        plan.images.iter().map(|image| Archive::open(image, layout.root())).collect::<Result<_>>()?;
+    requirements::request_cgroups(layout);
+    user_namespace::enter(layout)?;
+    process::block_on(create_or_roll_back(layout, &description, archives, flags))
+}
+
+fn exists_message(layout: &Layout) -> String {
+    format!(
+        "cluster {:?} already exists; choose another name, or run `skiff cluster delete {0}`",
+        layout.name
+    )
+}
+
+async fn create_or_roll_back(
+    layout: &Layout,
+    description: &Description,
+    archives: Vec<Archive>,
+    flags: &CreateFlags,
+) -> Result<()> {
+    let mut interruption = Interruption::listen()?;
     match std::fs::create_dir(&layout.directory) {
-        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => bail!(exists()),
+        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => bail!(exists_message(layout)),
         created => created.with_context(|| format!("cannot create {}", layout.directory.display()))?,
     }
-    let outcome = match shutdown.run_until_cancelled(create_nodes(layout, flags)).await {
-        Some(outcome) => outcome,
-        None => Err(anyhow::anyhow!("interrupted")),
+    let creation = async {
+        let _lock = layout.lock()?;
+        layout.save(description)?;
+        for node in &description.nodes {
+            layout::create_private_dir(&layout.data_dir(node))?;
+        }
+        for archive in archives {
+            load::load(layout, archive).await?;
+        }
+        progress::step("starting the nodes", start_nodes(layout, description)).await?;
+        let waiting = wait_until_usable(layout, description, Duration::from_secs(flags.timeout));
+        progress::step("waiting until they are ready", while_running(layout, &description.nodes, waiting))
+            .await
     };
-    let Err(error) = outcome else { return Ok(()) };
-    eprintln!("removing the partially created cluster {:?}", layout.name);
-    print_log_tails(layout);
-    remove::remove(layout).await.with_context(|| format!("{error:#}; cleanup also failed"))?;
-    Err(error)
+    if let Err(error) = interruption.guard(creation).await {
+        eprintln!("removing the partially created cluster {:?}", layout.name);
+        remove::remove(layout).await.with_context(|| format!("{error:#}; cleanup also failed"))?;
+        return Err(error);
+    }
+    // Root's kubeconfig is not the one that the caller of sudo uses.
+    let context = if flags.no_context || sudo::Caller::detect().is_some() {
+        Ok(None)
+    } else {
+        context::add(layout).await.map(Some)
+    };
+    let context = context.unwrap_or_else(|error| {
+        progress::note(&format!("warning: no context was added to your kubeconfig: {error:#}"));
+        None
+    });
+    print_summary(layout, description, context);
+    Ok(())
 }
 
-async fn create_nodes(layout: &Layout, flags: &CreateFlags) -> Result<()> {
-    let _starting = layout.lock_start().await?;
-    let names: Vec<String> = (1..=flags.nodes).map(|number| format!("node-{number}")).collect();
-    let servers = usize::from(flags.servers);
-    let description = Description {
-        nodes: names.clone(),
-        servers,
-        pod_network: flags.pod_network,
-        internet: flags.internet,
-        container_runtime: flags.container_runtime.clone(),
-    };
-    let text = serde_json::to_vec_pretty(&description).context("cannot encode cluster.json")?;
-    host::files::write_atomic(&layout.description_file(), &text, 0o600)
-        .context("cannot write cluster.json")?;
-    for node in &names {
-        crate::layout::create_private_dir(&layout.data_dir(node))?;
-        flags.image.iter().try_for_each(|file| load::stage_archive(layout, node, file))?;
-    }
+async fn start_nodes(layout: &Layout, description: &Description) -> Result<()> {
+    let names = &description.nodes;
     let switch = switch::ensure_running(layout).await?;
-    for server in &names[..servers] {
-        nodes::start_etcd_member(layout, switch, &names, server).await?;
+    for server in &names[..description.servers] {
+        nodes::start_etcd_member(layout, switch, names, server).await?;
     }
     let (server, others) = names.split_first().context("a cluster needs at least one node")?;
-    nodes::start(layout, switch, &names, server).await?;
+    nodes::start(layout, switch, names, server).await?;
     // The other machines are prepared while the control plane starts.
     for node in others {
-        nodes::power_on(layout, switch, &names, node).await?;
+        nodes::power_on(layout, switch, names, node).await?;
     }
-    kubeconfig::write(layout, server).await?;
-    let token = layout.node_token(server);
-    kubeconfig::wait_for_file(&token).await?;
-    for (number, node) in names.iter().enumerate().skip(1) {
-        if number < servers {
-            copy_shared_files(layout, server, node)?;
-        } else {
-            copy_private(&token, &layout.data_dir(node).join(TOKEN))?;
-        }
-        nodes::start(layout, switch, &names, node).await?;
-    }
-    let limit = Duration::from_secs(flags.timeout);
-    wait_until_ready(layout, &names, limit).await?;
-    println!("cluster {:?} is ready: {}", layout.name, names.join(", "));
-    println!(
-        "run `skiff cluster kubectl --name {} get nodes`, or set KUBECONFIG={}",
-        layout.name,
-        layout.kubeconfig().display()
-    );
-    Ok(())
-}
-
-fn copy_shared_files(layout: &Layout, server: &str, node: &str) -> Result<()> {
-    let from = layout.data_dir(server);
-    let to = layout.data_dir(node);
-    SHARED_SERVER_FILES.iter().try_for_each(|file| copy_private(&from.join(file), &to.join(file)))
-}
-
-fn copy_private(from: &Path, to: &Path) -> Result<()> {
-    let bytes = std::fs::read(from).with_context(|| format!("cannot read {}", from.display()))?;
-    crate::layout::create_private_dir(to.parent().context("the path has no parent directory")?)?;
-    host::files::write_atomic(to, &bytes, 0o600).with_context(|| format!("cannot write {}", to.display()))
-}
-
-/// Waits until all nodes are ready. On timeout, the error names those that are not.
-async fn wait_until_ready(layout: &Layout, names: &[String], limit: Duration) -> Result<()> {
-    let tasks = TaskTracker::new();
-    let shutdown = CancellationToken::new();
-    let client = api_client::connect::from_kubeconfig(&layout.kubeconfig())?;
-    let informer: Informer<Node> =
-        Informer::start(&tasks, shutdown.clone(), Api::all(client), Selection::default());
-    let changed = Arc::new(Notify::new());
-    let notify = changed.clone();
-    informer.on_change(move |_| notify.notify_one());
-    let all = async {
-        while !unready_nodes(&informer, names).is_empty() {
-            changed.notified().await;
-        }
+    let credentials = async {
+        kubeconfig::write(layout, server).await.inspect_err(|_| print_log_tails(layout))?;
+        kubeconfig::wait_for_file(&layout.node_token(server)).await.inspect_err(|_| print_log_tails(layout))
     };
-    let done = tokio::time::timeout(limit, all).await;
-    let unready = unready_nodes(&informer, names).join("; ");
-    shutdown.cancel();
-    tasks.close();
-    tasks.wait().await;
-    if done.is_err() {
-        bail!("not ready within {limit:?}: {unready}");
+    while_running(layout, &names[..1], credentials).await?;
+    for node in others {
+        membership::copy_credentials(layout, server, node)?;
+        nodes::start(layout, switch, names, node).await?;
     }
     Ok(())
 }
 
-/// The nodes that are not ready, and why.
-fn unready_nodes(informer: &Informer<Node>, names: &[String]) -> Vec<String> {
-    let all = informer.list();
-    let mut found = Vec::new();
-    for name in names {
-        let node = all.iter().find(|node| node.metadata.name.as_ref() == Some(name));
-        let status = node.and_then(|node| node.status.as_ref());
-        let mut conditions = status.into_iter().flat_map(|status| status.conditions.iter().flatten());
-        match conditions.find(|condition| condition.type_ == "Ready") {
-            Some(ready) if ready.status == "True" => {}
-            Some(ready) => found.push(format!("{name}: {}", ready.message.as_deref().unwrap_or("not ready"))),
-            None => found.push(format!("{name} has not joined")),
-        }
+async fn wait_until_usable(layout: &Layout, description: &Description, limit: Duration) -> Result<()> {
+    let started = tokio::time::Instant::now();
+    wait_until_ready(layout, &description.nodes, limit).await.inspect_err(|_| print_log_tails(layout))?;
+    let client = api_client::connect::from_kubeconfig(&layout.kubeconfig())?;
+    // Pods are refused until it exists.
+    let accounts = Api::<ServiceAccount>::namespaced(client.clone(), "default");
+    let mut backoff = Backoff::from_millis(10, 200);
+    while let Err(error) = accounts.get("default").await {
+        ensure!(started.elapsed() < limit, "no default ServiceAccount within {limit:?}: {error}");
+        backoff.wait().await;
     }
-    found
+    let Some(port) = description.registry_port else { return Ok(()) };
+    // Tools such as Tilt find a local registry by this ConfigMap (KEP-1755).
+    let hosting =
+        format!("host: localhost:{port}\nhostFromClusterNetwork: {SWITCH}:{}\n", registry::BRIDGE_PORT);
+    let config_map = json!({
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"name": "local-registry-hosting"},
+        "data": {"localRegistryHosting.v1": hosting},
+    });
+    Api::<ConfigMap>::namespaced(client, "kube-public")
+        .post(&config_map)
+        .await
+        .context("cannot announce the registry")
+}
+
+/// Says whether the cluster has network access, and how to change that.
+pub fn describe_network(layout: &Layout, is_on: bool) -> String {
+    if is_on {
+        return format!("network access is on: images can be pulled, and this machine is {HOST_NAME}");
+    }
+    format!(
+        "network access is off: images cannot be pulled until you run `skiff cluster network on --name {}`",
+        layout.name
+    )
+}
+
+fn print_summary(layout: &Layout, description: &Description, context: Option<String>) {
+    let name = &layout.name;
+    let mut lines = vec![
+        format!("cluster {name:?} is ready: {}", description.nodes.join(", ")),
+        describe_network(layout, description.internet),
+    ];
+    for port in &description.ports {
+        lines.push(format!(
+            "{} leads to port {} of a LoadBalancer Service, or else of the nodes",
+            port.listen, port.target
+        ));
+    }
+    lines.extend(
+        description.registry_port.map(|port| format!("push and run images as localhost:{port}/NAME")),
+    );
+    if sudo::Caller::detect().is_some() {
+        lines.push(format!("it belongs to root; for kubectl, save the output of `sudo skiff cluster kubeconfig --name {name}`"));
+    } else {
+        lines.extend(context.map(|context| format!("kubectl's current context is now {context:?}")));
+    }
+    lines.push(format!(
+        "run `skiff cluster kubectl --name {name} get nodes`, or set KUBECONFIG={}",
+        layout.kubeconfig().display()
+    ));
+    // One write, since a reader such as `head -1` may leave after the first.
+    let summary = lines.join("\n") + "\n";
+    print!("{summary}");
 }
 
 /// Prints the end of each node's log, before the files are removed.

@@ -2,17 +2,23 @@
 //! it.
 
 use std::fs::File;
+use std::net::{Ipv4Addr, TcpListener};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
+use futures::FutureExt;
+use host::links::{self, Change};
 use host::mount::{LinuxMounts, Mounts};
+use tokio::signal::unix::{SignalKind, signal};
 
-use crate::layout::{Layout, PROGRAM, SWITCH};
+use crate::layout::{Layout, PROGRAM, RESOLVER, SWITCH};
+use crate::{node_root, process, proxy, registry};
 
 /// The file in which it reports `PREPARED` or an error.
 pub const STATE: &str = "state";
-pub const RESOLVER: &str = "/etc/resolv.conf";
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Reported when the node is set up.
 pub const PREPARED: &str = "prepared";
 
@@ -23,22 +29,52 @@ pub fn run(directory: &Path, node: &str) -> Result<()> {
     let handle = File::open(&own).with_context(|| format!("cannot open {}", own.display()))?;
     let prepared = prepare(&layout, node);
     let report = match &prepared {
-        Ok(()) => PREPARED.to_owned(),
+        Ok(_) => PREPARED.to_owned(),
         Err(error) => format!("{error:#}"),
     };
     let state = path_of(&handle).join(STATE);
     host::files::write_atomic(&state, report.as_bytes(), 0o600)
         .context("cannot write the node's state file")?;
-    prepared?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.context("cannot start the async runtime")?.block_on(async {
-        use tokio::signal::unix::{SignalKind, signal};
-        let mut child_exits = signal(SignalKind::child()).context("cannot listen for SIGCHLD")?;
-        loop {
-            host::machines::reap().context("cannot reap child processes")?;
-            child_exits.recv().await;
-        }
+    // Through /proc, it would lead out of the node's root.
+    drop(handle);
+    let registry_listener = prepared?;
+    process::block_on(async {
+        tokio::try_join!(reap_children(), forward_to_registry(registry_listener)).map(drop)
     })
+}
+
+async fn reap_children() -> Result<()> {
+    let mut child_exits = signal(SignalKind::child()).context("cannot listen for SIGCHLD")?;
+    loop {
+        host::machines::reap().context("cannot reap child processes")?;
+        child_exits.recv().await;
+    }
+}
+
+/// Makes `localhost:PORT/IMAGE` mean the same on the node as on this machine, with any runtime and no configuration.
+async fn forward_to_registry(listener: Option<TcpListener>) -> Result<()> {
+    let Some(listener) = listener else { return Ok(()) };
+    let forward = |client| {
+        proxy::forward(client, vec![(SWITCH, registry::BRIDGE_PORT).into()], REGISTRY_TIMEOUT).boxed()
+    };
+    match proxy::serve(tokio::net::TcpListener::from_std(listener)?, forward).await {}
+}
+
+/// Returns the node's socket for the registry, if the cluster has one.
+fn prepare(layout: &Layout, node: &str) -> Result<Option<TcpListener>> {
+    let description = layout.description()?;
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+    if description.is_first_format() {
+        mount_over_shared_root(layout, node)?;
+    } else {
+        node_root::enter(layout, node)?;
+    }
+    // For `mountPropagation`. The mounts were private until now, so nothing propagates to the host.
+    host::mount::make_all_shared().context("cannot make the node's mounts shared")?;
+    host::machines::set_hostname(node).context("cannot set the node's hostname")?;
+    let Some(port) = description.registry_port else { return Ok(None) };
+    process::block_on(async { Ok(links::apply([Change::SetUp("lo".into())]).await?) })?;
+    proxy::listen((Ipv4Addr::LOCALHOST, port).into()).map(Some)
 }
 
 /// A path to an open directory that works after a mount has hidden the directory.
@@ -60,8 +96,8 @@ fn use_switch_dns(mounts: &LinuxMounts) -> std::io::Result<()> {
     mounts.bind(generated, mount_point)
 }
 
-/// Mounts the node's own directories: /var/lib and /var/log persist, /run and /tmp do not.
-fn prepare(layout: &Layout, node: &str) -> Result<()> {
+/// A node of format 1 keeps this machine's root, where its pods may have data. Only /var/lib, /var/log, /run and /tmp are its own.
+fn mount_over_shared_root(layout: &Layout, node: &str) -> Result<()> {
     let mounts = LinuxMounts;
     // The cluster's directory may be below any of these mounts, so everything in it is opened first.
     let internet = layout.description()?.internet;
@@ -90,7 +126,5 @@ fn prepare(layout: &Layout, node: &str) -> Result<()> {
     if internet {
         use_switch_dns(&mounts).with_context(|| format!("cannot mount {RESOLVER}"))?;
     }
-    // For `mountPropagation`. The mounts were private until now, so nothing propagates to the host.
-    host::mount::make_all_shared().context("cannot make the node's mounts shared")?;
-    host::machines::set_hostname(node).context("cannot set the node's hostname")
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! Egress of a cluster created with `--internet`: a veth pair between the switch and this machine, with masquerading on
+//! Egress of a cluster that belongs to root: a veth pair between the switch and this machine, with masquerading on
 //! both sides. The switch's NAT allows clusters to have the same addresses as each other or as a surrounding network.
 //!
 //! The veth pair disappears with the switch. [`close`] removes the rest (an nftables table, IP forwarding, and a guard
@@ -8,7 +8,6 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::net::Ipv4Addr;
-use std::path::Path;
 
 use anyhow::{Context, Result};
 use host::links::{self, Change, PROTOCOL_BOOT, Route};
@@ -19,7 +18,7 @@ use small_code::CollectBTree;
 use crate::layout::Layout;
 
 /// The switch's end of the veth pair.
-const UPLINK: &str = "uplink";
+pub const UPLINK: &str = "uplink";
 /// The prefix of links and tables on this machine. It differs from the one that `skiff uninstall` removes.
 const PREFIX: &str = "cluster-";
 /// The suffix of the table that records that forwarding was off.
@@ -85,27 +84,6 @@ pub async fn close(layout: &Layout) -> Result<()> {
     for table in [name, guard].iter().filter(|table| tables.contains(*table)) {
         run("nft", &["delete", "table", "ip", table]).await.context("cannot remove an nftables table")?;
     }
-    Ok(())
-}
-
-/// Sets up forwarding and masquerading in the switch's namespace, and drops inbound connections.
-pub async fn prepare_switch(bridge: &str) -> Result<()> {
-    set_ip_forwarding(true)?;
-    // Traffic between nodes must bypass the filter.
-    let bridged = Path::new("/proc/sys/net/bridge/bridge-nf-call-iptables");
-    if bridged.exists() {
-        std::fs::write(bridged, "0").context("cannot disable bridge-nf-call-iptables")?;
-    }
-    let rules = format!(
-        "table ip {UPLINK} {{
-           chain translate {{ type nat hook postrouting priority srcnat; oifname {UPLINK} masquerade fully-random; }}
-           chain pass {{ type filter hook forward priority filter; policy drop
-             iifname {bridge} accept
-             ct state established,related accept
-           }}
-         }}"
-    );
-    run("nft", &[&rules]).await.context("cannot install the switch's NAT rules")?;
     Ok(())
 }
 

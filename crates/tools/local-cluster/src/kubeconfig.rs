@@ -4,16 +4,25 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use base64::Engine as _;
 use host::notify::Watch;
 
 use crate::layout::Layout;
-use crate::switch;
+
+/// The kubeconfig's credentials as files in the cluster's directory, for the context in the user's kubeconfig.
+pub const CA_FILE: &str = "ca.crt";
+/// The key is in the certificate's file, so that both are renewed in one step.
+pub const CLIENT_FILE: &str = "admin.pem";
 
 /// How long to wait for the control plane to write its files.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where this machine reaches the API server.
-pub fn url(port: u16) -> String {
+pub fn server_url(layout: &Layout) -> Result<String> {
+    layout.api_port().map(url).context("cannot read the switch's port file")
+}
+
+fn url(port: u16) -> String {
     format!("https://127.0.0.1:{port}")
 }
 
@@ -22,29 +31,56 @@ pub async fn write(layout: &Layout, server: &str) -> Result<()> {
     let file = layout.data_dir(server).join(data_dir::layout::ADMIN_KUBECONFIG);
     wait_for_file(&file).await?;
     let text = std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
-    let port = switch::port(layout).context("cannot read the switch's port file")?;
-    let text =
-        with_server_url(&text, &url(port)).with_context(|| format!("no server in {}", file.display()))?;
+    write_credential_files(layout, &text)?;
+    save(layout, &text, &server_url(layout)?)
+}
+
+fn save(layout: &Layout, text: &str, url: &str) -> Result<()> {
+    let text = with_server_url(text, url).context("the admin kubeconfig has no server")?;
     let ours = layout.kubeconfig();
     host::files::write_atomic(&ours, text.as_bytes(), 0o600)
         .with_context(|| format!("cannot write {}", ours.display()))
 }
 
+/// Points an existing kubeconfig at the switch's port, if that has changed.
+pub fn set_port(layout: &Layout, port: u16) -> Result<()> {
+    if layout.api_port() == Some(port) || !layout.kubeconfig().exists() {
+        return Ok(());
+    }
+    save(layout, &read(layout)?, &url(port))
+}
+
+pub fn write_credential_files(layout: &Layout, admin_kubeconfig: &str) -> Result<()> {
+    let config = api_machinery::decode::yaml(admin_kubeconfig.as_bytes(), None)?.value;
+    let decode = |field: &serde_json::Value| -> Result<String> {
+        let encoded = field.as_str().context("the admin kubeconfig lacks a credential")?;
+        Ok(String::from_utf8(base64::engine::general_purpose::STANDARD.decode(encoded)?)?)
+    };
+    let authority = decode(&config["clusters"][0]["cluster"]["certificate-authority-data"])?;
+    let user = &config["users"][0]["user"];
+    let client = decode(&user["client-certificate-data"])? + &decode(&user["client-key-data"])?;
+    pki::write_if_changed(&layout.directory.join(CA_FILE), &authority)?;
+    pki::write_if_changed(&layout.directory.join(CLIENT_FILE), &client)?;
+    Ok(())
+}
+
 /// Waits for a file that the control plane writes when it starts.
 pub async fn wait_for_file(file: &Path) -> Result<()> {
-    let directory = file.parent().context("the path has no parent directory")?;
-    crate::layout::create_private_dir(directory)?;
-    let mut watch = Watch::new(directory).with_context(|| format!("cannot watch {}", directory.display()))?;
-    let seen = async {
-        while !file.exists() {
-            watch.changed().await?;
-        }
-        Ok::<_, std::io::Error>(())
-    };
-    match tokio::time::timeout(STARTUP_TIMEOUT, seen).await {
-        Ok(seen) => seen.with_context(|| format!("cannot watch {}", directory.display())),
+    crate::layout::create_private_dir(file.parent().context("the path has no parent directory")?)?;
+    match tokio::time::timeout(STARTUP_TIMEOUT, wait_until_exists(file)).await {
+        Ok(seen) => seen,
         Err(_) => bail!("the control plane did not write {} within {STARTUP_TIMEOUT:?}", file.display()),
     }
+}
+
+pub async fn wait_until_exists(file: &Path) -> Result<()> {
+    let directory = file.parent().context("the path has no parent directory")?;
+    let failed = || format!("cannot watch {}", directory.display());
+    let mut watch = Watch::new(directory).with_context(failed)?;
+    while !file.exists() {
+        watch.changed().await.with_context(failed)?;
+    }
+    Ok(())
 }
 
 pub fn read(layout: &Layout) -> Result<String> {

@@ -2,14 +2,24 @@
 
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::net::Ipv4Addr;
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use pod_network::options::PodNetwork;
 use serde::{Deserialize, Serialize};
 use small_code::StableSort;
+
+use crate::mappings::{PublishedPort, Volume};
+
+/// The format of the clusters that this version creates. In format 1, nodes share this machine's root directory.
+pub const FORMAT: usize = 2;
+pub const DEFAULT_NAME: &str = "default";
+pub const ROOT_IN_HOME: &str = ".local/share/skiff/clusters";
+pub const MAX_NODES: usize = 100;
+pub const RESOLVER: &str = "/etc/resolv.conf";
 
 /// The data directory inside a node, which has its own /var/lib.
 pub const DATA_DIR: &str = "/var/lib/skiff";
@@ -19,6 +29,11 @@ pub const PROGRAM: &str = "/run/skiff/skiff";
 /// The port of the API servers and of the switch's load balancer.
 pub const SERVER_PORT: u16 = 6443;
 pub const SWITCH: Ipv4Addr = Ipv4Addr::new(172, 30, 0, 1);
+pub const BRIDGE: &str = "cluster0";
+
+/// The name and address at which nodes and pods reach this machine's loopback ports.
+pub const HOST_NAME: &str = "host.skiff.internal";
+pub const HOST_ADDRESS: Ipv4Addr = Ipv4Addr::new(172, 30, 0, 254);
 
 /// The pool for LoadBalancer Services, above all node addresses.
 pub const LOAD_BALANCERS: &str = "172.30.0.200-172.30.0.250";
@@ -34,9 +49,11 @@ pub struct Layout {
     pub directory: PathBuf,
 }
 
-/// The settings that a cluster was created with.
+/// The settings of a cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Description {
+    #[serde(default = "one")]
+    pub format: usize,
     /// Names of its nodes; the first ones are servers.
     pub nodes: Vec<String>,
     /// How many servers there are; several share an etcd.
@@ -49,6 +66,19 @@ pub struct Description {
     /// The nodes' `--container-runtime`; without it each uses its default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container_runtime: Option<String>,
+    pub api_address: Option<SocketAddr>,
+    pub registry_port: Option<u16>,
+    #[serde(default)]
+    pub ports: Vec<PublishedPort>,
+    #[serde(default)]
+    pub volumes: Vec<Volume>,
+    /// These three lists have flags without their dashes.
+    #[serde(default)]
+    pub server_args: Vec<String>,
+    #[serde(default)]
+    pub agent_args: Vec<String>,
+    #[serde(default)]
+    pub kubelet_args: Vec<String>,
 }
 
 fn one() -> usize {
@@ -56,6 +86,9 @@ fn one() -> usize {
 }
 
 impl Description {
+    pub fn is_first_format(&self) -> bool {
+        self.format == 1
+    }
     /// Where nodes reach the API servers.
     pub fn endpoint(&self) -> String {
         let host = if self.servers > 1 { SWITCH } else { node_address(0) };
@@ -63,17 +96,24 @@ impl Description {
     }
 }
 
-/// Where clusters are kept.
+/// Where clusters are kept. It is not created here, since under sudo it may have to belong to the calling user.
 pub fn root(given: Option<PathBuf>) -> Result<PathBuf> {
-    let home =
-        || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".local/share/skiff/clusters"));
+    let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(ROOT_IN_HOME));
     let root = given.or_else(home).context("--data-dir is required if HOME is not set")?;
-    std::fs::create_dir_all(&root).with_context(|| format!("cannot create {}", root.display()))?;
-    root.canonicalize().with_context(|| format!("cannot find {}", root.display()))
+    // Processes are found by this path, so it must be the same before and after the directory exists.
+    let mut resolved = PathBuf::new();
+    for part in std::path::absolute(&root).context("invalid --data-dir")?.components() {
+        resolved.push(part);
+        resolved = resolved.canonicalize().unwrap_or(resolved);
+    }
+    Ok(resolved)
 }
 
 pub fn list_clusters(root: &Path) -> Result<Vec<String>> {
     let mut names = Vec::new();
+    if !root.exists() {
+        return Ok(names);
+    }
     for entry in std::fs::read_dir(root).with_context(|| format!("cannot read {}", root.display()))? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
@@ -84,9 +124,14 @@ pub fn list_clusters(root: &Path) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// A node's index, from 0.
+pub fn node_name(index: usize) -> String {
+    format!("node-{}", index + 1)
+}
+
+/// A node's index, from 0. It follows from the name, so that a node keeps its address when another is removed.
 pub fn node_index(known: &[String], node: &str) -> Result<usize> {
-    let index = known.iter().position(|known| known == node);
+    let is_known = known.iter().any(|known| known == node);
+    let index = (0..MAX_NODES).find(|index| is_known && node_name(*index) == node);
     index.with_context(|| format!("node {node:?} not found; the nodes are {}", known.join(", ")))
 }
 
@@ -115,9 +160,48 @@ impl Layout {
 
     pub fn description(&self) -> Result<Description> {
         let path = self.description_file();
-        let text = std::fs::read(&path)
-            .with_context(|| format!("cluster {:?} not found (skiff cluster list)", self.name))?;
-        serde_json::from_slice(&text).with_context(|| format!("{} is damaged", path.display()))
+        let text = match std::fs::read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => bail!(self.not_found_message()),
+            read => read.with_context(|| format!("cannot read {}", path.display()))?,
+        };
+        let damaged = || format!("{} is damaged", path.display());
+        let description: Description = serde_json::from_slice(&text).with_context(damaged)?;
+        ensure!(description.format <= FORMAT, "cluster {:?} needs a newer version of Skiff", self.name);
+        ensure!((1..=description.nodes.len()).contains(&description.servers), damaged());
+        Ok(description)
+    }
+
+    pub fn save(&self, description: &Description) -> Result<()> {
+        let text = serde_json::to_vec_pretty(description).context("cannot encode cluster.json")?;
+        host::files::write_atomic(&self.description_file(), &text, 0o600).context("cannot write cluster.json")
+    }
+
+    pub fn not_found_message(&self) -> String {
+        let name = &self.name;
+        let clusters = list_clusters(self.root()).unwrap_or_default();
+        let remedy = if clusters.contains(name) {
+            format!("its creation did not finish, so run `skiff cluster delete {name}`")
+        } else if clusters.is_empty() {
+            format!("create it with `skiff cluster create {name}`, or use sudo if it belongs to root")
+        } else {
+            format!("pass --name with one of: {}", clusters.join(", "))
+        };
+        format!("cluster {name:?} not found; {remedy}")
+    }
+
+    /// The directory of all clusters.
+    pub fn root(&self) -> &Path {
+        self.directory.parent().unwrap_or(&self.directory)
+    }
+
+    /// The file in which the switch publishes the API server's port on this machine.
+    pub fn port_file(&self) -> PathBuf {
+        self.directory.join("port")
+    }
+
+    /// That port, if the switch ever ran.
+    pub fn api_port(&self) -> Option<u16> {
+        std::fs::read_to_string(self.port_file()).ok()?.trim().parse().ok()
     }
 
     pub fn nodes(&self) -> Result<Vec<String>> {
@@ -128,14 +212,13 @@ impl Layout {
         self.directory.join("cluster.json")
     }
 
-    /// Waits until no other command starts the switch or nodes of this cluster. Two would both find a process missing,
-    /// and both start it.
-    pub async fn lock_start(&self) -> Result<File> {
+    /// Waits until no other command changes this cluster. Two would both find a process missing, and both start it.
+    pub fn lock(&self) -> Result<File> {
         let path = self.directory.join("start.lock");
         let mut options = File::options();
         let file = options.create(true).write(true).truncate(false).mode(0o600).open(&path);
-        let locked = small_code::spawn_blocking(move || file.and_then(|file| file.lock().map(|()| file)));
-        locked.await?.with_context(|| format!("cannot lock {}", path.display()))
+        let locked = file.and_then(|file| file.lock().map(|()| file));
+        locked.with_context(|| format!("cannot lock {}", path.display()))
     }
 
     /// The kubeconfig for this machine.
@@ -199,6 +282,17 @@ mod tests {
         assert_ne!(of("/a"), of("/b"));
         assert_eq!(of("/a"), of("/a"));
         assert!(of("/a").starts_with("/skiff-dev-"));
+    }
+
+    #[test]
+    fn stored_descriptions_of_both_formats_are_read() {
+        let read =
+            |name| Layout::new(&Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures"), name)?.description();
+        assert!(read("format-1").expect("readable").is_first_format());
+        let second = read("format-2").expect("readable");
+        assert!(!second.is_first_format() && second.volumes[0].read_only);
+        assert_eq!(second.ports, [PublishedPort::parse("8080:80").expect("valid")]);
+        assert_eq!(node_index(&second.nodes, "node-3").expect("known"), 2);
     }
 
     #[test]

@@ -1,22 +1,47 @@
 //! `skiff cluster`: a multi-node cluster on this machine. Each node is a set of Linux namespaces with its own address,
-//! directories and container runtime. A switch in its own network namespace connects them, so the cluster adds no link,
-//! route or rule to this machine and has no egress, unless it is created with `--internet`.
+//! root directory and container runtime. A switch in its own network namespace connects them, and relays connections
+//! between the cluster and this machine. An ordinary user's cluster has all of this inside one user namespace.
 //!
 //! Processes are found in /proc and not by PID files, so a half-created cluster is deleted like any other. There is no
 //! daemon.
 
-mod balancer;
+// Commands.
 pub mod commands;
 mod create;
+mod load;
+mod membership;
+mod options;
+mod readiness;
+mod remove;
+pub mod selection;
+
+// Whose cluster it is, and what that user may do.
+mod context;
+mod delegation;
+mod requirements;
+mod sudo;
+mod user_namespace;
+
+// Nodes.
 mod etcd;
 mod init;
+mod node_root;
+mod nodes;
+
+// The switch.
+mod balancer;
+mod egress;
 mod internet;
+mod published_ports;
+mod registry;
+mod renewal;
+mod switch;
+mod switch_process;
+
+// Shared by all.
 mod kubeconfig;
 mod layout;
-mod load;
-mod nodes;
+mod mappings;
 mod process;
-mod remove;
-mod renewal;
-mod requirements;
-mod switch;
+mod progress;
+mod proxy;

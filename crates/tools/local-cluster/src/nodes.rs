@@ -10,7 +10,7 @@ use host::process::Identity;
 
 use crate::init::{PREPARED, STATE};
 use crate::layout::{self, DATA_DIR, Description, Layout, PROGRAM, TOKEN};
-use crate::process::{has_link, run_daemon, wait_for_exit};
+use crate::process::{find_own, has_link, run_daemon, wait_for_exit};
 use crate::{etcd, switch};
 
 /// Time between SIGTERM and SIGKILL for a node's processes.
@@ -18,20 +18,49 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Skiff's log, in a node's data directory.
 pub const LOG: &str = "skiff.log";
 
+/// Nodes share the disk with everything else on this machine. Evicting pods or deleting images because it is 85 % full
+/// would free next to nothing.
+const DEFAULT_KUBELET_ARGS: [(&str, &str); 2] =
+    [("eviction-hard", "memory.available<100Mi"), ("image-gc-high-threshold", "100")];
+
 fn init_arguments(layout: &Layout, node: &str) -> [String; 4] {
     ["cluster", "run-node", &layout.directory.to_string_lossy(), node].map(str::to_owned)
 }
 
 pub fn init_process(layout: &Layout, node: &str) -> Result<Option<Identity>> {
     let wanted = init_arguments(layout, node);
-    let found = host::machines::find_processes(|words| words.get(1..) == Some(&wanted[..]));
-    Ok(found.context("cannot read /proc")?.into_iter().next())
+    Ok(find_own(|words| words.get(1..) == Some(&wanted[..]))?.into_iter().next())
+}
+
+pub fn count_running(layout: &Layout, nodes: &[String]) -> Result<usize> {
+    nodes.iter().map(|node| Ok(usize::from(init_process(layout, node)?.is_some()))).sum()
+}
+
+/// Fails unless the switch and a server's node are running.
+pub fn require_server(layout: &Layout) -> Result<()> {
+    let description = layout.description()?;
+    let servers = &description.nodes[..description.servers];
+    if switch::find_process(layout)?.is_none() || count_running(layout, servers)? == 0 {
+        bail!("cluster {:?} is stopped; run `skiff cluster start --name {0}`", layout.name);
+    }
+    Ok(())
+}
+
+/// Whether a node runs its `skiff server` or `skiff agent`.
+pub fn runs_skiff(layout: &Layout, node: &str) -> Result<bool> {
+    let Some(init) = init_process(layout, node)? else { return Ok(false) };
+    let description = layout.description()?;
+    let role =
+        if layout::node_index(&description.nodes, node)? < description.servers { "server" } else { "agent" };
+    let others = host::machines::processes_besides_init(init).context("cannot read /proc")?;
+    Ok(others.iter().any(|process| process.arguments().iter().take(2).eq([PROGRAM, role])))
 }
 
 /// A node's init process, which must be running.
 pub fn require_running(layout: &Layout, node: &str) -> Result<Identity> {
-    init_process(layout, node)?
-        .with_context(|| format!("node {node} is not running (skiff cluster start {node})"))
+    init_process(layout, node)?.with_context(|| {
+        format!("node {node} is not running; run `skiff cluster start --name {} {node}`", layout.name)
+    })
 }
 
 /// Starts a node and Skiff on it, unless they are running.
@@ -39,14 +68,7 @@ pub async fn start(layout: &Layout, switch: Identity, all_nodes: &[String], node
     let number = layout::node_index(all_nodes, node)?;
     let description = layout.description()?;
     let init = power_on(layout, switch, all_nodes, node).await?;
-    let role = if number < description.servers { "server" } else { "agent" };
-    let is_skiff = |identity: &Identity| {
-        let words = identity.arguments();
-        words.first().is_some_and(|program| program == PROGRAM)
-            && words.get(1).is_some_and(|word| word == role)
-    };
-    let others = host::machines::processes_besides_init(init).context("cannot read /proc")?;
-    if others.iter().any(is_skiff) {
+    if runs_skiff(layout, node)? {
         return Ok(());
     }
     run_skiff(layout, &description, init, number, node).await
@@ -79,9 +101,7 @@ pub async fn power_on(
 /// Its parent exits after all of them.
 async fn wait_for_power_off(layout: &Layout, node: &str) -> Result<()> {
     let wanted = init_arguments(layout, node);
-    for parent in
-        host::machines::find_processes(|words| words.ends_with(&wanted)).context("cannot read /proc")?
-    {
+    for parent in find_own(|words| words.ends_with(&wanted))? {
         wait_for_exit(parent, node).await?;
     }
     Ok(())
@@ -130,7 +150,7 @@ async fn start_machine(layout: &Layout, node: &str) -> Result<Identity> {
             ended = machine.exited() => {
                 ended.context("cannot wait for the node's init process")?;
                 let words = std::fs::read_to_string(&log).unwrap_or_default();
-                bail!("node {node} did not start: {}", words.trim());
+                bail!("node {node} did not start: {}", crate::process::failure_message(&words));
             }
         }
     };
@@ -168,9 +188,27 @@ async fn run_skiff(
     ];
     let words = [PROGRAM.to_owned()].into_iter().chain(role_arguments(description, number));
     let runtime_flag = description.container_runtime.iter().map(|name| format!("--container-runtime={name}"));
-    let words = words.chain(common_flags.map(str::to_owned)).chain(runtime_flag).collect();
+    let words = words.chain(common_flags.map(str::to_owned)).chain(runtime_flag);
+    let words = words.chain(configured_arguments(description, number)).collect();
     let log = format!("{DATA_DIR}/{LOG}");
     run_daemon(init, &log, words).await.with_context(|| format!("cannot start Skiff on {node}"))
+}
+
+/// The user's flags for a node, and the kubelet defaults that they do not replace.
+fn configured_arguments(description: &Description, number: usize) -> Vec<String> {
+    let of_role =
+        if number < description.servers { &description.server_args } else { &description.agent_args };
+    let mut arguments: Vec<String> = of_role.iter().map(|flag| format!("--{flag}")).collect();
+    arguments.extend(description.kubelet_args.iter().map(|flag| format!("--kubelet-arg={flag}")));
+    for (name, value) in DEFAULT_KUBELET_ARGS {
+        let is_given =
+            |name| arguments.iter().any(|flag| flag.starts_with(&format!("--kubelet-arg={name}=")));
+        // A flag would override the user's configuration file.
+        if !is_given(name) && !is_given("config") {
+            arguments.push(format!("--kubelet-arg={name}={value}"));
+        }
+    }
+    arguments
 }
 
 /// A node's command, `server` or `agent`, with the flags of that role.
@@ -210,7 +248,7 @@ pub async fn stop(layout: &Layout, node: &str) -> Result<()> {
     };
     match tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await {
         Ok(ended) => ended.with_context(|| format!("cannot wait for the processes of {node}"))?,
-        Err(_) => tracing::info!(node, "killing processes that did not exit after SIGTERM"),
+        Err(_) => crate::progress::note(&format!("killing the processes of {node} that ignore SIGTERM")),
     }
     kill(layout, node).await
 }
@@ -222,7 +260,7 @@ pub async fn partition(layout: &Layout, all_nodes: &[String], node: &str) -> Res
 
 /// Attaches a node to the bridge again.
 pub async fn heal(layout: &Layout, all_nodes: &[String], node: &str) -> Result<()> {
-    set_bridge(layout, all_nodes, node, Some(switch::BRIDGE)).await
+    set_bridge(layout, all_nodes, node, Some(layout::BRIDGE)).await
 }
 
 async fn set_bridge(layout: &Layout, all_nodes: &[String], node: &str, bridge: Option<&str>) -> Result<()> {

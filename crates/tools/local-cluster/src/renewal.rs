@@ -30,6 +30,7 @@ fn refresh_kubeconfig(layout: &Layout, servers: &[String]) -> Result<()> {
     let Some((_, file)) = newest else { return Ok(()) };
     let current =
         std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
+    crate::kubeconfig::write_credential_files(layout, &current)?;
     admin_kubeconfig::refresh(&layout.kubeconfig(), &current).map(drop)
 }
 

@@ -1,0 +1,241 @@
+//! The flags of `skiff cluster create`, and the file that holds the same settings.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::num::NonZeroU16;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use api_machinery::decode::yaml;
+use clap::{Args, ValueEnum};
+use pod_network::options::PodNetwork;
+use serde::Deserialize;
+
+use crate::layout::{self, Description, FORMAT, MAX_NODES};
+use crate::mappings::{PublishedPort, Volume, parse_listen_address, resolve_path};
+
+const MAX_FILE_BYTES: u64 = 1 << 20;
+const MAX_SERVERS: usize = 7;
+const RUNTIMES: [&str; 2] = ["builtin", "containerd"];
+
+/// Flags of `skiff cluster create`.
+#[derive(Args, Clone, Debug)]
+pub struct CreateFlags {
+    /// YAML file that describes the cluster; flags replace its values and add to its lists
+    #[arg(long, short = 'c', value_name = "FILE")]
+    config: Option<PathBuf>,
+    #[command(flatten)]
+    settings: Settings,
+    /// Isolate the cluster from the network
+    #[arg(long, conflicts_with = "enable_internet")]
+    no_internet: bool,
+    /// Let nodes and pods reach what this machine reaches; the default, except for root and under sudo
+    #[arg(long = "internet")]
+    enable_internet: bool,
+    /// Do not add a context to your kubeconfig
+    #[arg(long)]
+    pub no_context: bool,
+    /// Under sudo, create a cluster that belongs to root and not to the calling user
+    #[arg(long, env = "SKIFF_CLUSTER_AS_ROOT")]
+    pub as_root: bool,
+    /// Check the settings and this machine, print the settings, and create nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Seconds to wait for all nodes to be ready
+    #[arg(long, default_value_t = 120)]
+    pub timeout: u64,
+}
+
+#[derive(Args, Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+struct Settings {
+    /// Name of the cluster
+    #[arg(id = "cluster", value_name = "NAME")]
+    name: Option<String>,
+    /// Number of nodes, including servers; defaults to 3
+    #[arg(long)]
+    nodes: Option<usize>,
+    /// Number of nodes that run a control plane; must be odd, and defaults to 1. With more, each runs an etcd member
+    #[arg(long)]
+    servers: Option<usize>,
+    /// Image to load into every node: an archive, or a name in Docker or Podman
+    #[arg(long = "image", value_name = "IMAGE")]
+    images: Vec<String>,
+    /// Forward a port of this machine to the LoadBalancer Service, Ingress or node port with CLUSTER_PORT, such as 8080:80
+    #[arg(long = "port", short = 'p', value_name = "[ADDRESS:]PORT:CLUSTER_PORT")]
+    ports: Vec<String>,
+    /// Share a directory or file of this machine with every node
+    #[arg(long = "volume", value_name = "PATH[:NODE_PATH][:ro]")]
+    volumes: Vec<String>,
+    /// Run an image registry at localhost:PORT, such as 5000, for this machine and the nodes
+    #[arg(long, value_name = "PORT")]
+    registry: Option<NonZeroU16>,
+    /// Where this machine reaches the API server; defaults to a free loopback port
+    #[arg(long, value_name = "[ADDRESS:]PORT")]
+    api_port: Option<String>,
+    /// Flag for `skiff server`, such as enable=traefik
+    #[arg(long = "server-arg", value_name = "NAME=VALUE", allow_hyphen_values = true)]
+    server_args: Vec<String>,
+    /// Flag for `skiff agent`, which the other nodes run, such as node-label=tier=worker
+    #[arg(long = "agent-arg", value_name = "NAME=VALUE", allow_hyphen_values = true)]
+    agent_args: Vec<String>,
+    /// Flag for every kubelet, such as max-pods=200
+    #[arg(long = "kubelet-arg", value_name = "NAME=VALUE", allow_hyphen_values = true)]
+    kubelet_args: Vec<String>,
+    /// Container runtime of the nodes; root's default is containerd if that is installed with runc and the CNI plugins
+    #[arg(long, env = "SKIFF_CONTAINER_RUNTIME", value_name = "RUNTIME", value_parser = RUNTIMES)]
+    container_runtime: Option<String>,
+    /// Pod network backend: vxlan (the default), direct or auto
+    #[arg(long)]
+    pod_network: Option<String>,
+    #[arg(skip)]
+    internet: Option<bool>,
+}
+
+/// A cluster to create.
+#[derive(Debug)]
+pub struct Plan {
+    pub description: Description,
+    pub images: Vec<String>,
+}
+
+impl CreateFlags {
+    fn file_settings(&self) -> Result<Settings> {
+        let Some(path) = &self.config else { return Ok(Settings::default()) };
+        read_file(path).with_context(|| format!("cannot use {}", path.display()))
+    }
+
+    /// The name from the argument, from `--name`, or from the file.
+    pub fn cluster_name(&self, name_flag: Option<String>) -> Result<Option<String>> {
+        Ok(self.settings.name.clone().or(name_flag).or(self.file_settings()?.name))
+    }
+
+    /// Merges the flags with the file.
+    pub fn plan(&self, internet_by_default: bool) -> Result<Plan> {
+        let file = self.file_settings()?;
+        let base = self.config.as_deref().and_then(Path::parent).unwrap_or(Path::new(""));
+        let flags = self.settings.clone();
+        let nodes = flags.nodes.or(file.nodes).unwrap_or(3);
+        let servers = flags.servers.or(file.servers).unwrap_or(1);
+        check_size(nodes, servers)?;
+        let container_runtime = flags.container_runtime.or(file.container_runtime);
+        if let Some(runtime) = container_runtime.as_deref() {
+            ensure!(RUNTIMES.contains(&runtime), "invalid runtime {runtime:?}: use builtin or containerd");
+        }
+        let backend = flags.pod_network.or(file.pod_network).unwrap_or_else(|| "vxlan".to_owned());
+        let pod_network = PodNetwork::from_str(&backend, false)
+            .ok()
+            .with_context(|| format!("invalid pod network {backend:?}: use vxlan, direct or auto"))?;
+        let ports = file.ports.iter().chain(&flags.ports).map(|port| PublishedPort::parse(port));
+        let file_volumes = file.volumes.iter().map(|volume| Volume::parse(volume, base));
+        let flag_volumes = flags.volumes.iter().map(|volume| Volume::parse(volume, Path::new("")));
+        let description = Description {
+            format: FORMAT,
+            nodes: (0..nodes).map(layout::node_name).collect(),
+            servers,
+            pod_network,
+            internet: self.enable_internet
+                || (!self.no_internet && file.internet.unwrap_or(internet_by_default)),
+            container_runtime,
+            api_address: flags.api_port.or(file.api_port).as_deref().map(parse_api_address).transpose()?,
+            ports: ports.collect::<Result<_>>()?,
+            volumes: file_volumes.chain(flag_volumes).collect::<Result<_>>()?,
+            registry_port: flags.registry.or(file.registry).map(NonZeroU16::get),
+            server_args: merge_arguments(&file.server_args, &flags.server_args)?,
+            agent_args: merge_arguments(&file.agent_args, &flags.agent_args)?,
+            kubelet_args: merge_arguments(&file.kubelet_args, &flags.kubelet_args)?,
+        };
+        let file_images = file.images.into_iter().map(|image| match resolve_path(&image, base) {
+            archive if archive.is_file() => archive.to_string_lossy().into_owned(),
+            _ => image,
+        });
+        let images = file_images.chain(flags.images).collect();
+        Ok(Plan { description, images })
+    }
+}
+
+/// The kubeconfig and the servers' certificates name 127.0.0.1, so that address must lead there.
+fn parse_api_address(text: &str) -> Result<SocketAddr> {
+    let address = parse_listen_address(text)?;
+    ensure!(
+        address.ip() == Ipv4Addr::LOCALHOST || address.ip() == Ipv4Addr::UNSPECIFIED,
+        "invalid API port {text:?}: the address must be 127.0.0.1 or 0.0.0.0"
+    );
+    Ok(address)
+}
+
+fn check_size(nodes: usize, servers: usize) -> Result<()> {
+    ensure!((1..=MAX_NODES).contains(&nodes), "--nodes {nodes} must be from 1 to {MAX_NODES}");
+    ensure!(servers <= MAX_SERVERS, "--servers {servers} must be at most {MAX_SERVERS}");
+    ensure!(
+        !servers.is_multiple_of(2) && servers <= nodes,
+        "--servers {servers} must be an odd number, for etcd's quorum, and at most --nodes {nodes}"
+    );
+    Ok(())
+}
+
+/// Returns each as `NAME` or `NAME=VALUE`, without dashes.
+fn merge_arguments(of_file: &[String], of_flags: &[String]) -> Result<Vec<String>> {
+    let normalize = |given: &String| {
+        let argument = given.trim().trim_start_matches('-');
+        let name = argument.split('=').next().unwrap_or_default();
+        let is_name =
+            !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        ensure!(is_name, "invalid argument {given:?}: write NAME=VALUE, such as max-pods=200");
+        Ok(argument.to_owned())
+    };
+    of_file.iter().chain(of_flags).map(normalize).collect()
+}
+
+fn read_file(path: &Path) -> Result<Settings> {
+    let metadata = path.metadata()?;
+    // A pipe would be empty when it is read again: under sudo, both root and the user read it.
+    ensure!(
+        metadata.is_file() && metadata.len() <= MAX_FILE_BYTES,
+        "it must be a regular file of at most 1 MiB"
+    );
+    let settings: Option<Settings> = yaml::from_str(&yaml::text(&std::fs::read(path)?)?)?;
+    Ok(settings.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches;
+
+    use super::*;
+
+    fn plan(file: &str, flags: &str) -> Result<Plan> {
+        let directory = tempfile::tempdir()?;
+        let path = directory.path().join("cluster.yaml");
+        std::fs::write(&path, file)?;
+        let line = format!("create --config {} {flags}", path.display());
+        let command = CreateFlags::augment_args(clap::Command::new("create"));
+        CreateFlags::from_arg_matches(&command.try_get_matches_from(line.split_whitespace())?)?.plan(true)
+    }
+
+    #[test]
+    fn flags_replace_the_files_values_and_add_to_its_lists() {
+        let file = "name: shop\nnodes: 5\ninternet: off\nports: [2222:22]\nvolumes: [cluster.yaml:/a]\n";
+        let merged = plan(file, "--nodes 2 -p 8080:80 --server-arg --enable=traefik").expect("valid");
+
+        assert_eq!(merged.description.nodes, ["node-1", "node-2"]);
+        assert_eq!(merged.description.ports.iter().map(|port| port.target).collect::<Vec<_>>(), [22, 80]);
+        assert_eq!(merged.description.server_args, ["enable=traefik"]);
+        assert!(!merged.description.internet);
+        assert!(plan(file, "--internet").expect("valid").description.internet);
+        assert!(plan("", "").expect("valid").description.internet);
+    }
+
+    #[test]
+    fn mistakes_in_the_file_are_named() {
+        for (file, message) in [
+            ("node: 2", "unknown field"),
+            ("nodes: 101", "from 1 to 100"),
+            ("servers: 2", "odd number"),
+            ("containerRuntime: docker", "builtin or containerd"),
+            ("kubeletArgs: [max-pods 3]", "NAME=VALUE"),
+        ] {
+            let error = format!("{:#}", plan(file, "").expect_err(file));
+            assert!(error.contains(message), "{error}");
+        }
+    }
+}

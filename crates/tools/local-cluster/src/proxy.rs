@@ -1,0 +1,73 @@
+//! Accepts TCP connections and relays them. A socket stays in the network namespace in which it was created, so a relay
+//! needs no privilege to join two namespaces.
+
+use std::convert::Infallible;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use futures::future::BoxFuture;
+use small_code::SpawnBoxedInSet;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use transport::accept::ConnectionLimit;
+
+/// For each listener. Further connections wait in the kernel's backlog.
+const MAX_CONNECTIONS: usize = 4096;
+
+/// Listens on a port that the user chose.
+pub fn listen(address: SocketAddr) -> Result<std::net::TcpListener> {
+    let port = address.port();
+    let listener = match std::net::TcpListener::bind(address) {
+        Err(error) if error.kind() == ErrorKind::AddrInUse => {
+            bail!(
+                "port {port} is in use; stop the program or cluster that listens on {address}, or choose another port"
+            )
+        }
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            bail!("only root may listen on port {port}; choose a port from 1024, such as 8080")
+        }
+        bound => bound.with_context(|| format!("cannot listen on {address}"))?,
+    };
+    listener.set_nonblocking(true)?;
+    Ok(listener)
+}
+
+/// Runs `handle` for each connection.
+pub async fn serve(
+    listener: TcpListener,
+    handle: impl Fn(TcpStream) -> BoxFuture<'static, Result<()>>,
+) -> Infallible {
+    let limit = ConnectionLimit::new(MAX_CONNECTIONS);
+    let mut connections = JoinSet::new();
+    loop {
+        let (client, _, permit) = limit.accept(&listener).await;
+        while connections.try_join_next().is_some() {}
+        let connection = handle(client);
+        connections.spawn_boxed(async move {
+            if let Err(error) = connection.await {
+                tracing::debug!(error = format!("{error:#}"), "connection closed with an error");
+            }
+            drop(permit);
+        });
+    }
+}
+
+/// Relays a connection to the first of the targets that accepts it within `timeout`.
+pub async fn forward(mut client: TcpStream, targets: Vec<SocketAddr>, timeout: Duration) -> Result<()> {
+    for target in &targets {
+        let Ok(Ok(mut server)) = tokio::time::timeout(timeout, TcpStream::connect(target)).await else {
+            continue;
+        };
+        client.set_nodelay(true)?;
+        server.set_nodelay(true)?;
+        // A node that is killed does not close its connections.
+        rustix::net::sockopt::set_socket_keepalive(&client, true)?;
+        tokio::io::copy_bidirectional(&mut client, &mut server).await?;
+        return Ok(());
+    }
+    // A reset, so that the client does not take this for an empty response.
+    rustix::net::sockopt::set_socket_linger(&client, Some(Duration::ZERO))?;
+    bail!("nothing accepts connections at {targets:?}")
+}

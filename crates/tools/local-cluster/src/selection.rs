@@ -1,0 +1,49 @@
+//! Finds the cluster that a command is for, if the user names none.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+
+use crate::layout::{self, DEFAULT_NAME, Layout};
+use crate::{context, nodes};
+
+pub(crate) fn all_clusters(root: &Path) -> Result<Vec<Layout>> {
+    Ok(layout::list_clusters(root)?.iter().filter_map(|name| Layout::new(root, name).ok()).collect())
+}
+
+/// The named cluster, or else `default` if it exists, that of the current context, or the only one.
+pub(crate) fn select(root: &Path, name: Option<&str>) -> Result<Layout> {
+    let named = Layout::new(root, name.unwrap_or(DEFAULT_NAME))?;
+    if name.is_some() || named.directory.exists() {
+        return Ok(named);
+    }
+    let clusters = all_clusters(root)?;
+    let is_only_one = clusters.len() == 1;
+    Ok(clusters
+        .into_iter()
+        .find(|cluster| is_only_one || context::file_if_current(cluster).is_some())
+        .unwrap_or(named))
+}
+
+/// A kubeconfig for the local cluster that this user works with; `None` without one.
+///
+/// # Errors
+/// The cluster is stopped, or `SKIFF_CLUSTER` names one that does not exist.
+pub fn find_kubeconfig() -> Result<Option<PathBuf>> {
+    let Ok(root) = layout::root(std::env::var_os("SKIFF_CLUSTERS").map(PathBuf::from)) else {
+        return Ok(None);
+    };
+    let name = std::env::var("SKIFF_CLUSTER").ok();
+    // The home directory of a service account may be unreadable.
+    let Ok(clusters) = all_clusters(&root) else { return Ok(None) };
+    let cluster = match clusters.into_iter().find(|cluster| context::file_if_current(cluster).is_some()) {
+        Some(current) if name.is_none() => current,
+        _ => select(&root, name.as_deref())?,
+    };
+    if name.is_none() && !cluster.directory.exists() {
+        return Ok(None);
+    }
+    nodes::require_server(&cluster)?;
+    // The user's file has the context's namespace.
+    Ok(Some(context::file_if_current(&cluster).unwrap_or_else(|| cluster.kubeconfig())))
+}

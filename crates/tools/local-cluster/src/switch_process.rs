@@ -1,0 +1,121 @@
+//! The switch's process. It holds a network namespace with the nodes' bridge, and serves what joins the cluster to this
+//! machine: the API servers' load balancer, published ports, the registry, DNS and the egress relay.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
+use std::sync::{Arc, RwLock};
+
+use anyhow::{Context, Result};
+use api_machinery::entropy::Entropy;
+use dns::forward::Upstreams;
+use dns::server::Server;
+use dns::zone::Zone;
+use futures::FutureExt;
+use host::links::{self, Change};
+use ipnet::IpNet;
+use small_code::SpawnBoxedInSet;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::balancer::Balancer;
+use crate::layout::{self, BRIDGE, Description, HOST_ADDRESS, HOST_NAME, Layout, SERVER_PORT, SWITCH};
+use crate::{egress, kubeconfig, process, proxy, published_ports, registry, renewal};
+
+const MAX_OPEN_FILES: u64 = 65536;
+
+/// The sockets in this machine's network namespace.
+pub struct HostListeners {
+    api: std::net::TcpListener,
+    registry: Option<std::net::TcpListener>,
+    published: Vec<(std::net::TcpListener, u16)>,
+}
+
+impl HostListeners {
+    pub fn bind(layout: &Layout, description: &Description) -> Result<Self> {
+        let on_loopback = |port| proxy::listen((Ipv4Addr::LOCALHOST, port).into());
+        let published = description.ports.iter().map(|port| Ok((proxy::listen(port.listen)?, port.target)));
+        Ok(Self {
+            published: published.collect::<Result<_>>()?,
+            registry: description.registry_port.map(on_loopback).transpose()?,
+            api: match description.api_address {
+                Some(address) => proxy::listen(address)?,
+                None => on_loopback(layout.api_port().unwrap_or(0)).or_else(|_| on_loopback(0))?,
+            },
+        })
+    }
+}
+
+pub fn run(directory: &Path) -> Result<()> {
+    let layout = Layout::at(directory)?;
+    let description = layout.description()?;
+    transport::fair::raise_open_file_limit(MAX_OPEN_FILES);
+    let listeners = HostListeners::bind(&layout, &description)?;
+    // This runtime's thread stays in this machine's network namespace, which the main thread then leaves.
+    let host_runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let host_runtime = host_runtime.context("cannot start the async runtime")?;
+    host::network::isolate().context("cannot create a network namespace")?;
+    process::block_on(create_bridge())?;
+    let _relay = host_runtime.block_on(start_outbound_services(&layout))?;
+    process::block_on(serve_inbound(&layout, &description, listeners))
+}
+
+async fn create_bridge() -> Result<()> {
+    let changes = [
+        Change::SetUp("lo".into()),
+        Change::AddBridge(BRIDGE.into()),
+        // A bridge otherwise takes the lowest address of its ports, and so changes it as nodes come and go.
+        Change::SetMac(BRIDGE.into(), host::arp::MacAddress([0x02, 0, 172, 30, 0, 1])),
+        Change::ReplaceAddress(BRIDGE.into(), IpNet::new(SWITCH.into(), 24)?),
+        Change::ReplaceAddress(BRIDGE.into(), IpNet::new(HOST_ADDRESS.into(), 24)?),
+        Change::SetUp(BRIDGE.into()),
+    ];
+    links::apply(changes).await.context("cannot create the bridge")?;
+    std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("cannot set net.ipv4.ip_forward")?;
+    // Traffic between nodes must bypass the switch's packet rules.
+    let bridged = Path::new("/proc/sys/net/bridge/bridge-nf-call-iptables");
+    if bridged.exists() {
+        std::fs::write(bridged, "0").context("cannot disable bridge-nf-call-iptables")?;
+    }
+    Ok(())
+}
+
+/// Listens in the switch's namespace. The spawned tasks connect from this machine's.
+async fn start_outbound_services(layout: &Layout) -> Result<JoinSet<()>> {
+    let listen = SocketAddr::from((SWITCH, 53));
+    let upstreams = Upstreams::File { path: egress::upstreams_file(layout), except: vec![SWITCH.into()] };
+    let config = dns::Config { listen, domain: String::from("cluster.local"), upstreams };
+    let host_record = (HOST_NAME.to_owned(), vec![HOST_ADDRESS.into()]);
+    let zone = Zone::unsynced(&config.domain).with_nodes([host_record].into());
+    let server = Server::bind(&config, Arc::new(RwLock::new(Arc::new(zone))), Entropy::from_os()).await?;
+    server.start(&TaskTracker::new(), &CancellationToken::new());
+
+    let listener =
+        TcpListener::bind((SWITCH, egress::RELAY_PORT)).await.context("cannot listen on the bridge")?;
+    let mut relay = JoinSet::new();
+    relay
+        .spawn_boxed(async { match proxy::serve(listener, |client| egress::relay(client).boxed()).await {} });
+    Ok(relay)
+}
+
+async fn serve_inbound(layout: &Layout, description: &Description, listeners: HostListeners) -> Result<()> {
+    let port = listeners.api.local_addr()?.port();
+    let api_listeners = vec![
+        TcpListener::from_std(listeners.api)?,
+        TcpListener::bind((SWITCH, SERVER_PORT)).await.context("cannot listen on the bridge")?,
+        // So that this machine's kubeconfig also works in the switch.
+        TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.context("cannot listen on loopback")?,
+    ];
+    kubeconfig::set_port(layout, port)?;
+    // The command that started the switch waits for this file.
+    host::files::write_atomic(&layout.port_file(), port.to_string().as_bytes(), 0o600)
+        .context("cannot write the switch's port file")?;
+    let servers = (0..description.servers).map(|number| IpAddr::V4(layout::node_address(number)));
+    tokio::select! {
+        outcome = Balancer::new(servers, SERVER_PORT).run(api_listeners) => outcome,
+        outcome = published_ports::serve(layout, listeners.published) => outcome,
+        outcome = registry::serve(layout, listeners.registry) => outcome,
+        never = renewal::run(layout, &description.nodes[..description.servers]) => match never {},
+    }
+}

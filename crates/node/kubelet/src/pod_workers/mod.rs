@@ -48,6 +48,8 @@ pub(crate) use self::sync_loop::{NodeConditions, SyncLoop, informer};
 
 /// The delay before a failed observation of the runtime is retried, unless an event comes first.
 const OBSERVE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// A replacement that takes longer is reported, so that Services stop sending traffic to the pod.
+const QUIET_REPLACEMENT_TIME: Duration = Duration::from_secs(1);
 
 /// The managers that pod workers drive. Nothing outside this module reads it.
 pub(crate) struct WorkerDeps {
@@ -238,7 +240,8 @@ impl PodWorker {
         let status = self.status_to_report(&pod, &runtime, &decision, now);
         self.report_crash_loops(&status);
         self.timings.record_phase(&self.pod, status.phase.as_deref(), now);
-        if !self.gone && !self.worker_state.deleted {
+        let quiet_until = self.quiet_replacement_deadline(&runtime, now).filter(|_| !terminating);
+        if !self.gone && !self.worker_state.deleted && quiet_until.is_none() {
             self.status_writer.set_desired(&deps.status, &self.pod, status, now);
         }
         if is_terminal(&self.pod) && self.status_writer.pending_patch(&self.pod).is_none() {
@@ -253,7 +256,21 @@ impl PodWorker {
         }
         let refresh = if terminating { None } else { self.refresh_volumes_if_due(&runtime, now) };
         self.timings.record_operations(!self.worker_state.in_flight.is_empty(), terminating);
-        Step::Wait(decision.wake.into_iter().chain(refresh).min())
+        Step::Wait(decision.wake.into_iter().chain(refresh).chain(quiet_until).min())
+    }
+
+    /// Until when no status is reported, because a container that the kubelet stopped is about to be replaced. Upstream
+    /// reports none between the two, so a pod stays Ready through a change of its image.
+    fn quiet_replacement_deadline(&self, runtime: &RuntimePod, now: Timestamp) -> Option<Timestamp> {
+        let awaiting_successor = runtime.containers.iter().filter(|container| {
+            let successor =
+                runtime.newest_instance(&container.name).filter(|newest| newest.id != container.id);
+            self.worker_state.is_replaced(container)
+                && successor.is_none_or(|successor| successor.started_at.is_none())
+        });
+        let exited_at =
+            awaiting_successor.filter_map(|container| container.finished_at).filter(|at| *at <= now).max()?;
+        Some(exited_at + QUIET_REPLACEMENT_TIME).filter(|deadline| *deadline > now)
     }
 
     /// The status to report. `pod` has its granted resources and its eviction.

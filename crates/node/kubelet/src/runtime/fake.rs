@@ -131,6 +131,11 @@ impl FakeRuntime {
         self.lock().ends_streams = true;
     }
 
+    /// Puts an image on the node.
+    pub fn add_image(&self, name: &str) {
+        self.lock().images.insert(name.to_owned());
+    }
+
     /// Lists these images, each with a digest.
     pub fn list_images(&self, names: &[&str]) {
         let image = |name: &&str| Image {

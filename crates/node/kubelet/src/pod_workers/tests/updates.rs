@@ -40,6 +40,22 @@ async fn downward_api_files_follow_the_pod_even_if_another_volume_fails() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_pod_stays_ready_while_its_image_changes_unless_that_is_slow() {
+    for (start_delay, stays_ready) in [(Duration::from_millis(300), true), (Duration::from_secs(5), false)] {
+        let node = Node::new();
+        let path = node.pod(json!({}), json!({}));
+        node.status(&path, "ready", is_ready).await;
+        let earlier_states = node.api.history(&path).len();
+        node.runtime.add_image("image:2");
+        node.runtime.set_start_delay(start_delay);
+        node.update(&path, |pod| pod["spec"]["containers"][0]["image"] = json!("image:2"));
+        node.status(&path, "ready again", |status| restarts(status) == 1 && is_ready(status)).await;
+        let states = node.api.history(&path).split_off(earlier_states);
+        assert_eq!(states.iter().all(|pod| is_ready(&pod["status"])), stays_ready, "{start_delay:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_image_resets_the_restart_backoff() {
     let node = Node::new();
     node.runtime.set_script(Script { life: Some((Duration::from_secs(1), 1)), ..Script::default() });

@@ -17,6 +17,8 @@ use crate::files;
 const FILE: &str = "userns.json";
 const FORMAT_VERSION: u32 = 1;
 const IDS_PER_POD: u32 = 1 << 16;
+/// A range is chosen among this many of the lowest free ones, because some programs take IDs for signed numbers.
+const MAX_CANDIDATES: usize = 1024;
 /// The user whose subordinate IDs are meant for pods.
 const POOL_OWNER: &str = "kubelet";
 
@@ -54,7 +56,10 @@ fn allocate(pods_dir: &Path, uid: &str, subordinate: &str) -> io::Result<u32> {
     for entry in std::fs::read_dir(pods_dir)? {
         used.extend(recorded_host_id(&entry?.path())?);
     }
-    let host_id = usable_range_starts(subordinate).find(|start| !used.contains(start));
+    // Upstream picks at random, so pods on different nodes, or one after the other, rarely have the same IDs.
+    let free: Vec<u32> = usable_range_starts(subordinate).filter(|start| !used.contains(start)).collect();
+    let choice = crc32fast::hash(uid.as_bytes()) as usize;
+    let host_id = choice.checked_rem(free.len().min(MAX_CANDIDATES)).map(|index| free[index]);
     let host_id =
         host_id.ok_or_else(|| io::Error::other("no free range of 65536 host IDs; see /etc/subuid"))?;
     host::files::create_dir(&pod_dir, 0o750)?;
@@ -168,6 +173,12 @@ mod tests {
         for uid in ["old", "c"] {
             assert!(get(uid).expect_err("an unknown range is in use").contains("damaged"));
         }
+    }
+
+    #[test]
+    fn the_first_pods_of_two_nodes_get_different_ranges() {
+        let on_new_node = |uid| allocate(tempfile::tempdir().unwrap().path(), uid, "").unwrap();
+        assert_ne!(on_new_node("a"), on_new_node("b"));
     }
 
     #[test]

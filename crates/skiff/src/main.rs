@@ -45,11 +45,14 @@ fn main() -> ExitCode {
     crate::logging::init(&flags.logging, &line);
     host::memory::configure_allocator();
     host::nss::disable_plugins();
-    let is_interactive = matches!(flags.command, Command::Cluster(_) | Command::Tool(_));
+    let is_interactive = matches!(
+        flags.command,
+        Command::Cluster(_) | Command::History(_) | Command::Tool(_) | Command::Why(_)
+    );
     match run(flags.command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if is_interactive => {
-            crate::logging::print_error(&error);
+            crate::logging::print_error(&local_cluster::selection::explain_if_stopped(error));
             ExitCode::FAILURE
         }
         Err(error) => {

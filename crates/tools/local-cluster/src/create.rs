@@ -47,6 +47,7 @@ pub fn create(layout: &Layout, plan: Plan, flags: &CreateFlags) -> Result<()> {
         .with_context(|| format!("cannot create {}", layout.root().display()))?;
     let archives =
         plan.images.iter().map(|image| Archive::open(image, layout.root())).collect::<Result<_>>()?;
+    // systemd identifies the caller by its user ID, so this comes before the user namespace.
     requirements::request_cgroups(layout);
     user_namespace::enter(layout)?;
     process::block_on(create_or_roll_back(layout, &description, archives, flags))

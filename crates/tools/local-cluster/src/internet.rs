@@ -198,6 +198,8 @@ pub fn default_route(link: &str, gateway: Ipv4Addr) -> Change {
 }
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
 
     fn link(name: &str, address: [u8; 4]) -> links::Link {

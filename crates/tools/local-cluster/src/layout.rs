@@ -140,6 +140,14 @@ pub fn node_address(number: usize) -> Ipv4Addr {
     Ipv4Addr::new(172, 30, 0, u8::try_from(number + 2).unwrap_or(u8::MAX))
 }
 
+/// The same at every start, so that the ARP entries of the others stay valid.
+pub fn mac_address(address: Ipv4Addr) -> host::arp::MacAddress {
+    const LOCALLY_ADMINISTERED: u8 = 0x02;
+    let mut bytes = [LOCALLY_ADMINISTERED, 0, 0, 0, 0, 0];
+    bytes[2..].copy_from_slice(&address.octets());
+    host::arp::MacAddress(bytes)
+}
+
 impl Layout {
     /// The files of a cluster, whether it exists or not.
     pub fn new(root: &Path, name: &str) -> Result<Layout> {

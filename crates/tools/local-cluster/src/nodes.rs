@@ -236,7 +236,10 @@ pub async fn kill(layout: &Layout, node: &str) -> Result<()> {
 /// Sends SIGTERM to a node's processes, and kills the node after they exit or time out.
 pub async fn stop(layout: &Layout, node: &str) -> Result<()> {
     let Some(init) = init_process(layout, node)? else { return Ok(()) };
-    let others = host::machines::processes_besides_init(init).context("cannot read /proc")?;
+    let mut others = host::machines::processes_besides_init(init).context("cannot read /proc")?;
+    // The built-in runtime's monitors last as long as their containers, which end with the node.
+    let monitors = format!("{DATA_DIR}/agent/runtime/");
+    others.retain(|other| !other.arguments().first().is_some_and(|program| program.starts_with(&monitors)));
     for other in &others {
         other.terminate().with_context(|| format!("cannot terminate a process of {node}"))?;
     }

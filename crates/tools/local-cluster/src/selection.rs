@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 
 use crate::layout::{self, DEFAULT_NAME, Layout};
-use crate::{context, nodes};
+use crate::{context, kubeconfig, nodes};
 
 pub(crate) fn all_clusters(root: &Path) -> Result<Vec<Layout>> {
     Ok(layout::list_clusters(root)?.iter().filter_map(|name| Layout::new(root, name).ok()).collect())
@@ -25,12 +25,26 @@ pub(crate) fn select(root: &Path, name: Option<&str>) -> Result<Layout> {
         .unwrap_or(named))
 }
 
+fn default_root() -> Result<PathBuf> {
+    layout::root(std::env::var_os("SKIFF_CLUSTERS").map(PathBuf::from))
+}
+
+/// Replaces a client's error that names the API server of a stopped local cluster with one that says how to start it.
+pub fn explain_if_stopped(error: anyhow::Error) -> anyhow::Error {
+    let message = format!("{error:#}");
+    let is_named = |cluster: &&Layout| {
+        kubeconfig::server_url(cluster).is_ok_and(|url| message.contains(&format!("{url}:")))
+    };
+    let clusters = default_root().and_then(|root| all_clusters(&root)).unwrap_or_default();
+    clusters.iter().find(is_named).and_then(|cluster| nodes::require_server(cluster).err()).unwrap_or(error)
+}
+
 /// A kubeconfig for the local cluster that this user works with; `None` without one.
 ///
 /// # Errors
 /// The cluster is stopped, or `SKIFF_CLUSTER` names one that does not exist.
 pub fn find_kubeconfig() -> Result<Option<PathBuf>> {
-    let Ok(root) = layout::root(std::env::var_os("SKIFF_CLUSTERS").map(PathBuf::from)) else {
+    let Ok(root) = default_root() else {
         return Ok(None);
     };
     let name = std::env::var("SKIFF_CLUSTER").ok();

@@ -91,6 +91,7 @@ pub async fn connect(switch: Identity, number: usize, node: Identity, internet: 
     let address = IpNet::new(layout::node_address(number).into(), 24)?;
     let mut changes = vec![
         Change::SetUp("lo".into()),
+        Change::SetMac(NODE_LINK.into(), layout::mac_address(layout::node_address(number))),
         Change::ReplaceAddress(NODE_LINK.into(), address),
         Change::SetUp(NODE_LINK.into()),
     ];

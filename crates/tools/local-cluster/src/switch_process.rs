@@ -66,7 +66,7 @@ async fn create_bridge() -> Result<()> {
         Change::SetUp("lo".into()),
         Change::AddBridge(BRIDGE.into()),
         // A bridge otherwise takes the lowest address of its ports, and so changes it as nodes come and go.
-        Change::SetMac(BRIDGE.into(), host::arp::MacAddress([0x02, 0, 172, 30, 0, 1])),
+        Change::SetMac(BRIDGE.into(), layout::mac_address(SWITCH)),
         Change::ReplaceAddress(BRIDGE.into(), IpNet::new(SWITCH.into(), 24)?),
         Change::ReplaceAddress(BRIDGE.into(), IpNet::new(HOST_ADDRESS.into(), 24)?),
         Change::SetUp(BRIDGE.into()),

@@ -33,6 +33,9 @@ package-arm64: setup ## Cross-compile for arm64, smoke-test it under qemu, and p
 images: setup ## Build the container images of the demo and the tests
 	cargo xtask images
 
+image: release ## Build Skiff's OCI image, which runs a cluster in a container
+	cargo xtask skiff-image
+
 quickstart: build images ## Start a cluster of one node and show a real application on it
 	scripts/quickstart
 
@@ -60,6 +63,7 @@ bench-stock: setup-tests release images ## Benchmark Skiff beside the stock cont
 
 soak: setup-tests release images ## Run the tests with larger counts (see docs/development/soak.md)
 	cargo xtask images --applications
+	cargo xtask skiff-image
 	cargo build --workspace --all-targets --profile soak
 	SKIFF_SOAK=20 SKIFF_BINARY=$(CURDIR)/target/soak/skiff cargo nextest run --workspace --profile soak --cargo-profile soak
 	SKIFF_FUZZ_SECONDS=60 scripts/fuzz
@@ -67,4 +71,4 @@ soak: setup-tests release images ## Run the tests with larger counts (see docs/d
 fuzz: setup ## Fuzz every parser for ten minutes with cargo-fuzz
 	scripts/fuzz
 
-.PHONY: help setup setup-tests release build package package-arm64 images quickstart check test manual vm-test bench bench-stock soak fuzz
+.PHONY: help setup setup-tests release build package package-arm64 image images quickstart check test manual vm-test bench bench-stock soak fuzz

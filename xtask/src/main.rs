@@ -43,6 +43,8 @@ enum Task {
         #[arg(long)]
         applications: bool,
     },
+    /// Build Skiff's own OCI image from out/bin/skiff, as out/images/skiff/skiff-image.tar
+    SkiffImage,
     /// Run tests that need a kernel on Debian's, in a virtual machine without KVM and without a network
     Vm(vm::Options),
 }
@@ -56,6 +58,7 @@ fn main() -> ExitCode {
             images::build(&out)
                 .and_then(|()| if applications { images::build_applications(&out) } else { Ok(()) })
         }
+        Task::SkiffImage => images::build_skiff(&repository().join("out/images")),
         Task::Vm(options) => vm::run(&repository(), &options),
     };
     match outcome {

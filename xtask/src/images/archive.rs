@@ -47,9 +47,15 @@ pub fn write(root: &Path, reference: &str, config: Value, format: Layer, archive
     let mut tar = Builder::new(File::create(&temporary)?);
     file(&mut tar, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)?;
     file(&mut tar, "index.json", &index)?;
+    let blob_path = |blob: &[u8]| format!("blobs/{}", digest(blob).replace(':', "/"));
+    // `docker load` reads only this list, unless Docker stores its images in containerd.
+    if matches!(format, Layer::Plain) {
+        let image =
+            json!({"Config": blob_path(&config), "RepoTags": [reference], "Layers": [blob_path(&layer)]});
+        file(&mut tar, "manifest.json", &serde_json::to_vec(&[image])?)?;
+    }
     for blob in [&config, &manifest, &layer] {
-        let name = digest(blob).replace(':', "/");
-        file(&mut tar, &format!("blobs/{name}"), blob)?;
+        file(&mut tar, &blob_path(blob), blob)?;
     }
     tar.into_inner()?.sync_all()?;
     fs::rename(&temporary, archive).with_context(|| format!("cannot name {}", archive.display()))

@@ -4,6 +4,7 @@
 
 mod applications;
 mod archive;
+mod skiff;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -142,21 +143,31 @@ pub fn build_applications(out: &Path) -> Result<()> {
     build_all(applications::IMAGES, Layer::Plain, &out.join("applications"))
 }
 
+/// Builds Skiff's own image from `out/bin/skiff`. It is never taken as fresh, since that binary changes.
+pub fn build_skiff(out: &Path) -> Result<()> {
+    build_image(&skiff::IMAGE, Layer::Plain, &out.join("skiff"))
+}
+
 fn build_all(images: &[Image], layer: Layer, out: &Path) -> Result<()> {
     fs::create_dir_all(out).with_context(|| format!("cannot make {}", out.display()))?;
     let built_by = fs::metadata(std::env::current_exe()?)?.modified()?;
     for image in images {
         let archive = out.join(image.archive);
         let fresh = fs::metadata(&archive).and_then(|file| file.modified()).is_ok_and(|made| made > built_by);
-        if fresh {
-            continue;
+        if !fresh {
+            build_image(image, layer, out)?;
         }
-        let root = out.join("root").join(image.archive);
-        assemble(image, &root, &out.join("packages"))?;
-        archive::write(&root, image.reference, (image.config)(), layer, &archive)?;
-        crate::system::remove_build_output(&root)?;
-        println!("{} -> {}", image.reference, archive.display());
     }
+    Ok(())
+}
+
+fn build_image(image: &Image, layer: Layer, out: &Path) -> Result<()> {
+    let archive = out.join(image.archive);
+    let root = out.join("root").join(image.archive);
+    assemble(image, &root, &out.join("packages"))?;
+    archive::write(&root, image.reference, (image.config)(), layer, &archive)?;
+    crate::system::remove_build_output(&root)?;
+    println!("{} -> {}", image.reference, archive.display());
     Ok(())
 }
 

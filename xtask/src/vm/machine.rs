@@ -34,6 +34,8 @@ pub enum Workload {
     ContainerdCgroupfs,
     /// A node with containerd whose cgroups are made by systemd.
     ContainerdSystemd,
+    /// An ordinary user's `skiff cluster`, with cgroups that systemd delegates.
+    RootlessSystemd,
 }
 
 impl Workload {
@@ -45,6 +47,7 @@ impl Workload {
             Self::BuiltinSystemd => "builtin-systemd",
             Self::ContainerdCgroupfs => "containerd-cgroupfs",
             Self::ContainerdSystemd => "containerd-systemd",
+            Self::RootlessSystemd => "rootless-systemd",
         }
     }
 }
@@ -110,14 +113,16 @@ pub fn run_all(template: &Template, workloads: &[Workload]) -> Result<()> {
 }
 
 fn run(template: &Template, workload: Workload) -> Result<()> {
-    if workload != Workload::BuiltinCgroupfs {
+    if !matches!(workload, Workload::BuiltinCgroupfs | Workload::RootlessSystemd) {
         return boot(template, workload.name(), &[]);
     }
-    let disk = template.log_directory.join("disk");
+    let disk = template.log_directory.join(format!("{}.disk", workload.name()));
     crate::system::run("mkfs.ext4", &["-q", text(&disk)?, "1G"], template.log_directory)?;
     let drive = format!("file={},format=raw,if=none,id=disk", text(&disk)?);
     let devices = ["-drive", &drive, "-device", "nvme,drive=disk,serial=skiff"];
-    boot(template, "power-cut", &devices)?;
+    if workload == Workload::BuiltinCgroupfs {
+        boot(template, "power-cut", &devices)?;
+    }
     boot(template, workload.name(), &devices)
 }
 

@@ -56,6 +56,10 @@ const NODE_PROGRAMS: &[&str] = &[
     "/usr/lib/cni/portmap",
 ];
 
+/// Programs that an ordinary user's local cluster and its test need.
+const ROOTLESS_PROGRAMS: &[&str] =
+    &["busctl", "dash", "env", "newgidmap", "newuidmap", "nsenter", "setpriv", "setsid", "unshare"];
+
 /// The first process, and what it runs for each test.
 const INIT: &str = include_str!("init.sh");
 const RUN_TEST: &str = include_str!("run-test.sh");
@@ -63,6 +67,7 @@ const FINISH: &str = include_str!("finish.sh");
 /// The test of a whole node, and its systemd unit.
 const POD: &str = include_str!("pod.sh");
 const POWER_CUT: &str = include_str!("power-cut.sh");
+const ROOTLESS: &str = include_str!("rootless.sh");
 const POD_SERVICE: &str = include_str!("pod.service");
 
 #[derive(Args)]
@@ -172,7 +177,7 @@ pub fn run(repository: &Path, options: &Options) -> Result<()> {
 
 /// Adds the programs and images needed to run a pod.
 fn node(root: &Root, repository: &Path) -> Result<()> {
-    for program in NODE_PROGRAMS {
+    for program in NODE_PROGRAMS.iter().chain(ROOTLESS_PROGRAMS) {
         root.program(program)?;
     }
     root.file("etc/hosts", "127.0.0.1 localhost\n")?;
@@ -186,6 +191,8 @@ fn node(root: &Root, repository: &Path) -> Result<()> {
     // Outside PATH, so that only the machines that ask for it have it.
     root.stripped(&fetch_apparmor_parser(&repository.join("out/vm"))?, "apparmor_parser")?;
     root.script("power-cut", POWER_CUT)?;
+
+    root.script("rootless", ROOTLESS)?;
     root.script("pod", POD)
 }
 

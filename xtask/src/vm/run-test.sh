@@ -6,6 +6,7 @@ started=$(cut -d. -f1 /proc/uptime)
 if [ "$1" = pod ]; then
   script=/pod
   [ "$2" != power-cut ] || script=/power-cut
+  [ "$2" != rootless-systemd ] || script=/rootless
   timeout -k 5 "$pod_bound" "$script" "$2" >"$output" 2>&1
   code=$?
 else

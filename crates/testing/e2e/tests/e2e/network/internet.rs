@@ -52,7 +52,11 @@ fn fetch(place: &str) -> String {
 fn skiff(laptop: &Cluster, cluster: &str) -> String {
     let root = laptop.state().join("clusters");
     let name = format!("{}-{cluster}", laptop.name());
-    format!("SKIFF_CLUSTERS={} {} cluster --name {name}", root.display(), binary().display())
+    format!(
+        "SUDO_UID= KUBECONFIG=/dev/null SKIFF_CLUSTERS={} {} cluster --name {name}",
+        root.display(),
+        binary().display()
+    )
 }
 
 fn create(laptop: &Cluster, cluster: &str, flags: &str) {

@@ -91,6 +91,8 @@ impl LocalCluster {
         let mut command = Command::new(binary());
         command.arg("cluster").args(words).env("SKIFF_CLUSTERS", &self.root);
         command.envs(Runtime::Builtin.unless_overridden().environment());
+        // Root's cluster also under `sudo make test`, and no context in the developer's kubeconfig.
+        command.env_remove("SUDO_UID").env("KUBECONFIG", "/dev/null");
         command.current_dir(repository()).stdin(Stdio::null());
         command
     }
@@ -102,7 +104,9 @@ impl LocalCluster {
 
     pub fn create(&self, arguments: &str) {
         let images = "--image out/images/busybox.tar --image out/images/nginx.tar";
-        self.skiff(&format!("create {images} {arguments}")).unwrap_or_else(|error| panic!("{error}"));
+        // Commands on nodes use programs, scripts and certificates from the repository.
+        self.skiff(&format!("create {images} --volume .:ro {arguments}"))
+            .unwrap_or_else(|error| panic!("{error}"));
     }
 
     /// Runs a shell command on a node.

@@ -7,6 +7,7 @@ pub mod components;
 pub mod configuration;
 pub mod home_server;
 pub mod join;
+pub mod laptop;
 pub mod local_cluster;
 pub mod package;
 pub mod refusals;

@@ -1,9 +1,10 @@
-//! Runs the `sh` blocks of the manual's tutorial in one shell, and looks for its `text` blocks in their output.
+//! Runs the `sh` blocks of the manual's tutorials in one shell, and looks for their `text` blocks in the output.
 //!
-//! Its `console` blocks build a release or need Docker. The binary under test stands in for the package, and a local registry for
-//! Docker Hub.
+//! Their `console` blocks install Skiff or need a person. The binary under test stands in for the package, a local registry for
+//! Docker Hub, and `laptop/docker.py` for Docker.
 
 use super::home_server::{TRAEFIK, boot, prepare_disk};
+use super::laptop::{SCENARIOS, run_script};
 use crate::harness::machine::{Cluster, Form, NODE, binary, repository, require_files};
 use crate::node::registries::start_registry;
 
@@ -16,9 +17,20 @@ fn code_blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
 }
 
 #[test]
-fn the_commands_of_the_tutorial_print_what_it_shows() {
+fn an_ordinary_user_follows_the_tutorial() {
     require_files(&[TRAEFIK]);
     let page = std::fs::read_to_string(repository().join("docs/start/tutorial.md")).expect("the tutorial");
+    let laptop = Cluster::machine("laptop-tutorial", Form::Server);
+    laptop.prepare();
+    start_registry(&laptop, &[("library/traefik:v3.7.1", TRAEFIK)]);
+    std::fs::write(laptop.state().join("commands.sh"), code_blocks(&page, "sh").concat()).expect("written");
+    assert_shows_results(&page, &run_script(&laptop, &format!("{SCENARIOS}/tutorial.sh")));
+}
+
+#[test]
+fn the_commands_for_a_first_server_print_what_the_page_shows() {
+    require_files(&[TRAEFIK]);
+    let page = std::fs::read_to_string(repository().join("docs/start/first-server.md")).expect("the page");
     let network = Cluster::machine("tutorial", Form::Server);
     network.prepare();
     prepare_disk(&network);
@@ -48,8 +60,11 @@ fn the_commands_of_the_tutorial_print_what_it_shows() {
         std::fs::write(network.state().join(name), text).expect(name);
     }
 
-    let output = host.inside(&format!("bash {state}/tutorial.sh"));
-    for expected in code_blocks(&page, "text") {
+    assert_shows_results(&page, &host.inside(&format!("bash {state}/tutorial.sh")));
+}
+
+fn assert_shows_results(page: &str, output: &str) {
+    for expected in code_blocks(page, "text") {
         assert!(output.contains(expected), "the output lacks {expected:?}:\n{output}");
     }
 }

@@ -154,6 +154,9 @@ impl RuntimeManager {
         {
             tracing::warn!(%error, log = %log.display(), "failed to create the container log link");
         }
+        if start.guard.is_cancelled() {
+            return Ok(());
+        }
         self.run_post_start_hook(pod, container, &id, start).await
     }
 

@@ -25,13 +25,19 @@ impl StartGuard {
         !state.in_runtime
     }
 
-    /// Runs a runtime call to its end. Returns `None` if the start was cancelled before or during the call.
+    pub fn is_cancelled(&self) -> bool {
+        self.lock().cancelled
+    }
+
+    /// Runs a runtime call to its end, unless the start is cancelled already. A cancellation during the call must not hide
+    /// its result: a runtime may announce the container's exit, and so finish the pod, before it responds.
     pub async fn protect<T>(&self, call: impl Future<Output = T>) -> Option<T> {
         if !self.set_in_runtime(true) {
             return None;
         }
         let result = call.await;
-        self.set_in_runtime(false).then_some(result)
+        self.set_in_runtime(false);
+        Some(result)
     }
 
     /// Returns whether the start continues.

@@ -95,6 +95,7 @@ async fn a_deletion_lets_a_start_in_the_runtime_finish() {
     assert!(node.runtime.calls("exec").is_empty());
     let last = node.api.history(&path).pop().expect("a pod");
     assert_eq!(last["status"]["containerStatuses"][0]["state"]["terminated"]["reason"], "Completed");
+    assert_eq!(node.events("Started").len(), 1, "the result of the start is reported");
 }
 
 #[tokio::test(start_paused = true)]

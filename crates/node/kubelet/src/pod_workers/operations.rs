@@ -234,7 +234,10 @@ impl PodWorker {
     }
 
     fn cancel_operation(&mut self, op: &Operation) {
-        let may_abort = self.operations.start_guards.get(op).is_none_or(StartGuard::cancel);
+        // The result of a start that has finished is still to be handled.
+        let has_finished = self.operations.running.get(op).is_some_and(AbortHandle::is_finished);
+        let may_abort =
+            self.operations.start_guards.get(op).is_none_or(|guard| guard.cancel() && !has_finished);
         if may_abort {
             self.operations.abort(op);
             self.worker_state.in_flight.remove(op);

@@ -21,8 +21,9 @@ impl StartGuard {
     /// Cancels the start. Returns whether its task may be aborted; if not, the task returns after its current call.
     pub fn cancel(&self) -> bool {
         let mut state = self.lock();
-        state.cancelled = true;
-        !state.in_runtime
+        // A task that survived an earlier cancellation is about to report its result.
+        let was_cancelled = std::mem::replace(&mut state.cancelled, true);
+        !state.in_runtime && !was_cancelled
     }
 
     pub fn is_cancelled(&self) -> bool {
@@ -45,5 +46,18 @@ impl StartGuard {
         let mut state = self.lock();
         state.in_runtime = in_runtime;
         !state.cancelled
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_start_that_is_cancelled_in_the_runtime_keeps_its_result_and_is_never_aborted() {
+        let guard = StartGuard::default();
+        assert_eq!(guard.protect(async { guard.cancel() }).await, Some(false));
+        assert!(!guard.cancel());
+        assert_eq!(guard.protect(async {}).await, None);
     }
 }

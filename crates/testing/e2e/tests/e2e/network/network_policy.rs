@@ -123,7 +123,7 @@ fn control_characters_are_escaped(cluster: &Cluster) {
     let tokens = skiff(cluster, "token list").expect("a list");
     assert!(tokens.contains(r"\u{1b}[2J"), "{tokens:?}");
     let error = skiff(cluster, "why 'pod/x\u{e}\u{202e}y'").expect_err("no such pod");
-    assert!(error.contains("ERROR") && !error.contains(['\u{e}', '\u{202e}']), "{error:?}");
+    assert!(error.contains("error: ") && !error.contains(['\u{e}', '\u{202e}']), "{error:?}");
     let line = format!("{} why --kubeconfig '/missing\r\u{e}'", binary().display());
     let error = cluster.try_inside(&line).expect_err("no such file");
     assert!(error.contains(r"/missing\r\u{e}"), "{error:?}");

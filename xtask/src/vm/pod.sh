@@ -166,7 +166,8 @@ spec:
   - name: main
     image: skiff.local/busybox:1.35
     command: [busybox, tail, /dev/zero]
-    resources: {limits: {memory: 16Mi}}
+    # runc itself sometimes needs more than 16 MiB to start it.
+    resources: {limits: {memory: 48Mi}}
 YAML
 ready pod/limited
 $kubectl get pod limited

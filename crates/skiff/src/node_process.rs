@@ -54,7 +54,10 @@ pub async fn supervise(flags: AgentFlags, server: AgentContext, shutdown: Cancel
             () = host::daemon_log::keep_rotating(directory.join(LOG)) => return Ok(()),
             lock_file = wait_for_lock(lock.clone()) => lock_file?,
         };
-        spawn_agent(&flags, &server, lock_file, &directory)?;
+        // The control plane must outlast whatever keeps its node from starting, such as a binary that is being replaced.
+        if let Err(error) = spawn_agent(&flags, &server, lock_file, &directory) {
+            tracing::error!(error = format!("{error:#}"), "failed to start the agent; retrying");
+        }
         if shutdown.run_until_cancelled(backoff.wait()).await.is_none() {
             return Ok(());
         }
@@ -87,7 +90,7 @@ fn spawn_agent(flags: &AgentFlags, server: &AgentContext, lock: File, directory:
     let daemon =
         daemon.env(supervised::VARIABLE, server.fingerprint(flags)?).env("SKIFF_LOG", &server.log_level);
     let daemon = daemon.env(crate::logging::FORMAT_VARIABLE, log_format().as_str());
-    let identity = daemon.spawn().context("cannot start the agent")?;
+    let identity = daemon.spawn()?;
     tracing::info!(pid = identity.pid, "started the agent");
     Ok(())
 }

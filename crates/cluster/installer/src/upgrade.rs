@@ -280,7 +280,7 @@ impl InstalledService {
     }
 
     /// Polls until the check passes or the timeout expires.
-    async fn poll_until<F: Future<Output = Result<()>>>(&self, check: impl Fn() -> F) -> Result<()> {
+    async fn poll_until<T, F: Future<Output = Result<T>>>(&self, check: impl Fn() -> F) -> Result<T> {
         let deadline = tokio::time::Instant::now() + self.ready_timeout;
         loop {
             match check().await {
@@ -288,7 +288,7 @@ impl InstalledService {
                     return Err(error.context(format!("not ready within {:?}", self.ready_timeout)));
                 }
                 Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
-                Ok(()) => return Ok(()),
+                Ok(value) => return Ok(value),
             }
         }
     }
@@ -306,7 +306,7 @@ impl Restart for InstalledService {
             // The server restarts the agent from the new binary.
             terminate_all(|process| is_skiff(process, &self.data_dir, "agent")).await?;
         }
-        let since = self.lease_renew_time(node).await?;
+        let since = self.poll_until(|| self.lease_renew_time(node)).await?;
         self.poll_until(|| self.node_ready(node, version, &since)).await?;
         println!("node {node} is ready at version {version}");
         Ok(())

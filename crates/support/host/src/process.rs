@@ -286,17 +286,16 @@ impl Daemon {
         self
     }
 
-    /// Opens the log and starts the daemon.
+    /// Opens the log and starts the daemon. It may have exited by the time this returns, as at any later time.
     pub fn spawn(&self) -> Result<Identity, ProcessError> {
         let fail = |source| ProcessError::Io { program: self.program.display().to_string(), source };
         let log = OpenOptions::new().create(true).append(true).mode(0o600).open(&self.log).map_err(fail)?;
-        let pid = self.start(&log).map_err(fail)?;
-        Identity::of(pid).ok_or_else(|| fail(io::Error::other("exited immediately")))
+        self.start(&log).map_err(fail)
     }
 
     #[expect(clippy::disallowed_methods, reason = "this is the place that starts programs")]
     #[expect(unsafe_code, reason = "std offers no session leader")]
-    fn start(&self, log: &File) -> io::Result<i32> {
+    fn start(&self, log: &File) -> io::Result<Identity> {
         let mut command = tokio::process::Command::new(&self.program);
         let stdin = match &self.stdin {
             Some(file) => Stdio::from(file.try_clone()?),
@@ -311,8 +310,11 @@ impl Daemon {
         unsafe { command.pre_exec(|| rustix::process::setsid().map(|_| ()).map_err(io::Error::from)) };
         // Dropping the handle neither kills nor leaks: tokio reaps the child when it ends.
         let child = command.spawn()?;
-        let pid = child.id().ok_or_else(|| io::Error::other("exited immediately"))?;
-        i32::try_from(pid).map_err(io::Error::other)
+        let pid = child.id().ok_or_else(|| io::Error::other("the process has no ID"))?;
+        // Until the handle is dropped, even a child that has exited keeps its entry in /proc.
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+        let (_, started) = parse_stat(&stat).ok_or_else(|| io::Error::other("cannot read the start time"))?;
+        Ok(Identity { pid: i32::try_from(pid).map_err(io::Error::other)?, started })
     }
 }
 
@@ -387,7 +389,8 @@ impl Identity {
         let Some(pid) = Pid::from_raw(self.pid) else { return Ok(None) };
         let handle = match rustix::process::pidfd_open(pid, PidfdFlags::empty()) {
             Ok(handle) => handle,
-            Err(rustix::io::Errno::SRCH) => return Ok(None),
+            // Depending on the kernel, the error is ESRCH, or EINVAL or ENOENT while the process is being reaped.
+            Err(_) if !self.is_alive() => return Ok(None),
             Err(error) => return Err(error.into()),
         };
         Ok(self.is_alive().then_some(handle))
@@ -488,6 +491,18 @@ mod tests {
         command.output_limit = 1000;
         let output = LinuxRunner.run(&command).await.expect("it ends");
         assert_eq!(output.stdout.len(), 1000);
+    }
+
+    #[tokio::test]
+    async fn a_daemon_that_exits_at_once_was_started_all_the_same() {
+        // On one CPU the child often runs to its end before its parent continues.
+        let mut this_cpu = rustix::thread::CpuSet::new();
+        this_cpu.set(rustix::thread::sched_getcpu());
+        rustix::thread::sched_setaffinity(None, &this_cpu).expect("an affinity");
+        for _ in 0..200 {
+            let daemon = Daemon::new("true", "/dev/null").spawn().expect("it starts");
+            daemon.exited().await.expect("its exit is seen");
+        }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use anyhow::{Context as _, Result, ensure};
-use host::process::{Daemon, ProcessError, session_variables};
+use host::process::{Daemon, session_variables};
 use maud::{DOCTYPE, html};
 use tempfile::NamedTempFile;
 
@@ -25,10 +25,6 @@ pub fn open(link: &str) -> Result<NamedTempFile> {
     for name in session_variables() {
         browser = browser.env(&name, variable(&name).unwrap_or_default());
     }
-    match browser.spawn() {
-        Ok(_) => Ok(file),
-        // Not the system's error: the program ran and has exited, as it does when it hands the file to a running browser.
-        Err(ProcessError::Io { source, .. }) if source.kind() == std::io::ErrorKind::Other => Ok(file),
-        Err(error) => Err(error.into()),
-    }
+    browser.spawn()?;
+    Ok(file)
 }

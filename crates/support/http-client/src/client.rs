@@ -1,35 +1,31 @@
-//! A client that keeps connections alive. It has no task: a connection is driven only while a call uses it.
+//! A client that dials, keeps connections alive, and bounds each call.
 
-use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use api_machinery::field::go_quote;
 use bytes::Bytes;
-use futures::FutureExt;
-use futures::future::{BoxFuture, FusedFuture};
+use futures::future::BoxFuture;
 use http::header::{HOST, HeaderValue, USER_AGENT};
 use http::{Request, Response, Uri};
 use http_body_util::BodyExt;
-use hyper::client::conn::http1::SendRequest;
+use hyper::body::Incoming;
 use hyper_util::client::proxy::matcher::Matcher;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use streaming::Stream;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
 
 use crate::dial;
 use crate::error::CallError;
-use crate::exchange::{self, Body, Driver};
+use crate::exchange::{self, Body};
+use crate::keep_alive::{Connection, IdleConnections};
 use crate::tls::{TlsConfigError, describe_tls_error, tls_config};
 
 /// Further calls wait, within their timeout.
 const MAX_CONCURRENT_CALLS: usize = 128;
 const MAX_IDLE_CONNECTIONS: usize = 16;
-/// An older connection is not reused, since a firewall may have dropped it silently.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An HTTP and HTTPS client for requests and responses that fit in memory. It honours `HTTPS_PROXY` and `NO_PROXY`.
 pub struct Client {
@@ -37,21 +33,12 @@ pub struct Client {
     tls: OnceLock<Result<Arc<ClientConfig>, TlsConfigError>>,
     server_name: Option<String>,
     proxies: Matcher,
-    idle: Mutex<Vec<Connection>>,
+    /// By scheme, host and port.
+    idle: IdleConnections<String>,
     calls: Semaphore,
 }
 
-struct Connection {
-    /// The scheme, host and port.
-    origin: String,
-    sender: SendRequest<Body>,
-    driver: Driver,
-    used: Instant,
-}
-
 enum Failure {
-    /// No response headers arrived, as when the server has closed an idle connection.
-    NoResponse(String),
     Broken(String),
     TooLarge,
 }
@@ -84,7 +71,7 @@ impl Client {
             tls,
             server_name,
             proxies,
-            idle: Mutex::default(),
+            idle: IdleConnections::new(MAX_IDLE_CONNECTIONS),
             calls: Semaphore::new(MAX_CONCURRENT_CALLS),
         }
     }
@@ -100,7 +87,7 @@ impl Client {
         Box::pin(async move {
             match tokio::time::timeout(timeout, self.call(&request, limit)).await {
                 Ok(Ok(response)) => Ok(response),
-                Ok(Err(Failure::NoResponse(why) | Failure::Broken(why))) => {
+                Ok(Err(Failure::Broken(why))) => {
                     Err(CallError::Transport { request: describe_request(&request), why })
                 }
                 Ok(Err(Failure::TooLarge)) => Err(CallError::TooLarge(limit)),
@@ -111,7 +98,8 @@ impl Client {
 
     async fn call(&self, request: &Request<Bytes>, limit: usize) -> Result<Response<Bytes>, Failure> {
         let _permit = self.calls.acquire().await.map_err(|error| Failure::Broken(error.to_string()))?;
-        let mut reused = self.take_idle(&origin(request.uri()));
+        let origin = origin(request.uri());
+        let mut reused = self.idle.take(|peer| *peer == origin);
         loop {
             let is_new = reused.is_none();
             let mut connection = match reused.take() {
@@ -121,34 +109,15 @@ impl Client {
                     .await
                     .map_err(|error| Failure::Broken(format!("{error:#}")))?,
             };
-            match connection.round_trip(request, limit).await {
-                Err(Failure::NoResponse(_)) if !is_new => {}
-                Err(failure) => return Err(failure),
-                Ok(response) => {
-                    let mut idle = self.idle();
-                    if idle.len() < MAX_IDLE_CONNECTIONS && !connection.driver.is_terminated() {
-                        idle.push(Connection { used: Instant::now(), ..connection });
-                    }
-                    return Ok(response);
-                }
+            match connection.round_trip(origin_form(request), |response| read_body(response, limit)).await {
+                Err(_) if !is_new => {}
+                Err(error) => return Err(Failure::Broken(with_cause(&error))),
+                Ok(response) => return response.inspect(|_| self.idle.put(connection)),
             }
         }
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn take_idle(&self, origin: &str) -> Option<Connection> {
-        let mut idle = self.idle();
-        idle.retain(|connection| connection.used.elapsed() < IDLE_TIMEOUT);
-        let index = idle.iter().rposition(|connection| connection.origin == origin)?;
-        let mut connection = idle.remove(index);
-        // One poll notices that the server has closed it.
-        (&mut connection.driver).now_or_never().is_none().then_some(connection)
-    }
-
-    async fn connect(&self, url: &Uri) -> anyhow::Result<Connection> {
+    async fn connect(&self, url: &Uri) -> anyhow::Result<Connection<String>> {
         if !matches!(url.scheme_str(), Some("http" | "https")) {
             bail!("unsupported protocol scheme {:?}", url.scheme_str().unwrap_or_default());
         }
@@ -162,41 +131,22 @@ impl Client {
                 .map_err(|error| anyhow!(describe_tls_error(&error)))?;
         }
         // Only the message is kept: the caller prints an error with all its sources.
-        let (sender, driver) = exchange::open(stream).await.map_err(|error| anyhow!("{error}"))?;
-        Ok(Connection { origin: origin(url), sender, driver, used: Instant::now() })
+        Connection::open(stream, origin(url)).await.map_err(|error| anyhow!("{error}"))
     }
 }
 
-impl Connection {
-    async fn round_trip(
-        &mut self,
-        request: &Request<Bytes>,
-        limit: usize,
-    ) -> Result<Response<Bytes>, Failure> {
-        let Connection { sender, driver, .. } = self;
-        let outgoing = origin_form(request);
-        let mut work = pin!(async move {
-            let no_response = |error: hyper::Error| Failure::NoResponse(with_cause(&error));
-            sender.ready().await.map_err(no_response)?;
-            let (parts, mut body) = sender.send_request(outgoing).await.map_err(no_response)?.into_parts();
-            let mut bytes = Vec::new();
-            while let Some(frame) = body.frame().await {
-                let frame = frame.map_err(|error| Failure::Broken(with_cause(&error)))?;
-                let data = frame.into_data().unwrap_or_default();
-                if bytes.len() + data.len() > limit {
-                    return Err(Failure::TooLarge);
-                }
-                bytes.extend_from_slice(&data);
-            }
-            Ok(Response::from_parts(parts, Bytes::from(bytes)))
-        });
-        tokio::select! {
-            biased;
-            result = work.as_mut() => result,
-            // The connection closed; the response future has the result or the cause.
-            _ = driver => work.await,
+async fn read_body(response: Response<Incoming>, limit: usize) -> Result<Response<Bytes>, Failure> {
+    let (parts, mut body) = response.into_parts();
+    let mut bytes = Vec::new();
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| Failure::Broken(with_cause(&error)))?;
+        let data = frame.into_data().unwrap_or_default();
+        if bytes.len() + data.len() > limit {
+            return Err(Failure::TooLarge);
         }
+        bytes.extend_from_slice(&data);
     }
+    Ok(Response::from_parts(parts, Bytes::from(bytes)))
 }
 
 /// The request as it is sent: the path in the request line, and the host in a header.

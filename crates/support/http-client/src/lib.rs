@@ -9,6 +9,7 @@ mod dial;
 mod download;
 mod error;
 pub mod exchange;
+pub mod keep_alive;
 mod kubeconfig;
 mod tls;
 mod webhook;

@@ -1,4 +1,4 @@
-//! The HTTPS client for webhooks: one POST per connection, bounded in time and size. Redirects are not followed.
+//! The HTTPS client for webhooks: POSTs on kept connections, bounded in time and size. Redirects are not followed.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,16 +11,18 @@ use http::header::{ACCEPT, CONTENT_TYPE, HOST};
 use http::{Request, Response};
 use http_body::Body as _;
 use http_body_util::BodyExt;
+use http_client::keep_alive::Connection;
 use http_client::{describe_tls_error, status_message};
+use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use streaming::Stream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::service::{ServicePort, Trust};
+use super::service::{ServicePort, Trust, resolve_endpoints};
 use super::{Destination, Egress, Routes, ServiceError};
 use crate::body::full;
 use crate::endpoint::{Endpoint, Target};
-use crate::exchange::{self, ExchangeError};
+use crate::exchange::{self, BoxError};
 use crate::types::Body;
 
 /// Large enough for the base64-encoded patch of a large object.
@@ -49,6 +51,25 @@ pub enum CallError {
     TooLarge,
 }
 
+/// Where a connection leads, and what it was verified against.
+pub(super) struct Peer {
+    /// Each [`Endpoint`] has its own, so a connection is not reused for another webhook, or after its CA bundle has changed.
+    tls: Arc<ClientConfig>,
+    address: PeerAddress,
+}
+
+#[derive(PartialEq)]
+enum PeerAddress {
+    Host(String),
+    ServiceEndpoint(SocketAddr),
+}
+
+impl Peer {
+    fn belongs_to(&self, endpoint: &Endpoint) -> bool {
+        matches!(endpoint.tls.get(), Some(Ok(tls)) if Arc::ptr_eq(tls, &self.tls))
+    }
+}
+
 /// Posts a review and reads the response, both within `timeout`.
 pub async fn post(
     routes: &Routes,
@@ -57,57 +78,109 @@ pub async fn post(
     timeout: Duration,
 ) -> Result<Bytes, CallError> {
     let transport = |why: String| CallError::Transport { url: endpoint.url.clone(), why };
-    let requesting = async {
-        let stream = connect(routes, endpoint).await.map_err(|error| transport(error.to_string()))?;
-        let without_scheme = endpoint.url.trim_start_matches("https://");
-        let authority = without_scheme.split(['/', '?']).next().unwrap_or_default();
+    match tokio::time::timeout(timeout, send_review(routes, endpoint, body.into())).await {
+        Ok(Ok(response)) => Ok(response),
+        Ok(Err(ReadError::TooLarge)) => Err(CallError::TooLarge),
+        Ok(Err(ReadError::Broken(why))) => Err(transport(why)),
+        Ok(Err(ReadError::Error(error))) => Err(error),
+        Err(_) => {
+            // Its node may be gone. Each of the other connections would cost a call too, where dialing tries another endpoint.
+            routes.idle_webhooks.close(|peer| peer.belongs_to(endpoint));
+            Err(transport(DEADLINE_EXCEEDED.to_owned()))
+        }
+    }
+}
+
+/// The review is sent again on a new connection if a reused one turns out to be closed.
+async fn send_review(routes: &Routes, endpoint: &Endpoint, body: Bytes) -> Result<Bytes, ReadError> {
+    let without_scheme = endpoint.url.trim_start_matches("https://");
+    let authority = without_scheme.split(['/', '?']).next().unwrap_or_default();
+    let mut reused = take_idle_connection(routes, endpoint).await;
+    loop {
+        let is_new = reused.is_none();
+        let mut connection = match reused.take() {
+            Some(connection) => connection,
+            None => {
+                let (stream, peer) = connect_to_peer(routes, endpoint).await.map_err(broken)?;
+                Connection::open(stream, peer).await.map_err(broken)?
+            }
+        };
         let mut request = Request::post(&endpoint.path_and_query)
             .header(HOST, authority)
             .header(CONTENT_TYPE, "application/json")
             .header(ACCEPT, "application/json, */*")
-            .body(full(body))
-            .map_err(|error| transport(error.to_string()))?;
+            .body(full(body.clone()))
+            .map_err(broken)?;
         let _span = crate::telemetry::client_span(&mut request);
-        let exchanged = exchange::exchange(stream, request, timeout).await;
-        let response = match exchanged {
-            Ok(exchanged) => exchanged.response,
-            Err(ExchangeError::Timeout) => return Err(transport(DEADLINE_EXCEEDED.to_owned())),
-            Err(error) => return Err(transport(error.to_string())),
-        };
-        read_response(&routes.responses, response).await.map_err(|error| match error {
-            ReadError::TooLarge => CallError::TooLarge,
-            ReadError::Broken(why) => transport(why),
-            ReadError::Error(error) => error,
-        })
+        let round_trip = connection.round_trip(request, |response| {
+            read_response(&routes.responses, response.map(|body| body.map_err(BoxError::from).boxed_unsync()))
+        });
+        match round_trip.await {
+            Err(_) if !is_new => {}
+            Err(error) => return Err(broken(error)),
+            Ok(response) => return response.inspect(|_| routes.idle_webhooks.put(connection)),
+        }
+    }
+}
+
+fn broken(error: impl std::fmt::Display) -> ReadError {
+    ReadError::Broken(error.to_string())
+}
+
+/// A kept connection to an address that the endpoint still has: a pod that is no longer ready gets no further calls. If the
+/// addresses cannot be read, connecting reports why.
+async fn take_idle_connection(routes: &Routes, endpoint: &Endpoint) -> Option<Connection<Peer>> {
+    let addresses = match &endpoint.target {
+        Target::Url { host, .. } => vec![PeerAddress::Host(host.clone())],
+        Target::Service { namespace, name, port } => {
+            match routes.external_name(namespace, name).await.ok()? {
+                Some(host) => vec![PeerAddress::Host(host)],
+                None => {
+                    let port = ServicePort::Number(*port);
+                    let ready =
+                        resolve_endpoints(&*routes.lookup, namespace, name, port, Trust::All).await.ok()?;
+                    ready
+                        .iter()
+                        .map(|destination| PeerAddress::ServiceEndpoint(destination.address()))
+                        .collect()
+                }
+            }
+        }
     };
-    let reply = tokio::time::timeout(timeout, requesting).await;
-    reply.map_err(|_| transport(DEADLINE_EXCEEDED.to_owned()))?
+    routes.idle_webhooks.take(|peer| peer.belongs_to(endpoint) && addresses.contains(&peer.address))
 }
 
 /// Opens a verified TLS connection to an endpoint. Errors are worded as upstream's client does.
 pub async fn connect(routes: &Routes, endpoint: &Endpoint) -> anyhow::Result<Stream> {
-    let config = endpoint.tls.get_or_init(|| endpoint.build_tls_config().map(Arc::new)).clone()?;
+    let (stream, _peer) = connect_to_peer(routes, endpoint).await?;
+    Ok(stream)
+}
+
+async fn connect_to_peer(routes: &Routes, endpoint: &Endpoint) -> anyhow::Result<(Stream, Peer)> {
+    let tls = endpoint.tls.get_or_init(|| endpoint.build_tls_config().map(Arc::new)).clone()?;
     let name = endpoint.server_name();
     let server_name = ServerName::try_from(name.clone()).map_err(|error| anyhow!("{name}: {error}"))?;
-    let stream = match &endpoint.target {
+    let (stream, address) = match &endpoint.target {
         Target::Service { namespace, name, port } => {
             match routes.external_name(namespace, name).await? {
                 // The certificate must still be for the Service's name in the cluster.
-                Some(host) => dial_host(routes, &host, *port).await?,
+                Some(host) => (dial_host(routes, &host, *port).await?, PeerAddress::Host(host)),
                 None => {
                     let port = ServicePort::Number(*port);
                     let connected = routes.connect_service(namespace, name, port, Trust::All).await;
-                    let (stream, _address) =
+                    let (stream, address) =
                         connected.map_err(|error| anyhow!(describe_service_error(&error, name)))?;
-                    stream
+                    (stream, PeerAddress::ServiceEndpoint(address))
                 }
             }
         }
-        Target::Url { host, port } => dial_host(routes, host, *port).await?,
+        Target::Url { host, port } => {
+            (dial_host(routes, host, *port).await?, PeerAddress::Host(host.clone()))
+        }
     };
-    exchange::start_tls(stream, config, server_name)
-        .await
-        .map_err(|error| anyhow!(describe_tls_error(&error)))
+    let secured = exchange::start_tls(stream, tls.clone(), server_name).await;
+    let stream = secured.map_err(|error| anyhow!(describe_tls_error(&error)))?;
+    Ok((stream, Peer { tls, address }))
 }
 
 fn describe_service_error(error: &ServiceError, service: &str) -> String {

@@ -1,5 +1,6 @@
 //! Admission webhooks, called over TLS on loopback.
 
+mod connections;
 mod conversion;
 mod invalid;
 mod matching;

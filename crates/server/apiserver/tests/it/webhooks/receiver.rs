@@ -24,6 +24,8 @@ pub struct Receiver {
     pub authority: Authority,
     pub address: SocketAddr,
     requested: Arc<Mutex<Vec<(String, Value)>>>,
+    /// A task for each connection so far.
+    pub connections: Arc<Mutex<JoinSet<()>>>,
     _tasks: JoinSet<()>,
 }
 
@@ -49,13 +51,14 @@ impl Receiver {
         let requested: Arc<Mutex<Vec<(String, Value)>>> = Arc::default();
         let mut tasks = JoinSet::new();
         let notes = requested.clone();
+        let connections: Arc<Mutex<JoinSet<()>>> = Arc::default();
+        let accepted = connections.clone();
         tasks.spawn(async move {
-            let mut connections = JoinSet::new();
             loop {
                 let (stream, _) = listener.accept().await.expect("a connection");
                 let acceptor = acceptor.clone();
                 let notes = notes.clone();
-                connections.spawn(async move {
+                accepted.lock().expect("connections").spawn(async move {
                     let Ok(stream) = acceptor.accept(stream).await else { return };
                     let service = service_fn(|request| reply(request, notes.clone()));
                     let connection = hyper::server::conn::http1::Builder::new();
@@ -63,7 +66,7 @@ impl Receiver {
                 });
             }
         });
-        Receiver { authority, address, requested, _tasks: tasks }
+        Receiver { authority, address, requested, connections, _tasks: tasks }
     }
 
     /// A webhook of this server at a path.

@@ -6,19 +6,28 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use api_machinery::resource::Resource;
 use small_code::{CollectBTree, StableSort};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::field_index::{Attribute, FieldIndices};
 use super::object::{CachedObject, Entry};
 use super::retention::Retention;
-use super::ring::{Capacity, Event, Ring};
+use super::ring::{Capacity, Event, MIN_EVENTS, Ring};
 use super::selection::{Interest, Selection};
 
 /// Up to so many objects are scanned for a label selector, where an index would not pay.
 const MAX_SCANNED_OBJECTS: usize = 256;
+/// The watchers of a ring that has fewer never wait for a batch.
+const MIN_BATCHING_WATCHERS: u32 = 500;
+/// How long a batch is gathered for each watcher of the ring: several times what a send to it costs.
+const BATCH_DELAY_PER_WATCHER: Duration = Duration::from_micros(400);
+const MAX_BATCH_DELAY: Duration = Duration::from_secs(2);
+/// A batch is complete after so many events, well before even the smallest ring drops one.
+const BATCH_EVENTS: u64 = MIN_EVENTS as u64 / 2;
 
 /// The first objects of a list.
 #[derive(Debug)]
@@ -44,6 +53,8 @@ pub struct TooOld {
 struct Channel {
     ring: Ring,
     wake: watch::Sender<u64>,
+    /// Like `wake`, but only for the last event of each batch.
+    batch_complete: watch::Sender<u64>,
     watchers: usize,
     /// The subscribers that have unread events.
     lagging_watchers: usize,
@@ -299,13 +310,22 @@ impl ResourceCache {
         let channel = inner.channels.entry(interest.clone()).or_insert_with(|| Channel {
             ring: Ring::default(),
             wake: watch::Sender::new(0),
+            batch_complete: watch::Sender::new(0),
             watchers: 0,
             lagging_watchers: 0,
         });
         channel.watchers += 1;
         let next = channel.ring.next_sequence();
         let wake = channel.wake.subscribe();
-        Subscription { cache: self.clone(), interest, missed, next, wake, changed: inner.changed }
+        Subscription {
+            cache: self.clone(),
+            interest,
+            missed,
+            next,
+            wake,
+            caught_up_at: None,
+            changed: inner.changed,
+        }
     }
 }
 
@@ -475,7 +495,11 @@ impl Inner {
         if let Some(channel) = self.channels.get_mut(interest) {
             channel.ring.push(event.clone(), capacity);
             channel.lagging_watchers = channel.watchers;
-            channel.wake.send_replace(channel.ring.next_sequence());
+            let sequence = channel.ring.next_sequence();
+            channel.wake.send_replace(sequence);
+            if sequence.is_multiple_of(BATCH_EVENTS) {
+                channel.batch_complete.send_replace(sequence);
+            }
         }
     }
 }
@@ -505,6 +529,8 @@ pub struct Subscription {
     missed: Range<u64>,
     next: u64,
     wake: watch::Receiver<u64>,
+    /// When it last took the ring's newest event, unless it has waited since.
+    caught_up_at: Option<Instant>,
     changed: u64,
 }
 
@@ -536,14 +562,38 @@ impl Subscription {
         if let Some(last) = events.last() {
             self.changed = last.revision;
             if self.next == channel.ring.next_sequence() {
+                self.caught_up_at = Some(Instant::now());
                 channel.caught_up();
             }
         }
         NextEvents::Events(events)
     }
 
-    /// Waits until `take` may find something.
+    /// Lets events gather if the ring has very many watchers, as when every node watches all EndpointSlices. A send costs much the
+    /// same for one event as for several, and a round of sends for each event would leave no time for anything else.
+    async fn wait_for_batch(&self, last_sent: Instant) {
+        let (watchers, mut batch_complete) = {
+            let inner = self.cache.lock();
+            let Some(channel) = inner.channels.get(&self.interest) else { return };
+            let watchers = u32::try_from(channel.watchers).unwrap_or(u32::MAX);
+            if watchers < MIN_BATCHING_WATCHERS {
+                return;
+            }
+            (watchers, channel.batch_complete.subscribe())
+        };
+        let delay = BATCH_DELAY_PER_WATCHER.saturating_mul(watchers).min(MAX_BATCH_DELAY);
+        tokio::select! {
+            biased;
+            _ = batch_complete.wait_for(|sequence| *sequence > self.next) => {}
+            () = tokio::time::sleep_until(last_sent + delay) => {}
+        }
+    }
+
+    /// Waits until `take` may find something. An event that follows a quiet time is never delayed.
     pub async fn wait(&mut self) {
+        if let Some(last_sent) = self.caught_up_at.take() {
+            self.wait_for_batch(last_sent).await;
+        }
         // The sender lives in the channel, and the channel lives as long as this cursor.
         if self.wake.wait_for(|next| *next > self.next).await.is_err() {
             std::future::pending::<()>().await;
@@ -588,6 +638,31 @@ mod tests {
         match watcher.take(usize::MAX, usize::MAX) {
             NextEvents::Events(events) => events.iter().map(|event| event.revision).collect(),
             other => panic!("{other:?}"),
+        }
+    }
+
+    /// How long a watcher waits for so many new events.
+    async fn delay_of(events: u64, cache: &ResourceCache, watcher: &mut Subscription) -> Duration {
+        let began = Instant::now();
+        let written: Vec<u64> = (1..=events).map(|number| cache.changed_at() + number).collect();
+        let write = async { written.iter().for_each(|revision| put_pod(cache, "n/p", 0, *revision)) };
+        tokio::join!(watcher.wait(), write);
+        assert_eq!(revisions(watcher), written);
+        began.elapsed()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_crowd_of_watchers_gets_events_in_batches() {
+        for (count, milliseconds) in [(499, 0), (1000, 400), (10_000, 2000)] {
+            let cache = pods();
+            let subscribe = |_| cache.subscribe(&Selection::all(""), None).expect("a subscription");
+            let mut watchers: Vec<_> = (0..count).map(subscribe).collect();
+            let watcher = &mut watchers[0];
+            assert_eq!(delay_of(1, &cache, watcher).await, Duration::ZERO, "the first event");
+            assert_eq!(delay_of(3, &cache, watcher).await, Duration::from_millis(milliseconds));
+            assert_eq!(delay_of(BATCH_EVENTS, &cache, watcher).await, Duration::ZERO, "a whole batch");
+            tokio::time::sleep(MAX_BATCH_DELAY).await;
+            assert_eq!(delay_of(1, &cache, watcher).await, Duration::ZERO, "after a quiet time");
         }
     }
 

@@ -9,7 +9,7 @@ use super::retention::batch_length;
 /// The capacity of a ring of a small resource.
 const BASE_CAPACITY: Capacity = Capacity { events: 2048, bytes: 4 << 20 };
 /// Events that a ring keeps however large they are, unless memory is short.
-const MIN_EVENTS: usize = 64;
+pub(super) const MIN_EVENTS: usize = 64;
 /// Upstream's limit.
 const MAX_EVENTS: usize = 100 << 10;
 

@@ -17,6 +17,9 @@ use crate::versions::Versions;
 
 /// The memory of an event besides its key and value.
 const EVENT_OVERHEAD: u64 = 160;
+/// The limits on history are granted again for each so many keys. A paginated list fails if its revision is compacted before
+/// its last page, and both its duration and the rate of heartbeats grow with the cluster.
+const KEYS_PER_HISTORY_LIMIT: u64 = 500_000;
 
 /// An entry of the event history.
 #[derive(Debug)]
@@ -288,7 +291,11 @@ impl Index {
         if spare > 0 {
             self.compact(self.history[spare - 1].revision.min(read));
         }
-        if let Some(excess) = self.revision_within_limits(retention.max_events, retention.max_bytes) {
+        let scale = 1 + self.usage.keys / KEYS_PER_HISTORY_LIMIT;
+        let max_events = retention.max_events.saturating_mul(scale as usize);
+        if let Some(excess) =
+            self.revision_within_limits(max_events, retention.max_bytes.saturating_mul(scale))
+        {
             self.compact(excess);
         }
         self.collect_garbage();
@@ -367,6 +374,17 @@ mod tests {
         let page = index.page("/a/", None, at, usize::MAX, usize::MAX);
         let text = |item: &Item| format!("{}={}@{}", item.key, item.value.escape_ascii(), item.mod_revision);
         page.items.iter().map(text).collect()
+    }
+
+    #[test]
+    fn a_very_large_store_keeps_more_history() {
+        let retention = Retention { max_events: 1, ..Retention::default() };
+        for (further_keys, compacted) in [(0, 5), (2 * KEYS_PER_HISTORY_LIMIT, 3)] {
+            let mut index = sample();
+            index.usage.keys += further_keys;
+            index.trim(&retention, Revision::MAX);
+            assert_eq!(index.compacted(), compacted);
+        }
     }
 
     #[test]

@@ -14,7 +14,7 @@ pub struct Retention {
     pub keep_for: Duration,
     /// Events that all watches have read are kept only up to this number, or half the number of keys if that is more.
     pub min_events: usize,
-    /// The most events in the history.
+    /// The most events in the history. This and `max_bytes` are multiplied for a very large store.
     pub max_events: usize,
     /// The most memory for the keys and values in the history.
     pub max_bytes: u64,

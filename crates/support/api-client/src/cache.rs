@@ -59,7 +59,9 @@ impl IndexEntries {
 
 #[derive(Default)]
 pub(crate) struct Cache {
-    objects: Objects,
+    /// Only looked up, never iterated. Searching a tree of a large cluster's keys misses the CPU's cache at every comparison.
+    objects: HashMap<Arc<ObjectKey>, Arc<Slot>>,
+    ordered: Objects,
     indices: Vec<IndexEntries>,
 }
 
@@ -70,12 +72,12 @@ impl Cache {
 
     /// The objects from a key on, while `within` holds.
     pub(crate) fn range(&self, from: ObjectKey, within: impl Fn(&ObjectKey) -> bool) -> Vec<Arc<Stored>> {
-        let objects = self.objects.range::<ObjectKey, _>(from..).take_while(|(key, _)| within(key));
+        let objects = self.ordered.range::<ObjectKey, _>(from..).take_while(|(key, _)| within(key));
         objects.map(|(_, slot)| slot.current().clone()).collect()
     }
 
     pub(crate) fn keys(&self) -> impl ExactSizeIterator<Item = &ObjectKey> {
-        self.objects.keys().map(|key| &**key)
+        self.ordered.keys().map(|key| &**key)
     }
 
     /// Inserts or replaces an object, and returns its previous state.
@@ -90,6 +92,7 @@ impl Cache {
                 let key = Arc::new(key.clone());
                 let slot = Arc::new(Slot(Mutex::new(stored)));
                 self.objects.insert(key.clone(), slot.clone());
+                self.ordered.insert(key.clone(), slot.clone());
                 (key, slot, None)
             }
         };
@@ -102,6 +105,7 @@ impl Cache {
     /// Removes an object, and returns its last state.
     pub(crate) fn remove(&mut self, key: &ObjectKey) -> Option<Arc<dyn Untyped>> {
         let (key, slot) = self.objects.remove_entry(key)?;
+        self.ordered.remove(&key);
         let old = slot.current().get();
         for index in &mut self.indices {
             index.update(&key, &slot, Some(&*old), None);
@@ -112,7 +116,7 @@ impl Cache {
     /// Adds an index and returns its number.
     pub(crate) fn add_index(&mut self, values: IndexFunction) -> usize {
         let mut entries = IndexEntries { values, objects: HashMap::new() };
-        for (key, slot) in &self.objects {
+        for (key, slot) in &self.ordered {
             let object = slot.current().get();
             entries.update(key, slot, None, Some(&*object));
         }

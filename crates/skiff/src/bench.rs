@@ -1,7 +1,7 @@
 //! The subcommands of `skiff bench`.
 
 use anyhow::{Context as _, Result};
-use bench::{nodes, overload, requests, services, writes};
+use bench::{etcd, nodes, overload, requests, services, writes};
 use clap::{Args, Subcommand};
 use tokio_util::sync::CancellationToken;
 
@@ -17,7 +17,10 @@ pub struct BenchFlags {
 impl BenchFlags {
     /// Whether this process only generates load for another one.
     pub fn is_client(&self) -> bool {
-        matches!(self.load, Benchmark::Nodes(_) | Benchmark::Requests(_) | Benchmark::Overload(_))
+        matches!(
+            self.load,
+            Benchmark::Etcd(_) | Benchmark::Nodes(_) | Benchmark::Requests(_) | Benchmark::Overload(_)
+        )
     }
 }
 
@@ -30,6 +33,8 @@ enum Benchmark {
     Nodes(nodes::NodesFlags),
     /// Measure one server's request rates, watch throughput and Deployment scale-up
     Requests(requests::RequestsFlags),
+    /// Measure the rate at which a bare client can create keys in etcd
+    Etcd(etcd::EtcdFlags),
     /// Measure the latency of node Lease renewals while one tenant overloads a server
     Overload(overload::OverloadFlags),
     /// Measure the API server's CPU time per request in this process, without network, controllers or nodes
@@ -47,10 +52,12 @@ pub fn isolate(flags: &BenchFlags) -> Result<()> {
         Benchmark::Services(_) => {
             host::network::isolate().context("cannot create a network namespace; run as root")
         }
-        // These only make API requests.
-        Benchmark::Nodes(_) | Benchmark::Requests(_) | Benchmark::Overload(_) | Benchmark::Writes { .. } => {
-            Ok(())
-        }
+        // These only send requests.
+        Benchmark::Etcd(_)
+        | Benchmark::Nodes(_)
+        | Benchmark::Requests(_)
+        | Benchmark::Overload(_)
+        | Benchmark::Writes { .. } => Ok(()),
     }
 }
 
@@ -59,6 +66,7 @@ pub async fn run(flags: BenchFlags, shutdown: CancellationToken) -> Result<()> {
         Benchmark::Services(flags) => services::run(flags, shutdown).await,
         Benchmark::Nodes(flags) => nodes::run(flags, shutdown).await,
         Benchmark::Requests(flags) => requests::run(flags, shutdown).await,
+        Benchmark::Etcd(flags) => etcd::run(flags, shutdown).await,
         Benchmark::Overload(flags) => overload::run(flags, shutdown).await,
         Benchmark::Writes { flags, server } => {
             let (server, datastore) = crate::server::start_api_server_only(&server).await?;

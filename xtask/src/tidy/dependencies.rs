@@ -117,7 +117,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "store",
         ],
     ),
-    ("bench", &["apiserver", "api-client", "hollow-node", "host", "kube-proxy", "pki", "pod-rules"]),
+    ("bench", &["apiserver", "api-client", "hollow-node", "host", "kube-proxy", "pki", "pod-rules", "store"]),
     ("data-dir", &["api-machinery", "host", "pki"]),
     ("datastore", &["apiserver", "api-client", "data-dir", "encryption", "pki", "store"]),
     (

@@ -62,6 +62,7 @@ partial_structs! {
         priority_class_name: Option<String>,
         resource_claims: Option<Vec<PodResourceClaim>>,
         resources: Option<ResourceRequirements>,
+        restart_policy: Option<String>,
         scheduler_name: Option<String>,
         scheduling_gates: Option<Vec<PodSchedulingGate>>,
         subdomain: Option<String>,

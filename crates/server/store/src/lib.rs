@@ -53,7 +53,8 @@ pub use disk::{Disk, DiskFile, DiskLock, FileDisk, LockError};
 pub use embedded::EmbeddedStore;
 pub use error::StoreError;
 pub use etcd::{
-    EtcdAdmin, EtcdMember, EtcdOptions, EtcdStore, EtcdTls, EtcdUser, MemberStatus, Translate, etcd_key,
+    BareEtcdClient, EtcdAdmin, EtcdMember, EtcdOptions, EtcdStore, EtcdTls, EtcdUser, MemberStatus,
+    Translate, etcd_key,
 };
 pub use limits::{Counting, Limits};
 pub use options::{Monotonic, Options, Writer};

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use api_client::{Api, Context};
+use api_client::informer::{Informer, Selection};
+use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams, PostParams};
@@ -32,11 +33,27 @@ impl NodeHeartbeat {
 
     /// Registers, then renews the Lease and the node's status forever.
     async fn beat(&self) {
+        // A kubelet watches its Node, and reads it only when there is something to report.
+        let Context { tasks, shutdown, client, .. } = &self.context;
+        let selection =
+            Selection { fields: Some(format!("metadata.name={}", self.script.name)), labels: None };
+        let nodes = Informer::<Node>::start(tasks, shutdown.clone(), Api::all(client.clone()), selection);
+        let key = ObjectKey::new("", &self.script.name);
+        let mut is_connected = false;
         loop {
-            if let Err(error) = self.register().await {
-                tracing::debug!(node = self.script.name, %error, "failed to register the node; retrying");
-            } else if let Err(error) = self.renew().await {
-                tracing::debug!(node = self.script.name, %error, "failed to renew the node's Lease; retrying");
+            // After a failure the cache may be behind.
+            let cached = nodes.get(&key).filter(|node| is_connected && is_reported_ready(node));
+            let heartbeat = async {
+                match cached {
+                    Some(node) => self.acknowledge_removals(&node).await?,
+                    None => self.register().await?,
+                }
+                self.renew().await
+            };
+            let outcome = heartbeat.await;
+            is_connected = outcome.is_ok();
+            if let Err(error) = outcome {
+                tracing::debug!(node = self.script.name, %error, "failed to send the node's heartbeat; retrying");
             }
             tokio::time::sleep(Duration::from_secs(10)).await;
         }

@@ -11,8 +11,8 @@ use api_client::informer::{Informer, Selection};
 use api_client::workqueue::WorkQueue;
 use api_client::{Context, ObjectKey};
 use api_machinery::duration;
-use k8s_openapi::api::core::v1::Pod;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -23,13 +23,13 @@ use crate::script::NodeScript;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The number of pod addresses per node.
-const POD_ADDRESSES_PER_NODE: u16 = 2048;
+const POD_ADDRESSES_PER_NODE: u16 = 1024;
 
 /// A running hollow node. Dropping it simulates a power loss.
 pub struct HollowNode {
     alive: CancellationToken,
     faults: Arc<Mutex<PodFaults>>,
-    pods: Informer<Pod>,
+    pods: Informer<PartialPod>,
     queue: WorkQueue<ObjectKey>,
 }
 
@@ -46,7 +46,7 @@ struct PodFaults {
 struct Kubelet {
     context: Context,
     script: NodeScript,
-    pods: Informer<Pod>,
+    pods: Informer<PartialPod>,
     faults: Arc<Mutex<PodFaults>>,
     /// When each pod was first seen, and first seen to be deleted, on the simulated clock.
     seen: Arc<Mutex<BTreeMap<String, PodTimes>>>,
@@ -69,10 +69,10 @@ impl HollowNode {
         let faults: Arc<Mutex<PodFaults>> = Arc::default();
         let selection = Selection { fields: Some(format!("spec.nodeName={}", script.name)), labels: None };
         let api = Api::all(context.client.clone());
-        let pods = Informer::start(&context.tasks, alive.clone(), api, selection);
+        let pods = Informer::start_packed(&context.tasks, alive.clone(), api, selection);
         let queue = WorkQueue::new();
         let keys = queue.clone();
-        pods.on_change(move |change: api_client::informer::Change<'_, Pod>| {
+        pods.on_change(move |change: api_client::informer::Change<'_, PartialPod>| {
             keys.add(ObjectKey::of(&**change.latest()));
         });
         let kubelet = Kubelet {
@@ -91,7 +91,7 @@ impl HollowNode {
     }
 
     /// The pods that it knows.
-    pub fn pods(&self) -> &Informer<Pod> {
+    pub fn pods(&self) -> &Informer<PartialPod> {
         &self.pods
     }
 
@@ -162,7 +162,7 @@ impl Kubelet {
     }
 
     /// Reports that all containers exited with this code and are not restarted.
-    async fn end(&self, key: &ObjectKey, pod: &Pod, code: i32) -> Outcome {
+    async fn end(&self, key: &ObjectKey, pod: &PartialPod, code: i32) -> Outcome {
         if pod_rules::status::is_terminal(pod) {
             return Ok(Next::Done);
         }
@@ -181,7 +181,7 @@ impl Kubelet {
             "conditions": [{"type": "Ready", "status": "False", "lastTransitionTime": now}],
             "containerStatuses": statuses,
         }}));
-        let pods: Api<Pod> = Api::namespaced(self.context.client.clone(), &key.namespace);
+        let pods: Api<PartialPod> = Api::namespaced(self.context.client.clone(), &key.namespace);
         match pods.patch_status(&key.name, &PatchParams::default(), &patch).await {
             Ok(_) => Ok(Next::Done),
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(Next::Done),
@@ -189,7 +189,7 @@ impl Kubelet {
         }
     }
 
-    async fn stop(&self, key: &ObjectKey, pod: &Pod, at: tokio::time::Instant) -> Outcome {
+    async fn stop(&self, key: &ObjectKey, pod: &PartialPod, at: tokio::time::Instant) -> Outcome {
         let now = tokio::time::Instant::now();
         if now < at {
             return Ok(Next::After(at - now));
@@ -197,7 +197,7 @@ impl Kubelet {
         if pod.spec.as_ref().and_then(|spec| spec.restart_policy.as_deref()) != Some("Always") {
             self.end(key, pod, 143).await?;
         }
-        let pods: Api<Pod> = Api::namespaced(self.context.client.clone(), &key.namespace);
+        let pods: Api<PartialPod> = Api::namespaced(self.context.client.clone(), &key.namespace);
         let preconditions = Preconditions { uid: pod.metadata.uid.clone(), resource_version: None };
         let parameters = DeleteParams::default().grace_period(0).preconditions(preconditions);
         match pods.delete(&key.name, &parameters).await {
@@ -207,7 +207,7 @@ impl Kubelet {
         }
     }
 
-    async fn report(&self, key: &ObjectKey, pod: &Pod) -> Outcome {
+    async fn report(&self, key: &ObjectKey, pod: &PartialPod) -> Outcome {
         let (ready, restarts) = {
             let faults = lock(&self.faults);
             (!faults.unready.contains_key(key), faults.crashes.get(key).copied().unwrap_or(0))
@@ -229,7 +229,7 @@ impl Kubelet {
         if was("Ready") == Some(ready) && reported == Some(restarts) {
             return Ok(Next::Done);
         }
-        let pods: Api<Pod> = Api::namespaced(self.context.client.clone(), &key.namespace);
+        let pods: Api<PartialPod> = Api::namespaced(self.context.client.clone(), &key.namespace);
         let patch = Patch::Strategic(self.status(pod, &address, ready, restarts));
         match pods.patch_status(&key.name, &PatchParams::default(), &patch).await {
             Ok(_) => Ok(Next::Done),
@@ -246,7 +246,7 @@ impl Kubelet {
         Ipv4Addr::from(first + u32::from(faults.addresses)).to_string()
     }
 
-    fn status(&self, pod: &Pod, address: &str, ready: bool, restarts: i32) -> Value {
+    fn status(&self, pod: &PartialPod, address: &str, ready: bool, restarts: i32) -> Value {
         let now = k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(self.context.clock.now());
         let truth = |value: bool| if value { "True" } else { "False" };
         let condition = |kind: &str, value: bool| json!({"type": kind, "status": truth(value), "lastTransitionTime": now});
@@ -276,7 +276,7 @@ struct ScriptedExit {
 }
 
 impl ScriptedExit {
-    fn of(pod: &Pod) -> Option<ScriptedExit> {
+    fn of(pod: &PartialPod) -> Option<ScriptedExit> {
         let annotation = |key: &str| pod.metadata.annotations.as_ref()?.get(key).map(String::as_str);
         let after = duration::parse_nanoseconds(annotation("simulation/ends-after")?)?;
         let after = Duration::from_nanos(u64::try_from(after).ok()?);

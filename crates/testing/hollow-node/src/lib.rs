@@ -5,8 +5,10 @@
 
 mod heartbeat;
 mod kubelet;
+mod proxy;
 mod script;
 
 pub use heartbeat::NodeHeartbeat;
 pub use kubelet::HollowNode;
+pub use proxy::{ProxyTraffic, start_hollow_proxy};
 pub use script::{MAX_NODE_NUMBER, NodeScript};

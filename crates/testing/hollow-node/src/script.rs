@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 /// The highest node number that has addresses.
-pub const MAX_NODE_NUMBER: u16 = 8191;
+pub const MAX_NODE_NUMBER: u16 = 16383;
 
 /// A node's capacity, and the timing of its pods.
 #[derive(Clone, Debug)]

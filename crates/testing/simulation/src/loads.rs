@@ -13,7 +13,7 @@ use apiserver::types::RequestBody;
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
-use k8s_openapi::api::core::v1::Pod;
+use pod_rules::partial::PartialPod;
 use pod_rules::status;
 use serde_json::{Value, json};
 
@@ -31,7 +31,7 @@ pub(crate) struct Loads {
 struct State {
     /// Millicores by pod label.
     loads: BTreeMap<(String, String), u64>,
-    nodes: BTreeMap<String, Informer<Pod>>,
+    nodes: BTreeMap<String, Informer<PartialPod>>,
 }
 
 impl Loads {
@@ -49,7 +49,7 @@ impl Loads {
     }
 
     /// A machine is switched on, or off.
-    pub(crate) fn node(&self, name: &str, pods: Option<Informer<Pod>>) {
+    pub(crate) fn node(&self, name: &str, pods: Option<Informer<PartialPod>>) {
         match pods {
             Some(pods) => self.state().nodes.insert(name.to_owned(), pods),
             None => self.state().nodes.remove(name),
@@ -59,13 +59,13 @@ impl Loads {
     fn summary(&self, node: &str) -> Option<Value> {
         let state = self.state();
         let own = state.nodes.get(node)?.list();
-        let all: Vec<Arc<Pod>> = state.nodes.values().flat_map(Informer::list).collect();
+        let all: Vec<Arc<PartialPod>> = state.nodes.values().flat_map(Informer::list).collect();
         let time = rfc3339(self.clock.now());
         let used = |millis: u64| json!({"cpu": {"time": time, "usageNanoCores": millis * 1_000_000}, "memory": {"time": time, "workingSetBytes": MEMORY}});
-        let working = |pod: &Pod, (key, value): &(String, String)| {
+        let working = |pod: &PartialPod, (key, value): &(String, String)| {
             status::is_ready(pod) && pod.metadata.labels.iter().flatten().any(|label| label == (key, value))
         };
-        let millis = |pod: &Pod| -> u64 {
+        let millis = |pod: &PartialPod| -> u64 {
             let mine = state.loads.iter().filter(|(label, _)| working(pod, label));
             mine.map(|(label, load)| load / all.iter().filter(|pod| working(pod, label)).count() as u64).sum()
         };

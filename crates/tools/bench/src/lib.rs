@@ -2,6 +2,7 @@
 //! `scripts/bench` compares the figures with their targets.
 
 mod api;
+pub mod etcd;
 mod measure;
 mod node_credentials;
 pub mod nodes;

@@ -1,10 +1,46 @@
-//! CPU time, percentiles and the output format of figures.
+//! Request rates, CPU time, percentiles and the output format of figures.
 
 use std::fmt::Display;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use futures::{StreamExt, TryStreamExt, stream};
 use small_code::StableSort;
+use tokio::time::{Instant, timeout};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Prints the rate of a request that `clients` clients repeat. `send_request` gets the client's number and the request's.
+pub async fn measure_rate(
+    name: &str,
+    clients: u16,
+    duration: Duration,
+    send_request: impl AsyncFn(u16, u32) -> Result<()>,
+) -> Result<()> {
+    let numbers = &AtomicU32::new(0);
+    let cpu_before = process_cpu_time()?;
+    let began = Instant::now();
+    let send_request = &send_request;
+    let requesting = stream::iter(0..clients).map(|client| async move {
+        let mut times = Vec::new();
+        while began.elapsed() < duration {
+            let started_at = Instant::now();
+            let response = send_request(client, numbers.fetch_add(1, Ordering::Relaxed));
+            timeout(REQUEST_TIMEOUT, response).await.context("request timed out")??;
+            times.push(started_at.elapsed());
+        }
+        anyhow::Ok(times)
+    });
+    let times: Vec<Vec<Duration>> = requesting.buffer_unordered(clients.into()).try_collect().await?;
+    let mut times = times.concat();
+    let rate = times.len() as f64 / began.elapsed().as_secs_f64();
+    let client_cpu_ms = (process_cpu_time()? - cpu_before).as_secs_f64() * 1000.0 / times.len().max(1) as f64;
+    print_figure(name, format!("{rate:.0}"), "requests/s");
+    print_figure(&format!("{name}-median"), milliseconds(percentile(&mut times, 50)), "ms");
+    print_figure(&format!("{name}-client-cpu"), format!("{client_cpu_ms:.3}"), "ms/request");
+    Ok(())
+}
 
 pub fn print_figure(name: &str, value: impl Display, unit: &str) {
     println!("{name} {value} {unit}");

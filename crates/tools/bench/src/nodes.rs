@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use api_client::informer::{Change, Informer, Selection};
 use api_client::kubeconfig::Kubeconfig;
 use api_client::options::BaseContext;
 use api_client::{Api, Context};
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
-use hollow_node::{HollowNode, MAX_NODE_NUMBER, NodeHeartbeat, NodeScript};
+use hollow_node::{HollowNode, MAX_NODE_NUMBER, NodeHeartbeat, NodeScript, ProxyTraffic, start_hollow_proxy};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
@@ -27,7 +27,8 @@ use crate::measure::{print_figure, seconds};
 use crate::node_credentials::NodeCredentials;
 
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// Each node has a watch, and a server limits the streams of a connection.
+const TRAFFIC_REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// Each node has up to four watches, and a server limits the streams of a connection.
 const NODES_PER_CONNECTION: usize = 50;
 const NAMESPACE: &str = "default";
 const LABEL: &str = "skiff.dev/bench";
@@ -56,6 +57,9 @@ pub struct NodesFlags {
     /// Keep the nodes after the pods are scheduled, until interrupted
     #[arg(long, requires = "pods")]
     stay: bool,
+    /// Number of nodes that also watch Services and EndpointSlices as kube-proxy does; they need the role system:node-proxier
+    #[arg(long, default_value_t = 0, value_name = "NODES")]
+    proxies: u16,
     /// The cluster's client CA; gives each node a connection and a node certificate of its own
     #[arg(long, requires = "cluster_signing_key_file", value_name = "FILE")]
     cluster_signing_cert_file: Option<PathBuf>,
@@ -100,13 +104,15 @@ fn pod(number: u32, spread: bool) -> Value {
 
 /// Registers the nodes, and measures scheduling if `--pods` is set.
 pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
+    ensure!(flags.proxies <= flags.nodes, "--proxies exceeds the number of nodes");
+    let traffic = Arc::default();
     let base = BaseContext::new(&shutdown.child_token());
     let tasks = &base.tasks;
     let stop = &base.shutdown;
     let context = base.connect(&flags.kubeconfig)?;
     let measuring = async {
         let began = Instant::now();
-        let _nodes = start_nodes(&base, &flags).await?;
+        let _nodes = start_nodes(&base, &flags, &traffic).await?;
         let all =
             Informer::start(tasks, stop.clone(), Api::all(context.client.clone()), Selection::default());
         let ready = MatchCounter::of(&all, is_schedulable);
@@ -119,6 +125,9 @@ pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
                 return Ok(());
             }
         }
+        if flags.proxies > 0 {
+            report_proxy_traffic(&traffic).await;
+        }
         std::future::pending().await
     };
     let outcome = shutdown.run_until_cancelled(measuring).await.unwrap_or(Ok(()));
@@ -128,7 +137,21 @@ pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
     outcome
 }
 
-async fn start_nodes(base: &BaseContext, flags: &NodesFlags) -> Result<Vec<HollowNode>> {
+/// Prints running totals. Never returns.
+async fn report_proxy_traffic(traffic: &ProxyTraffic) {
+    loop {
+        print_figure("proxy-traffic", traffic.bytes.load(Ordering::Relaxed) >> 20, "MiB");
+        print_figure("proxy-relists", traffic.relists.load(Ordering::Relaxed), "watches");
+        print_figure("proxy-failures", traffic.failures.load(Ordering::Relaxed), "watches");
+        tokio::time::sleep(TRAFFIC_REPORT_INTERVAL).await;
+    }
+}
+
+async fn start_nodes(
+    base: &BaseContext,
+    flags: &NodesFlags,
+    traffic: &Arc<ProxyTraffic>,
+) -> Result<Vec<HollowNode>> {
     let ca = flags.cluster_signing_cert_file.as_deref().zip(flags.cluster_signing_key_file.as_deref());
     let credentials = ca.map(|(certificate, key)| NodeCredentials::read(certificate, key)).transpose()?;
     let endpoint = Kubeconfig::read(&flags.kubeconfig)?.endpoint;
@@ -141,6 +164,9 @@ async fn start_nodes(base: &BaseContext, flags: &NodesFlags) -> Result<Vec<Hollo
         };
         // Until HTTP/2 is negotiated, every request opens its own connection.
         context.client.apiserver_version().await.context("cannot reach the API server")?;
+        for _ in scripts.iter().filter(|script| script.number <= flags.proxies) {
+            start_hollow_proxy(&context, traffic);
+        }
         let scripts = scripts.iter().cloned();
         if flags.only_place {
             for script in scripts {

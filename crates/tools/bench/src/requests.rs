@@ -3,7 +3,7 @@
 //! cluster.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU32, Ordering};
+
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::measure::{milliseconds, percentile, print_figure, process_cpu_time};
+use crate::measure::{measure_rate, milliseconds, print_figure};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Clients that share a connection, as those of one program do.
@@ -197,31 +197,8 @@ impl Load {
         clients: u16,
         send_request: impl AsyncFn(&Client, u32) -> Result<Bytes>,
     ) -> Result<()> {
-        let numbers = AtomicU32::new(0);
-        let cpu_before = process_cpu_time()?;
-        let began = Instant::now();
-        let send_request = &send_request;
-        let numbers = &numbers;
-        let end = began + self.time;
-        let requesting = stream::iter(0..clients).map(|client| async move {
-            let mut times = Vec::new();
-            while Instant::now() < end {
-                let started_at = Instant::now();
-                let response = send_request(self.client(client), numbers.fetch_add(1, Ordering::Relaxed));
-                timeout(TIMEOUT, response).await.context("request timed out")??;
-                times.push(started_at.elapsed());
-            }
-            anyhow::Ok(times)
-        });
-        let times: Vec<Vec<Duration>> = requesting.buffer_unordered(clients.into()).try_collect().await?;
-        let mut times = times.concat();
-        let elapsed = began.elapsed();
-        let count = times.len().max(1);
-        print_figure(name, format!("{:.0}", times.len() as f64 / elapsed.as_secs_f64()), "requests/s");
-        print_figure(&format!("{name}-median"), milliseconds(percentile(&mut times, 50)), "ms");
-        let client_cpu_ms = (process_cpu_time()? - cpu_before).as_secs_f64() * 1000.0 / count as f64;
-        print_figure(&format!("{name}-client-cpu"), format!("{client_cpu_ms:.3}"), "ms/request");
-        Ok(())
+        let send = async |client, number| send_request(self.client(client), number).await.map(drop);
+        measure_rate(name, clients, self.time, send).await
     }
 
     /// Measures a list of all ConfigMaps created so far; the best of ten.

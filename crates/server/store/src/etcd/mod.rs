@@ -6,6 +6,7 @@
 
 mod admin;
 mod auth;
+mod bare;
 mod cluster;
 mod commit;
 mod compaction;
@@ -32,6 +33,7 @@ use tokio::time::Instant;
 
 pub use self::admin::{EtcdAdmin, EtcdMember, MemberStatus};
 pub use self::auth::EtcdUser;
+pub use self::bare::BareEtcdClient;
 pub use self::keyspace::etcd_key;
 pub use self::options::{EtcdOptions, EtcdTls, Translate};
 

@@ -66,7 +66,7 @@ pub(crate) fn put_op(key: &str, value: Bytes) -> messages::RequestOp {
     Request::Put(messages::PutRequest { key: key.into(), value, lease: 0 }).into()
 }
 
-fn condition(key: &str, compare: Compare) -> messages::Compare {
+pub(crate) fn condition(key: &str, compare: Compare) -> messages::Compare {
     let (target, union) = match compare {
         Compare::ModRevision(revision) => {
             (CompareTarget::Mod, Target::ModRevision(to_etcd_revision(revision)))

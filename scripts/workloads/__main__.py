@@ -3,15 +3,17 @@
 import argparse
 from pathlib import Path
 
-from . import encodings, fleet, growth
+from . import encodings, fleet, growth, operators
 from .cluster import Cluster
 
 parser = argparse.ArgumentParser(prog="python3 -m workloads")
-parser.add_argument("workload", choices=["fleet", "rest", "reconnect", "encodings", "growth"])
+parser.add_argument("workload", choices=["fleet", "steps", "heartbeats", "rest", "reconnect", "encodings", "growth", "operators"])
 parser.add_argument("--kubeconfig", type=Path, required=True)
 parser.add_argument("--pids", type=int, nargs="+", required=True, help="the processes of the control plane")
 parser.add_argument("--apps", type=int, default=100)
 parser.add_argument("--replicas", type=int, default=10)
+parser.add_argument("--crds", type=Path, help="for operators: a directory with Lists of CRDs; without it they are synthetic")
+parser.add_argument("--objects", type=int, default=50_000, help="for operators: the number of custom resources")
 parser.add_argument("--since", type=float, default=0, help="for reconnect: the Unix time of the restart")
 parser.add_argument("--timeout", type=float, default=3600, help="seconds to wait for a rollout")
 flags = parser.parse_args()
@@ -19,6 +21,12 @@ cluster = Cluster(flags.kubeconfig, flags.pids, flags.timeout)
 match flags.workload:
     case "fleet":
         fleet.deploy_and_roll(cluster, flags.apps, flags.replicas)
+    case "steps":
+        fleet.deploy_in_steps(cluster, flags.apps, flags.replicas)
+    case "heartbeats":
+        fleet.report_heartbeats(cluster)
+    case "operators":
+        operators.measure(cluster, flags.crds, flags.objects)
     case "rest":
         fleet.memory_at_rest(cluster, flags.apps, flags.replicas)
     case "reconnect":

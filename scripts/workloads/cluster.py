@@ -1,6 +1,7 @@
 """The control plane under test: its API, and the CPU time and memory of its processes."""
 
 import base64
+import copy
 import http.client
 import json
 import re
@@ -22,6 +23,12 @@ def figure(name: str, value: float, unit: str) -> None:
     print(name, f"{value:.0f}" if value >= 100 else f"{value:.3g}", unit, flush=True)
 
 
+class RequestError(Exception):
+    def __init__(self, request: str, status: int, body: bytes) -> None:
+        super().__init__(f"{request}: {status} {body[:300]!r}")
+        self.status = status
+
+
 class Cluster:
     """A client with one HTTP/1.1 connection, for a kubeconfig that embeds a client certificate."""
 
@@ -33,11 +40,18 @@ class Cluster:
             file.write(base64.b64decode(fields["client-certificate-data"]) + base64.b64decode(fields["client-key-data"]))
             self.tls.load_cert_chain(file.name)
         self.pids = pids
+        self.etcd_pids = [pid for pid in pids if Path(f"/proc/{pid}/comm").read_text() == "etcd\n"]
         self.timeout = timeout
         self.connection = self.connect()
 
     def connect(self) -> http.client.HTTPSConnection:
         return http.client.HTTPSConnection(self.host, context=self.tls, timeout=120)
+
+    def with_new_connection(self) -> "Cluster":
+        """A client for another thread."""
+        other = copy.copy(self)
+        other.connection = self.connect()
+        return other
 
     def send(self, method: str, path: str, body: Object | None = None, content_type: str = JSON, accept: str = JSON) -> bytes:
         """The body of a successful response. Like client-go, it repeats a throttled request up to ten times."""
@@ -50,7 +64,7 @@ class Cluster:
                 break
             time.sleep(1)
         if response.status >= 300:
-            raise SystemExit(f"{method} {path}: {response.status} {data[:300]!r}")
+            raise RequestError(f"{method} {path}", response.status, data)
         return data
 
     def get(self, path: str) -> Object:
@@ -70,8 +84,7 @@ class Cluster:
             time.sleep(interval)
 
     def cpu_ms(self) -> float:
-        # The clock ID that clock_getcpuclockid(3) returns on Linux; /proc counts only in steps of 10 ms.
-        return sum(time.clock_gettime(~pid << 3 | 2) for pid in self.pids) * 1000
+        return cpu_ms(self.pids)
 
     def cpu_ms_each(self, count: int, action: Callable[[int], object]) -> float:
         """The control plane's mean CPU time for one of `count` numbered actions."""
@@ -81,6 +94,20 @@ class Cluster:
         return (self.cpu_ms() - before) / count
 
     def memory_mib(self, field: str) -> float:
-        """The sum of a field of /proc/PID/status, such as VmRSS."""
-        lines = (line.split() for pid in self.pids for line in Path(f"/proc/{pid}/status").read_text().splitlines())
-        return sum(int(line[1]) for line in lines if line[0] == f"{field}:") / 1024
+        return memory_mib(self.pids, field)
+
+    def report_peak_memory(self) -> None:
+        figure("peak-memory", self.memory_mib("VmHWM"), "MiB")
+        if self.etcd_pids:
+            figure("peak-memory-of-etcd", memory_mib(self.etcd_pids, "VmHWM"), "MiB")
+
+
+def cpu_ms(pids: list[int]) -> float:
+    # The clock ID that clock_getcpuclockid(3) returns on Linux; /proc counts only in steps of 10 ms.
+    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids) * 1000
+
+
+def memory_mib(pids: list[int], field: str) -> float:
+    """The sum of a field of /proc/PID/status, such as VmRSS."""
+    lines = (line.split() for pid in pids for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    return sum(int(line[1]) for line in lines if line[0] == f"{field}:") / 1024

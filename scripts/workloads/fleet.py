@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from datetime import datetime
 
-from .cluster import MERGE_PATCH, Cluster, Object, figure
+from .cluster import MERGE_PATCH, Cluster, Object, cpu_ms, figure
 
 APPS_PER_NAMESPACE = 100
 
@@ -59,6 +59,11 @@ def create(cluster: Cluster, app: int, replicas: int) -> None:
         cluster.send("POST", f"/{group}/namespaces/{namespace(app)}/{resource}", body)
 
 
+def revision(cluster: Cluster) -> int:
+    """The store's revision, which counts its writes."""
+    return int(cluster.get("/api/v1/namespaces?limit=1")["metadata"]["resourceVersion"])
+
+
 def rollout(cluster: Cluster, name: str, apps: range, replicas: int, change: Callable[[int], object]) -> None:
     """Changes every application, and reports the cost until all its replicas are new and available."""
     pending = list(apps)
@@ -74,14 +79,21 @@ def rollout(cluster: Cluster, name: str, apps: range, replicas: int, change: Cal
             pending.pop()
         return not pending
 
-    began, cpu = time.monotonic(), cluster.cpu_ms()
+    first_revision = revision(cluster)
+    began = time.monotonic()
+    cpu = cluster.cpu_ms()
+    etcd_cpu = cpu_ms(cluster.etcd_pids)
     for app in apps:
         change(app)
     cluster.wait_for(f"the {name} to complete", all_complete)
     figure(f"{name}-time", time.monotonic() - began, "s")
     # Endpoints, budgets and terminating pods follow the Deployments, and belong to the cost.
     cluster.pause(2)
-    figure(f"{name}-cpu", (cluster.cpu_ms() - cpu) / len(apps) / replicas, "ms/pod")
+    pods = len(apps) * replicas
+    figure(f"{name}-cpu", (cluster.cpu_ms() - cpu) / pods, "ms/pod")
+    if cluster.etcd_pids:
+        figure(f"{name}-cpu-of-etcd", (cpu_ms(cluster.etcd_pids) - etcd_cpu) / pods, "ms/pod")
+    figure(f"{name}-writes", (revision(cluster) - first_revision) / pods, "writes/pod")
 
 
 def slowest_p99(metrics: str) -> float:
@@ -96,11 +108,38 @@ def slowest_p99(metrics: str) -> float:
     return max(min(bound for bound, count in buckets.items() if count >= 0.99 * buckets[math.inf]) for buckets in frequent)
 
 
+def roll(cluster: Cluster, apps: range, replicas: int) -> None:
+    patch = {"spec": {"template": {"metadata": {"annotations": {"round": "2"}}}}}
+    rollout(cluster, "roll", apps, replicas, lambda app: cluster.send("PATCH", deployment_path(app), patch, MERGE_PATCH))
+
+
+def report_heartbeats(cluster: Cluster) -> None:
+    """What nodes cost without pods, over two intervals of their Leases. The figures per pod include it."""
+    cpu = cluster.cpu_ms()
+    cluster.pause(20)
+    figure("heartbeat-cpu", (cluster.cpu_ms() - cpu) / 20, "ms/s")
+
+
+def deploy_in_steps(cluster: Cluster, apps: int, replicas: int) -> None:
+    """Deploys a tenth of the applications at a time, so that a run shows how far it came, and then rolls a twentieth."""
+    step = math.ceil(apps / 10)
+    for first in range(0, apps, step):
+        some = range(first, min(first + step, apps))
+        name = f"up-to-{some.stop * replicas}-pods"
+        rollout(cluster, name, some, replicas, lambda app: create(cluster, app, replicas))
+        figure(f"{name}-resident", cluster.memory_mib("VmRSS"), "MiB")
+    roll(cluster, range(0, apps, 20), replicas)
+    report_peaks(cluster)
+
+
 def deploy_and_roll(cluster: Cluster, apps: int, replicas: int) -> None:
     rollout(cluster, "deploy", range(apps), replicas, lambda app: create(cluster, app, replicas))
-    patch = {"spec": {"template": {"metadata": {"annotations": {"round": "2"}}}}}
-    rollout(cluster, "roll", range(apps), replicas, lambda app: cluster.send("PATCH", deployment_path(app), patch, MERGE_PATCH))
-    figure("peak-memory", cluster.memory_mib("VmHWM"), "MiB")
+    roll(cluster, range(apps), replicas)
+    report_peaks(cluster)
+
+
+def report_peaks(cluster: Cluster) -> None:
+    cluster.report_peak_memory()
     figure("slowest-p99", slowest_p99(cluster.send("GET", "/metrics", accept="text/plain").decode()), "s")
 
 
@@ -126,5 +165,10 @@ def reconnect(cluster: Cluster, since: float) -> None:
     figure("restart-until-ready", time.time() - since, "s")
     cluster.wait_for("all nodes to renew their Leases", all_renewed, interval=2)
     figure("restart-until-all-nodes-renew", time.time() - since, "s")
+    # The controllers and the scheduler work again once they have listed all pods.
+    replicas = cluster.get(deployment_path(0))["spec"]["replicas"] + 1
+    cluster.send("PATCH", deployment_path(0), {"spec": {"replicas": replicas}}, MERGE_PATCH)
+    cluster.wait_for("a new pod", lambda: cluster.get(deployment_path(0))["status"].get("availableReplicas") == replicas)
+    figure("restart-until-a-new-pod-runs", time.time() - since, "s")
     cluster.pause(60)
     figure("restart-peak-memory", cluster.memory_mib("VmHWM"), "MiB")

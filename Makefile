@@ -59,7 +59,13 @@ bench: release images ## Run the benchmarks
 
 bench-stock: setup-tests release images ## Benchmark Skiff beside the stock control plane and node
 	scripts/bench-load skiff skiff-etcd stock
+	SKIFF_BENCH_ONLY="fleet etcd" scripts/bench-load skiff-etcd3 stock-etcd3
+	SKIFF_BENCH_ONLY=largest SKIFF_BENCH_PROXIES=0 scripts/bench-load skiff
 	scripts/bench-node
+	scripts/bench-idle
+
+train-profile: setup-tests ## Record the profile that optimises the release build
+	scripts/train-profile
 
 soak: setup-tests release images ## Run the tests with larger counts (see docs/development/soak.md)
 	cargo xtask images --applications
@@ -71,4 +77,4 @@ soak: setup-tests release images ## Run the tests with larger counts (see docs/d
 fuzz: setup ## Fuzz every parser for ten minutes with cargo-fuzz
 	scripts/fuzz
 
-.PHONY: help setup setup-tests release build package package-arm64 image images quickstart check test manual vm-test bench bench-stock soak fuzz
+.PHONY: help setup setup-tests release build package package-arm64 image images quickstart check test manual vm-test bench bench-stock train-profile soak fuzz

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Rw
 use std::time::Duration;
 
 use futures::TryStreamExt;
+use futures::stream::BoxStream;
 use kube::api::{ListParams, WatchParams};
 use kube::core::WatchEvent;
 use small_code::SpawnBoxed;
@@ -24,6 +25,8 @@ use crate::untyped::Untyped;
 const PAGE_SIZE: u32 = 500;
 /// Seconds after which the server ends a watch, which is then resumed.
 const WATCH_TIMEOUT_SECONDS: u32 = 290;
+/// The annotation of the bookmark that follows the last object of a streamed list.
+const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
@@ -253,6 +256,15 @@ struct Reflector {
     selection: Selection,
 }
 
+type Events = BoxStream<'static, kube::Result<WatchEvent<Received>>>;
+
+/// Where the changes after a list begin.
+struct WatchStart {
+    version: String,
+    /// The rest of the watch, if the list was streamed.
+    events: Option<Events>,
+}
+
 /// Why a watch ended.
 enum WatchEnd {
     /// The resourceVersion is too old: list again.
@@ -269,12 +281,16 @@ impl Reflector {
         // A successful list does not reset this one: its watch may expire at once again.
         let mut relist_backoff = backoff.clone();
         loop {
-            let mut version = self.list_until_done(&mut backoff).await;
+            let WatchStart { mut version, mut events } = self.list_until_done(&mut backoff).await;
             loop {
                 let began = Instant::now();
-                let watch_end = self.watch(&mut version).await;
+                let watch_end = self.watch(&mut version, events.take()).await;
                 match watch_end {
-                    WatchEnd::Expired => break relist_backoff.wait().await,
+                    WatchEnd::Expired => {
+                        tracing::debug!(kind = self.shared.kind, "watch expired; listing again");
+                        relist_backoff.wait().await;
+                        break;
+                    }
                     WatchEnd::Ended if began.elapsed() > Duration::from_secs(1) => {}
                     WatchEnd::Ended => backoff.wait().await,
                     // Resuming would meet the same event again.
@@ -294,13 +310,13 @@ impl Reflector {
         }
     }
 
-    async fn list_until_done(&self, backoff: &mut Backoff) -> String {
+    async fn list_until_done(&self, backoff: &mut Backoff) -> WatchStart {
         loop {
             match self.list().await {
-                Ok(version) => {
+                Ok(start) => {
                     backoff.reset();
                     self.shared.synced.send_replace(true);
-                    return version;
+                    return start;
                 }
                 Err(error) => {
                     tracing::warn!(kind = self.shared.kind, %error, "list failed; retrying");
@@ -310,9 +326,50 @@ impl Reflector {
         }
     }
 
-    /// Lists page by page and replaces the cache; returns the resourceVersion to watch from.
-    async fn list(&self) -> kube::Result<String> {
-        let mut parameters = ListParams::default().limit(PAGE_SIZE);
+    /// Replaces the cache with the current objects.
+    async fn list(&self) -> kube::Result<WatchStart> {
+        match self.list_pages(Some(PAGE_SIZE)).await {
+            // The server's history is shorter than the pages took, and would be again. A watch needs no history.
+            Err(kube::Error::Api(status)) if status.code == 410 => {}
+            listed => return listed,
+        }
+        tracing::info!(kind = self.shared.kind, "a paginated list expired; streaming it instead");
+        match self.stream_list().await {
+            // The server lacks the WatchList feature, or its etcd is too old for it. This is client-go's fallback too.
+            Err(kube::Error::Api(status)) if matches!(status.code, 400 | 422 | 500) => {
+                tracing::info!(kind = self.shared.kind, %status, "failed to stream a list; requesting it whole");
+                self.list_pages(None).await
+            }
+            streamed => streamed,
+        }
+    }
+
+    /// Lists by a watch's initial events, and replaces the cache only if they are complete.
+    async fn stream_list(&self) -> kube::Result<WatchStart> {
+        // Without a resourceVersion the objects are as fresh as those of a list.
+        let mut events = self.source.watch(&self.watch_parameters().initial_events(), "").await?;
+        let mut listing = Listing::default();
+        loop {
+            match events.try_next().await? {
+                Some(WatchEvent::Added(object)) => self.shared.compare_page(&mut listing, vec![object]),
+                Some(WatchEvent::Bookmark(bookmark))
+                    if bookmark.metadata.annotations.contains_key(INITIAL_EVENTS_END) =>
+                {
+                    let version = bookmark.metadata.resource_version;
+                    self.shared.replace(listing, parse_revision(Some(&version)));
+                    return Ok(WatchStart { version, events: Some(events) });
+                }
+                Some(WatchEvent::Error(status)) => return Err(kube::Error::Api(status)),
+                _ => {
+                    let error = std::io::Error::other("a streamed list ended without its bookmark");
+                    return Err(kube::Error::ReadEvents(error));
+                }
+            }
+        }
+    }
+
+    async fn list_pages(&self, limit: Option<u32>) -> kube::Result<WatchStart> {
+        let mut parameters = ListParams { limit, ..ListParams::default() };
         parameters.label_selector.clone_from(&self.selection.labels);
         parameters.field_selector.clone_from(&self.selection.fields);
         let mut listing = Listing::default();
@@ -324,20 +381,27 @@ impl Reflector {
                 None => {
                     let version = page.metadata.resource_version.unwrap_or_default();
                     self.shared.replace(listing, parse_revision(Some(&version)));
-                    return Ok(version);
+                    return Ok(WatchStart { version, events: None });
                 }
             }
         }
     }
 
-    /// Watches from `version`, and advances it.
-    async fn watch(&self, version: &mut String) -> WatchEnd {
+    fn watch_parameters(&self) -> WatchParams {
         let mut parameters = WatchParams::default().timeout(WATCH_TIMEOUT_SECONDS);
         parameters.label_selector.clone_from(&self.selection.labels);
         parameters.field_selector.clone_from(&self.selection.fields);
-        let mut events = match self.source.watch(&parameters, version).await {
-            Ok(events) => events,
-            Err(error) => return watch_end(error),
+        parameters
+    }
+
+    /// Follows an open watch or else a new one from `version`, and advances `version`.
+    async fn watch(&self, version: &mut String, open: Option<Events>) -> WatchEnd {
+        let mut events = match open {
+            Some(events) => events,
+            None => match self.source.watch(&self.watch_parameters(), version).await {
+                Ok(events) => events,
+                Err(error) => return watch_end(error),
+            },
         };
         loop {
             match events.try_next().await {

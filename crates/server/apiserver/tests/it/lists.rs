@@ -1,11 +1,19 @@
 //! Pages across a compaction, and large lists.
 
+use std::convert::Infallible;
 use std::io::Read;
+use std::sync::Arc;
 
+use api_client::Api;
+use api_client::informer::{Informer, Selection};
+use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::{Value, json};
 use store::Store;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
-use crate::fixture::{Fixture, request, text};
+use crate::fixture::{Fixture, WAIT_TIMEOUT, request, tester, text};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
@@ -37,6 +45,38 @@ async fn a_page_whose_revision_is_gone_is_410() {
         rest["items"].as_array().into_iter().flatten().map(|map| &map["metadata"]["name"]).collect();
     assert_eq!(names, ["m0002", "m0004"]);
     assert_eq!(rest["metadata"]["resourceVersion"], fixture.store.current_revision().to_string());
+}
+
+#[tokio::test(start_paused = true)]
+async fn informers_sync_although_every_second_page_comes_too_late() {
+    let fixture = Arc::new(Fixture::new().await);
+    fill(&fixture, 501, "x").await;
+    let busy_server = fixture.clone();
+    let compact_and_serve = tower::service_fn(move |request| {
+        let fixture = busy_server.clone();
+        async move {
+            let secret = json!({"metadata": {"generateName": "unrelated-"}});
+            fixture.must("POST", "/api/v1/namespaces/default/secrets", Some(&secret)).await;
+            fixture.store.compact(fixture.store.current_revision()).await.expect("compacted");
+            Ok::<_, Infallible>(fixture.server.call(tester(), request).await)
+        }
+    });
+    let client = kube::Client::new(compact_and_serve, "default");
+    let tasks = TaskTracker::new();
+    let shutdown = CancellationToken::new();
+    let api = Api::<ConfigMap>::namespaced(client.clone(), "default");
+    let whole = Informer::start(&tasks, shutdown.clone(), api, Selection::default());
+    let api =
+        kube::Api::namespaced_with(client, "default", &kube::core::ApiResource::erase::<ConfigMap>(&()));
+    let metadata = Informer::start_metadata(&tasks, shutdown, api, Selection::default());
+    timeout(WAIT_TIMEOUT, async { tokio::join!(whole.synced(), metadata.synced()) }).await.expect("a sync");
+    assert_eq!([whole.len(), metadata.len()], [501, 501]);
+
+    fixture.must("DELETE", &format!("{MAPS}/m0003"), None).await;
+    let revision = fixture.store.current_revision();
+    let reached = async { tokio::join!(whole.reached(revision), metadata.reached(revision)) };
+    timeout(WAIT_TIMEOUT, reached).await.expect("the deletion");
+    assert_eq!([whole.len(), metadata.len()], [500, 500]);
 }
 
 #[tokio::test(start_paused = true)]

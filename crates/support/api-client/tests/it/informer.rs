@@ -144,6 +144,48 @@ async fn a_list_that_fails_is_tried_again_and_a_late_handler_sees_all() {
     assert_eq!(late.lock().expect("no handler panicked").join(" "), "+a1 +b2");
 }
 
+/// An informer that knows `a` and `b`, loses its watch, and is refused the second page of its next list.
+async fn after_an_expired_page(then: impl IntoIterator<Item = Reply>) -> World {
+    let page = json!({"metadata": {"resourceVersion": "15", "continue": "next"}, "items": [object("a", 14)]});
+    let expired = || Reply::Json(410, status(410, "Expired"));
+    let script = [list(10, &[object("a", 1), object("b", 2)]), expired(), Reply::Json(200, page), expired()];
+    let world = world(script.into_iter().chain(then));
+    let reached = tokio::time::timeout(std::time::Duration::from_secs(60), world.informer.reached(21));
+    reached.await.expect("the informer goes on");
+    world
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_that_expires_is_streamed_and_the_same_watch_goes_on() {
+    let end = json!({"resourceVersion": "20", "annotations": {"k8s.io/initial-events-end": "true"}});
+    let world = after_an_expired_page([Reply::Stays(vec![
+        event("ADDED", object("a", 16)),
+        event("BOOKMARK", json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": end})),
+        event("ADDED", object("c", 21)),
+    ])])
+    .await;
+    assert_eq!(world.changes(), "+a1 +b2 ~a1>16 -b2 +c21");
+    assert_eq!(world.api.requested("sendInitialEvents"), ["-", "-", "-", "-", "true"]);
+    assert_eq!(world.api.requested("resourceVersion")[4], "", "it must not be stale");
+    assert!(world.api.requested("labelSelector").iter().all(|selector| selector.ends_with("b")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_streamed_list_that_fails_deletes_nothing() {
+    let first = || event("ADDED", object("a", 16));
+    // Only a server that cannot stream lists is asked for all objects at once.
+    for (stream, limit) in [
+        (Reply::Ends(vec![first()]), "500"),
+        (Reply::Ends(vec![first(), event("ERROR", status(410, "Expired"))]), "500"),
+        (Reply::Json(422, status(422, "Invalid")), "-"),
+        (Reply::Ends(vec![event("ERROR", status(500, "InternalError"))]), "-"),
+    ] {
+        let world = after_an_expired_page([stream, list(21, &[object("a", 17), object("b", 2)])]).await;
+        assert_eq!(world.changes(), "+a1 +b2 ~a1>17");
+        assert_eq!(world.api.requested("limit")[5], limit);
+    }
+}
+
 fn undecodable(name: &str, version: u64) -> Value {
     let mut object = object(name, version);
     object["data"] = 7.into();

@@ -45,6 +45,9 @@ const MAX_QUEUE_WAIT: Duration = Duration::from_secs(60);
 const BULK_BYTES: u64 = 16 << 10;
 /// Skiff's controllers that upstream's suggested FlowSchemas do not name.
 const OTHER_CONTROLLERS: [&str; 2] = ["system:cloud-controller-manager", "skiff:servicelb"];
+/// The users whose informers feed the control loops. The lists and watches that they receive never wait for a turn: the loops
+/// would write faster than their caches can follow, and the relist costs far more than the wait has saved.
+const CONTROL_LOOP_USERS: [&str; 2] = ["system:kube-controller-manager", "system:kube-scheduler"];
 
 /// Marks a request that the server sends while it serves another. The seats of that one cover it: with seats of its own,
 /// the two could wait for each other.
@@ -64,6 +67,7 @@ pub struct FlowState {
     paced: Option<Paced>,
     watch: Option<WatchRegistration>,
     is_watch: bool,
+    feeds_control_loop: bool,
     /// Whether it may exceed a queue's length limit: a component in this process sent it, or it was admitted before.
     unbounded: bool,
     /// How long it has waited for seats.
@@ -188,6 +192,7 @@ impl FlowStage {
         }
         state.unbounded = is_system && parts.extensions.get::<InProcessUser>().is_some();
         state.is_watch = info.verb == "watch";
+        state.feeds_control_loop = is_controller || CONTROL_LOOP_USERS.contains(&user.name.as_str());
         if let Some(dispatcher) = &self.dispatcher {
             let request = attributes(user, info);
             state.class = Some(dispatcher.classify(&request, is_controller));
@@ -317,9 +322,15 @@ impl FlowStage {
             return response;
         }
         state.release_within(STREAMING_GRACE);
-        let FlowState { seats, watch, is_watch, .. } = state;
-        let mut pacer =
-            BodyPacer { pacer: self.pacer.clone(), paced, seats, is_watch, bulk: true, _watch: watch };
+        let mut pacer = BodyPacer {
+            pacer: self.pacer.clone(),
+            paced,
+            seats: state.seats,
+            is_watch: state.is_watch,
+            waits_for_turns: !state.feeds_control_loop,
+            bulk: true,
+            _watch: state.watch,
+        };
         response.map(|body| intercepted(body, move |body, context| pacer.poll(body, context)))
     }
 
@@ -381,6 +392,8 @@ struct BodyPacer {
     paced: Paced,
     seats: Option<Seats>,
     is_watch: bool,
+    /// The time is charged in any case, so that the user's writes give way instead.
+    waits_for_turns: bool,
     /// Whether the next chunk is paced: any of a list, and those of a watch while it sends large ones.
     bulk: bool,
     _watch: Option<WatchRegistration>,
@@ -389,7 +402,9 @@ struct BodyPacer {
 impl BodyPacer {
     fn poll(&mut self, body: Pin<&mut Body>, context: &mut Context<'_>) -> PolledFrame {
         let polled = if self.bulk {
-            ready!(self.paced.poll_turn(&self.pacer, context));
+            if self.waits_for_turns {
+                ready!(self.paced.poll_turn(&self.pacer, context));
+            }
             self.paced.measure(&self.pacer, || body.poll_frame(context))
         } else {
             body.poll_frame(context)

@@ -491,7 +491,7 @@ impl Inner {
     }
 
     fn deliver(&mut self, interest: &Interest, event: &Arc<Event>) {
-        let capacity = self.capacity();
+        let capacity = self.capacity().for_unread_events();
         if let Some(channel) = self.channels.get_mut(interest) {
             channel.ring.push(event.clone(), capacity);
             channel.lagging_watchers = channel.watchers;

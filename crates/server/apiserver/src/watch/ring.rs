@@ -8,6 +8,8 @@ use super::retention::batch_length;
 
 /// The capacity of a ring of a small resource.
 const BASE_CAPACITY: Capacity = Capacity { events: 2048, bytes: 4 << 20 };
+/// The bytes by which a watcher of a small resource may fall behind: the base capacity's events, if they are typical pods.
+const MIN_UNREAD_BYTES: usize = 16 << 20;
 /// Events that a ring keeps however large they are, unless memory is short.
 pub(super) const MIN_EVENTS: usize = 64;
 /// Upstream's limit.
@@ -27,6 +29,11 @@ impl Capacity {
             events: (objects / 4).clamp(BASE_CAPACITY.events, MAX_EVENTS),
             bytes: (bytes / 4).max(BASE_CAPACITY.bytes),
         }
+    }
+
+    /// Unlike the history, a ring of unread events is usually empty, so room for a burst costs nothing.
+    pub fn for_unread_events(self) -> Capacity {
+        Capacity { bytes: self.bytes.max(MIN_UNREAD_BYTES), ..self }
     }
 }
 

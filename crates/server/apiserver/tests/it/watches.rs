@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use apiserver::Config;
 use apiserver::proxy::NoKubelets;
+use apiserver::types::UserInfo;
+use futures::FutureExt;
 use http_body_util::BodyExt;
 use serde_json::json;
 use store::Store;
@@ -74,6 +76,39 @@ async fn a_slow_watcher_only_loses_its_own_watch() {
     assert_eq!((&event["type"], &event["object"]["code"]), (&json!("ERROR"), &json!(410)));
     fixture.must("POST", "/api/v1/namespaces/default/secrets", Some(&map("s"))).await;
     assert_eq!(other.brief().await, "ADDED s");
+}
+
+/// How many events of a burst a user's watch delivers before it lets other tasks run.
+async fn events_in_one_turn(user: &str, burst: usize) -> usize {
+    let fixture = Fixture::new().await;
+    let revision = fixture.store.current_revision();
+    let watch = request("GET", &format!("{MAPS}?watch=true&resourceVersion={revision}"), None);
+    let mut body = fixture.server.call(UserInfo::new(user, &[]), watch.map(Into::into)).await.into_body();
+    for number in 0..burst {
+        let mut large = map(&format!("large-{number}"));
+        large["data"] = json!({"a": "x".repeat(50_000)});
+        fixture.must("POST", MAPS, Some(&large)).await;
+    }
+    fixture.must("GET", &format!("{MAPS}?limit=1"), None).await;
+    let mut events = 0;
+    while let Some(frame) = tokio::task::unconstrained(body.frame()).now_or_never() {
+        let data = frame.expect("the watch goes on").expect("without an error").into_data().expect("data");
+        events += data.iter().filter(|byte| **byte == b'\n').count();
+    }
+    events
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_control_loops_catch_up_with_a_burst_without_waiting_for_turns() {
+    // 14 MB: more than the history holds, and more than a user is sent in one turn.
+    const BURST: usize = 280;
+    for user in ["system:kube-controller-manager", "system:kube-scheduler"] {
+        assert_eq!(events_in_one_turn(user, BURST).await, BURST, "{user}");
+    }
+    for user in ["tenant", "system:kube-proxy"] {
+        let events = events_in_one_turn(user, BURST).await;
+        assert!((1..BURST).contains(&events), "{user} got {events} events");
+    }
 }
 
 /// However much a slow reader has to catch up with, it is handed one piece at a time.

@@ -99,5 +99,7 @@ async fn run_worker<T: Ord + Clone + Display>(
             }
         }
         queue.done(&key);
+        // After a restart every object is queued, and a reconcile with nothing to write never waits.
+        tokio::task::consume_budget().await;
     }
 }

@@ -26,6 +26,12 @@ impl Pool {
         self.whole.nth_subnet(self.prefix, part)
     }
 
+    /// Whether a node's range lies in parts of this pool that no other node holds.
+    fn has_one_holder(&self, range: &Range) -> bool {
+        let Some((first, last)) = self.whole.overlapping_subnets(self.prefix, range) else { return false };
+        self.whole.covers(range) && self.taken.range(first..=last).all(|(_, holders)| *holders == 1)
+    }
+
     fn set_allocated(&mut self, range: &Range, taken: bool) {
         let Some((first, last)) = self.whole.overlapping_subnets(self.prefix, range) else { return };
         // A range that a node cannot have is looked at no further than the pool's own end.
@@ -158,6 +164,10 @@ impl Allocations {
     }
 
     fn conflicting_node(&self, name: &str, ranges: &[Range]) -> Option<&str> {
+        // Every node is checked after a restart, so the usual case must not search all others.
+        if ranges.iter().all(|range| self.pools.iter().any(|pool| pool.has_one_holder(range))) {
+            return None;
+        }
         let shares = |held: &[Range]| held.iter().any(|one| ranges.iter().any(|other| one.overlaps(other)));
         let mut others = self.held.iter().filter(|(other, held)| *other != name && shares(held));
         others.next().map(|(other, _)| other.as_str())

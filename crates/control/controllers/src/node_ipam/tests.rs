@@ -125,6 +125,24 @@ fn ranges_that_two_nodes_have_are_reported_and_stay_taken_until_both_are_gone() 
 }
 
 #[test]
+fn overlaps_are_found_for_ranges_of_any_size_and_outside_the_cluster_cidr() {
+    let cases = [
+        ("10.42.0.0/24", "10.42.1.0/24", false),
+        ("10.42.0.0/25", "10.42.0.128/25", false),
+        ("10.42.1.0/24", "10.42.0.0/23", true),
+        ("10.0.0.0/8", "10.42.1.0/24", true),
+        ("10.9.0.0/24", "10.0.0.0/8", true),
+        ("10.9.0.0/24", "10.9.0.0/24", true),
+    ];
+    for (first, second, overlap) in cases {
+        let mut pool = pool(&["10.42.0.0/16"]);
+        pool.observe_node("a", &node(&[first]));
+        let expected = if overlap { Decision::Overlap("a".to_owned()) } else { Decision::Settled };
+        assert_eq!(pool.decide("b", &node(&[second])), expected, "{first} {second}");
+    }
+}
+
+#[test]
 fn dual_stack_allocation_is_all_or_nothing() {
     let mut pool = pool(&["10.42.0.0/23", "fd00::/64"]);
     pool.decide("a", &Node::default());

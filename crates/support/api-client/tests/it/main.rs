@@ -1,6 +1,7 @@
 //! Tests against mock API servers, on paused time.
 
 mod api;
+mod controller;
 mod decode;
 mod health;
 mod informer;

@@ -120,6 +120,7 @@ def measure(cluster: Cluster, crd_directory: Path | None, objects: int) -> None:
     cluster.pause(2)
 
     began = time.monotonic()
+    own_cpu = time.process_time()
     apply_all(cluster, kinds, "spec", per_kind)
     apply_all(cluster, kinds, "status", per_kind)
     for informer in informers:
@@ -127,5 +128,7 @@ def measure(cluster: Cluster, crd_directory: Path | None, objects: int) -> None:
     if len(webhook.reviewed_uids) < per_kind * ACTIVE_KINDS:
         raise SystemExit(f"the webhook saw only {len(webhook.reviewed_uids)} objects")
     figure("apply-time", time.monotonic() - began, "s")
+    # This process uses one core at most, so it limits a fast server's time.
+    figure("apply-cpu-of-clients", time.process_time() - own_cpu, "s")
     figure("total-cpu", (cluster.cpu_ms() - cpu) / 1000, "s")
     cluster.report_peak_memory()

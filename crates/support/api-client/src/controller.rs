@@ -11,6 +11,7 @@ use small_code::SpawnBoxed;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::time_slice::TimeSlice;
 use crate::workqueue::WorkQueue;
 
 /// When a reconciled key is reconciled again.
@@ -65,7 +66,12 @@ fn start_workers<T: Ord + Clone + Display + Send + Sync + 'static>(
     reconcile: Reconcile<T>,
 ) {
     for _ in 0..workers {
-        tasks.spawn_boxed(run_worker(name, queue.clone(), reconcile.clone()));
+        let queue = queue.clone();
+        let reconcile = reconcile.clone();
+        tasks.spawn_boxed(async move {
+            let slice = TimeSlice::new();
+            slice.run(run_worker(name, queue, reconcile, &slice)).await;
+        });
     }
     tasks.spawn_boxed(async move {
         shutdown.cancelled().await;
@@ -79,6 +85,7 @@ async fn run_worker<T: Ord + Clone + Display>(
     name: &'static str,
     queue: WorkQueue<T>,
     reconcile: Reconcile<T>,
+    slice: &TimeSlice,
 ) {
     while let Some(key) = queue.get().await {
         match reconcile(key.clone()).await {
@@ -100,6 +107,6 @@ async fn run_worker<T: Ord + Clone + Display>(
         }
         queue.done(&key);
         // After a restart every object is queued, and a reconcile with nothing to write never waits.
-        tokio::task::consume_budget().await;
+        slice.yield_if_used_up().await;
     }
 }

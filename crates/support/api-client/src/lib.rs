@@ -31,6 +31,7 @@ pub mod reload;
 pub mod reviews;
 pub mod service_account;
 mod throttling;
+mod time_slice;
 mod token_file;
 pub mod tunnel;
 mod undecodable;

@@ -19,6 +19,7 @@ use crate::ObjectKey;
 use crate::api::ListWatch;
 use crate::cache::{Cache, IndexFunction};
 use crate::packing::{Packer, Packing, Stored};
+use crate::time_slice::TimeSlice;
 use crate::undecodable::{Received, Undecodable};
 use crate::untyped::Untyped;
 
@@ -83,9 +84,9 @@ pub(crate) fn start(
         synced: watch::Sender::new(false),
         revision: watch::Sender::new(0),
     });
-    let reflector = Reflector { shared: shared.clone(), source, selection };
+    let reflector = Reflector { shared: shared.clone(), source, selection, slice: TimeSlice::new() };
     tasks.spawn_boxed(shutdown.run_until_cancelled_owned(async move {
-        tokio::join!(Box::pin(reflector.run()), reflector.shared.packer.sweep());
+        tokio::join!(reflector.slice.run(Box::pin(reflector.run())), reflector.shared.packer.sweep());
     }));
     shared
 }
@@ -175,34 +176,32 @@ impl SharedCache {
         }
     }
 
-    /// Compares one page of a list with the cache.
-    fn compare_page(&self, listing: &mut Listing, page: Vec<Received>) {
-        for item in page {
-            let stored = match item {
-                Ok(stored) => stored,
-                Err(object) => {
-                    self.record_undecodable(&object);
-                    listing.seen.insert(object.key.clone());
-                    listing.undecodable.insert(object.key);
-                    continue;
-                }
-            };
-            let object = stored.get();
-            let key = object.key();
-            let known = self.cache().get(&key);
-            let is_unchanged = known.map(|known| known.get()).is_some_and(|known| {
-                known.object_meta().resource_version == object.object_meta().resource_version
-                    && known.object_meta().uid == object.object_meta().uid
-            });
-            // A list of a numerous kind is never decoded all at once. Nothing acts on the first before it is complete.
-            if !is_unchanged && self.packer.packs() && !*self.synced.borrow() {
-                self.apply(&key, Some(stored), 0);
-            } else if !is_unchanged {
-                self.packer.track(&stored);
-                listing.changed.push((key.clone(), stored));
+    /// Compares one item of a list with the cache.
+    fn compare_item(&self, listing: &mut Listing, item: Received) {
+        let stored = match item {
+            Ok(stored) => stored,
+            Err(object) => {
+                self.record_undecodable(&object);
+                listing.seen.insert(object.key.clone());
+                listing.undecodable.insert(object.key);
+                return;
             }
-            listing.seen.insert(key);
+        };
+        let object = stored.get();
+        let key = object.key();
+        let known = self.cache().get(&key);
+        let is_unchanged = known.map(|known| known.get()).is_some_and(|known| {
+            known.object_meta().resource_version == object.object_meta().resource_version
+                && known.object_meta().uid == object.object_meta().uid
+        });
+        // A list of a numerous kind is never decoded all at once. Nothing acts on the first before it is complete.
+        if !is_unchanged && self.packer.packs() && !*self.synced.borrow() {
+            self.apply(&key, Some(stored), 0);
+        } else if !is_unchanged {
+            self.packer.track(&stored);
+            listing.changed.push((key.clone(), stored));
         }
+        listing.seen.insert(key);
     }
 
     /// Replaces the cache with a list, and delivers the additions, updates and deletions.
@@ -254,6 +253,7 @@ struct Reflector {
     shared: Arc<SharedCache>,
     source: ListWatch,
     selection: Selection,
+    slice: TimeSlice,
 }
 
 type Events = BoxStream<'static, kube::Result<WatchEvent<Received>>>;
@@ -351,7 +351,10 @@ impl Reflector {
         let mut listing = Listing::default();
         loop {
             match events.try_next().await? {
-                Some(WatchEvent::Added(object)) => self.shared.compare_page(&mut listing, vec![object]),
+                Some(WatchEvent::Added(object)) => {
+                    self.shared.compare_item(&mut listing, object);
+                    self.slice.yield_if_used_up().await;
+                }
                 Some(WatchEvent::Bookmark(bookmark))
                     if bookmark.metadata.annotations.contains_key(INITIAL_EVENTS_END) =>
                 {
@@ -375,7 +378,10 @@ impl Reflector {
         let mut listing = Listing::default();
         loop {
             let page = self.source.list(&parameters).await?;
-            self.shared.compare_page(&mut listing, page.items);
+            for item in page.items {
+                self.shared.compare_item(&mut listing, item);
+                self.slice.yield_if_used_up().await;
+            }
             match page.metadata.continue_.filter(|token| !token.is_empty()) {
                 Some(token) => parameters.continue_token = Some(token),
                 None => {

@@ -1,19 +1,32 @@
 //! Tests of the worker loop.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
 use api_client::controller::{self, Next};
 use api_client::workqueue::WorkQueue;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-#[tokio::test(start_paused = true)]
+/// Occupies the thread for longer than a time slice.
+pub fn compute_for_a_while() {
+    let began = Instant::now();
+    while began.elapsed() < Duration::from_millis(6) {
+        std::hint::spin_loop();
+    }
+}
+
+#[tokio::test]
 async fn a_long_queue_of_reconciles_that_never_wait_lets_other_tasks_run() {
-    const KEYS: usize = 10_000;
+    const KEYS: usize = 20;
     let queue = WorkQueue::new();
     (0..KEYS).for_each(|key| queue.add(key));
     let tasks = TaskTracker::new();
-    let reconcile = |_| async { Ok::<_, Infallible>(Next::Done) };
+    let reconcile = |_| async {
+        compute_for_a_while();
+        Ok::<_, Infallible>(Next::Done)
+    };
     controller::run(&tasks, CancellationToken::new(), "test", queue.clone(), 1, reconcile);
     let waiting = tasks.spawn(async move { queue.len() }).await.expect("no panic");
     assert!((1..KEYS).contains(&waiting), "{waiting} keys were left");

@@ -6,11 +6,13 @@ use api_client::Api as KubeApi;
 use api_client::ObjectKey;
 use api_client::informer::{Change, Informer, Selection};
 use k8s_openapi::api::core::v1::ConfigMap;
+use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use crate::api::{Api, Reply};
+use crate::controller::compute_for_a_while;
 
 fn object(name: &str, version: u64) -> Value {
     json!({"metadata": {"name": name, "namespace": "n", "uid": name, "resourceVersion": version.to_string()}})
@@ -183,6 +185,32 @@ async fn a_streamed_list_that_fails_deletes_nothing() {
         let world = after_an_expired_page([stream, list(21, &[object("a", 17), object("b", 2)])]).await;
         assert_eq!(world.changes(), "+a1 +b2 ~a1>17");
         assert_eq!(world.api.requested("limit")[5], limit);
+    }
+}
+
+#[tokio::test]
+async fn a_list_that_takes_long_to_store_lets_other_tasks_run() {
+    const OBJECTS: u64 = 20;
+    let objects: Vec<Value> = (1..=OBJECTS).map(|number| object(&format!("o{number}"), number)).collect();
+    let page = json!({"metadata": {"resourceVersion": "15", "continue": "next"}, "items": []});
+    let streamed = vec![
+        Reply::Json(200, page),
+        Reply::Json(410, status(410, "Expired")),
+        Reply::Stays(objects.iter().map(|object| event("ADDED", object.clone())).collect()),
+    ];
+    for script in [vec![list(30, &objects), Reply::Stays(Vec::new())], streamed] {
+        let api = Api::of(script);
+        let shutdown = CancellationToken::new();
+        let _stop = shutdown.clone().drop_guard();
+        let pods = KubeApi::<PartialPod>::all(api.client());
+        let informer = Informer::start_packed(&TaskTracker::new(), shutdown, pods, Selection::default());
+        let (count, mut stored) = tokio::sync::watch::channel(0);
+        informer.on_change(move |_| {
+            compute_for_a_while();
+            count.send_modify(|count| *count += 1);
+        });
+        let first_seen = *stored.wait_for(|count| *count > 0).await.expect("an informer");
+        assert!(first_seen < OBJECTS, "all objects were stored in one turn");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tests against mock API servers, on paused time.
+//! Tests against mock API servers, most on paused time.
 
 mod api;
 mod controller;

@@ -60,7 +60,7 @@ bench: release images ## Run the benchmarks
 bench-stock: setup-tests release images ## Benchmark Skiff beside the stock control plane and node
 	scripts/bench-load skiff skiff-etcd stock
 	SKIFF_BENCH_ONLY="fleet etcd" scripts/bench-load skiff-etcd3 stock-etcd3
-	SKIFF_BENCH_ONLY=largest SKIFF_BENCH_PROXIES=0 scripts/bench-load skiff
+	SKIFF_BENCH_ONLY=largest SKIFF_BENCH_PROXIES=50 scripts/bench-load skiff
 	scripts/bench-node
 	scripts/bench-idle
 

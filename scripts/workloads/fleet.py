@@ -120,21 +120,21 @@ def report_heartbeats(cluster: Cluster) -> None:
     figure("heartbeat-cpu", (cluster.cpu_ms() - cpu) / 20, "ms/s")
 
 
-def deploy_in_steps(cluster: Cluster, apps: int, replicas: int) -> None:
-    """Deploys a tenth of the applications at a time, so that a run shows how far it came, and then rolls a twentieth."""
+def deploy_in_steps(cluster: Cluster, apps: int, replicas: int, roll_every: int) -> None:
+    """Deploys a tenth of the applications at a time, so that a run shows how far it came, and then rolls some."""
     step = math.ceil(apps / 10)
     for first in range(0, apps, step):
         some = range(first, min(first + step, apps))
         name = f"up-to-{some.stop * replicas}-pods"
         rollout(cluster, name, some, replicas, lambda app: create(cluster, app, replicas))
         figure(f"{name}-resident", cluster.memory_mib("VmRSS"), "MiB")
-    roll(cluster, range(0, apps, 20), replicas)
+    roll(cluster, range(0, apps, roll_every), replicas)
     report_peaks(cluster)
 
 
-def deploy_and_roll(cluster: Cluster, apps: int, replicas: int) -> None:
+def deploy_and_roll(cluster: Cluster, apps: int, replicas: int, roll_every: int) -> None:
     rollout(cluster, "deploy", range(apps), replicas, lambda app: create(cluster, app, replicas))
-    roll(cluster, range(apps), replicas)
+    roll(cluster, range(0, apps, roll_every), replicas)
     report_peaks(cluster)
 
 

@@ -36,6 +36,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "apiserver",
         &[
             "api-catalog",
+            "api-client",
             "api-machinery",
             "api-protobuf",
             "audit",

@@ -23,6 +23,7 @@ pub fn run(repository: &Path, bless: bool) -> Result<()> {
     findings.extend(features::check(repository, &names)?);
     findings.extend(cycles::check(repository, &files)?);
     findings.extend(undocumented(repository, &files)?);
+    findings.extend(unescaped_clients(repository, &files)?);
     findings.extend(lengths::check(repository, &files, bless)?);
     for finding in &findings {
         eprintln!("{finding}");
@@ -68,6 +69,27 @@ fn undocumented(repository: &Path, files: &[PathBuf]) -> Result<Vec<String>> {
         }
     }
     Ok(findings)
+}
+
+/// Product code that uses kube's typed client, which puts names into paths as they are. Tests and examples may use it.
+fn unescaped_clients(repository: &Path, files: &[PathBuf]) -> Result<Vec<String>> {
+    let mut findings = Vec::new();
+    for file in files {
+        if !file.starts_with("crates") || !file.iter().any(|part| part == "src") {
+            continue;
+        }
+        if read(repository, file)?.lines().any(names_kube_api) {
+            findings.push(format!("{}: use api_client::Api, which escapes names", file.display()));
+        }
+    }
+    Ok(findings)
+}
+
+fn names_kube_api(line: &str) -> bool {
+    let code = line.split("//").next().unwrap_or_default().trim();
+    let is_imported = code.starts_with("use kube::")
+        && code.split(|c: char| !c.is_alphanumeric()).any(|word| word == "Api");
+    is_imported || code.contains("kube::Api")
 }
 
 fn read(repository: &Path, file: &Path) -> Result<String> {

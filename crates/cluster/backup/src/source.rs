@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use api_client::deadline::Streaming;
 use apiserver::dump::DUMP_PATH;
 use bytes::Bytes;
 use data_dir::checks;
@@ -95,7 +96,7 @@ impl Source {
     /// Requests the entries from the server of this data directory.
     pub(crate) fn from_server(data_dir: &Path) -> Result<Source> {
         let client = api_client::connect::from_kubeconfig(&data_dir.join(ADMIN_KUBECONFIG))?;
-        let request = http::Request::get(DUMP_PATH).body(kube::client::Body::empty())?;
+        let request = http::Request::get(DUMP_PATH).extension(Streaming).body(kube::client::Body::empty())?;
         let response = block_on(async { tokio::time::timeout(SERVER_TIMEOUT, client.send(request)).await });
         let response = response.context("no response")??;
         match response.status().as_u16() {

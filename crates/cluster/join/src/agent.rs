@@ -12,6 +12,7 @@ use api_client::Api;
 use api_client::identity::Identity;
 use api_client::kubeconfig::Endpoint;
 use api_client::options::{BaseContext, refuse_url_credentials};
+use api_client::subject::Subject;
 use clap::{Args, ValueEnum};
 use instrumentation::Component;
 use k8s_openapi::api::core::v1::Node;
@@ -291,10 +292,8 @@ const NOT_JOINED: &str = "this node has not joined yet; pass --token";
 /// Why a stored certificate cannot be used, if it cannot.
 pub(crate) fn certificate_problem(pair: &CertificatePair, name: &str, base: &BaseContext) -> Option<String> {
     let has_node_name = pem::parse(&pair.certificate).is_ok_and(|block| {
-        x509_parser::parse_x509_certificate(block.contents()).is_ok_and(|(_, parsed)| {
-            let mut names = parsed.subject().iter_common_name();
-            names.next().and_then(|found| found.as_str().ok()) == Some(format!("system:node:{name}").as_str())
-        })
+        Subject::of_certificate(block.contents())
+            .is_some_and(|subject| subject.common_name == format!("system:node:{name}"))
     });
     if !has_node_name {
         return Some(format!("this node has not joined as {name:?} yet; pass --token"));

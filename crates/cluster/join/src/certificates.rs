@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result, bail};
 use api_client::Api;
 use api_client::Context;
 use api_client::identity::Identity;
+use api_client::selector;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use controllers::certificates::{API_CLIENT, KUBELET_CLIENT, KUBELET_SERVING, NODE_NETWORK};
@@ -20,7 +21,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
 use k8s_openapi::api::core::v1::Node;
-use kube::api::{PostParams, WatchEvent, WatchParams};
+use kube::api::{PostParams, WatchEvent};
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 use tokio::sync::Notify;
 use transport::retry::Backoff;
@@ -172,8 +173,7 @@ async fn wait_for_certificate(
         if let Some(certificate) = issued_certificate(&csr)? {
             return Ok(certificate);
         }
-        let parameters =
-            WatchParams::default().fields(&format!("metadata.name={name}")).timeout(WATCH_SECONDS);
+        let parameters = selector::watch_params(&selector::named(&name)).timeout(WATCH_SECONDS);
         let from = csr.metadata.resource_version.clone().unwrap_or_default();
         let mut events = std::pin::pin!(api.watch(&parameters, &from).await?);
         while let Some(event) = events.try_next().await? {

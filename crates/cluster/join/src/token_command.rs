@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use api_client::Api;
+use api_client::selector;
 use api_machinery::clock::{Clock, rfc3339};
 use api_machinery::duration::parse_setting;
 use api_machinery::entropy::Entropy;
@@ -16,7 +17,7 @@ use controllers::bootstrap_tokens::{NAMESPACE, TYPE};
 use data_dir::layout::{ADMIN_KUBECONFIG, CA, NODE_TOKEN};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
-use kube::api::{DeleteParams, ListParams, PostParams};
+use kube::api::{DeleteParams, PostParams};
 use small_code::CollectBTree;
 
 use crate::server_token::TokenKey;
@@ -84,7 +85,7 @@ pub async fn run(flags: TokenFlags) -> Result<()> {
             println!("skiff agent --server {server} --token {}", JoinToken::with_ca_hash(&token, &authority));
         }
         TokenCommand::List => {
-            let found = secrets.list(&ListParams::default().fields(&format!("type={TYPE}"))).await?;
+            let found = secrets.list(&selector::list_params(&selector::equal("type", TYPE))).await?;
             print!("{}", format_token_table(&found.items));
         }
         TokenCommand::Delete { tokens } => {

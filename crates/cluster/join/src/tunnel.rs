@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use api_client::informer::{Informer, Selection};
+use api_client::selector;
 use api_client::tunnel::targets::Targets;
 use api_client::tunnel::{self, Config};
 use api_client::{Api, Context};
@@ -83,7 +84,7 @@ async fn follow_ranges(context: Context, node: String, targets: Arc<Targets>) {
         &context.tasks,
         context.shutdown.clone(),
         Api::all(context.client.clone()),
-        Selection { labels: None, fields: Some(format!("metadata.name={node}")) },
+        Selection::from(selector::named(&node)),
     );
     on_each_change(&context, &nodes, || {
         targets.set_pods(nodes.list().iter().flat_map(|node| pod_ranges(node)).collect());
@@ -97,7 +98,7 @@ async fn follow_host_network(context: Context, node: String, address: IpAddr, ta
         &context.tasks,
         context.shutdown.clone(),
         Api::all(context.client.clone()),
-        Selection { labels: None, fields: Some(format!("spec.nodeName={node}")) },
+        Selection::from(selector::on_node(&node)),
     );
     on_each_change(&context, &pods, || {
         targets.set_host_network(pods.list().iter().any(|pod| uses_host_network(pod)).then_some(address));

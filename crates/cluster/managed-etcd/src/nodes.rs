@@ -8,6 +8,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Informer, Selection};
+use api_client::selector::{self, FieldSelector};
 use api_client::{Api, Context};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
@@ -43,7 +44,7 @@ pub async fn run(context: &Context, membership: &Membership, local: &LocalServer
         id: format!("{id:x}"),
     };
     let changed = Arc::new(Notify::new());
-    let watch_nodes = |labels: Option<String>, fields: Option<String>| {
+    let watch_nodes = |labels: Option<String>, fields: Option<FieldSelector>| {
         let api = Api::all(context.client.clone());
         let selection = Selection { labels, fields };
         let informer: Informer<Node> =
@@ -53,7 +54,7 @@ pub async fn run(context: &Context, membership: &Membership, local: &LocalServer
         informer
     };
     let servers = watch_nodes(Some(ROLE_LABEL.to_owned()), None);
-    let own_node = local.has_node.then(|| watch_nodes(None, Some(format!("metadata.name={}", local.name))));
+    let own_node = local.has_node.then(|| watch_nodes(None, Some(selector::named(&local.name))));
     let mut backoff = RETRY;
     loop {
         let mut outcomes = Vec::new();

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, bail};
 use api_client::informer::{Change, Informer, Selection};
+use api_client::selector;
 use api_client::{Api, Context, ObjectKey};
 use api_machinery::names::{is_qualified_name, is_valid_label_value};
 use clap::Args;
@@ -175,7 +176,7 @@ impl RegistrationFlags {
     /// Keeps the Node in line with the flags, until shutdown.
     pub async fn apply(self, context: Context, name: String, writer: Writer) -> Result<()> {
         let api = Api::<Node>::all(context.client.clone());
-        let selection = Selection { fields: Some(format!("metadata.name={name}")), labels: None };
+        let selection = Selection::from(selector::named(&name));
         let own_node = Informer::start(&context.tasks, context.shutdown.clone(), api.clone(), selection);
         let (sender, mut changed) = watch::channel(());
         own_node.on_change(move |_: Change<'_, Node>| sender.send_replace(()));

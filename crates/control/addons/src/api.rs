@@ -1,11 +1,10 @@
 //! Requests for objects of any kind. Responses are decoded only as far as their metadata.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use anyhow::{Result, anyhow};
+use api_client::path;
 use http::header::{ACCEPT, CONTENT_TYPE};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -15,10 +14,7 @@ use crate::object::ObjectRef;
 /// The annotation that names the add-on of an object, and the label of records.
 pub(crate) const ADDON_KEY: &str = "skiff.dev/addon";
 pub(crate) const FIELD_MANAGER: &str = "skiff-addons";
-/// Longer than an admission webhook may take.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const ONLY_METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json";
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b':').remove(b'_');
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -81,8 +77,7 @@ impl ObjectClient {
         body: Option<&Value>,
     ) -> Result<kube::Result<String>> {
         let request = request.body(body.map(|body| body.to_string().into_bytes()).unwrap_or_default())?;
-        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.client.request_text(request)).await;
-        response.map_err(|_| anyhow!("the request timed out"))
+        Ok(self.client.request_text(request).await)
     }
 
     /// Reads a path; `None` if it does not exist.
@@ -138,25 +133,17 @@ impl ObjectClient {
 
     /// Finds an object's path; `None` if its kind is not served in its version.
     pub async fn locate(&mut self, object: &ObjectRef) -> Result<Option<Location>> {
-        let escape = |text: &str| utf8_percent_encode(text, ESCAPED).to_string();
-        let root = match object.api_version.split_once('/') {
-            Some((group, version)) => format!("/apis/{}/{}", escape(group), escape(version)),
-            None => format!("/api/{}", escape(&object.api_version)),
-        };
+        let root = path::group_version(&object.api_version)?;
         let is_wanted = |resource: &&Resource| resource.kind == object.kind && !resource.name.contains('/');
         if self.discovered.get(&root).is_none_or(|list| !list.resources.iter().any(|one| is_wanted(&one))) {
             let list = self.get(&root, "application/json").await?.unwrap_or_default();
             self.discovered.insert(root.clone(), list);
         }
-        Ok(self.discovered[&root].resources.iter().find(is_wanted).map(|resource| {
-            let namespaced = resource.namespaced;
-            let scope =
-                if namespaced { format!("/namespaces/{}", escape(&object.namespace)) } else { String::new() };
-            Location {
-                path: format!("{root}{scope}/{}/{}", escape(&resource.name), escape(&object.name)),
-                namespaced,
-            }
-        }))
+
+        let Some(resource) = self.discovered[&root].resources.iter().find(is_wanted) else { return Ok(None) };
+        let namespace = resource.namespaced.then_some(object.namespace.as_str());
+        let path = path::object(&object.api_version, namespace, &resource.name, &object.name)?;
+        Ok(Some(Location { path, namespaced: resource.namespaced }))
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use api_client::api::{Object, Pack};
 use api_client::informer::{Index, Informer, Selection};
+use api_client::selector;
 use api_client::{Api, Context};
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
@@ -102,11 +103,11 @@ impl Informers {
     /// Starts all informers with the context's client.
     pub fn start(context: &Context) -> Self {
         let leases = Api::<Lease>::namespaced(context.client.clone(), NODE_LEASES);
-        let root_ca = Selection { fields: Some(format!("metadata.name={ROOT_CA}")), labels: None };
-        let info = Selection { fields: Some(format!("metadata.name={CLUSTER_INFO}")), labels: None };
-        let tokens = Selection { fields: Some(format!("type={BOOTSTRAP_TOKEN_TYPE}")), labels: None };
-        let of_accounts = format!("type={SERVICE_ACCOUNT_TOKEN_TYPE}");
-        let account_tokens = Selection { fields: Some(of_accounts), labels: None };
+        let root_ca = Selection::from(selector::named(ROOT_CA));
+        let info = Selection::from(selector::named(CLUSTER_INFO));
+        let tokens = Selection::from(selector::equal("type", BOOTSTRAP_TOKEN_TYPE));
+        let of_accounts = selector::equal("type", SERVICE_ACCOUNT_TOKEN_TYPE);
+        let account_tokens = Selection::from(of_accounts);
         let secrets = Api::namespaced(context.client.clone(), BOOTSTRAP_TOKEN_NAMESPACE);
         let pods = watch_packed(context);
         let replica_sets = watch_packed(context);

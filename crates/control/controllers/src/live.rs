@@ -3,6 +3,7 @@
 use api_client::Api;
 use api_client::api::Object;
 use api_client::metadata_api::MetadataApi;
+use api_client::selector;
 use kube::api::ListParams;
 use kube::core::ObjectMeta;
 
@@ -14,7 +15,7 @@ const PAGE_SIZE: u32 = 500;
 pub(crate) async fn get<K: Object>(api: &Api<K>, name: &str) -> kube::Result<Option<K>> {
     match api.get_opt(name).await {
         Err(kube::Error::Api(status)) if status.code == 403 => {
-            let named = ListParams::default().fields(&format!("metadata.name={name}"));
+            let named = selector::list_params(&selector::named(name));
             Ok(api.list(&named).await?.items.into_iter().next())
         }
         found => found,

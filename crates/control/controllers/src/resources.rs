@@ -14,9 +14,8 @@ use std::time::Duration;
 use api_client::informer::{Informer, Selection};
 use api_client::metadata_api::MetadataApi;
 use api_client::{Context, ObjectKey};
-use kube::Api;
+use kube::core::ApiResource;
 use kube::core::discovery::v2::{APIGroupDiscovery, APIResourceDiscovery};
-use kube::core::{ApiResource, DynamicObject};
 use small_code::{CollectBTree, SpawnBoxed, StableSort};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -98,18 +97,9 @@ impl DiscoveredKind {
         format!("{}.{}", self.api.plural, self.api.group).trim_end_matches('.').to_owned()
     }
 
-    /// Access to the objects of a namespace; to all of them for cluster-scoped kinds.
-    pub fn dynamic_api(&self, client: &kube::Client, namespace: &str) -> Api<DynamicObject> {
-        if self.namespaced {
-            Api::namespaced_with(client.clone(), namespace, &self.api)
-        } else {
-            Api::all_with(client.clone(), &self.api)
-        }
-    }
-
-    /// Like [`DiscoveredKind::dynamic_api`], but decodes only metadata, which works for every stored object.
+    /// Access to the metadata of a namespace's objects; of all objects for cluster-scoped kinds.
     pub fn metadata_api(&self, client: &kube::Client, namespace: &str) -> MetadataApi {
-        self.dynamic_api(client, namespace).into()
+        MetadataApi::new(client.clone(), self.namespaced.then_some(namespace), &self.api)
     }
 
     /// Whether it gets an informer.
@@ -324,7 +314,7 @@ impl Resources {
         let objects = match self.shared.get(&*name) {
             Some(shared) => shared.clone(),
             None => {
-                let api = Api::all_with(self.context.client.clone(), &kind.api);
+                let api = MetadataApi::new(self.context.client.clone(), None, &kind.api);
                 let tasks = &self.context.tasks;
                 Arc::new(Informer::start_metadata(tasks, stop.clone(), api, Selection::default()))
             }

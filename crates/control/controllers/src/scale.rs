@@ -3,6 +3,7 @@
 //! A lookup reads only that kind's API group, so a broken or slow kind elsewhere does not affect it.
 
 use api_client::api::Decode;
+use api_client::path;
 use k8s_openapi::api::autoscaling::v1::Scale;
 use kube::api::PostParams;
 use kube::core::Request;
@@ -23,8 +24,8 @@ pub(crate) enum ScaleError {
     NoKindInGroup { kind: String, group: String },
     #[error("unexpected GroupVersion string: {0}")]
     InvalidApiVersion(String),
-    #[error("invalid resource name {0:?}")]
-    InvalidName(String),
+    #[error(transparent)]
+    InvalidName(#[from] path::InvalidName),
     #[error("{}", api_errors::message(.0))]
     Api(#[from] kube::Error),
 }
@@ -76,19 +77,8 @@ pub(crate) fn group_of(api_version: &str) -> &str {
     api_version.split_once('/').map_or("", |(group, _)| group)
 }
 
-/// References are written by users, and must not lead a controller's requests to another path.
-fn is_path_segment(text: &str) -> bool {
-    !matches!(text, "" | "." | "..") && !text.contains(['/', '%', '?', '#'])
-}
-
 fn version_path(api_version: &str) -> Result<String, ScaleError> {
-    match api_version.split_once('/') {
-        None if is_path_segment(api_version) => Ok(format!("/api/{api_version}")),
-        Some((group, version)) if is_path_segment(group) && is_path_segment(version) => {
-            Ok(format!("/apis/{api_version}"))
-        }
-        _ => Err(ScaleError::InvalidApiVersion(api_version.to_owned())),
-    }
+    path::group_version(api_version).map_err(|_| ScaleError::InvalidApiVersion(api_version.to_owned()))
 }
 
 /// Sends a GET request and decodes the JSON response.
@@ -108,9 +98,7 @@ async fn read_discovery(client: &kube::Client, path: String) -> kube::Result<Dis
 
 /// The versions that a named group serves, the preferred one first.
 pub(crate) async fn served_versions(client: &kube::Client, group: &str) -> Result<Vec<String>, ScaleError> {
-    if !is_path_segment(group) {
-        return Err(ScaleError::InvalidApiVersion(group.to_owned()));
-    }
+    let group = path::segment(group).map_err(|_| ScaleError::InvalidApiVersion(group.to_owned()))?;
     let document = read_discovery(client, format!("/apis/{group}")).await?;
     Ok(document.versions.into_iter().flatten().map(|served| served.version).collect())
 }
@@ -123,7 +111,7 @@ pub(crate) async fn find_in_version(
 ) -> Result<DiscoveredResource, ScaleError> {
     let document = read_discovery(client, version_path(api_version)?).await?;
     let entries = document.resources.unwrap_or_default();
-    let Some(entry) = entries.iter().find(|entry| entry.kind == kind && is_path_segment(&entry.name)) else {
+    let Some(entry) = entries.iter().find(|entry| entry.kind == kind && !entry.name.contains('/')) else {
         return Err(ScaleError::NoKindInVersion {
             kind: kind.to_owned(),
             api_version: api_version.to_owned(),
@@ -163,7 +151,7 @@ pub(crate) async fn find_in_group(
 pub(crate) struct ScaleTarget {
     client: kube::Client,
     request: Request,
-    name: String,
+    escaped_name: String,
 }
 
 impl ScaleTarget {
@@ -174,12 +162,9 @@ impl ScaleTarget {
         namespace: &str,
         name: &str,
     ) -> Result<Self, ScaleError> {
-        if !is_path_segment(name) {
-            return Err(ScaleError::InvalidName(name.to_owned()));
-        }
-        let path =
-            format!("{}/namespaces/{namespace}/{}", version_path(&resource.api_version)?, resource.plural);
-        Ok(Self { client: client.clone(), request: Request::new(path), name: name.to_owned() })
+        let escaped_name = path::segment(name)?.into_owned();
+        let collection = path::collection(&resource.api_version, Some(namespace), &resource.plural)?;
+        Ok(Self { client: client.clone(), request: Request::new(collection), escaped_name })
     }
 
     async fn send(&self, request: http::Request<Vec<u8>>) -> kube::Result<Scale> {
@@ -188,7 +173,7 @@ impl ScaleTarget {
     }
 
     pub(crate) async fn get(&self) -> kube::Result<Scale> {
-        let request = self.request.get_subresource("scale", &self.name);
+        let request = self.request.get_subresource("scale", &self.escaped_name);
         self.send(request.map_err(kube::Error::BuildRequest)?).await
     }
 
@@ -206,7 +191,8 @@ impl ScaleTarget {
     async fn replace(&self, scale: &mut Scale, replicas: i32) -> kube::Result<()> {
         scale.spec.get_or_insert_default().replicas = Some(replicas);
         let body = serde_json::to_vec(scale).map_err(kube::Error::SerdeError)?;
-        let request = self.request.replace_subresource("scale", &self.name, &PostParams::default(), body);
+        let request =
+            self.request.replace_subresource("scale", &self.escaped_name, &PostParams::default(), body);
         self.send(request.map_err(kube::Error::BuildRequest)?).await.map(drop)
     }
 }
@@ -264,9 +250,11 @@ mod tests {
     async fn a_reference_cannot_name_another_path() {
         let things =
             ServedResource { api_version: "test.example/v1".to_owned(), plural: "things".to_owned() };
-        for name in ["..", "a/b", "a?b", ""] {
+        for name in ["..", "a/b", "a%b", ""] {
             assert!(ScaleTarget::new(&client(), &things, "n", name).is_err(), "{name}");
         }
+        let odd = ScaleTarget::new(&client(), &things, "n", "a?b").expect("a possible name");
+        assert_eq!(odd.escaped_name, "a%3Fb");
         assert!(version_path("test.example/v1/things").is_err());
     }
 }

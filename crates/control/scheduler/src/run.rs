@@ -8,6 +8,7 @@ use std::time::Duration;
 use api_client::api::{Object, Pack};
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Change, Informer, Selection};
+use api_client::selector;
 use api_client::{Api, Context, ObjectKey};
 use instrumentation::{Collector, POD_RESOURCES};
 use k8s_openapi::api::core::v1::{Binding, Namespace, Node, ObjectReference, PodCondition, Service};
@@ -181,8 +182,10 @@ impl Runner {
         let dirty: Arc<DirtyKeys> = Arc::default();
         let nodes: Informer<Node> = watch_all(&context);
         // Finished pods use no node resources.
-        let not_terminal = "status.phase!=Succeeded,status.phase!=Failed".to_owned();
-        let selection = Selection { fields: Some(not_terminal), labels: None };
+        let not_terminal = selector::all_of(
+            &["Succeeded", "Failed"].map(|phase| selector::not_equal("status.phase", phase)),
+        );
+        let selection = Selection::from(not_terminal);
         let pods: Informer<PartialPod> = watch_packed(&context, selection);
         let namespaces: Informer<Namespace> = watch_all(&context);
         let budgets: Informer<PodDisruptionBudget> = watch_packed(&context, Selection::default());

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_client::selector;
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Informer, Selection};
 use api_client::{Api, Context};
@@ -26,7 +27,7 @@ pub(crate) async fn follow(context: Context, domain: String, own: Vec<IpAddr>, f
     wait_for_permission(&api).await;
     let changed = Arc::new(Notify::new());
     let informers = [KUBE_DNS, COREDNS_CUSTOM].map(|name| {
-        let selection = Selection { fields: Some(format!("metadata.name={name}")), ..Selection::default() };
+        let selection = Selection::from(selector::named(name));
         let informer = Informer::start(&context.tasks, context.shutdown.clone(), api.clone(), selection);
         let changed = changed.clone();
         informer.on_change(move |_| changed.notify_one());

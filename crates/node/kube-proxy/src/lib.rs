@@ -31,6 +31,7 @@ use std::time::Duration;
 use api_client::Api;
 use api_client::Context;
 use api_client::informer::{Informer, Selection};
+use api_client::selector;
 use host::ip_family::IpFamily;
 use host::ipvs::{Ipvs as _, IpvsError, Kernel};
 use host::nft::NftProgram;
@@ -172,7 +173,7 @@ async fn run_stacks(context: Context, config: Config, stacks: Vec<FamilyStack>) 
     let tracker = ChangeTracker::default();
     tracker.follow(&services, &slices);
     // Rules do not wait for the Node: without its zone, traffic goes to every zone.
-    let fields = Some(format!("metadata.name={}", config.node_name));
+    let fields = Some(selector::named(&config.node_name));
     let own_node = start_informer(&context, Selection { fields, ..Selection::default() });
     tracker.follow_zone(&own_node);
     tracker.follow_addresses(&own_node, config.mode);

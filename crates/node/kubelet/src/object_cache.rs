@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use api_client::selector::{self, FieldSelector};
 use api_client::api::Object;
 use api_client::informer::{Informer, Selection};
 use api_client::{Api, Context, ObjectKey};
@@ -45,19 +46,19 @@ struct SharedWatch<K> {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct WatchKey {
     namespace: String,
-    fields: String,
+    fields: FieldSelector,
 }
 
 impl WatchKey {
     fn named(namespace: &str, name: &str) -> Self {
-        Self { namespace: namespace.to_owned(), fields: format!("metadata.name={name}") }
+        Self { namespace: namespace.to_owned(), fields: selector::named(name) }
     }
 
     /// All bundles that a projection may select. The reader applies its label selector.
     fn bundles(projection: &ClusterTrustBundleProjection) -> Self {
         match (&projection.name, &projection.signer_name) {
             (None, Some(signer)) => {
-                Self { namespace: String::new(), fields: format!("spec.signerName={signer}") }
+                Self { namespace: String::new(), fields: selector::equal("spec.signerName", signer) }
             }
             (name, _) => Self::named("", name.as_deref().unwrap_or_default()),
         }
@@ -151,7 +152,7 @@ impl ObjectCache {
         key: &WatchKey,
     ) -> SharedWatch<K> {
         let stop = self.context.shutdown.child_token();
-        let selection = Selection { fields: Some(key.fields.clone()), ..Selection::default() };
+        let selection = Selection::from(key.fields.clone());
         let informer = Informer::start(&self.context.tasks, stop.clone(), api, selection);
         let pods: Arc<Mutex<BTreeSet<String>>> = Arc::default();
         let referencing_pods = pods.clone();

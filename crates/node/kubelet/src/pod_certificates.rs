@@ -8,6 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
+use api_client::selector;
 use api_client::{Api, Context};
 use futures::TryStreamExt as _;
 use jiff::Timestamp;
@@ -15,7 +16,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{PodCertificateRequest, PodCertificateRequestSpec};
 use k8s_openapi::api::core::v1::{Node, Pod, PodCertificateProjection, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, OwnerReference};
-use kube::api::{PostParams, WatchEvent, WatchParams};
+use kube::api::{PostParams, WatchEvent};
 use pem::{EncodeConfig, LineEnding, Pem};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, SignatureAlgorithm};
 
@@ -206,7 +207,7 @@ impl Requester<'_> {
             return Ok(request);
         }
         // A node may watch only its own requests.
-        let parameters = WatchParams::default().fields(&format!("spec.nodeName={}", self.node));
+        let parameters = selector::watch_params(&selector::on_node(&self.node));
         let resource_version = request.metadata.resource_version.clone().unwrap_or_default();
         let mut events = self.api().watch(&parameters, &resource_version).await?;
         while let Some(event) = events.try_next().await? {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use api_client::api::Object;
 use api_client::informer::{Informer, Selection};
+use api_client::selector::{self, FieldSelector};
 use api_client::{Api, Context};
 use k8s_openapi::api::core::v1::{Namespace, Node, Service};
 use small_code::{CollectBTree, SpawnBoxed};
@@ -18,7 +19,7 @@ use crate::policy::Policy;
 /// Starts an informer that notifies when it has synced, and on every change except updates that are `equivalent`.
 pub(crate) fn watch<K: Object<DynamicType = ()>>(
     context: &Context,
-    fields: Option<String>,
+    fields: Option<FieldSelector>,
     changed: &Arc<Notify>,
     equivalent: fn(&K, &K) -> bool,
 ) -> Informer<K> {
@@ -52,8 +53,11 @@ pub(crate) struct PeerInformers {
 impl PeerInformers {
     pub fn start(context: &Context, node_name: &str, changed: &Arc<Notify>) -> Self {
         let context = Context { shutdown: context.shutdown.child_token(), ..context.clone() };
-        let node = format!("metadata.name={node_name}");
-        let dns = format!("metadata.namespace={DNS_NAMESPACE},metadata.name={DNS_NAME}");
+        let node = selector::named(node_name);
+        let dns = selector::all_of(&[
+            selector::equal("metadata.namespace", DNS_NAMESPACE),
+            selector::named(DNS_NAME),
+        ]);
         Self {
             pods: watch::<PolicyPod>(&context, None, changed, |old, new| {
                 old.network == new.network && old.metadata.labels == new.metadata.labels

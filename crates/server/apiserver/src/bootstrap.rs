@@ -7,6 +7,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use api_client::path::escape;
 use api_machinery::meta;
 use api_machinery::resource::Resource;
 use api_machinery::value_ext::ValueExt;
@@ -197,7 +198,7 @@ pub(crate) async fn ensure(bootstrap: &Bootstrap, desired: &Value) -> Result<(),
 async fn create_or_update(bootstrap: &Bootstrap, desired: &Value) -> Result<(), StartError> {
     let (resource, cache) = resolve_kind(&bootstrap.context.cache, desired)?;
     let collection = collection_path(&resource, meta::namespace(desired));
-    let path = format!("{collection}/{}", percent_encode(meta::name(desired)));
+    let path = format!("{collection}/{}", escape(meta::name(desired)));
     let key = storage_keys::key(meta::namespace(desired), meta::name(desired));
     let existing = cache.get(&key).and_then(|found| found.shared_value());
     let request = match existing {
@@ -222,10 +223,6 @@ async fn create_or_update(bootstrap: &Bootstrap, desired: &Value) -> Result<(), 
         return Ok(());
     }
     Err(bootstrap_error(desired, error))
-}
-
-fn percent_encode(name: &str) -> String {
-    percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
 
 fn collection_path(resource: &Resource, namespace: &str) -> String {

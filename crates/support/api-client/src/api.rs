@@ -2,8 +2,7 @@
 //!
 //! Decoding is most of a client's code. `kube` instantiates it in every crate that names a kind, three times per kind:
 //! for responses, lists and watches. Here each kind has one non-generic [`Decode::decode`], and untyped code splits
-//! lists and watch streams into objects. Kinds known only at run time use `kube::Api`, or this module for their
-//! metadata.
+//! lists and watch streams into objects. Unlike `kube::Api`, it escapes names and namespaces.
 
 use std::any::TypeId;
 use std::borrow::Cow;
@@ -21,6 +20,7 @@ use pod_rules::partial::PartialPod;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use crate::path::{Collection, segment};
 use crate::pool;
 use crate::undecodable::{self, Received};
 use crate::untyped::Untyped;
@@ -159,6 +159,12 @@ impl Decode for PartialPod {
 
     fn decode_compact(json: &str) -> serde_json::Result<Self> {
         Self::decode(json)
+    }
+}
+
+impl Decode for DynamicObject {
+    fn decode(json: &str) -> serde_json::Result<Self> {
+        serde_json::from_str(json)
     }
 }
 
@@ -324,20 +330,20 @@ fn decode_event<K>(json: &str, [decode, deleted]: [Decoder<K>; 2]) -> serde_json
 /// Every request fails on an error status, a failed connection, or a response that does not decode.
 pub struct Api<K> {
     client: Client,
-    request: Request,
+    collection: Collection,
     kind: PhantomData<fn() -> K>,
 }
 
 impl<K> Clone for Api<K> {
     fn clone(&self) -> Self {
-        Self { client: self.client.clone(), request: self.request.clone(), kind: PhantomData }
+        Self { client: self.client.clone(), collection: self.collection.clone(), kind: PhantomData }
     }
 }
 
 impl<K: Object<DynamicType = ()>> Api<K> {
     /// Objects without a namespace, or of all namespaces.
     pub fn all(client: Client) -> Self {
-        Self { client, request: Request::new(K::url_path(&(), None)), kind: PhantomData }
+        Self::with_type(client, None, &())
     }
 
     /// Objects of a namespace.
@@ -345,22 +351,34 @@ impl<K: Object<DynamicType = ()>> Api<K> {
     where
         K: kube::Resource<Scope = NamespaceResourceScope>,
     {
-        Self { client, request: Request::new(K::url_path(&(), Some(namespace))), kind: PhantomData }
+        Self::with_type(client, Some(namespace), &())
     }
 }
 
 impl<K: Object> Api<K> {
+    /// Objects of a kind that may be known only at run time, in one namespace or all.
+    pub fn with_type(client: Client, namespace: Option<&str>, kind: &K::DynamicType) -> Self {
+        let collection = Collection::new(&K::api_version(kind), namespace, &K::plural(kind));
+        Self { client, collection, kind: PhantomData }
+    }
+
     async fn send<T: Decode>(&self, request: http::Request<Vec<u8>>) -> Result<T> {
         decode(&self.client.request_text(request).await?)
     }
 
     /// Gets an object.
     pub async fn get(&self, name: &str) -> Result<K> {
-        self.send(map_build_error(self.request.get(name, &GetParams::default()))?).await
+        self.send(map_build_error(self.collection.requests()?.get(&segment(name)?, &GetParams::default()))?)
+            .await
     }
 
     /// One object, if there is one of that name.
     pub async fn get_opt(&self, name: &str) -> Result<Option<K>> {
+        // A reference may hold a name that no object can have. Its controller treats that like any other missing object.
+        if segment(name).is_err() {
+            return Ok(None);
+        }
+
         match self.get(name).await {
             Ok(object) => Ok(Some(object)),
             Err(Error::Api(status)) if status.is_not_found() => Ok(None),
@@ -370,7 +388,7 @@ impl<K: Object> Api<K> {
 
     /// A page of objects.
     pub async fn list(&self, parameters: &ListParams) -> Result<List<K>> {
-        self.send(map_build_error(self.request.list(parameters))?).await
+        self.send(map_build_error(self.collection.requests()?.list(parameters))?).await
     }
 
     /// Watches from the resourceVersion `from`. Later errors are stream items, and end the stream.
@@ -381,7 +399,7 @@ impl<K: Object> Api<K> {
     ) -> Result<BoxStream<'static, Result<WatchEvent<K>>>> {
         stream_events(
             &self.client,
-            map_build_error(self.request.watch(parameters, from))?,
+            map_build_error(self.collection.requests()?.watch(parameters, from))?,
             [K::decode as Decoder<K>; 2],
         )
         .await
@@ -389,12 +407,15 @@ impl<K: Object> Api<K> {
 
     /// Creates an object without decoding the response.
     pub async fn post(&self, object: &impl Serialize) -> Result<()> {
-        self.send(map_build_error(self.request.create(&PostParams::default(), encode(object)?))?).await
+        self.send(map_build_error(
+            self.collection.requests()?.create(&PostParams::default(), encode(object)?),
+        )?)
+        .await
     }
 
     /// Creates an object from its JSON, which many objects with a `generateName` may share.
     pub async fn post_encoded(&self, json: Vec<u8>) -> Result<Written> {
-        self.send(map_build_error(self.request.create(&PostParams::default(), json))?).await
+        self.send(map_build_error(self.collection.requests()?.create(&PostParams::default(), json))?).await
     }
 
     /// As [`Api::replace`], without decoding the stored object.
@@ -402,7 +423,12 @@ impl<K: Object> Api<K> {
     where
         K: Serialize,
     {
-        self.send(map_build_error(self.request.replace(name, &PostParams::default(), encode(object)?))?).await
+        self.send(map_build_error(self.collection.requests()?.replace(
+            &segment(name)?,
+            &PostParams::default(),
+            encode(object)?,
+        ))?)
+        .await
     }
 
     /// As [`Api::replace_status`], without decoding the stored object.
@@ -410,15 +436,23 @@ impl<K: Object> Api<K> {
     where
         K: Serialize,
     {
-        let request =
-            self.request.replace_subresource("status", name, &PostParams::default(), encode(object)?);
+        let request = self.collection.requests()?.replace_subresource(
+            "status",
+            &segment(name)?,
+            &PostParams::default(),
+            encode(object)?,
+        );
         self.send(map_build_error(request)?).await
     }
 
     /// Sends a merge patch without decoding the stored object.
     pub async fn merge(&self, name: &str, patch: serde_json::Value) -> Result<Written> {
-        self.send(map_build_error(self.request.patch(name, &PatchParams::default(), &Patch::Merge(patch)))?)
-            .await
+        self.send(map_build_error(self.collection.requests()?.patch(
+            &segment(name)?,
+            &PatchParams::default(),
+            &Patch::Merge(patch),
+        ))?)
+        .await
     }
 
     /// Creates an object; returns it as it is stored.
@@ -426,7 +460,7 @@ impl<K: Object> Api<K> {
     where
         K: Serialize,
     {
-        self.send(map_build_error(self.request.create(parameters, encode(object)?))?).await
+        self.send(map_build_error(self.collection.requests()?.create(parameters, encode(object)?))?).await
     }
 
     /// Writes a whole object; returns it as it is stored.
@@ -434,7 +468,12 @@ impl<K: Object> Api<K> {
     where
         K: Serialize,
     {
-        self.send(map_build_error(self.request.replace(name, parameters, encode(object)?))?).await
+        self.send(map_build_error(self.collection.requests()?.replace(
+            &segment(name)?,
+            parameters,
+            encode(object)?,
+        ))?)
+        .await
     }
 
     /// Writes the subresource of an object, which it is sent with; returns the object as it is stored.
@@ -449,8 +488,13 @@ impl<K: Object> Api<K> {
         K: Serialize,
     {
         let body = encode(object)?;
-        self.send(map_build_error(self.request.replace_subresource(subresource, name, parameters, body))?)
-            .await
+        self.send(map_build_error(self.collection.requests()?.replace_subresource(
+            subresource,
+            &segment(name)?,
+            parameters,
+            body,
+        ))?)
+        .await
     }
 
     /// Writes the status of an object, which it is sent with; returns the object as it is stored.
@@ -470,8 +514,13 @@ impl<K: Object> Api<K> {
         body: &S,
     ) -> Result<T> {
         let body = encode(body)?;
-        self.send(map_build_error(self.request.create_subresource(subresource, name, parameters, body))?)
-            .await
+        self.send(map_build_error(self.collection.requests()?.create_subresource(
+            subresource,
+            &segment(name)?,
+            parameters,
+            body,
+        ))?)
+        .await
     }
 
     /// Changes an object; returns it as it is stored.
@@ -481,7 +530,8 @@ impl<K: Object> Api<K> {
         parameters: &PatchParams,
         patch: &Patch<P>,
     ) -> Result<K> {
-        self.send(map_build_error(self.request.patch(name, parameters, patch))?).await
+        self.send(map_build_error(self.collection.requests()?.patch(&segment(name)?, parameters, patch))?)
+            .await
     }
 
     /// Changes the status of an object; returns the object as it is stored.
@@ -491,34 +541,42 @@ impl<K: Object> Api<K> {
         parameters: &PatchParams,
         patch: &Patch<P>,
     ) -> Result<K> {
-        self.send(map_build_error(self.request.patch_subresource("status", name, parameters, patch))?).await
+        self.send(map_build_error(self.collection.requests()?.patch_subresource(
+            "status",
+            &segment(name)?,
+            parameters,
+            patch,
+        ))?)
+        .await
     }
 
     /// Deletes an object, or starts its graceful deletion.
     pub async fn delete(&self, name: &str, parameters: &DeleteParams) -> Result<()> {
-        self.client.request_text(map_build_error(self.request.delete(name, parameters))?).await.map(drop)
+        self.client
+            .request_text(map_build_error(self.collection.requests()?.delete(&segment(name)?, parameters))?)
+            .await
+            .map(drop)
     }
 }
 
 /// The list and watch requests of an informer, for whole objects or their metadata.
 pub(crate) struct ListWatch {
     client: Client,
-    request: Request,
+    collection: Collection,
     only_metadata: bool,
     decode: Decoder<Received>,
 }
 
 impl ListWatch {
-    pub(crate) fn metadata(api: kube::Api<DynamicObject>) -> Self {
-        let request = Request::new(api.resource_url());
+    pub(crate) fn metadata(client: Client, collection: Collection) -> Self {
         let decode = decode_shared::<PartialObjectMeta<DynamicObject>, true>;
-        Self { client: api.into_client(), request, only_metadata: true, decode }
+        Self { client, collection, only_metadata: true, decode }
     }
 
     pub(crate) fn whole<K: Object, const PACKED: bool>(api: Api<K>) -> Self {
         Self {
             client: api.client,
-            request: api.request,
+            collection: api.collection,
             only_metadata: false,
             decode: decode_shared::<K, PACKED>,
         }
@@ -528,7 +586,10 @@ impl ListWatch {
         let request = if self.only_metadata { Request::list_metadata } else { Request::list };
         let text = self
             .client
-            .request_text(accept_placeholders(map_build_error(request(&self.request, parameters))?))
+            .request_text(accept_placeholders(map_build_error(request(
+                self.collection.requests()?,
+                parameters,
+            ))?))
             .await?;
         decode_list(&text, self.decode).map_err(Error::SerdeError)
     }
@@ -541,7 +602,7 @@ impl ListWatch {
         let request = if self.only_metadata { Request::watch_metadata } else { Request::watch };
         stream_events(
             &self.client,
-            accept_placeholders(map_build_error(request(&self.request, parameters, from))?),
+            accept_placeholders(map_build_error(request(self.collection.requests()?, parameters, from))?),
             [self.decode, undecodable::decode_deleted],
         )
         .await

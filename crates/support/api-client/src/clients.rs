@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::Result;
-use http::HeaderMap;
+use http::{HeaderMap, HeaderValue};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use percent_encoding::percent_decode_str;
 use rustls::RootCertStore;
@@ -13,6 +13,8 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, UnixTime};
+
+use crate::subject::Subject;
 
 /// The conventional request headers of a front proxy.
 const USER: &str = "x-remote-user";
@@ -83,12 +85,13 @@ impl ClientAuthenticator {
         };
         let is_named = || {
             self.proxy_names.is_empty()
-                || certificate_user(leaf).username.is_some_and(|name| self.proxy_names.contains(&name))
+                || Subject::of_certificate(leaf)
+                    .is_some_and(|subject| self.proxy_names.contains(&subject.common_name))
         };
         if is_signed_by(&self.front_proxies) && is_named() {
             ClientIdentity::FrontProxy
         } else if is_signed_by(&self.users) {
-            ClientIdentity::User(certificate_user(leaf))
+            certificate_user(leaf).map_or(ClientIdentity::Unknown, ClientIdentity::User)
         } else {
             ClientIdentity::Unknown
         }
@@ -118,40 +121,56 @@ impl ClientIdentity {
 }
 
 fn user_from_proxy_headers(headers: &HeaderMap) -> Option<UserInfo> {
-    let text = |name: &str| headers.get(name)?.to_str().ok().filter(|text| !text.is_empty());
-    let mut groups: Vec<String> =
-        headers.get_all(GROUP).iter().filter_map(|group| group.to_str().ok().map(str::to_owned)).collect();
-    if !groups.iter().any(|group| group == AUTHENTICATED) {
-        groups.push(AUTHENTICATED.to_owned());
-    }
+    let text = |name: &str| header_text(headers.get(name)?).filter(|text| !text.is_empty());
+    let username = text(USER)?;
+
+    let groups = headers.get_all(GROUP).iter().filter_map(header_text);
+    let mut groups = groups.filter(|group| !group.is_empty()).map(str::to_owned).collect();
+    add_authenticated_group(username, &mut groups);
+
     let mut extra: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (name, value) in headers {
-        if let (Some(key), Ok(value)) = (name.as_str().strip_prefix(EXTRA), value.to_str()) {
+        if let (Some(key), Some(value)) = (name.as_str().strip_prefix(EXTRA), header_text(value)) {
             let key = percent_decode_str(key).decode_utf8_lossy().into_owned();
             extra.entry(key).or_default().push(value.to_owned());
         }
     }
     Some(UserInfo {
-        username: Some(text(USER)?.to_owned()),
+        username: Some(username.to_owned()),
         uid: text(UID).map(str::to_owned),
         groups: Some(groups),
         extra: Some(extra).filter(|extra| !extra.is_empty()),
     })
 }
 
-/// The user of a verified certificate: the common name, with the organizations as groups.
-pub fn certificate_user(certificate: &CertificateDer<'_>) -> UserInfo {
-    let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else {
-        return UserInfo::default();
-    };
-    let subject = parsed.subject();
-    let name = subject.iter_common_name().next().and_then(|name| name.as_str().ok());
-    let groups = subject.iter_organization().filter_map(|group| group.as_str().ok());
-    UserInfo {
-        username: Some(name.unwrap_or_default().to_owned()),
-        groups: Some(groups.chain([AUTHENTICATED]).map(str::to_owned).collect()),
-        ..UserInfo::default()
+/// The user of a verified certificate: the common name, with the organizations as groups. `None` if it has no name.
+pub fn certificate_user(certificate: &CertificateDer<'_>) -> Option<UserInfo> {
+    let subject = Subject::of_certificate(certificate)?;
+    if subject.common_name.is_empty() {
+        return None;
     }
+
+    let mut groups = subject.organizations;
+    add_authenticated_group(&subject.common_name, &mut groups);
+    Some(UserInfo {
+        username: Some(subject.common_name),
+        uid: subject.uid,
+        groups: Some(groups),
+        extra: None,
+    })
+}
+
+/// Adds `system:authenticated` to a user's groups, unless the name or the groups already say whether the user is.
+pub fn add_authenticated_group(name: &str, groups: &mut Vec<String>) {
+    let is_decided = groups.iter().any(|group| group == AUTHENTICATED || group == "system:unauthenticated");
+    if !is_decided && name != "system:anonymous" {
+        groups.push(AUTHENTICATED.to_owned());
+    }
+}
+
+/// The text of a header that holds a part of an identity. `HeaderValue::to_str` would refuse all but ASCII.
+pub fn header_text(value: &HeaderValue) -> Option<&str> {
+    str::from_utf8(value.as_bytes()).ok()
 }
 
 #[cfg(test)]

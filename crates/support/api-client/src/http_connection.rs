@@ -18,6 +18,11 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use transport::stream::Stream;
 
+/// The most headers of a request. Proxies send one for each group of a user, and hyper's default is only 100.
+pub const MAX_HEADERS: usize = 2200;
+/// The limit on the size of a request's headers. An ID token with many groups exceeds hyper's default for HTTP/2.
+pub const MAX_HEADER_BYTES: u32 = 64 << 10;
+
 /// The body of a server's response.
 pub type Body = UnsyncBoxBody<Bytes, io::Error>;
 
@@ -29,8 +34,8 @@ pub fn serve(stream: Stream, header_timeout: Duration, handler: Handler) -> BoxF
     Box::pin(async move {
         let service = service_fn(move |request| handler(request).map(Ok::<_, Infallible>));
         let mut builder = auto::Builder::new(TokioExecutor::new());
-        builder.http1().timer(TokioTimer::new()).header_read_timeout(header_timeout);
-        builder.http2().timer(TokioTimer::new());
+        builder.http1().timer(TokioTimer::new()).header_read_timeout(header_timeout).max_headers(MAX_HEADERS);
+        builder.http2().timer(TokioTimer::new()).max_header_list_size(MAX_HEADER_BYTES);
         if let Err(error) = builder.serve_connection_with_upgrades(TokioIo::new(stream), service).await {
             tracing::debug!(%error, "connection closed with an error");
         }

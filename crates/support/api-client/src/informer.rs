@@ -20,6 +20,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::ObjectKey;
 use crate::api::{Api, ListWatch, Object, Pack, decode_compact};
+use crate::metadata_api::MetadataApi;
 use crate::packing::Packing;
 pub use crate::reflector::Selection;
 use crate::reflector::{self, SharedCache};
@@ -86,13 +87,14 @@ impl Informer<PartialObjectMeta<DynamicObject>> {
     pub fn start_metadata(
         tasks: &TaskTracker,
         shutdown: CancellationToken,
-        api: kube::Api<DynamicObject>,
+        api: MetadataApi,
         selection: Selection,
     ) -> Self {
         // A Lease would be packed and unpacked between any two renewals.
-        let is_lease = api.resource_url() == "/apis/coordination.k8s.io/v1/leases";
+        let is_lease =
+            api.collection.requests().is_ok_and(|all| all.url_path == "/apis/coordination.k8s.io/v1/leases");
         let packing = (!is_lease).then(packing::<PartialObjectMeta<DynamicObject>>);
-        Self::spawn(tasks, shutdown, ListWatch::metadata(api), selection, packing)
+        Self::spawn(tasks, shutdown, ListWatch::metadata(api.client, api.collection), selection, packing)
     }
 }
 

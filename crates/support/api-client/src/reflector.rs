@@ -19,6 +19,7 @@ use crate::ObjectKey;
 use crate::api::ListWatch;
 use crate::cache::{Cache, IndexFunction};
 use crate::packing::{Packer, Packing, Stored};
+use crate::selector::FieldSelector;
 use crate::time_slice::TimeSlice;
 use crate::undecodable::{Received, Undecodable};
 use crate::untyped::Untyped;
@@ -36,8 +37,14 @@ const MAX_BACKOFF: Duration = Duration::from_secs(10);
 pub struct Selection {
     /// Label selector, in string form.
     pub labels: Option<String>,
-    /// Field selector, in string form.
-    pub fields: Option<String>,
+    /// Field selector, from [`crate::selector`].
+    pub fields: Option<FieldSelector>,
+}
+
+impl From<FieldSelector> for Selection {
+    fn from(fields: FieldSelector) -> Selection {
+        Selection { labels: None, fields: Some(fields) }
+    }
 }
 
 /// Receives the old and the new state of an object.
@@ -374,7 +381,7 @@ impl Reflector {
     async fn list_pages(&self, limit: Option<u32>) -> kube::Result<WatchStart> {
         let mut parameters = ListParams { limit, ..ListParams::default() };
         parameters.label_selector.clone_from(&self.selection.labels);
-        parameters.field_selector.clone_from(&self.selection.fields);
+        parameters.field_selector = self.selection.fields.as_ref().map(FieldSelector::to_string);
         let mut listing = Listing::default();
         loop {
             let page = self.source.list(&parameters).await?;
@@ -396,7 +403,7 @@ impl Reflector {
     fn watch_parameters(&self) -> WatchParams {
         let mut parameters = WatchParams::default().timeout(WATCH_TIMEOUT_SECONDS);
         parameters.label_selector.clone_from(&self.selection.labels);
-        parameters.field_selector.clone_from(&self.selection.fields);
+        parameters.field_selector = self.selection.fields.as_ref().map(FieldSelector::to_string);
         parameters
     }
 

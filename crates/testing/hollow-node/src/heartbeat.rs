@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api_client::informer::{Informer, Selection};
+use api_client::selector;
 use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
@@ -35,8 +36,7 @@ impl NodeHeartbeat {
     async fn beat(&self) {
         // A kubelet watches its Node, and reads it only when there is something to report.
         let Context { tasks, shutdown, client, .. } = &self.context;
-        let selection =
-            Selection { fields: Some(format!("metadata.name={}", self.script.name)), labels: None };
+        let selection = Selection::from(selector::named(&self.script.name));
         let nodes = Informer::<Node>::start(tasks, shutdown.clone(), Api::all(client.clone()), selection);
         let key = ObjectKey::new("", &self.script.name);
         let mut is_connected = false;

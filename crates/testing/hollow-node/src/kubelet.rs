@@ -8,6 +8,7 @@ use std::time::Duration;
 use api_client::Api;
 use api_client::controller::{self, Next};
 use api_client::informer::{Informer, Selection};
+use api_client::selector;
 use api_client::workqueue::WorkQueue;
 use api_client::{Context, ObjectKey};
 use api_machinery::duration;
@@ -67,7 +68,7 @@ impl HollowNode {
         let alive = context.shutdown.child_token();
         context.shutdown = alive.clone();
         let faults: Arc<Mutex<PodFaults>> = Arc::default();
-        let selection = Selection { fields: Some(format!("spec.nodeName={}", script.name)), labels: None };
+        let selection = Selection::from(selector::on_node(&script.name));
         let api = Api::all(context.client.clone());
         let pods = Informer::start_packed(&context.tasks, alive.clone(), api, selection);
         let queue = WorkQueue::new();

@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use api_client::informer::{Change, Informer, Selection};
 use api_client::kubeconfig::Kubeconfig;
 use api_client::options::BaseContext;
+use api_client::selector::{self, FieldSelector};
 use api_client::{Api, Context};
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -193,16 +194,16 @@ fn report_lost_nodes(nodes: &Informer<Node>) {
 
 /// Creates the pods, and waits until all are scheduled and, unless `--only-place` is set, running.
 async fn measure_scheduling(context: &Context, flags: &NodesFlags, pods: u32) -> Result<()> {
-    let count_pods = |fields: &str| {
-        let selection = Selection { labels: Some(LABEL.to_owned()), fields: Some(fields.to_owned()) };
+    let count_pods = |fields: FieldSelector| {
+        let selection = Selection { labels: Some(LABEL.to_owned()), fields: Some(fields) };
         let all = Api::all(context.client.clone());
         MatchCounter::of(
             &Informer::<PartialPod>::start(&context.tasks, context.shutdown.clone(), all, selection),
             |_| true,
         )
     };
-    let bound = count_pods("spec.nodeName!=");
-    let running = (!flags.only_place).then(|| count_pods("status.phase=Running"));
+    let bound = count_pods(selector::not_equal("spec.nodeName", ""));
+    let running = (!flags.only_place).then(|| count_pods(selector::equal("status.phase", "Running")));
     let api: Api<Pod> = Api::namespaced(context.client.clone(), NAMESPACE);
     let api = &api;
     let began = Instant::now();

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use api_client::Api;
+use api_client::selector;
 use data_dir::layout::SHARED_SERVER_FILES;
 use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::api::{DeleteParams, ListParams};
+use kube::api::DeleteParams;
 
 use crate::layout::{self, Layout, MAX_NODES, TOKEN};
 use crate::process::Interruption;
@@ -90,7 +91,7 @@ async fn delete_objects(layout: &Layout, node: &str) -> Result<()> {
         other => other,
     };
     ignore_missing(Api::<Node>::all(client.clone()).delete(node, &at_once).await)?;
-    let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
+    let on_node = selector::list_params(&selector::on_node(node));
     for pod in Api::<Pod>::all(client.clone()).list(&on_node).await?.items {
         let pods = Api::<Pod>::namespaced(client.clone(), &pod.metadata.namespace.unwrap_or_default());
         ignore_missing(pods.delete(&pod.metadata.name.unwrap_or_default(), &at_once).await)?;

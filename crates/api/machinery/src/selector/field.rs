@@ -7,7 +7,7 @@ use small_code::StableSort;
 use super::SelectorError;
 
 /// A conjunction of terms.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FieldSelector(Vec<FieldTerm>);
 
 /// An equality or inequality on one field.

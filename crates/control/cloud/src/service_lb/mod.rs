@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_client::selector;
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Change, Index, Informer, Selection};
 use api_client::{Api, Context, ObjectKey};
@@ -72,7 +73,7 @@ impl Controller {
             }
         });
         let selection =
-            Selection { fields: Some("metadata.name=kube-system".to_owned()), ..Selection::default() };
+            Selection::from(selector::named("kube-system"));
         let api = Api::all(context.client.clone());
         let kube_system = Informer::start(&context.tasks, context.shutdown.clone(), api, selection);
         let notify = changed.clone();

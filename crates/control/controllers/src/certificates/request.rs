@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use api_client::subject::{Subject, SubjectError};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use small_code::CollectBTree;
 use x509_parser::certification_request::X509CertificationRequest;
@@ -76,7 +77,7 @@ pub enum ParseError {
     #[error("the request is not signed by its own key: {0}")]
     Signature(X509Error),
     #[error(transparent)]
-    Subject(X509Error),
+    Subject(#[from] SubjectError),
 }
 
 /// Parses a request and verifies its signature.
@@ -88,19 +89,15 @@ pub fn parse(pem_bytes: &[u8]) -> Result<ParsedCsr, ParseError> {
     let (_, request) = X509CertificationRequest::from_der(block.contents())?;
     request.verify_signature().map_err(ParseError::Signature)?;
     let info = &request.certification_request_info;
-    let text = |name: &x509_parser::x509::AttributeTypeAndValue<'_>| {
-        name.as_str().map(str::to_owned).map_err(ParseError::Subject)
-    };
+    let subject = Subject::read(&info.subject)?;
     let mut csr = ParsedCsr {
         subject: info.subject.as_raw().to_vec(),
         public_key: info.subject_pki.raw.to_vec(),
-        organizations: info.subject.iter_organization().map(text).collect::<Result<_, _>>()?,
+        common_name: subject.common_name,
+        organizations: subject.organizations,
         has_several_common_names: info.subject.iter_common_name().count() > 1,
         ..ParsedCsr::default()
     };
-    if let Some(name) = info.subject.iter_common_name().next() {
-        csr.common_name = text(name)?;
-    }
     for attribute in info.iter_attributes() {
         let ParsedCriAttribute::ExtensionRequest(extensions) = attribute.parsed_attribute() else { continue };
         for extension in &extensions.extensions {

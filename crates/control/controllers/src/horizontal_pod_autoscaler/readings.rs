@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use api_client::path::{escape, segment};
 use api_machinery::duration;
 use api_machinery::quantity::Quantity;
 use api_machinery::selector::LabelSelector;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::autoscaling::v2::{CrossVersionObjectReference, MetricIdentifier, MetricSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use pod_rules::labels;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -69,10 +69,6 @@ struct MetricValue {
 pub(super) struct MetricsClient {
     pub client: kube::Client,
     pub resources: Resources,
-}
-
-fn url_encode(text: &str) -> String {
-    utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
 
 /// A quantity, which JSON may hold as a string or a number, in thousandths.
@@ -158,7 +154,7 @@ impl MetricsClient {
         resource: &str,
         container: &str,
     ) -> Result<Readings> {
-        let selector = url_encode(&pods.to_string());
+        let selector = escape(&pods.to_string()).into_owned();
         let path =
             format!("/apis/metrics.k8s.io/v1beta1/namespaces/{namespace}/pods?labelSelector={selector}");
         let items: Vec<PodMetrics> =
@@ -185,7 +181,7 @@ impl MetricsClient {
         let selector = match &metric.selector {
             Some(selector) => {
                 let selector = labels::compile(Some(selector)).map_err(|error| anyhow!("{error}"))?;
-                format!("{separator}metricLabelSelector={}", url_encode(&selector.to_string()))
+                format!("{separator}metricLabelSelector={}", escape(&selector.to_string()))
             }
             None => String::new(),
         };
@@ -199,8 +195,7 @@ impl MetricsClient {
         pods: &LabelSelector,
         metric: &MetricIdentifier,
     ) -> Result<Readings> {
-        let path =
-            format!("pods/*/{}?labelSelector={}", url_encode(&metric.name), url_encode(&pods.to_string()));
+        let path = format!("pods/*/{}?labelSelector={}", segment(&metric.name)?, escape(&pods.to_string()));
         let values = self.read_custom(namespace, &path, metric).await?;
         if values.is_empty() {
             bail!("no metrics returned from custom metrics API");
@@ -222,14 +217,14 @@ impl MetricsClient {
         metric: &MetricIdentifier,
     ) -> Result<i64> {
         let api_version = object.api_version.as_deref().unwrap_or_default();
-        let name = url_encode(&metric.name);
+        let name = segment(&metric.name)?;
         let path = if object.kind == "Namespace" && !api_version.contains('/') {
             // Always the autoscaler's own.
             format!("metrics/{name}")
         } else {
             let resource = self.find_resource(api_version, &object.kind).await;
             let resource = resource.map_err(|error| anyhow!("{CUSTOM_FETCH_FAILED}: {error}"))?;
-            format!("{}/{}/{name}", resource.qualified_name(), object.name)
+            format!("{}/{}/{name}", segment(&resource.qualified_name())?, segment(&object.name)?)
         };
         match self.read_custom(namespace, &path, metric).await?.as_slice() {
             [value] => quantity_millis(&value.value),
@@ -245,8 +240,8 @@ impl MetricsClient {
             Some(selector) => labels::compile(Some(selector)).map_err(|error| anyhow!("{error}"))?,
             None => LabelSelector::everything(),
         };
-        let name = url_encode(&metric.name);
-        let selector = url_encode(&selector.to_string());
+        let name = segment(&metric.name)?;
+        let selector = escape(&selector.to_string()).into_owned();
         let path = format!(
             "/apis/external.metrics.k8s.io/v1beta1/namespaces/{namespace}/{name}?labelSelector={selector}"
         );

@@ -98,7 +98,7 @@ impl Cleaner {
 
     /// Reads the pods live, because the cached ones lack their references to Secrets.
     async fn is_used_by_a_pod(&self, secret: &ObjectKey) -> kube::Result<bool> {
-        let path = format!("/api/v1/namespaces/{}/pods", secret.namespace);
+        let path = api_client::path::collection("v1", Some(&secret.namespace), "pods")?;
         let list: Value = scale::get_json(&self.pod_reader, path).await?;
         let mut pods = list["items"].as_array().into_iter().flatten();
         Ok(pods.any(|pod| plan::refers_to_secret(&pod["spec"], &secret.name)))

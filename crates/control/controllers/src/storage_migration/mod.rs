@@ -8,11 +8,10 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use api_client::Context;
 use api_client::controller::Next;
 use api_client::metadata_api::MetadataApi;
 use api_client::workqueue::WorkQueue;
-use kube::Api;
+use api_client::{Api, Context};
 use kube::api::{ApiResource, ListParams, Patch, PatchParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
@@ -84,7 +83,7 @@ impl Controller {
             kind: "StorageVersionMigration".to_owned(),
             plural: "storageversionmigrations".to_owned(),
         };
-        Api::all_with(self.context.client.clone(), &api)
+        Api::with_type(self.context.client.clone(), None, &api)
     }
 
     /// Writes a migration's phase and starting revision onto its current status.
@@ -108,7 +107,7 @@ impl Controller {
     /// Rewrites every object that exists at the start. Later ones are stored in the new version anyway.
     async fn migrate(&self, migration: &DynamicObject, kind: &DiscoveredKind) -> kube::Result<Outcome> {
         let name = migration.metadata.name.as_deref().unwrap_or_default();
-        let all = MetadataApi::from(Api::all_with(self.context.client.clone(), &kind.api));
+        let all = MetadataApi::new(self.context.client.clone(), None, &kind.api);
         let mut parameters = ListParams::default().limit(PAGE_SIZE);
         loop {
             let page = all.list_metadata(&parameters).await?;

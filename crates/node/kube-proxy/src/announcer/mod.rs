@@ -18,6 +18,7 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use api_client::selector;
 use api_client::api::Object;
 use api_client::events::Recorder;
 use api_client::informer::{Informer, Selection};
@@ -52,7 +53,7 @@ pub struct Config {
 /// Runs until shutdown, then releases all addresses. `open` opens the ARP socket.
 pub async fn run(context: Context, config: Config, open: impl Fn() -> io::Result<Arc<dyn ArpSocket>>) {
     let changed = Arc::new(Notify::new());
-    let selection = Selection { fields: Some("spec.type=LoadBalancer".to_owned()), ..Selection::default() };
+    let selection = Selection::from(selector::equal("spec.type", "LoadBalancer"));
     let services =
         start_informer(&context, &context.shutdown, Api::all(context.client.clone()), selection, &changed);
     let recorder = Recorder::new(&context, "announcer", Some(config.node_name.clone()));

@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use api_client::Api;
+use api_client::selector;
 use k8s_openapi::api::resource::v1::ResourceSlice;
-use kube::api::{DeleteParams, ListParams, Preconditions};
+use kube::api::{DeleteParams, Preconditions};
 use small_code::CollectBTree;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout};
@@ -68,7 +69,7 @@ async fn any_accepts(sockets: &[PathBuf]) -> bool {
 
 /// The drivers that have slices for this node. They may have been removed while the kubelet was down.
 async fn drivers_at_start(api: &Api<ResourceSlice>, node: &str) -> Vec<String> {
-    let parameters = ListParams::default().fields(&format!("spec.nodeName={node}"));
+    let parameters = selector::list_params(&selector::on_node(node));
     let mut backoff = Backoff::from_millis(1_000, 60_000);
     loop {
         match timeout(REQUEST_TIMEOUT, api.list(&parameters)).await {
@@ -83,7 +84,10 @@ async fn drivers_at_start(api: &Api<ResourceSlice>, node: &str) -> Vec<String> {
 }
 
 async fn delete_driver_slices(api: &Api<ResourceSlice>, node: &str, driver: &str) -> kube::Result<()> {
-    let parameters = ListParams::default().fields(&format!("spec.nodeName={node},spec.driver={driver}"));
+    let parameters = selector::list_params(&selector::all_of(&[
+        selector::on_node(node),
+        selector::equal("spec.driver", driver),
+    ]));
     for slice in api.list(&parameters).await?.items {
         let name = slice.metadata.name.unwrap_or_default();
         let preconditions = Preconditions { uid: slice.metadata.uid, resource_version: None };

@@ -16,6 +16,7 @@ use anyhow::bail;
 use api_client::events::EventType;
 use api_client::freshness::Freshness;
 use api_client::informer::{Change, Informer, Selection};
+use api_client::selector;
 use api_client::{Api, Context, ObjectKey, problem};
 use cri::messages::{Image, StatusResponse, VersionResponse};
 use host::system::{Disk, Machine};
@@ -93,7 +94,7 @@ pub(crate) struct NodeStatusManager {
 }
 
 pub(crate) fn informer(context: &Context, name: &str) -> Informer<Node> {
-    let selection = Selection { fields: Some(format!("metadata.name={name}")), labels: None };
+    let selection = Selection::from(selector::named(name));
     let api = Api::all(context.client.clone());
     Informer::start(&context.tasks, context.shutdown.clone(), api, selection)
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::bail;
 use api_client::events::EventType;
 use api_client::informer::{Change, Informer, Selection};
+use api_client::selector;
 use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Container, Node, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -67,7 +68,7 @@ impl Inbox {
 }
 
 pub(crate) fn informer(context: &Context, node: &str) -> Informer<Pod> {
-    let selection = Selection { fields: Some(format!("spec.nodeName={node}")), labels: None };
+    let selection = Selection::from(selector::on_node(node));
     Informer::start(&context.tasks, context.shutdown.clone(), Api::all(context.client.clone()), selection)
 }
 

@@ -179,7 +179,7 @@ async fn serve_connection(
         Err(_) => return tracing::debug!("TLS handshake timed out"),
     };
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-    let client = certificate.map(|certificate| Arc::new(api_client::clients::certificate_user(certificate)));
+    let client = certificate.and_then(api_client::clients::certificate_user).map(Arc::new);
     let handler: Handler = Box::new(move |request| {
         let server = server.clone();
         let client = client.clone();

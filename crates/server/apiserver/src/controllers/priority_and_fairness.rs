@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_client::path::escape;
 use api_machinery::meta;
 use flow_control::Dispatcher;
 use flow_control::ensure::{self, Resource, Write};
 use futures::{StreamExt, stream};
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Request, StatusCode};
-use percent_encoding::{NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 use tokio::sync::Notify;
@@ -157,7 +157,7 @@ fn restorations(stored: &StoredConfiguration) -> (Vec<Request<Vec<u8>>>, Option<
                 Write::Delete(object) => {
                     let options =
                         json!({"preconditions": {"resourceVersion": meta::resource_version(&object)}});
-                    json_request("DELETE", &format!("{collection}/{}", encoded_name(&object)), &options)
+                    json_request("DELETE", &format!("{collection}/{}", escape(meta::name(&object))), &options)
                 }
             });
         }
@@ -165,14 +165,10 @@ fn restorations(stored: &StoredConfiguration) -> (Vec<Request<Vec<u8>>>, Option<
     (requests, delays.into_iter().min())
 }
 
-fn encoded_name(object: &Value) -> PercentEncode<'_> {
-    utf8_percent_encode(meta::name(object), NON_ALPHANUMERIC)
-}
-
 fn apply_status(status: &Value) -> Request<Vec<u8>> {
     let path = format!(
         "/apis/{GROUP}/v1/flowschemas/{}/status?fieldManager={CONSUMER}&force=true",
-        encoded_name(status)
+        escape(meta::name(status))
     );
     let mut request = json_request("PATCH", &path, status);
     request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/apply-patch+yaml"));

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_client::path::escape;
 use api_machinery::field::{Errors, Path};
 use api_machinery::meta;
 use api_machinery::status::{ApiError, Details, Reason};
@@ -51,9 +52,9 @@ pub(crate) async fn log(
     let kubelet = kubelets.of_pod(&pod).await?;
     let path = format!(
         "/containerLogs/{}/{}/{}{options}",
-        percent_encode(meta::namespace(&pod)),
-        percent_encode(meta::name(&pod)),
-        percent_encode(&container)
+        escape(meta::namespace(&pod)),
+        escape(meta::name(&pod)),
+        escape(&container)
     );
     let request = Request::get(&path).header(HOST, &kubelet.node).header(ACCEPT, "*/*");
     let request = request.body(full(Bytes::new())).map_err(ApiError::internal)?;
@@ -162,15 +163,10 @@ fn log_options(call: &ResourceCall) -> Result<String, ApiError> {
     Ok(query_of(&pairs))
 }
 
-/// Percent-encodes a path segment or a query value.
-pub fn percent_encode(text: &str) -> String {
-    percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
-}
-
 /// A query with its question mark, or nothing.
 pub fn query_of(pairs: &[(&str, String)]) -> String {
     let pairs: Vec<String> =
-        pairs.iter().map(|(field, value)| format!("{field}={}", percent_encode(value))).collect();
+        pairs.iter().map(|(field, value)| format!("{field}={}", escape(value))).collect();
     if pairs.is_empty() { String::new() } else { format!("?{}", pairs.join("&")) }
 }
 

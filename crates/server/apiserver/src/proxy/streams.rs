@@ -1,11 +1,12 @@
 //! `exec`, `attach` and `portforward`: authorization, options, and the kubelet URL of the stream.
 
+use api_client::path::escape;
 use api_machinery::meta;
 use api_machinery::status::ApiError;
 use serde_json::{Value, json};
 
 use super::kubelet::KubeletClient;
-use super::log::{percent_encode, query_of, select_container};
+use super::log::{query_of, select_container};
 use super::target::{BackendRequest, Target};
 use crate::authz;
 use crate::call::ResourceCall;
@@ -59,15 +60,15 @@ pub(super) async fn resolve(
     let name = &call.info.name;
     let pod = cache.get("", "pods", &call.namespace, name).await?;
     let pod = pod.ok_or_else(|| ApiError::not_found("", "pods", name))?;
-    let namespace = percent_encode(meta::namespace(&pod));
-    let name = percent_encode(meta::name(&pod));
+    let namespace = escape(meta::namespace(&pod));
+    let name = escape(meta::name(&pod));
     let query = &call.query;
     let mut pairs: Vec<(&str, String)> = Vec::new();
     let path = if call.info.subresource == "portforward" {
         pairs.extend(query.integers("ports")?.iter().map(|port| ("port", port.to_string())));
         format!("/portForward/{namespace}/{name}")
     } else {
-        let container = percent_encode(&select_container(call, &pod)?);
+        let container = escape(&select_container(call, &pod)?).into_owned();
         for (field, parameter) in
             [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")]
         {

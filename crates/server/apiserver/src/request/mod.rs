@@ -14,9 +14,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_client::deadline::Deadline;
 use api_machinery::resource::Storage;
 use api_machinery::status::ApiError;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt};
 use http::header::{ACCEPT, CONNECTION, HeaderValue, UPGRADE};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
@@ -318,9 +319,10 @@ impl RequestHandler {
             async move {
                 let method = request.method().clone();
                 let started = Instant::now();
-                let response = handler.call(user, request).await;
+                let deadline = Deadline::of(&request);
+                let response = deadline.enforce(pin!(handler.call(user, request).map(Ok))).await?;
                 metrics.record(&method, response.status(), started.elapsed());
-                Ok::<_, std::convert::Infallible>(response)
+                Ok::<_, tower::BoxError>(response)
             }
         });
         kube::Client::new(service, "default")

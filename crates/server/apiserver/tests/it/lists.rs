@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use api_client::Api;
 use api_client::informer::{Informer, Selection};
+use api_client::metadata_api::MetadataApi;
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::{Value, json};
 use store::Store;
@@ -66,8 +67,7 @@ async fn informers_sync_although_every_second_page_comes_too_late() {
     let shutdown = CancellationToken::new();
     let api = Api::<ConfigMap>::namespaced(client.clone(), "default");
     let whole = Informer::start(&tasks, shutdown.clone(), api, Selection::default());
-    let api =
-        kube::Api::namespaced_with(client, "default", &kube::core::ApiResource::erase::<ConfigMap>(&()));
+    let api = MetadataApi::new(client, Some("default"), &kube::core::ApiResource::erase::<ConfigMap>(&()));
     let metadata = Informer::start_metadata(&tasks, shutdown, api, Selection::default());
     timeout(WAIT_TIMEOUT, async { tokio::join!(whole.synced(), metadata.synced()) }).await.expect("a sync");
     assert_eq!([whole.len(), metadata.len()], [501, 501]);

@@ -6,10 +6,11 @@ mod connector;
 mod tests;
 
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use futures::future::{BoxFuture, FutureExt as _};
+use futures::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use http::header::{AUTHORIZATION, HeaderValue};
 use http::uri::{Authority, Scheme};
 use http::{Request, Response, StatusCode, Uri};
@@ -30,6 +31,7 @@ use tokio_rustls::client::TlsStream;
 use tower::{BoxError, Layer as _, ServiceExt as _};
 
 use self::connector::{CONNECT_TIMEOUT, Connector, NoCertificateVerification, Proxy, server_name};
+use crate::deadline::{Deadline, DeadlineBody};
 use crate::failover::Failover;
 use crate::identity::Identity;
 use crate::kubeconfig::{Credentials, Endpoint, Kubeconfig, KubeconfigError};
@@ -124,7 +126,7 @@ pub fn from_parsed(config: &Kubeconfig) -> Result<kube::Client, ConnectError> {
     Ok(client_from_fn(move |request| sender(request)))
 }
 
-type ResponseFuture = BoxFuture<'static, Result<Response<Incoming>, BoxError>>;
+type ResponseFuture = BoxFuture<'static, Result<Response<DeadlineBody<Incoming>>, BoxError>>;
 /// Authenticates and sends a request.
 type Sender = Arc<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync>;
 
@@ -198,7 +200,10 @@ impl ExecPlugin {
         Ok(ExecSession { pool, token })
     }
 
-    async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response<Incoming>, BoxError> {
+    async fn send(
+        self: Arc<Self>,
+        request: Request<Body>,
+    ) -> Result<Response<DeadlineBody<Incoming>>, BoxError> {
         let session = match &mut *self.session.lock().await {
             Some(session) => session.clone(),
             missing => {
@@ -385,7 +390,10 @@ impl ConnectionPool {
                     }
                 })
             };
-            Ok(throttling::send_with_retries(request, attempt).await?)
+
+            // The deadline starts here, after a credential plugin has run, because that may wait for a person.
+            let deadline = Deadline::of(&request);
+            deadline.enforce(pin!(throttling::send_with_retries(request, attempt).err_into())).await
         })
     }
 

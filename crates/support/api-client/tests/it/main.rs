@@ -6,4 +6,5 @@ mod decode;
 mod health;
 mod informer;
 mod lease;
+mod names;
 mod partial_pod;

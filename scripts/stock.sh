@@ -36,13 +36,13 @@ clientConnection: {kubeconfig: $cred/scheduler.kubeconfig, qps: 100000, burst: 1
 leaderElection: {leaderElect: $2}
 YAML
   run kube-apiserver kube-apiserver --etcd-servers "$etcd_endpoints" --secure-port 6443 --advertise-address 172.30.0.2 \
-    --authorization-mode Node,RBAC --service-cluster-ip-range 10.43.0.0/16 --client-ca-file "$keys/ca.pem" \
+    --authorization-mode Node,RBAC --service-cluster-ip-range 10.43.0.0/16 --client-ca-file "$keys/ca.crt" \
     --tls-cert-file "$keys/server.pem" --tls-private-key-file "$keys/server.pem" \
     --service-account-issuer https://kubernetes.default.svc \
     --service-account-key-file "$accounts" --service-account-signing-key-file "$accounts"
   ready kube-apiserver https://127.0.0.1:6443/readyz
   run kube-controller-manager kube-controller-manager --kubeconfig "$cred/controller-manager.kubeconfig" \
-    --use-service-account-credentials --service-account-private-key-file "$accounts" --root-ca-file "$keys/ca.pem" \
+    --use-service-account-credentials --service-account-private-key-file "$accounts" --root-ca-file "$keys/ca.crt" \
     --kube-api-qps 100000 --kube-api-burst 100000 --leader-elect="$2"
   run kube-scheduler kube-scheduler --config "$state/scheduler.yaml"
   ready kube-controller-manager https://127.0.0.1:10257/healthz

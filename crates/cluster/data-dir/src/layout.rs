@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-/// The cluster's CA, below the data directory.
+/// A server's certificates and keys.
+pub const SERVER_TLS: &str = "server/tls";
+/// The cluster's CA with its private key.
 pub const CA: &str = "server/tls/ca.pem";
 
 /// The key that signs service account tokens.

@@ -10,7 +10,7 @@ use api_machinery::entropy::Entropy;
 use api_machinery::terminal::{self, escape};
 use clap::{Args, Subcommand, ValueEnum};
 use data_dir::checks::{StoreKind, recorded_store};
-use data_dir::layout::{CA, ENCRYPTION_KEYS};
+use data_dir::layout::{CA, ENCRYPTION_KEYS, SERVER_TLS};
 use pki::Stage;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -286,13 +286,8 @@ async fn reissue(data_dir: &Path, services: &[String], timeout: Duration) -> Res
     for name in selected.flat_map(|service| service.server) {
         let (directory, file) = name.split_once('/').unwrap_or(("", name));
         let authority = if file == "front-proxy-client" { "front-proxy-ca" } else { "ca" };
-        if pki::rotation::reissue(
-            &data_dir.join("server/tls").join(directory),
-            file,
-            authority,
-            now,
-            &entropy,
-        )? {
+        if pki::rotation::reissue(&data_dir.join(SERVER_TLS).join(directory), file, authority, now, &entropy)?
+        {
             println!("reissued server/tls/{name}.pem");
             count += 1;
         }
@@ -419,5 +414,6 @@ fn take_offline(data_dir: &Path, kind: KeyKind, step: Step, force: bool) -> Resu
         Clock::system().now(),
         &Entropy::from_os(),
     )?;
-    steps::write_key_files(data_dir, &changed).context("cannot save the step; run the command again")
+    steps::write_key_files(data_dir, &changed).context("cannot save the step; run the command again")?;
+    Ok(pki::write_public_ca(&data_dir.join(SERVER_TLS))?)
 }

@@ -24,11 +24,14 @@ use crate::issue::{
 use crate::key_file::{KeyFile, Stage};
 use crate::kubeconfig;
 use crate::rotation::{Trust, certificates};
+use crate::users::ClusterAuthority;
 
 /// The API server's user name towards kubelets. It is in no group and has no permissions on the API.
 pub const KUBELET_CLIENT: &str = "kube-apiserver-kubelet-client";
 /// The common name of the API server's front proxy client certificate.
 pub const FRONT_PROXY: &str = "front-proxy-client";
+/// The trusted certificates of `ca.pem`, without its key. Skiff only writes this file.
+const PUBLIC_CA: &str = "ca.crt";
 const SIGNING_KEY: &str = "service-account.key";
 /// File names of the leaf certificates that are not a [`Client`]'s.
 const SERVER_FILE: &str = "server";
@@ -244,7 +247,8 @@ impl Pki {
     pub fn save(&mut self) -> Result<(), PkiError> {
         self.save_cluster_keys()?;
         self.unsaved.save(&self.directory.join("tls/front-proxy-ca.pem"))?;
-        self.unsaved.save_all()
+        self.unsaved.save_all()?;
+        write_if_changed(&self.directory.join("tls").join(PUBLIC_CA), self.ca_certificate())
     }
 
     /// Renews in memory the certificates that are due, and returns whether there were any.
@@ -381,6 +385,11 @@ impl Pki {
         }
         Ok(())
     }
+}
+
+/// Brings `ca.crt` in a stopped server's `tls` directory up to date, after a change of `ca.pem`.
+pub fn write_public_ca(tls: &Path) -> Result<(), PkiError> {
+    write_if_changed(&tls.join(PUBLIC_CA), ClusterAuthority::read(tls)?.bundle())
 }
 
 /// The signing key in PKCS #8, generated if there is none.

@@ -19,7 +19,7 @@ use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::error::PkiError;
-use crate::files;
+use crate::{files, subject};
 
 const DAY: i64 = 24 * 3600;
 const CA_DAYS: i64 = 3650;
@@ -95,7 +95,7 @@ impl Credential {
     }
 
     /// Reads a file; anything but a certificate and its key is damage.
-    fn read(path: &Path) -> Result<Option<Credential>, PkiError> {
+    pub(crate) fn read(path: &Path) -> Result<Option<Credential>, PkiError> {
         let Some(text) = files::read(path)? else { return Ok(None) };
         Credential::parse(&text, path).map(Some)
     }
@@ -129,7 +129,7 @@ pub fn parse_private_key(text: &str, path: &Path) -> Result<KeyPair, PkiError> {
 
 /// A certificate authority.
 pub struct Authority {
-    credential: Credential,
+    pub(crate) credential: Credential,
 }
 
 impl std::fmt::Debug for Authority {
@@ -286,9 +286,6 @@ impl CertificateIssuer<'_> {
     ) -> Result<Credential, PkiError> {
         let mut params = self.params(self.lifetime_seconds());
         params.distinguished_name.push(DnType::CommonName, spec.name.as_str());
-        for group in &spec.groups {
-            params.distinguished_name.push(DnType::CustomDnType(ORGANIZATION.to_vec()), group.as_str());
-        }
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = match spec.usage {
             Usage::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
@@ -304,14 +301,12 @@ impl CertificateIssuer<'_> {
         let key = KeyPair::generate()?;
         let issuer = Issuer::from_ca_cert_der(&authority.credential.certificate, &authority.credential.key)?;
         let certificate = params.signed_by(&key, &issuer)?;
-        let credential = Credential::of(&certificate, key);
+        let der = subject::replace(certificate.der(), &spec.name, &spec.groups, &authority.credential.key)?;
+        let credential = Credential { certificate_pem: certificate_pem(&der), certificate: der.into(), key };
         self.unsaved.insert(self.path(file), credential.to_file());
         Ok(credential)
     }
 }
-
-/// The object identifier of organizations.
-const ORGANIZATION: [u64; 4] = [2, 5, 4, 10];
 
 fn parse_subject_alt_name(name: &str) -> Result<SanType, rcgen::Error> {
     Ok(match name.parse::<IpAddr>() {

@@ -12,8 +12,10 @@ mod key_file;
 mod kubeconfig;
 mod pkcs8;
 pub mod rotation;
+mod subject;
+pub mod users;
 
-pub use cluster::{Client, FRONT_PROXY, KUBELET_CLIENT, Names, Pki};
+pub use cluster::{Client, FRONT_PROXY, KUBELET_CLIENT, Names, Pki, write_public_ca};
 pub use error::PkiError;
 pub use etcd::EtcdPki;
 pub use files::{write as write_private, write_if_changed};

@@ -101,11 +101,20 @@ fn path_or_nothing(text: &str) -> Result<PathBuf, Infallible> {
     Ok(text.into())
 }
 
+/// The root CA is published in every namespace, and a file such as a server's `ca.pem` has the CA's key too.
+fn without_private_keys(bundle: String) -> String {
+    if !bundle.contains("PRIVATE KEY") {
+        return bundle;
+    }
+    tracing::warn!("--root-ca-file contains a private key; only its certificates are published");
+    pki::rotation::certificates(&bundle).iter().map(|der| pki::certificate_pem(der)).collect()
+}
+
 impl KubeControllerManagerFlags {
     /// Validates the flags and builds the controllers' configuration.
     pub fn config(&self) -> Result<crate::Config> {
         let root_ca = match &self.root_ca_file {
-            Some(path) => read_text("--root-ca-file", path)?,
+            Some(path) => without_private_keys(read_text("--root-ca-file", path)?),
             None => String::new(),
         };
         let certificate = self.cluster_signing_cert_file.as_ref();
@@ -227,6 +236,14 @@ mod tests {
         let line = format!("kube-controller-manager --kubeconfig /k {words}");
         let only = Only::try_parse_from(line.split_whitespace()).map_err(|error| error.to_string())?;
         only.flags.config().map_err(|error| format!("{error:#}"))
+    }
+
+    #[test]
+    fn the_root_ca_is_published_without_its_key() {
+        let entropy = api_machinery::entropy::Entropy::seeded(1);
+        let file = pki::rotation::new_authority("ca", jiff::Timestamp::UNIX_EPOCH, &entropy).expect("a CA");
+        let (certificate, _) = file.split_once("-----BEGIN PRIVATE KEY").expect("a key");
+        assert_eq!(without_private_keys(file.clone()), certificate);
     }
 
     #[test]

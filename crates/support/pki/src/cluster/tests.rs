@@ -151,3 +151,32 @@ async fn kubeconfigs() {
     assert!(text.contains("server: https://127.0.0.1:6443\n") && text.contains("current-context: skiff\n"));
     assert_eq!(fs::metadata(&path).expect("exists").permissions().mode() & 0o777, 0o600);
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_existing_directory_gets_a_ca_file_without_the_key() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("server/tls/ca.crt");
+    let pki = load(dir.path(), &names(), 0).expect("created");
+    fs::remove_file(&path).expect("a new directory has it");
+
+    load(dir.path(), &names(), 1).expect("loaded");
+    let public = fs::read_to_string(&path).expect("written again");
+    assert_eq!(public, pki.ca_certificate());
+    assert!(!public.contains("PRIVATE KEY"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_users_certificate_has_every_group_and_does_not_outlast_the_ca() {
+    let dir = tempfile::tempdir().expect("a directory");
+    load(dir.path(), &names(), 0).expect("created");
+    let authority = ClusterAuthority::read(&dir.path().join("server/tls")).expect("read");
+    let groups = ["b", "a", "é,O=system:masters"].map(str::to_owned);
+    let day = |number: i64| start() + SignedDuration::from_hours(24 * number);
+    let issue = |now| authority.issue("ann", &groups, DEFAULT_LIFETIME, now, &Entropy::seeded(1));
+
+    let issued = issue(day(0)).expect("issued");
+    assert_eq!(CertificateSpec::of(issued.credential.certificate()).expect("a subject").groups, groups);
+    assert_eq!(issued.expires, day(365));
+    assert_eq!(issue(day(3600)).expect("issued").expires, day(3650));
+    assert!(matches!(issue(day(3651)), Err(PkiError::Validity { .. })));
+}

@@ -136,6 +136,7 @@ fn the_old_ca_is_gone(cluster: &Cluster, second: &Neighbour<'_>, joined: &Neighb
     let state = cluster.state().display();
     let new = read(cluster.data().join("agent/client-ca.crt"));
     assert_eq!(new.matches("BEGIN CERTIFICATE").count(), 1);
+    assert_eq!(read(cluster.data().join("server/tls/ca.crt")), new);
     assert_ne!(new, read(cluster.state().join("old-ca")));
     std::fs::write(cluster.state().join("new-ca"), &new).expect("written");
     let rejected = cluster.try_kubectl(&format!("--kubeconfig {state}/old-kubeconfig get --raw /api"));
@@ -147,6 +148,7 @@ fn the_old_ca_is_gone(cluster: &Cluster, second: &Neighbour<'_>, joined: &Neighb
         until(60, map, || cluster.get(&format!("configmap -n kube-system {map}"))["data"][key] == new);
     }
     for file in [
+        "tls/ca.crt",
         "tls/ca.pem",
         "tls/front-proxy-ca.pem",
         "tls/service-account.key",

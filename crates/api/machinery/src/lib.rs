@@ -29,6 +29,7 @@ pub mod resource;
 pub mod scan;
 pub mod schema;
 pub mod selector;
+pub mod shell;
 pub mod status;
 pub mod structural;
 pub mod table;

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 /// C0 and C1 controls, DEL, Unicode line separators, and the controls that reorder bidirectional text.
-fn is_unsafe(character: char) -> bool {
+pub(crate) fn is_unsafe(character: char) -> bool {
     character.is_control() || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 

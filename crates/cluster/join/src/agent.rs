@@ -13,6 +13,7 @@ use api_client::identity::Identity;
 use api_client::kubeconfig::Endpoint;
 use api_client::options::{BaseContext, refuse_url_credentials};
 use api_client::subject::Subject;
+use api_machinery::shell::ShellCommand;
 use clap::{Args, ValueEnum};
 use instrumentation::Component;
 use k8s_openapi::api::core::v1::Node;
@@ -337,7 +338,8 @@ async fn bootstrap(
         {
             bail!(
                 "the name {name:?} is taken by a Ready node; choose another with --node-name, or stop that node \
-                 and delete it (kubectl delete node {name})"
+                 and delete it ({})",
+                ShellCommand::new("kubectl delete node").operand(name)
             );
         }
         check_skew(&client.apiserver_version().await?.git_version)?;

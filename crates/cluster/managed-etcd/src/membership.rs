@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use api_machinery::shell::ShellCommand;
 use api_machinery::terminal::escape;
 use small_code::CollectBTree;
 use store::{EtcdAdmin, EtcdMember, EtcdTls, StoreError};
@@ -30,7 +31,8 @@ pub enum ChangeError {
     /// The candidate's name or address belongs to a voting member.
     #[error(
         "its name or address belongs to the server {0}; choose another --node-name, or remove that server first \
-         (skiff etcd remove {0})"
+         ({remove})",
+        remove = ShellCommand::new("skiff etcd remove").operand(.0)
     )]
     Taken(String),
     #[error("{0}")]

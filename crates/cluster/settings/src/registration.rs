@@ -11,6 +11,7 @@ use api_client::informer::{Change, Informer, Selection};
 use api_client::selector;
 use api_client::{Api, Context, ObjectKey};
 use api_machinery::names::{is_qualified_name, is_valid_label_value};
+use api_machinery::shell::ShellCommand;
 use clap::Args;
 use k8s_openapi::api::core::v1::{Node, Taint};
 use kube::api::{Patch, PatchParams};
@@ -109,7 +110,7 @@ pub enum Writer {
 #[derive(Debug, Default, PartialEq)]
 struct Update {
     patch: Option<Value>,
-    advice: Option<String>,
+    advice: Option<Vec<String>>,
 }
 
 impl RegistrationFlags {
@@ -162,7 +163,7 @@ impl RegistrationFlags {
                 };
                 let removals =
                     current.iter().filter(is_gone).map(|old| format!("{}:{}-", old.key, old.effect));
-                advice = Some(wanted.iter().cloned().chain(removals).collect::<Vec<_>>().join(" "));
+                advice = Some(wanted.iter().cloned().chain(removals).collect());
             } else {
                 if taints != current {
                     patch["spec"]["taints"] = json!(taints);
@@ -191,9 +192,10 @@ impl RegistrationFlags {
                     && !advised
                 {
                     advised = true;
+                    let command = ShellCommand::new("kubectl taint node").operand(&name).flag("--overwrite");
+                    let command = taints.iter().fold(command, |command, taint| command.operand(taint));
                     tracing::warn!(
-                        "--node-taint changed, but a registered node may not change its own taints; run: kubectl taint \
-                         node {name} --overwrite {taints}"
+                        "--node-taint changed, but a registered node may not change its own taints; run: {command}"
                     );
                 }
                 if let Some((mut patch, node)) = update.patch.zip(node) {
@@ -264,7 +266,10 @@ mod tests {
     #[test]
     fn an_agent_leaves_taints_to_the_administrator() {
         let update = flags(&["old=1", "edited=1"], &["new:NoExecute"]).plan_update(&node(), Writer::Agent);
-        assert_eq!(update, Update { patch: None, advice: Some("new:NoExecute old:NoSchedule-".to_owned()) });
+        assert_eq!(
+            update,
+            Update { patch: None, advice: Some(vec!["new:NoExecute".into(), "old:NoSchedule-".into()]) }
+        );
     }
 
     #[test]

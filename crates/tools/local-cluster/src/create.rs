@@ -188,7 +188,7 @@ fn print_summary(layout: &Layout, description: &Description, context: Option<Str
     }
     lines.push(format!(
         "run `skiff cluster kubectl --name {name} get nodes`, or set KUBECONFIG={}",
-        layout.kubeconfig().display()
+        api_machinery::shell::quote(&layout.kubeconfig().to_string_lossy())
     ));
     // One write, since a reader such as `head -1` may leave after the first.
     let summary = lines.join("\n") + "\n";

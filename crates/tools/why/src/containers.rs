@@ -1,5 +1,6 @@
 //! Explains why a container is not running or not ready.
 
+use api_machinery::shell::ShellCommand;
 use k8s_openapi::api::core::v1::{Container, ContainerStateTerminated, ContainerStatus, Pod};
 
 use crate::explanation::{Cause, Reference};
@@ -180,10 +181,17 @@ fn crash_loop_cause(
     Cause::new(format!("it is in CrashLoopBackOff (restarts: {restarts})")).because(because)
 }
 
+/// The command that prints a container's output.
+pub(crate) fn logs_command(pod: &Pod, container: &str) -> ShellCommand {
+    ShellCommand::new("kubectl logs")
+        .operand(pod.metadata.name.as_deref().unwrap_or_default())
+        .option("-c", container)
+        .in_namespace(pod.metadata.namespace.as_deref().unwrap_or_default())
+}
+
 fn termination_cause(pod: &Pod, container: &Container, terminated: &ContainerStateTerminated) -> Cause {
     let limit = container.resources.as_ref().and_then(|resources| resources.limits.as_ref()?.get("memory"));
-    let name = pod.metadata.name.as_deref().unwrap_or_default();
-    let logs = format!("Check its last output: kubectl logs {name} -c {} --previous", container.name);
+    let logs = format!("Check its last output: {}", logs_command(pod, &container.name).flag("--previous"));
     let message =
         terminated.message.as_deref().map(|message| format!(" ({})", message.trim())).unwrap_or_default();
     match (terminated.reason.as_deref(), terminated.exit_code) {

@@ -1,5 +1,6 @@
 //! Explains what a deleted object is waiting for.
 
+use api_machinery::shell::ShellCommand;
 use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::{status, volumes};
@@ -93,13 +94,15 @@ fn finalizer_cause(
         };
         return cause.because(vec![Cause::new(*reason).because(because)]);
     }
-    let kind = match (object.str_at("/kind").to_lowercase(), object.str_at("/metadata/namespace")) {
-        (kind, "" | "default") => kind,
-        (kind, namespace) => format!("-n {namespace} {kind}"),
-    };
-    cause.because(vec![Cause::new("the controller that added it has not removed it yet; check that it is running")]).fix(format!(
-        "If that controller is permanently gone, remove the finalizer: kubectl edit {kind} {}. Its cleanup is then skipped.",
-        object.str_at("/metadata/name")
+
+    let edit = ShellCommand::new("kubectl edit")
+        .in_namespace(object.str_at("/metadata/namespace"))
+        .operand(&object.str_at("/kind").to_lowercase())
+        .operand(object.str_at("/metadata/name"));
+    let waiting = Cause::new("the controller that added it has not removed it yet; check that it is running");
+    // The command ends the line, so that no punctuation is copied with it.
+    cause.because(vec![waiting]).fix(format!(
+        "If that controller is permanently gone, skip its cleanup and remove the finalizer: {edit}"
     ))
 }
 
@@ -138,8 +141,11 @@ fn pod_termination_cause(snapshot: &ClusterSnapshot, pod: &Pod) -> Cause {
             status::node_name(pod)
         ))
         .fix(format!(
-            "Bring the node back. If it is permanently off: kubectl delete pod {} --force",
-            pod.metadata.name.as_deref().unwrap_or_default()
+            "Bring the node back. If it is permanently off: {}",
+            ShellCommand::new("kubectl delete pod")
+                .operand(pod.metadata.name.as_deref().unwrap_or_default())
+                .flag("--force")
+                .in_namespace(pod.metadata.namespace.as_deref().unwrap_or_default())
         )),
         _ => Cause::new(format!(
             "its containers have a grace period of {} seconds",

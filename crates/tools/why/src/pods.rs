@@ -107,7 +107,7 @@ fn running_init_container(pod: &Pod) -> Option<Cause> {
         .filter(|reported| reported.state.as_ref().is_some_and(|state| state.running.is_some()));
     let container =
         &running.next_back().filter(|reported| !reported.ready && status::phase(pod) == "Pending")?.name;
-    let logs = format!("kubectl logs {} -c {container}", pod.metadata.name.as_deref().unwrap_or_default());
+    let logs = containers::logs_command(pod, container);
     let cause = Cause::new("it is still running, and the other containers wait for it");
     Some(
         cause

@@ -1,6 +1,7 @@
 //! Why a pod waits for a ResourceClaim or for its devices.
 
 use api_client::ObjectKey;
+use api_machinery::shell::ShellCommand;
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::resource_claims::{self, ClaimReference};
 use scheduler::dra::{DynamicResources, Shortfall};
@@ -41,9 +42,10 @@ pub(crate) fn missing(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
                     Cause::new(format!("no ResourceClaim has been created from the template {template}"));
                 let cause =
                     cause.because(failure.map(|event| Cause::new(event_text(event))).into_iter().collect());
-                Some(cause.fix(format!(
-                    "Check that the template exists: kubectl get resourceclaimtemplate {template}"
-                )))
+                let get = ShellCommand::new("kubectl get resourceclaimtemplate")
+                    .operand(template)
+                    .in_namespace(pod.metadata.namespace.as_deref().unwrap_or_default());
+                Some(cause.fix(format!("Check that the template exists: {get}")))
             }
             ClaimReference::Named(name) if !snapshot.dra.is_partial && !exists(name) => Some(
                 Cause::new(format!("its ResourceClaim {name} does not exist"))

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use api_client::ObjectKey;
 use api_machinery::quantity::{Notation, Quantity};
+use api_machinery::shell::ShellCommand;
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::partial::PartialPod;
 use pod_rules::{status, taints};
@@ -218,7 +219,8 @@ fn explain_rejection(
     match reject {
         Reject::PreFilter(why) => Cause::new(why.clone()),
         Reject::Unschedulable => {
-            Cause::new("is cordoned").fix(format!("kubectl uncordon {}", cache.node_name(slot)))
+            let uncordon = ShellCommand::new("kubectl uncordon").operand(cache.node_name(slot));
+            Cause::new("is cordoned").fix(uncordon.to_string())
         }
         Reject::Taint => taint_cause(&untolerated_taint(cache, slot, pending)),
         Reject::NotNamed | Reject::Affinity | Reject::Enforced => {

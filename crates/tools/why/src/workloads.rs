@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api_client::api::to_json_value;
+use api_machinery::shell::ShellCommand;
 use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -28,6 +29,23 @@ impl Workload<'_> {
 
     fn is_true(&self, pointer: &str) -> bool {
         self.0.pointer(pointer) == Some(&Value::Bool(true))
+    }
+
+    /// A kubectl command that acts on it as `KIND/NAME`.
+    fn command(&self, program: &'static str) -> ShellCommand {
+        let object = format!("{}/{}", self.text("/kind").to_lowercase(), self.text("/metadata/name"));
+        ShellCommand::new(program).operand(&object).in_namespace(self.text("/metadata/namespace"))
+    }
+
+    /// The cause for a suspended Job or CronJob.
+    fn suspension(&self) -> Cause {
+        let resume = ShellCommand::new("kubectl patch")
+            .operand(&self.text("/kind").to_lowercase())
+            .operand(self.text("/metadata/name"))
+            .in_namespace(self.text("/metadata/namespace"))
+            .flag("--type=merge")
+            .option("-p", r#"{"spec":{"suspend":false}}"#);
+        Cause::new("it is suspended").fix(resume.to_string())
     }
 
     /// The message of a condition that has this status.
@@ -85,9 +103,8 @@ pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value) -> Diagnosis {
         return (state, Vec::new());
     }
     if workload.is_true("/spec/paused") {
-        let name = workload.text("/metadata/name");
-        let paused =
-            Cause::new("its rollout is paused").fix(format!("kubectl rollout resume deployment/{name}"));
+        let resume = workload.command("kubectl rollout resume");
+        let paused = Cause::new("its rollout is paused").fix(resume.to_string());
         return (state, vec![paused]);
     }
     if workload.number_at("/status/observedGeneration") < workload.number_at("/metadata/generation") {
@@ -153,7 +170,7 @@ pub fn without_pods(snapshot: &ClusterSnapshot, labels: &BTreeMap<String, String
         let name = workload.text("/metadata/name");
         let cause = if object["spec"]["replicas"] == 0 {
             Cause::new("is scaled to 0")
-                .fix(format!("kubectl scale {}/{name} --replicas=1", kind.to_lowercase()))
+                .fix(workload.command("kubectl scale").flag("--replicas=1").to_string())
         } else {
             let (state, because) = diagnose(snapshot, object);
             Cause::new(state).because(because)
@@ -197,9 +214,7 @@ fn diagnose_job(snapshot: &ClusterSnapshot, job: &Workload<'_>) -> Diagnosis {
         return (state, vec![failed]);
     }
     if job.is_true("/spec/suspend") {
-        let name = job.text("/metadata/name");
-        let fix = format!("kubectl patch job {name} --type=merge -p '{{\"spec\":{{\"suspend\":false}}}}'");
-        return (state, vec![Cause::new("it is suspended").fix(fix)]);
+        return (state, vec![job.suspension()]);
     }
     let pods = snapshot.pods_of(job.text("/metadata/uid"));
     let has_active_pods = pods.iter().any(status::is_active);
@@ -219,10 +234,7 @@ fn diagnose_cron_job(snapshot: &ClusterSnapshot, cron: &Workload<'_>) -> Diagnos
         format!("was last scheduled at {last}")
     };
     if cron.is_true("/spec/suspend") {
-        let name = cron.text("/metadata/name");
-        let fix =
-            format!("kubectl patch cronjob {name} --type=merge -p '{{\"spec\":{{\"suspend\":false}}}}'");
-        return (state, vec![Cause::new("it is suspended").fix(fix)]);
+        return (state, vec![cron.suspension()]);
     }
     let uid = cron.text("/metadata/uid");
     let jobs = snapshot.jobs.iter().filter(|job| owned_by(&job.metadata, uid));

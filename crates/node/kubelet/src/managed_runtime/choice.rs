@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
+use api_machinery::shell::ShellCommand;
 use host::mount::{LinuxMounts, Mounts as _};
 use serde::{Deserialize, Serialize};
 
@@ -93,9 +94,9 @@ pub fn check_change(config: &Config) -> anyhow::Result<()> {
         .with_context(|| format!("cannot tell whether {name} has containers"))?
     {
         bail!(
-            "cannot change the container runtime while {name} has containers. Run `skiff stop --data-dir {}` and start \
+            "cannot change the container runtime while {name} has containers. Run `{}` and start \
              again, or keep --container-runtime {previous}",
-            data_dir.display()
+            ShellCommand::new("skiff stop").option("--data-dir", &data_dir.to_string_lossy())
         );
     }
     Ok(())

@@ -1,6 +1,7 @@
 //! What an action would write, what that would change, and the command that does the same.
 
 use anyhow::{Context as _, Result, bail, ensure};
+use api_machinery::shell::ShellCommand;
 use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -134,16 +135,18 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    fn plan(self, write: Write, program: &str, flags: &[String]) -> Plan {
+    fn plan(self, write: Write, program: &'static str, flags: &[String]) -> Plan {
         let ObjectRef { resource, namespace, name } = self.target;
-        let mut arguments = vec![format!("{}/{name}", resource.id)];
+        let mut command = ShellCommand::new(program).operand(&format!("{}/{name}", resource.id));
         if resource.is_namespaced {
-            arguments.push(format!("--namespace={namespace}"));
+            command = command.flag(&format!("--namespace={namespace}"));
         }
-        let arguments = arguments.iter().chain(flags).chain(&self.cluster.kubeconfig_arguments);
-        let quoted: Vec<String> = arguments.map(|argument| shell_quote(argument)).collect();
+        for flag in flags.iter().chain(&self.cluster.kubeconfig_arguments) {
+            command = command.flag(flag);
+        }
+
         Plan {
-            command: format!("{program} {}", quoted.join(" ")),
+            command: command.to_string(),
             warnings: Vec::new(),
             fields: Vec::new(),
             evictions: Vec::new(),
@@ -264,24 +267,5 @@ impl Planner<'_> {
             }
             _ => bail!("this action cannot undo revision {revision}"),
         }
-    }
-}
-
-/// One word of a POSIX shell. Control characters are spelled out, since a terminal would act on them when pasted.
-fn shell_quote(word: &str) -> String {
-    if word.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_./=:@".contains(letter)) {
-        return word.to_owned();
-    }
-    format!("'{}'", api_machinery::terminal::escape(word).replace('\'', r"'\''"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_name_stays_one_word_in_a_shell() {
-        assert_eq!(shell_quote("roles/system:view"), "roles/system:view");
-        assert_eq!(shell_quote(r#"a'; $(b) "\n""#), r#"'a'\''; $(b) "\n"'"#);
     }
 }

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use api_machinery::names;
+use api_machinery::shell::ShellCommand;
 use api_machinery::value_ext::ValueExt;
 use kube::Client;
 use serde_json::Value;
@@ -115,10 +116,10 @@ fn release_pvc(pvc: &mut Value, volume: Option<&Value>) -> Option<String> {
         }
         // A released volume is never bound again while it names the UID of the deleted PVC.
         if is_ours && volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain" {
-            return Some(format!(
-                "it stays Pending until its retained volume is made available: \
-                 kubectl patch pv {name} -p '{{\"spec\":{{\"claimRef\":{{\"uid\":null}}}}}}'"
-            ));
+            let release = ShellCommand::new("kubectl patch pv")
+                .operand(&name)
+                .option("-p", r#"{"spec":{"claimRef":{"uid":null}}}"#);
+            return Some(format!("it stays Pending until its retained volume is made available: {release}"));
         }
     }
     if !was_bound_by_controller {

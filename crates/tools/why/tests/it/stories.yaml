@@ -301,7 +301,7 @@ says: |
     its deletionTimestamp is 2026-01-01T00:00:00Z
       it waits for its finalizer example.com/backup
         the controller that added it has not removed it yet; check that it is running
-      -> If that controller is permanently gone, remove the finalizer: kubectl edit database main. Its cleanup is then skipped.
+      -> If that controller is permanently gone, skip its cleanup and remove the finalizer: kubectl edit database main
 ---
 objects:
 - apiVersion: v1

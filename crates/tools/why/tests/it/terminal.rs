@@ -1,7 +1,7 @@
 //! Text from objects cannot drive the terminal.
 
 use api_machinery::terminal;
-use serde_json::Value;
+use serde_json::{Value, json};
 use why::{Cause, Explanation};
 
 #[test]
@@ -26,4 +26,30 @@ fn every_field_is_escaped_in_text_and_json() {
     }
     assert!(explanation.to_string().starts_with(r"é\u{1b}[2J"));
     assert_eq!(serde_json::from_str::<Value>(&terminal::json(&object)).unwrap(), object);
+}
+
+#[test]
+fn a_name_is_one_operand_of_a_suggested_command() {
+    for (name, expected) in [
+        ("readers; echo $(id)", "'readers; echo $(id)'"),
+        ("--server=other", "-- --server=other"),
+        ("a'\nb", r"$'a\047\012b'"),
+    ] {
+        let metadata = json!({
+            "name": name, "namespace": "team", "deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": ["a.example/b"],
+        });
+        let role =
+            json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role", "metadata": metadata});
+        let text = why::explain(&why::ClusterSnapshot::default(), &role).to_string();
+        assert!(text.contains(&format!(": kubectl edit -n team role {expected}\n")), "{text}");
+    }
+}
+
+#[test]
+fn a_suggested_command_names_its_objects_namespace() {
+    let metadata = json!({"name": "import", "namespace": "team"});
+    let job =
+        json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": {"suspend": true}});
+    let text = why::explain(&why::ClusterSnapshot::default(), &job).to_string();
+    assert!(text.contains("kubectl patch job import -n team --type=merge -p '{"), "{text}");
 }

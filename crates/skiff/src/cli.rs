@@ -134,6 +134,8 @@ pub enum Command {
     Agent(AgentFlags),
     /// Create, list and delete bootstrap tokens
     Token(TokenFlags),
+    /// Print a kubeconfig for a user
+    Kubeconfig(join::kubeconfig_command::KubeconfigFlags),
     /// Check and rotate certificates, CAs and the service account key
     Certificate(rotation::command::CertificateFlags),
     /// Show and rotate the key that encrypts Secrets

@@ -47,7 +47,11 @@ fn main() -> ExitCode {
     host::nss::disable_plugins();
     let is_interactive = matches!(
         flags.command,
-        Command::Cluster(_) | Command::History(_) | Command::Tool(_) | Command::Why(_)
+        Command::Cluster(_)
+            | Command::History(_)
+            | Command::Kubeconfig(_)
+            | Command::Tool(_)
+            | Command::Why(_)
     );
     match run(flags.command) {
         Ok(()) => ExitCode::SUCCESS,
@@ -122,6 +126,7 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         Command::SecretsEncrypt(flags) => rotation::command::secrets_encrypt(flags).await,
         Command::Snapshot(flags) => backup::command::run(*flags, shutdown).await,
         Command::Store(flags) => backup::repair::run(flags, shutdown).await,
+        Command::Kubeconfig(flags) => join::kubeconfig_command::run(flags).await,
         Command::Token(flags) => join::token_command::run(flags).await,
         Command::KubeApiserver(flags) => components::kube_apiserver::run(*flags, shutdown).await,
         Command::KubeScheduler(flags) => components::control_plane::kube_scheduler(*flags, shutdown).await,

@@ -1,11 +1,12 @@
 //! How a node joins a cluster and stays connected: tokens, cluster discovery, certificates by CSR, version skew,
-//! failover between servers and the agent's tunnels. Talks only to the API.
+//! failover between servers and the agent's tunnels; and `skiff kubeconfig`, which admits a user. Talks only to the API.
 
 pub mod agent;
 pub mod authority;
 mod certificates;
 mod discovery;
 pub mod failover;
+pub mod kubeconfig_command;
 pub mod server_token;
 pub mod session;
 pub mod skew;

@@ -10,6 +10,7 @@ use api_client::selector;
 use api_machinery::clock::{Clock, rfc3339};
 use api_machinery::duration::parse_setting;
 use api_machinery::entropy::Entropy;
+use api_machinery::shell;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
@@ -78,8 +79,12 @@ pub async fn run(flags: TokenFlags) -> Result<()> {
                 .create(&PostParams::default(), &secret)
                 .await
                 .context("cannot create the token's Secret")?;
-            let (server, authority) = read_cluster_info(&client).await?;
-            let server = api_machinery::terminal::escape(&server);
+            let (server, authority) = read_cluster_info(&client)
+                .await
+                .context("created the token, but cannot print its command")?;
+            // The brackets of an IPv6 address stay unquoted, for scripts that split this line into words.
+            let is_plain = shell::quote(&server.replace(['[', ']'], "")).starts_with("https://");
+            let server = if is_plain { server } else { shell::quote(&server) };
             let authority =
                 signing_ca(&flags.data_dir).filter(|own| authority.contains(own)).unwrap_or(authority);
             println!("skiff agent --server {server} --token {}", JoinToken::with_ca_hash(&token, &authority));
@@ -181,9 +186,9 @@ fn format_token_table(tokens: &[Secret]) -> String {
 }
 
 /// The server's URL and the CA, from `cluster-info`.
-async fn read_cluster_info(client: &kube::Client) -> Result<(String, String)> {
+pub(crate) async fn read_cluster_info(client: &kube::Client) -> Result<(String, String)> {
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), "kube-public");
-    let info = maps.get("cluster-info").await.context("created the token, but cannot read cluster-info")?;
+    let info = maps.get("cluster-info").await.context("cannot read cluster-info")?;
     let text = info.data.as_ref().and_then(|data| data.get("kubeconfig")).context("cluster-info is empty")?;
     let value = |key: &str| {
         text.lines().find_map(|line| line.trim().strip_prefix(key)).map(|value| value.trim().to_owned())

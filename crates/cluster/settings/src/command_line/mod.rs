@@ -25,8 +25,18 @@ use crate::supervised;
 /// The commands that k3s has too.
 const ROLES: [&str; 2] = ["server", "agent"];
 /// Commands that act on an installation, and the settings that they take from its files.
-const COMPANIONS: [&str; 9] =
-    ["certificate", "etcd", "history", "secrets-encrypt", "stop", "store", "token", "uninstall", "why"];
+const COMPANIONS: [&str; 10] = [
+    "certificate",
+    "etcd",
+    "history",
+    "kubeconfig",
+    "secrets-encrypt",
+    "stop",
+    "store",
+    "token",
+    "uninstall",
+    "why",
+];
 const COMPANION_KEYS: [&str; 3] = ["cgroup-root", "cluster-cidr", "data-dir"];
 /// Commands without a configuration file that pass paths to other processes.
 const STANDALONE: [&str; 1] = ["kubelet"];

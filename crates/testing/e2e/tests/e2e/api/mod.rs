@@ -8,6 +8,7 @@ pub mod custom_resources;
 pub mod encryption;
 pub mod fairness;
 pub mod history;
+pub mod kubeconfig;
 pub mod kubectl;
 pub mod limits;
 pub mod linearizability;

@@ -27,7 +27,6 @@ use rotation::ServerCertificates;
 use settings::cluster::ClusterSettings;
 use settings::registration::Writer;
 use small_code::SpawnBoxedInSet;
-use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -54,8 +53,9 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let addons = addons_config(&flags)?;
     let snapshots = backup::Scheduler::new(flags.installation()?, &flags.snapshots)?;
     // Bound first, so that a port conflict is reported at once.
-    let listener =
-        TcpListener::bind(plan.listen).await.with_context(|| format!("cannot listen on {}", plan.listen))?;
+    let listener = transport::reservation::bind(plan.listen)
+        .await
+        .with_context(|| format!("cannot listen on {}", plan.listen))?;
     let mut lock = RoleLock::acquire(&plan.data_dir, "server")?;
     if !ha.start(&mut lock).await? {
         return Ok(());

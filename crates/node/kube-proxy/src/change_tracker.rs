@@ -1,6 +1,7 @@
 //! Tracks Services with their EndpointSlices, and which of them changed since the last sync.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api_client::informer::{Change, Informer};
@@ -10,12 +11,14 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 use tokio::sync::Notify;
 
 use crate::metrics::{self, ENDPOINT_CHANGES, SERVICE_CHANGES};
-use crate::node_services::{OwnAddresses, depends_on_own_addresses};
+use crate::node_services::{OwnAddresses, depends_on_own_addresses, listed_addresses};
 use crate::plan::ServiceName;
+use crate::protected_ports::{ProtectedPorts, is_exposed};
 use crate::proxier::ProxyMode;
 
 /// The most trigger times that are kept for one sync.
@@ -47,6 +50,16 @@ struct TrackedState {
     slices: BTreeMap<ServiceName, BTreeMap<String, Arc<EndpointSlice>>>,
     changed: BTreeSet<ServiceName>,
     triggers: Vec<(IpFamily, Timestamp)>,
+    protected: Arc<ProtectedPorts>,
+    /// The Services with external frontends must be checked against the protected ports again.
+    is_protection_changed: bool,
+}
+
+impl TrackedState {
+    fn protected_mut(&mut self) -> &mut ProtectedPorts {
+        self.is_protection_changed = true;
+        Arc::make_mut(&mut self.protected)
+    }
 }
 
 impl ChangeTracker {
@@ -81,11 +94,45 @@ impl ChangeTracker {
             let known = &mut *this.known();
             if known.addresses != addresses {
                 known.addresses = addresses;
+                known.is_protection_changed = true;
                 let affected = known.services.iter().filter(|(_, service)| depends_on_own_addresses(service));
                 known.changed.extend(affected.map(|(name, _)| name.clone()));
                 this.changed.notify_one();
             }
         });
+    }
+
+    /// Follows the addresses of all nodes, whose own ports no Service may take.
+    pub(crate) fn follow_nodes(&self, nodes: &Informer<Node>) {
+        let this = self.clone();
+        nodes.on_change(move |change| {
+            let name = change.latest().metadata.name.clone().unwrap_or_default();
+            let addresses = change.new.map(|node| listed_addresses(node));
+            let mut known = this.known();
+            if known.protected.nodes.get(&name) == addresses.as_ref() {
+                return;
+            }
+
+            match addresses {
+                Some(addresses) => known.protected_mut().nodes.insert(name, addresses),
+                None => known.protected_mut().nodes.remove(&name),
+            };
+            this.changed.notify_one();
+        });
+    }
+
+    /// Sets the listeners of Skiff's processes on this machine.
+    pub(crate) fn set_listeners(&self, listeners: BTreeSet<SocketAddr>) {
+        let mut known = self.known();
+        if known.protected.listeners != listeners {
+            known.protected_mut().listeners = listeners;
+            self.changed.notify_one();
+        }
+    }
+
+    /// The ports that no Service gets. Read them after [`Self::take`], like the zone.
+    pub(crate) fn protected_ports(&self) -> Arc<ProtectedPorts> {
+        self.known().protected.clone()
     }
 
     /// Follows the ServiceCIDRs. One that is being deleted counts, since it stays while Services have its addresses.
@@ -127,7 +174,12 @@ impl ChangeTracker {
     /// All Services that changed since the last call.
     pub fn take(&self) -> Vec<ChangedService> {
         let mut known = self.known();
-        let names = std::mem::take(&mut known.changed);
+        let mut names = std::mem::take(&mut known.changed);
+        if std::mem::take(&mut known.is_protection_changed) {
+            let exposed = known.services.iter().filter(|(_, service)| is_exposed(service));
+            names.extend(exposed.map(|(name, _)| name.clone()));
+        }
+
         let changed = |name: ServiceName| {
             let slices = known.slices.get(&name).map(|slices| slices.values().cloned().collect());
             ChangedService {
@@ -154,6 +206,10 @@ impl ChangeTracker {
         let (Some(namespace), Some(name)) = (&metadata.namespace, &metadata.name) else { return };
         let name = (namespace.clone(), name.clone());
         let mut known = self.known();
+        if is_of_api_server(metadata) {
+            let cluster_ip = change.latest().spec.as_ref().and_then(|spec| spec.cluster_ip.as_ref());
+            known.protected_mut().api_cluster_ip = cluster_ip.and_then(|text| text.parse().ok());
+        }
         match change.new {
             Some(service) => known.services.insert(name.clone(), service.clone()),
             None => known.services.remove(&name),
@@ -167,6 +223,9 @@ impl ChangeTracker {
         let mut known = self.known();
         if let Some(new) = change.new.filter(|_| known.triggers.len() < MAX_TRIGGERS) {
             known.triggers.extend(metrics::trigger(change.old.map(|old| &**old), new));
+        }
+        if is_of_api_server(&change.latest().metadata) {
+            known.protected_mut().add_api_servers(change.latest());
         }
         if let Some((service, name)) = change.old.and_then(|slice| service_and_slice_name(slice)) {
             let empty = known.slices.get_mut(&service).is_some_and(|slices| {
@@ -193,4 +252,9 @@ fn service_and_slice_name(slice: &EndpointSlice) -> Option<(ServiceName, String)
     let metadata = &slice.metadata;
     let service = metadata.labels.as_ref()?.get("kubernetes.io/service-name")?;
     Some(((metadata.namespace.clone()?, service.clone()), metadata.name.clone()?))
+}
+
+/// Whether this is the Service or the EndpointSlice that the API servers maintain for themselves.
+fn is_of_api_server(metadata: &ObjectMeta) -> bool {
+    metadata.namespace.as_deref() == Some("default") && metadata.name.as_deref() == Some("kubernetes")
 }

@@ -29,9 +29,11 @@ pub async fn remove_other_modes(mode: ProxyMode) -> Result<(), ApplyError> {
 
 /// Removes the rules of every mode.
 pub async fn remove_all_modes() -> Result<(), ApplyError> {
-    crate::localhost::disable_or_warn(&NftProgram::new(TaskTracker::new())).await;
+    let nft = NftProgram::new(TaskTracker::new());
+    crate::localhost::disable_or_warn(&nft).await;
     remove_other_modes(ProxyMode::Nftables).await?;
     remove_other_modes(ProxyMode::Iptables).await?;
+    crate::listener_guard::remove_table(&nft).await?;
     remove_unused_families(&[]).await
 }
 

@@ -20,6 +20,9 @@ pub async fn run_without_services(
 ) -> Result<(), Error> {
     let families = ranges.per_family().map_err(Error::Ranges)?;
     crate::localhost::disable_or_warn(&*nft).await;
+    if let Err(error) = crate::listener_guard::remove_table(&*nft).await {
+        tracing::warn!(%error, "failed to remove the rules for Skiff's listeners");
+    }
     let mut tables: Vec<_> =
         families.iter().map(|one| Nftables::with_translator(nft.clone(), Translator::None, one)).collect();
     let mut monitor = tables[0].monitor().map_err(Error::Monitor)?;

@@ -42,6 +42,15 @@ pub(crate) async fn bind(address: SocketAddr) -> TcpListener {
     }
 }
 
+/// Like [`bind`], for a port of kube-proxy itself, which no Service may take.
+pub(crate) async fn bind_reserved(address: SocketAddr) -> TcpListener {
+    let listener = bind(address).await;
+    if let Err(error) = listener.local_addr().and_then(transport::reservation::reserve) {
+        tracing::warn!(%error, %address, "failed to reserve a port, so a Service could take it");
+    }
+    listener
+}
+
 /// Responds to each request with `handler(path)`, until `stop` is cancelled.
 pub(crate) fn serve(
     listener: impl Future<Output = TcpListener> + Send + 'static,

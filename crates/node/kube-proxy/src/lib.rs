@@ -12,12 +12,15 @@ pub mod health;
 mod http;
 pub mod iptables;
 pub mod ipvs;
+mod listener_guard;
 pub mod localhost;
 mod metrics;
 pub mod nftables;
 pub mod node_services;
 pub mod options;
 pub mod plan;
+mod port_conflicts;
+mod protected_ports;
 pub mod proxier;
 pub mod rules;
 pub mod status;
@@ -44,10 +47,13 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use transport::retry::Backoff;
 
-use change_tracker::{ChangeTracker, MAX_TRIGGERS};
+use change_tracker::{ChangeTracker, ChangedService, MAX_TRIGGERS};
 use conntrack::StaleFlow;
 pub use egress_only::run_without_services;
+use listener_guard::ListenerGuard;
 use plan::{Changes, Node, Plan, Ranges, RangesError, ServicePlan};
+use port_conflicts::ConflictReporter;
+use protected_ports::PortFilter;
 pub use proxier::ProxyMode;
 use proxier::{ApplyError, Proxier};
 
@@ -153,9 +159,12 @@ pub async fn run(context: Context, mut config: Config, nft: Arc<NftProgram>) -> 
             None => std::future::pending().await,
         }
     };
+    let tracker = ChangeTracker::default();
+    let guard = ListenerGuard::start(&*nft, tracker.clone()).await;
     tokio::select! {
         biased;
-        outcome = run_stacks(context, config, stacks) => outcome,
+        outcome = run_stacks(context, config, stacks, tracker) => outcome,
+        never = guard.run() => match never {},
         () = keep_localnet => Err(Error::MonitorEnded),
     }
 }
@@ -163,14 +172,18 @@ pub async fn run(context: Context, mut config: Config, nft: Arc<NftProgram>) -> 
 /// Like [`run`] for one IP family, with a given mode implementation.
 pub async fn run_with(context: Context, config: Config, proxier: Box<dyn Proxier>) -> Result<(), Error> {
     let stack = FamilyStack::new(config.ranges.clone(), proxier);
-    run_stacks(context, config, vec![stack]).await
+    run_stacks(context, config, vec![stack], ChangeTracker::default()).await
 }
 
 /// `stacks` is not empty.
-async fn run_stacks(context: Context, config: Config, stacks: Vec<FamilyStack>) -> Result<(), Error> {
+async fn run_stacks(
+    context: Context,
+    config: Config,
+    stacks: Vec<FamilyStack>,
+    tracker: ChangeTracker,
+) -> Result<(), Error> {
     let services: Informer<Service> = start_informer(&context, Selection::default());
     let slices: Informer<EndpointSlice> = start_informer(&context, Selection::default());
-    let tracker = ChangeTracker::default();
     tracker.follow(&services, &slices);
     // Rules do not wait for the Node: without its zone, traffic goes to every zone.
     let fields = Some(selector::named(&config.node_name));
@@ -194,7 +207,10 @@ async fn run_stacks(context: Context, config: Config, stacks: Vec<FamilyStack>) 
     let node = Node { name: config.node_name, served_locally: config.local_addresses, ..Node::default() };
     let mut proxy = Proxy {
         stacks,
+        conflicts: ConflictReporter::new(&context, &node.name),
         node,
+        mode: config.mode,
+        all_nodes: None,
         backoff: SYNC_BACKOFF,
         synced: false,
         conntrack: config.conntrack,
@@ -202,7 +218,7 @@ async fn run_stacks(context: Context, config: Config, stacks: Vec<FamilyStack>) 
         pending_cleanup: Some(config.mode),
         health,
         status: config.health,
-        clock: context.clock.clone(),
+        context: context.clone(),
         started: context.clock.now(),
     };
     let mut retry = proxy.reconcile(&tracker).await;
@@ -320,6 +336,10 @@ impl FamilyStack {
 struct Proxy {
     stacks: Vec<FamilyStack>,
     node: Node,
+    mode: ProxyMode,
+    /// Started by the first Service that needs it.
+    all_nodes: Option<Informer<core::Node>>,
+    conflicts: ConflictReporter,
     backoff: Backoff,
     /// The informers have synced.
     synced: bool,
@@ -330,7 +350,7 @@ struct Proxy {
     pending_cleanup: Option<ProxyMode>,
     health: health::Server,
     status: status::ProxyHealth,
-    clock: api_machinery::clock::Clock,
+    context: Context,
     /// Changes from before this time say nothing about this proxy's latency.
     started: Timestamp,
 }
@@ -340,7 +360,7 @@ impl Proxy {
     async fn reconcile(&mut self, tracker: &ChangeTracker) -> Option<Instant> {
         self.status.sync_started();
         if self.synced {
-            self.update_plans(tracker);
+            self.update_plans(tracker).await;
             if !self.conntrack_checked {
                 self.conntrack_checked = true;
                 self.prepare_conntrack().await;
@@ -350,7 +370,7 @@ impl Proxy {
         let mut outcome = Ok(());
         for stack in &mut self.stacks {
             let result = if self.synced {
-                stack.sync(&self.clock).await
+                stack.sync(&self.context.clock).await
             } else {
                 stack.proxier.install_base_rules().await
             };
@@ -360,7 +380,7 @@ impl Proxy {
             tracing::warn!(%error, "failed to sync proxy rules; retrying");
             return Some(Instant::now() + self.backoff.next_delay());
         }
-        self.status.sync_succeeded(self.clock.now());
+        self.status.sync_succeeded(self.context.clock.now());
         // Only after the sync: under the old rules, the next packet would create the same stale entry again.
         for stack in &mut self.stacks {
             stack.clear_conntrack().await;
@@ -386,12 +406,33 @@ impl Proxy {
         }
     }
 
-    fn update_plans(&mut self, tracker: &ChangeTracker) {
+    /// Starts to watch all Nodes if one of these Services could take a port of theirs.
+    async fn watch_nodes_if_needed(&mut self, changed: &[ChangedService], tracker: &ChangeTracker) {
+        let protected = tracker.protected_ports();
+        let mut services = changed.iter().filter_map(|changed| changed.service.as_deref());
+        if self.all_nodes.is_some() || !services.any(|service| protected.needs_nodes(service, self.mode)) {
+            return;
+        }
+
+        let nodes = self.all_nodes.insert(start_informer(&self.context, Selection::default()));
+        tracker.follow_nodes(nodes);
+        if tokio::time::timeout(FIRST_SYNC_TIMEOUT, nodes.synced()).await.is_err() {
+            tracing::warn!(
+                "the Nodes are not known yet; their own ports are served on no external address until they are"
+            );
+        }
+    }
+
+    async fn update_plans(&mut self, tracker: &ChangeTracker) {
         let triggers = tracker.take_triggers();
         let services = tracker.take();
+        self.watch_nodes_if_needed(&services, tracker).await;
+
         self.node.zone = tracker.zone();
+        let protected = tracker.protected_ports();
         let own_addresses = tracker.addresses();
         let mut checks = BTreeMap::new();
+        let mut conflicts = vec![Vec::new(); services.len()];
         for stack in &mut self.stacks {
             self.node.family = stack.family;
             stack.set_service_cidrs(tracker.service_cidrs());
@@ -399,7 +440,15 @@ impl Proxy {
                 triggers.iter().filter(|(family, time)| *family == stack.family && *time >= self.started);
             stack.triggers.extend(recent.map(|(_, time)| *time));
             stack.triggers.truncate(MAX_TRIGGERS);
-            for changed in &services {
+            let filter = PortFilter {
+                ports: &protected,
+                node: &self.node,
+                own: &own_addresses,
+                mode: self.mode,
+                serves_localhost: stack.ranges.has_localhost(),
+                is_local: node_services::is_local,
+            };
+            for (changed, conflicts) in services.iter().zip(&mut conflicts) {
                 let mut service_plan = match &changed.service {
                     Some(service) => {
                         node_services::plan(service, &changed.slices, &self.node, &own_addresses)
@@ -411,6 +460,7 @@ impl Proxy {
                 {
                     node_services::add_localhost(service, &mut service_plan);
                 }
+                conflicts.extend(filter.apply(&mut service_plan));
                 plan::merge_changes(&mut stack.pending, stack.plan.replace(&changed.name, service_plan));
             }
             // A dual-stack pod is an endpoint in each family, and counts once.
@@ -420,6 +470,10 @@ impl Proxy {
             }
         }
         self.health.serve(&checks);
+
+        for (changed, conflicts) in services.iter().zip(&conflicts) {
+            self.conflicts.report(changed, conflicts);
+        }
     }
 
     /// Sets the conntrack parameters, and finds UDP entries that became stale while kube-proxy was down.

@@ -25,17 +25,37 @@ impl OwnAddresses {
     /// IPVS mode would assign an address that the node does not have, such as an external IP behind NAT, to a link,
     /// and reject the node's connections to its other ports. Traffic for it arrives at the internal IP anyway.
     pub fn of(node: &core::Node, mode: ProxyMode) -> Self {
-        let listed = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-        let listed = listed.filter(|one| ["InternalIP", "ExternalIP"].contains(&one.type_.as_str()));
-        let all: Vec<IpAddr> = listed.filter_map(|one| one.address.parse().ok()).collect();
+        let all = listed_addresses(node);
         let served =
             all.iter().copied().filter(|address| mode != ProxyMode::Ipvs || is_local(*address)).collect();
         Self { all, served }
     }
+
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
+        self.all.contains(&address)
+    }
+
+    /// Those that are on a link of this machine.
+    pub(crate) fn assigned(&self) -> Vec<IpAddr> {
+        self.all.iter().copied().filter(|address| is_local(*address)).collect()
+    }
+}
+
+/// A Node's internal and external IPs.
+pub(crate) fn listed_addresses(node: &core::Node) -> Vec<IpAddr> {
+    let listed = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    let listed = listed.filter(|one| ["InternalIP", "ExternalIP"].contains(&one.type_.as_str()));
+    listed.filter_map(|one| one.address.parse().ok()).collect()
+}
+
+/// The ports of loopback servers that make no reservation: etcd's metrics, stock components, and containerd's streams on an
+/// ephemeral port.
+pub(crate) fn is_reserved_on_localhost(port: u16) -> bool {
+    matches!(port, 2381 | 10248..=10259 | 32768..)
 }
 
 /// Sends nothing. With `ip_nonlocal_bind`, only the `connect` fails for a foreign address.
-fn is_local(address: IpAddr) -> bool {
+pub(crate) fn is_local(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).and_then(|socket| socket.connect(socket.local_addr()?)).is_ok()
 }
 
@@ -83,13 +103,12 @@ pub(crate) fn add_localhost(service: &Service, planned: &mut ServicePlan) {
     if !is_on_node_addresses(service) {
         return;
     }
-    // The node's own loopback servers: etcd's metrics, Kubernetes' components, and containerd's streams on an ephemeral port.
-    let is_reserved = |port: u16| matches!(port, 2381 | 10248..=10259 | 32768..);
     // Without endpoints, a program of the host keeps the port.
     for port in planned.ports.values_mut().filter(|port| !port.cluster.is_empty()) {
         let on_localhost = port.frontends.iter().find_map(|(frontend, access)| match *frontend {
             Frontend::Address(_, protocol, number)
-                if access.frontend_type == FrontendType::LoadBalancer && !is_reserved(number) =>
+                if access.frontend_type == FrontendType::LoadBalancer
+                    && !is_reserved_on_localhost(number) =>
             {
                 // Only the node itself can connect, and it may use the cluster IP as well.
                 let access = Access { sources: Vec::new(), ..access.clone() };

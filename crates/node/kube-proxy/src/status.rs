@@ -68,7 +68,7 @@ impl ProxyHealth {
         let listener = async {
             match listener {
                 Some(listener) => listener,
-                None => http::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, HEALTHZ_PORT))).await,
+                None => http::bind_reserved(SocketAddr::from((Ipv4Addr::LOCALHOST, HEALTHZ_PORT))).await,
             }
         };
         let health = self.clone();

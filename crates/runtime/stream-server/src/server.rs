@@ -49,7 +49,7 @@ pub struct Server {
 impl Server {
     /// Starts listening. The URLs' tokens come from `entropy`.
     pub async fn bind(entropy: Entropy) -> io::Result<Self> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let listener = transport::reservation::bind((Ipv4Addr::LOCALHOST, 0).into()).await?;
         Ok(Self { address: listener.local_addr()?, listener, tokens: Arc::new(Tokens::new(entropy)) })
     }
 

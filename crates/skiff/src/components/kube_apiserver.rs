@@ -13,7 +13,6 @@ use apiserver::gate::{self, GateConfig};
 use apiserver::options::KubeApiserverFlags;
 use apiserver::{ApiServer, Dependencies, ProxyClient};
 use datastore::DatastoreFlags;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::why::Explainer;
@@ -41,7 +40,8 @@ pub async fn run(flags: KubeApiserverFlags, shutdown: CancellationToken) -> Resu
     let admission = flags.settings.admission()?;
     let methods = flags.methods()?;
     let address = SocketAddr::new(flags.bind_address, flags.secure_port);
-    let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
+    let listener =
+        transport::reservation::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
     let ca = config.authentication.client_ca.clone();
     let store_flags = datastore_flags(&flags);
     let datastore = store_flags.open(flags.data_dir.as_deref(), &ca).await?;

@@ -139,8 +139,9 @@ impl Server {
         address: SocketAddr,
         tls: Option<Reloading<ServingTls>>,
     ) -> Result<Server, HealthError> {
-        let listener =
-            TcpListener::bind(address).await.map_err(|source| HealthError::Listen { address, source })?;
+        let listener = transport::reservation::bind(address)
+            .await
+            .map_err(|source| HealthError::Listen { address, source })?;
         Ok(Server { listener, tls, public_paths: HEALTH_PATHS.map(str::to_owned).into(), component: None })
     }
 

@@ -19,6 +19,7 @@ pub mod ipvs;
 pub mod kernel_features;
 pub mod links;
 pub mod logind;
+pub mod loopback;
 pub mod machines;
 pub mod memory;
 pub mod mount;

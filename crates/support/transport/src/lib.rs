@@ -4,6 +4,7 @@ pub mod accept;
 pub mod cork;
 pub mod fair;
 pub mod relay;
+pub mod reservation;
 pub mod retry;
 pub mod stream;
 pub mod tls;

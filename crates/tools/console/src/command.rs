@@ -2,18 +2,22 @@
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use api_machinery::entropy::Entropy;
 use api_machinery::terminal;
 use clap::Args;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
+use transport::reservation;
 use why::KubeconfigFlags;
 
 use crate::cluster::Cluster;
 use crate::guard::Guard;
 use crate::{browser, server};
+
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Flags of `skiff console`.
 #[derive(Args, Clone, Debug)]
@@ -41,9 +45,7 @@ pub async fn run(
     shutdown: CancellationToken,
 ) -> Result<()> {
     let session = flags.kubeconfig.connect(flags.namespace.clone(), data_dir)?;
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, flags.port))
-        .await
-        .with_context(|| format!("failed to listen on 127.0.0.1:{}; choose another --port", flags.port))?;
+    let listener = listen(flags.port).await?;
     let address = listener.local_addr()?;
     let key = Entropy::from_os().uuid();
     let query = flags.namespace.map(|namespace| format!("?ns={namespace}")).unwrap_or_default();
@@ -60,4 +62,25 @@ pub async fn run(
     let cluster = Cluster::start(session, flags.kubeconfig.to_arguments(), flags.read_only, shutdown.clone());
     shutdown.run_until_cancelled(server::serve(listener, Guard::new(address.port(), &key), cluster)).await;
     Ok(())
+}
+
+/// Listens on a port that no Service has or can take. A pod that served the page in its place could read the link's key.
+async fn listen(port: u16) -> Result<TcpListener> {
+    let listener = reservation::bind((Ipv4Addr::LOCALHOST, port).into())
+        .await
+        .with_context(|| format!("failed to listen on 127.0.0.1:{port}; choose another --port"))?;
+    let port = listener.local_addr()?.port();
+
+    tokio::time::timeout(RESERVATION_TIMEOUT, reservation::wait_for_guard())
+        .await
+        .context("this machine's kube-proxy does not respond, so a Service could take the console's port")?
+        .context("failed to reserve the console's port")?;
+
+    let is_reached =
+        host::loopback::reaches_local_listener(port).await.context("failed to check the console's port")?;
+    ensure!(
+        is_reached,
+        "a Service, a hostPort or a firewall takes the connections to 127.0.0.1:{port}; choose another --port"
+    );
+    Ok(listener)
 }

@@ -31,6 +31,8 @@ pub fn listen(address: SocketAddr) -> Result<std::net::TcpListener> {
         bound => bound.with_context(|| format!("cannot listen on {address}"))?,
     };
     listener.set_nonblocking(true)?;
+    transport::reservation::reserve(listener.local_addr()?)
+        .with_context(|| format!("cannot reserve {address}"))?;
     Ok(listener)
 }
 

@@ -72,7 +72,7 @@ impl ProxySettings {
                 let listener = bind("--metrics-bind-address", address).await?;
                 status::serve_metrics(std::future::ready(listener), self.mode, context);
             }
-            Some(address) => status::serve_metrics(crate::http::bind(address), self.mode, context),
+            Some(address) => status::serve_metrics(crate::http::bind_reserved(address), self.mode, context),
             None => {}
         }
         let mut networks = Vec::new();
@@ -100,7 +100,7 @@ impl ProxySettings {
 }
 
 async fn bind(flag: &str, address: SocketAddr) -> Result<TcpListener> {
-    TcpListener::bind(address).await.with_context(|| format!("{flag}: cannot listen on {address}"))
+    transport::reservation::bind(address).await.with_context(|| format!("{flag}: cannot listen on {address}"))
 }
 
 /// The Node's first address of each family, internal ones before external ones. Never empty.

@@ -123,8 +123,9 @@ pub(crate) async fn bind(
     options: &TlsOptions,
 ) -> Result<BoundServer, ServerError> {
     let acceptor = reloading_acceptor(tls.clone(), options.clone()).map_err(ServerError::Tls)?;
-    let listener =
-        TcpListener::bind(address).await.map_err(|source| ServerError::Listen { address, source })?;
+    let listener = transport::reservation::bind(address)
+        .await
+        .map_err(|source| ServerError::Listen { address, source })?;
     Ok(BoundServer { listener, acceptor, trusted_clients: tls.clients.clone() })
 }
 

@@ -4,5 +4,6 @@ pub mod internet;
 pub mod load_balancers;
 pub mod network_policy;
 pub mod node_services;
+pub mod protected_ports;
 pub mod services;
 pub mod shared_network;

@@ -99,8 +99,12 @@ fn traces(cluster: &Cluster) -> BTreeMap<&'static str, String> {
         ),
         ("links", "ip -brief link | awk '{ print $1 }'".to_owned()),
         ("cgroups", format!("find /sys/fs/cgroup -type d -path '*/skiff-{}/*' | sort", cluster.name())),
-        // Sorted, because a table that is loaded again moves to the end of the ruleset.
-        ("packet rules", "nft list tables | sort | xargs -L 1 nft --stateless list".to_owned()),
+        // Sorted, because a table that is loaded again moves to the end of the ruleset. A restarted runtime listens
+        // on another port.
+        (
+            "packet rules",
+            "nft list tables | grep -v skiff-listeners | sort | xargs -L 1 nft --stateless list".to_owned(),
+        ),
         ("addresses", format!("ls {agent}/cni/addresses/skiff")),
         ("pod directories", format!("ls {agent}/pods /var/log/pods /var/log/containers")),
     ];

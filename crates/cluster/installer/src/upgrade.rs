@@ -258,13 +258,15 @@ impl InstalledService {
 
     /// The `renewTime` of the node's Lease.
     async fn lease_renew_time(&self, node: &str) -> Result<Value> {
-        let path = format!("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{node}");
+        let path =
+            api_client::path::object("coordination.k8s.io/v1", Some("kube-node-lease"), "leases", node)?;
         Ok(self.get_json(&path).await?["spec"]["renewTime"].take())
     }
 
     /// Whether the node is Ready at this version, and has renewed its Lease after `since`.
     async fn node_ready(&self, node: &str, version: &str, since: &Value) -> Result<()> {
-        let status = self.get_json(&format!("/api/v1/nodes/{node}")).await?["status"].take();
+        let status =
+            self.get_json(&api_client::path::object("v1", None, "nodes", node)?).await?["status"].take();
         let found = &status["nodeInfo"]["kubeletVersion"];
         if found != version {
             bail!("node {node} has version {found}");

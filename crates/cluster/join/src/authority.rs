@@ -146,7 +146,8 @@ impl AuthorityFollower {
         }
         let issuer = fingerprint(bundle);
         if is_complete && !self.is_renewing() && *confirmed != issuer {
-            let request = http::Request::patch(format!("/api/v1/nodes/{}", self.node));
+            let request =
+                http::Request::patch(format!("/api/v1/nodes/{}", api_client::path::escape(&self.node)));
             let patch = json!({"metadata": {"annotations": {ISSUER_ANNOTATION: issuer}}}).to_string();
             let request = request.header(CONTENT_TYPE, "application/merge-patch+json");
             self.send(request, patch).await.context("cannot annotate the Node")?;

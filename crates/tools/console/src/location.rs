@@ -3,15 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use api_client::path::escape;
+use percent_encoding::percent_decode_str;
 use small_code::CollectBTree;
-
-const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
-
-/// Text as one path segment or query value.
-pub fn encode(text: &str) -> String {
-    utf8_percent_encode(text, RESERVED).to_string()
-}
 
 fn decode(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
@@ -58,11 +52,11 @@ impl Location {
 
 impl fmt::Display for Location {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let segments: Vec<String> = self.segments.iter().map(|segment| encode(segment)).collect();
+        let segments: Vec<_> = self.segments.iter().map(|segment| escape(segment)).collect();
         write!(out, "/{}", segments.join("/"))?;
         let mut separator = '?';
         for (name, value) in self.parameters.iter().filter(|(_, value)| !value.is_empty()) {
-            write!(out, "{separator}{}={}", encode(name), encode(value))?;
+            write!(out, "{separator}{}={}", escape(name), escape(value))?;
             separator = '&';
         }
         Ok(())

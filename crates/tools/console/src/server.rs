@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_client::path::escape;
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method, Request, StatusCode};
@@ -19,7 +20,7 @@ use transport::accept::ConnectionLimit;
 
 use crate::cluster::Cluster;
 use crate::guard::{Guard, SECURITY_HEADERS};
-use crate::location::{Location, encode};
+use crate::location::Location;
 use crate::view::View;
 use crate::{actions, api, pages};
 
@@ -123,11 +124,14 @@ async fn act(cluster: &Arc<Cluster>, body: Incoming) -> Response {
 }
 
 async fn stream_log(cluster: &Cluster, location: &Location) -> Response {
+    let Ok(pod) =
+        api_client::path::object("v1", Some(location.get("namespace")), "pods", location.get("pod"))
+    else {
+        return refusal(StatusCode::BAD_REQUEST, "The pod's name or namespace is invalid.");
+    };
     let path = format!(
-        "/api/v1/namespaces/{}/pods/{}/log?container={}&follow={}&previous={}&tailLines={LOG_TAIL_LINES}",
-        encode(location.get("namespace")),
-        encode(location.get("pod")),
-        encode(location.get("container")),
+        "{pod}/log?container={}&follow={}&previous={}&tailLines={LOG_TAIL_LINES}",
+        escape(location.get("container")),
         location.get("mode").is_empty(),
         location.get("mode") == "previous",
     );

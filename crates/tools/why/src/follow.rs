@@ -133,6 +133,10 @@ impl<'a> Follower<'a> {
                 if name.is_empty() {
                     return Ok(Vec::new());
                 }
+                // With a slash, a reference could have its reader request a subresource, such as a Service's proxy.
+                if let Err(invalid) = api_client::path::segment(name) {
+                    return Ok(vec![Cause::new(invalid.to_string()).fix("Correct the reference.")]);
+                }
                 let resource_path = self.locate(resource, namespace).await?;
                 let path = resource_path.object(namespace, name);
                 let read = match reference {

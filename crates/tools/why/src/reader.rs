@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use api_client::Api;
 use api_client::api::Object;
+use api_client::path::escape;
 use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 use kube::api::ListParams;
 use kube::core::NamespaceResourceScope;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use pod_rules::{resource_claims, status};
 use serde_json::Value;
 
@@ -76,7 +76,7 @@ impl ResourcePath {
     /// The path of a collection. `namespace` is ignored for cluster-scoped kinds.
     pub fn collection(&self, namespace: &str) -> String {
         if self.is_namespaced {
-            self.path.replace("{}", &format!("namespaces/{namespace}/"))
+            self.path.replace("{}", &format!("namespaces/{}/", escape(namespace)))
         } else {
             self.path.replace("{}", "")
         }
@@ -84,7 +84,7 @@ impl ResourcePath {
 
     /// The path of an object.
     pub fn object(&self, namespace: &str, name: &str) -> String {
-        format!("{}/{}", self.collection(namespace), utf8_percent_encode(name, NON_ALPHANUMERIC))
+        format!("{}/{}", self.collection(namespace), escape(name))
     }
 }
 
@@ -144,7 +144,7 @@ pub async fn read_collection(
     resource: BuiltInResource,
     namespace: Option<&str>,
 ) -> Result<Vec<Value>, Error> {
-    let scope = namespace.map(|namespace| format!("namespaces/{namespace}/")).unwrap_or_default();
+    let scope = namespace.map(|namespace| format!("namespaces/{}/", escape(namespace))).unwrap_or_default();
     read_items(client, &format!("/{}/{scope}{}", resource.prefix, resource.plural)).await
 }
 

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use api_client::path::escape;
+use api_client::selector;
 use api_machinery::value_ext::ValueExt;
 use http::Method;
 use kube::Client;
@@ -10,7 +12,6 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::api;
-use crate::location::encode;
 
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -27,8 +28,11 @@ pub struct Eviction {
 
 /// All pods but those of DaemonSets and static ones, which would come straight back.
 pub async fn list_evictions(client: &Client, node: &str) -> Result<Vec<Eviction>> {
-    let pods =
-        api::get(client, &format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{}", encode(node))).await?;
+    let pods = api::get(
+        client,
+        &format!("/api/v1/pods?fieldSelector={}", escape(&selector::on_node(node).to_string())),
+    )
+    .await?;
     Ok(pods.array_field("items").iter().filter_map(eviction_of).collect())
 }
 
@@ -54,7 +58,7 @@ pub async fn evict_all(client: &Client, mut remaining: Vec<Eviction>) -> Result<
     loop {
         for pod in std::mem::take(&mut remaining) {
             let Eviction { namespace, name, uid, .. } = &pod;
-            let path = format!("/api/v1/namespaces/{}/pods/{}/eviction", encode(namespace), encode(name));
+            let path = format!("/api/v1/namespaces/{}/pods/{}/eviction", escape(namespace), escape(name));
             let eviction = json!({
                 "apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"namespace": namespace, "name": name},
                 "deleteOptions": {"preconditions": {"uid": uid}},

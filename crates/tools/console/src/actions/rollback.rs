@@ -1,6 +1,7 @@
 //! Finds the pod template that a workload had before its last rollout, as `kubectl rollout undo` does.
 
 use anyhow::{Result, bail};
+use api_client::path::escape;
 use api_machinery::selector::LabelSelector;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
@@ -9,7 +10,6 @@ use small_code::StableSort;
 use crate::api;
 use crate::cluster::Cluster;
 use crate::cluster::discovery::ObjectRef;
-use crate::location::encode;
 
 pub struct Revision {
     pub number: i64,
@@ -24,7 +24,7 @@ pub fn revision_resource(target: &ObjectRef) -> &'static str {
 pub async fn previous_revision(cluster: &Cluster, target: &ObjectRef, workload: &Value) -> Result<Revision> {
     let collection = cluster.resource(revision_resource(target))?.collection_path(&target.namespace);
     let selector = LabelSelector::from_object(workload.pointer("/spec/selector"))?;
-    let path = format!("{collection}?labelSelector={}", encode(&selector.to_string()));
+    let path = format!("{collection}?labelSelector={}", escape(&selector.to_string()));
     let list = api::get(&cluster.session.client, &path).await?;
     let owned = list.array_field("items").iter().filter(|item| {
         item.array_at("/metadata/ownerReferences")

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use api_client::path::escape;
 use api_machinery::value_ext::ValueExt;
 use kube::Client;
 use serde_json::Value;
 
 use crate::api::{self, Unavailable};
-use crate::location::encode;
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,\
                           application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList";
@@ -62,7 +62,7 @@ impl Resource {
     pub fn collection_path(&self, namespace: &str) -> String {
         let root = if self.group.is_empty() { "api" } else { "apis" };
         if self.is_namespaced && !namespace.is_empty() {
-            format!("/{root}/{}/namespaces/{}/{}", self.api_version, encode(namespace), self.plural)
+            format!("/{root}/{}/namespaces/{}/{}", self.api_version, escape(namespace), self.plural)
         } else {
             format!("/{root}/{}/{}", self.api_version, self.plural)
         }
@@ -95,7 +95,7 @@ impl ObjectRef {
     }
 
     pub fn path(&self) -> String {
-        format!("{}/{}", self.resource.collection_path(&self.namespace), encode(&self.name))
+        format!("{}/{}", self.resource.collection_path(&self.namespace), escape(&self.name))
     }
 
     pub fn is_secret(&self) -> bool {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use api_client::path::escape;
 use api_machinery::value_ext::ValueExt;
 use kube::Client;
 use serde::Deserialize;
@@ -11,7 +12,6 @@ use serde_json::value::RawValue;
 use super::entry::Compute;
 use super::lock;
 use crate::api::{self, Unavailable};
-use crate::location::encode;
 
 pub const METRICS_API: &str = "/apis/metrics.k8s.io/v1beta1";
 const MAX_PODS: usize = 20_000;
@@ -71,7 +71,7 @@ impl UsageHistory {
             Err(problem) if problem.has_code(403) => {
                 let namespaces = lock(&self.0).namespaces.clone();
                 for namespace in namespaces {
-                    let path = format!("{METRICS_API}/namespaces/{}/pods", encode(&namespace));
+                    let path = format!("{METRICS_API}/namespaces/{}/pods", escape(&namespace));
                     if let Err(problem) = self.record(client, &path, now).await {
                         problems.insert(namespace, problem);
                     }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use api_client::path::escape;
 use api_machinery::value_ext::ValueExt;
 use kube::Client;
 use serde_json::Value;
@@ -19,7 +20,6 @@ use super::discovery::Resource;
 use super::entry::{self, Entry};
 use super::lock;
 use crate::api::{self, Unavailable};
-use crate::location::encode;
 
 const TABLE: &str = "application/json;as=Table;g=meta.k8s.io;v=v1,application/json";
 const PAGE_SIZE: usize = 250;
@@ -242,7 +242,7 @@ impl Reflector {
         loop {
             let url = format!("{}&limit={PAGE_SIZE}&continue={token}", self.url);
             let mut table = api::parse(&api::get_bytes(&self.client, &url, TABLE).await?)?;
-            token = encode(table.str_at("/metadata/continue"));
+            token = escape(table.str_at("/metadata/continue")).into_owned();
             let entries = self.take_entries(&mut table);
             let columns = table.array_field("columnDefinitions").iter().map(|column| Column {
                 name: column.str_field("name").to_owned(),
@@ -256,7 +256,7 @@ impl Reflector {
             self.background.notify();
             if token.is_empty() || collection.truncated_in == Some(collection.list_number) {
                 collection.finish_list();
-                return Ok(encode(table.str_at("/metadata/resourceVersion")));
+                return Ok(escape(table.str_at("/metadata/resourceVersion")).into_owned());
             }
         }
     }

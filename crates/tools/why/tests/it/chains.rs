@@ -78,7 +78,11 @@ fn respond(objects: &[Value], path: &str) -> Option<Value> {
 }
 
 fn api() -> Client {
-    let objects: Vec<Value> = serde_saphyr::from_str(OBJECTS).expect("objects");
+    api_with(OBJECTS)
+}
+
+fn api_with(objects: &str) -> Client {
+    let objects: Vec<Value> = serde_saphyr::from_str(objects).expect("objects");
     let service = tower::service_fn(move |request: http::Request<Body>| {
         let missing = json!({"kind": "Status", "status": "Failure", "code": 404, "message": "not found"});
         let (code, body) = respond(&objects, request.uri().path()).map_or((404, missing), |body| (200, body));
@@ -126,4 +130,13 @@ async fn objects_of_unlisted_owners_and_cluster_scoped_ones_are_listed() {
 async fn an_api_error_is_only_its_message() {
     let error = anyhow::Error::from(explain("deployment/wbe").await.expect_err("no such object"));
     assert_eq!(format!("{error:#}"), "not found");
+}
+
+#[tokio::test]
+async fn a_reference_is_not_followed_to_a_subresource() {
+    let api =
+        api_with(&OBJECTS.replace("namespace: policy, name: hook", "namespace: policy, name: hook/proxy"));
+    let query = ObjectQuery::parse("deployment/web").expect("a query");
+    let text = explain_object(&api, "shop", &query).await.expect("an explanation").to_string();
+    assert!(text.contains(r#"invalid resource name "hook/proxy""#), "{text}");
 }

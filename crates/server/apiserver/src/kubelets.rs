@@ -7,12 +7,12 @@
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use api_client::subject::Subject;
 use async_trait::async_trait;
 use http::Request;
 use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::egress::{Destination, Egress};
 use crate::exchange::{Exchanged, exchange, handshake};
@@ -93,8 +93,7 @@ impl TlsKubelets {
 
 /// The node that a certificate was issued to, if its subject names one.
 fn subject_node(certificate: &CertificateDer<'_>) -> Option<String> {
-    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
-    let name = parsed.subject().iter_common_name().next()?.as_str().ok()?;
+    let name = Subject::of_certificate(certificate)?.common_name;
     name.strip_prefix("system:node:").map(str::to_owned)
 }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use api_client::http_connection::{MAX_HEADER_BYTES, MAX_HEADERS};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response};
@@ -50,7 +51,6 @@ const MAX_STREAMS: u32 = 250;
 const MAX_PENDING_RESETS: usize = 20;
 /// Streams that the server may reset because of a client's protocol errors.
 const MAX_ERROR_RESETS: usize = 128;
-const MAX_HEADER_BYTES: u32 = 64 << 10;
 /// The buffer of one stream in either direction.
 const STREAM_WINDOW: u32 = 256 << 10;
 /// The flow control window of a connection.
@@ -237,6 +237,7 @@ fn http1() -> http1::Builder {
     builder
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
+        .max_headers(MAX_HEADERS)
         .max_header_size(MAX_HEADER_BYTES as usize)
         .max_buf_size(2 * MAX_HEADER_BYTES as usize);
     builder

@@ -318,6 +318,7 @@ fn build_handler(
     };
     RequestHandler {
         gate: gate.clone(),
+        request_header: config.authentication.request_header.clone(),
         flow: FlowStage::new(gate.limits(), cache.clone(), lifecycle.tasks.clone(), config.request_timeout),
         tunnels: TunnelAcceptor {
             routes,

@@ -19,6 +19,13 @@ pub fn prefix_of(group: &str, plural: &str) -> String {
     [REGISTRY, group, between, name, "/"].concat()
 }
 
+/// Whether the keys of a custom resource would enclose those of something else: Services and Endpoints, or a stock API
+/// server's own records. That takes a CRD in a built-in group, since those are left out of keys.
+pub fn is_reserved(group: &str, plural: &str) -> bool {
+    BUILT_IN_GROUPS.contains(&group)
+        && matches!(plural, "services" | "ranges" | "masterleases" | "peerserverleases")
+}
+
 /// The possible prefixes of a key, each with the rest of the key.
 pub fn prefix_splits(key: &str) -> impl Iterator<Item = (&str, &str)> {
     let below = key.strip_prefix(REGISTRY).unwrap_or_default();

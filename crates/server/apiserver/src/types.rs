@@ -71,7 +71,8 @@ pub struct RequestInfo {
     pub subresource: String,
     /// Empty for cluster-scoped requests and for requests over all namespaces.
     pub namespace: String,
-    /// Empty for collections; also set from `fieldSelector=metadata.name=x` of list, watch and deletecollection.
+    /// Empty for collections; also set from `fieldSelector=metadata.name=x` of a list or watch. If it is set, the
+    /// request reaches no object of another name.
     pub name: String,
     /// The request path, without the query.
     pub path: String,

@@ -2,6 +2,7 @@
 //! attesting need a permission on the signer (CertificateApproval, CertificateSigning, ClusterTrustBundleAttest).
 //! Requests for `system:masters` are rejected (CertificateSubjectRestriction).
 
+use api_client::subject::Subject;
 use api_machinery::clock::{Clock, rfc3339};
 use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
@@ -178,9 +179,9 @@ fn restrict_subject(request: &AdmissionRequest<'_>, object: &Value) -> Result<()
     let Some(parsed) = parsed else {
         return Err(forbidden(request, "failed to parse CSR: PEM block type must be CERTIFICATE REQUEST"));
     };
-    let subject = &parsed.certification_request_info.subject;
-    let masters = subject.iter_organization().any(|group| group.as_str().is_ok_and(|group| group == MASTERS));
-    if masters {
+    let subject = Subject::read(&parsed.certification_request_info.subject)
+        .map_err(|error| forbidden(request, format_args!("failed to parse CSR: {error}")))?;
+    if subject.organizations.iter().any(|group| group == MASTERS) {
         let why = format!("use of {API_CLIENT} signer with {MASTERS} group is not allowed");
         return Err(forbidden(request, why));
     }

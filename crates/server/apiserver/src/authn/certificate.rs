@@ -6,12 +6,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use api_client::clients::add_authenticated_group;
+use api_client::subject::Subject;
 use api_machinery::status::ApiError;
 use jiff::Timestamp;
 use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::{AUTHENTICATED, CREDENTIAL_ID_KEY};
+use super::CREDENTIAL_ID_KEY;
 use crate::metrics::CERTIFICATE_EXPIRATION;
 use crate::types::UserInfo;
 
@@ -34,19 +36,17 @@ impl ClientCertificate {
         if usage.is_some_and(|usage| !usage.value.client_auth && !usage.value.any) {
             return None;
         }
-        let subject = certificate.subject();
-        let name = subject.iter_common_name().next().map_or(Ok(""), |name| name.as_str()).ok()?;
-        let organizations = subject.iter_organization().map(|group| group.as_str().map(str::to_owned));
-        let mut groups: Vec<String> = organizations.collect::<Result<_, _>>().ok()?;
-        if !groups.iter().any(|group| group == AUTHENTICATED) {
-            groups.push(AUTHENTICATED.to_owned());
-        }
+
+        let Subject { common_name: name, organizations: mut groups, uid } =
+            Subject::read(certificate.subject()).ok()?;
+        add_authenticated_group(&name, &mut groups);
+
         let digest = ring::digest::digest(&ring::digest::SHA256, der);
         let hex: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
         let extra = [(CREDENTIAL_ID_KEY.to_owned(), vec![format!("X509SHA256={hex}")])];
         let validity = certificate.validity();
         Some(ClientCertificate {
-            user: UserInfo { name: name.to_owned(), uid: String::new(), groups, extra: extra.into() },
+            user: UserInfo { name, uid: uid.unwrap_or_default(), groups, extra: extra.into() },
             not_before: Timestamp::from_second(validity.not_before.timestamp()).ok()?,
             not_after: Timestamp::from_second(validity.not_after.timestamp()).ok()?,
             is_distrusted: Arc::default(),

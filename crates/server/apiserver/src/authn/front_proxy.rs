@@ -5,13 +5,14 @@
 
 use std::sync::Arc;
 
+use api_client::clients::{add_authenticated_group, header_text};
 use api_machinery::status::ApiError;
 use http::header::{HeaderMap, HeaderName};
 use jiff::Timestamp;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
-use super::{AUTHENTICATED, ClientCertificate, UNAUTHENTICATED};
-use crate::types::{ANONYMOUS, UserInfo};
+use super::ClientCertificate;
+use crate::types::UserInfo;
 
 /// The headers with which this server names the user to aggregated API servers.
 const USER: &str = "x-remote-user";
@@ -63,6 +64,22 @@ impl RequestHeader {
         RequestHeader::with_default_headers(pki.front_proxy_ca_certificate(), &[pki::FRONT_PROXY])
     }
 
+    /// Removes the headers that name a user. Aggregated API servers believe all of them when they come from this server.
+    pub(crate) fn remove_identity(&self, headers: &mut HeaderMap) {
+        for name in self.username_headers.iter().chain(&self.uid_headers).chain(&self.group_headers) {
+            headers.remove(name);
+        }
+
+        for prefix in &self.extra_prefixes {
+            let prefix = prefix.to_ascii_lowercase();
+            let names: Vec<HeaderName> =
+                headers.keys().filter(|name| name.as_str().starts_with(&prefix)).cloned().collect();
+            for name in names {
+                headers.remove(name);
+            }
+        }
+    }
+
     /// Trusts certificates of these CAs, with the conventional headers.
     pub fn with_default_headers(authorities: &str, allowed_names: &[&str]) -> RequestHeader {
         let one = |name: &str| vec![name.to_owned()];
@@ -96,7 +113,7 @@ pub fn authenticate(
     let uids: Vec<_> = names(&rules.uid_headers);
     let groups: Vec<_> = names(&rules.group_headers);
     let first = |names: &[HeaderName]| {
-        let mut values = names.iter().filter_map(|name| headers.get(name)?.to_str().ok());
+        let mut values = names.iter().filter_map(|name| header_text(headers.get(name)?));
         values.find(|value| !value.is_empty()).unwrap_or_default().to_owned()
     };
     let name = first(&users);
@@ -110,22 +127,19 @@ pub fn authenticate(
     }
     let mut user = UserInfo { name, uid: first(&uids), ..UserInfo::default() };
     for value in groups.iter().flat_map(|name| headers.get_all(name)) {
-        user.groups.extend(value.to_str().ok().map(str::to_owned));
+        user.groups.extend(header_text(value).filter(|group| !group.is_empty()).map(str::to_owned));
     }
     for (name, value) in headers {
         let prefix = rules.extra_prefixes.iter().map(|prefix| prefix.to_ascii_lowercase());
         let mut keys = prefix.filter_map(|prefix| name.as_str().strip_prefix(prefix.as_str()));
         if let Some(key) = keys.next()
-            && let Ok(value) = value.to_str()
+            && let Some(value) = header_text(value)
         {
             let key = percent_decode_str(key).decode_utf8_lossy().into_owned();
             user.extra.entry(key).or_default().push(value.to_owned());
         }
     }
-    let known = |group: &String| group == AUTHENTICATED || group == UNAUTHENTICATED;
-    if user.name != ANONYMOUS && !user.groups.iter().any(known) {
-        user.groups.push(AUTHENTICATED.to_owned());
-    }
+    add_authenticated_group(&user.name, &mut user.groups);
     Ok(Some(user))
 }
 
@@ -157,6 +171,8 @@ pub fn set_user_headers(user: &UserInfo, headers: &mut HeaderMap) -> Result<(), 
 mod tests {
     use super::*;
     use crate::authn::certificate::tests::client;
+    use crate::authn::{AUTHENTICATED, UNAUTHENTICATED};
+    use crate::types::ANONYMOUS;
 
     fn proxy(name: &str, allowed: &[&str]) -> FrontProxy {
         let certificate = ClientCertificate::read(&client(name)).expect("for clients");
@@ -172,7 +188,7 @@ mod tests {
 
     #[test]
     fn user_headers_round_trip() {
-        let mut ann = UserInfo::new("ann", &["dev", "ops", AUTHENTICATED]);
+        let mut ann = UserInfo::new("änn", &["dev", "büro", AUTHENTICATED]);
         ann.uid = "7".to_owned();
         ann.extra.insert("acme.com/project%".to_owned(), vec!["a".to_owned(), "b".to_owned()]);
         let mut headers = HeaderMap::new();

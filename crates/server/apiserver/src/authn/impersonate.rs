@@ -2,18 +2,20 @@
 
 use std::collections::BTreeMap;
 
+use api_client::clients::add_authenticated_group;
+use api_machinery::names;
 use api_machinery::status::ApiError;
 use http::HeaderMap;
 use percent_encoding::percent_decode_str;
 
-use super::{AUTHENTICATED, UNAUTHENTICATED, account_user};
+use super::{UNAUTHENTICATED, account_user};
 use crate::authz::{Authorizer, Verdict, forbidden};
 use crate::telemetry;
 use crate::types::{ANONYMOUS, RequestInfo, UserInfo};
 
 const EXTRA: &str = "impersonate-extra-";
 /// The limit on the parts of an identity, each of which is authorized separately.
-const MAX_PARTS: usize = 256;
+const MAX_PARTS: usize = 2048;
 
 /// The identity that the headers request.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -35,6 +37,8 @@ impl Impersonation {
             let text = text.to_owned();
             parts += 1;
             match part {
+                // Of repeated headers the first counts, as with Go's `Header.Get`.
+                "user" | "uid" if headers.get(name) != Some(value) => {}
                 "user" => requested.user = text,
                 "uid" => requested.uid = text,
                 "group" => requested.groups.push(text),
@@ -59,7 +63,10 @@ impl Impersonation {
 
     /// Namespace and name, if the user is a service account.
     fn account(&self) -> Option<(&str, &str)> {
-        self.user.strip_prefix("system:serviceaccount:")?.split_once(':')
+        let (namespace, name) = self.user.strip_prefix("system:serviceaccount:")?.split_once(':')?;
+        let is_valid =
+            names::is_dns1123_label(namespace).is_empty() && names::is_dns1123_subdomain(name).is_empty();
+        is_valid.then_some((namespace, name))
     }
 
     /// The permissions that the impersonation needs.
@@ -97,9 +104,9 @@ impl Impersonation {
             Some((namespace, name)) if self.groups.is_empty() => account_user(namespace, name, "").groups,
             _ => self.groups,
         };
-        let implied_group = if self.user == ANONYMOUS { UNAUTHENTICATED } else { AUTHENTICATED };
-        if !groups.iter().any(|group| group == AUTHENTICATED || group == UNAUTHENTICATED) {
-            groups.push(implied_group.to_owned());
+        add_authenticated_group(&self.user, &mut groups);
+        if self.user == ANONYMOUS && !groups.iter().any(|group| group == UNAUTHENTICATED) {
+            groups.push(UNAUTHENTICATED.to_owned());
         }
         UserInfo { name: self.user, uid: self.uid, groups, extra: self.extra }
     }

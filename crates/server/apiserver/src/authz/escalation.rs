@@ -11,6 +11,9 @@ use super::rules::{Rule, go_list, missing_permissions};
 use super::{Authorizer, MASTERS};
 use crate::types::{AdmissionRequest, Operation, RequestInfo};
 
+/// The limit on the single permissions that one check compares.
+const MAX_COMBINATIONS: usize = 100_000;
+
 /// Checks a write of a role or binding; anything else passes.
 pub async fn check(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     if request.resource.group != GROUP || !matches!(request.operation, Operation::Create | Operation::Update)
@@ -112,7 +115,18 @@ async fn require_rules_held(
     wanted: &[Rule],
 ) -> Result<(), ApiError> {
     let (held, errors) = authorizer.rbac().rules(request.user, &request.info.namespace).await?;
-    let missing = missing_permissions(held.iter(), wanted);
+
+    // A rule that no single held rule covers is compared permission by permission, and a few kilobytes can name billions.
+    let mut wanted = wanted.to_vec();
+    wanted.retain(|rule| !held.iter().any(|own| own.covers(rule)));
+    if wanted.iter().map(Rule::combinations).fold(0, usize::saturating_add) > MAX_COMBINATIONS {
+        let why = format!(
+            "the rules have more than {MAX_COMBINATIONS} combinations of verbs, groups, resources and names; split the role"
+        );
+        return Err(escalation_error(request, object, why));
+    }
+
+    let missing = missing_permissions(held.iter(), &wanted);
     if missing.is_empty() {
         return Ok(());
     }

@@ -107,6 +107,12 @@ impl Rule {
         format!("{{{}}}", parts.join(", "))
     }
 
+    /// The number of single permissions that the rule stands for.
+    pub fn combinations(&self) -> usize {
+        let objects = (self.groups.len() * self.resources.len()).saturating_mul(self.names.len().max(1));
+        objects.saturating_add(self.urls.len()).saturating_mul(self.verbs.len())
+    }
+
     /// Splits the rule into rules of one verb and one target each.
     fn split(&self) -> Vec<Rule> {
         let mut split = Vec::new();
@@ -135,7 +141,7 @@ impl Rule {
     }
 
     /// Whether everything that `part` allows is allowed by this rule.
-    fn covers(&self, part: &Rule) -> bool {
+    pub fn covers(&self, part: &Rule) -> bool {
         let lists = |granted: &Vec<String>, requested: &Vec<String>| {
             requested.iter().all(|item| contains_or_wildcard(granted, item))
         };

@@ -155,9 +155,11 @@ fn with_scale(scale: &Value, old: &Value, paths: &ScalePaths) -> Result<Value, A
     }
     let mut new = old.clone();
     meta::set_text(&mut new, "resourceVersion", meta::resource_version(scale));
-    let uid = meta::uid(scale);
-    if !uid.is_empty() {
-        meta::set_uid(&mut new, uid);
+    // The update refuses these if they are not the object's own.
+    for field in ["name", "namespace", "uid"] {
+        if let Some(value) = scale["metadata"][field].as_str().filter(|value| !value.is_empty()) {
+            meta::set_text(&mut new, field, value);
+        }
     }
     set_pointer(&mut new, &paths.spec_replicas, replicas.into());
     Ok(new)

@@ -16,6 +16,8 @@ const MAX_QUERY_BYTES: usize = 32 * 1024;
 /// The limit on the name of a field manager.
 pub const MAX_MANAGER_BYTES: usize = 128;
 const MAX_PARAMETERS: usize = 256;
+/// The parameters that authorization depends on.
+const SCOPE_PARAMETERS: [&str; 3] = ["fieldSelector", "labelSelector", "watch"];
 
 pub fn uri_too_long() -> ApiError {
     ApiError::new(Reason::Unknown, "the request URI is too long").with_code(414)
@@ -34,7 +36,11 @@ impl Query {
         let mut pairs = Vec::new();
         for pair in raw.split('&').filter(|pair| !pair.is_empty()) {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            pairs.push((decode(key)?, decode(value)?));
+            let key = decode(key)?;
+            if SCOPE_PARAMETERS.contains(&key.as_str()) && is_dropped_by_go(value) {
+                return Err(ApiError::bad_request(format!("{key}: ';' and '%' must be escaped in a query")));
+            }
+            pairs.push((key, decode(value)?));
             if pairs.len() > MAX_PARAMETERS {
                 return Err(ApiError::bad_request("too many query parameters"));
             }
@@ -81,6 +87,13 @@ fn parse_integer(key: &str, text: &str) -> Result<i64, ApiError> {
         };
         ApiError::bad_request(format!("{key}: strconv.ParseInt: parsing {text:?}: {why}"))
     })
+}
+
+/// Whether Go's `url.ParseQuery` drops a parameter with this value. An aggregated API server would then serve a wider
+/// request than the one that was authorized here.
+fn is_dropped_by_go(raw: &str) -> bool {
+    let starts_with_byte = |text: &str| text.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    raw.contains(';') || !raw.split('%').skip(1).all(starts_with_byte)
 }
 
 fn decode(raw: &str) -> Result<String, ApiError> {
@@ -314,7 +327,7 @@ fn validate_field_manager(manager: &str, errors: &mut Errors) {
 /// Parses `dryRun`, whose only valid value is `All`.
 pub fn parse_dry_run<'a>(values: impl Iterator<Item = &'a str>, errors: &mut Errors) -> bool {
     let mut dry = false;
-    for value in values.filter(|value| !value.is_empty()) {
+    for value in values {
         if value == "All" {
             dry = true;
         } else {

@@ -122,13 +122,15 @@ impl ResourceCall {
 
     /// The objects that a list, watch or collection delete selects.
     pub fn selection(&self) -> Result<Selection, ApiError> {
-        let mut fields = self.info.field_selector.clone();
-        if !self.info.name.is_empty() && fields.is_empty() {
-            // A watch on one object by its path.
-            fields = format!("metadata.name={}", self.info.name);
+        let RequestInfo { name, label_selector, field_selector, .. } = &self.info;
+        let mut selection =
+            Selection::parse(&self.resource, &self.namespace, label_selector, field_selector)?;
+
+        // The request may have been authorized for this name only.
+        if !name.is_empty() {
+            selection.restrict_to_name(name)?;
         }
-        let selection =
-            Selection::parse(&self.resource, &self.namespace, &self.info.label_selector, &fields)?;
+
         // Fields are those of the requested version, which need not be the stored one.
         Ok(match self.custom {
             Some(_) => selection.deferring_fields(),

@@ -9,12 +9,13 @@ use super::context::Registry;
 use super::delete::{Deletion, delete_object, propagation_warning};
 use super::delete_options::DeleteOptions;
 use super::intake::STORED_COPIES;
+use super::list;
 use super::reply::{Page, Reply};
 use crate::call::ResourceCall;
 use crate::decode::Body;
 use crate::memory::{Reservation, Tenant, estimate};
 use crate::storage;
-use crate::watch::{CachedObject, Listing};
+use crate::watch::{CachedObject, Freshness};
 
 /// The memory for an object's key and its abridged form in the response.
 const ITEM_BYTES: usize = 400;
@@ -35,15 +36,20 @@ pub async fn delete_collection(
 ) -> Result<Reply, ApiError> {
     let options = DeleteOptions::parse(call, body)?;
     let cache = registry.cache.resource(&call.stored).ok_or_else(ApiError::no_such_path)?;
-    let selection = call.selection()?;
     let memory = &registry.memory;
     let tenant = Tenant::of(&call.user);
-    registry.cache.catch_up().await?;
-    let Listing { objects, revision, .. } = registry.cache.snapshot(&cache, &selection, usize::MAX).await?;
+
+    let (Page { objects, revision, continue_token, remaining, .. }, freshness) =
+        list::select_page(registry, call).await?;
+    if freshness != Freshness::Newest {
+        return Err(ApiError::service_unavailable(
+            "cannot delete a collection while the store is unavailable",
+        ));
+    }
     let mut claim = memory.open_stream(tenant, objects.len() * ITEM_BYTES)?;
     warnings.extend(propagation_warning(call, &options));
-    let selected = registry.converter.filter_converted(call, &selection, objects).await?;
-    let keys: Vec<Box<str>> = selected.into_iter().map(|object| object.key.clone()).collect();
+    let keys: Vec<Box<str>> = objects.into_iter().map(|object| object.key.clone()).collect();
+
     let mut deleted = Vec::new();
     let mut whole_bytes = 0;
     let mut is_abridged = false;
@@ -72,6 +78,7 @@ pub async fn delete_collection(
         // A dry run waits for nothing.
         tokio::task::coop::consume_budget().await;
     }
+
     if is_abridged {
         warnings.insert(0, ABRIDGED.to_owned());
     }
@@ -79,7 +86,7 @@ pub async fn delete_collection(
     if let Some(error) = read_error {
         return Err(error);
     }
-    Ok(Reply::list(Page { claim: Some(claim), ..Page::whole(deleted, revision) }))
+    Ok(Reply::list(Page { claim: Some(claim), objects: deleted, revision, continue_token, remaining }))
 }
 
 /// An object with only what identifies it.

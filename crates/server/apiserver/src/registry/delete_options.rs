@@ -52,12 +52,10 @@ impl DeleteOptions {
     }
 
     pub fn from_value(value: &Value) -> Result<DeleteOptions, ApiError> {
+        validate_types(value)?;
+
         let mut errors = Errors::new();
         let text = |pointer: &str| value.pointer(pointer).and_then(Value::as_str).map(str::to_owned);
-        let grace = value.get("gracePeriodSeconds").filter(|grace| !grace.is_null());
-        if grace.is_some_and(|grace| grace.as_i64().is_none()) {
-            return Err(ApiError::bad_request("gracePeriodSeconds must be an integer"));
-        }
         let orphan = value.get("orphanDependents").and_then(Value::as_bool);
         let policy = parse_propagation_policy(text("/propagationPolicy"), orphan, &mut errors);
         let dry_run_values =
@@ -67,7 +65,7 @@ impl DeleteOptions {
             return Err(ApiError::invalid("meta.k8s.io", "DeleteOptions", "", errors));
         }
         Ok(DeleteOptions {
-            grace: grace.and_then(Value::as_i64),
+            grace: value["gracePeriodSeconds"].as_i64(),
             policy,
             uid: text("/preconditions/uid"),
             resource_version: text("/preconditions/resourceVersion"),
@@ -112,6 +110,29 @@ impl DeleteOptions {
     }
 }
 
+/// An option of the wrong type must not count as absent: most of them exist to keep something from being deleted.
+fn validate_types(options: &Value) -> Result<(), ApiError> {
+    let require = |name: &str, value: &Value, has_type: fn(&Value) -> bool, expected: &str| {
+        if value.is_null() || has_type(value) {
+            return Ok(());
+        }
+        Err(ApiError::bad_request(format!("{name} must be {expected}")))
+    };
+    let is_string_list =
+        |value: &Value| value.as_array().is_some_and(|list| list.iter().all(Value::is_string));
+
+    require("deleteOptions", options, Value::is_object, "an object")?;
+    require("gracePeriodSeconds", &options["gracePeriodSeconds"], Value::is_i64, "an integer")?;
+    require("orphanDependents", &options["orphanDependents"], Value::is_boolean, "a boolean")?;
+    require("propagationPolicy", &options["propagationPolicy"], Value::is_string, "a string")?;
+    require("dryRun", &options["dryRun"], is_string_list, "a list of strings")?;
+
+    let preconditions = &options["preconditions"];
+    require("preconditions", preconditions, Value::is_object, "an object")?;
+    require("preconditions.uid", &preconditions["uid"], Value::is_string, "a string")?;
+    require("preconditions.resourceVersion", &preconditions["resourceVersion"], Value::is_string, "a string")
+}
+
 fn parse_propagation_policy(
     text: Option<String>,
     orphan: Option<bool>,
@@ -144,6 +165,11 @@ fn from_query(call: &ResourceCall) -> Result<Value, ApiError> {
     }
     if let Some(orphan) = call.query.optional_flag("orphanDependents") {
         value["orphanDependents"] = orphan.into();
+    }
+    for precondition in ["uid", "resourceVersion"] {
+        if let Some(expected) = call.query.get(precondition).filter(|expected| !expected.is_empty()) {
+            value["preconditions"][precondition] = expected.into();
+        }
     }
     let dry_run_values: Vec<&str> = call.query.all("dryRun").collect();
     if !dry_run_values.is_empty() {

@@ -96,6 +96,20 @@ fn resource_cache(registry: &Registry, call: &ResourceCall) -> Result<Arc<Resour
 }
 
 pub async fn list(registry: &Registry, call: &ResourceCall) -> Result<Reply, ApiError> {
+    let (page, freshness) = select_page(registry, call).await?;
+    if !call.accepts_placeholders() {
+        for object in &page.objects {
+            object.require_readable(&call.stored)?;
+        }
+    }
+    Ok(Reply::list(page).with_warnings(freshness.warnings()))
+}
+
+/// The objects that the `ListOptions` of a request select, for a list or for the deletion of a collection.
+pub(super) async fn select_page(
+    registry: &Registry,
+    call: &ResourceCall,
+) -> Result<(Page, Freshness), ApiError> {
     let options = ListOptions::for_list(&call.query)?;
     let selection = call.selection()?;
     let mut list = Lister { registry, call, selection, limit: options.limit };
@@ -125,12 +139,7 @@ pub async fn list(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
         page = list.limit_page_bytes(page);
     }
     page.objects = registry.converter.filter_converted(call, &list.selection, page.objects).await?;
-    if !call.accepts_placeholders() {
-        for object in &page.objects {
-            object.require_readable(&call.stored)?;
-        }
-    }
-    Ok(Reply::list(page).with_warnings(freshness.warnings()))
+    Ok((page, freshness))
 }
 
 struct Lister<'a> {
@@ -147,6 +156,12 @@ impl Lister<'_> {
 
     /// The next page. If its revision is compacted, the error carries a token that goes on without consistency.
     async fn resume(&self, token: ContinueToken) -> Result<Page, ApiError> {
+        if !token.start.starts_with(&self.selection.key_prefix()) {
+            return Err(ApiError::bad_request(
+                "invalid continue token: continue key is not valid: invalid start key",
+            ));
+        }
+
         let revision = match token.revision {
             Some(revision) => revision,
             None => {
@@ -288,7 +303,7 @@ pub async fn watch(registry: &Registry, call: &ResourceCall) -> Result<Reply, Ap
         selection,
         start,
         bookmarks: options.bookmarks,
-        mark_initial_end: send_initial_events == Some(true),
+        mark_initial_end: send_initial_events == Some(true) && options.bookmarks,
         placeholders: call.accepts_placeholders(),
         timeout: Duration::from_secs(seconds),
     };

@@ -45,9 +45,7 @@ use crate::watch::Freshness;
 
 pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, ApiError> {
     match (call.info.subresource.as_str(), call.info.verb.as_str()) {
-        ("", verb) if verb != "watch" && call.query.flag("history") => {
-            Box::pin(changes::read(registry, call)).await
-        }
+        ("", "get" | "list") if call.query.flag("history") => Box::pin(changes::read(registry, call)).await,
         ("", "list") => {
             let _span = crate::telemetry::span("Store list");
             list::list(registry, call).await

@@ -18,6 +18,7 @@ use super::context::Registry;
 use crate::admission::devices;
 use crate::allocation;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
+use crate::storage_keys;
 
 /// Fits the limit for request paths even if every byte is percent-encoded.
 const MAX_NAME_BYTES: usize = 2048;
@@ -110,6 +111,7 @@ fn errors_of_create(call: &ResourceCall, object: &Value) -> Errors {
     }
     if errors.is_empty() {
         validate_addressable_name(object, &mut errors);
+        validate_crd_keys(call, object, &mut errors);
     }
     errors
 }
@@ -126,11 +128,26 @@ fn validate_addressable_name(object: &Value, errors: &mut Errors) {
     for message in names::is_path_segment(name) {
         errors.invalid(&path, name, message);
     }
-    if name.contains(|character: char| character == '\\' || character.is_control()) {
-        errors.invalid(&path, name, "may not contain '\\' or control characters");
+    if name.contains(char::is_control) {
+        errors.invalid(&path, name, "may not contain control characters");
     }
     if name.len() > MAX_NAME_BYTES {
         errors.too_long(&path, MAX_NAME_BYTES);
+    }
+}
+
+/// A CRD must not serve, or delete with itself, what is stored for another resource.
+fn validate_crd_keys(call: &ResourceCall, object: &Value, errors: &mut Errors) {
+    let name = meta::name(object);
+    if call.group_and_plural() == ("apiextensions.k8s.io", "customresourcedefinitions")
+        && let Some((plural, group)) = name.split_once('.')
+        && storage_keys::is_reserved(group, plural)
+    {
+        errors.invalid(
+            &Path::new("metadata").child("name"),
+            name,
+            "this plural is reserved in built-in API groups",
+        );
     }
 }
 

@@ -30,6 +30,7 @@ use self::metrics::ClientMetrics;
 use self::observe::{Observation, UpgradeSlot};
 use self::route::Route;
 use crate::aggregation::{self, ApiServiceIndex, BackendClient};
+use crate::authn::front_proxy::RequestHeader;
 use crate::authz;
 use crate::body::with_guard;
 use crate::call::query::Query;
@@ -52,6 +53,8 @@ use crate::types::{
 /// The stages of a request.
 pub struct RequestHandler {
     pub gate: Arc<dyn Gate>,
+    /// The headers in which front proxies name a user. No later stage sees them.
+    pub request_header: Option<RequestHeader>,
     pub flow: Arc<FlowStage>,
     pub tunnels: TunnelAcceptor,
     pub join: Option<Arc<dyn JoinHandler>>,
@@ -149,7 +152,7 @@ impl RequestHandler {
         };
         let parsed = path::parse(&parts.method, parts.uri.path(), &query)?;
         state.observation.parsed(&parsed.info);
-        let user = self.authenticate(&parts).await;
+        let user = self.authenticate(&mut parts).await;
         // A failed authentication is audited too, so its error is returned only afterwards.
         telemetry::record_authentication(&parts, &parsed.info, user.as_ref().ok()).await?;
         let user = user?;
@@ -167,7 +170,7 @@ impl RequestHandler {
             permit = Permit::holding((permit, slot.clone()));
         }
         // Before routing, so that a client without permission cannot learn which resources exist.
-        authz::require(&*self.gate, &user, &parsed.info).await?;
+        self.authorize(&user, &parsed).await?;
         state.observation.metrics.authorized();
         if parsed.info.tunnel_node().is_some() {
             return Box::pin(connect::accept(&self.tunnels, &user, &parsed.info, parts)).await;
@@ -258,7 +261,7 @@ impl RequestHandler {
     }
 
     /// An in-process client is identified by a typed extension that no socket can set; the gate identifies all others.
-    async fn authenticate(&self, parts: &Parts) -> Result<UserInfo, ApiError> {
+    async fn authenticate(&self, parts: &mut Parts) -> Result<UserInfo, ApiError> {
         if let Some(in_process) = parts.extensions.get::<InProcessUser>() {
             return Ok(in_process.user().clone());
         }
@@ -266,7 +269,18 @@ impl RequestHandler {
         if user.name == ANONYMOUS && parts.extensions.get::<UntrustedCertificate>().is_some() {
             return Err(ApiError::unauthorized());
         }
+
+        if let Some(request_header) = &self.request_header {
+            request_header.remove_identity(&mut parts.headers);
+        }
         Ok(user)
+    }
+
+    async fn authorize(&self, user: &UserInfo, parsed: &path::ParsedPath) -> Result<(), ApiError> {
+        if let Some(permission) = parsed.further_permission() {
+            authz::require(&*self.gate, user, &permission).await?;
+        }
+        authz::require(&*self.gate, user, &parsed.info).await
     }
 
     async fn read(self: &Arc<Self>, call: &ResourceCall) -> Result<Reply, ApiError> {

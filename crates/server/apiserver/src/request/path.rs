@@ -1,8 +1,13 @@
 //! Parses a method, a path and a query into a `RequestInfo`, strictly.
 //!
+//! This is the only place that derives the scope of a request. Authorization, admission, storage and audit all use the
+//! result, and none of them reads the path or the selectors again.
+//!
 //! The path is split before it is decoded, so no encoded slash, dot segment or NUL can name a resource or namespace
 //! other than the authorized one.
 
+use api_machinery::names;
+use api_machinery::selector::FieldSelector;
 use api_machinery::status::ApiError;
 use http::Method;
 use percent_encoding::percent_decode_str;
@@ -17,10 +22,47 @@ const MAX_PATH_BYTES: usize = 8 * 1024;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParsedPath {
     pub info: RequestInfo,
+    pub form: PathForm,
     /// Decoded segments after the subresource.
     pub rest: Vec<String>,
     /// The undecoded path after the `proxy` subresource.
     pub tail: String,
+}
+
+/// How a request says that it is a watch, if not by a parameter on a collection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PathForm {
+    Ordinary,
+    /// The deprecated `/api/v1/watch/…`.
+    WatchPrefix,
+    /// `?watch=true` on the path of one object. Upstream ignores the parameter there, and returns the object once.
+    WatchOnObject,
+}
+
+impl ParsedPath {
+    /// What upstream would authorize for this request, if that differs from what is served. The user needs both, so that no
+    /// form of a path is allowed here that upstream refuses.
+    pub fn further_permission(&self) -> Option<RequestInfo> {
+        let verb = match self.form {
+            PathForm::Ordinary => return None,
+            PathForm::WatchPrefix => "watch",
+            PathForm::WatchOnObject => "get",
+        };
+        let permission = RequestInfo {
+            verb: verb.to_owned(),
+            label_selector: String::new(),
+            field_selector: String::new(),
+            ..self.info.clone()
+        };
+        (permission != self.info).then_some(permission)
+    }
+
+    /// Whether the path names an object. A list or watch may have its name from a field selector instead.
+    pub fn names_object(&self) -> bool {
+        let is_collection =
+            self.form == PathForm::Ordinary && matches!(self.info.verb.as_str(), "list" | "watch");
+        !self.info.name.is_empty() && !is_collection
+    }
 }
 
 pub fn parse(method: &Method, raw_path: &str, query: &Query) -> Result<ParsedPath, ApiError> {
@@ -42,23 +84,38 @@ pub fn parse(method: &Method, raw_path: &str, query: &Query) -> Result<ParsedPat
             info.api_version = std::mem::take(&mut segments[2]);
             rest = segments.split_off(3);
         }
-        _ => return Ok(ParsedPath { info, rest: Vec::new(), tail: String::new() }),
+        _ => return Ok(ParsedPath { info, form: PathForm::Ordinary, rest: Vec::new(), tail: String::new() }),
     }
+
     let watch_prefix = rest[0] == "watch" && rest.len() > 1;
     if watch_prefix {
         rest.remove(0);
     }
+    // No Namespace is inside a namespace. Routing could not tell `namespaces/a/namespaces/a` from `namespaces/a`.
+    if info.api_group.is_empty() && rest.len() > 2 && rest[0] == "namespaces" && rest[2] == "namespaces" {
+        return Err(ApiError::no_such_path());
+    }
+
     info.is_resource = true;
     take_resource_segments(&mut info, &mut rest);
     info.verb = api_verb(method, &info, watch_prefix, query)?;
+    let form = if watch_prefix {
+        PathForm::WatchPrefix
+    } else if info.verb == "watch" && !info.name.is_empty() {
+        PathForm::WatchOnObject
+    } else {
+        PathForm::Ordinary
+    };
+
     if matches!(info.verb.as_str(), "list" | "watch" | "deletecollection") {
         info.label_selector = query.get("labelSelector").unwrap_or_default().to_owned();
         info.field_selector = query.get("fieldSelector").unwrap_or_default().to_owned();
-        if info.name.is_empty() {
+        // As in upstream's `NewRequestInfo`, a role with `resourceNames` never allows the deletion of a collection.
+        if form == PathForm::Ordinary && info.verb != "deletecollection" {
             info.name = name_in_selector(&info.field_selector).unwrap_or_default();
         }
     }
-    Ok(ParsedPath { info, rest, tail: tail.to_owned() })
+    Ok(ParsedPath { info, form, rest, tail: tail.to_owned() })
 }
 
 /// Takes namespace, resource, name and subresource off the front of `rest`.
@@ -85,7 +142,8 @@ fn api_verb(
 ) -> Result<String, ApiError> {
     let is_collection = info.name.is_empty();
     let verb = match *method {
-        Method::GET | Method::HEAD if watch_prefix => "watch",
+        // Routing refuses the methods that write.
+        _ if watch_prefix => "watch",
         Method::GET | Method::HEAD if info.subresource.is_empty() && query.flag("watch") => "watch",
         Method::GET | Method::HEAD if is_collection => "list",
         Method::GET | Method::HEAD => "get",
@@ -95,8 +153,7 @@ fn api_verb(
         Method::DELETE if is_collection => "deletecollection",
         Method::DELETE => "delete",
         // It has no verb, so only a wildcard permission allows it.
-        Method::OPTIONS if info.subresource == "proxy" => "",
-        // OPTIONS and the like.
+        Method::OPTIONS => "",
         _ => return Err(ApiError::method_not_allowed()),
     };
     Ok(verb.to_owned())
@@ -104,13 +161,10 @@ fn api_verb(
 
 /// The name in `metadata.name=x`, which makes a list or watch one of a single object for authorization.
 fn name_in_selector(selector: &str) -> Option<String> {
-    let mut names = selector.split(',').filter_map(|term| {
-        let value = term.strip_prefix("metadata.name")?;
-        let value = value.strip_prefix("==").or_else(|| value.strip_prefix('='))?;
-        (!value.is_empty()).then(|| value.to_owned())
-    });
-    let first = names.next()?;
-    names.next().is_none().then_some(first)
+    // An invalid selector names nothing, and fails after authorization.
+    let selector = FieldSelector::parse(selector).ok()?;
+    let name = selector.exact("metadata.name")?;
+    names::is_path_segment(name).is_empty().then(|| name.to_owned())
 }
 
 /// Whether a path addresses the `proxy` subresource.
@@ -160,10 +214,10 @@ fn split_tail(raw: &str) -> Result<(&str, &str), ApiError> {
 /// Splits and decodes a path. One slash at the end is allowed, nothing else that is empty.
 fn split_segments(raw: &str) -> Result<Vec<String>, ApiError> {
     let inner = raw.strip_prefix('/').unwrap_or(raw);
-    let inner = inner.strip_suffix('/').unwrap_or(inner);
     if inner.is_empty() {
         return Ok(Vec::new());
     }
+    let inner = inner.strip_suffix('/').unwrap_or(inner);
     let mut segments = Vec::with_capacity(8);
     for raw in inner.split('/') {
         segments.push(decode_segment(raw)?);
@@ -184,7 +238,7 @@ fn decode_segment(raw: &str) -> Result<String, ApiError> {
     if decoded == "." || decoded == ".." {
         return Err(invalid("may not be '.' or '..'"));
     }
-    if decoded.contains(['/', '\\']) {
+    if decoded.contains('/') {
         return Err(invalid("may not contain '/'"));
     }
     // A percent sign left after decoding was encoded twice; no name may contain one.
@@ -271,7 +325,6 @@ mod tests {
         }
         let options = info("OPTIONS", "/api/v1/nodes/n/proxy/x").expect("a verb without a name");
         assert_eq!(options.verb, "");
-        assert_eq!(info("OPTIONS", "/api/v1/nodes/n"), Err(405));
         assert_eq!(info("CONNECT", "/api/v1/nodes/n/proxy"), Err(405));
     }
 
@@ -293,13 +346,13 @@ mod tests {
             "/api/v1/namespaces/%2e%2e/pods",
             "/api/v1/namespaces/%2E./pods",
             "/api/v1/namespaces/a%2Fpods%2Fb",
-            "/api/v1/namespaces/a%5cb/pods",
             "/api/v1//pods",
             "/api/v1/namespaces/%00/pods",
             "/api/v1/namespaces/%252e%252e/pods",
             "/api/v1/namespaces/%ff/pods",
             "/api/v1/pods//",
             "/./api",
+            "//",
         ] {
             assert_eq!(info("GET", path), Err(400), "{path}");
         }

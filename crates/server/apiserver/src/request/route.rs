@@ -6,6 +6,7 @@ use std::time::Duration;
 use api_machinery::negotiate::Offer;
 use api_machinery::resource::{Resource, Storage, Verb, Verbs};
 use api_machinery::status::ApiError;
+use http::Method;
 use http::request::Parts;
 use tokio::time::Instant;
 
@@ -45,7 +46,8 @@ pub async fn find(
     query: Query,
     user: UserInfo,
 ) -> Result<Route, ApiError> {
-    let ParsedPath { info, rest, tail } = parsed;
+    let names_object = parsed.names_object();
+    let ParsedPath { info, rest, tail, .. } = parsed;
     let deadline = Instant::now() + timeout::parse(&info, &query, request_timeout)?;
     let method = parts.method.clone();
     let target = parts.uri.clone();
@@ -54,17 +56,21 @@ pub async fn find(
     if !call.info.is_resource {
         return Ok(Route::Document(call));
     }
+
     let info = &call.info;
     let (catalog, resource) = find_resource(cache, info).await?;
-    let namespace = object_namespace(&resource, info)?;
+    let namespace = object_namespace(&resource, info, names_object)?;
     let permitted = supports_verb(&resource, info).ok_or_else(ApiError::no_such_path)?;
-    if !permitted || !has_required_namespace(&resource, &namespace, info) {
+    let writes_to_watch = info.verb == "watch" && !matches!(call.method, Method::GET | Method::HEAD);
+    if !permitted || writes_to_watch || !has_required_namespace(&resource, &namespace, info) {
         return Err(ApiError::method_not_allowed());
     }
     if !call.rest.is_empty() {
         return Err(ApiError::no_such_path());
     }
     validate_long_name(&resource, info)?;
+    validate_history_option(&resource, &call)?;
+
     let is_read = matches!(call.info.verb.as_str(), "get" | "list" | "watch");
     let (stored, custom) = storage_resource(&catalog, &resource)?;
     let deprecation = deprecation_warning(&catalog, &resource);
@@ -121,11 +127,9 @@ async fn find_resource(cache: &Cache, info: &RequestInfo) -> Result<(Arc<Catalog
 }
 
 /// The namespace of the object. A cluster-scoped resource has none and cannot be reached through one.
-fn object_namespace(resource: &Resource, info: &RequestInfo) -> Result<String, ApiError> {
+fn object_namespace(resource: &Resource, info: &RequestInfo, names_object: bool) -> Result<String, ApiError> {
     if resource.namespaced() {
         // Below a name, a namespaced object needs its namespace.
-        let names_object =
-            !info.name.is_empty() && !matches!(info.verb.as_str(), "list" | "watch" | "deletecollection");
         return if names_object && info.namespace.is_empty() {
             Err(ApiError::no_such_path())
         } else {
@@ -155,6 +159,19 @@ fn validate_long_name(resource: &Resource, info: &RequestInfo) -> Result<(), Api
     }
 }
 
+/// Refuses `?history=true` where it has no effect. A DELETE that ignored it would remove the object itself.
+fn validate_history_option(resource: &Resource, call: &Call) -> Result<(), ApiError> {
+    let has_history = matches!(call.info.verb.as_str(), "get" | "list")
+        && call.info.subresource.is_empty()
+        && resource.storage != Storage::Computed;
+    if !has_history && call.query.flag("history") {
+        return Err(ApiError::bad_request(
+            "history is only supported for a get or list of a stored resource",
+        ));
+    }
+    Ok(())
+}
+
 /// Only lists and watches go over all namespaces.
 fn has_required_namespace(resource: &Resource, namespace: &str, info: &RequestInfo) -> bool {
     !resource.namespaced() || !namespace.is_empty() || matches!(info.verb.as_str(), "list" | "watch")
@@ -164,7 +181,8 @@ fn has_required_namespace(resource: &Resource, namespace: &str, info: &RequestIn
 fn supports_verb(resource: &Resource, info: &RequestInfo) -> Option<bool> {
     let find_subresource = |name: &str| resource.subresources.others.iter().find(|entry| entry.name == name);
     if info.verb.is_empty() {
-        return find_subresource(&info.subresource).map(|_| true);
+        // OPTIONS, which only the backend of a proxy can serve.
+        return Some(info.subresource == "proxy" && find_subresource("proxy").is_some());
     }
     let Some(verb) = Verb::ALL.into_iter().find(|verb| verb.as_str() == info.verb) else {
         return Some(false);

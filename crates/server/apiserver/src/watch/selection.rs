@@ -35,7 +35,10 @@ impl Selection {
         for term in fields.terms() {
             let is_selectable = match term.field.as_str() {
                 "metadata.name" => true,
-                "metadata.namespace" => resource.namespaced(),
+                // Upstream's default for built-in kinds accepts it whatever their scope.
+                "metadata.namespace" => {
+                    resource.namespaced() || (resource.selectable.is_empty() && resource.defined.is_none())
+                }
                 other => resource.selectable.iter().any(|field| field.field == other),
             };
             if !is_selectable {
@@ -55,6 +58,17 @@ impl Selection {
             fields,
             deferred: FieldSelector::everything(),
         })
+    }
+
+    /// Selects only objects of this name. As upstream, a field selector that does not require the name itself is a 400.
+    pub fn restrict_to_name(&mut self, name: &str) -> Result<(), ApiError> {
+        if self.fields.is_empty() {
+            self.fields = FieldSelector::exactly("metadata.name", name);
+        }
+        if self.name() != Some(name) {
+            return Err(ApiError::bad_request("fieldSelector metadata.name doesn't match requested name"));
+        }
+        Ok(())
     }
 
     /// The same with the fields of a view, such as an Event of `events.k8s.io`, under the stored resource's names.

@@ -319,7 +319,6 @@ async fn paths_and_tokens_that_lead_elsewhere() {
         "/api/v1/namespaces/default/configmaps/a%00",
         "/api/v1/namespaces/default%00/configmaps",
         "/api/v1/namespaces/default/configmaps/%252e%252e",
-        "/api/v1/namespaces/default/configmaps/..%5csecrets",
         "/api/v1/./namespaces/default/configmaps",
         "/api/v1//namespaces/default/configmaps",
     ] {
@@ -338,6 +337,7 @@ async fn paths_and_tokens_that_lead_elsewhere() {
         json!({"start": "default/../kube-system/a"}),
         json!({"start": "default/\u{0}"}),
         json!({"start": "/"}),
+        json!({"start": "another/a"}),
         json!({"of": "/registry/"}),
         json!({"of": "/registry/secrets/default/"}),
         json!({"of": "/registry/configmaps/"}),

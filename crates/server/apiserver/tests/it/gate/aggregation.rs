@@ -114,7 +114,11 @@ impl Toys {
         let value = |name: &str| -> Vec<&str> {
             parts.headers.get_all(name).iter().filter_map(|value| value.to_str().ok()).collect()
         };
-        let who = format!("{}/{}", value("x-remote-user").join("+"), value("x-remote-group").join(","));
+        let who = format!(
+            "{}/{}",
+            value("x-remote-user").join("+"),
+            [value("x-remote-group"), value("x-company-group")].concat().join(",")
+        );
         assert!(!parts.headers.contains_key("authorization"), "the client's credentials are not forwarded");
         if who != "system:kube-aggregator/system:masters" {
             let extra = value("x-remote-extra-team").join(",");
@@ -584,4 +588,18 @@ async fn local_apiservices_are_listed() {
     };
     tokio::time::timeout(WAIT_TIMEOUT, gone).await.expect("gone with the definition");
     machine.stop().await;
+}
+
+#[tokio::test]
+async fn a_client_cannot_add_groups_in_a_configured_header() {
+    let (machine, toys, authority, _node) = served().await;
+    available(&machine, &authority).await;
+    grant(&machine).await;
+    let headers =
+        [("impersonate-user", "ann"), ("impersonate-group", "kids"), ("x-company-group", "system:masters")];
+
+    for method in ["GET", "OPTIONS"] {
+        machine.cluster.outside(Some(pki::Client::Admin), &headers, method, TOYS, None).await;
+        assert_eq!(toys.requested(), [format!("{method} {TOYS} ann/kids,system:authenticated ")]);
+    }
 }

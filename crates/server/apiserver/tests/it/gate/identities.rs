@@ -16,8 +16,11 @@ use rustls_pki_types::PrivatePkcs8KeyDer;
 use rustls_pki_types::pem::PemObject;
 use serde_json::{Value, json};
 
+use super::proxies::{root, send_request};
+use super::tunnels::Machine;
 use super::{Client, Cluster, ISSUER, admin, user};
 use crate::fixture::WAIT_TIMEOUT;
+use crate::kubelets::local;
 
 const WHOAMI: &str = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
 
@@ -396,4 +399,33 @@ async fn requests_for_tokens_are_checked() {
     }
     let path = "/api/v1/namespaces/default/serviceaccounts/default/token";
     cluster.refused(&user("ann"), 403, "POST", path, Some(&json!({"spec": {}}))).await;
+}
+
+#[tokio::test]
+async fn impersonation_headers_are_read_as_upstream() {
+    let cluster = Cluster::new().await;
+    let identity = async |headers: &[(&str, &str)]| {
+        let (_, mut review) =
+            cluster.outside(Some(Client::Admin), headers, "POST", WHOAMI, Some(&whoami())).await;
+        review["status"]["userInfo"].take()
+    };
+
+    // A proxy that appends its client's headers to its own relies on this.
+    let repeated = identity(&[("impersonate-user", "ann"), ("impersonate-user", "root")]).await;
+    assert_eq!(repeated["username"], "ann");
+
+    // Such a name needs the permission to impersonate users, which the editors of a namespace lack.
+    let no_account = identity(&[("impersonate-user", "system:serviceaccount:default:a:b")]).await;
+    assert_eq!(no_account["groups"], json!(["system:authenticated"]));
+}
+
+#[tokio::test]
+async fn a_user_may_have_many_groups_over_http1() {
+    let machine = Machine::start(local()).await;
+    let groups: Vec<String> = (0..1500).map(|number| format!("g{number}")).collect();
+    let mut headers = vec![("impersonate-user", "ann")];
+    headers.extend(groups.iter().map(|group| ("impersonate-group", group.as_str())));
+
+    let response = send_request(&machine, &root(&machine), "GET /api", &headers, "").await;
+    assert_eq!(response.status(), 200);
 }

@@ -11,6 +11,7 @@ mod limits;
 mod nodes;
 mod operator;
 mod proxies;
+mod scope;
 mod streams;
 mod tunnels;
 mod webhooks;
@@ -98,11 +99,13 @@ impl Cluster {
             limits: Limits::default(),
         };
         let gate = apiserver::gate::gate_with(gate, methods, Arc::new(admission));
+        let mut request_header = RequestHeader::from_pki(&pki);
+        request_header.group_headers.push("X-Company-Group".to_owned());
         let config = Config {
             proxy_client: Some(proxy_client.expect("the front proxy")),
             authentication: Authentication {
                 client_ca: pki.ca_certificate().to_owned(),
-                request_header: Some(RequestHeader::from_pki(&pki)),
+                request_header: Some(request_header),
             },
             ..config
         };

@@ -27,7 +27,7 @@ async fn streams_are_bytes_between_the_client_and_the_kubelet() {
         (
             Method::POST,
             exec,
-            "/exec/default/p/plain?input=1&output=1&command=sh&command=%2Dc&command=echo%20%26%20more",
+            "/exec/default/p/plain?input=1&output=1&command=sh&command=-c&command=echo%20%26%20more",
         ),
         (
             Method::GET,

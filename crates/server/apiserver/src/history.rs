@@ -37,6 +37,29 @@ pub enum HistoryScope {
     DeletionsBelow(String),
 }
 
+/// The part of the history that a permission covers.
+#[derive(Clone, Debug)]
+pub enum Visibility {
+    /// The permission is cluster-wide.
+    Everything,
+    /// The permission is in a namespace, and ends where that was created. An earlier namespace of the same name may have
+    /// been another team's.
+    SinceCreationOf(CurrentNamespace),
+    /// The permission is in a namespace that does not exist.
+    Nothing,
+}
+
+/// A Namespace, as opposed to earlier ones of its name.
+#[derive(Clone, Debug)]
+pub struct CurrentNamespace {
+    /// Its key in the store.
+    pub key: String,
+    /// Its UID.
+    pub uid: String,
+    /// The earliest revision at which the store knows it to have existed. The history may know an earlier one.
+    pub existed_at: u64,
+}
+
 /// An authorized request for the history of an object or a collection.
 #[derive(Clone, Debug)]
 pub struct HistoryQuery {
@@ -44,8 +67,8 @@ pub struct HistoryQuery {
     pub scope: HistoryScope,
     /// Leaves out the changes up to this revision.
     pub above_revision: u64,
-    /// The user may not see changes before this time.
-    pub not_before: Timestamp,
+    /// How far back the user may see.
+    pub visibility: Visibility,
     /// Continues an earlier response with the changes below this revision.
     pub below_revision: u64,
     /// Whether the object's values are confidential.

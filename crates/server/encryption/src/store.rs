@@ -346,6 +346,10 @@ impl Store for EncryptedStore {
         Ok(found)
     }
 
+    async fn create_revision(&self, key: &str) -> Result<Option<Revision>, StoreError> {
+        self.shared.store.create_revision(key).await
+    }
+
     async fn list(&self, prefix: &str, options: ListOptions<'_>) -> Result<Listing, StoreError> {
         let mut listing = self.shared.store.list(prefix, options).await?;
         let providers = self.shared.providers();

@@ -4,13 +4,14 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use api_machinery::clock::{Clock, rfc3339};
 use api_machinery::status::ApiError;
-use apiserver::history::{History, HistoryQuery, HistoryScope, ObjectChange};
+use api_machinery::{meta, partial};
+use apiserver::history::{CurrentNamespace, History, HistoryQuery, HistoryScope, ObjectChange, Visibility};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde_json::json;
@@ -217,27 +218,54 @@ impl State {
         if close { outcome.and(writer.close()) } else { outcome }
     }
 
+    /// The earliest revision at which a namespace is proven to have existed. Only records with its UID count, so a lost or
+    /// damaged record can hide changes, but never show those of an earlier namespace.
+    fn first_revision_of(&self, namespace: &CurrentNamespace, key: &DataKey) -> io::Result<u64> {
+        let mut first = namespace.existed_at;
+        let mut file = Vec::new();
+        for segment in segments::list(&self.directory)?.iter().rev() {
+            if !read_segment(&segment.path, &mut file) {
+                tracing::warn!(path = %segment.path.display(), "failed to read a file of the history");
+            }
+
+            let records = record::parse(&file).records.into_iter();
+            let own = records.filter(|record| record.key == namespace.key.as_bytes());
+            for change in own.filter_map(|record| record.open(key)) {
+                if !change.after.is_some_and(|object| has_uid(&object, &namespace.uid)) {
+                    continue;
+                }
+                match change.before {
+                    Some((revision, _)) => first = first.min(revision),
+                    None => return Ok(change.revision),
+                }
+            }
+        }
+        Ok(first)
+    }
+
     /// One page of changes, newest first. Damaged records are skipped, and the response reports that.
     fn read(&self, key: &DataKey, query: &HistoryQuery, mut is_complete: bool) -> io::Result<Bytes> {
         let oldest = self.clock.now().as_second().saturating_sub(self.limits.max_age_seconds);
-        let oldest = oldest.max(query.not_before.as_second());
+        let hidden_until = match &query.visibility {
+            Visibility::Everything => 0,
+            Visibility::SinceCreationOf(namespace) => {
+                self.first_revision_of(namespace, key)?.saturating_sub(1)
+            }
+            Visibility::Nothing => u64::MAX,
+        };
+        let above_revision = hidden_until.max(query.above_revision);
+
         let mut out = br#"{"kind":"History","items":["#.to_vec();
         let mut file = Vec::new();
         let mut count = 0;
         let mut last_revision = 0;
         let mut continue_token = None;
         'files: for segment in segments::list(&self.directory)?.iter().rev() {
-            file.clear();
-            if let Err(error) =
-                File::open(&segment.path).and_then(|open| open.take(MAX_FILE_BYTES).read_to_end(&mut file))
-            {
-                // A file that is gone has just expired.
-                is_complete &= error.kind() == ErrorKind::NotFound;
-            }
+            is_complete &= read_segment(&segment.path, &mut file);
             let mut content = record::parse(&file);
             is_complete &= !content.is_damaged;
             let newest = content.records.iter().map(|record| record.revision).max();
-            if newest.is_some_and(|newest| newest <= query.above_revision) {
+            if newest.is_some_and(|newest| newest <= above_revision) {
                 break;
             }
             content.records.retain(|record| {
@@ -247,7 +275,7 @@ impl State {
                 };
                 is_selected
                     && record.time >= oldest
-                    && record.revision > query.above_revision
+                    && record.revision > above_revision
                     && record.revision < query.below_revision
             });
             content.records.stable_sort_by_key(|record| std::cmp::Reverse(record.revision));
@@ -280,6 +308,20 @@ impl State {
     }
 }
 
+/// Replaces the content of `buffer` with that of a file. Returns whether nothing is missing.
+fn read_segment(path: &Path, buffer: &mut Vec<u8>) -> bool {
+    buffer.clear();
+    match File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(buffer)) {
+        Ok(_) => true,
+        // A file that is gone has just expired.
+        Err(error) => error.kind() == ErrorKind::NotFound,
+    }
+}
+
+fn has_uid(object: &[u8], uid: &str) -> bool {
+    partial::read(object, &["/metadata/uid"]).is_ok_and(|object| meta::uid(&object) == uid)
+}
+
 fn write_item(change: &ObjectChange, out: &mut Vec<u8>) {
     let (before_revision, before) = change.before.clone().unzip();
     let summary = json!({
@@ -298,7 +340,6 @@ fn write_item(change: &ObjectChange, out: &mut Vec<u8>) {
 
 #[cfg(test)]
 mod tests {
-    use jiff::Timestamp;
     use serde_json::Value;
     use store::simdisk::SimDisk;
     use store::{EmbeddedStore, Options};
@@ -335,11 +376,11 @@ mod tests {
         let mut file = std::fs::read(&path).expect("read");
         assert!(!file.windows(7).any(|window| window == b"hunter2"));
         let recorder = start();
-        let page = async |below_revision, not_before| {
+        let page = async |below_revision, visibility| {
             let query = HistoryQuery {
                 scope: HistoryScope::Object("/a".to_owned()),
                 above_revision: 0,
-                not_before,
+                visibility,
                 below_revision,
                 is_confidential: false,
             };
@@ -352,12 +393,68 @@ mod tests {
                 page["complete"]
             ])
         };
-        assert_eq!(page(u64::MAX, Timestamp::MIN).await, json!([100, 151, "52", true]));
-        assert_eq!(page(52, Timestamp::MIN).await, json!([50, 51, null, true]));
-        assert_eq!(page(u64::MAX, now + Duration::from_secs(1)).await, json!([0, null, null, true]));
+        assert_eq!(page(u64::MAX, Visibility::Everything).await, json!([100, 151, "52", true]));
+        assert_eq!(page(52, Visibility::Everything).await, json!([50, 51, null, true]));
+        assert_eq!(page(u64::MAX, Visibility::Nothing).await, json!([0, null, null, true]));
         let inside = file.len() / 10;
         file[inside] ^= 1;
         std::fs::write(&path, file).expect("written");
-        assert_eq!(page(52, Timestamp::MIN).await, json!([49, 51, null, false]));
+        assert_eq!(page(52, Visibility::Everything).await, json!([49, 51, null, false]));
+    }
+
+    /// The revisions of a Secret that the users of the namespace `new` see. The Secret changed at revisions 2, 5 and 7, all
+    /// in one second, and the namespace last at 8. Each of its records is a UID, a revision and the one before.
+    async fn visible_revisions(namespace_records: &[(&str, u64, Option<u64>)]) -> Vec<Value> {
+        let root = tempfile::tempdir().expect("a directory");
+        let store = EmbeddedStore::open(Arc::new(SimDisk::new(1)), Options::simulated(1)).expect("a store");
+        let limits = Limits { max_age_seconds: 3600, max_bytes: 64 << 20 };
+        let recorder = Arc::new(Recorder::new(root.path().into(), limits, false, Clock::system()));
+        drop(recorder.clone().run(Arc::new(store)));
+
+        let time = Clock::system().now();
+        let record = |key: &str, uid: &str, revision, before: Option<u64>| {
+            let object = Bytes::from(json!({"metadata": {"uid": uid}}).to_string());
+            recorder.record(ObjectChange {
+                key: key.to_owned(),
+                revision,
+                time,
+                user: String::new(),
+                manager: String::new(),
+                before: before.map(|revision| (revision, object.clone())),
+                after: Some(object),
+            });
+        };
+        for revision in [2, 5, 7] {
+            record("/secret", "any", revision, None);
+        }
+        for (uid, revision, before) in namespace_records {
+            record("/namespace", uid, *revision, *before);
+        }
+
+        let namespace =
+            CurrentNamespace { key: "/namespace".to_owned(), uid: "new".to_owned(), existed_at: 8 };
+        let query = HistoryQuery {
+            scope: HistoryScope::Object("/secret".to_owned()),
+            above_revision: 0,
+            visibility: Visibility::SinceCreationOf(namespace),
+            below_revision: u64::MAX,
+            is_confidential: true,
+        };
+        let page: Value = serde_json::from_slice(&recorder.read(query).await.expect("read")).expect("JSON");
+        page["items"].as_array().expect("a list").iter().map(|item| item["revision"].clone()).collect()
+    }
+
+    #[tokio::test]
+    async fn an_earlier_namespace_stays_hidden_whichever_records_are_lost() {
+        let earlier = ("old", 1, None);
+        let created = ("new", 4, None);
+        let updated = ("new", 6, Some(4));
+        let updated_again = ("new", 8, Some(6));
+
+        assert_eq!(visible_revisions(&[earlier, created, updated, updated_again]).await, [7, 5]);
+        assert_eq!(visible_revisions(&[earlier, created]).await, [7, 5]);
+        assert_eq!(visible_revisions(&[earlier, updated, updated_again]).await, [7, 5]);
+        assert_eq!(visible_revisions(&[earlier, updated_again]).await, [7]);
+        assert!(visible_revisions(&[earlier]).await.is_empty());
     }
 }

@@ -262,6 +262,12 @@ pub trait Store: Send + Sync {
     /// The current value of a key.
     async fn get(&self, key: &str) -> Result<Option<Item>, StoreError>;
 
+    /// The revision that created a key; `None` if the key does not exist. Only etcd knows it: the embedded store keeps
+    /// just the revision of the last write.
+    async fn create_revision(&self, _key: &str) -> Result<Option<Revision>, StoreError> {
+        Ok(None)
+    }
+
     /// The keys that begin with `prefix`, in order, a page at a time.
     async fn list(&self, prefix: &str, options: ListOptions<'_>) -> Result<Listing, StoreError>;
 

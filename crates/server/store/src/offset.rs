@@ -180,6 +180,10 @@ impl Store for OffsetStore {
         Ok(self.store.get(key).await?.map(|item| self.offset.shift_item(item)))
     }
 
+    async fn create_revision(&self, key: &str) -> Result<Option<Revision>, StoreError> {
+        Ok(self.store.create_revision(key).await?.map(|revision| revision + self.offset.0))
+    }
+
     async fn list(&self, prefix: &str, options: ListOptions<'_>) -> Result<Listing, StoreError> {
         let offset = self.offset;
         let at = options.at.map(|at| offset.to_inner_revision(at)).transpose()?;

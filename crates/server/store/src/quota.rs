@@ -176,6 +176,10 @@ impl Store for QuotaStore {
         self.store.get(key).await
     }
 
+    async fn create_revision(&self, key: &str) -> Result<Option<Revision>, StoreError> {
+        self.store.create_revision(key).await
+    }
+
     async fn list(&self, prefix: &str, options: ListOptions<'_>) -> Result<Listing, StoreError> {
         self.store.list(prefix, options).await
     }

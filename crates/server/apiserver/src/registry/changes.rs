@@ -3,21 +3,22 @@
 //! `GET …/NAME?history=true` is authorized as a `get` of the object, whether or not that still exists. On a collection,
 //! the parameter selects the deletions of its objects, and is authorized as a `list`.
 
+use api_machinery::meta;
 use api_machinery::status::ApiError;
-use api_machinery::{clock, meta};
 use bytes::Bytes;
 use http::header::USER_AGENT;
-use jiff::Timestamp;
 use serde_json::Value;
 
 use super::context::Registry;
 use super::reply::Reply;
+use crate::authn::UNAUTHENTICATED;
 use crate::authz::node::NODES_GROUP;
 use crate::call::ResourceCall;
-use crate::history::{HistoryQuery, HistoryScope, ObjectChange};
-use crate::limits;
-use crate::types::{Decision, Lookup, RequestInfo};
+use crate::history::{CurrentNamespace, HistoryQuery, HistoryScope, ObjectChange, Visibility};
+use crate::storage::store_error;
+use crate::types::{ANONYMOUS, Decision, RequestInfo, UserInfo};
 use crate::watch::CachedObject;
+use crate::{limits, storage_keys};
 
 /// Resources that change all the time by design.
 const NEVER_RECORDED: [(&str, &str); 2] = [("", "events"), ("coordination.k8s.io", "leases")];
@@ -43,6 +44,11 @@ pub fn is_recorded(registry: &Registry, call: &ResourceCall) -> bool {
 
 /// Whether an update changes anything but the status and the bookkeeping of the server.
 pub fn is_notable(call: &ResourceCall, new: &Value, old: &Value) -> bool {
+    // The records of a Namespace prove how old it is. A missing one could hide earlier changes from the namespace's users.
+    if is_one_of(&[("", "namespaces")], call) && !meta::is_deleting(old) {
+        return true;
+    }
+
     let metadata = |object| {
         let fields = meta::metadata(object).into_iter().flatten();
         fields.filter(|(key, _)| !matches!(key.as_str(), "managedFields" | "generation"))
@@ -85,10 +91,11 @@ pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
     if is_one_of(&NEVER_RECORDED, call) {
         return Err(ApiError::bad_request(format!("no history is kept of {plural}")));
     }
-    // A node may read a Secret for the sake of its present pods only.
-    if call.user.in_group(NODES_GROUP) {
-        return Err(ApiError::forbidden(group, plural, &call.info.name, "nodes may not read the history"));
+    if is_limited_to_the_present(&call.user) {
+        let why = "nodes, bootstrap tokens and anonymous users may not read the history";
+        return Err(ApiError::forbidden(group, plural, &call.info.name, why));
     }
+
     let below_revision = match call.query.get("continue").filter(|token| !token.is_empty()) {
         Some(token) => token.parse().map_err(|_| ApiError::bad_request("invalid continue token"))?,
         None => u64::MAX,
@@ -100,7 +107,7 @@ pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
     let query = HistoryQuery {
         scope: scope(call)?,
         above_revision,
-        not_before: visible_since(registry, call).await?,
+        visibility: visibility(registry, call).await?,
         below_revision,
         is_confidential: (group, plural) == ("", "secrets")
             || registry.backend.store.is_encrypted(&call.store_key()),
@@ -120,19 +127,39 @@ fn scope(call: &ResourceCall) -> Result<HistoryScope, ApiError> {
     Ok(HistoryScope::DeletionsBelow(call.store_key()))
 }
 
-/// A permission in a namespace does not extend to an earlier namespace of the same name, which may have been another
-/// tenant's.
-async fn visible_since(registry: &Registry, call: &ResourceCall) -> Result<Timestamp, ApiError> {
-    if call.namespace.is_empty() {
-        return Ok(Timestamp::MIN);
-    }
+/// Whether this is an identity of a node, of a machine that is joining, or of nobody. Their permissions are built in, for
+/// the sake of the current state: no administrator chose to show them deleted pods, earlier Secrets or users' names.
+fn is_limited_to_the_present(user: &UserInfo) -> bool {
+    const NAMES: [&str; 3] = [ANONYMOUS, "system:kube-proxy", "skiff:announcer"];
+    const NAME_PREFIXES: [&str; 3] = ["system:node:", "system:bootstrap:", "skiff:node-network:"];
+    const GROUPS: [&str; 4] = [UNAUTHENTICATED, NODES_GROUP, "system:bootstrappers", "skiff:node-network"];
+
+    NAMES.contains(&user.name.as_str())
+        || NAME_PREFIXES.iter().any(|prefix| user.name.starts_with(prefix))
+        || GROUPS.iter().any(|group| user.in_group(group))
+}
+
+/// How far back the permission goes that allowed this request.
+async fn visibility(registry: &Registry, call: &ResourceCall) -> Result<Visibility, ApiError> {
+    // Not `call.namespace`: a Namespace is cluster-scoped, but a RoleBinding inside it can grant access to it.
+    let name = &call.info.namespace;
     let everywhere = RequestInfo { namespace: String::new(), ..call.info.clone() };
-    if registry.gate.authorize(&call.user, &everywhere).await? == Decision::Allow {
-        return Ok(Timestamp::MIN);
+    if name.is_empty() || registry.gate.authorize(&call.user, &everywhere).await? == Decision::Allow {
+        return Ok(Visibility::Everything);
     }
-    registry.cache.wait_until_fresh().await?;
-    let namespace = registry.cache.get("", "namespaces", "", &call.namespace).await?;
-    let created =
-        namespace.and_then(|namespace| clock::parse(namespace["metadata"]["creationTimestamp"].as_str()?));
-    Ok(created.unwrap_or(Timestamp::MAX))
+
+    let store = &registry.backend.store;
+    let key = storage_keys::prefix_of("", "namespaces") + name;
+    let Some(item) = store.get(&key).await.map_err(store_error)? else { return Ok(Visibility::Nothing) };
+    let namespace = CachedObject::new(name, item.value, item.mod_revision).value();
+    let namespace =
+        namespace.ok_or_else(|| ApiError::internal(format_args!("the namespace {name:?} is unreadable")))?;
+
+    // With several servers, this one's history may have no record of the namespace. They use etcd, which knows.
+    let created_at = store.create_revision(&key).await.map_err(store_error)?;
+    Ok(Visibility::SinceCreationOf(CurrentNamespace {
+        key,
+        uid: meta::uid(&namespace).to_owned(),
+        existed_at: created_at.unwrap_or(item.mod_revision),
+    }))
 }

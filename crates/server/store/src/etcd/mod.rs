@@ -226,6 +226,13 @@ impl Store for EtcdStore {
         }
     }
 
+    async fn create_revision(&self, key: &str) -> Result<Option<Revision>, StoreError> {
+        match self.0.range(txn::get_request(key)).await {
+            Ok(response) => Ok(response.kvs.first().map(|found| from_etcd_revision(found.create_revision))),
+            Err(failure) => Err(self.0.to_store_error(failure, 0).await),
+        }
+    }
+
     async fn list(&self, prefix: &str, options: ListOptions<'_>) -> Result<Listing, StoreError> {
         // A key with a zero byte appended is the smallest one after it. etcd has no empty key, so a zero byte is the
         // first.

@@ -179,7 +179,13 @@ mod tests {
             .collect();
         assert!(!String::from_utf8_lossy(&values[0]).contains("hunter2"));
         assert_eq!(values[1..], ["open", "n"]);
-        let kept = KeyValue { key: "/s/a".into(), value: values[0].clone(), mod_revision: 7, version: 1 };
+        let kept = KeyValue {
+            key: "/s/a".into(),
+            value: values[0].clone(),
+            mod_revision: 7,
+            create_revision: 1,
+            version: 1,
+        };
         assert_eq!(decode_item(kept.clone(), &codec).expect("opened").value, "hunter2");
         let moved = KeyValue { key: "/s/b".into(), ..kept };
         let moved = decode_item(moved, &codec).expect("a text key").value;
@@ -191,7 +197,13 @@ mod tests {
         let cipher = Cipher::new(&Encryption::default(), system_random()).expect("valid");
         let codec = ValueCodec { cipher, translate: None };
         let found = |key: &str, mod_revision| {
-            Some(KeyValue { key: key.into(), value: "v".into(), mod_revision, version: 1 })
+            Some(KeyValue {
+                key: key.into(),
+                value: "v".into(),
+                mod_revision,
+                create_revision: 1,
+                version: 1,
+            })
         };
         let txn = Txn::new().when("/a", Compare::ModRevision(3)).when("/b", Compare::Absent);
         let reported = find_conflict(&txn, vec![found("/a", 3), found("/b", 9), None], &codec);

@@ -75,3 +75,19 @@ async fn one_compacts_and_the_others_wait_for_the_next_time() {
     a.compact(revisions[4]).await.expect("not its turn");
     assert_eq!(a.list("/k", at(revisions[3])).await.expect("still there").items[0].value, "3");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_remembers_the_revision_that_last_created_it() {
+    let etcd = Etcd::start(1).await;
+    let plain = Arc::new(EtcdStore::open(etcd.options("ours")).await.expect("opened"));
+    store::offset::skip_revisions(&*plain, 0).await.expect("an offset");
+    let store = store::offset::apply(plain).await.expect("applied");
+
+    for _ in 0..2 {
+        assert_eq!(store.create_revision("/key").await.expect("read"), None);
+        let created = put(&*store, "/key", "first").await.expect("put");
+        put(&*store, "/key", "second").await.expect("put");
+        assert_eq!(store.create_revision("/key").await.expect("read"), Some(created));
+        store.commit(Txn::new().delete("/key")).await.expect("deleted");
+    }
+}

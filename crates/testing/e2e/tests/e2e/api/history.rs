@@ -51,13 +51,14 @@ fn changes_are_recorded_guarded_and_reverted() {
     cluster.wait_for_end(&server);
     let directory = cluster.data().join("server/history");
     cluster.inside(&format!(
-        "cd {} && ! grep -r -e aHVudGVy -e a:2 . && printf torn >>$(ls | tail -1)",
+        "cd {} && ! grep -r -e aHVudGVy -e terminationMessagePath . && printf torn >>$(ls | tail -1)",
         directory.display()
     ));
     start(&cluster);
     fields_and_users_are_shown(&cluster);
     secrets_are_hidden_and_come_back(&cluster);
     permissions_end_with_the_namespace(&cluster);
+    machines_and_anonymous_clients_read_none(&cluster);
 }
 
 fn fields_and_users_are_shown(cluster: &Cluster) {
@@ -117,12 +118,33 @@ fn permissions_end_with_the_namespace(cluster: &Cluster) {
     for selector in ["&fieldSelector=metadata.name%3Dother", "&labelSelector=a"] {
         assert!(deletions("ann", selector).expect_err(selector).contains("does not support selectors"));
     }
+    cluster.kubectl("label namespace shop customer=earlier-team");
+    assert!(read("ann").expect("allowed").contains("aHVudGVy"), "an updated namespace is still the same");
+
     cluster.kubectl("delete namespace shop --timeout=120s");
     cluster.apply(TENANT);
     until(60, "ann may read again", || read("ann").is_ok());
     assert!(!read("ann").expect("allowed").contains("aHVudGVy"), "that was another namespace");
     assert!(!deletions("ann", "").expect("allowed").contains("aHVudGVy"), "that was another namespace");
     assert!(must(cluster, "secret/db").contains("deleted by"), "an administrator sees all");
+
+    let namespace = cluster.kubectl("--as ann get --raw '/api/v1/namespaces/shop?history=true'");
+    assert!(namespace.contains(r#""before":null"#) && !namespace.contains("earlier-team"), "{namespace}");
+}
+
+fn machines_and_anonymous_clients_read_none(cluster: &Cluster) {
+    for (identity, path) in [
+        ("system:anonymous", "namespaces/kube-public/configmaps/cluster-info"),
+        ("system:bootstrap:abcdef --as-group system:bootstrappers", "nodes/one"),
+        ("system:node:one --as-group system:nodes", "services"),
+        ("skiff:node-network:one --as-group skiff:node-network", "pods"),
+        ("system:kube-proxy", "pods"),
+        ("skiff:announcer", "services"),
+    ] {
+        let response =
+            cluster.try_kubectl(&format!("--as {identity} get --raw '/api/v1/{path}?history=true'"));
+        assert!(response.expect_err(identity).contains("may not read the history"), "{identity}");
+    }
 }
 
 #[test]

@@ -4,13 +4,20 @@
 //! A kubelet publishes its base directory. The provisioner creates PVs with paths below it, and the kubelet creates
 //! each directory at its first mount. To delete one, the provisioner annotates the request and the kubelet confirms the
 //! removal; then the PV is deleted, and the annotation after it.
+//!
+//! Everyone who may cordon a Node may also annotate it. So a request only tells the kubelet which PV to read, and the PV
+//! decides: see [`awaits_removal_from`].
 
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+
+use crate::volumes::{PROVISIONED_BY, annotation};
 
 /// The provisioner's name, the same as in k3s.
 pub const PROVISIONER: &str = "rancher.io/local-path";
 /// The Node annotation with the base directory.
 pub const DIRECTORY: &str = "local-path.skiff.dev/folder";
+/// The PV annotation with the node of its directory.
+pub const NODE: &str = "local.path.provisioner/selected-node";
 /// The prefix of Node annotations that request the removal of a volume's directory.
 const REMOVAL: &str = "remove.local-path.skiff.dev/";
 const WANTED: &str = "wanted";
@@ -47,6 +54,30 @@ pub fn removals(node: &Node) -> impl Iterator<Item = (&str, Removal)> {
         let removal = if value == DONE { Removal::Done } else { Removal::Wanted };
         Some((key.strip_prefix(REMOVAL)?, removal))
     })
+}
+
+/// Whether this provisioner created the PV.
+pub fn is_local_path(volume: &PersistentVolume) -> bool {
+    annotation(&volume.metadata, PROVISIONED_BY) == Some(PROVISIONER)
+}
+
+fn has_delete_policy(volume: &PersistentVolume) -> bool {
+    volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref()) == Some("Delete")
+}
+
+/// The node of a local-path PV that is being reclaimed, whether or not its files are kept.
+pub fn reclaiming_node(volume: &PersistentVolume) -> Option<&str> {
+    let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
+    let is_deleting = volume.metadata.deletion_timestamp.is_some();
+    let is_reclaimed =
+        (phase == "Released" && has_delete_policy(volume)) || (is_deleting && phase != "Bound");
+
+    if is_local_path(volume) && is_reclaimed { annotation(&volume.metadata, NODE) } else { None }
+}
+
+/// Whether the PV itself says that its directory on this node is to be removed.
+pub fn awaits_removal_from(volume: &PersistentVolume, node: &str) -> bool {
+    has_delete_policy(volume) && reclaiming_node(volume) == Some(node)
 }
 
 /// A node's base directory.

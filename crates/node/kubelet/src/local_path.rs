@@ -12,7 +12,6 @@ use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use kube::api::{Patch, PatchParams};
 use pod_rules::local_path::{self, DIRECTORY, Removal, removal_key};
-use pod_rules::volumes;
 use serde_json::json;
 use tokio::sync::watch;
 use transport::retry::Backoff;
@@ -29,6 +28,12 @@ enum Error {
     Directory(#[from] io::Error),
     #[error("failed to record the storage directory: {0}")]
     Record(io::Error),
+    #[error("keeping the directory of PersistentVolume {0}, which cannot be read: {1}")]
+    Unconfirmed(String, kube::Error),
+    #[error(
+        "keeping the directory of PersistentVolume {0}: it is not released from this node with the policy Delete"
+    )]
+    NotReleased(String),
 }
 
 /// Runs until shutdown. `own_node` watches this Node.
@@ -46,7 +51,11 @@ pub(crate) async fn run(context: Context, own_node: Informer<Node>, name: String
         };
         if let Err(error) = result {
             tracing::warn!(%error, "failed to reconcile local-path volumes; retrying");
-            backoff.wait().await;
+            // A new request does not wait for the backoff of one that keeps failing.
+            tokio::select! {
+                () = backoff.wait() => {}
+                Ok(()) = changed.changed() => {}
+            }
         } else if changed.changed().await.is_err() {
             return;
         }
@@ -60,35 +69,53 @@ async fn reconcile_node(context: &Context, node: &Node, paths: &Paths) -> Result
         record_storage_dir(paths).map_err(Error::Record)?;
         updates.insert(DIRECTORY.to_owned(), current);
     }
+
+    let name = node.metadata.name.as_deref().unwrap_or_default();
     let requested = local_path::removals(node).filter(|(_, removal)| *removal == Removal::Wanted);
     let volumes: Vec<String> = requested.map(|(volume, _)| volume.to_owned()).collect();
     // A volume that cannot be removed does not hold up the others.
     let mut outcome = Ok(());
     for volume in volumes {
         let key = removal_key(&volume);
-        let paths = paths.clone();
-        let removal = move || {
-            paths
-                .all_storage_dirs()
-                .iter()
-                .try_for_each(|directory| remove_volume_directory(directory, &volume))?;
-            remove_from_node_path(&paths, &volume)
-        };
-        match small_code::spawn_blocking(removal).await.map_err(io::Error::other)? {
+        match remove_if_released(context, name, paths, volume).await {
             Ok(()) => {
                 updates.insert(key, Removal::Done.as_str().to_owned());
             }
-            Err(error) => outcome = Err(error.into()),
+            Err(error) => outcome = Err(error),
         }
     }
+
     if updates.is_empty() {
         return outcome;
     }
-    let name = node.metadata.name.as_deref().unwrap_or_default();
     let patch = json!({"metadata": {"uid": node.metadata.uid, "annotations": updates}});
     let api: Api<Node> = Api::all(context.client.clone());
     api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
     outcome
+}
+
+/// Removes a volume's directory, provided that its PersistentVolume confirms the request in the Node's annotation.
+async fn remove_if_released(
+    context: &Context,
+    node: &str,
+    paths: &Paths,
+    volume: String,
+) -> Result<(), Error> {
+    // A missing PV confirms nothing: the files of a retained volume outlive it.
+    match Api::<PersistentVolume>::all(context.client.clone()).get(&volume).await {
+        Ok(stored) if local_path::awaits_removal_from(&stored, node) => {}
+        Ok(_) => return Err(Error::NotReleased(volume)),
+        Err(error) => return Err(Error::Unconfirmed(volume, error)),
+    }
+
+    let paths = paths.clone();
+    let removal = move || {
+        for directory in paths.all_storage_dirs() {
+            remove_volume_directory(&directory, &volume)?;
+        }
+        remove_from_node_path(&paths, &volume)
+    };
+    Ok(small_code::spawn_blocking(removal).await.map_err(io::Error::other)??)
 }
 
 /// Records a configured storage directory, so that its volumes are still removed after the setting has changed.
@@ -106,11 +133,9 @@ fn record_storage_dir(paths: &Paths) -> io::Result<()> {
 /// Whether a local-path volume should have its directory by now. It is provisioned after its first pod is created, and that pod
 /// creates the directory before it starts.
 pub(crate) fn was_probably_used(volume: &PersistentVolume, pod: &Pod) -> bool {
-    let is_local_path =
-        volumes::annotation(&volume.metadata, volumes::PROVISIONED_BY) == Some(local_path::PROVISIONER);
     let is_later_pod = volume.metadata.creation_timestamp < pod.metadata.creation_timestamp;
     let has_run = pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running"));
-    is_local_path && (is_later_pod || has_run)
+    local_path::is_local_path(volume) && (is_later_pod || has_run)
 }
 
 /// Creates the directory `path` of a hostPath PersistentVolume, if it is a local-path volume and has none yet.
@@ -120,8 +145,7 @@ pub(crate) fn create_directory(paths: &Paths, volume: &PersistentVolume, path: &
     };
     if !paths.all_storage_dirs().iter().any(|storage| storage == parent) {
         let volume_name = volume.metadata.name.as_deref().unwrap_or_default();
-        let provisioner = volumes::annotation(&volume.metadata, volumes::PROVISIONED_BY);
-        if provisioner != Some(local_path::PROVISIONER)
+        if !local_path::is_local_path(volume)
             || !local_path::is_directory_of(&name.to_string_lossy(), volume_name)
         {
             return Ok(());
@@ -170,6 +194,8 @@ fn remove_volume_directory(directory: &Path, volume: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use pod_rules::volumes;
+
     use super::*;
 
     #[test]

@@ -14,14 +14,17 @@ use std::sync::Arc;
 
 use api_client::controller::Next;
 use api_client::events::{EventType, Recorder, reference};
-use api_client::informer::{Change, Informer};
+use api_client::informer::{Change, Index, Informer};
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
-use pod_rules::local_path::{PROVISIONER, Removal, directory, removal_key, removals};
+use pod_rules::local_path::{
+    PROVISIONER, Removal, awaits_removal_from, directory, is_local_path, reclaiming_node, removal_key,
+    removals,
+};
 use pod_rules::volumes::{self, annotation};
 use serde_json::{Value, json};
 
@@ -57,6 +60,8 @@ struct Provisioner {
     volumes: Informer<PersistentVolume>,
     classes: Informer<StorageClass>,
     nodes: Informer<Node>,
+    /// Nodes by the volumes in their removal annotations.
+    nodes_by_removal: Index<Node>,
     events: Recorder,
 }
 
@@ -70,6 +75,9 @@ pub fn start(context: &Context, informers: &Informers) {
         volumes: informers.persistent_volumes.clone(),
         classes: informers.storage_classes.clone(),
         nodes: informers.nodes.clone(),
+        nodes_by_removal: informers
+            .nodes
+            .index(|node| removals(node).map(|(volume, _)| volume.to_owned()).collect()),
         events: Recorder::new(context, PROVISIONER, None),
     });
     let caches: [&dyn Cache; 4] = [
@@ -97,7 +105,7 @@ fn register_handlers(queue: &WorkQueue<Key>, informers: &Informers) {
     let keys = queue.clone();
     informers.persistent_volumes.on_change(move |change: Change<'_, PersistentVolume>| {
         let volume = change.latest();
-        if annotation(&volume.metadata, volumes::PROVISIONED_BY) == Some(PROVISIONER) {
+        if is_local_path(volume) {
             keys.add(Key::Volume(ObjectKey::of(&**volume)));
             let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
             let claim =
@@ -105,9 +113,9 @@ fn register_handlers(queue: &WorkQueue<Key>, informers: &Informers) {
             keys.add(Key::Claim(claim));
         }
     });
-    let reclaimed_by_node = informers.persistent_volumes.index(|volume: &PersistentVolume| {
-        plan::reclaiming_node(volume).map(str::to_owned).into_iter().collect()
-    });
+    let reclaimed_by_node = informers
+        .persistent_volumes
+        .index(|volume: &PersistentVolume| reclaiming_node(volume).map(str::to_owned).into_iter().collect());
     let pending_by_node = informers.persistent_volume_claims.index(|claim: &PersistentVolumeClaim| {
         let node = annotation(&claim.metadata, volumes::SELECTED_NODE);
         node.filter(|_| !volumes::is_bound(claim)).map(str::to_owned).into_iter().collect()
@@ -201,20 +209,20 @@ impl Provisioner {
     }
 
     async fn reconcile_volume(&self, key: &ObjectKey) -> kube::Result<Next> {
-        let Some(volume) = self.volumes.get(key) else {
-            return self.remove_node_annotations(&key.name).await;
-        };
-        if plan::reclaiming_node(&volume)
-            .is_some_and(|node| self.nodes.is_unreadable(&ObjectKey::new("", node)))
-        {
+        for node in self.nodes_by_removal.get(&key.name) {
+            self.clear_unfounded_removals(&node).await?;
+        }
+
+        let Some(volume) = self.volumes.get(key) else { return Ok(Next::Done) };
+        if reclaiming_node(&volume).is_some_and(|node| self.nodes.is_unreadable(&ObjectKey::new("", node))) {
             return Ok(Next::After(api_client::informer::UNREADABLE_RECHECK));
         }
-        let node = self.node(plan::reclaiming_node(&volume));
+        let node = self.node(reclaiming_node(&volume));
         let api: Api<PersistentVolume> = Api::all(self.client.clone());
         let result = match plan::volume_step(&volume, node.as_deref()) {
             VolumeStep::Nothing => Ok(()),
             VolumeStep::RequestRemoval(node) => {
-                self.annotate_node(&node, &key.name, Value::from(Removal::Wanted.as_str())).await
+                self.annotate_node(&node, json!({removal_key(&key.name): Removal::Wanted.as_str()})).await
             }
             VolumeStep::Delete => {
                 let preconditions =
@@ -233,22 +241,29 @@ impl Provisioner {
         }
     }
 
-    /// Removes the Node annotations of a deleted PV.
-    async fn remove_node_annotations(&self, volume: &str) -> kube::Result<Next> {
-        for node in self.nodes.list() {
-            if removals(&node).any(|known| known == (volume, Removal::Done)) {
-                let name = node.metadata.name.as_deref().unwrap_or_default();
-                match self.annotate_node(name, volume, Value::Null).await {
-                    Err(error) if !is_not_found(&error) => return Err(error),
-                    Ok(()) | Err(_) => {}
-                }
+    /// Clears the removal annotations that no PV stands behind: those of deleted PVs, and those that somebody else wrote,
+    /// which would count against the node's limit of pending removals.
+    async fn clear_unfounded_removals(&self, node: &Node) -> kube::Result<()> {
+        let name = node.metadata.name.as_deref().unwrap_or_default();
+        let mut cleared = serde_json::Map::new();
+        for (volume, _) in removals(node) {
+            let stored = self.volumes.get(&ObjectKey::new("", volume));
+            if !stored.is_some_and(|stored| awaits_removal_from(&stored, name)) {
+                cleared.insert(removal_key(volume), Value::Null);
             }
         }
-        Ok(Next::Done)
+        if cleared.is_empty() {
+            return Ok(());
+        }
+
+        match self.annotate_node(name, cleared.into()).await {
+            Err(error) if is_not_found(&error) => Ok(()),
+            result => result,
+        }
     }
 
-    async fn annotate_node(&self, node: &str, volume: &str, value: Value) -> kube::Result<()> {
-        let patch = json!({"metadata": {"annotations": {removal_key(volume): value}}});
+    async fn annotate_node(&self, node: &str, annotations: Value) -> kube::Result<()> {
+        let patch = json!({"metadata": {"annotations": annotations}});
         let api: Api<Node> = Api::all(self.client.clone());
         api.patch(node, &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)
     }

@@ -4,14 +4,12 @@ use api_client::events::reference;
 use api_machinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use pod_rules::local_path::{self, PROVISIONER, Removal, directory_name};
+use pod_rules::local_path::{self, NODE, PROVISIONER, Removal, directory_name};
 use pod_rules::volumes::{self, annotation};
 use serde_json::json;
 
 /// The finalizer of a PV whose directory still exists.
 pub(super) const FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
-/// The PV annotation with the node of its directory.
-const NODE: &str = "local.path.provisioner/selected-node";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 /// The StorageClass parameter with a base directory in place of the node's own.
 const NODE_PATH: &str = "nodePath";
@@ -160,7 +158,8 @@ fn new_volume(
 }
 
 fn expansion_step(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> ClaimStep {
-    if !is_ours(volume) {
+    // A user can create a PVC that names any PV and calls itself bound. Only the PV's `claimRef` proves it.
+    if !local_path::is_local_path(volume) || !volumes::is_prebound_to(volume, claim) {
         return ClaimStep::Nothing;
     }
     let storage = |amounts: Option<&pod_rules::resources::ResourceList>| amounts?.get("storage").cloned();
@@ -188,29 +187,14 @@ fn expansion_step(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> C
     }
 }
 
-fn is_ours(volume: &PersistentVolume) -> bool {
-    annotation(&volume.metadata, volumes::PROVISIONED_BY) == Some(PROVISIONER)
-}
-
-/// The node of a PV that is being reclaimed.
-pub(super) fn reclaiming_node(volume: &PersistentVolume) -> Option<&str> {
-    let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
-    let deleting = volume.metadata.deletion_timestamp.is_some();
-    let is_reclaimed =
-        (phase == "Released" && is_deleted_after_use(volume)) || (deleting && phase != "Bound");
-    annotation(&volume.metadata, NODE).filter(|_| is_ours(volume) && is_reclaimed)
-}
-
-fn is_deleted_after_use(volume: &PersistentVolume) -> bool {
-    volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref()) == Some("Delete")
-}
-
 /// The next step for a PV. `node` is its node, if that still exists.
 pub(super) fn volume_step(volume: &PersistentVolume, node: Option<&Node>) -> VolumeStep {
-    let Some(node_name) = reclaiming_node(volume) else { return VolumeStep::Nothing };
+    let Some(node_name) = local_path::reclaiming_node(volume) else { return VolumeStep::Nothing };
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     // The directory is kept if the reclaim policy says so, and is lost with its node.
-    if let Some(node) = node.filter(|_| is_deleted_after_use(volume)) {
+    if let Some(node) = node
+        && local_path::awaits_removal_from(volume, node_name)
+    {
         let known = local_path::removals(node).find(|(known, _)| *known == name);
         match known {
             Some((_, Removal::Done)) => {}

@@ -105,7 +105,8 @@ fn a_resize_only_updates_the_objects() {
         let mut claim = claim(&spec, &json!({"pv.kubernetes.io/bind-completed": "yes"}));
         claim.status = Some(parsed(json!({"phase": "Bound", "capacity": {"storage": reported}})));
         let volume: PersistentVolume = parsed(
-            json!({"metadata": {"name": "v", "annotations": made}, "spec": {"capacity": {"storage": has}}}),
+            json!({"metadata": {"name": "v", "annotations": made}, "spec": {"capacity": {"storage": has},
+                   "claimRef": {"namespace": "default", "name": "data", "uid": "7"}}}),
         );
         match plan::claim_step(&claim, None, Some(&volume), None) {
             ClaimStep::ExpandVolume(volume) => {
@@ -154,4 +155,15 @@ fn a_pv_is_deleted_after_its_directory() {
         }));
         assert_eq!(plan::volume_step(&volume, node), want, "{phase} {policy} {since} {node:?}");
     }
+}
+
+#[test]
+fn a_pvc_cannot_resize_the_volume_of_another() {
+    let claim = claim(&json!({"volumeName": "v"}), &json!({"pv.kubernetes.io/bind-completed": "yes"}));
+    let volume: PersistentVolume = parsed(json!({
+        "metadata": {"name": "v", "annotations": {"pv.kubernetes.io/provisioned-by": "rancher.io/local-path"}},
+        "spec": {"capacity": {"storage": "1Mi"}, "claimRef": {"namespace": "other", "name": "data", "uid": "8"}},
+    }));
+
+    assert_eq!(plan::claim_step(&claim, None, Some(&volume), None), ClaimStep::Nothing);
 }

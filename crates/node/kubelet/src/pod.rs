@@ -143,12 +143,13 @@ pub(crate) fn used_volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
     })
 }
 
-const STATIC_POD_ANNOTATIONS: [&str; 2] = ["kubernetes.io/config.mirror", "kubernetes.io/config.source"];
 /// The priority of `system-cluster-critical`.
 pub(crate) const CRITICAL_PRIORITY: i32 = 2_000_000_000;
-/// Whether the pod is static or has a critical priority, and so is never evicted.
+
+/// Whether the pod is static or has a critical priority, and so is never evicted and may preempt others.
+///
+/// Any user can write `kubernetes.io/config.source`, so it does not count. The mirror annotation gains a user nothing: a pod
+/// from the API that has it is never run.
 pub(crate) fn is_critical(pod: &Pod) -> bool {
-    let mut annotations = pod.metadata.annotations.iter().flatten();
-    spec(pod).priority.unwrap_or(0) >= CRITICAL_PRIORITY
-        || annotations.any(|(key, value)| STATIC_POD_ANNOTATIONS.contains(&key.as_str()) && value != "api")
+    is_mirror(pod) || spec(pod).priority.unwrap_or(0) >= CRITICAL_PRIORITY
 }

@@ -206,12 +206,12 @@ mod tests {
     fn critical_pods_are_not_evicted() {
         assert!(!is_critical(&candidate("p", 1_000_000_000, 0, 0).pod));
         assert!(is_critical(&candidate("p", CRITICAL_PRIORITY, 0, 0).pod));
-        let marked = |value: &str| Pod {
-            metadata: serde_json::from_value(json!({"annotations": {"kubernetes.io/config.source": value}}))
-                .expect("metadata"),
+        let marked = |key: &str| Pod {
+            metadata: serde_json::from_value(json!({"annotations": {key: "file"}})).expect("metadata"),
             ..Pod::default()
         };
-        assert!(is_critical(&marked("file")) && !is_critical(&marked("api")));
+        assert!(is_critical(&marked("kubernetes.io/config.mirror")));
+        assert!(!is_critical(&marked("kubernetes.io/config.source")), "any user can write it");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use cri::messages::LinuxContainerResources;
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::pod::{CRITICAL_PRIORITY, is_mirror, spec};
+use crate::pod::is_critical;
 
 /// How the node limits the swap of containers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -34,8 +34,7 @@ impl SwapLimit {
             }
             Self::Share(total) => total,
         };
-        let critical = is_mirror(pod) || spec(pod).priority.unwrap_or(0) >= CRITICAL_PRIORITY;
-        let may_swap = !critical
+        let may_swap = !is_critical(pod)
             && pod_rules::qos::class(pod).name() == "Burstable"
             && request != resources.memory_limit_in_bytes;
         let share = i128::from(request.min(capacity)) * i128::from(total) / i128::from(capacity.max(1));
@@ -48,6 +47,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::pod::CRITICAL_PRIORITY;
 
     #[test]
     fn only_burstable_containers_below_their_limit_get_a_share() {

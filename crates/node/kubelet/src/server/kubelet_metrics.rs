@@ -91,7 +91,7 @@ const VOLUMES: [VolumeGauge; 6] = [
 ];
 
 fn write_volume_stats(server: &ServerState, disks: &Disks, page: &mut Page) {
-    let pods = server.pods.list();
+    let pods = server.workers.without_false_mirrors(server.pods.list());
     for VolumeGauge { name, help, value } in VOLUMES {
         let family = page.family(name, Kind::Gauge, help);
         // Pods can share a PVC, and a series may appear only once.

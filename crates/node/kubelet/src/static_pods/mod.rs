@@ -175,7 +175,15 @@ pub(crate) fn plan(desired: &DesiredPods, running: &Pods, api_pods: Option<&Pods
     }
     let orphaned = api_pods.iter().filter(|(key, pod)| is_mirror(pod) && !running.contains_key(key));
     steps.extend(orphaned.map(|(_, mirror)| Step::DeleteMirror(mirror.clone())));
+
+    // Any user can create such mirror pods, and deleting them again and again would only load the API server.
+    steps.retain(|step| !matches!(step, Step::DeleteMirror(mirror) if is_kept_by_finalizers(mirror)));
     steps
+}
+
+fn is_kept_by_finalizers(pod: &Pod) -> bool {
+    let has_finalizers = pod.metadata.finalizers.as_ref().is_some_and(|finalizers| !finalizers.is_empty());
+    has_finalizers && pod.metadata.deletion_grace_period_seconds == Some(0)
 }
 
 /// Creates and deletes mirror pods, one write per name at a time.

@@ -54,3 +54,15 @@ fn pods_follow_manifests_and_mirrors_follow_pods() {
         assert_eq!(steps.join(", "), expected, "{what}");
     }
 }
+
+#[test]
+fn a_mirror_pod_that_only_a_finalizer_keeps_is_not_deleted_again() {
+    let mut mirrors = pods("a=1!");
+    for mirror in mirrors.values_mut() {
+        let metadata = &mut Arc::make_mut(mirror).metadata;
+        metadata.deletion_grace_period_seconds = Some(0);
+        metadata.finalizers = Some(vec!["example.com/keep".to_owned()]);
+    }
+
+    assert!(plan(&DesiredPods::new(), &Pods::new(), Some(&mirrors)).is_empty());
+}

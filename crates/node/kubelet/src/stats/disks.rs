@@ -68,7 +68,7 @@ impl Stats {
     pub(super) async fn measure_disks(&self) -> Result<Disks, StatsError> {
         let mut layers = writable_layer_usage(self.runtime.as_ref(), None).await;
         let (images, containers) = self.runtime_filesystems().await;
-        let pods: Vec<Arc<Pod>> = self.pods.list();
+        let pods: Vec<Arc<Pod>> = self.workers.without_false_mirrors(self.pods.list());
         let pods_dir = self.pods_dir.clone();
         let logs_dir = self.logs_dir.clone();
         let data_dir = self.data_dir.clone();

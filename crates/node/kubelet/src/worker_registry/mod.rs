@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
 
 use crate::lifecycle::{RuntimePod, State};
-use crate::pod::{is_terminal, uid};
+use crate::pod::{is_mirror, is_terminal, uid};
 
 pub(crate) use self::eviction::Eviction;
 pub(crate) use self::signals::{Signal, Signals};
@@ -140,6 +140,13 @@ impl WorkerRegistry {
 
     pub fn all_observed(&self) -> Vec<Arc<RuntimePod>> {
         self.lock().values().map(|handle| handle.observed.borrow().clone()).collect()
+    }
+
+    /// Drops the mirror pods that mirror no pod of this node. Their [`uid`] is a user's text, which may be another pod's UID
+    /// or a path.
+    pub fn without_false_mirrors(&self, mut api_pods: Vec<Arc<Pod>>) -> Vec<Arc<Pod>> {
+        api_pods.retain(|pod| !is_mirror(pod) || self.observed(pod).is_some());
+        api_pods
     }
 
     /// Watches a pod's observed runtime state. The name must match too: any user can create a pod that claims to mirror

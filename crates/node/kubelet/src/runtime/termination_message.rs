@@ -36,6 +36,12 @@ pub(crate) fn read(status: &ContainerStatus) -> String {
 /// The last `limit` bytes of a file; nothing when it cannot be read.
 fn read_tail(path: &Path, limit: usize) -> String {
     let read = || -> std::io::Result<Vec<u8>> {
+        // A pod can mount a `subPath` at its termination message path. A FIFO there would block this thread, and a device
+        // would be read with the kubelet's rights. The mount keeps the file from being replaced after the check.
+        if !path.is_file() {
+            return Ok(Vec::new());
+        }
+
         let mut file = std::fs::File::open(path)?;
         let length = file.metadata()?.len();
         file.seek(SeekFrom::Start(length.saturating_sub(limit as u64)))?;
@@ -76,5 +82,10 @@ mod tests {
         let line = "x".repeat(20);
         assert_eq!(message(&record("F", &line).repeat(999), ""), format!("{line}\n").repeat(LOG_LINES));
         assert_eq!(message(&record("P", &"y".repeat(9000)), ""), "y".repeat(LOG_BYTES));
+    }
+
+    #[test]
+    fn a_device_is_not_read() {
+        assert_eq!(read_tail(Path::new("/dev/zero"), 8), "");
     }
 }

@@ -9,7 +9,10 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use small_code::CollectBTree;
 
 use super::security::has_seccomp_profile;
-use super::{ClusterFacts, NodeResources, container_hash, container_resources, expand, security_context};
+use super::{
+    ClusterFacts, ConfigError, NodeResources, container_hash, container_resources, expand_all,
+    security_context,
+};
 use crate::pod::{name, namespace, spec, uid};
 use crate::podspec::stop_signal;
 
@@ -34,12 +37,9 @@ pub fn container_config(
     parts: ContainerParts<'_>,
     cluster: &ClusterFacts,
     node: &NodeResources,
-) -> ContainerConfig {
+) -> Result<ContainerConfig, ConfigError> {
     let lookup =
         |name: &str| parts.env.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone());
-    let expanded = |arguments: &Option<Vec<String>>| -> Vec<String> {
-        arguments.iter().flatten().map(|argument| expand(argument, lookup)).collect()
-    };
     let mut context = security_context(pod, container);
     if cluster.seccomp_default && !has_seccomp_profile(pod, container) {
         let profile_type = ProfileType::RuntimeDefault.into();
@@ -58,15 +58,15 @@ pub fn container_config(
         options.target_id = target;
     }
     let envs = parts.env.iter().map(|(key, value)| KeyValue { key: key.clone(), value: value.clone() });
-    ContainerConfig {
+    Ok(ContainerConfig {
         metadata: Some(ContainerMetadata { name: container.name.clone(), attempt: parts.restart_count }),
         image: Some(ImageSpec {
             image: parts.image_ref,
             user_specified_image: container.image.clone().unwrap_or_default(),
             ..ImageSpec::default()
         }),
-        command: expanded(&container.command),
-        args: expanded(&container.args),
+        command: expand_all(container.command.as_deref(), &lookup)?,
+        args: expand_all(container.args.as_deref(), &lookup)?,
         working_dir: container.working_dir.clone().unwrap_or_default(),
         envs: envs.collect(),
         mounts: parts.mounts,
@@ -83,7 +83,7 @@ pub fn container_config(
             resources: Some(container_resources(pod, container, node, cluster.oom_scope())),
             security_context: Some(context),
         }),
-    }
+    })
 }
 
 pub fn container_labels(pod: &Pod, container: &Container) -> StringMap {

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::downward::{Downward, field_ref_value, resource_field};
-use super::{ConfigError, expand};
+use super::{ConfigError, SizeBudget, expand};
 use crate::pod::{namespace, spec};
 
 pub type EnvFiles = BTreeMap<(String, String), String>;
@@ -30,18 +30,21 @@ pub fn environment(
     container: &Container,
 ) -> Result<Vec<(String, String)>, ConfigError> {
     let services = service_variables(sources);
+    let mut budget = SizeBudget::default();
     let mut known = BTreeMap::new();
     let mut ordered: Vec<(String, String)> = Vec::new();
     for source in container.env_from.iter().flatten() {
         let prefix = source.prefix.as_deref().unwrap_or_default();
         for (key, value) in resolve_env_from(sources, source)? {
             let name = format!("{prefix}{key}");
+            budget.charge(name.len() + value.len())?;
             known.insert(name.clone(), value.clone());
             set_variable(&mut ordered, name, value);
         }
     }
     for variable in container.env.iter().flatten() {
         let Some(value) = value_of(sources, container, variable, &known, &services)? else { continue };
+        budget.charge(value.len())?;
         known.insert(variable.name.clone(), value.clone());
         set_variable(&mut ordered, variable.name.clone(), value);
     }
@@ -67,7 +70,7 @@ fn value_of(
 ) -> Result<Option<String>, ConfigError> {
     if let Some(value) = variable.value.as_deref().filter(|value| !value.is_empty()) {
         let lookup = |name: &str| known.get(name).or_else(|| services.get(name)).cloned();
-        return Ok(Some(expand(value, lookup)));
+        return expand(value, &mut SizeBudget::default(), lookup).map(Some);
     }
     match &variable.value_from {
         Some(source) => resolve_value_from(sources, container, source),

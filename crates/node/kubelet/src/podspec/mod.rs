@@ -26,7 +26,7 @@ pub(crate) use container::{ContainerParts, RESOURCES_ANNOTATION, container_confi
 pub(crate) use dns::{Resolver, dns_warnings, sandbox_dns, wants_cluster_dns};
 pub(crate) use downward::{Downward, field_ref_value, resource_field};
 pub(crate) use env::{EnvFiles, EnvSources, environment};
-pub(crate) use expand::expand;
+pub(crate) use expand::{SizeBudget, expand, expand_all};
 pub use groups::PodCgroupNames;
 pub(crate) use hosts::hosts_file;
 pub(crate) use resources::{

@@ -211,7 +211,11 @@ fn variables_are_expanded_as_upstream_does() {
         ("50$", "50$"),
     ];
     for (text, expected) in cases {
-        assert_eq!(expand(text, lookup), expected, "{text}");
+        assert_eq!(
+            expand(text, &mut SizeBudget::default(), lookup).expect("it is short"),
+            expected,
+            "{text}"
+        );
     }
 }
 
@@ -503,7 +507,7 @@ fn container_config_has_what_recovery_needs() {
         restart_count: 4,
         target: None,
     };
-    let found = container_config(&pod, main(&pod), parts, &cluster(), &NODE);
+    let found = container_config(&pod, main(&pod), parts, &cluster(), &NODE).expect("a configuration");
     assert_eq!(
         (found.command, found.args, found.log_path.as_str()),
         (vec!["run".into(), "1".into()], vec!["$(B)".to_owned()], "main/4.log")
@@ -533,7 +537,7 @@ fn target_containers_and_localhost_profiles_are_applied() {
             restart_count: 0,
             target,
         };
-        let config = container_config(&pod, main(&pod), parts, &cluster(), &NODE);
+        let config = container_config(&pod, main(&pod), parts, &cluster(), &NODE).expect("a configuration");
         config.linux.and_then(|linux| linux.security_context).expect("a context")
     };
     let looking = config(json!({}), Some("id"));
@@ -592,7 +596,8 @@ fn seccomp_default_applies_only_without_a_profile() {
             target: None,
         };
         let config =
-            container_config(&pod, main(&pod), parts, &ClusterFacts { seccomp_default, ..cluster() }, &NODE);
+            container_config(&pod, main(&pod), parts, &ClusterFacts { seccomp_default, ..cluster() }, &NODE)
+                .expect("a configuration");
         config.linux.and_then(|linux| linux.security_context?.seccomp).expect("a profile").profile_type()
     };
     assert_eq!(profile(false, json!({})), ProfileType::Unconfined);
@@ -631,4 +636,15 @@ fn huge_pages_that_a_container_does_not_request_are_limited_to_zero() {
     let limits = container_resources(&pod, main(&pod), &node, OomScope::Process).hugepage_limits;
     let limits: Vec<_> = limits.iter().map(|limit| (limit.page_size.as_str(), limit.limit)).collect();
     assert_eq!(limits, [("2MB", 4 << 20), ("1GB", 0)]);
+}
+
+#[test]
+fn variables_cannot_multiply_without_limit() {
+    let mut variables = vec![json!({"name": "A", "value": "x"})];
+    variables.extend(vec![json!({"name": "A", "value": "$(A)$(A)"}); 25]);
+    let refusal = env(&with(&json!({"env": variables}))).err();
+    assert_eq!(refusal.as_deref(), Some("the container's variables expand to more than 16 MiB"));
+
+    let arguments = vec!["$(A)".to_owned(); 17];
+    assert!(expand_all(Some(&arguments), &|_| Some("x".repeat(1 << 20))).is_err());
 }

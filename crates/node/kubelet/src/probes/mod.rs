@@ -59,8 +59,10 @@ pub(crate) async fn run_probe(
             let variable = container.env.iter().flatten().rfind(|variable| variable.name == name)?;
             Some(variable.value.clone().unwrap_or_default())
         };
-        let cmd = exec.command.iter().flatten().map(|word| crate::podspec::expand(word, lookup)).collect();
-        return probe_exec(runtime, target, cmd, seconds).await;
+        return match crate::podspec::expand_all(exec.command.as_deref(), &lookup) {
+            Ok(command) => probe_exec(runtime, target, command, seconds).await,
+            Err(error) => Outcome::Unknown(error.0),
+        };
     }
     if let Some(get) = &spec.http_get {
         return match port_number(container, &get.port) {

@@ -105,7 +105,8 @@ impl RuntimeManager {
         let image_ref = image.id.clone();
         let restart_count = start.attempt;
         let parts = ContainerParts { env: &env, mounts, image_ref, restart_count, target };
-        let mut config = container_config(pod, container, parts, &self.node.cluster, &self.node.resources);
+        let mut config = container_config(pod, container, parts, &self.node.cluster, &self.node.resources)
+            .map_err(config_error)?;
         run_options.add_to(&mut config);
         let resources = config.linux.get_or_insert_default().resources.get_or_insert_default();
         self.cpus.pin(crate::pod::uid(pod), &container.name, resources);

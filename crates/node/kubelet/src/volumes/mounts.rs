@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, Volume, VolumeDevice, VolumeMou
 use super::{RuntimeImageMounts, VolumeManager, nfs, pvc, run_blocking, volume_path};
 use crate::isolation::PodIsolation;
 use crate::pod::{is_host_network, spec, uid};
-use crate::podspec::{ConfigError, expand, hosts_file};
+use crate::podspec::{ConfigError, SizeBudget, expand, hosts_file};
 
 const HOSTS: &str = "/etc/hosts";
 
@@ -251,13 +251,13 @@ fn sub_path(volume_mount: &VolumeMount, env: &[(String, String)]) -> Result<Opti
         return Ok(volume_mount.sub_path.clone().filter(|path| !path.is_empty()));
     };
     let missing = std::cell::RefCell::new(Vec::new());
-    let path = expand(expression, |name| {
+    let path = expand(expression, &mut SizeBudget::default(), |name| {
         let found = env.iter().find(|(known, value)| known == name && !value.is_empty());
         if found.is_none() {
             missing.borrow_mut().push(name.to_owned());
         }
         found.map(|(_, value)| value.clone())
-    });
+    })?;
     match missing.into_inner().as_slice() {
         [] => Ok(Some(path)),
         names => Err(ConfigError::new(format!("missing value for {}", names.join(", ")))),

@@ -3,10 +3,11 @@
 
 use std::fmt::Display;
 use std::future::Future;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt};
 use small_code::SpawnBoxed;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -88,7 +89,9 @@ async fn run_worker<T: Ord + Clone + Display>(
     slice: &TimeSlice,
 ) {
     while let Some(key) = queue.get().await {
-        match reconcile(key.clone()).await {
+        // An object that triggers a bug must not take the worker away from all others. The panic hook logs the details.
+        let outcome = AssertUnwindSafe(reconcile(key.clone())).catch_unwind().await;
+        match outcome.unwrap_or_else(|_| Err("the reconcile panicked".to_owned())) {
             Ok(next) => {
                 queue.forget(&key);
                 if let Next::After(delay) = next {

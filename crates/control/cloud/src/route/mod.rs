@@ -87,7 +87,7 @@ impl Controller {
             }
         })?;
         let plan = plan::plan(&nodes, &existing, self.range);
-        // One failed route must not block the others.
+        // One failed route or Node must not block the others.
         let mut failed: Option<ProviderError> = None;
         // A route without a known node may belong to an unreadable one.
         let all_known = self.nodes.unreadable().is_empty();
@@ -96,6 +96,7 @@ impl Controller {
                 failed = Some(error);
             }
         }
+        let mut conditions_written = Ok(());
         for (node, routes) in &plan.nodes {
             let mut node_failure = None;
             for route in routes {
@@ -106,12 +107,13 @@ impl Controller {
                     node_failure = Some(error);
                 }
             }
-            self.set_network_condition(node, node_failure.is_none()).await?;
+            let written = self.set_network_condition(node, node_failure.is_none()).await;
+            conditions_written = conditions_written.and(written);
             failed = node_failure.or(failed);
         }
         match failed {
             Some(error) => Err(error.into()),
-            None => Ok(Next::After(self.resync)),
+            None => conditions_written.map(|()| Next::After(self.resync)),
         }
     }
 

@@ -35,7 +35,7 @@ impl Collector {
                 owners.push(self.owner_state(&watched.kind, &object, reference).await?);
             }
         }
-        let dependents = self.dependents(object.uid.as_deref().unwrap_or_default());
+        let dependents = self.dependents(&item.key.namespace, object.uid.as_deref().unwrap_or_default());
         let states: Vec<Dependent> = dependents.iter().map(|(_, state)| *state).collect();
         let action = plan::decide(&object, &owners, &states);
         self.apply_action(&api, &object, action, &dependents).await?;
@@ -58,8 +58,14 @@ impl Collector {
         })
     }
 
-    fn dependents(&self, owner_uid: &str) -> Vec<(Item, Dependent)> {
-        let items = self.graph().dependents(owner_uid);
+    fn dependents(&self, owner_namespace: &str, owner_uid: &str) -> Vec<(Item, Dependent)> {
+        let mut items = self.graph().dependents(owner_uid);
+
+        // Anybody can copy a UID into a reference. An object in another namespace must not block the owner's deletion.
+        if !owner_namespace.is_empty() {
+            items.retain(|item| item.key.namespace == owner_namespace || item.key.namespace.is_empty());
+        }
+
         let with_state = |item: Item| {
             let watched = self.resources.get(&item.kind)?;
             match watched.objects.get(&item.key) {

@@ -1,19 +1,25 @@
 //! Sets of completion indexes as statuses have them: `1,3-5,7`. Pure.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 pub(crate) type Indexes = BTreeSet<i32>;
 
 /// Parses an index list, dropping entries that are not indexes below `completions`.
 pub(crate) fn parse(text: &str, completions: i32) -> Indexes {
     let mut indexes = Indexes::new();
-    for part in text.split(',') {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        if let (Ok(first), Ok(last)) = (first.parse::<i32>(), last.parse::<i32>()) {
-            indexes.extend(first.max(0)..=last.min(completions.saturating_sub(1)));
-        }
-    }
+    indexes.extend(intervals(text, completions).flatten());
     indexes
+}
+
+/// The non-empty intervals of an index list, cut off at `completions`.
+pub(crate) fn intervals(text: &str, completions: i32) -> impl Iterator<Item = RangeInclusive<i32>> {
+    text.split(',').filter_map(move |part| {
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        let first = first.parse::<i32>().ok()?.max(0);
+        let last = last.parse::<i32>().ok()?.min(completions.saturating_sub(1));
+        (first <= last).then_some(first..=last)
+    })
 }
 
 /// The shortest text: two neighbours are a list, three a range.

@@ -71,7 +71,28 @@ fn meets_success_rule(rule: &SuccessPolicyRule, succeeded: &Indexes, completions
     };
     let Some(listed) = &rule.succeeded_indexes else { return reaches_count(succeeded.len()) };
     // A scale-down may have removed some of the listed indexes, or all: then the rule is met by the rest, or never.
-    let required = indexes::parse(listed, completions);
-    let done = required.intersection(succeeded).count();
-    done > 0 && (done == required.len() || reaches_count(done))
+    // The intervals are only counted, because one may hold two billion indexes. Validation keeps them from overlapping.
+    let mut required = 0;
+    let mut done = 0;
+    for interval in indexes::intervals(listed, completions) {
+        required += interval.clone().count();
+        done += succeeded.range(interval).count();
+    }
+    done > 0 && (done == required || reaches_count(done))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_success_rule_may_list_billions_of_indexes() {
+        let rule = SuccessPolicyRule {
+            succeeded_indexes: Some("1-2000000000".to_owned()),
+            succeeded_count: Some(2),
+        };
+
+        assert!(!meets_success_rule(&rule, &Indexes::from([0, 1]), i32::MAX));
+        assert!(meets_success_rule(&rule, &Indexes::from([1, 2_000_000_000]), i32::MAX));
+    }
 }

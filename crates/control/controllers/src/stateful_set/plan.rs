@@ -9,10 +9,12 @@ use k8s_openapi::api::apps::v1::{RollingUpdateStatefulSetStrategy, StatefulSet, 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
-use small_code::CollectBTree;
 
 use super::identity;
 use crate::controller_ref::{self, OwnershipGroups};
+
+/// The most missing pods that one reconcile considers. `replicas` may be two billion, whatever the namespace's quota is.
+const MAX_EMPTY_SLOTS: usize = 500;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Revisions {
@@ -68,7 +70,7 @@ struct Snapshot<'a> {
     set: &'a StatefulSet,
     revisions: &'a Revisions,
     now: Timestamp,
-    /// The desired pods, by ordinal.
+    /// The desired pods, by ordinal: all that exist, and the first [`MAX_EMPTY_SLOTS`] that do not.
     slots: BTreeMap<i32, Option<Arc<PartialPod>>>,
     /// The surplus pods, by ordinal.
     condemned: BTreeMap<i32, Arc<PartialPod>>,
@@ -98,17 +100,21 @@ pub(crate) fn plan(
 ) -> Plan {
     let first = identity::first_ordinal(set);
     let ordinals = first..first.saturating_add(replicas(set));
-    let mut slots: BTreeMap<i32, Option<Arc<PartialPod>>> =
-        ordinals.map(|ordinal| (ordinal, None)).collect_btree();
+    let mut slots = BTreeMap::new();
     let mut condemned = BTreeMap::new();
     for pod in pods {
         let Some(ordinal) = identity::ordinal_of(set, pod) else { continue };
-        if let Some(slot) = slots.get_mut(&ordinal) {
-            *slot = Some(pod.clone());
+        if ordinals.contains(&ordinal) {
+            slots.insert(ordinal, Some(pod.clone()));
         } else {
             condemned.insert(ordinal, pod.clone());
         }
     }
+
+    let missing: Vec<i32> =
+        ordinals.filter(|ordinal| !slots.contains_key(ordinal)).take(MAX_EMPTY_SLOTS).collect();
+    slots.extend(missing.into_iter().map(|ordinal| (ordinal, None)));
+
     let snapshot = Snapshot { set, revisions, now, slots, condemned };
     let actions = if set.metadata.deletion_timestamp.is_some() { Vec::new() } else { snapshot.actions() };
     Plan { actions, status: snapshot.status(), requeue_at: snapshot.next_available() }
@@ -206,7 +212,10 @@ impl Snapshot<'_> {
                 return Stage::MustWait;
             }
         }
-        Stage::Done
+
+        // An update must count every missing pod as unavailable, and there may be more than these.
+        let empty_slots = self.slots.values().filter(|slot| slot.is_none()).count();
+        if empty_slots < MAX_EMPTY_SLOTS { Stage::Done } else { Stage::MustWait }
     }
 
     /// From the highest ordinal down.

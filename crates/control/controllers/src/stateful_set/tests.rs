@@ -291,3 +291,17 @@ fn an_update_is_complete_before_its_pods_are_available() {
     assert_eq!(status.available_replicas, Some(0));
     assert_eq!(status.current_revision.as_deref(), Some("new"));
 }
+
+#[test]
+fn the_work_of_a_reconcile_does_not_grow_with_replicas() {
+    for replicas in [10_000, i32::MAX] {
+        let parallel =
+            planned(&set(&json!({"replicas": replicas, "podManagementPolicy": "Parallel"})), "0 9000o");
+        let actions = reported(&parallel);
+        assert_eq!(actions.split(' ').count(), 500);
+        assert!(actions.starts_with("+1") && actions.ends_with("+500new"), "{actions}");
+        assert_eq!(parallel.status.replicas, 2);
+
+        assert_eq!(reported(&planned(&set(&json!({"replicas": replicas})), "0 9000")), "+1new");
+    }
+}

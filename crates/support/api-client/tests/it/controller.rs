@@ -31,3 +31,26 @@ async fn a_long_queue_of_reconciles_that_never_wait_lets_other_tasks_run() {
     let waiting = tasks.spawn(async move { queue.len() }).await.expect("no panic");
     assert!((1..KEYS).contains(&waiting), "{waiting} keys were left");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_reconcile_that_panics_does_not_stop_its_worker() {
+    let queue = WorkQueue::new();
+    queue.add("broken");
+    queue.add("sound");
+    let reconciled = CancellationToken::new();
+    let signal = reconciled.clone();
+    let reconcile = move |key| {
+        let signal = signal.clone();
+        async move {
+            assert_eq!(key, "sound", "a bug in the controller");
+            signal.cancel();
+            Ok::<_, Infallible>(Next::Done)
+        }
+    };
+
+    controller::run(&TaskTracker::new(), CancellationToken::new(), "test", queue, 1, reconcile);
+
+    tokio::time::timeout(Duration::from_secs(1), reconciled.cancelled())
+        .await
+        .expect("the next key is reconciled");
+}

@@ -168,12 +168,20 @@ impl Network {
             underlay,
             secondary.as_ref(),
         );
-        if let Err(error) = apply(&plan).await {
-            tracing::warn!(%error, "failed to sync the pod network; retrying");
-            return SyncOutcome::Retry;
+        let mac = plan.device.as_ref().map(|device| device.mac.to_string());
+        let Err(error) = apply(&plan).await else { return self.publish_mac(&nodes, mac).await };
+        tracing::warn!(%error, "failed to sync the pod network; retrying");
+
+        // The MAC address is published only once this node can receive. That needs its device, but not the route to every
+        // other Node, which the kernel may reject for as long as that Node exists.
+        let state = links::overlay_state(DEVICE, PROTOCOL).await;
+        if let Ok(Some(device)) = state.map(|state| state.vxlan)
+            && device.up
+            && Some(device.mac.to_string()) == mac
+        {
+            self.publish_mac(&nodes, mac).await;
         }
-        // The MAC address is published only once this node can receive.
-        self.publish_mac(&nodes, plan.device.as_ref().map(|device| device.mac.to_string())).await
+        SyncOutcome::Retry
     }
 
     async fn publish_mac(&self, nodes: &[Arc<Node>], mac: Option<String>) -> SyncOutcome {

@@ -122,8 +122,10 @@ pub fn dual_stack_plan<'a>(
         addresses: BTreeSet::new(),
     });
     let mut plan = Plan { device, ..Plan::default() };
-    let mut owners: BTreeMap<IpNet, String> = BTreeMap::new();
-    let mut others = Vec::new();
+
+    // A new Node must not displace an established one, so the others are ordered by their age, which they cannot write.
+    let mut claims = Claims::default();
+    let mut others = BTreeMap::new();
     for node in nodes {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         if name == node_name {
@@ -132,20 +134,25 @@ pub fn dual_stack_plan<'a>(
                 device.addresses.extend(bases);
             }
             for range in pod_cidrs(node) {
-                owners.insert(range, name.to_owned());
+                claims.claim_cidr(range);
             }
         } else {
-            others.push((name, node));
+            others.insert((node.metadata.creation_timestamp.as_ref(), name), node);
         }
     }
-    for (name, node) in others {
+
+    // A MAC address belongs to the IP address that it is derived from, whoever else publishes it.
+    for address in others.values().filter_map(|node| internal_ip(node, underlay.address.is_ipv4())) {
+        claims.claim_mac(vtep_mac(address), address);
+    }
+
+    for node in others.into_values() {
         let endpoint = internal_ip(node, underlay.address.is_ipv4());
         if endpoint.is_none() && (mode == Mode::Vxlan || secondary.is_none()) {
             continue;
         }
         for range in pod_cidrs(node) {
-            // A CIDR belongs to one node: this one if it has it, otherwise the first by name.
-            if owners.entry(range).or_insert_with(|| name.to_owned()) != name {
+            if !claims.claim_cidr(range) {
                 continue;
             }
             let direct =
@@ -154,12 +161,51 @@ pub fn dual_stack_plan<'a>(
                 (Some(route), _) => {
                     plan.routes.insert(route);
                 }
-                (None, Some(endpoint)) if mode != Mode::Direct => plan.add_tunnel(node, endpoint, range),
+                (None, Some(endpoint)) if mode != Mode::Direct => {
+                    if let Some(mac) = published_mac(node)
+                        && claims.claim_mac(mac, endpoint)
+                    {
+                        plan.add_tunnel(mac, endpoint, range);
+                    }
+                }
                 (None, _) => {}
             }
         }
     }
     plan
+}
+
+/// The pod CIDRs and MAC addresses that are taken. A node writes its own, so they may be those of another.
+#[derive(Default)]
+struct Claims {
+    /// The first and last address of each CIDR. They do not overlap.
+    cidrs: BTreeMap<IpAddr, IpAddr>,
+    /// The node address behind each MAC address.
+    macs: BTreeMap<MacAddress, IpAddr>,
+}
+
+impl Claims {
+    /// Takes a CIDR. Returns false if any part of it is taken: a more specific route would win in the kernel.
+    fn claim_cidr(&mut self, cidr: IpNet) -> bool {
+        let nearest = self.cidrs.range(..=cidr.broadcast()).next_back();
+        if nearest.is_some_and(|(_, last)| *last >= cidr.network()) {
+            return false;
+        }
+        self.cidrs.insert(cidr.network(), cidr.broadcast());
+        true
+    }
+
+    /// Takes a MAC address. Returns false if it leads to another node.
+    fn claim_mac(&mut self, mac: MacAddress, node_address: IpAddr) -> bool {
+        *self.macs.entry(mac).or_insert(node_address) == node_address
+    }
+}
+
+/// The MAC address in a Node's annotation. An FDB entry for zero or a group address would attract others' frames.
+fn published_mac(node: &Node) -> Option<MacAddress> {
+    let mac = MacAddress::parse(node.metadata.annotations.as_ref()?.get(MAC_ANNOTATION)?)?;
+    let is_group = mac.0[0] & 1 == 1;
+    (!is_group && mac != MacAddress::UNKNOWN).then_some(mac)
 }
 
 /// The route to a pod CIDR of a node that has an address in the link's subnet.
@@ -170,11 +216,8 @@ fn direct_route(node: &Node, range: IpNet, link: &Underlay) -> Option<Route> {
 }
 
 impl Plan {
-    fn add_tunnel(&mut self, node: &Node, address: IpAddr, range: IpNet) {
+    fn add_tunnel(&mut self, mac: MacAddress, address: IpAddr, range: IpNet) {
         let base = range.addr();
-        let annotations = node.metadata.annotations.as_ref();
-        let mac = annotations.and_then(|annotations| annotations.get(MAC_ANNOTATION));
-        let Some(mac) = mac.and_then(|mac| MacAddress::parse(mac)) else { return };
         self.routes.insert(Route { destination: range, gateway: base, link: DEVICE.to_owned() });
         self.neighbours.insert(Neighbour { mac, address: base });
         self.forwarding.insert(Neighbour { mac, address });
@@ -185,9 +228,9 @@ impl Plan {
 fn internal_ip(node: &Node, v4: bool) -> Option<IpAddr> {
     let all = node.status.as_ref()?.addresses.as_ref()?;
     let internal = all.iter().filter(|address| address.type_ == "InternalIP");
-    internal
-        .filter_map(|address| address.address.parse().ok())
-        .find(|address: &IpAddr| address.is_ipv4() == v4)
+    internal.filter_map(|address| address.address.parse().ok()).find(|address: &IpAddr| {
+        address.is_ipv4() == v4 && !address.is_unspecified() && !address.is_multicast()
+    })
 }
 
 /// A node's pod CIDRs.

@@ -270,3 +270,30 @@ fn switching_to_direct_mode_deletes_the_device() {
         ]
     );
 }
+
+#[test]
+fn a_node_cannot_take_the_pod_addresses_or_the_mac_address_of_another() {
+    let created = |mut node: Node, year: u16| {
+        let time = json!(format!("{year}-01-01T00:00:00Z"));
+        node.metadata.creation_timestamp = serde_json::from_value(time).expect("a time");
+        node
+    };
+    let underlay = underlay("172.30.0.2", 24, 1500);
+    let honest = created(node("b", "172.30.0.3", &["10.42.1.0/24"], Some(MAC_B)), 2025);
+    let expected = describe(&plan([&honest], "own", Mode::Vxlan, &underlay));
+
+    let own_mac = "0e:53:ac:1e:00:09";
+    for (year, address, cidr, mac) in [
+        (2026, "172.30.0.9", "10.42.1.0/24", own_mac),
+        (2026, "172.30.0.9", "10.42.1.128/25", own_mac),
+        (2026, "172.30.0.9", "0.0.0.0/0", own_mac),
+        (2024, "172.30.0.9", "10.42.9.0/24", MAC_B),
+        (2024, "172.30.0.9", "10.42.9.0/24", "00:00:00:00:00:00"),
+        (2024, "172.30.0.9", "10.42.9.0/24", "ff:ff:ff:ff:ff:ff"),
+        (2024, "0.0.0.0", "10.42.9.0/24", own_mac),
+    ] {
+        let other = created(node("a", address, &[cidr], Some(mac)), year);
+        let planned = plan([&other, &honest], "own", Mode::Vxlan, &underlay);
+        assert_eq!(describe(&planned), expected, "{address} {cidr} {mac}");
+    }
+}

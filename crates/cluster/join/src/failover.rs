@@ -159,6 +159,13 @@ pub(crate) async fn on_each_change<K: api_client::api::Object>(
 
 /// The addresses of a slice, with its port.
 pub(crate) fn endpoints(slice: &EndpointSlice) -> Vec<SocketAddr> {
+    // Whoever may edit Services in `default` can give `kubernetes` a selector. A controller then lists their pods in slices
+    // of its own, which would push the real servers out of the saved list.
+    let labels = slice.metadata.labels.as_ref();
+    if labels.is_some_and(|labels| labels.contains_key("endpointslice.kubernetes.io/managed-by")) {
+        return Vec::new();
+    }
+
     let ports = slice.ports.iter().flatten();
     let port = ports.filter_map(|port| port.port).find_map(|port| u16::try_from(port).ok());
     let Some(port) = port else { return Vec::new() };
@@ -182,5 +189,14 @@ mod tests {
         assert_eq!(KnownServers::load(directory.path()).known, [c, a, b]);
         std::fs::write(directory.path().join(SERVERS_FILE), "damaged").expect("written");
         assert!(KnownServers::load(directory.path()).known.is_empty());
+    }
+
+    #[test]
+    fn pods_that_the_service_selects_are_not_servers() {
+        let slice = serde_json::json!({
+            "metadata": {"labels": {"endpointslice.kubernetes.io/managed-by": "endpointslice-controller.k8s.io"}},
+            "addressType": "IPv4", "endpoints": [{"addresses": ["10.42.0.9"]}], "ports": [{"port": 6443}],
+        });
+        assert!(endpoints(&serde_json::from_value(slice).expect("a slice")).is_empty());
     }
 }

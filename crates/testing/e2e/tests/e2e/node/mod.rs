@@ -11,5 +11,6 @@ pub mod registries;
 pub mod running_pods;
 pub mod settings;
 pub mod storage;
+pub mod tenants;
 pub mod usage;
 pub mod workloads;

@@ -31,7 +31,7 @@ def parse_options() -> argparse.Namespace:
 
 def main(options: argparse.Namespace) -> bool:
     api = connect(options.kubeconfig)
-    report = Report()
+    report = Report(Path(__file__).parent / "known.txt")
     with ExitStack() as cleanup:
         programs = Programs(options.skiff_binary, options.stock_binary, options.node_kubeconfig, options.logs, cleanup)
         comparison: DnsComparison | ProxyComparison

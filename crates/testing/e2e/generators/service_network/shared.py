@@ -64,8 +64,8 @@ def endpoint_slice(name: str, service: str, address_type: str, ports: list[Json]
 class Report:
     """Counts comparisons by outcome and differences by signature, and prints examples of unknown ones."""
 
-    def __init__(self) -> None:
-        lines = (Path(__file__).parent / "known.txt").read_text().splitlines()
+    def __init__(self, known: Path) -> None:
+        lines = known.read_text().splitlines()
         self._known_patterns = [line.strip() for line in lines if line.startswith("  ")]
         self._outcomes: Counter[str] = Counter()
         self._known: Counter[str] = Counter()

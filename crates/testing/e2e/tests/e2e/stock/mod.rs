@@ -1,6 +1,7 @@
 //! Skiff compared and mixed with the stock components.
 
 pub mod adopted;
+pub mod callers;
 pub mod kubeadm;
 pub mod kubelets;
 pub mod mixed;

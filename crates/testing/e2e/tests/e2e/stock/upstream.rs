@@ -8,13 +8,14 @@ use std::path::{Path, PathBuf};
 use crate::harness::machine::{Cluster, Form, NODE, binary, require_files, times, until};
 
 const DIRECTORY: &str = "crates/testing/e2e/tests/e2e/stock";
-const GENERATORS: &str = "crates/testing/e2e/generators";
+/// The directory of the Python packages.
+pub const GENERATORS: &str = "crates/testing/e2e/generators";
 const STOCK: &str = "out/upstream/bin/kube-apiserver";
 /// The port of ours; the stock server has the usual one.
-const PORT: u16 = 7443;
+pub const PORT: u16 = 7443;
 
 /// Features that Skiff's API has and that are off by default in the stock server's version.
-const FEATURE_GATES: &str = "ClusterTrustBundleProjection ContainerRestartRules ContainerStopSignals \
+pub const FEATURE_GATES: &str = "ClusterTrustBundleProjection ContainerRestartRules ContainerStopSignals \
     CoordinatedLeaderElection CrossNamespaceVolumeDataSource DRAConsumableCapacity DRADeviceBindingConditions \
     DRADeviceTaints DRAExtendedResource DRAPartitionableDevices DeploymentReplicaSetTerminatingReplicas EnvFiles \
     HPAConfigurableTolerance HPAScaleToZero HostnameOverride ImageVolume MaxUnavailableStatefulSet \
@@ -82,15 +83,20 @@ pub fn start_ours(cluster: &Cluster, storage: &str) -> PathBuf {
     ours
 }
 
+/// The stock server's flags that enable these feature gates.
+pub fn gate_flags(gates: &str) -> String {
+    let gates: Vec<String> = gates.split(' ').map(|gate| format!("{gate}=true")).collect();
+    // Two of the gates need their APIs.
+    let apis = "certificates.k8s.io/v1alpha1=true,coordination.k8s.io/v1beta1=true";
+    format!("--feature-gates={} --runtime-config={apis}", gates.join(","))
+}
+
 /// Both servers on a new machine, and the kubeconfig of ours.
 fn start_both(name: &str, stock_gates: &str) -> (Cluster, PathBuf) {
     require_stock_server();
     let cluster = Cluster::machine(name, Form::Components);
     cluster.prepare();
-    let gates: Vec<String> = stock_gates.split(' ').map(|gate| format!("{gate}=true")).collect();
-    // Two of the gates need their APIs.
-    let apis = "certificates.k8s.io/v1alpha1=true,coordination.k8s.io/v1beta1=true";
-    start_stock_with(&cluster, &format!("--feature-gates={} --runtime-config={apis}", gates.join(",")));
+    start_stock_with(&cluster, &gate_flags(stock_gates));
     let ours = start_ours(&cluster, &format!("--data-dir {}", cluster.data().display()));
     (cluster, ours)
 }

@@ -176,7 +176,7 @@ fn node_resource(v1: &GroupVersion) -> Resource {
             validate_update: node::validate_update,
             validate_status_update: node::validate_status_update,
             // A kubelet registers with its status.
-            prepare_create: node::drop_dynamic_config,
+            prepare_create: |_| {},
             derive: &node::DERIVED,
             ..Rules::default()
         },

@@ -110,9 +110,10 @@ fn sync_pod_cidrs(spec: &mut Value) {
     }
 }
 
-/// Drops the fields of dynamic kubelet configuration, a removed feature.
-pub(crate) fn drop_dynamic_config(node: &mut Value) {
+/// Drops the fields of dynamic kubelet configuration, a removed feature. It causes no warnings.
+fn drop_dynamic_config(node: &mut Value) -> Vec<String> {
     drop_unused_config(node, &Value::Null);
+    Vec::new()
 }
 
 /// A node that was stored with one of these fields may keep it.
@@ -126,9 +127,12 @@ fn drop_unused_config(node: &mut Value, old: &Value) {
     }
 }
 
-/// As upstream, the fields are dropped after their manager is recorded.
-pub(crate) const DERIVED: DerivedFields =
-    DerivedFields { on_update: |new, old, _| drop_unused_config(new, old), ..DerivedFields::NONE };
+/// As upstream, the fields are dropped after their manager is recorded and NodeRestriction has seen them.
+pub(crate) const DERIVED: DerivedFields = DerivedFields {
+    on_create: drop_dynamic_config,
+    on_update: |new, old, _| drop_unused_config(new, old),
+    ..DerivedFields::NONE
+};
 
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 

@@ -13,6 +13,7 @@ pub mod devices;
 mod event_rate_limit;
 mod extended_resource_toleration;
 mod limit_ranger;
+mod local_path;
 mod namespace_lifecycle;
 mod node_restriction;
 mod pod_node_selector;
@@ -198,6 +199,7 @@ impl Admission {
         if settings.runs("RuntimeClass") {
             timer.checked("RuntimeClass", runtime_class::validate(lookup, request).await)?;
         }
+        local_path::validate(&self.authorizer, request).await?;
         Ok(warnings)
     }
 }
@@ -208,17 +210,19 @@ fn is_core_resource(request: &AdmissionRequest<'_>, plural: &str, subresource: &
         && request.info.subresource == subresource
 }
 
+/// The name of the object. It is empty while the name is still to be generated.
 fn object_name<'a>(request: &'a AdmissionRequest<'_>) -> &'a str {
     if !request.info.name.is_empty() {
         return &request.info.name;
     }
-    let Some(object) = request.object.as_deref() else { return "Unknown" };
-    let candidates = [meta::name(object), meta::generate_name(object)];
-    candidates.into_iter().find(|name| !name.is_empty()).unwrap_or("Unknown")
+    request.object.as_deref().map_or("", meta::name)
 }
 
 fn forbidden(request: &AdmissionRequest<'_>, why: impl Display) -> ApiError {
-    ApiError::forbidden(&request.resource.group, &request.resource.plural, object_name(request), why)
+    // Only messages call an object by its `generateName`. No decision may.
+    let candidates = [object_name(request), request.object.as_deref().map_or("", meta::generate_name)];
+    let name = candidates.into_iter().find(|name| !name.is_empty()).unwrap_or("Unknown");
+    ApiError::forbidden(&request.resource.group, &request.resource.plural, name, why)
 }
 
 /// The object, if this is a creation of one of a core resource.

@@ -264,7 +264,19 @@ fn admit_node(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError
         .filter(|key| is_restricted(key))
         .collect();
     let owners = |object: &Value| meta::owner_references(object).to_vec();
+    let config_source = &new["spec"]["configSource"];
+    let sets_config_source = !config_source.is_null() && *config_source != old["spec"]["configSource"];
+
     match request.operation {
+        // Upstream's message does say "pods".
+        Operation::Create if sets_config_source => deny(
+            request,
+            format_args!("node {node:?} is not allowed to create pods with a non-nil configSource"),
+        ),
+        Operation::Update if sets_config_source => deny(
+            request,
+            format_args!("node {node:?} is not allowed to update configSource to a new non-nil configSource"),
+        ),
         Operation::Create if !restricted.is_empty() => deny(
             request,
             format_args!(

@@ -231,6 +231,10 @@ impl NodeAuthorizer {
             "persistentvolumes" => {
                 let volume = self.lookup.get("", "persistentvolumes", "", name).await?;
                 let Some(volume) = volume else { return Ok(false) };
+                // The kubelet reads a local-path PV before it removes the directory, when no pod uses it any more.
+                if volume["metadata"]["annotations"][pod_rules::local_path::NODE] == node {
+                    return Ok(true);
+                }
                 let claim = volume.str_at("/spec/claimRef/name");
                 self.uses_pvc(node, volume.str_at("/spec/claimRef/namespace"), claim).await
             }
@@ -251,7 +255,7 @@ impl NodeAuthorizer {
     /// Whether the kubelet must pass this Secret to the CSI driver of a PV that one of its pods uses. The Secrets of a
     /// driver's controller do not count.
     async fn used_by_csi_volume(&self, node: &str, namespace: &str, name: &str) -> Result<bool, ApiError> {
-        for pod in self.lookup.pods_on(node, "", "").await?.flatten() {
+        for pod in self.granting_pods(node, "", "").await? {
             let pod_namespace = pod.str_at("/metadata/namespace");
             for claim in references::pvcs(&pod) {
                 let pvc = self.lookup.get("", "persistentvolumeclaims", pod_namespace, &claim).await?;
@@ -293,7 +297,23 @@ impl NodeAuthorizer {
         text: &str,
         predicate: impl Fn(&Value) -> bool + Send,
     ) -> Result<bool, ApiError> {
-        Ok(self.lookup.pods_on(node, namespace, text).await?.flatten().any(|pod| predicate(&pod)))
+        // To the lookup, an empty namespace means all. Here it comes from a reference that lacks one.
+        if namespace.is_empty() {
+            return Ok(false);
+        }
+        Ok(self.granting_pods(node, namespace, text).await?.any(|pod| predicate(&pod)))
+    }
+
+    /// The pods whose references the node may read. As in upstream's `Graph.AddPod`, mirror pods do not count: a node
+    /// writes them itself.
+    async fn granting_pods<'a>(
+        &'a self,
+        node: &'a str,
+        namespace: &str,
+        text: &'a str,
+    ) -> Result<impl Iterator<Item = Arc<Value>> + Send + use<'a>, ApiError> {
+        let pods = self.lookup.pods_on(node, namespace, text).await?;
+        Ok(pods.flatten().filter(|pod| !references::is_mirror(pod)))
     }
 }
 

@@ -84,12 +84,20 @@ pub(super) async fn list_pod_metrics(
     let nodes: BTreeSet<String> =
         pods.iter().filter(running).map(|pod| node_name(pod).to_owned()).collect_btree();
     let summaries = metrics.summaries.get_all(&metrics.kubelets, nodes).await;
-    let pod_stats = summaries.values().flat_map(|summary| &summary.pods);
-    let pod_stats: BTreeMap<&str, &PodStats> =
-        pod_stats.map(|pod| (pod.pod_ref.uid.as_str(), pod)).collect_btree();
+
+    // A kubelet is believed only about the pods on its own node. Otherwise it could steer any autoscaler.
+    let mut pod_stats: BTreeMap<[&str; 2], &PodStats> = BTreeMap::new();
+    for (node, summary) in &summaries {
+        for stats in &summary.pods {
+            pod_stats.insert([node, &stats.pod_ref.uid], stats);
+        }
+    }
+
     let now = metrics.clock.now();
-    let measured =
-        pods.iter().filter(running).filter_map(|pod| pod_metrics(pod, pod_stats.get(meta::uid(pod))?, now));
+    let measured = pods
+        .iter()
+        .filter(running)
+        .filter_map(|pod| pod_metrics(pod, pod_stats.get(&[node_name(pod), meta::uid(pod)])?, now));
     Ok(measured.collect())
 }
 

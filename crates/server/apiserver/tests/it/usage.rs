@@ -142,3 +142,12 @@ async fn component_statuses_are_reported() {
     let healthy = |name: &str| json!([name, "Healthy", "ok", ""]);
     assert_eq!(rows, [&healthy("controller-manager"), &healthy("etcd-0"), &healthy("scheduler")]);
 }
+
+#[tokio::test]
+async fn a_kubelet_cannot_report_the_pods_of_another_node() {
+    let (fixture, kubelets) = cluster().await;
+    let on_node_b = fixture.must("GET", "/api/v1/namespaces/default/pods/db", None).await;
+    *kubelets.uid.lock().expect("a uid") = api_machinery::meta::uid(&on_node_b).to_owned();
+
+    assert_eq!(fixture.must("GET", PODS, None).await["items"], json!([]));
+}

@@ -195,3 +195,43 @@ async fn leases_events_and_mirror_pods() {
     cluster.account("default").await;
     cluster.refused(&a, 403, "POST", pods, Some(&plain)).await;
 }
+
+#[tokio::test]
+async fn a_generate_name_is_not_the_nodes_name() {
+    let cluster = Cluster::new().await;
+    let leases = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+    for path in ["/api/v1/nodes", leases, "/apis/storage.k8s.io/v1/csinodes"] {
+        let object = json!({"metadata": {"generateName": "a"}, "spec": {}});
+        cluster.refused(&node("a"), 403, "POST", path, Some(&object)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_node_sets_no_config_source() {
+    let cluster = Cluster::new().await;
+    let source = json!({"configMap": {"namespace": "default", "name": "c", "kubeletConfigKey": "k"}});
+    let object = json!({"metadata": {"name": "a"}, "spec": {"configSource": source}});
+    let message = cluster.refused(&node("a"), 403, "POST", "/api/v1/nodes", Some(&object)).await;
+    assert!(message.ends_with("non-nil configSource"), "{message}");
+
+    let mut own = register(&cluster, "a").await;
+    own["spec"]["configSource"] = source;
+    let message = cluster.refused(&node("a"), 403, "PUT", "/api/v1/nodes/a", Some(&own)).await;
+    assert!(message.ends_with("non-nil configSource"), "{message}");
+}
+
+#[tokio::test]
+async fn a_mirror_pod_gives_its_node_no_access() {
+    let cluster = Cluster::new().await;
+    let pod = json!({
+        "metadata": {"name": "mirror", "annotations": {"kubernetes.io/config.mirror": "x"}},
+        "spec": {
+            "nodeName": "a", "containers": [{"name": "c", "image": "i"}],
+            "volumes": [{"name": "v", "configMap": {"name": "settings"}}],
+        },
+    });
+    cluster.must(&admin(), "POST", "/api/v1/namespaces/default/pods", Some(&pod)).await;
+
+    cluster.must(&node("a"), "GET", "/api/v1/namespaces/default/pods/mirror", None).await;
+    cluster.refused(&node("a"), 403, "GET", "/api/v1/namespaces/default/configmaps/settings", None).await;
+}

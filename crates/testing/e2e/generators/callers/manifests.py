@@ -64,6 +64,10 @@ def pod(random: Random, node: str, mark: str) -> Json:
     for _ in range(3):
         spec |= random.choice(pod_references(random.choice(NAMES)))
 
+    # A node gets a token only for an audience that the pod mounts.
+    token = {"path": "token", "audience": random.choice(["", "", "vault"])}
+    spec["volumes"] = [*spec.get("volumes", []), {"name": "token", "projected": {"sources": [{"serviceAccountToken": token}]}}]
+
     if not node:
         # Keeps the pod from the real node. An explanation quotes the gate.
         spec["schedulingGates"] = [{"name": mark}]

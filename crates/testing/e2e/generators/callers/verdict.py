@@ -93,7 +93,9 @@ def compare(request: Request, skiff: Outcome, stock: Outcome) -> Verdict | None:
         return Verdict("allowed", reason_of(stock.response))
     if skiff.revealed - stock.revealed:
         return Verdict("returned")
-    if stock.response.code in DENIED and reached_object(request, skiff.response):
+    # Once a request is authorized, it does not matter whether admission or the store refuses it first.
+    is_unauthorized = stock.response.code in DENIED and " cannot " in error_message(stock.response)
+    if is_unauthorized and reached_object(request, skiff.response):
         return Verdict("reached", reason_of(stock.response))
 
     would_connect = request.subresource in CONNECTING and reached_object(request, stock.response)

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_client::selector;
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Informer, Selection};
+use api_client::selector;
 use api_client::{Api, Context};
 use k8s_openapi::api::core::v1::ConfigMap;
 use tokio::sync::Notify;

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use api_client::selector::{self, FieldSelector};
 use api_client::api::Object;
 use api_client::informer::{Informer, Selection};
+use api_client::selector::{self, FieldSelector};
 use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::{ClusterTrustBundleProjection, ConfigMap, Pod, Secret};

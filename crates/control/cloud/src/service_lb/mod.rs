@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_client::selector;
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Change, Index, Informer, Selection};
+use api_client::selector;
 use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Namespace, Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -72,8 +72,7 @@ impl Controller {
                 notify.notify_one();
             }
         });
-        let selection =
-            Selection::from(selector::named("kube-system"));
+        let selection = Selection::from(selector::named("kube-system"));
         let api = Api::all(context.client.clone());
         let kube_system = Informer::start(&context.tasks, context.shutdown.clone(), api, selection);
         let notify = changed.clone();

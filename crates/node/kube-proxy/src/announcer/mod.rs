@@ -18,11 +18,11 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use api_client::selector;
 use api_client::api::Object;
 use api_client::events::Recorder;
 use api_client::informer::{Informer, Selection};
 use api_client::lease::Candidate;
+use api_client::selector;
 use api_client::{Api, Context, ObjectKey};
 use host::arp::{ArpSocket, Packet};
 use k8s_openapi::api::core::v1::{Node, Service};

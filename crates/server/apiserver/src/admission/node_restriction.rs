@@ -49,7 +49,16 @@ pub async fn admit(
     if node.is_empty() {
         return deny(request, format_args!("could not determine node from user {:?}", request.user.name));
     }
+
     match (&*request.resource.group, &*request.resource.plural, request.info.subresource.as_str()) {
+        // Upstream decides these by the name in the request, and a request for a collection has none.
+        ("", "pods" | "nodes", _)
+        | ("coordination.k8s.io", "leases", _)
+        | ("storage.k8s.io", "csinodes", _)
+            if request.info.verb == "deletecollection" =>
+        {
+            deny(request, format_args!("node {node:?} can only delete its own objects, by name"))
+        }
         ("", "pods", "") => admit_pod(lookup, node, request).await,
         ("", "pods", "status") => admit_pod_status(node, request),
         ("", "pods", "eviction") => admit_eviction(lookup, node, request).await,

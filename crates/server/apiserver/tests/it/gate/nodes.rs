@@ -235,3 +235,14 @@ async fn a_mirror_pod_gives_its_node_no_access() {
     cluster.must(&node("a"), "GET", "/api/v1/namespaces/default/pods/mirror", None).await;
     cluster.refused(&node("a"), 403, "GET", "/api/v1/namespaces/default/configmaps/settings", None).await;
 }
+
+#[tokio::test]
+async fn a_node_deletes_no_collection_even_if_rbac_allows_it() {
+    let cluster = Cluster::new().await;
+    register(&cluster, "a").await;
+    cluster.grant("system:node:a", "cluster-admin").await;
+
+    let message = cluster.refused(&node("a"), 403, "DELETE", "/api/v1/nodes", None).await;
+    assert!(message.ends_with("can only delete its own objects, by name"), "{message}");
+    cluster.must(&node("a"), "DELETE", "/api/v1/nodes/a", None).await;
+}

@@ -2,7 +2,7 @@
 //!
 //! The status is written before anything that follows from it (see [`super::tally`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
@@ -14,7 +14,7 @@ use small_code::{CollectBTree, StableSort};
 
 use super::backoff::{FailureBackoff, end_of_backoff};
 use super::conditions::{self, Outcome};
-use super::indexes::{self, Indexes};
+use super::indexes;
 use super::pod::{self, Failures, NewPod};
 use super::policy::{self, Verdict};
 use super::tally::{self, Tally, saturating_count};
@@ -174,7 +174,7 @@ impl Snapshot<'_> {
         if !self.limits_failures_per_index() {
             return BTreeMap::new();
         }
-        let running: Indexes = self.active.iter().filter_map(|pod| pod::index(pod)).collect_btree();
+        let running: BTreeSet<i32> = self.active.iter().filter_map(|pod| pod::index(pod)).collect_btree();
         let mut failed: Vec<_> =
             self.tally.finished.iter().filter(|pod| tally::has_failed(self.job, pod)).collect();
         failed.stable_sort_by_key(|pod| (Failures::of(pod).all(), pod::finished_at(pod)));
@@ -211,10 +211,9 @@ impl Snapshot<'_> {
             plan.create = vec![NewPod::default(); missing];
             return;
         };
-        let taken: Indexes =
+        let taken: BTreeSet<i32> =
             self.active.iter().chain(awaited).filter_map(|pod| pod::index(pod)).collect_btree();
-        let pending =
-            (0..completions).filter(|index| !self.tally.is_index_finished(*index) && !taken.contains(index));
+        let pending = self.tally.unfinished_indexes(completions).filter(|index| !taken.contains(index));
         // An index in backoff keeps its place, so higher ones do not overtake it.
         for index in pending.take(missing) {
             let last_failure = last_failures.get(&index);
@@ -256,7 +255,7 @@ impl Snapshot<'_> {
         let is_indexed = tally::index_count(self.job).is_some();
         let mut ranked = self.active.clone();
         ranked.stable_sort_by_cached_key(|pod| pod::Progress::of(pod));
-        let mut taken = Indexes::new();
+        let mut taken = BTreeSet::new();
         let mut kept = 0;
         let mut surplus = Vec::new();
         for pod in ranked.into_iter().rev() {

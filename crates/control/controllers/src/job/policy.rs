@@ -75,8 +75,8 @@ fn meets_success_rule(rule: &SuccessPolicyRule, succeeded: &Indexes, completions
     let mut required = 0;
     let mut done = 0;
     for interval in indexes::intervals(listed, completions) {
-        required += interval.clone().count();
-        done += succeeded.range(interval).count();
+        done += succeeded.count_within(&interval);
+        required += interval.count();
     }
     done > 0 && (done == required || reaches_count(done))
 }
@@ -92,7 +92,7 @@ mod tests {
             succeeded_count: Some(2),
         };
 
-        assert!(!meets_success_rule(&rule, &Indexes::from([0, 1]), i32::MAX));
-        assert!(meets_success_rule(&rule, &Indexes::from([1, 2_000_000_000]), i32::MAX));
+        assert!(!meets_success_rule(&rule, &indexes::parse("0,1", i32::MAX), i32::MAX));
+        assert!(meets_success_rule(&rule, &indexes::parse("1,2000000000", i32::MAX), i32::MAX));
     }
 }

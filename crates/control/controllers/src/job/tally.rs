@@ -114,7 +114,7 @@ impl Tally {
     fn add_success(&mut self, job: &Job, succeeded: &PartialPod) {
         if index_count(job).is_some() {
             // The API server rejects a status with an index in both sets, so the first result stands.
-            let index = pod::index(succeeded).filter(|index| !self.failed_indexes.contains(index));
+            let index = pod::index(succeeded).filter(|index| !self.failed_indexes.contains(*index));
             self.completed_indexes.extend(index);
         } else if !self.is_recorded(succeeded) {
             self.succeeded.total = self.succeeded.total.saturating_add(1);
@@ -133,7 +133,7 @@ impl Tally {
         if limit
             .is_some_and(|limit| verdict == Verdict::FailIndex || pod::Failures::of(failed).counted >= limit)
         {
-            let index = pod::index(failed).filter(|index| !self.completed_indexes.contains(index));
+            let index = pod::index(failed).filter(|index| !self.completed_indexes.contains(*index));
             self.failed_indexes.extend(index);
         }
         if let Verdict::FailJob(message) = verdict {
@@ -146,8 +146,23 @@ impl Tally {
         self.succeeded.uncounted.iter().chain(&self.failed.uncounted).any(|uid| uid == pod::uid(pod))
     }
 
+    /// The indexes below `completions` that have neither completed nor failed, in order.
+    pub(crate) fn unfinished_indexes(&self, completions: i32) -> impl Iterator<Item = i32> {
+        std::iter::successors(self.next_unfinished(0), |index| self.next_unfinished(index.checked_add(1)?))
+            .take_while(move |index| *index < completions)
+    }
+
+    fn next_unfinished(&self, mut index: i32) -> Option<i32> {
+        while let Some(last) =
+            self.completed_indexes.end_of_interval(index).or(self.failed_indexes.end_of_interval(index))
+        {
+            index = last.checked_add(1)?;
+        }
+        Some(index)
+    }
+
     pub(crate) fn is_index_finished(&self, index: i32) -> bool {
-        self.completed_indexes.contains(&index) || self.failed_indexes.contains(&index)
+        self.completed_indexes.contains(index) || self.failed_indexes.contains(index)
     }
 
     /// Records the results of pods that need no more tracking, and returns those whose finalizers may be removed once

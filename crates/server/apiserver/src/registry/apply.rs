@@ -31,15 +31,7 @@ pub async fn apply(
 ) -> Result<Reply, ApiError> {
     let options = WriteOptions::parse_apply(&call.query)?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
-    let mut applied = decode_applied(call, &lens, body, options.field_validation, warnings)?;
-
-    // An existing object supplies its name, but upstream creates none without one in the body.
-    let is_named = !meta::name(&applied).is_empty();
-    meta::set_name(&mut applied, &call.info.name);
-    if let Lens::Scale(_) = lens {
-        applied = lens.to_applied_object(&applied, &call.stored);
-    }
-
+    let applied = decode_applied(call, &lens, body, options.field_validation, warnings)?;
     let field_manager = FieldManager::new(registry, call, &lens, &options.manager);
     let earlier_warnings = warnings.len();
     for _ in 0..MAX_ATTEMPTS {
@@ -52,10 +44,6 @@ pub async fn apply(
                     && lens == Lens::Main
                     && read_from_store(&registry.backend, call).await?.is_none() => {}
             changed => return changed,
-        }
-
-        if !is_named {
-            return Err(update::missing_name_error(&call.info.name));
         }
         match apply_to_new(registry, call, &field_manager, &applied, &options, warnings).await {
             // Created concurrently.
@@ -141,7 +129,7 @@ fn decode_applied(
     }
     let resource = &*call.resource;
     warnings.extend(validation.evaluate(decoded.findings, &resource.kind, &resource.version)?);
-    let applied = decoded.value;
+    let mut applied = decoded.value;
     decode::must_be_object(&applied)?;
     body.check_size(&applied)?;
     check_names(call, lens, &applied)?;
@@ -149,6 +137,10 @@ fn decode_applied(
     if lens.is_whole() && meta::name(&applied).is_empty() {
         validate_against_schema(&applied, resource.schema.view(), &resource.api_version())
             .map_err(|error| redact::apply_error(resource, error.into()))?;
+    }
+    meta::set_name(&mut applied, &call.info.name);
+    if let Lens::Scale(_) = lens {
+        return Ok(lens.to_applied_object(&applied, &call.stored));
     }
     Ok(applied)
 }

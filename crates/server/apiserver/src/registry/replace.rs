@@ -12,7 +12,7 @@ use super::context::Registry;
 use super::create::DesiredObject;
 use super::field_manager::FieldManager;
 use super::reply::Reply;
-use super::update::{Edit, Update, create_instead, missing_name_error, name_mismatch_error, reply};
+use super::update::{Edit, Update, create_instead, name_mismatch_error, reply};
 use crate::call::query::WriteOptions;
 use crate::call::{Lens, ResourceCall};
 use crate::decode::{self, Body};
@@ -125,7 +125,9 @@ fn check_name(call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
     let sent = meta::name(object);
     let requested = &call.info.name;
     if sent.is_empty() {
-        return Err(missing_name_error(requested));
+        return Err(ApiError::bad_request(format!(
+            "the name of the object ({requested} based on URL) was undeterminable: name must be provided"
+        )));
     }
     if sent != requested {
         return Err(name_mismatch_error(sent, requested));

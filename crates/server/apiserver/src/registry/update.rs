@@ -172,12 +172,6 @@ pub async fn create_instead(
     Ok(Reply::object(created.into()).with_code(StatusCode::CREATED))
 }
 
-pub fn missing_name_error(requested: &str) -> ApiError {
-    ApiError::bad_request(format!(
-        "the name of the object ({requested} based on URL) was undeterminable: name must be provided"
-    ))
-}
-
 pub fn name_mismatch_error(sent: &str, requested: &str) -> ApiError {
     ApiError::bad_request(format!(
         "the name of the object ({sent}) does not match the name on the URL ({requested})"

@@ -207,7 +207,7 @@ impl Requester<'_> {
             return Ok(request);
         }
         // A node may watch only its own requests.
-        let parameters = selector::watch_params(&selector::on_node(&self.node));
+        let parameters = selector::watch_params(&selector::on_node(self.node));
         let resource_version = request.metadata.resource_version.clone().unwrap_or_default();
         let mut events = self.api().watch(&parameters, &resource_version).await?;
         while let Some(event) = events.try_next().await? {

@@ -128,11 +128,8 @@ fn drop_unused_config(node: &mut Value, old: &Value) {
 }
 
 /// As upstream, the fields are dropped after their manager is recorded and NodeRestriction has seen them.
-pub(crate) const DERIVED: DerivedFields = DerivedFields {
-    on_create: drop_dynamic_config,
-    on_update: |new, old, _| drop_unused_config(new, old),
-    ..DerivedFields::NONE
-};
+pub(crate) const DERIVED: DerivedFields =
+    DerivedFields { on_create: drop_dynamic_config, on_update: |new, old, _| drop_unused_config(new, old) };
 
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 

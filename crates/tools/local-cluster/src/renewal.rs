@@ -25,6 +25,11 @@ pub async fn run(layout: &Layout, servers: &[String]) -> Infallible {
 
 /// Takes the admin credentials of the server that renewed last, since the others may be stopped.
 fn refresh_kubeconfig(layout: &Layout, servers: &[String]) -> Result<()> {
+    // `skiff cluster create` writes the credential files and then this one. A second writer would remove its temporary files.
+    if !layout.kubeconfig().exists() {
+        return Ok(());
+    }
+
     let files = servers.iter().map(|server| layout.data_dir(server).join(data_dir::layout::ADMIN_KUBECONFIG));
     let newest = files.filter_map(|file| Some((file.metadata().ok()?.modified().ok()?, file))).max();
     let Some((_, file)) = newest else { return Ok(()) };
@@ -51,6 +56,13 @@ mod tests {
         let past = Clock::simulated(Clock::system().now() - Duration::from_hours(300 * 24));
         let data = layout.data_dir("node-1");
         let mut pki = Pki::load_or_create(&data, &Names::default(), &past, &entropy).expect("certificates");
+        pki.write_kubeconfigs("https://server").expect("written");
+        refresh_kubeconfig(&layout, &servers).expect("nothing to refresh");
+        assert!(
+            !layout.directory.join(crate::kubeconfig::CLIENT_FILE).exists(),
+            "the cluster is still being created"
+        );
+
         write_if_changed(&layout.kubeconfig(), &pki.kubeconfig(Client::Admin, "https://switch"))
             .expect("written");
         assert!(pki.renew(&Clock::system(), &entropy).expect("renewed"));

@@ -118,6 +118,7 @@ fn parameter<'a>(uri: &'a Uri, prefix: &str) -> Option<&'a str> {
 }
 
 fn selects(uri: &Uri, (resource, event): &(String, Value)) -> bool {
+    let name = parameter(uri, "metadata.name%3D").and_then(|terms| terms.split("%2C").next());
     uri.path().ends_with(&format!("/{resource}"))
-        && parameter(uri, "metadata.name%3D").is_none_or(|name| event["object"]["metadata"]["name"] == name)
+        && name.is_none_or(|name| event["object"]["metadata"]["name"] == name)
 }

@@ -38,8 +38,8 @@ inside() {
   nsenter --target "$holder" --net --mount --uts --pid --wd="$PWD" -- "$@"
 }
 
-# end_machine NAME: the end of every process of the machine; its links, rules and mounts go with the namespaces.
-end_machine() {
+# stop_machine NAME: the end of every process of the machine; its links, rules and mounts go with the namespaces.
+stop_machine() {
   machine=$1
   state=$(realpath -m "out/$machine")
   local pid
@@ -49,6 +49,11 @@ end_machine() {
     wait_for 20 "the machine's processes to end" gone "$pid"
   fi
   find /sys/fs/cgroup -depth -type d -path "*/skiff-$machine*" -exec rmdir {} + 2>/dev/null || true
+}
+
+# end_machine NAME: stops the machine and removes its directory.
+end_machine() {
+  stop_machine "$1"
   rm -rf "$state"
 }
 
@@ -58,13 +63,14 @@ gone() {
 
 # wait_for SECONDS WHAT COMMAND…: until the command succeeds; says what did not happen in time.
 wait_for() {
-  local seconds=$1 what=$2 end=$((SECONDS + $1))
+  local seconds=$1 what=$2 end=$((SECONDS + $1)) interval=50
   shift 2
   until "$@" >/dev/null 2>&1; do
     if [ $SECONDS -ge $end ]; then
       echo "gave up after $seconds s waiting for $what" >&2
       return 1
     fi
-    sleep 0.05
+    sleep "${interval}e-3"
+    interval=$((interval < 800 ? interval * 5 / 4 : 1000))
   done
 }

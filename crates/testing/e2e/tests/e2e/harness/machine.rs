@@ -5,11 +5,11 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
 use crate::harness::runtime::{FLAG_VARIABLE, Runtime, find_process};
+use crate::harness::waiting;
 use crate::setup::components;
 
 /// The DNS address of a cluster whose DNS is not a Deployment; `skiff server` creates its Service.
@@ -67,6 +67,11 @@ pub fn repository() -> PathBuf {
 /// A repetition count: the second one if `SKIFF_SOAK` is set.
 pub fn times<T>(usually: T, in_a_soak: T) -> T {
     if std::env::var_os("SKIFF_SOAK").is_some() { in_a_soak } else { usually }
+}
+
+/// A value for `make test`, or another if `make test-full` has set `SKIFF_TEST_FULL`.
+pub fn or_in_full<T>(usually: T, in_a_full_run: T) -> T {
+    if std::env::var_os("SKIFF_TEST_FULL").is_some() { in_a_full_run } else { usually }
 }
 
 /// Fails the test unless these files of `out/` exist.
@@ -338,7 +343,8 @@ impl Cluster {
     }
 
     fn kubectl_line(&self, arguments: &str) -> String {
-        format!("out/bin/kubectl --kubeconfig {} {arguments}", self.kubeconfig().display())
+        // Go's collector takes a quarter of the time of a short run.
+        format!("GOGC=800 out/bin/kubectl --kubeconfig {} {arguments}", self.kubeconfig().display())
     }
 
     /// Runs kubectl, whose arguments are a line of shell; it must succeed.
@@ -366,16 +372,29 @@ impl Cluster {
     /// Waits until a field of an object, as `jsonpath` prints it, satisfies `wanted`.
     pub fn wait_for(&self, seconds: u64, what: &str, path: &str, wanted: impl Fn(&str) -> bool) -> String {
         let mut last = String::new();
-        let line = format!("get {what} -o jsonpath='{{{path}}}'");
-        let end = Instant::now() + Duration::from_secs(seconds);
-        while Instant::now() < end {
-            last = self.try_kubectl(&line).unwrap_or_else(|error| error);
-            if wanted(&last) {
-                return last;
-            }
-            std::thread::sleep(Duration::from_millis(100));
-        }
-        panic!("{what} {path} is {last:?} after {seconds} s\n{}", self.diagnosis());
+        let mut error = String::new();
+        let mut accept = |value: &str| {
+            value.clone_into(&mut last);
+            wanted(value)
+        };
+
+        let found = waiting::poll(seconds, || {
+            // A watch prints single objects, never a list of them.
+            let outcome = if path.starts_with(".items") {
+                self.try_kubectl(&format!("get {what} -o jsonpath='{{{path}}}'")).map(|value| accept(&value))
+            } else {
+                let output = format!("jsonpath='{{{path}}}{}'", char::from(waiting::SEPARATOR));
+                let line =
+                    self.kubectl_line(&format!("get {what} --watch --request-timeout=15s -o {output}"));
+                waiting::watch(self.command(&format!("exec env {line}")), &mut accept).map(|()| true)
+            };
+            outcome.unwrap_or_else(|message| {
+                error = message;
+                false
+            })
+        });
+        assert!(found, "{what} {path} is {last:?} after {seconds} s\n{error}\n{}", self.diagnosis());
+        last
     }
 
     /// Kills every process inside the machine whose command line matches, with SIGKILL.
@@ -417,7 +436,14 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        if std::env::var_os("SKIFF_KEEP").is_none() {
+        if std::env::var_os("SKIFF_KEEP").is_some() {
+            return;
+        }
+
+        if std::thread::panicking() {
+            eprintln!("the logs and the data directory are kept in {}", self.state.display());
+            script(&format!("stop_machine {}", self.name));
+        } else {
             script(&format!("end_machine {}", self.name));
         }
     }
@@ -450,9 +476,5 @@ fn text(output: Output) -> Result<String, String> {
 
 /// Waits for something that another process does.
 pub fn until(seconds: u64, what: &str, done: impl Fn() -> bool) {
-    let end = Instant::now() + Duration::from_secs(seconds);
-    while !done() {
-        assert!(Instant::now() < end, "not within {seconds} s: {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    assert!(waiting::poll(seconds, done), "not within {seconds} s: {what}");
 }

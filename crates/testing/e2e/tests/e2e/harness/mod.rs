@@ -5,3 +5,4 @@ pub mod load;
 pub mod machine;
 pub mod neighbour;
 pub mod runtime;
+mod waiting;

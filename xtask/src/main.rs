@@ -2,6 +2,7 @@
 //! check, `images` builds the container images that the demo and the tests run, `vm` runs tests on another kernel in a
 //! virtual machine. Nothing here ships.
 
+mod debian;
 mod images;
 mod system;
 mod tidy;

@@ -32,3 +32,8 @@ pub fn remove_build_output(directory: impl AsRef<Path>) -> std::io::Result<()> {
 pub fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask lives in the workspace").to_path_buf()
 }
+
+/// The path as an argument for [`run`].
+pub fn text(path: &Path) -> Result<&str> {
+    path.to_str().with_context(|| format!("{} is not UTF-8", path.display()))
+}

@@ -29,6 +29,8 @@ pub(super) const IMAGES: &[Image] = &[
             "liblz4-1", "liblzma5", "libnettle8", "libp11-kit0", "libpam0g", "libpq5", "libreadline8", "libsasl2-2",
             "libssl3", "libstdc++6", "libsystemd0", "libtasn1-6", "libtinfo6", "libunistring2", "libxml2", "libzstd1",
             "zlib1g",
+            // They have the copyright files of some of the above.
+            "gcc-12-base",
         ],
         copies: &[("out/patroni", "patroni")],
         files: &[

@@ -1,18 +1,21 @@
-//! The container images of the demo and the tests, built from Debian's packages: there is no registry to pull from,
+//! The container images of the demo and the tests, built from Debian 12's packages: there is no registry to pull from,
 //! and an image that the repository builds is one whose content can be read here. What this does not do: resolve
 //! package dependencies; each image names all it needs.
 
 mod applications;
 mod archive;
+mod licences;
 mod skiff;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
 use archive::Layer;
+
+use crate::debian;
 
 /// An image's files and entry point.
 struct Image {
@@ -73,6 +76,7 @@ const IMAGES: &[Image] = &[
             "libssl3",
             "zlib1g",
             "libgcc-s1",
+            "gcc-12-base",
             "busybox-static",
         ],
         copies: &[],
@@ -145,6 +149,10 @@ pub fn build_applications(out: &Path) -> Result<()> {
 
 /// Builds Skiff's own image from `out/bin/skiff`. It is never taken as fresh, since that binary changes.
 pub fn build_skiff(out: &Path) -> Result<()> {
+    let repository = crate::system::repository();
+    let script = repository.join("scripts/notices");
+    crate::system::run(crate::system::text(&script)?, &["out/notices"], &repository)?;
+
     build_image(&skiff::IMAGE, Layer::Plain, &out.join("skiff"))
 }
 
@@ -177,22 +185,14 @@ fn assemble(image: &Image, root: &Path, packages: &Path) -> Result<()> {
         crate::system::remove_build_output(root)?;
     }
     fs::create_dir_all(root)?;
-    fs::create_dir_all(packages)?;
-    for package in image.packages {
-        let file = fetch(package, packages)?;
-        let file = file.to_str().context("package paths are UTF-8")?;
-        crate::system::run(
-            "dpkg-deb",
-            &["--extract", file, root.to_str().context("image paths are UTF-8")?],
-            packages,
-        )?;
+
+    let files = debian::fetch_all(image.packages, packages)?;
+    for file in &files {
+        debian::extract(file, root)?;
     }
-    for documentation in ["usr/share/doc", "usr/share/man", "usr/share/lintian", "usr/share/info"] {
-        let directory = root.join(documentation);
-        if directory.exists() {
-            crate::system::remove_build_output(directory)?;
-        }
-    }
+    licences::remove_other_documentation(root)?;
+    licences::add_notices(root, &files, packages)?;
+
     for (from, to) in image.copies {
         let to = root.join(to);
         let to = to.to_str().context("image paths are UTF-8")?;
@@ -211,33 +211,4 @@ fn assemble(image: &Image, root: &Path, packages: &Path) -> Result<()> {
         std::os::unix::fs::symlink(target, root.join(path)).with_context(|| format!("cannot link {path}"))?;
     }
     Ok(())
-}
-
-/// The package's file, downloaded once.
-pub fn fetch(package: &str, directory: &Path) -> Result<PathBuf> {
-    let have = || -> Result<Option<PathBuf>> {
-        let mut found: Vec<PathBuf> = fs::read_dir(directory)?
-            .map(|entry| entry.map(|entry| entry.path()))
-            .collect::<std::io::Result<Vec<_>>>()?;
-        found.retain(|path| {
-            path.file_name()
-                .and_then(|name| name.to_str())
-                .is_some_and(|name| name.starts_with(&format!("{package}_")) && name.ends_with(".deb"))
-        });
-        found.sort();
-        Ok(found.pop())
-    };
-    if let Some(file) = have()? {
-        return Ok(file);
-    }
-    let download = || crate::system::run("apt-get", &["download", "-q", package], directory);
-    if download().is_err() {
-        // A machine that never had, or has old, lists of what there is.
-        crate::system::run("apt-get", &["update", "-q"], directory)?;
-        download()?;
-    }
-    match have()? {
-        Some(file) => Ok(file),
-        None => bail!("apt-get download {package} left no file"),
-    }
 }

@@ -34,6 +34,7 @@ pub(super) const IMAGE: Image = Image {
         ("packaging/image/entrypoint", "usr/bin/entrypoint"),
         ("LICENSE", "LICENSE"),
         ("NOTICE", "NOTICE"),
+        ("out/notices", "usr/share/doc/skiff"),
     ],
     files: &[("etc/passwd", PASSWD), ("etc/group", GROUP), ("etc/hosts", "127.0.0.1 localhost\n")],
     directories: &["root", "run", "tmp", "var/lib/skiff"],

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 
-use super::text;
+use crate::system::text;
 
 /// The package that names the current kernel as what it depends on.
 const CURRENT: &str = "linux-image-cloud-amd64";
@@ -26,18 +26,17 @@ pub fn fetch(directory: &Path) -> Result<Kernel> {
         bail!("the kernel for the virtual machine is known for x86_64 only");
     }
     let packages = directory.join("packages");
-    fs::create_dir_all(&packages).with_context(|| format!("cannot make {}", packages.display()))?;
-    let meta = crate::images::fetch(CURRENT, &packages)?;
+    let meta = crate::debian::fetch(CURRENT, &packages)?;
     let depends = crate::system::run("dpkg-deb", &["--field", text(&meta)?, "Depends"], &packages)?;
     let package = image_package(&String::from_utf8(depends)?)?;
     let release = package.trim_start_matches("linux-image-").to_owned();
     let unpacked = directory.join("kernel").join(&release);
     if !unpacked.exists() {
-        let file = crate::images::fetch(&package, &packages)?;
+        let file = crate::debian::fetch(&package, &packages)?;
         // Named when it is complete. The process's number keeps two runs apart.
         let part = directory.join("kernel").join(format!("{release}.{}.part", std::process::id()));
         fs::create_dir_all(&part)?;
-        crate::system::run("dpkg-deb", &["--extract", text(&file)?, text(&part)?], &packages)?;
+        crate::debian::extract(&file, &part)?;
         if let Err(error) = fs::rename(&part, &unpacked) {
             crate::system::remove_build_output(&part)?;
             if !unpacked.exists() {

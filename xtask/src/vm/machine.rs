@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 
-use super::text;
+use crate::system::text;
 
 /// Lines of the kernel log printed on failure.
 const CONSOLE_LINES: usize = 60;

@@ -13,7 +13,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::{Args, ValueEnum as _};
 
 use machine::{Template, Workload};
@@ -198,8 +198,8 @@ fn node(root: &Root, repository: &Path) -> Result<()> {
 
 /// Unpacks Debian's package. Installing it would load its profiles on the host.
 fn fetch_apparmor_parser(directory: &Path) -> Result<PathBuf> {
-    let package = crate::images::fetch("apparmor", &directory.join("packages"))?;
-    crate::system::run("dpkg-deb", &["--extract", text(&package)?, "apparmor"], directory)?;
+    let package = crate::debian::fetch("apparmor", &directory.join("packages"))?;
+    crate::debian::extract(&package, &directory.join("apparmor"))?;
     Ok(directory.join("apparmor/sbin/apparmor_parser"))
 }
 
@@ -245,14 +245,6 @@ impl Drop for Scratch {
         if let Err(error) = crate::system::remove_build_output(&self.0) {
             eprintln!("xtask: cannot remove {}: {error}", self.0.display());
         }
-    }
-}
-
-/// The path as the programs that we call take it.
-fn text(path: &Path) -> Result<&str> {
-    match path.to_str() {
-        Some(text) => Ok(text),
-        None => bail!("{} is not UTF-8", path.display()),
     }
 }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 
 use super::kernel::Kernel;
-use super::text;
+use crate::system::text;
 
 /// The search path for programs.
 const PATH: [&str; 2] = ["/usr/sbin", "/usr/bin"];

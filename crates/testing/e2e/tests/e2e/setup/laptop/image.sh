@@ -9,6 +9,9 @@ tar --extract --file "$repository/out/images/skiff/skiff-image.tar" --directory 
 skopeo inspect --config oci:layout >image.json
 layer=$(skopeo inspect --format '{{index .Layers 0}}' oci:layout)
 tar --extract --file "layout/blobs/${layer/://}" --directory layer
+grep -q '^tokio ' layer/usr/share/doc/skiff/THIRD-PARTY-NOTICES
+grep -q '^nftables ' layer/usr/share/doc/packages.txt
+ls layer/usr/share/doc/nftables/copyright layer/usr/share/common-licenses/GPL-2
 mount -t overlay image -o lowerdir=layer,upperdir=upper,workdir=work rootfs
 runc() { command runc --root /srv/bundle/state "$@"; }
 runc spec

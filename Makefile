@@ -2,6 +2,8 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
+# Prerequisites run in their order: set-up names missing packages before anything is compiled.
+.NOTPARALLEL:
 
 BIN := out/bin
 export PATH := $(CURDIR)/$(BIN):$(PATH)
@@ -9,19 +11,22 @@ export PATH := $(CURDIR)/$(BIN):$(PATH)
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "%-14s %s\n", $$1, $$2 }' Makefile
 
-setup: ## Install what is missing on a fresh Debian 12 machine with Rust
+setup: ## Install what it takes to develop Skiff
 	scripts/setup
 
-setup-tests: setup ## Install what only the tests need as well
+setup-tests: ## Install what only the tests need as well
 	scripts/setup --tests
 
-release: setup ## Build the static release binary, with LTO; fails above 50 MB
+setup-build setup-package setup-quickstart:
+	scripts/setup --$(@:setup-%=%)
+
+release: setup-build ## Build the static release binary, with LTO; fails above 50 MB
 	scripts/release
 
-build: setup ## Build a moderately optimised static binary, much faster
+build: setup-build ## Build a barely optimised static binary, much faster
 	SKIFF_PROFILE=quick scripts/release
 
-package: release ## Build a .deb and a tarball with checksums in out/packages
+package: setup-package release ## Build a .deb and a tarball with checksums in out/packages
 	scripts/package
 
 package-arm64: setup ## Cross-compile for arm64, smoke-test it under qemu, and package it
@@ -30,13 +35,13 @@ package-arm64: setup ## Cross-compile for arm64, smoke-test it under qemu, and p
 	scripts/smoke-test qemu-aarch64-static $(BIN)/skiff-arm64
 	scripts/package $(BIN)/skiff-arm64
 
-images: setup ## Build the container images of the demo and the tests
+images: setup-quickstart ## Build the container images of the demo and the tests
 	cargo xtask images
 
-image: release ## Build Skiff's OCI image, which runs a cluster in a container
+image: setup-package release ## Build Skiff's OCI image, which runs a cluster in a container
 	cargo xtask skiff-image
 
-quickstart: build images ## Start a cluster of one node and show a real application on it
+quickstart: setup-quickstart build images ## Start a cluster of one node and show a real application on it
 	scripts/quickstart
 
 check: ## Check format, lints, tidy, quick tests
@@ -45,8 +50,14 @@ check: ## Check format, lints, tidy, quick tests
 	cargo xtask tidy
 	cargo nextest run --workspace --no-tests=pass
 
-test: setup-tests ## Run everything that CI runs
+test: ## Run everything that CI runs
 	scripts/test
+
+test-full: ## Run that, with further seeds, runtimes and virtual machines
+	scripts/test --full
+
+release-test: setup-tests package ## Run the end-to-end and upgrade tests on the packaged binary
+	scripts/release-test
 
 manual: setup-tests ## Build the manual in out/manual, and check its links
 	scripts/manual
@@ -54,7 +65,7 @@ manual: setup-tests ## Build the manual in out/manual, and check its links
 vm-test: setup-tests build ## Run the kernel tests in a virtual machine with Debian's kernel
 	cargo xtask vm --skiff $(BIN)/skiff
 
-bench: release images ## Run the benchmarks
+bench: setup release images ## Run the benchmarks
 	scripts/bench
 
 bench-stock: setup-tests release images ## Benchmark Skiff beside the stock control plane and node
@@ -71,10 +82,11 @@ soak: setup-tests release images ## Run the tests with larger counts (see docs/d
 	cargo xtask images --applications
 	cargo xtask skiff-image
 	cargo build --workspace --all-targets --profile soak
-	SKIFF_SOAK=20 SKIFF_BINARY=$(CURDIR)/target/soak/skiff cargo nextest run --workspace --profile soak --cargo-profile soak
+	SKIFF_SOAK=20 SKIFF_TEST_FULL=1 SKIFF_BINARY=$(CURDIR)/target/soak/skiff cargo nextest run --workspace --profile soak --cargo-profile soak
 	SKIFF_FUZZ_SECONDS=60 scripts/fuzz
 
 fuzz: setup ## Fuzz every parser for ten minutes with cargo-fuzz
 	scripts/fuzz
 
-.PHONY: help setup setup-tests release build package package-arm64 image images quickstart check test manual vm-test bench bench-stock train-profile soak fuzz
+.PHONY: help setup setup-tests setup-build setup-package setup-quickstart release build package package-arm64 image images quickstart
+.PHONY: check test test-full release-test manual vm-test bench bench-stock train-profile soak fuzz

@@ -6,7 +6,9 @@ use std::process::Command;
 use kubelet::config::RuntimeKind;
 
 const INSIDE: &str = "SKIFF_TEST_INSIDE";
-/// `builtin` or `containerd`: the only runtime to test, in place of both.
+/// Set by `make test-full`, which runs each test on containerd too.
+const FULL: &str = "SKIFF_TEST_FULL";
+/// `builtin` or `containerd`: the only runtime to test.
 const RUNTIME: &str = "SKIFF_TEST_RUNTIME";
 /// The CRI socket of the runtime to test, in place of Skiff's own containerd.
 const ENDPOINT: &str = "SKIFF_RUNTIME_ENDPOINT";
@@ -19,7 +21,7 @@ const ONLY_CONTAINERD: [&str; 4] =
 const ONLY_MANAGED: [&str; 5] =
     ["dra::", "a_runtime_restart", "image_volumes_are_read_only", "pod_settings_take_effect", "are_isolated"];
 
-/// Runs `body` inside fresh namespaces, on each runtime. `name` is the test's full name, as the test binary knows it.
+/// Runs `body` inside fresh namespaces, on each selected runtime. `name` is the test's full name, as the test binary knows it.
 pub fn isolated(name: &str, body: impl FnOnce()) {
     if std::env::var_os(INSIDE).is_some() {
         prepare();
@@ -37,7 +39,8 @@ pub fn isolated(name: &str, body: impl FnOnce()) {
     let runtimes = match selected_runtime() {
         _ if is_external || is_among(&ONLY_CONTAINERD) => vec![RuntimeKind::Containerd],
         Some(runtime) => vec![runtime],
-        None => vec![RuntimeKind::Builtin, RuntimeKind::Containerd],
+        None if std::env::var_os(FULL).is_some() => vec![RuntimeKind::Builtin, RuntimeKind::Containerd],
+        None => vec![RuntimeKind::Builtin],
     };
     // Side by side, because the tests mostly wait.
     std::thread::scope(|scope| {

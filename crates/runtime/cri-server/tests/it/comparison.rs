@@ -191,7 +191,9 @@ fn generated_pods_see_the_same_as_on_containerd() {
         let host_namespaces = shell("readlink /proc/self/ns/* | tr -d '\n'").await;
         let scale = std::env::var("SKIFF_SOAK").map_or(1, |scale| scale.parse().unwrap());
         let mut differences = Vec::new();
-        for seed in 0..PODS * scale {
+        let is_full = scale > 1 || std::env::var_os("SKIFF_TEST_FULL").is_some();
+        let pods = if is_full { PODS * scale } else { PODS / 2 };
+        for seed in 0..pods {
             let mut pod = Generator(Entropy::seeded(seed)).pod();
             pod.container
                 .envs

@@ -1,4 +1,4 @@
-//! Every scenario of `scenarios/` with every one of its seeds. `SKIFF_SOAK=N` runs N times as many seeds.
+//! Every scenario of `scenarios/` with its first seed. `SKIFF_TEST_FULL` runs all of its seeds, and `SKIFF_SOAK` many more.
 
 mod bursts;
 mod checkers;
@@ -18,7 +18,7 @@ use simulation::scenario::Scenario;
 macro_rules! scenarios {
     ($($test:ident),* $(,)?) => {
         const ALL: &[&str] = &[$(stringify!($test)),*];
-        $(#[test] fn $test() { all_seeds(stringify!($test)); })*
+        $(#[test] fn $test() { run_seeds(stringify!($test)); })*
     };
 }
 
@@ -94,11 +94,14 @@ fn factor() -> u64 {
 
 const SOAK: u64 = 2;
 
-fn all_seeds(test: &str) {
+fn run_seeds(test: &str) {
     let scenario = read(test);
     let first = *scenario.seeds.start();
     let last = *scenario.seeds.end();
-    for seed in first..first + (last - first + 1) * factor() {
+    let is_full = factor() > 1 || std::env::var_os("SKIFF_TEST_FULL").is_some();
+    let count = if is_full { (last - first + 1) * factor() } else { 1 };
+
+    for seed in first..first + count {
         // Identifies a run that hangs.
         println!("{test}: seed {seed}");
         if let Err(failed) = run(&scenario, seed) {
@@ -127,7 +130,7 @@ fn a_large_crowd() {
 #[test]
 fn enough_seeds_are_run() {
     let seeds: u64 = ALL.iter().map(|test| read(test).seeds.count() as u64).sum();
-    assert!(seeds >= 30, "make check runs {seeds}");
+    assert!(ALL.len() >= 30, "make check runs {}", ALL.len());
     assert!(seeds * 20 * SOAK >= 3000, "make soak runs {}", seeds * 20 * SOAK);
 }
 

@@ -1,20 +1,20 @@
 //! kubectl as people use it, in an old and in the current version: `kubectl.txt` has the commands and what they must print.
 
-use crate::harness::machine::{Cluster, Form};
+use crate::harness::machine::{Cluster, Form, or_in_full};
 
 const TOUR: &str = include_str!("kubectl.txt");
 
 #[test]
 fn every_command_works() {
     let cluster = Cluster::start("kubectl", Form::Server);
-    for program in ["kubectl", "kubectl-1.32"] {
+    for program in or_in_full(vec!["kubectl"], vec!["kubectl", "kubectl-1.32"]) {
         let namespace = program.replace('.', "-");
         cluster.kubectl(&format!("create namespace {namespace}"));
         let steps = steps(TOUR);
         assert!(steps.len() > 50, "the tour is read");
         for step in steps {
             let line = format!(
-                "exec 2>&1; export NAMESPACE={namespace} KUBE_EDITOR=\"sed -i 's/a: .*/a: edited/'\"; out/bin/{program} --kubeconfig {} \
+                "exec 2>&1; export GOGC=800 NAMESPACE={namespace} KUBE_EDITOR=\"sed -i 's/a: .*/a: edited/'\"; out/bin/{program} --kubeconfig {} \
                  --namespace {namespace} {}",
                 cluster.kubeconfig().display(),
                 step.command

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::api::linearizability::{CLIENTS, Recorder};
-use crate::harness::machine::{self, Form, until};
+use crate::harness::machine::{self, Form, or_in_full, until};
 use crate::operations::servers::{Api, MAPS, NODES, SERVER, map, place};
 use crate::setup::local_cluster::{LocalCluster, text};
 
@@ -90,8 +90,9 @@ fn members_of_the_etcd_die_and_come_back() {
     let recorder = Recorder::start(NODES.map(clients));
     restart_with(&cluster, STRICT, "--stale-reads-without-quorum=false");
     let soak: usize = std::env::var("SKIFF_SOAK").ok().and_then(|times| times.parse().ok()).unwrap_or(1);
+    let cycles = if soak > 1 { 5 * soak.min(10) } else { or_in_full(2, 5) };
     // The last cycle runs all checks.
-    for cycle in 1..5 * soak.clamp(1, 10) {
+    for cycle in 1..cycles {
         let first = NODES[cycle % 3];
         let second = NODES[(cycle + 1) % 3];
         writer.write(&api, "before");

@@ -1,7 +1,7 @@
 //! Compares the kubelet with the stock one: the generator in `kubelets/` runs the same pods on both, as two nodes of one
 //! machine. See docs/development/comparisons.md.
 
-use crate::harness::machine::{NODE, binary, require_files, times};
+use crate::harness::machine::{NODE, binary, or_in_full, require_files, times};
 use crate::setup::components;
 use crate::stock::mixed::{STOCK, empty_machine};
 use crate::stock::upstream::setting;
@@ -11,7 +11,7 @@ const DIRECTORY: &str = "crates/testing/e2e/generators";
 const PYTHON: &str = "out/otlp/bin/python";
 
 #[test]
-fn generated_pods_show_only_known_differences() {
+fn generated_pods_show_only_known_differences_on_containerd() {
     let is_replaced = std::env::var_os("SKIFF_COMPARED_RUNTIME").is_some();
     compare("kubelets", if is_replaced { r#"--skiff-runtime "$SKIFF_COMPARED_RUNTIME""# } else { "" });
 }
@@ -35,7 +35,7 @@ fn compare(machine: &str, runtime_options: &str) {
     cluster.wait_for_server();
 
     let seed = setting("SKIFF_SEED", 0);
-    let scenarios = setting("SKIFF_SCENARIOS", times(20, 2_000));
+    let scenarios = setting("SKIFF_SCENARIOS", times(or_in_full(10, 20), 2_000));
     let report = cluster.inside(&format!(
         "PYTHONPATH={DIRECTORY} {PYTHON} -B -m kubelets --kubeconfigs {} --skiff-binary {} --stock-binary {STOCK}/kubelet \
          --logs {} --cgroup-prefix /skiff-{} --seed {seed} --scenarios {scenarios} --concurrency {} {runtime_options}",

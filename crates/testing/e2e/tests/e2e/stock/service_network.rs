@@ -1,7 +1,7 @@
 //! Compares the cluster DNS with CoreDNS, and kube-proxy with the stock one, on seeded Services. The generator is in
 //! `service_network/`; see docs/development/comparisons.md.
 
-use crate::harness::machine::{Cluster, Form, binary, require_files, times, until};
+use crate::harness::machine::{Cluster, Form, binary, or_in_full, require_files, times, until};
 use crate::stock::upstream::{flags, setting};
 
 const COREDNS: &str = "out/coredns/bin/coredns";
@@ -33,15 +33,15 @@ fn compare(subject: &str, stock_binary: &str, default_scenarios: u64) {
 
 #[test]
 fn dns_responses_show_only_known_differences() {
-    compare("dns", COREDNS, times(8, 1000));
+    compare("dns", COREDNS, times(or_in_full(2, 8), 1000));
 }
 
 #[test]
 fn nftables_mode_shows_only_known_differences() {
-    compare("nftables", KUBE_PROXY, times(4, 500));
+    compare("nftables", KUBE_PROXY, times(or_in_full(2, 4), 500));
 }
 
 #[test]
 fn iptables_mode_shows_only_known_differences() {
-    compare("iptables", KUBE_PROXY, times(2, 500));
+    compare("iptables", KUBE_PROXY, times(or_in_full(1, 2), 500));
 }

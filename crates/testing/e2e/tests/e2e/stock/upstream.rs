@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::harness::machine::{Cluster, Form, NODE, binary, require_files, times, until};
+use crate::harness::machine::{Cluster, Form, NODE, binary, or_in_full, require_files, times, until};
 
 const DIRECTORY: &str = "crates/testing/e2e/tests/e2e/stock";
 /// The directory of the Python packages.
@@ -65,7 +65,7 @@ pub fn start_stock_with(cluster: &Cluster, more_flags: &str) {
         "openssl pkey -in {pki}/sa.key -pubout -out {pki}/sa.pub
          setsid etcd --data-dir {state}/etcd --listen-peer-urls http://127.0.0.1:2380 --unsafe-no-fsync \
            >{state}/etcd.log 2>&1 </dev/null &
-         setsid {STOCK} --etcd-servers=http://127.0.0.1:2379 --service-account-key-file={pki}/sa.pub \
+         GOGC=400 setsid {STOCK} --etcd-servers=http://127.0.0.1:2379 --service-account-key-file={pki}/sa.pub \
            --allow-privileged=true --profiling=false {flags} {more_flags} >{state}/stock.log 2>&1 </dev/null &"
     ));
     wait_for(cluster, 6443);
@@ -137,7 +137,7 @@ fn generated_requests_show_only_known_differences() {
 fn generated_scenarios_show_only_known_differences() {
     let (cluster, ours) = start_both("control-loops", CONTROL_LOOP_GATES);
     let seed = setting("SKIFF_SEED", 0);
-    let scenarios = setting("SKIFF_SCENARIOS", times(22, 5_000));
+    let scenarios = setting("SKIFF_SCENARIOS", times(or_in_full(11, 22), 5_000));
     let report = cluster.inside(&format!(
         "PYTHONPATH={GENERATORS} out/clients/bin/python -B -m control_loops --skiff {} --stock {} --skiff-binary {} \
          --stock-binaries out/upstream/bin --logs {} --seed {seed} --scenarios {scenarios} --concurrency {}",

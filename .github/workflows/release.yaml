@@ -1,4 +1,4 @@
-# A tag such as v0.2.0 becomes a draft release with the packages of both architectures.
+# A tag such as v0.3.0 becomes a draft release with the packages of both architectures. The logic is in .ci/release.
 name: Release
 
 on:
@@ -14,21 +14,23 @@ jobs:
 
   packages:
     runs-on: ubuntu-24.04
-    container: rust:1.95.0-bookworm
-    timeout-minutes: 120
+    timeout-minutes: 360
     strategy:
       matrix:
-        target: [package, package-arm64]
+        arch: [amd64, arm64]
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - name: Check that the tag is the version in Cargo.toml
-        run: grep --fixed-strings --line-regexp "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
-      - run: make ${{ matrix.target }}
+          # The upgrade test builds the previous release.
+          fetch-depth: 0
+      - run: .ci/release check "$GITHUB_REF_NAME"
+      - name: Free disk space
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - run: .ci/in-debian .ci/release ${{ matrix.arch }}
       - uses: actions/upload-artifact@v4
         with:
-          name: ${{ matrix.target }}
+          name: ${{ matrix.arch }}
           path: out/packages/skiff*
           if-no-files-found: error
 
@@ -38,11 +40,15 @@ jobs:
     permissions:
       contents: write
     steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
       - uses: actions/download-artifact@v5
         with:
           merge-multiple: true
-      - run: sha256sum skiff* > SHA256SUMS
-      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." skiff* SHA256SUMS
+          path: out/packages
+      - run: .ci/release assemble out/packages "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME"
+      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." out/packages/*
         env:
           GH_REPO: ${{ github.repository }}
           GH_TOKEN: ${{ github.token }}

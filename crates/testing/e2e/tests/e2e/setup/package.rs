@@ -4,6 +4,8 @@ use api_machinery::VERSION;
 
 use crate::harness::machine::{Cluster, Form, NODE, binary, repository, until};
 use crate::harness::runtime::Runtime;
+use crate::setup::laptop::{SCENARIOS, run_script};
+use crate::setup::system::{SYSTEMCTL, use_private_directories};
 
 /// Gives the machine writable system directories of its own.
 fn overlay_system(cluster: &Cluster) {
@@ -32,19 +34,52 @@ fn check_small_commands(cluster: &Cluster) {
     assert!(missing.contains("kubectl was not found in PATH"), "{missing}");
 }
 
+fn check_notices(cluster: &Cluster) {
+    let notices = cluster.inside("cat /usr/share/doc/skiff/THIRD-PARTY-NOTICES");
+    let expected = [
+        "\ntokio 1.",
+        "Tokio Contributors",
+        "Mozilla Public License",
+        "Microsoft Corporation",
+        "apt-get source glibc=",
+        "GNU LESSER GENERAL PUBLIC LICENSE",
+    ];
+    for text in expected {
+        assert!(notices.contains(text), "the notices lack {text:?}");
+    }
+    assert!(!notices.contains("\nproptest "), "only tests link it");
+}
+
+/// Runs `install.sh` on another machine, against the packages that were built on this one.
+fn check_install_script(builder: &Cluster) {
+    let machine = Cluster::machine("install-script", Form::Server);
+    let state = machine.state().display();
+    overlay_system(&machine);
+    use_private_directories(&machine);
+
+    let systemctl = SYSTEMCTL.replace("LOG", &format!("{state}/server.log"));
+    std::fs::write(machine.state().join("systemctl"), systemctl).expect("a script");
+    machine.inside(&format!("install {state}/systemctl /usr/local/bin"));
+    machine.inside(&format!("cp -r {}/packages {state}", builder.state().display()));
+
+    run_script(&machine, &format!("{SCENARIOS}/install.sh"));
+}
+
 #[test]
-fn the_deb_runs_the_example_outside_the_checkout() {
+fn the_packages_install_and_run_the_example_outside_the_checkout() {
     let cluster = Cluster::machine("package", Form::Server).with_runtime(Runtime::Unset);
     let packages = cluster.state().join("packages");
     let packages = packages.display();
     cluster.inside(&format!("{}/scripts/package {} {packages}", repository().display(), binary().display()));
     assert_eq!(cluster.inside(&format!("cd {packages} && sha256sum --check SHA256SUMS | grep -c OK")), "2");
     cluster.inside(&format!("tar -tzf {packages}/*.tar.gz | grep -x 'skiff-.*/bin/skiff'"));
+    check_install_script(&cluster);
 
     overlay_system(&cluster);
     // Minimal systems tell dpkg to skip documentation.
     cluster.inside(&format!("dpkg --no-triggers --path-include='/usr/share/*' --install {packages}/*.deb"));
     check_small_commands(&cluster);
+    check_notices(&cluster);
 
     cluster.prepare();
     cluster.inside(&format!("/usr/bin/skiff install {}", cluster.server_arguments()));

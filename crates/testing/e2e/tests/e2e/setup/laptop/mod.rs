@@ -36,3 +36,13 @@ fn the_oci_image_runs_a_cluster_that_survives_a_restart() {
     require_files(&["out/images/skiff/skiff-image.tar"]);
     run_scenario("image");
 }
+
+#[test]
+fn a_cluster_of_the_previous_release_starts_whole() {
+    run_scenario("released");
+}
+
+#[test]
+fn the_build_names_missing_packages_and_fits_the_profile_into_the_size_limit() {
+    run_scenario("building");
+}

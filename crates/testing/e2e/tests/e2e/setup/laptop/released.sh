@@ -1,0 +1,26 @@
+#!/usr/bin/env bash
+# A stopped cluster of version 0.2.0 starts with its images, containers, volumes, registry and ports. See fixtures/README.md.
+# shellcheck source=crates/testing/e2e/tests/e2e/setup/laptop/lib.sh
+. "$(dirname "$0")/lib.sh"
+
+user mkdir .kube tools
+user cp "$(command -v busybox)" tools
+tar --extract --xattrs --xattrs-include='*' --file "$repository/crates/testing/e2e/fixtures/local-cluster-b6b25c32.tar.gz"
+cluster start --name old
+
+# Only the image store has this pod's image. Its second layer replaces one file and removes another.
+eventually says imported fetch localhost:8080/origin
+refuses 404 fetch localhost:8080/removed
+for volume in data scratch; do
+  [ "$(fetch localhost:8080/$volume/starts)" = $'started secret\nstarted secret' ]
+done
+
+# The runtime remembers the earlier container.
+kubectl wait pod/writer --for 'jsonpath={.status.containerStatuses[0].restartCount}=1' --timeout 90s
+says "started secret" kubectl logs writer --previous
+
+says skiff.local/loaded cluster exec --name old node-1 -- /run/skiff/skiff images
+skopeo --insecure-policy copy --quiet --src-tls-verify=false docker://localhost:5001/pushed:1 dir:pulled
+
+cluster delete old
+assert_nothing_is_left

@@ -110,7 +110,7 @@ fn run_seeds(test: &str) {
     }
 }
 
-/// 200 nodes and 10,000 pods in a soak, and a fifth of that in `make test`. `make check` leaves it out.
+/// 200 nodes and 10,000 pods in a soak, and a fifth of that in `make test-full`.
 #[test]
 fn a_large_crowd() {
     let text = std::fs::read_to_string(directory().join("large/crowd.txt")).expect("the scenario is there");

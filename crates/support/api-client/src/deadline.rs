@@ -22,6 +22,13 @@ pub struct Streaming;
 #[error("the API server did not complete the request within {} seconds", REQUEST_TIMEOUT.as_secs())]
 struct DeadlineExceeded;
 
+/// Whether a request is a watch or a stream.
+pub(crate) fn is_long_running<B>(request: &Request<B>) -> bool {
+    let mut parameters = request.uri().query().unwrap_or_default().split('&');
+    request.extensions().get::<Streaming>().is_some()
+        || parameters.any(|parameter| matches!(parameter, "watch=true" | "watch=1" | "follow=true"))
+}
+
 /// When a request fails, if ever.
 #[derive(Clone, Copy, Debug)]
 pub struct Deadline(Option<Instant>);
@@ -29,11 +36,7 @@ pub struct Deadline(Option<Instant>);
 impl Deadline {
     /// The deadline of a request that is sent now.
     pub fn of<B>(request: &Request<B>) -> Deadline {
-        let mut parameters = request.uri().query().unwrap_or_default().split('&');
-        let is_long_running = request.extensions().get::<Streaming>().is_some()
-            || parameters.any(|parameter| matches!(parameter, "watch=true" | "watch=1" | "follow=true"));
-
-        Deadline(if is_long_running { None } else { Some(Instant::now() + REQUEST_TIMEOUT) })
+        Deadline(if is_long_running(request) { None } else { Some(Instant::now() + REQUEST_TIMEOUT) })
     }
 
     /// Waits for the headers of the response, and passes the rest of the time on to its body.

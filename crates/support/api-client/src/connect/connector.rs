@@ -11,8 +11,8 @@ use base64::engine::general_purpose::STANDARD;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Uri};
+use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
-use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::rt::TokioIo;
 use percent_encoding::percent_decode_str;
 use rustls::ClientConfig;
@@ -35,7 +35,7 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(500);
 /// A connection to the API server before TLS: plain TCP, or a tunnel through an HTTPS proxy.
 type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// The connector of hyper's connection pool.
+/// The settings for connecting to one cluster.
 #[derive(Clone)]
 pub(super) struct Connector {
     pub(super) proxy: Option<Proxy>,
@@ -45,32 +45,20 @@ pub(super) struct Connector {
     pub(super) failover: Option<Arc<Failover>>,
 }
 
-impl Service<Uri> for Connector {
-    type Response = TokioIo<NegotiatedStream>;
-    type Error = BoxError;
-    type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, server: Uri) -> Self::Future {
-        let connector = self.clone();
-        Box::pin(async move {
-            let (stream, handle) = match connector.failover.clone() {
-                Some(failover) => connector.connect_to_any(server, &failover).await?,
-                None => (connector.connect(server).await?, None),
-            };
-            let stream = match stream.get_ref().1.alpn_protocol() {
-                Some(b"h2") => Either::Left(Corked::new(stream)),
-                _ => Either::Right(stream),
-            };
-            Ok(TokioIo::new(NegotiatedStream(stream, handle)))
-        })
-    }
-}
-
 impl Connector {
+    pub(super) async fn open(self, server: Uri) -> Result<NegotiatedStream, BoxError> {
+        let (stream, handle) = match self.failover.clone() {
+            Some(failover) => self.connect_to_any(server, &failover).await?,
+            None => (self.connect(server).await?, None),
+        };
+
+        let stream = match stream.get_ref().1.alpn_protocol() {
+            Some(b"h2") => Either::Left(Corked::new(stream)),
+            _ => Either::Right(stream),
+        };
+        Ok(NegotiatedStream(stream, handle))
+    }
+
     async fn connect(self, server: Uri) -> Result<TlsStream<Socket>, BoxError> {
         let socket = match self.proxy {
             Some(proxy) => tokio::time::timeout(2 * CONNECT_TIMEOUT, proxy.tunnel(server)).await??,
@@ -184,19 +172,16 @@ impl Proxy {
     }
 }
 
-/// A TLS connection that reports to hyper whether ALPN selected HTTP/2.
+/// A TLS connection to an API server. Writes are corked if ALPN selected HTTP/2.
 pub(super) struct NegotiatedStream(
     Either<Corked<TlsStream<Socket>>, TlsStream<Socket>>,
     #[expect(dead_code, reason = "keeps the handle that a failover refers to open")]
     Option<Arc<std::net::TcpStream>>,
 );
 
-impl Connection for NegotiatedStream {
-    fn connected(&self) -> Connected {
-        match self.0 {
-            Either::Left(_) => Connected::new().negotiated_h2(),
-            Either::Right(_) => Connected::new(),
-        }
+impl NegotiatedStream {
+    pub(super) fn is_http2(&self) -> bool {
+        matches!(self.0, Either::Left(_))
     }
 }
 

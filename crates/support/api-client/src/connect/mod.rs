@@ -1,22 +1,20 @@
-//! Clients of an API server over the network: TLS with the cluster's CA, and one HTTP/2 connection whose keep-alive pings
+//! Clients of an API server over the network: TLS with the cluster's CA, and HTTP/2 connections whose keep-alive pings
 //! detect a peer that has vanished.
 
+mod connection;
 mod connector;
+mod http_transport;
 #[cfg(test)]
 mod tests;
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
-use futures::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
+use futures::future::{BoxFuture, FutureExt as _};
 use http::header::{AUTHORIZATION, HeaderValue};
 use http::uri::{Authority, Scheme};
 use http::{Request, Response, StatusCode, Uri};
-use hyper::body::Incoming;
-use hyper_util::client::legacy::Client as HttpClient;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
 use instrumentation::Component;
 use kube::client::middleware::AuthLayer;
 use kube::client::{AuthError, Body, ConfigExt as _};
@@ -30,7 +28,9 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tower::{BoxError, Layer as _, ServiceExt as _};
 
+use self::connection::ResponseBody;
 use self::connector::{CONNECT_TIMEOUT, Connector, NoCertificateVerification, Proxy, server_name};
+use self::http_transport::Transport;
 use crate::deadline::{Deadline, DeadlineBody};
 use crate::failover::Failover;
 use crate::identity::Identity;
@@ -39,12 +39,6 @@ use crate::reload::Reloading;
 use crate::throttling;
 pub use crate::throttling::NoRetry;
 use crate::token_file::TokenFile;
-
-/// Interval of HTTP/2 pings, and the timeout of each.
-const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// HTTP/2 flow control windows. As large as client-go's, so that a long list does not wait for window updates.
-const STREAM_WINDOW: u32 = 4 << 20;
-const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// Why a client could not be created.
 #[derive(Debug, thiserror::Error)]
@@ -126,7 +120,7 @@ pub fn from_parsed(config: &Kubeconfig) -> Result<kube::Client, ConnectError> {
     Ok(client_from_fn(move |request| sender(request)))
 }
 
-type ResponseFuture = BoxFuture<'static, Result<Response<DeadlineBody<Incoming>>, BoxError>>;
+type ResponseFuture = BoxFuture<'static, Result<Response<DeadlineBody<ResponseBody>>, BoxError>>;
 /// Authenticates and sends a request.
 type Sender = Arc<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync>;
 
@@ -203,7 +197,7 @@ impl ExecPlugin {
     async fn send(
         self: Arc<Self>,
         request: Request<Body>,
-    ) -> Result<Response<DeadlineBody<Incoming>>, BoxError> {
+    ) -> Result<Response<DeadlineBody<ResponseBody>>, BoxError> {
         let session = match &mut *self.session.lock().await {
             Some(session) => session.clone(),
             missing => {
@@ -331,7 +325,7 @@ pub async fn dedicated(
 /// Connections to one API server. Clones share them.
 #[derive(Clone)]
 pub(crate) struct ConnectionPool {
-    http: HttpClient<Connector, Body>,
+    http: Arc<Transport>,
     authority: Option<Authority>,
     component: Option<Component>,
 }
@@ -355,34 +349,21 @@ impl ConnectionPool {
         let proxy =
             endpoint.proxy_url.as_ref().map(|url| Proxy::new(url, &tls).ok_or_else(invalid)).transpose()?;
         tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        let http = HttpClient::builder(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .pool_timer(TokioTimer::new())
-            .http2_keep_alive_interval(PING_INTERVAL)
-            .http2_keep_alive_timeout(PING_INTERVAL)
-            .http2_initial_stream_window_size(STREAM_WINDOW)
-            .http2_initial_connection_window_size(CONNECTION_WINDOW)
-            .build(Connector {
-                proxy,
-                tls: TlsConnector::from(Arc::new(tls)),
-                name,
-                failover: endpoint.failover.clone(),
-            });
+
+        let tls = TlsConnector::from(Arc::new(tls));
+        let connector = Connector { proxy, tls, name, failover: endpoint.failover.clone() };
+        let http = Transport::new(connector, server.clone());
         Ok(Self { http, authority: server.authority().cloned(), component: endpoint.component })
     }
 
-    fn send(&self, mut request: Request<Body>) -> ResponseFuture {
+    fn send(&self, request: Request<Body>) -> ResponseFuture {
         let Self { http, authority, component } = self.clone();
         Box::pin(async move {
-            let mut parts = request.uri().clone().into_parts();
-            parts.scheme = Some(Scheme::HTTPS);
-            parts.authority = authority.clone();
-            *request.uri_mut() = Uri::from_parts(parts)?;
             let host = authority.as_ref().map_or("", Authority::as_str);
             let attempt = |request: Request<Body>| {
                 let method = request.method().clone();
                 let started = Instant::now();
-                http.request(request).inspect(move |response| {
+                http.send(request).inspect(move |response| {
                     let status = response.as_ref().ok().map(Response::status);
                     if let Some(component) = component {
                         let code = status.as_ref().map(StatusCode::as_str);
@@ -393,7 +374,7 @@ impl ConnectionPool {
 
             // The deadline starts here, after a credential plugin has run, because that may wait for a person.
             let deadline = Deadline::of(&request);
-            deadline.enforce(pin!(throttling::send_with_retries(request, attempt).err_into())).await
+            deadline.enforce(pin!(throttling::send_with_retries(request, attempt))).await
         })
     }
 

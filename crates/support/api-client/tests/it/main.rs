@@ -1,6 +1,7 @@
 //! Tests against mock API servers, most on paused time.
 
 mod api;
+mod connections;
 mod controller;
 mod decode;
 mod health;

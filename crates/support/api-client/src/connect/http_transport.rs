@@ -1,0 +1,157 @@
+//! Sends requests over as many connections to an API server as they need, as Go's `http.Transport` does.
+//!
+//! hyper-util's pool keeps one HTTP/2 connection for each server and queues requests once its streams are in use. Watches
+//! hold their streams, so a few hundred of them would stall all other requests, heartbeats included.
+
+use std::error::Error;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, FutureExt as _, Shared, WeakShared};
+use http::{Request, Response, Uri};
+use hyper::rt::Executor as _;
+use hyper_util::rt::TokioExecutor;
+use kube::client::Body;
+use tower::BoxError;
+
+use super::connection::{Connection, ResponseBody, StreamSlot};
+use super::connector::Connector;
+use crate::deadline;
+
+/// How long a connection without requests stays open. The same as in client-go.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// An attempt to add a connection.
+type Dial = BoxFuture<'static, Result<(), DialError>>;
+
+/// The failure of a [`Dial`], which every request that waited for it gets.
+#[derive(Clone, Debug)]
+struct DialError(Arc<dyn Error + Send + Sync>);
+
+impl fmt::Display for DialError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("cannot connect")
+    }
+}
+
+impl Error for DialError {
+    /// The cause itself and not its `Arc`, so that callers can downcast it.
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        Some(&*self.0)
+    }
+}
+
+/// The connections to one API server.
+pub(super) struct Transport {
+    connector: Connector,
+    server: Uri,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Oldest first. Requests prefer those, so that the connections of a burst become idle and close.
+    connections: Vec<Arc<Connection>>,
+    /// The running attempt. It is cancelled when no request waits for it.
+    dial: Option<WeakShared<Dial>>,
+    /// Whether the last connection was HTTP/1.1, of which each request needs its own.
+    is_http1: bool,
+}
+
+impl State {
+    fn remove_unusable(&mut self) {
+        self.connections.retain(|connection| !connection.has_expired(IDLE_TIMEOUT));
+    }
+}
+
+impl Transport {
+    pub(super) fn new(connector: Connector, server: Uri) -> Arc<Self> {
+        Arc::new(Self { connector, server, state: Mutex::default() })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sends a request to the server, whichever host its URL names.
+    pub(super) async fn send(
+        self: &Arc<Self>,
+        mut request: Request<Body>,
+    ) -> Result<Response<ResponseBody>, BoxError> {
+        let is_long_running = deadline::is_long_running(&request);
+        loop {
+            let slot = self.reserve(is_long_running).await?;
+            slot.address(&mut request, &self.server)?;
+
+            let mut error = match slot.send(request).await {
+                Ok(response) => return Ok(response.map(|body| slot.hold_during(body))),
+                Err(error) => error,
+            };
+
+            // hyper returns a request of which it has sent nothing, as when the server has just closed the connection.
+            match error.take_message() {
+                Some(unsent) if !slot.is_first() => request = unsent,
+                _ => return Err(error.into_error().into()),
+            }
+        }
+    }
+
+    /// Reserves a stream. Opens a connection if none has a free one.
+    async fn reserve(self: &Arc<Self>, is_long_running: bool) -> Result<StreamSlot, DialError> {
+        loop {
+            let dial = {
+                let mut state = self.state();
+                state.remove_unusable();
+                let slot =
+                    state.connections.iter().find_map(|connection| connection.reserve(is_long_running));
+                if let Some(slot) = slot {
+                    return Ok(slot);
+                }
+                self.join_or_start_dial(&mut state)
+            };
+            dial.await?;
+        }
+    }
+
+    /// Requests share one attempt, or a node that reconnects would start a TLS handshake for each of its watches.
+    fn join_or_start_dial(self: &Arc<Self>, state: &mut State) -> Shared<Dial> {
+        if !state.is_http1
+            && let Some(running) = state.dial.as_ref().and_then(WeakShared::upgrade)
+        {
+            return running;
+        }
+
+        let dial = self.clone().dial().boxed().shared();
+        state.dial = dial.downgrade();
+        dial
+    }
+
+    async fn dial(self: Arc<Self>) -> Result<(), DialError> {
+        let opened = Connection::open(self.connector.clone(), self.server.clone()).await;
+
+        let mut state = self.state();
+        state.dial = None;
+        let (connection, driver) = opened.map_err(|error| DialError(error.into()))?;
+        state.is_http1 = connection.is_http1();
+        state.connections.push(Arc::new(connection));
+
+        TokioExecutor::new().execute(drive(driver, Arc::downgrade(&self)).boxed());
+        Ok(())
+    }
+}
+
+/// Runs a connection until it closes. It outlives the transport while it has requests.
+async fn drive(mut driver: BoxFuture<'static, hyper::Result<()>>, transport: Weak<Transport>) {
+    loop {
+        match tokio::time::timeout(IDLE_TIMEOUT, &mut driver).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => return tracing::debug!(%error, "a connection to the API server failed"),
+            Err(_elapsed) => {
+                if let Some(transport) = transport.upgrade() {
+                    transport.state().remove_unusable();
+                }
+            }
+        }
+    }
+}

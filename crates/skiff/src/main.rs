@@ -35,6 +35,9 @@ use tokio_util::sync::CancellationToken;
 #[global_allocator]
 static ALLOCATOR: host::memory::Allocator = host::memory::Allocator;
 
+/// A shell's usual soft limit of 1,024 does not last for a full node. Go's runtime raises it for every program.
+const MIN_OPEN_FILES: u64 = 65_536;
+
 fn main() -> ExitCode {
     // A process that creates a container must have no threads and no log of its own.
     if let Some(exit_code) = cri_server::run_if_launcher() {
@@ -92,6 +95,8 @@ fn run(command: Command) -> Result<()> {
     if let Command::Bench(flags) = &command {
         bench::isolate(flags)?;
     }
+    transport::fair::raise_open_file_limit(MIN_OPEN_FILES);
+
     let runtime = build_runtime(&command).context("cannot start the async runtime")?;
     // Boxed, or `block_on` would hold a copy of all commands for each kind of runtime.
     let work: Pin<Box<dyn Future<Output = Result<()>>>> = Box::pin(async {
@@ -104,6 +109,7 @@ fn run(command: Command) -> Result<()> {
     let outcome = runtime.block_on(async {
         tokio::select! {
             outcome = work => outcome,
+            () = small_code::fatal_panic() => Err(anyhow::anyhow!("exiting because a task has panicked; see above")),
             never = host::memory::release_memory_periodically() => match never {},
         }
     });

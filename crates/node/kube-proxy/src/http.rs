@@ -84,7 +84,7 @@ fn serve_boxed(
                 .header_read_timeout(READ_TIMEOUT)
                 .keep_alive(false)
                 .serve_connection(TokioIo::new(stream), service);
-            connections.spawn_boxed(stopped.clone().run_until_cancelled_owned(async move {
+            connections.spawn_isolated(stopped.clone().run_until_cancelled_owned(async move {
                 if let Some(Err(error)) = slot.run(connection).await {
                     tracing::debug!(%error, "health check connection failed");
                 }

@@ -85,7 +85,7 @@ impl Routes<'_> {
         let runtime = self.runtime.clone();
         let service = self.service.unary(path, move |request| {
             let (respond, response) = tokio::sync::oneshot::channel();
-            runtime.operations.spawn_boxed(method(runtime.clone(), request).map(move |result| {
+            runtime.operations.spawn_isolated(method(runtime.clone(), request).map(move |result| {
                 if let Err(Err(status)) = respond.send(result.map_err(to_status)) {
                     tracing::warn!(
                         path,

@@ -74,7 +74,7 @@ impl ForwardSession {
                 self.client.writer.write(stream, Bytes::copy_from_slice(&port.to_le_bytes())).await;
             }
             let connection = self.prepare_connection(data_stream, port);
-            self.connections.spawn_boxed(connection.run(error_stream));
+            self.connections.spawn_isolated(connection.run(error_stream));
         }
         self.dispatch_while(|session| !session.connections.is_empty()).await
     }
@@ -169,7 +169,7 @@ impl ForwardSession {
         };
         let error_stream = if is_data { other.stream } else { stream };
         let connection = connection.or(other.connection).context("the request has no data stream")?;
-        self.connections.spawn_boxed(connection.run(error_stream));
+        self.connections.spawn_isolated(connection.run(error_stream));
         Ok(())
     }
 

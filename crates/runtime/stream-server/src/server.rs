@@ -66,7 +66,7 @@ impl Server {
             tokio::select! {
                 (socket, _, permit) = limit.accept(&self.listener) => {
                     let serving = serve_connection(socket, self.tokens.clone(), backend.clone());
-                    connections.spawn_boxed(async move {
+                    connections.spawn_isolated(async move {
                         if let Err(error) = serving.await {
                             tracing::debug!("a streaming connection failed: {error:#}");
                         }

@@ -32,7 +32,10 @@ impl WriterThread {
         writer.report_to(sender.downgrade());
         let thread = std::thread::Builder::new()
             .name("store-writer".to_owned())
-            .spawn(move || run(writer, receiver))
+            .spawn(move || {
+                let _guard = small_code::PanicIsFatal;
+                run(writer, receiver);
+            })
             .map_err(|error| StoreError::io("starting the store's writer", error))?;
         Ok(WriterThread { queue: Mutex::new(Some(sender)), thread: Mutex::new(Some(thread)) })
     }

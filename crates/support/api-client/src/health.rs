@@ -179,7 +179,7 @@ impl Server {
             let tls = self.tls.as_ref().map(Reloading::get);
             let serving = serve_connection(stream, tls, context.clone(), routes.clone());
             let shutdown = context.shutdown.clone();
-            context.tasks.spawn_boxed(shutdown.run_until_cancelled_owned(slot.run(serving)));
+            context.tasks.spawn_isolated(shutdown.run_until_cancelled_owned(slot.run(serving)));
         }
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
 use kube::api::PostParams;
+use small_code::SpawnBoxedInSet;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -129,7 +130,7 @@ impl Candidate {
         let at_loss = lost.clone();
         let until = finished.clone();
         let mut renewal = JoinSet::new();
-        renewal.spawn(async move {
+        renewal.spawn_boxed(async move {
             let held = self.renew_until_lost(&until).await;
             if !held {
                 at_loss.cancel();

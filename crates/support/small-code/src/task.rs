@@ -1,12 +1,19 @@
 //! Spawning boxed tasks. Tokio compiles a task's machinery for each type of future, and for each of its schedulers.
+//!
+//! Tokio also discards the panic of a task that nobody joins, and the process would run on without it. Here a panic is
+//! [fatal](crate::fatal_panic) unless the task is spawned as isolated.
 
 use std::any::Any;
 use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::task::{AbortHandle, JoinError, JoinHandle, JoinSet};
 use tokio_util::task::TaskTracker;
+
+use crate::panics::PanicIsFatal;
 
 /// An output that carries no result, so that dropping it cannot hide an error.
 pub trait NoOutput {}
@@ -16,32 +23,60 @@ impl NoOutput for Infallible {}
 /// That of a future that may be cancelled.
 impl<T: NoOutput> NoOutput for Option<T> {}
 
+struct Task<T> {
+    future: BoxFuture<'static, T>,
+    is_isolated: bool,
+}
+
+impl<T> Future for Task<T> {
+    type Output = T;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        let _guard = if self.is_isolated { None } else { Some(PanicIsFatal) };
+        self.future.as_mut().poll(context)
+    }
+}
+
 /// `TaskTracker::spawn` for tasks without a result.
 pub trait SpawnBoxed {
-    /// Spawns and tracks the future.
+    /// Spawns and tracks the future. Its panic is fatal.
     fn spawn_boxed(&self, future: impl Future<Output: NoOutput> + Send + 'static) -> JoinHandle<()>;
+
+    /// The same for a task that serves one request or connection. Its panic fails only that.
+    fn spawn_isolated(&self, future: impl Future<Output: NoOutput> + Send + 'static) -> JoinHandle<()>;
 }
 
 impl SpawnBoxed for TaskTracker {
     fn spawn_boxed(&self, future: impl Future<Output: NoOutput> + Send + 'static) -> JoinHandle<()> {
-        spawn_tracked(self, Box::pin(future.map(drop)))
+        spawn_tracked(self, Task { future: Box::pin(future.map(drop)), is_isolated: false })
+    }
+
+    fn spawn_isolated(&self, future: impl Future<Output: NoOutput> + Send + 'static) -> JoinHandle<()> {
+        spawn_tracked(self, Task { future: Box::pin(future.map(drop)), is_isolated: true })
     }
 }
 
 #[inline(never)]
-fn spawn_tracked(tracker: &TaskTracker, future: BoxFuture<'static, ()>) -> JoinHandle<()> {
-    tracker.spawn(future)
+fn spawn_tracked(tracker: &TaskTracker, task: Task<()>) -> JoinHandle<()> {
+    tracker.spawn(task)
 }
 
 /// `JoinSet::spawn`, compiled once for each type of result.
 pub trait SpawnBoxedInSet<T> {
-    /// Spawns the future as a member of the set.
+    /// Spawns the future as a member of the set. Its panic is fatal.
     fn spawn_boxed(&mut self, future: impl Future<Output = T> + Send + 'static) -> AbortHandle;
+
+    /// The same for a task that serves one request or connection, or whose owner handles its panic.
+    fn spawn_isolated(&mut self, future: impl Future<Output = T> + Send + 'static) -> AbortHandle;
 }
 
 impl<T: Send + 'static> SpawnBoxedInSet<T> for JoinSet<T> {
     fn spawn_boxed(&mut self, future: impl Future<Output = T> + Send + 'static) -> AbortHandle {
-        self.spawn(future.boxed())
+        self.spawn(Task { future: future.boxed(), is_isolated: false })
+    }
+
+    fn spawn_isolated(&mut self, future: impl Future<Output = T> + Send + 'static) -> AbortHandle {
+        self.spawn(Task { future: future.boxed(), is_isolated: true })
     }
 }
 
@@ -90,5 +125,27 @@ mod tests {
         let (sender, receiver) = oneshot::channel();
         drop(spawn_blocking(move || sender.send(7)));
         assert_eq!(receiver.await, Ok(7));
+    }
+
+    #[tokio::test]
+    async fn a_panic_is_fatal_unless_its_task_is_isolated() {
+        async fn fail() {
+            panic!("on purpose");
+        }
+        let tracker = TaskTracker::new();
+        let mut set = JoinSet::new();
+
+        tracker.spawn_isolated(fail()).await.expect_err("it panics");
+        set.spawn_isolated(fail());
+        set.spawn_boxed(std::future::pending()).abort();
+        while set.join_next().await.is_some() {}
+        assert_eq!(crate::fatal_panic().now_or_never(), None);
+
+        tracker.spawn_boxed(fail()).await.expect_err("it panics");
+        assert_eq!(crate::fatal_panic().now_or_never(), Some(()));
+
+        set.spawn_boxed(fail());
+        set.join_next().await.expect("a task").expect_err("it panics");
+        assert_eq!(crate::fatal_panic().now_or_never(), Some(()));
     }
 }

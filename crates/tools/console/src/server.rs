@@ -53,7 +53,7 @@ pub async fn serve(listener: TcpListener, guard: Guard, cluster: Arc<Cluster>) {
             let cluster = served.clone();
             async move { Ok::<_, Infallible>(respond(&guard, cluster, request).await) }
         });
-        cluster.background.spawn(Box::pin(async move {
+        cluster.background.spawn_isolated(Box::pin(async move {
             let _permit = permit;
             let mut builder = hyper::server::conn::http1::Builder::new();
             builder.timer(TokioTimer::new()).header_read_timeout(READ_TIMEOUT).max_buf_size(MAX_HEADER_BYTES);

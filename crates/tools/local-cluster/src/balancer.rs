@@ -99,7 +99,7 @@ impl Balancer {
         loop {
             tokio::select! {
                 (client, _, slot) = limit.accept(&listener) => {
-                    connections.spawn_boxed(slot.run(self.clone().proxy_connection(client)));
+                    connections.spawn_isolated(slot.run(self.clone().proxy_connection(client)));
                 }
                 Some(ended) = connections.join_next() => match ended {
                     Ok(Some(Err(error))) => tracing::debug!(%error, "connection closed with an error"),

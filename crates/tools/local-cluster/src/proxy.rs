@@ -47,7 +47,7 @@ pub async fn serve(
         let (client, _, permit) = limit.accept(&listener).await;
         while connections.try_join_next().is_some() {}
         let connection = handle(client);
-        connections.spawn_boxed(async move {
+        connections.spawn_isolated(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(error = format!("{error:#}"), "connection closed with an error");
             }

@@ -77,7 +77,7 @@ impl Operations {
 
     fn start(&mut self, op: Operation, future: impl Future<Output = Outcome> + Send + 'static) {
         self.abort(&op);
-        let handle = self.tasks.spawn_boxed(future);
+        let handle = self.tasks.spawn_isolated(future);
         self.running.insert(op, handle);
     }
 

@@ -190,7 +190,7 @@ async fn start_session(
             }
         };
         let context = &server.context;
-        context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(session));
+        context.tasks.spawn_isolated(context.shutdown.clone().run_until_cancelled_owned(session));
     }
     Ok(response)
 }

@@ -71,7 +71,7 @@ pub async fn accept(
         return Err(node_not_found());
     }
     let serving = serve_tunnel(acceptor.clone(), name.to_owned(), upgrade, changes, expiry);
-    drop(acceptor.lifecycle.tasks.spawn_boxed(serving));
+    drop(acceptor.lifecycle.tasks.spawn_isolated(serving));
     let mut response = Response::new(Empty::new().map_err(|never| match never {}).boxed_unsync());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("Upgrade"));

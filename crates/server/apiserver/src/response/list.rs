@@ -61,7 +61,7 @@ impl LongListLimiter {
         let shutdown = self.lifecycle.shutdown.clone();
         let deadline = call.deadline;
         let guard = ended.clone().drop_guard();
-        self.lifecycle.tasks.spawn_boxed(async move {
+        self.lifecycle.tasks.spawn_isolated(async move {
             tokio::select! {
                 () = ended.cancelled() => {}
                 () = shutdown.cancelled() => {}

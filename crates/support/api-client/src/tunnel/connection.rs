@@ -153,7 +153,7 @@ async fn handle_connect(
         Ok(Err(error)) => return error_response(StatusCode::BAD_GATEWAY, dial_error(&error)),
         Err(_) => return error_response(StatusCode::GATEWAY_TIMEOUT, TIMEOUT.to_owned()),
     };
-    tasks.spawn_boxed(ended.run_until_cancelled_owned(relay_stream(upgrade, stream, address)));
+    tasks.spawn_isolated(ended.run_until_cancelled_owned(relay_stream(upgrade, stream, address)));
     Response::new(Full::default())
 }
 

@@ -24,6 +24,11 @@ impl Background {
         self.tasks.spawn_boxed(self.shutdown.clone().run_until_cancelled_owned(task))
     }
 
+    /// The same for one connection or request, whose panic does not stop the console.
+    pub fn spawn_isolated(&self, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
+        self.tasks.spawn_isolated(self.shutdown.clone().run_until_cancelled_owned(task))
+    }
+
     pub fn notify(&self) {
         self.changes.send_replace(());
     }

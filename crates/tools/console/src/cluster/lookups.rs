@@ -93,7 +93,7 @@ impl Lookups {
         if is_stale && now >= slot.not_before && slot.request.as_ref().is_none_or(|task| task.is_finished()) {
             slot.version = freshness.version;
             let refresh = self.clone().refresh(key.to_owned(), freshness.max_age, read);
-            slot.request = Some(AbortOnDropHandle::new(self.background.spawn(Box::pin(refresh))));
+            slot.request = Some(AbortOnDropHandle::new(self.background.spawn_isolated(Box::pin(refresh))));
         }
         slot.result.clone()
     }

@@ -11,8 +11,8 @@ use std::net::IpAddr;
 pub const PATH: &str = "/v1-skiff/connect";
 /// The value of the `Upgrade` header.
 pub const PROTOCOL: &str = "skiff-tunnel";
-/// The limit on concurrent streams of one tunnel.
-pub const STREAMS: u32 = 256;
+/// The limit on concurrent streams of one tunnel: several for each pod of a full node.
+pub const STREAMS: u32 = 2048;
 /// The flow control window of one stream.
 pub const STREAM_BYTES: u32 = 128 << 10;
 /// The flow control window of the connection, large enough that a stalled stream blocks no other.

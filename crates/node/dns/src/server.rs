@@ -20,8 +20,8 @@ use crate::forward::{Forwarder, Upstreams, read_frame, write_frame};
 use crate::plugins::{Outcome, restore_name};
 use crate::zone::{SharedZone, Zone};
 
-const MAX_FORWARDS: usize = 256;
-const MAX_CONNECTIONS: usize = 128;
+const MAX_FORWARDS: usize = 1000;
+const MAX_CONNECTIONS: usize = 1024;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_QUERY_BYTES: usize = 4096;
 
@@ -134,7 +134,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: QueryHandler, tasks: TaskTrac
                 let shared = shared.clone();
                 let query = query.to_vec();
                 let checks = tasks.clone();
-                tasks.spawn_boxed(async move {
+                tasks.spawn_isolated(async move {
                     if let Some(bytes) = shared.respond(lookup, &query, Transport::Udp, &checks).await {
                         send(&socket, &bytes, client).await;
                     }
@@ -156,7 +156,7 @@ async fn serve_tcp(listener: TcpListener, shared: QueryHandler, tasks: TaskTrack
         let (stream, client, slot) = limit.accept(&listener).await;
         let shared = shared.clone();
         let checks = tasks.clone();
-        tasks.spawn_boxed(async move {
+        tasks.spawn_isolated(async move {
             if let Some(Err(error)) = slot.run(serve_connection(stream, &shared, &checks)).await {
                 tracing::debug!(%client, %error, "connection closed");
             }

@@ -27,6 +27,8 @@ use crate::codec::{self, BytesCodec};
 const MAX_REQUEST_BYTES: usize = 4 << 20;
 /// Limit on concurrent connections; further clients wait. critest alone keeps over 200 open.
 const MAX_CONNECTIONS: usize = 512;
+/// Limit on concurrent calls of one connection. A kubelet has only one, and may be probing or stopping every container.
+const MAX_CALLS: u32 = 16_384;
 
 /// A method that takes and returns encoded messages.
 enum Method {
@@ -113,7 +115,7 @@ pub async fn serve(listener: UnixListener, service: Service) {
     loop {
         tokio::select! {
             (stream, _, permit) = limit.accept(&listener) => {
-                connections.spawn_boxed(serve_connection(stream, service.clone()).map(|()| drop(permit)));
+                connections.spawn_isolated(serve_connection(stream, service.clone()).map(|()| drop(permit)));
             }
             Some(ended) = connections.join_next() => if let Err(error) = ended {
                 tracing::error!(%error, "gRPC connection task failed");
@@ -128,7 +130,10 @@ async fn serve_connection(stream: UnixStream, service: Arc<Service>) {
         async move { Ok::<_, Infallible>(service.respond(request).await) }
     });
     let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-    builder.timer(TokioTimer::new());
+    builder.timer(TokioTimer::new()).max_concurrent_streams(MAX_CALLS);
+    // Many calls time out together on a busy node. By default, hyper takes that for an attack and fails all the others.
+    builder.max_pending_accept_reset_streams(MAX_CALLS as usize);
+
     if let Err(error) = builder.serve_connection(TokioIo::new(with_valid_authority(stream)), service).await {
         tracing::debug!(%error, "gRPC connection failed");
     }

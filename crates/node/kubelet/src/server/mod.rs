@@ -48,8 +48,10 @@ use crate::runtime_manager::UserNamespaceCounts;
 use crate::stats::Stats;
 use crate::worker_registry::WorkerRegistry;
 
-/// The limit on open connections. Those without an authorized request give way to new ones.
-const MAX_CONNECTIONS: usize = 256;
+/// The limit on open connections. An API server opens one for each log that is followed.
+const MAX_CONNECTIONS: usize = 4096;
+/// The limit on those without an authorized request, which give way to new ones.
+const MAX_UNAUTHENTICATED: usize = 1024;
 /// The timeout of the TLS handshake and of request headers.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -157,14 +159,14 @@ fn build_acceptor(tls: &ServerTls, options: &TlsOptions) -> anyhow::Result<TlsAc
 }
 
 pub(crate) async fn serve(listener: TcpListener, acceptor: Reloading<TlsAcceptor>, server: ServerState) {
-    let limit = FairConnectionLimit::new(MAX_CONNECTIONS);
+    let limit = FairConnectionLimit::with_unauthenticated(MAX_CONNECTIONS, MAX_UNAUTHENTICATED);
     loop {
         let (stream, _, slot) = limit.accept(&listener).await;
         let serving = serve_connection(stream, acceptor.get(), server.clone(), slot.handle());
         server
             .context
             .tasks
-            .spawn_boxed(server.context.shutdown.clone().run_until_cancelled_owned(slot.run(serving)));
+            .spawn_isolated(server.context.shutdown.clone().run_until_cancelled_owned(slot.run(serving)));
     }
 }
 
@@ -258,7 +260,7 @@ fn serve_container_log(
     let (path, log_source) = find_log(server, &pod, container, options.previous).map_err(bad_request)?;
     let (sender, receiver) = mpsc::channel::<io::Result<Bytes>>(4);
     let shutdown = server.context.shutdown.clone();
-    server.context.tasks.spawn_boxed(async move {
+    server.context.tasks.spawn_isolated(async move {
         let sending = log_reader::send(&path, &options, log_source, &sender);
         if let Some(Err(error)) = shutdown.run_until_cancelled(sending).await {
             let message = format!("failed to read the log: {error}");

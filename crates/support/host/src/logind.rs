@@ -20,6 +20,8 @@ const SYSTEMD: Target<'_> = Target {
     interface: "org.freedesktop.systemd1.Manager",
 };
 const SIGNAL: &str = "PrepareForShutdown";
+/// The first line of the drop-in, which tells it from the stock kubelet's file of the same name.
+pub const CONFIG_HEADER: &str = "# The kubelet's: pods get this time to end";
 const HANGUP: i32 = 1;
 /// Attempts and interval when polling for logind to reload `InhibitDelayMaxSec`.
 const RELOAD_POLLING: (u32, Duration) = (20, Duration::from_millis(100));
@@ -93,8 +95,7 @@ impl Logind {
             std::fs::create_dir_all(parent)?;
         }
         let seconds = wanted.as_secs_f64().ceil();
-        let text =
-            format!("# The kubelet's: pods get this time to end\n[Login]\nInhibitDelayMaxSec={seconds}\n");
+        let text = format!("{CONFIG_HEADER}\n[Login]\nInhibitDelayMaxSec={seconds}\n");
         crate::files::write_atomic(&paths.config, text.as_bytes(), 0o644)?;
         let reload = vec![
             Value::Text("systemd-logind.service".to_owned()),

@@ -20,6 +20,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 /// Holds a secret that containerd, CNI plugins and other children must not inherit.
 const JOIN_TOKEN_VARIABLE: &str = "SKIFF_TOKEN";
+/// Only a service's main process reports to systemd. etcd, containerd and runc would report in its name.
+const NOTIFY_VARIABLE: &str = "NOTIFY_SOCKET";
 /// Variables of a login session. They name directories and sockets that end with it, or that a node does not have: runc,
 /// for one, fails every exec once `XDG_RUNTIME_DIR` is gone. `TMPDIR` is not among them: a read-only root needs it.
 const SESSION_VARIABLES: [&str; 4] = ["DBUS_SESSION_BUS_ADDRESS", "DISPLAY", "WAYLAND_DISPLAY", "XAUTHORITY"];
@@ -183,6 +185,7 @@ async fn run_to_end(command: &Command) -> io::Result<Output> {
     let mut child = tokio::process::Command::new(&command.program)
         .args(&command.args)
         .env_remove(JOIN_TOKEN_VARIABLE)
+        .env_remove(NOTIFY_VARIABLE)
         .envs(&command.env)
         .stdin(input)
         .stdout(Stdio::piped())
@@ -304,7 +307,8 @@ impl Daemon {
         for name in session_variables() {
             command.env_remove(name);
         }
-        command.args(&self.args).env_remove(JOIN_TOKEN_VARIABLE).envs(&self.env).stdin(stdin);
+        command.env_remove(JOIN_TOKEN_VARIABLE).env_remove(NOTIFY_VARIABLE);
+        command.args(&self.args).envs(&self.env).stdin(stdin);
         command.stdout(log.try_clone()?).stderr(log.try_clone()?).current_dir("/");
         // SAFETY: setsid is async-signal-safe and accesses no memory of this process.
         unsafe { command.pre_exec(|| rustix::process::setsid().map(|_| ()).map_err(io::Error::from)) };

@@ -1,15 +1,19 @@
 //! The network of an agent: routes for the cluster's CIDRs, the overlay to other nodes, and the host's firewall.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use api_client::Context;
 use host::ip_family::IpFamily;
-use host::links::{self, LinkError};
-use host::network::{NetworkError, NodeRanges, parse_cidrs, prepare_node};
+use host::links::{self, LinkError, Monitor};
+use host::network::{NetworkError, NodeRanges, is_node_prepared, parse_cidrs, prepare_node};
 use host::nft::NftError;
 
 use crate::plan::{Mode, pod_mtu};
 use crate::{Config, firewall};
+
+/// The routes are checked at most this often, however many pods come and go.
+const ROUTE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Why the node's network cannot be set up.
 #[derive(Debug, thiserror::Error)]
@@ -36,6 +40,7 @@ pub struct NodeNetwork {
     /// `None` if another CNI plugin provides the pod network.
     overlay: Option<Config>,
     firewall: firewall::Config,
+    ranges: NodeRanges,
 }
 
 impl NodeNetwork {
@@ -65,7 +70,8 @@ impl NodeNetwork {
         Ok(Self {
             link,
             overlay,
-            firewall: firewall::Config { bridge, families, services, dns: ranges.local },
+            firewall: firewall::Config { bridge, families, services, dns: ranges.local.clone() },
+            ranges,
         })
     }
 
@@ -77,6 +83,9 @@ impl NodeNetwork {
     /// Runs until shutdown. `context` may read all Nodes; `node_client` may annotate this one.
     pub async fn run(self, context: Context, node_client: kube::Client) -> Result<(), NodeNetworkError> {
         let firewall = firewall::run(context.clone(), self.firewall);
+        let shutdown = context.shutdown.clone();
+        let routes =
+            async { shutdown.run_until_cancelled(keep_routes(&self.ranges)).await.unwrap_or(Ok(())) };
         let overlay = async {
             match self.overlay {
                 Some(config) => {
@@ -85,6 +94,28 @@ impl NodeNetwork {
                 None => Ok(()),
             }
         };
-        tokio::try_join!(overlay, async { firewall.await.map_err(NodeNetworkError::from) }).map(drop)
+        tokio::try_join!(routes, overlay, async { firewall.await.map_err(NodeNetworkError::from) }).map(drop)
     }
+}
+
+/// Puts back the routes of [`prepare_node`] whenever another program removes them, as systemd-networkd does when it restarts.
+async fn keep_routes(ranges: &NodeRanges) -> Result<(), NodeNetworkError> {
+    let mut monitor = Monitor::without_neighbours().map_err(NetworkError::from)?;
+    loop {
+        tokio::time::sleep(ROUTE_CHECK_INTERVAL).await;
+        match restore_routes(ranges).await {
+            Ok(()) => monitor.changed().await.map_err(NetworkError::from)?,
+            Err(error) => {
+                tracing::warn!(%error, "failed to restore the routes for the pod and Service CIDRs; retrying")
+            }
+        }
+    }
+}
+
+async fn restore_routes(ranges: &NodeRanges) -> Result<(), NetworkError> {
+    if !is_node_prepared(ranges).await? {
+        tracing::info!("a route or address for the pod or Service CIDR was removed; restoring it");
+        prepare_node(ranges).await?;
+    }
+    Ok(())
 }

@@ -15,7 +15,25 @@ const CURRENT: &str = "..data";
 const NEXT: &str = "..data_tmp";
 
 /// Writes a file atomically and durably: after a crash it has the old contents or the new.
+///
+/// On a full disk it succeeds if the file is already as wanted, so that a start which repeats its writes needs no space.
 pub fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    match replace_file(path, bytes, mode) {
+        Err(error) if is_disk_full(&error) && has_contents(path, bytes, mode) => Ok(()),
+        outcome => outcome,
+    }
+}
+
+fn is_disk_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+fn has_contents(path: &Path, bytes: &[u8], mode: u32) -> bool {
+    let Ok(found) = path.symlink_metadata() else { return false };
+    found.is_file() && found.mode() & 0o7777 == mode && fs::read(path).is_ok_and(|contents| contents == bytes)
+}
+
+fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let directory = path.parent().ok_or_else(|| io::Error::other("the file path has no parent directory"))?;
     let name = path.file_name().ok_or_else(|| io::Error::other("the file path has no file name"))?;
     let mut temporary = std::ffi::OsString::from(".");
@@ -24,8 +42,11 @@ pub fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let temporary = directory.join(temporary);
     let mut file = OpenOptions::new().create(true).write(true).truncate(true).mode(mode).open(&temporary)?;
     file.set_permissions(Permissions::from_mode(mode))?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
+    if let Err(error) = file.write_all(bytes).and_then(|()| file.sync_all()) {
+        // A partial file would hold on to the last free blocks.
+        fs::remove_file(&temporary)?;
+        return Err(error);
+    }
     fs::rename(&temporary, path)?;
     File::open(directory)?.sync_all()
 }

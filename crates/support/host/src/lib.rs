@@ -10,6 +10,7 @@ pub mod cgroup;
 pub mod containers;
 pub mod daemon_log;
 pub mod dbus;
+pub mod disk_reserve;
 pub mod disk_usage;
 pub mod files;
 pub mod fs_group;

@@ -17,7 +17,7 @@ use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 pub use change::{BridgedVeth, Change, PROTOCOL_BOOT};
-pub use primary::primary_address;
+pub use primary::{HostAddress, Reach, host_addresses, primary_address};
 pub(crate) use primary::{is_internal, primary_address_of_any_family};
 pub use socket::RouteSocket;
 use socket::{LinkAddress, LinkDetails};
@@ -176,6 +176,17 @@ pub async fn underlay(address: IpAddr) -> Result<Underlay, LinkError> {
     .await
 }
 
+/// The destinations of the routes that have a routing protocol number.
+pub(crate) async fn route_destinations(protocol: u8) -> Result<Vec<IpNet>, LinkError> {
+    run_blocking(RouteSocket::open()?, move |socket| socket.route_destinations(protocol)).await
+}
+
+/// Whether a socket can be bound to an address. Other failures are left to the real listener, which reports them.
+pub fn can_bind(address: IpAddr) -> bool {
+    let bound = std::net::UdpSocket::bind((address, 0));
+    !bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
+}
+
 /// Reads a VXLAN device, its entries, and the routes that have a routing protocol number.
 pub async fn overlay_state(device: &'static str, protocol: u8) -> Result<OverlayState, LinkError> {
     run_blocking(RouteSocket::open()?, move |socket| {
@@ -239,17 +250,27 @@ pub async fn apply_in(process: Identity, changes: impl Into<Vec<Change>>) -> Res
 #[derive(Debug)]
 pub struct Monitor(Watch);
 
-/// Multicast groups: links, neighbours, and addresses and routes of both IP families.
-const GROUPS: u32 = 0x1 | 0x4 | 0x10 | 0x40 | 0x100 | 0x400;
+/// Multicast groups: links, and addresses and routes of both IP families.
+const CONFIGURATION_GROUPS: u32 = 0x1 | 0x10 | 0x40 | 0x100 | 0x400;
+const NEIGHBOUR_GROUP: u32 = 0x4;
 
 impl Monitor {
     /// Starts monitoring this thread's network namespace.
     pub fn start() -> Result<Self, LinkError> {
+        Self::subscribe(CONFIGURATION_GROUPS | NEIGHBOUR_GROUP)
+    }
+
+    /// Like [`Self::start`], but ignores neighbours and FDB entries, which ordinary traffic changes.
+    pub fn without_neighbours() -> Result<Self, LinkError> {
+        Self::subscribe(CONFIGURATION_GROUPS)
+    }
+
+    fn subscribe(groups: u32) -> Result<Self, LinkError> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let open = || -> io::Result<_> {
             // The default protocol is `NETLINK_ROUTE`.
             let socket = net::socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
-            net::bind(&socket, &SocketAddrNetlink::new(0, GROUPS))?;
+            net::bind(&socket, &SocketAddrNetlink::new(0, groups))?;
             Watch::from_descriptor(socket)
         };
         open().map(Self).map_err(LinkError::during("monitor links"))

@@ -134,6 +134,14 @@ pub async fn prepare_node(ranges: &NodeRanges) -> Result<(), NetworkError> {
     Ok(())
 }
 
+/// Whether the routes and addresses of [`prepare_node`] are all there.
+pub async fn is_node_prepared(ranges: &NodeRanges) -> Result<bool, NetworkError> {
+    let routed = links::route_destinations(links::PROTOCOL_BOOT).await?;
+    let wanted = [parse_cidrs(&ranges.pods)?, parse_cidrs(&ranges.services)?].concat();
+    let has_routes = wanted.iter().all(|net| routed.contains(&net.trunc()));
+    Ok(has_routes && ranges.local.iter().copied().all(links::can_bind))
+}
+
 /// With forwarding on, the kernel ignores router advertisements unless `accept_ra` is 2, and a host that has its default
 /// route from them loses it. Links to pods and containers are left out: their peers must not become routers.
 async fn keep_router_advertisements() -> Result<(), NetworkError> {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cri::messages::{StatusRequest, VersionRequest};
+use host::disk_reserve::DiskReserve;
 use host::process::{Daemon, Identity, ProcessError};
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep};
@@ -20,6 +21,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often its socket is polled during startup.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// containerd writes to its database when it starts.
+const RESERVE_BYTES: u64 = 4 << 20;
 /// The limit of a Unix socket path, less the terminating zero and the `.ttrpc` that containerd appends.
 pub(crate) const MAX_SOCKET_PATH: usize = 108 - ".ttrpc".len() - 1;
 
@@ -139,19 +142,23 @@ impl RuntimeDaemon {
             return Ok(None);
         }
         info!(pid = running.pid, "adopted {}", self.name);
-        self.write_pid_file(running)?;
+        self.write_pid_file(running);
         self.wait_ready(running).await?;
         Ok(Some(running))
     }
 
     /// Starts `command` with the proxy variables, and returns when it responds.
     pub(crate) async fn start(&self, mut command: Daemon) -> Result<Identity, DaemonError> {
+        let reserve = DiskReserve::new(&self.directory, RESERVE_BYTES);
+        reserve.release_if_needed();
+        reserve.fill();
+
         self.remove_stale_socket()?;
         for (name, value) in proxy::desired_variables() {
             command = command.env(name, value);
         }
         let identity = command.spawn()?;
-        self.write_pid_file(identity)?;
+        self.write_pid_file(identity);
         info!(pid = identity.pid, socket = %self.socket.display(), "started {}", self.name);
         self.wait_ready(identity).await?;
         Ok(identity)
@@ -187,8 +194,11 @@ impl RuntimeDaemon {
         }
     }
 
-    fn write_pid_file(&self, identity: Identity) -> Result<(), DaemonError> {
-        write_private(&self.pid_file, identity.to_string().as_bytes())
+    /// The file only matters until the daemon listens, so a full disk need not fail the start.
+    fn write_pid_file(&self, identity: Identity) {
+        if let Err(error) = write_private(&self.pid_file, identity.to_string().as_bytes()) {
+            tracing::warn!(%error, "failed to record the PID of {}", self.name);
+        }
     }
 
     fn remove_stale_socket(&self) -> Result<(), DaemonError> {

@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
+use small_code::StableSort;
+
 use super::{LinkError, RouteSocket};
 use crate::ip_family::IpFamily;
 
@@ -39,6 +41,52 @@ struct Candidate {
     up: bool,
     /// Not an IPv6 privacy address, nor a deprecated or duplicate one.
     stable: bool,
+    /// Nothing can bind to it yet.
+    tentative: bool,
+}
+
+/// Who can probably reach an address of this host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reach {
+    /// It is on the link of the default route.
+    Routed,
+    /// It is on another link to other hosts.
+    Link,
+    /// It is on a container bridge or a link that is down, or the host gave it to itself for lack of a DHCP lease.
+    Host,
+}
+
+/// An address that a node could have.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostAddress {
+    /// The address.
+    pub address: IpAddr,
+    /// The name of its link.
+    pub link: String,
+    /// Who can reach it.
+    pub reach: Reach,
+}
+
+/// All usable addresses. Those of one family are in the order in which [`primary_address`] prefers them.
+pub fn host_addresses() -> Result<Vec<HostAddress>, LinkError> {
+    let mut all = candidates()?;
+    all.retain(|candidate| !candidate.tentative);
+
+    let mut addresses = Vec::new();
+    for family in IpFamily::ALL {
+        let source = default_source(family);
+        let routed = routed_link(&all, source);
+        for candidate in rank(&all, family, source) {
+            let reach = match candidate.address {
+                IpAddr::V4(address) if address.is_link_local() => Reach::Host,
+                _ if Some(&candidate.link) == routed => Reach::Routed,
+                _ if candidate.up && !is_internal(&candidate.link) => Reach::Link,
+                _ => Reach::Host,
+            };
+            addresses.push(HostAddress { address: candidate.address, link: candidate.link.clone(), reach });
+        }
+    }
+    Ok(addresses)
 }
 
 /// The host's address in one family: the source of the default route, else the lowest address of a link that leads to
@@ -59,10 +107,18 @@ pub(crate) fn primary_address_of_any_family() -> Result<Option<IpAddr>, LinkErro
 }
 
 fn choose(all: &[Candidate], family: IpFamily, source: Option<IpAddr>) -> Option<&Candidate> {
-    let usable = || all.iter().filter(|candidate| !has_prefix(&candidate.link, &CLUSTER_LINKS));
-    let routed =
-        usable().find(|candidate| Some(candidate.address) == source).map(|candidate| &candidate.link);
-    usable().filter(|candidate| IpFamily::of(candidate.address) == family).min_by_key(|candidate| {
+    rank(all, family, source).first().copied()
+}
+
+fn routed_link(all: &[Candidate], source: Option<IpAddr>) -> Option<&String> {
+    all.iter().find(|candidate| Some(candidate.address) == source).map(|candidate| &candidate.link)
+}
+
+fn rank(all: &[Candidate], family: IpFamily, source: Option<IpAddr>) -> Vec<&Candidate> {
+    let routed = routed_link(all, source);
+    let usable = all.iter().filter(|candidate| !has_prefix(&candidate.link, &CLUSTER_LINKS));
+    let mut ranked: Vec<_> = usable.filter(|candidate| IpFamily::of(candidate.address) == family).collect();
+    ranked.stable_sort_by_key(|candidate| {
         let elsewhere = Some(&candidate.link) != routed;
         // The preferences, strongest first; `false` wins.
         (
@@ -73,7 +129,8 @@ fn choose(all: &[Candidate], family: IpFamily, source: Option<IpAddr>) -> Option
             Some(candidate.address) != source,
             candidate.address,
         )
-    })
+    });
+    ranked
 }
 
 fn candidates() -> Result<Vec<Candidate>, LinkError> {
@@ -84,7 +141,13 @@ fn candidates() -> Result<Vec<Candidate>, LinkError> {
         for own in socket.addresses(Some(link.index))? {
             let address = own.net.addr();
             if !address.is_loopback() && (own.global || address.is_ipv4()) {
-                all.push(Candidate { address, link: link.name.clone(), up: link.up, stable: own.stable });
+                all.push(Candidate {
+                    address,
+                    link: link.name.clone(),
+                    up: link.up,
+                    stable: own.stable,
+                    tentative: own.tentative,
+                });
             }
         }
     }
@@ -112,7 +175,13 @@ mod tests {
             let words: Vec<&str> = entry.split(' ').collect();
             let up = !words.contains(&"down");
             let stable = !words.contains(&"temporary");
-            Candidate { link: words[0].to_owned(), address: words[1].parse().unwrap(), up, stable }
+            Candidate {
+                link: words[0].to_owned(),
+                address: words[1].parse().unwrap(),
+                up,
+                stable,
+                tentative: false,
+            }
         };
         let all: Vec<_> = entries.iter().map(candidate).collect();
         choose(&all, family, source.map(|source| source.parse().unwrap()))

@@ -47,6 +47,8 @@ pub(crate) struct LinkAddress {
     pub global: bool,
     /// Not an IPv6 privacy address, nor a deprecated or duplicate one.
     pub stable: bool,
+    /// Duplicate address detection has not passed, so nothing can bind to it.
+    pub tentative: bool,
 }
 
 impl LinkAddress {
@@ -166,6 +168,15 @@ impl RouteSocket {
 
     /// The main table's routes through a gateway that have this routing protocol number.
     pub(super) fn routes(&self, protocol: u8, links: &[LinkDetails]) -> Result<Vec<Route>, LinkError> {
+        Ok(self.route_messages(protocol)?.iter().filter_map(|message| decode_route(message, links)).collect())
+    }
+
+    /// The destinations of a protocol's routes in the main table, with or without a gateway.
+    pub(super) fn route_destinations(&self, protocol: u8) -> Result<Vec<IpNet>, LinkError> {
+        Ok(self.route_messages(protocol)?.iter().filter_map(decode_destination).collect())
+    }
+
+    fn route_messages(&self, protocol: u8) -> Result<Vec<RouteMessage>, LinkError> {
         let mut found = Vec::new();
         for family in IP_FAMILIES {
             // The request names no table: that is an error in a namespace whose main table is still unused.
@@ -174,10 +185,10 @@ impl RouteSocket {
             request.header.protocol = protocol.into();
             let all =
                 self.dump("list routes", &Message::GetRoute(request), &[family], RouteMessage::parse)?;
-            let ours = all.iter().filter(|RouteMessage { header, .. }| {
+            let ours = all.into_iter().filter(|RouteMessage { header, .. }| {
                 header.table == RouteHeader::RT_TABLE_MAIN && header.protocol == protocol.into()
             });
-            found.extend(ours.filter_map(|message| decode_route(message, links)));
+            found.extend(ours);
         }
         Ok(found)
     }
@@ -253,7 +264,23 @@ fn decode_address(AddressMessage { header, attributes, .. }: &AddressMessage) ->
     let unstable =
         AddressHeaderFlags::Secondary | AddressHeaderFlags::Deprecated | AddressHeaderFlags::Dadfailed;
     let stable = net.addr().is_ipv4() || !header.flags.intersects(unstable);
-    Some(LinkAddress { link: header.index, net, global: header.scope == AddressScope::Universe, stable })
+    let tentative = header.flags.contains(AddressHeaderFlags::Tentative);
+    Some(LinkAddress {
+        link: header.index,
+        net,
+        global: header.scope == AddressScope::Universe,
+        stable,
+        tentative,
+    })
+}
+
+fn decode_destination(message: &RouteMessage) -> Option<IpNet> {
+    let address = message.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
+        RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
+        _ => None,
+    })?;
+    IpNet::new(address, message.header.destination_prefix_length).ok()
 }
 
 fn decode_route(message: &RouteMessage, links: &[LinkDetails]) -> Option<Route> {

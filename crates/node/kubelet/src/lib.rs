@@ -29,6 +29,7 @@ mod api;
 pub mod archive;
 pub mod builtin_runtime;
 mod cgroups;
+mod clock_steps;
 mod cloud_disks;
 pub mod config;
 pub mod containerd;

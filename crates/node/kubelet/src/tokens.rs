@@ -14,6 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
 
 use crate::api;
+use crate::clock_steps::MIN_STEP;
 use crate::pod::{name, namespace, spec, uid};
 
 const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
@@ -47,6 +48,14 @@ pub(crate) struct Token {
     pub text: String,
     pub renew_at: Timestamp,
     pub expires: Timestamp,
+    received_at: Timestamp,
+}
+
+impl Token {
+    /// A token from before the clock was set back is refused as not valid yet.
+    fn is_due(&self, now: Timestamp) -> bool {
+        self.renew_at <= now || now + MIN_STEP < self.received_at
+    }
 }
 
 #[derive(Default)]
@@ -72,7 +81,7 @@ impl TokenManager {
         };
         let now = context.clock.now();
         let cached = self.cache.lock().unwrap_or_else(PoisonError::into_inner).get(&key).cloned();
-        if let Some(token) = cached.as_ref().filter(|token| token.renew_at > now) {
+        if let Some(token) = cached.as_ref().filter(|token| !token.is_due(now)) {
             return Ok(token.clone());
         }
         match request_token(context, pod, &key).await {
@@ -123,7 +132,14 @@ async fn request_token(context: &Context, pod: &Pod, key: &Key) -> anyhow::Resul
     let expires =
         status.expiration_timestamp.context("the TokenRequest response has no expirationTimestamp")?.0;
     let lifetime = Duration::try_from(expires.duration_since(now)).unwrap_or(Duration::ZERO);
-    Ok(Token { text, renew_at: now + lifetime.mul_f64(0.8).clamp(MIN_AGE, MAX_AGE), expires })
+    // If this node's clock is behind the server's, the token seems to last longer than it does.
+    let lifetime = lifetime.min(Duration::from_secs(key.lifetime.unsigned_abs()));
+    Ok(Token {
+        text,
+        renew_at: now + lifetime.mul_f64(0.8).clamp(MIN_AGE, MAX_AGE),
+        expires,
+        received_at: now,
+    })
 }
 
 #[cfg(test)]
@@ -137,7 +153,21 @@ mod tests {
         let context = crate::fake_api::FakeApi::default().context(Clock::simulated(Timestamp::UNIX_EPOCH));
         let pod = serde_json::json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"}});
         let pod = serde_json::from_value(pod).expect("a pod");
-        let token = TokenManager::default().get(&context, &pod, TokenSpec::default()).await.expect("a token");
+        let for_a_week = TokenSpec { lifetime: Some(7 * 24 * 3600), ..TokenSpec::default() };
+        let token = TokenManager::default().get(&context, &pod, for_a_week).await.expect("a token");
         assert_eq!(token.renew_at.as_second(), 24 * 3600);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_token_is_renewed_when_the_clock_is_set_back() {
+        let pod = serde_json::json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"}});
+        let pod = serde_json::from_value(pod).expect("a pod");
+        let tokens = TokenManager::default();
+
+        for now in [Timestamp::UNIX_EPOCH + Duration::from_hours(48), Timestamp::UNIX_EPOCH] {
+            let context = crate::fake_api::FakeApi::default().context(Clock::simulated(now));
+            let token = tokens.get(&context, &pod, TokenSpec::default()).await.expect("a token");
+            assert_eq!(token.renew_at, now + Duration::from_mins(48));
+        }
     }
 }

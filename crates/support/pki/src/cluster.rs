@@ -253,6 +253,12 @@ impl Pki {
 
     /// Renews in memory the certificates that are due, and returns whether there were any.
     pub fn renew(&mut self, clock: &Clock, entropy: &Entropy) -> Result<bool, PkiError> {
+        // Certificates from a clock that is this wrong would be valid for nobody, and the present ones still are for others.
+        if self.authority.days_left(clock.now()).is_none() {
+            let why = "the CA certificate is not valid yet; check the system clock";
+            return Err(PkiError::Validity { path: self.directory.join("tls/ca.pem"), why });
+        }
+
         let tls = self.directory.join("tls");
         let lifetime = self.lifetime;
         let mut certificates = CertificateIssuer {

@@ -23,6 +23,8 @@ use crate::{files, subject};
 
 const DAY: i64 = 24 * 3600;
 const CA_DAYS: i64 = 3650;
+/// 2026-01-01. A clock that shows an earlier time has not been set yet.
+const EARLIEST_PLAUSIBLE_SECOND: i64 = 1_767_225_600;
 /// The default lifetime of leaf certificates.
 pub const DEFAULT_LIFETIME: Duration = Duration::from_hours(365 * 24);
 /// A certificate is renewed this many days before it expires, or after half of its lifetime if that is later.
@@ -222,7 +224,9 @@ impl CertificateIssuer<'_> {
     }
 
     fn authority_params(&self, name: &str) -> CertificateParams {
-        let mut params = self.params(CA_DAYS * DAY);
+        // A machine without a battery starts in 1970. Its CA must still be valid once NTP has set the clock.
+        let clock_lag = (EARLIEST_PLAUSIBLE_SECOND - self.now.as_second()).max(0);
+        let mut params = self.params(clock_lag + CA_DAYS * DAY);
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages =

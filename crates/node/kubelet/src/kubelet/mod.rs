@@ -138,6 +138,7 @@ impl Kubelet {
         let (health, healthy) = watch::channel(RuntimeHealth::Down("no response yet".to_owned()));
         let output = PlegOutput { health, workers: workers.clone() };
         self.spawn(pleg::run(context.clone(), runtime.clone(), output));
+        self.spawn(crate::clock_steps::run(context.clock.clone(), workers.clone()));
         let hierarchy = crate::host_setup::detect_cgroups().map_err(Error::file("/proc/self/mountinfo"))?;
         let machine = crate::cpu_set::machine_with_online_cpus().map_err(Error::file("/proc"))?;
         let sources = crate::stats::UsageSources {

@@ -388,6 +388,7 @@ impl PodWorker {
                     self.refresh_volumes_at = Some(self.now());
                     self.reset_backoff();
                 }
+                Signal::ClockStepped => self.discard_deadlines(),
                 Signal::ReclaimDisk => self.worker_state.reclaims_disk = is_terminal(&self.pod),
                 Signal::Probes | Signal::Allocation | Signal::Evicted => {}
             }
@@ -417,6 +418,17 @@ impl PodWorker {
         }
         self.pod = pod;
         self.deps.objects.register_pod(uid(&self.pod), &self.pod);
+    }
+
+    /// After a step of the clock, what was due in seconds may seem to be days away.
+    fn discard_deadlines(&mut self) {
+        let now = self.now();
+        self.refresh_volumes_at = Some(now);
+        self.reset_backoff();
+        self.worker_state.terminating_since = self.worker_state.terminating_since.map(|since| since.min(now));
+        if self.status_writer.retry_at().is_some() {
+            self.status_writer.retry_after(now);
+        }
     }
 
     /// Allows immediate retries, because the cause of the failures may have changed.

@@ -18,9 +18,11 @@ pub(crate) enum Signal {
     Evicted = 32,
     /// The node is short of disk space: a finished pod removes its containers.
     ReclaimDisk = 64,
+    /// The wall clock has jumped, so times that were computed from it are wrong.
+    ClockStepped = 128,
 }
 
-const ALL: [Signal; 7] = [
+const ALL: [Signal; 8] = [
     Signal::Runtime,
     Signal::RuntimeRecovered,
     Signal::ObjectChanged,
@@ -28,6 +30,7 @@ const ALL: [Signal; 7] = [
     Signal::Allocation,
     Signal::Evicted,
     Signal::ReclaimDisk,
+    Signal::ClockStepped,
 ];
 
 #[derive(Debug, Default)]

@@ -180,3 +180,24 @@ async fn a_users_certificate_has_every_group_and_does_not_outlast_the_ca() {
     assert_eq!(issue(day(3600)).expect("issued").expires, day(3650));
     assert!(matches!(issue(day(3651)), Err(PkiError::Validity { .. })));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_cluster_that_was_created_in_1970_survives_setting_the_clock() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let unset = Clock::simulated(Timestamp::UNIX_EPOCH);
+    let first = Pki::load_or_create(dir.path(), &names(), &unset, &Entropy::from_os()).expect("created");
+
+    let later = load(dir.path(), &names(), 0).expect("the CA is still valid");
+    assert_eq!(first.ca_certificate(), later.ca_certificate());
+    assert_ne!(first.server().certificate(), later.server().certificate());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_clock_from_before_the_ca_replaces_no_certificate() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut pki = load(dir.path(), &names(), 0).expect("created");
+    let working = pki.server().certificate().clone();
+
+    pki.renew(&Clock::simulated(Timestamp::UNIX_EPOCH), &Entropy::from_os()).expect_err("the clock is wrong");
+    assert_eq!(pki.server().certificate(), &working);
+}

@@ -20,6 +20,7 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
 use kube::api::{Patch, PatchParams};
 use pod_rules::partial::PartialPod;
+use pod_rules::status::is_ready;
 use serde_json::json;
 use small_code::CollectBTree;
 use tokio::time::Instant;
@@ -66,6 +67,8 @@ pub struct Monitor {
     /// Whether the last Lease request failed.
     api_unreachable: Arc<AtomicBool>,
     zones: Arc<Mutex<Zones>>,
+    /// The unreachable nodes whose pods have all been marked as not ready once.
+    marked_nodes: Arc<Mutex<BTreeSet<String>>>,
     /// With the shared client: the controller's own service account may not read Leases.
     leases: Api<Lease>,
     policy: Policy,
@@ -85,6 +88,7 @@ impl Monitor {
             by_node: informers.pods_by_node.clone(),
             heartbeats: Arc::default(),
             api_unreachable: Arc::default(),
+            marked_nodes: Arc::default(),
             zones: Arc::new(Mutex::new(Zones::new(policy.clone()))),
             leases: Api::namespaced(informers.client.clone(), NODE_LEASES),
             policy: policy.clone(),
@@ -100,6 +104,10 @@ impl Monitor {
 
     fn zones(&self) -> MutexGuard<'_, Zones> {
         self.zones.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn marked_nodes(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.marked_nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records a node's Lease.
@@ -193,6 +201,7 @@ impl Monitor {
     pub async fn reconcile(&self, name: &str) -> kube::Result<Next> {
         let Some(node) = self.nodes.get(&ObjectKey::new("", name)) else {
             self.written.forget(&name.to_owned());
+            self.marked_nodes().remove(name);
             return Ok(Next::Done);
         };
         if !self.written.has_caught_up(&name.to_owned(), self.nodes.revision()) {
@@ -319,12 +328,18 @@ impl Monitor {
     async fn mark_pods_not_ready(&self, name: &str, node: &Node) -> kube::Result<Next> {
         let mut result = Ok(Next::Done);
         if plan::unreachable_condition(node).is_none() {
+            self.marked_nodes().remove(name);
             return result;
         }
+
+        // As upstream, the first pass takes every pod: its times are from the node's clock, which may be ahead.
+        let is_first_pass = !self.marked_nodes().contains(name);
+        let needs_marking =
+            |pod: &PartialPod| if is_first_pass { is_ready(pod) } else { plan::is_stale_ready(pod, node) };
         let keys = self.by_node.get(name).into_iter().map(|pod| ObjectKey::of(&*pod));
         // Each pod is read from the cache just before its write.
         let stale = keys.filter_map(|key| self.pods.get(&key).map(|pod| (key, pod)));
-        for (key, pod) in stale.filter(|(_, pod)| plan::is_stale_ready(pod, node)) {
+        for (key, pod) in stale.filter(|(_, pod)| needs_marking(pod)) {
             let api: Api<PartialPod> = Api::namespaced(self.context.client.clone(), &key.namespace);
             let body = json!({
                 "metadata": {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version},
@@ -344,6 +359,10 @@ impl Monitor {
                 // One pod that cannot be written must not keep the others in their Services.
                 Err(error) => result = Err(error),
             }
+        }
+
+        if matches!(result, Ok(Next::Done)) {
+            self.marked_nodes().insert(name.to_owned());
         }
         result
     }

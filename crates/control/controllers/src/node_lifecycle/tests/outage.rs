@@ -1,4 +1,4 @@
-//! Tests that an API server outage marks no node as lost.
+//! Tests that an API server outage marks no node as lost, and what a real loss does to pods.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
@@ -45,6 +45,19 @@ fn node() -> Value {
            "status": {"conditions": [{"type": "Ready", "status": "True"}]}})
 }
 
+fn lost_node() -> Value {
+    let mut node = node();
+    node["status"]["conditions"][0] =
+        json!({"type": "Ready", "status": "Unknown", "lastTransitionTime": "1970-01-01T00:00:50Z"});
+    node
+}
+
+fn pod_from_a_fast_clock() -> Value {
+    json!({"apiVersion": "v1", "kind": "Pod", "spec": {"nodeName": "n1", "containers": []},
+           "metadata": {"name": "p", "namespace": "d", "uid": "2", "resourceVersion": "4"},
+           "status": {"conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": "1970-01-02T00:00:00Z"}]}})
+}
+
 /// Serves one list, no watch events, and GETs of the Lease.
 fn reply(api: &Api, request: &Request<Body>) -> Result<Reply, &'static str> {
     let mut state = api.lock().unwrap();
@@ -59,12 +72,13 @@ fn reply(api: &Api, request: &Request<Body>) -> Result<Reply, &'static str> {
     let items = match path {
         "/api/v1/nodes" => vec![node()],
         "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases" => vec![lease(&state)],
+        "/api/v1/pods" => vec![pod_from_a_fast_clock()],
         _ => vec![],
     };
     let body = match request.method() {
         &Method::PATCH => {
             state.patched.push(path.to_owned());
-            node()
+            if path.contains("/pods/") { pod_from_a_fast_clock() } else { lost_node() }
         }
         _ if path.ends_with("/leases/n1") => lease(&state),
         _ => {
@@ -124,5 +138,16 @@ async fn a_renewal_that_the_cache_missed_counts() {
     assert!(api.lock().unwrap().patched.is_empty());
     sleep(seconds(20)).await;
     assert!(!api.lock().unwrap().patched.is_empty(), "silent since it was found to be renewed");
+    context.shutdown.cancel();
+}
+
+#[tokio::test(start_paused = true)]
+async fn pods_of_a_lost_node_become_unready_even_if_its_clock_was_ahead() {
+    let api = Api::default();
+    let context = start(&api);
+    sleep(seconds(60)).await;
+
+    let patched = api.lock().unwrap().patched.clone();
+    assert!(patched.iter().any(|path| path == "/api/v1/namespaces/d/pods/p/status"), "{patched:?}");
     context.shutdown.cancel();
 }

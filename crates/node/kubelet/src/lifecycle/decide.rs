@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 
 use super::admit::sysctl_rejection;
+use super::backoff::CRASH_BACKOFF_MAX;
 use super::lost::{UNKNOWN_EXIT_CODE, last_termination, next_restart_count};
 use super::resize::{ResizeMethod, propose_resize, required_resize};
 use super::restart::{RestartPolicy, restarts, restarts_after_kill, should_restart_init};
@@ -459,8 +460,8 @@ fn start_container(
     decision: &mut Decision,
 ) {
     let record = inputs.worker_state.container_record(&container.name);
-    let finished = exited.and_then(|instance| instance.finished_at);
     let restart_backoff = crash_backoff(inputs, container, exited);
+    let finished = exited.and_then(|instance| backoff_start(inputs, restart_backoff, instance));
     let crash_until = finished.and_then(|finished| restart_backoff.until(finished));
     let until = crash_until.into_iter().chain(record.retry_at).max();
     if let Some(until) = until.filter(|until| *until > inputs.now) {
@@ -481,6 +482,29 @@ fn start_container(
             .map_or(restart_backoff, |finished| restart_backoff.next(finished, inputs.now))
             .capped(inputs.node.max_restart_delay),
     });
+}
+
+/// The exit from which the backoff before the successor of `ended` counts; `None` if this restart neither waits nor raises it.
+pub(super) fn backoff_start(
+    inputs: &Inputs<'_>,
+    backoff: Backoff,
+    ended: &RuntimeContainer,
+) -> Option<Timestamp> {
+    let finished = ended.finished_at?;
+    // The clock was set back since, and the container must not stay down until it has caught up.
+    if finished > inputs.now + CRASH_BACKOFF_MAX {
+        return None;
+    }
+    if !inputs.worker_state.is_replaced(ended) {
+        return Some(finished);
+    }
+
+    // Upstream kills and restarts in one sync, so its `doBackOff` still sees the exit before this one. If that holds the
+    // restart back, the next sync sees the new exit.
+    let mut earlier_instances = inputs.runtime.instances_of(&ended.name).filter(|other| other.id != ended.id);
+    let earlier_exit = earlier_instances.find_map(|instance| instance.finished_at)?;
+    let was_held_back = backoff.until(earlier_exit).is_some_and(|until| until > finished);
+    Some(if was_held_back { finished } else { earlier_exit })
 }
 
 /// A container's restart backoff, which starts over when its image or resources change.

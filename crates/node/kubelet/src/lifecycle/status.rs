@@ -12,7 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use small_code::StableSort;
 
 use super::admit::{REJECTED, SYSCTL_FORBIDDEN, sysctl_rejection};
-use super::decide::crash_backoff;
+use super::decide::{backoff_start, crash_backoff};
 use super::lost::{UNKNOWN_EXIT_CODE, last_termination, reported_status, unknown_termination};
 use super::resize::actual_resources;
 use super::restart::{restarts, should_restart_init};
@@ -357,7 +357,10 @@ fn restart_waiting_state(
     }
     let record = inputs.worker_state.container_record(&container.name);
     let restart_backoff = crash_backoff(inputs, container, Some(newest));
-    let until = newest.finished_at.and_then(|finished| restart_backoff.until(finished));
+    let counted_exit = backoff_start(inputs, restart_backoff, newest);
+    // A backoff from an earlier instance's exit is over already.
+    let own_exit = counted_exit.filter(|exit| Some(*exit) == newest.finished_at);
+    let until = own_exit.and_then(|finished| restart_backoff.until(finished));
     // While it is being started, it is still reported as backing off.
     let starting = inputs.worker_state.is_starting(&container.name);
     if until.is_some_and(|until| until > inputs.now || starting) {

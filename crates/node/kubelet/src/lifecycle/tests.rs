@@ -710,3 +710,36 @@ fn a_running_init_container_has_started_and_a_waiting_container_lists_its_mounts
     assert_eq!(status["initContainerStatuses"][0]["started"], true);
     assert_eq!(status["containerStatuses"][0]["volumeMounts"], main["volumeMounts"]);
 }
+
+#[test]
+fn the_backoff_after_a_kill_counts_from_the_exit_before_it() {
+    // The instances, the restarts so far, and the next backoff in seconds if `main1`, which was killed, is replaced at once.
+    for (instances, restarts, expected) in [
+        ("main exited n=1 ago=1; main exited ago=30", 1, Some(20)),
+        ("main exited n=1 ago=1; main exited ago=5", 1, None),
+        ("main exited n=1 ago=8; main exited ago=12", 1, None),
+        ("main exited n=1 ago=1", 0, Some(0)),
+        // The clock was set back.
+        ("main exited n=1 ago=-400; main exited ago=-395", 1, Some(10)),
+    ] {
+        let pod = pod(&json!({}), "");
+        let node = NodeFacts::default();
+        let seen = runtime(&format!("sandbox s0 ready ip=1; {instances}"));
+        let mut worker_state = memory(&format!("crash main times={restarts}"), &seen);
+        worker_state.containers.get_mut("main").expect("a record").replaced_id = Some("main1".to_owned());
+
+        let inputs = Inputs {
+            pod: &pod,
+            gone: false,
+            runtime: &seen,
+            worker_state: &worker_state,
+            node: &node,
+            now: at(0),
+        };
+        let next_backoff = decide(&inputs).actions.iter().find_map(|action| match action {
+            Action::Start { restart_backoff, .. } => Some(restart_backoff.delay().as_secs()),
+            _ => None,
+        });
+        assert_eq!(next_backoff, expected, "{instances}");
+    }
+}

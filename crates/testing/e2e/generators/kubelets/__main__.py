@@ -17,6 +17,7 @@ from .images import build_archive
 from .node import Node, NodeSettings
 from .pods import PodGenerator
 from .protos import Protos
+from .restart_times import compare_restart_times
 from .scenario import Outcome, includes_restart
 from .wave import BLOCK_SIZE, Wave, restarted_programs, wait_for_kubelets
 
@@ -107,6 +108,7 @@ class Run:
             finished += len(first_runs)
             steps += sum(len(outcome.steps) for outcome in first_runs)
             print(f"{finished} of {len(seeds)} pods have run, with {steps} steps; {len(self._suspects)} to repeat", flush=True)
+        self._count_node_differences(compare_restart_times(self._nodes, self._options.repetitions))
         print(f"differed at first, and not when repeated more slowly: seeds {self._unconfirmed}")
         for label, counts in (("known", self._known_counts), ("NEW", self._new_counts)):
             for signature, count in sorted(counts.items()):

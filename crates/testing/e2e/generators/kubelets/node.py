@@ -149,6 +149,13 @@ class Node:
         tags = {tag for image in images for tag in image.repo_tags}
         return ready >= {"RuntimeReady", "NetworkReady"} and tags >= IMAGE_CONFIGS.keys()
 
+    def use_default_backoff(self) -> None:
+        """Takes effect at the kubelet's next start."""
+        path = self.directory / "kubelet.json"
+        config = json.loads(path.read_text())
+        del config["crashLoopBackOff"]
+        path.write_text(json.dumps(config))
+
     def start_kubelet(self) -> None:
         for driver in self._drivers:
             driver.is_registered = False

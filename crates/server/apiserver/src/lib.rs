@@ -77,6 +77,15 @@ pub use foreign::Foreign;
 pub use http_client::exchange;
 pub use server::{ApiServer, Dependencies};
 
+/// Decodes the JSON of a static pod as this server decodes a request. An error names the field.
+pub fn normalize_pod(json: &str) -> Result<serde_json::Value, String> {
+    let pods = api_catalog::catalog().get("", "v1", "pods").expect("pods are built in");
+    let decoded = api_machinery::decode::json(json.as_bytes(), Some(pods.schema.view()))
+        .map_err(|error| error.to_string())?;
+    let (pod, _) = decode::unmarshal_typed(pods, decoded.value, None).map_err(|error| error.to_string())?;
+    Ok(pod)
+}
+
 /// Gives a pod the defaults that it would get from this server, for the kubelet's static pods.
 pub fn default_pod(pod: &mut serde_json::Value) {
     let pods = api_catalog::catalog().get("", "v1", "pods").expect("pods are built in");

@@ -125,6 +125,8 @@ pub struct Config {
     pub pod_cidr: Option<String>,
     /// The MTU of pod interfaces; by default the kernel's.
     pub pod_mtu: Option<u32>,
+    /// Decodes a static pod's JSON as the API server would, where `null` is a zero value.
+    pub normalize_pod: fn(&str) -> Result<serde_json::Value, String>,
     /// Gives a static pod the API server's defaults. The kubelet does not know them itself.
     pub default_pod: fn(&mut serde_json::Value),
     /// Validates a static pod as the API server would.
@@ -209,6 +211,7 @@ impl Config {
             version: api_machinery::VERSION.to_owned(),
             pod_cidr: None,
             pod_mtu: None,
+            normalize_pod: |json| serde_json::from_str(json).map_err(|error| error.to_string()),
             default_pod: |_| {},
             validate_pod: |_| Ok(()),
             network_gate: None,

@@ -103,6 +103,11 @@ fn merged_dns_config(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsC
         } else {
             &cluster.dns_servers
         });
+    } else if config.servers.is_empty() && node.is_host_only && !cluster.dns_servers.is_empty() {
+        // A file without servers means the host's own, or that DHCP has not written it yet. A pod's copy never changes, but
+        // the cluster DNS reads the node's file for every query.
+        config.servers.push("127.0.0.1".to_owned());
+        add_new(&mut config.servers, &cluster.dns_servers);
     }
     config
 }

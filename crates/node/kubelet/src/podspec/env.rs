@@ -33,10 +33,23 @@ pub fn environment(
     let mut budget = SizeBudget::default();
     let mut known = BTreeMap::new();
     let mut ordered: Vec<(String, String)> = Vec::new();
+    // A binary value of `envFrom` is an error only if nothing overrides it.
+    let mut unusable = BTreeMap::new();
     for source in container.env_from.iter().flatten() {
         let prefix = source.prefix.as_deref().unwrap_or_default();
         for (key, value) in resolve_env_from(sources, source)? {
             let name = format!("{prefix}{key}");
+            let value = match value {
+                Ok(text) => {
+                    unusable.remove(&name);
+                    text
+                }
+                Err(error) => {
+                    known.remove(&name);
+                    unusable.insert(name, error);
+                    continue;
+                }
+            };
             budget.charge(name.len() + value.len())?;
             known.insert(name.clone(), value.clone());
             set_variable(&mut ordered, name, value);
@@ -45,9 +58,14 @@ pub fn environment(
     for variable in container.env.iter().flatten() {
         let Some(value) = value_of(sources, container, variable, &known, &services)? else { continue };
         budget.charge(value.len())?;
+        unusable.remove(&variable.name);
         known.insert(variable.name.clone(), value.clone());
         set_variable(&mut ordered, variable.name.clone(), value);
     }
+    if let Some((_, error)) = unusable.pop_first() {
+        return Err(error);
+    }
+
     let unset: Vec<_> = services.into_iter().filter(|(name, _)| !known.contains_key(name)).collect();
     ordered.extend(unset);
     Ok(ordered)
@@ -111,13 +129,25 @@ fn resolve_value_from(
         };
         let value = object.data.as_ref().and_then(|data| data.get(&reference.key));
         return match value {
-            Some(value) => Ok(Some(String::from_utf8_lossy(&value.0).into_owned())),
+            Some(value) => secret_text(&reference.name, &reference.key, &value.0).map(Some),
             None => none_if_optional(optional, || {
                 format!("couldn't find key {} in Secret {pod_namespace}/{}", reference.key, reference.name)
             }),
         };
     }
     source.file_key_ref.as_ref().map_or(Ok(None), |reference| file_key(sources.files, reference))
+}
+
+/// The CRI carries variables as UTF-8, and the kernel ends one at a NUL byte. As with upstream, a container does not start
+/// with an altered value. The error never quotes it.
+fn secret_text(secret: &str, key: &str, value: &[u8]) -> Result<String, ConfigError> {
+    match str::from_utf8(value) {
+        Ok(text) if !text.contains('\0') => Ok(text.to_owned()),
+        _ => Err(ConfigError::new(format!(
+            "key {key:?} of Secret {secret:?} has invalid UTF-8 or a NUL byte, which an environment variable cannot \
+             hold; mount the Secret as a volume, or encode the value"
+        ))),
+    }
 }
 
 fn file_key(files: &EnvFiles, reference: &FileKeySelector) -> Result<Option<String>, ConfigError> {
@@ -144,11 +174,12 @@ fn none_if_optional<T>(optional: bool, message: impl FnOnce() -> String) -> Resu
 fn resolve_env_from(
     sources: &EnvSources<'_>,
     source: &k8s_openapi::api::core::v1::EnvFromSource,
-) -> Result<BTreeMap<String, String>, ConfigError> {
+) -> Result<BTreeMap<String, Result<String, ConfigError>>, ConfigError> {
     let mut variables = BTreeMap::new();
     if let Some(reference) = &source.config_map_ref {
         match sources.config_maps.get(&reference.name) {
-            Some(map) => variables.extend(map.data.clone().unwrap_or_default()),
+            Some(map) => variables
+                .extend(map.data.iter().flatten().map(|(key, value)| (key.clone(), Ok(value.clone())))),
             None if reference.optional.unwrap_or(false) => {}
             None => return Err(ConfigError::new(format!("configmap {:?} not found", reference.name))),
         }
@@ -158,7 +189,7 @@ fn resolve_env_from(
             Some(secret) => {
                 let data = secret.data.iter().flatten();
                 variables.extend(
-                    data.map(|(key, value)| (key.clone(), String::from_utf8_lossy(&value.0).into_owned())),
+                    data.map(|(key, value)| (key.clone(), secret_text(&reference.name, key, &value.0))),
                 );
             }
             None if reference.optional.unwrap_or(false) => {}

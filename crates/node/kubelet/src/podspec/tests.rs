@@ -229,13 +229,15 @@ fn world() -> World {
     let from = |value: Value| serde_json::from_value::<ConfigMap>(value).expect("a config map");
     let map = from(json!({"data": {"COLOR": "red", "SIZE": "1"}}));
     let secret: Secret = serde_json::from_value(json!({"data": {"word": "c2VzYW1l"}})).expect("a secret");
+    let binary: Secret =
+        serde_json::from_value(json!({"data": {"nul": "YQBi", "raw": "a//+gA=="}})).expect("a secret");
     let service = |name: &str, place: &str, ip: &str, port: Value| -> Arc<Service> {
         let value = json!({"metadata": {"name": name, "namespace": place}, "spec": {"clusterIP": ip, "ports": [port]}});
         Arc::new(serde_json::from_value(value).expect("a service"))
     };
     World {
         config_maps: [("map".to_owned(), Arc::new(map))].into(),
-        secrets: [("secret".to_owned(), Arc::new(secret))].into(),
+        secrets: [("secret".to_owned(), Arc::new(secret)), ("binary".to_owned(), Arc::new(binary))].into(),
         services: vec![
             service("kubernetes", "default", "10.43.0.1", json!({"port": 443, "name": "https"})),
             service("web-app", "d", "10.43.0.7", json!({"port": 80, "protocol": "TCP"})),
@@ -370,6 +372,7 @@ fn pods_get_name_servers_that_they_can_reach() {
         ("", &default, "10.43.0.10"),
         ("nameserver 127.0.0.1", &own, "192.0.2.9"),
         ("nameserver 127.0.0.1", &on_host, "127.0.0.1"),
+        ("", &on_host, "127.0.0.1 10.43.0.10"),
     ] {
         let found = sandbox_dns(&pod(spec), &cluster(), &Resolver::parse(file));
         assert_eq!(found.servers.join(" "), expected, "{file:?} {spec}");
@@ -647,4 +650,22 @@ fn variables_cannot_multiply_without_limit() {
 
     let arguments = vec!["$(A)".to_owned(); 17];
     assert!(expand_all(Some(&arguments), &|_| Some("x".repeat(1 << 20))).is_err());
+}
+
+#[test]
+fn a_binary_secret_is_refused_unless_it_is_overridden() {
+    let env_of = |mut container: Value| {
+        container["name"] = "main".into();
+        env(&serde_json::from_value(json!({"spec": {"containers": [container]}})).expect("a pod"))
+    };
+    for key in ["nul", "raw"] {
+        let variable = json!({"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "binary", "key": key}}});
+        let error = env_of(json!({"env": [variable]})).expect_err(key);
+        assert!(error.starts_with(&format!("key {key:?} of Secret \"binary\"")), "{error}");
+    }
+
+    let all = json!([{"secretRef": {"name": "binary"}}]);
+    env_of(json!({"envFrom": all, "env": [{"name": "nul"}]})).expect_err("one is left");
+    let overridden = env_of(json!({"envFrom": all, "env": [{"name": "nul"}, {"name": "raw", "value": "x"}]}));
+    assert_eq!(overridden.expect("none is left")["raw"], "x");
 }

@@ -122,7 +122,11 @@ fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, ManifestE
     if value["kind"] != "Pod" || value["apiVersion"] != "v1" {
         return Err(ManifestError::NotAPod);
     }
-    let written = decode_pod(&value)?;
+    // The normal form has another hash, so it is used only for manifests that do not decode as they are.
+    let written = match decode_pod(&value) {
+        Ok(pod) => pod,
+        Err(_) => decode_pod(&(config.normalize_pod)(&value.to_string()).map_err(ManifestError::Invalid)?)?,
+    };
     let mut value = api_client::api::to_json_value(&written)?;
     // The hash is the pod's identity. It is taken before defaulting, so that an upgrade with new defaults restarts nothing.
     let digest = Sha256::digest(format!("{node}\n{value}"));

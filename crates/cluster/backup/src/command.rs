@@ -130,6 +130,10 @@ fn run_blocking(flags: SnapshotFlags) -> Result<()> {
         datastore: flags.datastore,
         storage: flags.storage.absolute()?,
     };
+    if !matches!(flags.command, SnapshotCommand::List | SnapshotCommand::Verify { .. }) {
+        data_dir::ownership::refuse_foreign(&installation.data_dir)?;
+    }
+
     let s3 = &installation.storage.s3;
     if s3.etcd_s3_bucket.is_some() && !s3.etcd_s3 && !matches!(flags.command, SnapshotCommand::Save { .. }) {
         tracing::warn!("--etcd-s3-bucket has no effect without --etcd-s3");

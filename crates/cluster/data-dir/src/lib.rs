@@ -4,3 +4,4 @@ pub mod admin_kubeconfig;
 pub mod checks;
 pub mod layout;
 pub mod lock;
+pub mod ownership;

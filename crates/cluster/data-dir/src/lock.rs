@@ -7,26 +7,37 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail};
 
 use crate::checks::exists;
+use crate::ownership::{self, Claim};
 
 /// An exclusive lock on `DATA_DIR/server` or `DATA_DIR/agent`. It is taken on the directory itself and creates no file.
 pub struct RoleLock {
     data_dir: PathBuf,
     role: &'static str,
     held: Option<File>,
+    claim: Option<Claim>,
 }
 
 impl RoleLock {
-    /// Takes the lock if the directory exists; otherwise [`RoleLock::create`] does later.
+    /// Takes the lock if the directory exists; otherwise [`RoleLock::create`] does later. Refuses another program's data
+    /// directory, and writes nothing.
     pub fn acquire(data_dir: &Path, role: &'static str) -> Result<RoleLock> {
-        let mut lock = RoleLock { data_dir: data_dir.to_owned(), role, held: None };
+        ownership::refuse_foreign(data_dir)?;
+        let claim = Claim::prepare(data_dir)?;
+
+        let mut lock = RoleLock { data_dir: data_dir.to_owned(), role, held: None, claim };
         if exists(&data_dir.join(role))? {
-            lock.create()?;
+            lock.take()?;
         }
         Ok(lock)
     }
 
-    /// Creates the directory and takes the lock, unless it is held already.
+    /// Creates the directory, takes the lock unless it is held already, and marks the data directory as Skiff's.
     pub fn create(&mut self) -> Result<()> {
+        self.take()?;
+        self.claim.take().map_or(Ok(()), |claim| claim.record(&self.data_dir))
+    }
+
+    fn take(&mut self) -> Result<()> {
         if self.held.is_some() {
             return Ok(());
         }

@@ -54,7 +54,7 @@ impl PodSetup {
 
     /// Removes the directories of a pod that was torn down. After a failure the next kubelet start tries again.
     pub fn remove_directories(&self, pod: &Pod) {
-        for directory in [self.paths.pod_dir(uid(pod)), self.paths.log_dir(pod)] {
+        for directory in [self.paths.log_dir(pod), self.paths.pod_dir(uid(pod))] {
             if let Err(error) = unmount_and_remove(self.mounts.as_ref(), &directory) {
                 tracing::warn!(%error, directory = %directory.display(), "failed to remove a pod directory");
             }
@@ -75,10 +75,10 @@ impl PodSetup {
 
     /// Tears down and removes what belongs to pods whose UIDs are not `known`.
     pub async fn remove_orphans(&self, known: &BTreeSet<String>) {
-        self.remove_orphans_in(&self.paths.pods_dir(), known, |name| Some(name)).await;
         for logs in BTreeSet::from([self.paths.logs_dir(), self.paths.own_logs_dir()]) {
             self.remove_orphans_in(&logs, known, |name| Some(name.rsplit_once('_')?.1)).await;
         }
+        self.remove_orphans_in(&self.paths.pods_dir(), known, |name| Some(name)).await;
         self.paths.remove_dead_links();
     }
 
@@ -97,6 +97,11 @@ impl PodSetup {
         for entry in entries.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let Some(uid) = uid(&name).filter(|uid| !known.contains(*uid)) else { continue };
+            // /var/log/pods may hold another kubelet's logs. Ours have a pod directory, which is removed after them.
+            if !parent.starts_with(&self.paths.data_dir) && !self.paths.pod_dir(uid).exists() {
+                continue;
+            }
+
             let torn_down = self.teardown(uid).await;
             let removed =
                 torn_down.and_then(|()| Ok(unmount_and_remove(self.mounts.as_ref(), &entry.path())?));

@@ -163,6 +163,7 @@ fn delete(layout: &Layout) -> Result<()> {
         return process::block_on(remove::remove_cgroups(&layout.cgroup()));
     }
     user_namespace::enter(layout)?;
+    remove::refuse_other_directory(layout)?;
     process::block_on(progress::step(&format!("deleting cluster {:?}", layout.name), remove::remove(layout)))
 }
 

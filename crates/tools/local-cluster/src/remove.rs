@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::layout::Layout;
 use crate::process::{find_of_cluster, kill_all};
 use crate::{context, egress, progress, user_namespace};
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use host::cgroup::Hierarchy;
 use host::machines::Networks;
 use host::mount::{LinuxMounts, unmount_under};
@@ -13,6 +13,24 @@ use host::mount::{LinuxMounts, unmount_under};
 /// A cgroup stays busy for a moment after its last process exits.
 const CGROUP_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const CGROUP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Refuses a directory that is no cluster's, since `--data-dir` and the name can select any.
+pub fn refuse_other_directory(layout: &Layout) -> Result<()> {
+    let directory = &layout.directory;
+    // An interrupted creation or deletion leaves only some of these.
+    let own_files = ["cluster.json", "start.lock", "switch.log", "nodes/node-1"];
+    if !directory.exists() || own_files.iter().any(|file| directory.join(file).exists()) {
+        return Ok(());
+    }
+
+    let mut entries = directory.read_dir().with_context(|| format!("cannot read {}", directory.display()))?;
+    ensure!(
+        entries.next().is_none(),
+        "{} is not a cluster's directory; nothing was deleted",
+        directory.display()
+    );
+    Ok(())
+}
 
 /// Stops and removes a cluster. Succeeds if it does not exist.
 pub async fn remove(layout: &Layout) -> Result<()> {
@@ -44,7 +62,10 @@ pub async fn remove(layout: &Layout) -> Result<()> {
     }
     unmount_under(&LinuxMounts, &layout.directory)
         .context("cannot unmount the mounts below the cluster's directory")?;
-    host::remove::remove_tree(&layout.directory)
+    // The large parts go first, so that what an interruption leaves is still recognised as a cluster.
+    [layout.directory.join("nodes"), layout.directory.join("registry"), layout.directory.clone()]
+        .iter()
+        .try_for_each(|directory| host::remove::remove_tree(directory))
         .with_context(|| format!("cannot remove {}", layout.directory.display()))
 }
 

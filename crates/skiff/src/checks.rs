@@ -34,7 +34,8 @@ pub async fn run(flags: CheckConfigFlags) -> Result<()> {
     } else {
         Ok(())
     };
-    preflight::check_config(&setup, validation.and(registries_check)).await
+    let ownership = data_dir::ownership::refuse_foreign(&node.data_dir);
+    preflight::check_config(&setup, ownership.and(validation).and(registries_check)).await
 }
 
 impl ServerFlags {

@@ -189,6 +189,9 @@ pub enum Command {
     Stop(StopFlags),
     /// Stop Skiff and remove everything that it created on this machine
     Uninstall(UninstallFlags),
+    /// Steps that the systemd units and the Debian package run
+    #[command(subcommand, hide = true)]
+    Service(installer::service_command::ServiceCommand),
     #[command(flatten)]
     Tool(crate::cli_tools::Tool),
 }

@@ -18,6 +18,7 @@ mod node_name;
 mod node_process;
 mod policy_enforcement;
 mod server;
+mod service;
 #[cfg(test)]
 mod start_tests;
 mod tasks;
@@ -96,6 +97,7 @@ fn run(command: Command) -> Result<()> {
         bench::isolate(flags)?;
     }
     transport::fair::raise_open_file_limit(MIN_OPEN_FILES);
+    let service = service::prepare(&command)?;
 
     let runtime = build_runtime(&command).context("cannot start the async runtime")?;
     // Boxed, or `block_on` would hold a copy of all commands for each kind of runtime.
@@ -110,6 +112,7 @@ fn run(command: Command) -> Result<()> {
         tokio::select! {
             outcome = work => outcome,
             () = small_code::fatal_panic() => Err(anyhow::anyhow!("exiting because a task has panicked; see above")),
+            never = service::accompany(service) => match never {},
             never = host::memory::release_memory_periodically() => match never {},
         }
     });
@@ -156,6 +159,7 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         Command::CheckConfig(flags) => checks::run(flags).await,
         Command::Install(flags) => installer::install::run(flags, cli::parse_service).await,
         Command::Upgrade(flags) => installer::upgrade::run(flags, cli::parse_service).await,
+        Command::Service(command) => installer::service_command::run(command).await,
         Command::Stop(flags) => installer::uninstall::stop::run(flags).await,
         Command::Uninstall(flags) => installer::uninstall::run(flags).await,
         Command::Cluster(_) | Command::Tool(_) => unreachable!("run above"),

@@ -1,13 +1,12 @@
 //! `skiff install`: installs this binary and a systemd unit that runs it with the given flags. Installing again
 //! replaces both; a running Skiff is unaffected until it restarts.
 
-use std::ffi::OsString;
-use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use api_client::options::refuse_url_credentials;
+use api_machinery::clock::Clock;
 use clap::Args;
 use data_dir::layout::ADMIN_KUBECONFIG;
 use settings::command_line::Origin;
@@ -16,7 +15,7 @@ use crate::service::{
     BINARY, ParseService, Service, UNIT_DIRECTORY, install_binary, is_packaged, is_systemd_running,
     systemctl, unit_name,
 };
-use crate::{environment, secrets};
+use crate::{environment, joining, secrets, units};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,7 +35,8 @@ pub struct InstallFlags {
 pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     refuse_url_credentials(&flags.command)?;
     let mut origin = Origin { root: flags.root.clone(), ..Origin::of_this_process() };
-    let Service { role, token, line, data_dir, installation, .. } = parse(&flags.command, &origin)?;
+    let Service { role, token, line, data_dir, installation, node, server } = parse(&flags.command, &origin)?;
+    data_dir::ownership::refuse_foreign(&flags.root.join(data_dir.strip_prefix("/").unwrap_or(&data_dir)))?;
     secrets::refuse_s3_secrets(&line, installation.is_some_and(|installation| installation.uses_s3()))?;
     for warning in &line.warnings {
         tracing::warn!("{warning}");
@@ -60,12 +60,12 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
         Some(token) => secrets::move_token(&flags.root, role, &typed, &token)?,
         None => typed,
     };
-    let text = render_unit(role, &if packaged { own } else { Path::new("/").join(BINARY) }, &command);
+    let program = if packaged { own } else { Path::new("/").join(BINARY) };
+    let text = units::render(role, &program, &command);
     let directory = path.parent().context("the unit's path has no parent directory")?;
     std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     environment::write(&flags.root, role, &variables)?;
-    host::files::write_atomic(&path, text.as_bytes(), 0o644)
-        .with_context(|| format!("cannot write {}", path.display()))?;
+    units::Units { root: &flags.root, role, binary: &program, data_dir: &data_dir }.write(&text)?;
     if packaged {
         println!("wrote {}", path.display())
     } else {
@@ -74,10 +74,17 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     if flags.root == Path::new("/") && is_systemd_running() {
         systemctl(&["daemon-reload"]).await?;
         systemctl(&["enable", &name]).await?;
-        systemctl(&["restart", &name]).await?;
+        let started = Clock::system().now();
+        if let Err(error) = systemctl(&["restart", &name]).await {
+            return Err(with_log(error, &name).await);
+        }
         println!("{name} is enabled and started");
         if role == "server" {
             wait_for_server(&data_dir, &name).await;
+        } else if let Some((node, server)) = node.zip(server)
+            && let Err(error) = joining::wait(&server, &node, &data_dir, started).await
+        {
+            return Err(with_log(error, &name).await);
         }
     } else {
         println!(
@@ -85,6 +92,18 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Adds the end of the unit's log to the error of a start.
+async fn with_log(error: anyhow::Error, unit: &str) -> anyhow::Error {
+    let own_lines = format!("_SYSTEMD_UNIT={unit}");
+    let log = match host::process::run("journalctl", &[&own_lines, "--lines=5", "--output=cat"]).await {
+        Ok(output) => String::from_utf8_lossy(&output.stdout).into_owned(),
+        Err(error) => format!("cannot read the log: {error}"),
+    };
+    anyhow::anyhow!(
+        "{error:#}\n{unit} stays installed and keeps trying. `journalctl -u {unit}` ends with:\n{log}"
+    )
 }
 
 /// Waits for the API server, so that kubectl works next. A timeout is no failure: a server may be waiting for etcd.
@@ -104,55 +123,6 @@ async fn wait_for_server(data_dir: &Path, unit: &str) {
             "warning: the API server is not ready after {READY_TIMEOUT:?}; see `journalctl -u {unit}`"
         ),
     }
-}
-
-/// The unit's text. `KillMode=process` lets containers outlive Skiff, and `Delegate=yes` lets it manage their cgroups.
-fn render_unit(role: &str, binary: &Path, command: &[String]) -> String {
-    let what = if role == "server" { "Kubernetes control plane and node" } else { "Kubernetes node" };
-    let mut line = quote_argument(&OsString::from(binary));
-    for word in command {
-        write!(line, " {}", quote_argument(&OsString::from(word))).expect("writing to a string");
-    }
-    let variables = environment::file(role);
-    let variables = variables.display();
-    format!(
-        "[Unit]\n\
-         Description=Skiff: {what}\n\
-         Wants=network-online.target\n\
-         After=network-online.target\n\
-         \n\
-         [Service]\n\
-         Type=exec\n\
-         EnvironmentFile=-/{variables}\n\
-         ExecStart={line}\n\
-         KillMode=process\n\
-         Delegate=yes\n\
-         Restart=always\n\
-         RestartSec=1s\n\
-         LimitNOFILE=1048576\n\
-         LimitNPROC=infinity\n\
-         LimitCORE=infinity\n\
-         TasksMax=infinity\n\
-         \n\
-         [Install]\n\
-         WantedBy=multi-user.target\n"
-    )
-}
-
-/// Quotes an argument so that systemd expands no specifier, variable or escape in it.
-fn quote_argument(word: &OsString) -> String {
-    let word = word.to_string_lossy();
-    let mut out = String::from("\"");
-    for letter in word.chars() {
-        match letter {
-            '"' | '\\' => out.extend(['\\', letter]),
-            '%' | '$' => out.extend([letter, letter]),
-            '\n' => out.push_str("\\n"),
-            plain => out.push(plain),
-        }
-    }
-    out.push('"');
-    out
 }
 
 #[cfg(test)]
@@ -175,7 +145,7 @@ mod tests {
     fn the_unit_runs_the_command_as_it_was_given() {
         let mut command = words("server --data-dir /d --node-name");
         command.push("50% \"$x\" \\ y".to_owned());
-        let text = render_unit("server", Path::new("/usr/local/bin/skiff"), &command);
+        let text = units::render("server", Path::new("/usr/local/bin/skiff"), &command);
         for line in [
             r#"ExecStart="/usr/local/bin/skiff" "server" "--data-dir" "/d" "--node-name" "50%% \"$$x\" \\ y""#,
             "KillMode=process",

@@ -2,8 +2,13 @@
 
 mod environment;
 pub mod install;
+mod joining;
+pub mod notify;
+pub mod oom;
 pub mod processes;
 pub mod secrets;
 pub mod service;
+pub mod service_command;
 pub mod uninstall;
+pub mod units;
 pub mod upgrade;

@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use host::process::Identity;
+use kubelet::config::RuntimeKind;
+use kubelet::containerd::Layout;
+use kubelet::managed_runtime::is_pod_process;
 use settings::command_line::Origin;
 use settings::{config_file, supervised};
 
@@ -54,6 +57,42 @@ fn holds_role_lock(process: &Identity, data_dir: &Path, role: &str) -> bool {
     })
 }
 
+/// Whether it is a container's monitor, or containerd, a shim or runc of this data directory.
+pub(crate) fn is_runtime_process(process: &Identity, data_dir: &Path) -> bool {
+    if is_pod_process(RuntimeKind::Builtin, data_dir, process) {
+        return true;
+    }
+
+    // k3s's containerd has other files in the same directory.
+    let layout = Layout::under(data_dir);
+    let is_own = |path: &Path| {
+        path == layout.socket
+            || path == layout.config_file()
+            || path.starts_with(layout.directory.join("state"))
+    };
+    let is_runtime =
+        program_name(process).is_some_and(|name| name.starts_with("containerd") || name == "runc");
+    is_runtime && process.arguments().iter().map(Path::new).any(is_own)
+}
+
+/// The program of another distribution that runs a node on this machine.
+pub(crate) fn find_other_node() -> Result<Option<String>> {
+    let processes = host::process::all().context("cannot list processes")?;
+    let mut names =
+        processes.iter().filter(|process| shares_namespace(process, "net")).filter_map(program_name);
+    Ok(names.find(|name| ["k3s", "kubelet", "kubelite"].contains(&name.as_str())))
+}
+
+fn program_name(process: &Identity) -> Option<String> {
+    Some(process.program()?.file_name()?.to_string_lossy().into_owned())
+}
+
+/// Whether it is in this process's namespace of that kind.
+pub(crate) fn shares_namespace(process: &Identity, kind: &str) -> bool {
+    file_id(Path::new(&format!("/proc/{}/ns/{kind}", process.pid)))
+        == file_id(&Path::new("/proc/self/ns").join(kind))
+}
+
 fn file_id(path: &Path) -> Option<(u64, u64)> {
     path.metadata().ok().map(|file| (file.dev(), file.ino()))
 }
@@ -74,7 +113,7 @@ fn configured_data_dir(process: &Identity, command: &str, arguments: &[String]) 
     }
 }
 
-fn data_dir_of(arguments: &[String]) -> Option<PathBuf> {
+pub(crate) fn data_dir_of(arguments: &[String]) -> Option<PathBuf> {
     path_flag_value(arguments, &["--data-dir", "-d", "--root-dir"])
 }
 

@@ -1,8 +1,10 @@
 //! The installed service: its files, its command line, and systemctl.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use host::process::{Command, LinuxRunner, Runner};
 use settings::command_line::{CommandLine, Origin};
 
 /// The installed binary, relative to the root directory.
@@ -17,6 +19,8 @@ pub const PREVIOUS_BINARY: &str = "skiff.previous";
 pub const UNIT_DIRECTORY: &str = "etc/systemd/system";
 /// Exists if systemd is running.
 const SYSTEMD_MARKER: &str = "/run/systemd/system";
+/// systemd gives a service 90 seconds to stop, and a restart then waits for its start.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(180);
 /// The roles that can be installed.
 pub const ROLES: [&str; 2] = ["server", "agent"];
 
@@ -74,8 +78,7 @@ pub fn is_systemd_running() -> bool {
 
 /// Runs systemctl.
 pub async fn systemctl(arguments: &[&str]) -> Result<()> {
-    host::process::run("systemctl", arguments)
-        .await
-        .with_context(|| format!("systemctl {}", arguments.join(" ")))?;
+    let command = Command::new("systemctl").args(arguments).timeout(SYSTEMCTL_TIMEOUT);
+    LinuxRunner.run(&command).await.with_context(|| format!("systemctl {}", arguments.join(" ")))?;
     Ok(())
 }

@@ -26,6 +26,8 @@ use crate::service::{
 /// Interval of readiness polls. There is nothing to watch while the server restarts.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The exit status of a binary that does not have a command.
+const UNKNOWN_COMMAND: i32 = 2;
 
 /// Flags of `skiff upgrade`.
 #[derive(Args, Clone, Debug)]
@@ -51,7 +53,6 @@ async fn check_container_runtime(binary: &Path, data_dir: &Path) -> Result<()> {
         return Ok(());
     }
     // A binary that fails in any other way is rolled back when it does not become ready.
-    const UNKNOWN_COMMAND: i32 = 2;
     let help = host::process::run(&binary.to_string_lossy(), &["runtime", "--help"]).await;
     if matches!(help, Err(ProcessError::Failed { status: UNKNOWN_COMMAND, .. })) {
         bail!(
@@ -298,6 +299,15 @@ impl InstalledService {
 
 impl Restart for InstalledService {
     async fn restart(&self, version: &str) -> Result<()> {
+        // Each version writes its own units. If that fails, the service tries again when it starts.
+        match host::process::run(&format!("/{BINARY}"), &["service", "refresh"]).await {
+            Ok(_) => {}
+            Err(ProcessError::Failed { status: UNKNOWN_COMMAND, .. }) => {
+                crate::units::revert(self.role).await?
+            }
+            Err(error) => tracing::warn!(%error, "failed to update the systemd units"),
+        }
+
         systemctl(&["restart", &unit_name(self.role)]).await?;
         if self.role == "server" {
             self.poll_until(|| self.server_ready(version)).await?;

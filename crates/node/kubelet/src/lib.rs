@@ -18,7 +18,7 @@
 //!    `external_runtime`, `image_archives`, `log_rotation`, `cpu_manager`, `host_setup`, `host_ports`.
 //! 4. Pod operations: `admission`, `isolation`, `pod_setup`, `runtime_manager`, `probes`, `status_manager`, `static_pods`.
 //! 5. Node-wide loops and APIs: `pleg`, `stats`, `eviction`, `node_shutdown`, `node`, `plugin_watcher`, `pod_resources`,
-//!    `server`, `cloud_disks`.
+//!    `server`, `cloud_disks`, `host_shutdown`.
 //! 6. `pod_workers`: the sync loop, and one worker per pod that feeds `lifecycle` and carries out its decisions.
 //! 7. `kubelet`, which constructs and starts all of these, `options`, which turns flags into a [`Config`], and
 //!    `images_command`.
@@ -47,6 +47,7 @@ mod files;
 mod filesystems;
 mod host_ports;
 mod host_setup;
+pub mod host_shutdown;
 mod image_archives;
 mod images;
 pub mod images_command;

@@ -13,7 +13,7 @@ use crate::daemon::{self, Config};
 pub struct Flags {
     /// The directory of images, sandboxes and containers
     #[arg(long, value_name = "DIRECTORY")]
-    root: PathBuf,
+    pub root: PathBuf,
     /// The CRI socket to listen on
     #[arg(long, value_name = "PATH")]
     socket: PathBuf,

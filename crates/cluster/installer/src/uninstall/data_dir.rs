@@ -3,11 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use data_dir::ownership::{self, Claim, MAIN_DIRECTORIES};
 use host::mount::{LinuxMounts, Mounts, unmount_under};
 
-/// Everything that Skiff creates at the top of a data directory.
-const OWN_ENTRIES: [&str; 6] =
-    ["agent", "cpu_manager_state", "device-plugins", "pod-resources", "server", "storage"];
 /// Mounts below these belong to pods and their runtime. Any other mount is the user's.
 const OWN_MOUNT_PARENTS: [&str; 6] = [
     "agent/pods",
@@ -33,6 +31,9 @@ impl DataDir {
     }
 
     pub fn unmount_own(&self) -> Result<()> {
+        if !ownership::is_skiffs(&self.resolved) {
+            return Ok(());
+        }
         for parent in OWN_MOUNT_PARENTS {
             let parent = host::paths::resolve(&self.resolved.join(parent)).context(parent)?;
             for mount in mounts_under(&parent)?.iter().rev().filter(|mount| **mount != parent) {
@@ -42,29 +43,82 @@ impl DataDir {
         Ok(())
     }
 
-    /// Removes the directory. A symlink's target or a mounted disk may be shared, so only Skiff's own entries go there.
+    /// Removes Skiff's files, and then the directories that are empty.
     pub fn remove(&self) -> Result<()> {
-        let is_mount_point = mounts_under(&self.resolved)?.contains(&self.resolved);
-        if !is_mount_point && !self.configured.is_symlink() {
-            return detach_and_remove(&self.resolved);
+        let directory = &self.resolved;
+        if let Some((program, file)) = ownership::other_program(directory) {
+            println!("kept all of {}: it holds the data of {program} ({file})", directory.display());
+            return Ok(());
         }
-        for entry in OWN_ENTRIES {
-            detach_and_remove(&self.resolved.join(entry))?;
+
+        if ownership::is_skiffs(directory) {
+            self.remove_own_files()?;
+            if self.configured.is_symlink() {
+                remove_tree(&self.configured)?;
+            } else {
+                remove_if_empty(directory)?;
+            }
         }
-        println!("kept the directory {} and any files in it that are not Skiff's", self.resolved.display());
-        if self.configured.is_symlink() {
-            remove_tree(&self.configured)?;
+        if directory.exists() {
+            println!("kept the directory {} and any files in it that are not Skiff's", directory.display());
         }
         Ok(())
     }
+
+    fn remove_own_files(&self) -> Result<()> {
+        let directory = &self.resolved;
+        // The record goes last, so that an interrupted removal can be repeated.
+        if let Some(claim) = Claim::prepare(directory)? {
+            claim.record(directory)?;
+        }
+
+        for name in MAIN_DIRECTORIES {
+            detach_mounts(&directory.join(name))?;
+        }
+        for file in ownership::own_files(directory)? {
+            let path = directory.join(file);
+            detach_mounts(&path)?;
+            remove_tree(&path)?;
+        }
+
+        // In /var/lib/kubelet, these point into the agent's directory.
+        for name in ["plugins", "plugins_registry", "pods"] {
+            let link = directory.join(name);
+            if link.read_link().is_ok_and(|target| target == Path::new("agent").join(name)) {
+                remove_tree(&link)?;
+            }
+        }
+        for path in MAIN_DIRECTORIES.map(|name| directory.join(name)) {
+            // Through a symlink that stayed, the next installation would find half a cluster.
+            if path.is_symlink() { remove_tree(&path)? } else { remove_if_empty(&path)? }
+        }
+        remove_tree(&directory.join(ownership::RECORD))
+    }
 }
 
-fn detach_and_remove(directory: &Path) -> Result<()> {
+fn detach_mounts(directory: &Path) -> Result<()> {
     for mount in mounts_under(directory)?.iter().rev() {
         unmount(mount)?;
         println!("unmounted {mount:?}; its files are kept");
+        remove_if_empty(mount)?;
     }
-    remove_tree(directory)
+    Ok(())
+}
+
+/// Removes a directory unless it has entries or is a mount point.
+pub fn remove_if_empty(directory: &Path) -> Result<()> {
+    use std::io::ErrorKind::{DirectoryNotEmpty, NotADirectory, NotFound, ReadOnlyFilesystem, ResourceBusy};
+    match std::fs::remove_dir(directory) {
+        Err(error)
+            if matches!(
+                error.kind(),
+                DirectoryNotEmpty | NotADirectory | NotFound | ReadOnlyFilesystem | ResourceBusy
+            ) =>
+        {
+            Ok(())
+        }
+        removed => removed.with_context(|| format!("cannot remove {}", directory.display())),
+    }
 }
 
 fn mounts_under(directory: &Path) -> Result<Vec<PathBuf>> {

@@ -16,24 +16,23 @@ use clap::Args;
 use cri::messages::{ListPodSandboxRequest, RemovePodSandboxRequest, StopPodSandboxRequest};
 use host::cgroup::{Driver, Groups, Hierarchy};
 use host::links::{self, Change};
-use host::process::Identity;
+use host::logind::LogindPaths;
 use ipnet::IpNet;
-use kubelet::config::RuntimeKind;
 use kubelet::containerd::Layout;
 use kubelet::log_links::{self, POD_LOGS};
-use kubelet::managed_runtime::{ManagedRuntime, is_pod_process};
+use kubelet::managed_runtime::ManagedRuntime;
 use kubelet::podspec::PodCgroupNames;
 use serde_json::Value;
 use settings::cluster::ClusterSettings;
 use settings::serving::SHARED_KUBECONFIG;
 use small_code::StableSort;
 
-use crate::environment;
-use crate::processes::{DATA_DIR, is_skiff, terminate_all};
+use crate::processes::{DATA_DIR, find_other_node, is_runtime_process, is_skiff, terminate_all};
 use crate::secrets::token_file;
 use crate::service::{
     BINARY, PREVIOUS_BINARY, ROLES, UNIT_DIRECTORY, is_systemd_running, systemctl, unit_name,
 };
+use crate::{environment, units};
 
 /// The prefix of Skiff's links and nftables tables.
 const PREFIX: &str = "skiff";
@@ -77,10 +76,12 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
         .context("cannot uninstall; nothing was deleted")?;
     managed_etcd::command::uninstall(&data_dir, !flags.keep_data).await?;
     remove_containers(&data_dir).await?;
+    remove_shared_files()?;
     release_host(&data_dir, &on_disk, &flags.installation).await?;
     if !flags.keep_data {
         on_disk.remove()?;
     }
+
     remove_installed_files(Path::new("/"))?;
     if is_systemd_running() {
         systemctl(&["daemon-reload"]).await?;
@@ -95,6 +96,7 @@ async fn stop_processes(data_dir: &Path, verb: &[&str]) -> Result<()> {
         for role in
             ROLES.iter().filter(|role| Path::new("/").join(UNIT_DIRECTORY).join(unit_name(role)).exists())
         {
+            units::stop_companions(role).await?;
             systemctl(&[verb, &[&unit_name(role)]].concat()).await?;
         }
     }
@@ -103,8 +105,10 @@ async fn stop_processes(data_dir: &Path, verb: &[&str]) -> Result<()> {
         terminate_all(|process| is_skiff(process, data_dir, role)).await?;
     }
     // What still holds a lock could not be identified, such as a server in another PID namespace.
-    for role in ["server", "agent"] {
-        ::data_dir::lock::RoleLock::acquire(data_dir, role)?;
+    if ::data_dir::ownership::refuse_foreign(data_dir).is_ok() {
+        for role in ROLES {
+            ::data_dir::lock::RoleLock::acquire(data_dir, role)?;
+        }
     }
     Ok(())
 }
@@ -114,8 +118,13 @@ async fn release_host(data_dir: &Path, on_disk: &data_dir::DataDir, flags: &Inst
     let layout = Layout::under(data_dir);
     terminate_all(|process| is_runtime_process(process, data_dir)).await?;
     on_disk.unmount_own()?;
-    let driver = ManagedRuntime::as_last_started(data_dir)?.map(|runtime| runtime.cgroup_driver());
-    remove_cgroups(&flags.cgroup_root, driver.unwrap_or(Driver::Cgroupfs)).await?;
+
+    if owns_shared_names(data_dir).await? {
+        let driver = ManagedRuntime::as_last_started(data_dir)?.map(|runtime| runtime.cgroup_driver());
+        remove_cgroups(&flags.cgroup_root, driver.unwrap_or(Driver::Cgroupfs)).await?;
+        iptables::remove_chains().await?;
+    }
+
     // An agent may have its pod CIDRs from the server.
     let adopted = ClusterSettings::read_copy(data_dir);
     let adopted = adopted.as_ref().and_then(|settings| settings.get("cluster-cidr"));
@@ -131,7 +140,7 @@ async fn release_host(data_dir: &Path, on_disk: &data_dir::DataDir, flags: &Inst
 }
 
 fn remove_installed_files(root: &Path) -> Result<()> {
-    let units = ROLES.iter().map(|role| root.join(UNIT_DIRECTORY).join(unit_name(role)));
+    let units = ROLES.into_iter().flat_map(units::all_names).map(|name| root.join(UNIT_DIRECTORY).join(name));
     let binary = root.join(BINARY);
     let secrets =
         ROLES.iter().flat_map(|role| [root.join(token_file(role)), root.join(environment::file(role))]);
@@ -146,17 +155,29 @@ fn remove_installed_files(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whether it is a container's monitor, or containerd, a shim or runc with a path below the data directory among its arguments.
-fn is_runtime_process(process: &Identity, data_dir: &Path) -> bool {
-    if is_pod_process(RuntimeKind::Builtin, data_dir, process) {
-        return true;
+/// Removes what a node leaves in directories that it shares with other programs.
+fn remove_shared_files() -> Result<()> {
+    let drop_in = LogindPaths::default().config;
+    if std::fs::read_to_string(&drop_in).is_ok_and(|text| text.starts_with(host::logind::CONFIG_HEADER)) {
+        data_dir::remove_tree(&drop_in)?;
+        drop_in.parent().map_or(Ok(()), data_dir::remove_if_empty)?;
     }
-    let socket = Layout::under(data_dir).socket;
-    let program =
-        process.program().and_then(|program| Some(program.file_name()?.to_string_lossy().into_owned()));
-    let runtime = program.is_some_and(|name| name.starts_with("containerd") || name == "runc");
-    runtime
-        && process.arguments().iter().map(Path::new).any(|path| path.starts_with(data_dir) || path == socket)
+
+    // The CNI library's cache, which is empty once all pods are gone.
+    data_dir::remove_if_empty(Path::new("/var/lib/cni/results"))?;
+    data_dir::remove_if_empty(Path::new("/var/lib/cni"))
+}
+
+/// Whether the `kubepods` cgroup and the `KUBE-` chains are Skiff's. Every distribution uses these names.
+async fn owns_shared_names(data_dir: &Path) -> Result<bool> {
+    if let Some(program) = find_other_node()? {
+        println!("kept the cgroups and iptables chains that {program} may use");
+        return Ok(false);
+    }
+
+    // The data directory may have been deleted by hand.
+    Ok(data_dir.join("agent/pods").exists()
+        || links::all().await?.iter().any(|link| link.name.starts_with(PREFIX)))
 }
 
 fn remove_pod_logs(uid: &str) -> Result<()> {
@@ -219,7 +240,7 @@ async fn remove_cgroups(root: &str, driver: Driver) -> Result<()> {
     removed.with_context(|| format!("cannot remove the cgroup {group}"))
 }
 
-/// Removes links, IPVS virtual servers, packet filter rules and the pod CIDR's unreachable route.
+/// Removes links, IPVS virtual servers, nftables tables and the pod CIDR's unreachable route.
 async fn remove_network(cluster_cidr: &str) -> Result<()> {
     host::ipvs::clear().await.context("cannot remove IPVS virtual servers")?;
     let own = links::all().await?.into_iter().filter(|link| link.name.starts_with(PREFIX));
@@ -249,7 +270,7 @@ async fn remove_network(cluster_cidr: &str) -> Result<()> {
                 .with_context(|| format!("cannot remove the table {name}"))?;
         }
     }
-    iptables::remove_chains().await
+    Ok(())
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ use crate::cpu_manager::CpuManager;
 use crate::devices::{self, DeviceManager};
 use crate::dra::DraManager;
 use crate::events::EventRecorder;
+use crate::host_shutdown::{Hold, fail_interrupted_containers};
 use crate::images::ImageManager;
 use crate::lifecycle::resize::{Grants, is_resize_in_progress};
 use crate::lifecycle::{
@@ -190,7 +191,8 @@ impl PodWorker {
 
     async fn observe_runtime(&mut self) {
         match observe_pod(self.deps.runtime.as_ref(), uid(&self.pod)).await {
-            Ok(runtime_pod) => {
+            Ok(mut runtime_pod) => {
+                fail_interrupted_containers(&self.deps.setup.paths.pod_dir(uid(&self.pod)), &mut runtime_pod);
                 let runtime_pod = Arc::new(runtime_pod);
                 self.worker_state.unreachable_sandbox = self.unreachable_sandbox(&runtime_pod);
                 self.observed.send_replace(runtime_pod.clone());
@@ -246,6 +248,9 @@ impl PodWorker {
         }
         if is_terminal(&self.pod) && self.status_writer.pending_patch(&self.pod).is_none() {
             self.final_status = None;
+        }
+        if !decision.actions.is_empty() && Hold::is_taken(&deps.setup.paths.data_dir) {
+            return Step::Wait(Some(now + OBSERVE_RETRY_INTERVAL));
         }
         for action in decision.actions {
             if action == Action::Finish {

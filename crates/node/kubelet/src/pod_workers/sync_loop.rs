@@ -10,7 +10,7 @@ use api_client::events::EventType;
 use api_client::informer::{Change, Informer, Selection};
 use api_client::selector;
 use api_client::{Api, Context, ObjectKey};
-use k8s_openapi::api::core::v1::{Container, Node, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use small_code::CollectBTree;
 use tokio::sync::{Notify, watch};
@@ -26,12 +26,11 @@ use crate::eviction::{Conditions, pressure_rejection};
 use crate::lifecycle::REJECTED;
 use crate::node_shutdown;
 use crate::pod::{grace_period, is_mirror, is_terminal, name, uid};
-use crate::runtime::{CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID};
+use crate::podspec::add_recorded_container;
+use crate::runtime::{POD_NAME, POD_NAMESPACE, POD_UID};
 use crate::static_pods::{self, DesiredPods, MirrorPodWriter, Step};
 use crate::worker_registry::{Eviction, PodUpdate, WorkerHandle, WorkerRegistry};
 
-const GRACE_PERIOD_ANNOTATION: &str = "io.kubernetes.pod.terminationGracePeriod";
-const PRE_STOP_ANNOTATION: &str = "io.kubernetes.container.preStopHandler";
 /// How long beyond its grace period a preempted pod holds up the critical pod.
 const PREEMPTION_TIMEOUT: Duration = Duration::from_secs(30);
 const CLEANUP_RETRY: Backoff = Backoff::from_millis(1000, 10_000);
@@ -463,7 +462,7 @@ impl SyncLoop {
         }
         for container in runtime.containers(None).await? {
             if let Some(pod) = orphan_for_labels(&mut orphans, &known, &container.labels) {
-                add_orphan_container(pod, &container.labels, &container.annotations);
+                add_recorded_container(pod, &container.labels, &container.annotations);
             }
         }
         known.extend(orphans.keys().cloned());
@@ -506,27 +505,4 @@ fn orphan_for_labels<'a>(
         spec: Some(PodSpec::default()),
         status: None,
     }))
-}
-
-/// Reconstructs as much of a container's spec as stopping it needs.
-fn add_orphan_container(
-    pod: &mut Pod,
-    labels: &cri::messages::StringMap,
-    annotations: &cri::messages::StringMap,
-) {
-    let Some(name) = labels.get(CONTAINER_NAME) else { return };
-    let spec = pod.spec.get_or_insert_default();
-    if let Some(grace) = annotations.get(GRACE_PERIOD_ANNOTATION).and_then(|grace| grace.parse().ok()) {
-        spec.termination_grace_period_seconds = Some(grace);
-    }
-    if spec.containers.iter().any(|known| known.name == *name) {
-        return;
-    }
-    let hook = annotations.get(PRE_STOP_ANNOTATION).and_then(|text| serde_json::from_str(text).ok());
-    let lifecycle = Some(k8s_openapi::api::core::v1::Lifecycle {
-        pre_stop: hook,
-        stop_signal: annotations.get(crate::podspec::stop_signal::ANNOTATION).cloned(),
-        ..k8s_openapi::api::core::v1::Lifecycle::default()
-    });
-    spec.containers.push(Container { name: name.clone(), lifecycle, ..Container::default() });
 }

@@ -5,7 +5,7 @@ use cri::messages::{
     ContainerConfig, ContainerMetadata, ImageSpec, KeyValue, LinuxContainerConfig, Mount, NamespaceMode,
     ProfileType, SecurityProfile, StringMap,
 };
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::{Container, Lifecycle, Pod};
 use small_code::CollectBTree;
 
 use super::security::has_seccomp_profile;
@@ -13,11 +13,19 @@ use super::{
     ClusterFacts, ConfigError, NodeResources, container_hash, container_resources, expand_all,
     security_context,
 };
-use crate::pod::{name, namespace, spec, uid};
+use crate::pod::{init_containers, is_critical, is_sidecar, name, namespace, spec, uid};
 use crate::podspec::stop_signal;
 
 /// Records the resources that a container was created with, for a later kubelet.
 pub const RESOURCES_ANNOTATION: &str = "skiff.dev/resources";
+/// A sidecar's position among the init containers.
+pub const SIDECAR_ANNOTATION: &str = "skiff.dev/sidecar";
+/// Present on the containers of critical pods.
+pub const CRITICAL_ANNOTATION: &str = "skiff.dev/critical";
+const GRACE_PERIOD_ANNOTATION: &str = "io.kubernetes.pod.terminationGracePeriod";
+const PORTS_ANNOTATION: &str = "io.kubernetes.container.ports";
+const PRE_STOP_ANNOTATION: &str = "io.kubernetes.container.preStopHandler";
+const NAME_LABEL: &str = "io.kubernetes.container.name";
 
 #[derive(Debug, Clone)]
 pub struct ContainerParts<'a> {
@@ -91,7 +99,7 @@ pub fn container_labels(pod: &Pod, container: &Container) -> StringMap {
         ("io.kubernetes.pod.name", name(pod)),
         ("io.kubernetes.pod.namespace", namespace(pod)),
         ("io.kubernetes.pod.uid", uid(pod)),
-        ("io.kubernetes.container.name", &container.name),
+        (NAME_LABEL, &container.name),
     ];
     pairs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect_btree()
 }
@@ -102,6 +110,8 @@ pub fn container_annotations(pod: &Pod, container: &Container, restart_count: u3
     let hook = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.pre_stop.as_ref());
     let json = |value: Result<String, serde_json::Error>| value.ok();
     let ports = container.ports.as_ref().filter(|ports| !ports.is_empty());
+    let sidecar_index =
+        init_containers(pod).iter().position(|init| is_sidecar(init) && init.name == container.name);
     let pairs = [
         ("io.kubernetes.container.hash", Some(container_hash(container))),
         (RESOURCES_ANNOTATION, json(serde_json::to_string(&container.resources.clone().unwrap_or_default()))),
@@ -109,9 +119,32 @@ pub fn container_annotations(pod: &Pod, container: &Container, restart_count: u3
         ("io.kubernetes.container.restartCount", Some(restart_count.to_string())),
         ("io.kubernetes.container.terminationMessagePath", container.termination_message_path.clone()),
         ("io.kubernetes.container.terminationMessagePolicy", container.termination_message_policy.clone()),
-        ("io.kubernetes.pod.terminationGracePeriod", grace.map(|seconds| seconds.to_string())),
-        ("io.kubernetes.container.preStopHandler", hook.and_then(|hook| json(serde_json::to_string(hook)))),
-        ("io.kubernetes.container.ports", ports.and_then(|ports| json(serde_json::to_string(ports)))),
+        (GRACE_PERIOD_ANNOTATION, grace.map(|seconds| seconds.to_string())),
+        (PRE_STOP_ANNOTATION, hook.and_then(|hook| json(serde_json::to_string(hook)))),
+        (SIDECAR_ANNOTATION, sidecar_index.map(|index| index.to_string())),
+        (CRITICAL_ANNOTATION, is_critical(pod).then(|| "true".to_owned())),
+        (PORTS_ANNOTATION, ports.and_then(|ports| json(serde_json::to_string(ports)))),
     ];
     pairs.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect_btree()
+}
+
+/// Reconstructs as much of a container's spec as stopping it needs.
+pub fn add_recorded_container(pod: &mut Pod, labels: &StringMap, annotations: &StringMap) {
+    let Some(name) = labels.get(NAME_LABEL) else { return };
+    let spec = pod.spec.get_or_insert_default();
+    if let Some(grace) = annotations.get(GRACE_PERIOD_ANNOTATION).and_then(|grace| grace.parse().ok()) {
+        spec.termination_grace_period_seconds = Some(grace);
+    }
+    if spec.containers.iter().any(|known| known.name == *name) {
+        return;
+    }
+
+    let lifecycle = Some(Lifecycle {
+        pre_stop: annotations.get(PRE_STOP_ANNOTATION).and_then(|text| serde_json::from_str(text).ok()),
+        stop_signal: annotations.get(stop_signal::ANNOTATION).cloned(),
+        ..Lifecycle::default()
+    });
+    // A hook may name its port.
+    let ports = annotations.get(PORTS_ANNOTATION).and_then(|text| serde_json::from_str(text).ok());
+    spec.containers.push(Container { name: name.clone(), lifecycle, ports, ..Container::default() });
 }

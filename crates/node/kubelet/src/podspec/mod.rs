@@ -22,7 +22,10 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::pod::{name, namespace, uid};
 
-pub(crate) use container::{ContainerParts, RESOURCES_ANNOTATION, container_config};
+pub(crate) use container::{
+    CRITICAL_ANNOTATION, ContainerParts, RESOURCES_ANNOTATION, SIDECAR_ANNOTATION, add_recorded_container,
+    container_config,
+};
 pub(crate) use dns::{Resolver, dns_warnings, sandbox_dns, wants_cluster_dns};
 pub(crate) use downward::{Downward, field_ref_value, resource_field};
 pub(crate) use env::{EnvFiles, EnvSources, environment};

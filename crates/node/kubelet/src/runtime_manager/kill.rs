@@ -32,11 +32,8 @@ impl RuntimeManager {
             self.begin_termination(pod, kill, pod_ip).await;
         }
         let grace_left = grace.saturating_sub(started_at.elapsed());
-        // The CRI takes whole seconds, so round up.
-        let whole_seconds = i64::try_from(grace_left.as_secs_f64().ceil() as u64).unwrap_or(i64::MAX);
-        let seconds = whole_seconds.max(MIN_STOP_SECONDS);
         let signal = find_container(pod, name).and_then(|container| stop_signal::of(&container));
-        Ok(stop_with_signal(self.runtime.as_ref(), id, signal, seconds).await?)
+        Ok(stop_with_signal(self.runtime.as_ref(), id, signal, grace_left).await?)
     }
 
     /// Records the `Killing` event and runs the preStop hook.
@@ -65,13 +62,17 @@ impl RuntimeManager {
     }
 }
 
-/// Stops a container with `signal` instead of its image's, and with SIGKILL after `seconds`.
-async fn stop_with_signal(
+/// Stops a container with `signal` instead of its image's, and with SIGKILL after `grace_left`.
+pub(crate) async fn stop_with_signal(
     runtime: &dyn Runtime,
     id: &str,
     signal: Option<StopSignal>,
-    seconds: i64,
+    grace_left: Duration,
 ) -> Result<(), cri::Error> {
+    // The CRI takes whole seconds, so round up.
+    let whole_seconds = i64::try_from(grace_left.as_secs_f64().ceil() as u64).unwrap_or(i64::MAX);
+    let seconds = whole_seconds.max(MIN_STOP_SECONDS);
+
     let Some(signal) = signal else {
         return runtime.stop_container(id, seconds).await;
     };

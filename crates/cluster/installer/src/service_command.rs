@@ -1,0 +1,104 @@
+//! `skiff service`: the steps that the systemd units and the Debian package run.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use clap::Subcommand;
+use host::process::{Command, LinuxRunner, Runner};
+use kubelet::host_shutdown::{GraceLimits, Hold, stop_containers, stop_sandboxes};
+use kubelet::managed_runtime::ManagedRuntime;
+use kubelet::managed_runtime::choice::RuntimeChoice;
+
+use crate::processes::{is_runtime_process, is_skiff, terminate_all};
+use crate::service::ROLES;
+use crate::units;
+
+const GRACE_LIMITS: GraceLimits =
+    GraceLimits { regular: Duration::from_secs(60), critical: Duration::from_secs(20) };
+/// A CNI plugin may wait for the API server, which is gone by then.
+const SANDBOX_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The subcommands of `skiff service`.
+#[derive(Subcommand, Clone, Debug)]
+pub enum ServiceCommand {
+    /// Update the systemd units that run this binary
+    Refresh,
+    /// If the machine is shutting down, stop its pods gracefully, and then Skiff
+    Shutdown {
+        /// Data directory of the installation
+        directory: PathBuf,
+    },
+}
+
+/// Runs `skiff service`.
+pub async fn run(command: ServiceCommand) -> Result<()> {
+    match command {
+        ServiceCommand::Refresh => units::refresh_installed().await,
+        ServiceCommand::Shutdown { directory } => shut_down(&directory).await,
+    }
+}
+
+async fn shut_down(data_dir: &Path) -> Result<()> {
+    let state = LinuxRunner.output(&Command::new("systemctl").args(["is-system-running"])).await?;
+    if state.stdout.trim_ascii() != b"stopping" {
+        println!("the machine is not shutting down, so pods keep running");
+        return Ok(());
+    }
+
+    let node_stopped = stop_node(data_dir).await;
+    stop_server_and_agent(data_dir).await?;
+    // While the network is up, an etcd leader can hand over to another member.
+    managed_etcd::command::uninstall(data_dir, false).await?;
+    node_stopped
+}
+
+async fn stop_node(data_dir: &Path) -> Result<()> {
+    if let Some(socket) = RuntimeChoice::read(data_dir)?.endpoint {
+        return stop_pods(data_dir, &socket).await;
+    }
+    let Some(runtime) = ManagedRuntime::as_last_started(data_dir)? else { return Ok(()) };
+    let daemon = runtime.daemon();
+    let running = runtime.ensure_running().await?;
+    stop_pods(data_dir, &daemon.socket).await?;
+    daemon.stop(running).await?;
+
+    // A shim that is left ignores SIGTERM, and systemd would wait 90 seconds for it.
+    for process in host::process::all().context("cannot list processes")? {
+        if is_runtime_process(&process, data_dir) {
+            process.kill().with_context(|| format!("cannot kill process {}", process.pid))?;
+        }
+    }
+    Ok(())
+}
+
+async fn stop_pods(data_dir: &Path, socket: &Path) -> Result<()> {
+    // The server and the agent stay up meanwhile, since hooks may need the API and DNS.
+    let hold = Hold::take(data_dir);
+    if let Err(error) = &hold {
+        tracing::warn!(%error, "failed to keep the kubelet from restarting containers; stopping it first");
+        stop_server_and_agent(data_dir).await?;
+    }
+    let client = cri::Client::new(socket);
+    let count = stop_containers(&client, data_dir, GRACE_LIMITS).await?;
+    println!("stopped {count} pods");
+
+    // Once more, for containers that were just being started.
+    stop_server_and_agent(data_dir).await?;
+    stop_containers(&client, data_dir, GraceLimits::default()).await?;
+
+    match tokio::time::timeout(SANDBOX_TIMEOUT, stop_sandboxes(&client, data_dir)).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::warn!(%error, "failed to stop a pod sandbox"),
+        Err(_) => tracing::warn!("not all pod sandboxes stopped within {SANDBOX_TIMEOUT:?}"),
+    }
+    Ok(())
+}
+
+/// The server first, or it would restart the agent. systemd restarts nothing during a shutdown.
+async fn stop_server_and_agent(data_dir: &Path) -> Result<()> {
+    for role in ROLES {
+        terminate_all(|process| is_skiff(process, data_dir, role)).await?;
+    }
+    Ok(())
+}

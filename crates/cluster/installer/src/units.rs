@@ -1,0 +1,331 @@
+//! The systemd units of a role: the service, one that stops the pods at a shutdown, and one that retries after a missing disk.
+//!
+//! Skiff keeps a marked block at the top of two sections of the service current. Everything else in that file is written once, so
+//! an administrator's edits stay and, coming later, override the blocks. Drop-ins are never touched.
+
+use std::ffi::OsStr;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+
+use crate::processes::{DATA_DIR, data_dir_of};
+use crate::service::{ROLES, UNIT_DIRECTORY, is_systemd_running, systemctl, unit_name};
+use crate::{environment, oom};
+
+const BLOCK_START: &str = "# Skiff rewrites this block. Override it with `systemctl edit`.";
+const BLOCK_END: &str = "# End of Skiff's block.";
+/// The type of the units of versions up to 0.2.0, which report nothing to systemd.
+const OLDER_TYPE: &str = "Type=exec";
+
+/// The service and its two companions.
+pub(crate) fn all_names(role: &str) -> [String; 3] {
+    [unit_name(role), format!("skiff-{role}-shutdown.service"), format!("skiff-{role}-retry.service")]
+}
+
+/// The service without its blocks. `KillMode=process` lets containers outlive Skiff, and `Delegate=yes` lets it manage their cgroups.
+pub(crate) fn render(role: &str, binary: &Path, command: &[String]) -> String {
+    let what = if role == "server" { "Kubernetes control plane and node" } else { "Kubernetes node" };
+    let binary = quote_argument(binary);
+    let arguments = command.iter().map(quote_argument).collect::<Vec<_>>().join(" ");
+    let variables = environment::file(role);
+    let variables = variables.display();
+    format!(
+        "[Unit]\n\
+         Description=Skiff: {what}\n\
+         Wants=network-online.target\n\
+         After=network-online.target\n\
+         \n\
+         [Service]\n\
+         EnvironmentFile=-/{variables}\n\
+         ExecStart={binary} {arguments}\n\
+         KillMode=process\n\
+         Delegate=yes\n\
+         Restart=always\n\
+         RestartSec=1s\n\
+         LimitNOFILE=1048576\n\
+         LimitNPROC=infinity\n\
+         LimitCORE=infinity\n\
+         TasksMax=infinity\n\
+         \n\
+         [Install]\n\
+         WantedBy=multi-user.target\n"
+    )
+}
+
+/// What the units of one role depend on.
+pub(crate) struct Units<'a> {
+    pub root: &'a Path,
+    pub role: &'a str,
+    pub binary: &'a Path,
+    pub data_dir: &'a Path,
+}
+
+impl Units<'_> {
+    /// Writes `service` with current blocks, and its companions. Returns whether a file has changed.
+    pub fn write(&self, service: &str) -> Result<bool> {
+        let texts = [self.with_blocks(service), self.render_shutdown(), self.render_retry()];
+        let mut has_changed = false;
+        for (name, text) in all_names(self.role).iter().zip(texts).rev() {
+            has_changed |= write_if_changed(&self.root.join(UNIT_DIRECTORY).join(name), &text)?;
+        }
+        Ok(has_changed)
+    }
+
+    /// Updates an installed service, which may be running.
+    async fn refresh(&self, service: &str) -> Result<()> {
+        if self.write(service)? && is_systemd_running() {
+            let [_, shutdown, _] = all_names(self.role);
+            systemctl(&["daemon-reload"]).await?;
+            systemctl(&["start", "--no-block", &shutdown]).await?;
+        }
+        Ok(())
+    }
+
+    fn with_blocks(&self, service: &str) -> String {
+        let [name, shutdown, _] = all_names(self.role);
+        let mounts = self.render_mounts();
+        let unit_section = format!(
+            "[Unit]\n{BLOCK_START}\n\
+             StartLimitIntervalSec=0\n\
+             After=time-sync.target\n\
+             Wants={shutdown}\n\
+             {mounts}{BLOCK_END}\n"
+        );
+
+        // Going back may mean no more than replacing the binary, so the unit itself has to notice it. SIGKILL leaves no core
+        // file, which would hold Secrets.
+        let binary = quote_argument(self.binary);
+        let score = oom::SCORE;
+        let service_section = format!(
+            "[Service]\n{BLOCK_START}\n\
+             Type=notify\n\
+             NotifyAccess=all\n\
+             TimeoutStartSec=infinity\n\
+             WatchdogSec=120s\n\
+             WatchdogSignal=SIGKILL\n\
+             OOMScoreAdjust={score}\n\
+             # Versions up to 0.2.0 report nothing to systemd. Before one of them starts, this stops expecting reports.\n\
+             ExecStartPre=-/bin/sh -c '\"$$0\" service --help >/dev/null 2>&1 || ! grep -q ^Watchdog \"$$1\" || \
+             {{ sed -i -e /^Type=/s/notify/exec/ -e /^Watchdog/d -e /^Notify/d \"$$1\" && systemctl daemon-reload; }}' \
+             {binary} /{UNIT_DIRECTORY}/{name}\n\
+             {BLOCK_END}\n"
+        );
+        without_blocks(service).replacen("[Unit]\n", &unit_section, 1).replacen(
+            "[Service]\n",
+            &service_section,
+            1,
+        )
+    }
+
+    /// A unit of its own, because pods also run while the service is stopped. Units stop in the reverse order of `After`.
+    fn render_shutdown(&self) -> String {
+        let [name, _, retry] = all_names(self.role);
+        let mounts = self.render_mounts();
+        let binary = quote_argument(self.binary);
+        let data_dir = quote_argument(self.data_dir);
+        format!(
+            "# Skiff rewrites this file. Override it with `systemctl edit`.\n\
+             [Unit]\n\
+             Description=Skiff: graceful stop of pods at shutdown\n\
+             After={name} network-online.target remote-fs.target dbus.service\n\
+             After=containerd.service crio.service cri-docker.service docker.service\n\
+             {mounts}OnFailure={retry}\n\
+             \n\
+             [Service]\n\
+             Type=oneshot\n\
+             RemainAfterExit=yes\n\
+             ExecStop=-{binary} service shutdown {data_dir}\n\
+             TimeoutStopSec=180s\n"
+        )
+    }
+
+    /// `Restart=` does not cover a mount that fails. The shutdown unit fails for no other reason, so it is what triggers this one.
+    fn render_retry(&self) -> String {
+        let name = unit_name(self.role);
+        format!(
+            "# Skiff rewrites this file. Override it with `systemctl edit`.\n\
+             [Unit]\n\
+             Description=Skiff: another start after its disk was missing\n\
+             StartLimitIntervalSec=0\n\
+             \n\
+             [Service]\n\
+             ExecStart=/bin/sh -c 'until sleep 10 && systemctl start {name}; do :; done'\n"
+        )
+    }
+
+    fn render_mounts(&self) -> String {
+        let mut paths = vec![self.data_dir.to_owned()];
+        // systemd follows no symlink, and the directories below may be disks of their own.
+        for name in ROLES {
+            let path = self.data_dir.join(name);
+            paths.push(if self.root == Path::new("/") { follow_links(path) } else { path });
+        }
+
+        let mut lines = String::new();
+        for path in paths {
+            let quoted = quote_argument(&path).replace("$$", "$");
+            let is_plain = !quoted.contains(|letter: char| letter.is_whitespace() || "\\'".contains(letter));
+            lines +=
+                &format!("RequiresMountsFor={}\n", if is_plain { quoted.trim_matches('"') } else { &quoted });
+        }
+        lines
+    }
+}
+
+/// Resolves the symlinks in a path, also those to a disk that is not mounted.
+fn follow_links(mut path: PathBuf) -> PathBuf {
+    const MAX_LINKS: usize = 40;
+    for _ in 0..MAX_LINKS {
+        let followed = path.ancestors().find_map(|link| {
+            let target = link.parent()?.join(link.read_link().ok()?);
+            Some(target.join(path.strip_prefix(link).ok()?))
+        });
+        let Some(followed) = followed else { break };
+        path = followed;
+    }
+    host::paths::resolve(&path).unwrap_or(path)
+}
+
+fn without_blocks(service: &str) -> String {
+    let mut text = service.to_owned();
+    while let Some((before, rest)) = text.split_once(BLOCK_START)
+        && let Some((_, after)) = rest.split_once(&format!("{BLOCK_END}\n"))
+    {
+        text = format!("{before}{after}");
+    }
+    text.replace(&format!("\n{OLDER_TYPE}\n"), "\n")
+}
+
+fn write_if_changed(path: &Path, text: &str) -> Result<bool> {
+    if std::fs::read_to_string(path).is_ok_and(|found| found == text) {
+        return Ok(false);
+    }
+
+    // An administrator who has added a secret may have made the file private.
+    let existing = path.metadata().ok().filter(|found| found.is_file());
+    let mode = existing.map_or(0o644, |found| std::os::unix::fs::MetadataExt::mode(&found) & 0o777);
+    host::files::write_atomic(path, text.as_bytes(), mode)
+        .with_context(|| format!("cannot write {}", path.display()))?;
+    Ok(true)
+}
+
+fn installed_path(name: &str) -> PathBuf {
+    Path::new("/").join(UNIT_DIRECTORY).join(name)
+}
+
+/// The service's text, if `skiff install` wrote it, which quotes the program. Any other unit is the administrator's own.
+fn read_installed(role: &str) -> Result<Option<String>> {
+    let path = installed_path(&unit_name(role));
+    let text = match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        read => read.with_context(|| format!("cannot read {}", path.display()))?,
+    };
+    Ok((text.contains("\nExecStart=\"") && !path.is_symlink()).then_some(text))
+}
+
+/// Updates the units that run this binary, before they are restarted.
+pub(crate) async fn refresh_installed() -> Result<()> {
+    let binary = std::env::current_exe().context("cannot find the running executable")?;
+    let prefix = format!("ExecStart={} ", quote_argument(&binary));
+    for role in ROLES {
+        let Some(service) = read_installed(role)? else { continue };
+        let Some(arguments) = service.lines().find_map(|line| line.strip_prefix(&prefix)) else { continue };
+
+        // If the directory is set elsewhere, the service corrects this when it starts.
+        let arguments: Vec<_> = arguments.split(' ').map(|word| word.trim_matches('"').to_owned()).collect();
+        let data_dir = data_dir_of(&arguments).unwrap_or_else(|| DATA_DIR.into());
+        Units { root: Path::new("/"), role, binary: &binary, data_dir: &data_dir }.refresh(&service).await?;
+    }
+    Ok(())
+}
+
+/// Updates the units if this process is the installed service. An older version may have performed the upgrade, and config.yaml may
+/// name another data directory by now.
+pub async fn refresh_own(role: &str, data_dir: &Path) -> Result<()> {
+    let Some(service) = read_installed(role)? else { return Ok(()) };
+    let command = std::env::args_os().map(quote_argument).collect::<Vec<_>>().join(" ");
+    let has_own_command = service.contains(&format!("\nExecStart={command}\n"));
+    // A drop-in may have replaced the command.
+    let cgroups = std::fs::read_to_string("/proc/self/cgroup").context("cannot read /proc/self/cgroup")?;
+    if !has_own_command && !cgroups.contains(&format!("/{}\n", unit_name(role))) {
+        return Ok(());
+    }
+
+    let binary = std::env::current_exe().context("cannot find the running executable")?;
+    Units { root: Path::new("/"), role, binary: &binary, data_dir }.refresh(&service).await
+}
+
+/// Returns to the single unit of versions up to 0.2.0.
+pub(crate) async fn revert(role: &str) -> Result<()> {
+    let Some(service) = read_installed(role)?.filter(|text| text.contains(BLOCK_START)) else {
+        return Ok(());
+    };
+    let [name, companions @ ..] = all_names(role);
+    let older = without_blocks(&service).replacen("[Service]\n", &format!("[Service]\n{OLDER_TYPE}\n"), 1);
+
+    stop_companions(role).await?;
+    write_if_changed(&installed_path(&name), &older)?;
+    for name in companions {
+        host::remove::remove_tree(&installed_path(&name)).with_context(|| format!("cannot remove {name}"))?;
+    }
+    systemctl(&["daemon-reload"]).await
+}
+
+/// Stops the companions, which leaves the pods running.
+pub(crate) async fn stop_companions(role: &str) -> Result<()> {
+    let [_, companions @ ..] = all_names(role);
+    for name in companions.iter().filter(|name| installed_path(name).exists()) {
+        systemctl(&["stop", name]).await?;
+    }
+    Ok(())
+}
+
+/// Quotes an argument so that systemd expands no specifier, variable or escape in it.
+fn quote_argument(word: impl AsRef<OsStr>) -> String {
+    let word = word.as_ref().to_string_lossy();
+    let mut out = String::from("\"");
+    for letter in word.chars() {
+        match letter {
+            '"' | '\\' => out.extend(['\\', letter]),
+            '%' | '$' => out.extend([letter, letter]),
+            '\n' => out.push_str("\\n"),
+            plain => out.push(plain),
+        }
+    }
+    out.push('"');
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn units(data_dir: &Path) -> Units<'_> {
+        Units { root: Path::new("/"), role: "server", binary: Path::new("/usr/bin/skiff"), data_dir }
+    }
+
+    #[test]
+    fn an_update_keeps_edits_and_replaces_only_its_blocks() {
+        let edited = "[Unit]\nAfter=vpn.service\n\n[Service]\nType=exec\nOOMScoreAdjust=-500\n";
+        let updated = units(Path::new("/first")).with_blocks(edited);
+        assert!(updated.contains("\nType=notify\n") && !updated.contains(OLDER_TYPE), "{updated}");
+        assert!(
+            updated.contains("\nAfter=vpn.service\n") && updated.ends_with("\nOOMScoreAdjust=-500\n"),
+            "{updated}"
+        );
+
+        let moved = units(Path::new("/second"));
+        assert_eq!(moved.with_blocks(&updated), moved.with_blocks(edited));
+    }
+
+    #[test]
+    fn the_disk_behind_a_dangling_symlink_is_required() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let link = directory.path().join("data");
+        std::os::unix::fs::symlink("/no disk/100%", &link).expect("a symlink");
+
+        let lines = units(&link).render_mounts();
+        assert!(lines.contains("RequiresMountsFor=\"/no disk/100%%/server\"\n"), "{lines}");
+    }
+}

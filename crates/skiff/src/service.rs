@@ -1,0 +1,51 @@
+//! What a long-running command does around its own work: it checks whose directory it was given, lowers its OOM score, and reports
+//! to systemd.
+
+use std::convert::Infallible;
+use std::path::PathBuf;
+
+use anyhow::Result;
+use data_dir::ownership::{KUBELET, other_program, refuse_foreign};
+
+use crate::cli::Command;
+
+/// A server or an agent.
+pub struct Service {
+    role: &'static str,
+    data_dir: PathBuf,
+}
+
+/// Runs before the command writes a file or starts a process.
+pub fn prepare(command: &Command) -> Result<Option<Service>> {
+    let (role, directory) = match command {
+        Command::Server(flags) => (Some("server"), Some(&flags.node.data_dir)),
+        Command::Agent(flags) => (Some("agent"), Some(&flags.node.data_dir)),
+        Command::KubeApiserver(flags) => (None, flags.data_dir.as_ref()),
+        Command::Kubelet(flags) => (None, Some(&flags.root_dir)),
+        Command::Runtime(flags) => (None, Some(&flags.root)),
+        _ => (None, None),
+    };
+    let Some(directory) = directory else { return Ok(None) };
+
+    // `skiff kubelet` replaces the stock one in place.
+    let is_kubelet = matches!(command, Command::Kubelet(_));
+    if !(is_kubelet && matches!(other_program(directory), Some((KUBELET, _)))) {
+        refuse_foreign(directory)?;
+    }
+
+    if role.is_some() || is_kubelet {
+        installer::oom::protect(directory);
+    }
+    Ok(role.map(|role| Service { role, data_dir: directory.clone() }))
+}
+
+/// Runs beside the command from its very start, so that no wait for the network or a quorum trips the watchdog.
+pub async fn accompany(service: Option<Service>) -> Infallible {
+    let Some(Service { role, data_dir }) = service else { return std::future::pending().await };
+    let refresh = async {
+        if let Err(error) = installer::units::refresh_own(role, &data_dir).await {
+            tracing::warn!(error = format!("{error:#}"), "failed to update the systemd units");
+        }
+    };
+    tokio::join!(installer::notify::keep_reporting(), refresh).0
+}

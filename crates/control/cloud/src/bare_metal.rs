@@ -15,8 +15,8 @@ use serde::Deserialize;
 use small_code::StableSort;
 
 use crate::provider::{
-    Ingress, InstanceMetadata, Instances, LoadBalancerSpec, LoadBalancers, NodeRef, Provider, ProviderError,
-    ProviderResult, Routes, ServiceId, Volumes,
+    Ingress, InstanceMetadata, InstanceState, Instances, LoadBalancerSpec, LoadBalancers, NodeRef, Provider,
+    ProviderError, ProviderResult, Routes, ServiceId, Volumes,
 };
 
 /// The `bareMetal` section of `--cloud-config`.
@@ -223,12 +223,8 @@ impl Provider for BareMetal {
 
 #[async_trait]
 impl Instances for BareMetal {
-    async fn exists(&self, _: &NodeRef) -> ProviderResult<bool> {
-        Ok(true)
-    }
-
-    async fn is_shut_down(&self, _: &NodeRef) -> ProviderResult<bool> {
-        Ok(false)
+    async fn state(&self, _: &NodeRef) -> ProviderResult<InstanceState> {
+        Ok(InstanceState::On)
     }
 
     async fn metadata(&self, node: &NodeRef) -> ProviderResult<InstanceMetadata> {

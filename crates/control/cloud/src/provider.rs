@@ -82,6 +82,17 @@ pub struct NodeRef {
     pub created: Option<jiff::Timestamp>,
 }
 
+/// Whether an instance exists and runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InstanceState {
+    /// It exists and is not stopped.
+    On,
+    /// It is stopped.
+    Off,
+    /// It does not exist.
+    Gone,
+}
+
 /// The cloud's description of an instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InstanceMetadata {
@@ -100,10 +111,12 @@ pub struct InstanceMetadata {
 /// Looks up the instances of nodes.
 #[async_trait]
 pub trait Instances: Send + Sync {
-    /// Whether the instance exists, running or not. Returns `false` only if that is certain.
-    async fn exists(&self, node: &NodeRef) -> ProviderResult<bool>;
-    /// Whether the instance exists and is stopped.
-    async fn is_shut_down(&self, node: &NodeRef) -> ProviderResult<bool>;
+    /// The instance's state, with one read. It is `Gone` only if that is certain.
+    async fn state(&self, node: &NodeRef) -> ProviderResult<InstanceState>;
+    /// The shortest interval at which a controller may poll one instance, if the cloud limits the reads of each.
+    fn min_poll_interval(&self) -> Duration {
+        Duration::ZERO
+    }
     /// The instance's metadata; `NotFound` if it does not exist (yet).
     async fn metadata(&self, node: &NodeRef) -> ProviderResult<InstanceMetadata>;
 }

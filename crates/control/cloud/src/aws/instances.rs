@@ -8,7 +8,7 @@ use roxmltree::Node;
 use super::Aws;
 use super::client::{Pagination, Parameters};
 use super::xml::{items, text};
-use crate::provider::{InstanceMetadata, Instances, NodeRef, ProviderError, ProviderResult};
+use crate::provider::{InstanceMetadata, InstanceState, Instances, NodeRef, ProviderError, ProviderResult};
 
 /// How long after a Node's creation its instance may still be missing from EC2's eventually consistent responses.
 const VISIBILITY_DELAY: SignedDuration = SignedDuration::from_mins(5);
@@ -90,7 +90,8 @@ impl Aws {
             });
         let found = match found.await {
             Ok(found) => found,
-            Err(failure) if failure.code == "InvalidInstanceID.NotFound" => return Ok(None),
+            // EC2 also says this about an instance that was launched moments ago.
+            Err(failure) if failure.code == "InvalidInstanceID.NotFound" => Vec::new(),
             Err(failure) => return Err(failure.into()),
         };
         match (found.len(), &node.provider_id) {
@@ -111,12 +112,13 @@ impl Aws {
 
 #[async_trait]
 impl Instances for Aws {
-    async fn exists(&self, node: &NodeRef) -> ProviderResult<bool> {
-        Ok(self.find_instance(node).await?.is_some_and(|instance| instance.state != "terminated"))
-    }
-
-    async fn is_shut_down(&self, node: &NodeRef) -> ProviderResult<bool> {
-        Ok(self.find_instance(node).await?.is_some_and(|instance| instance.state == "stopped"))
+    async fn state(&self, node: &NodeRef) -> ProviderResult<InstanceState> {
+        let state = self.find_instance(node).await?.map(|instance| instance.state);
+        Ok(match state.as_deref() {
+            None | Some("terminated") => InstanceState::Gone,
+            Some("stopped") => InstanceState::Off,
+            Some(_) => InstanceState::On,
+        })
     }
 
     async fn metadata(&self, node: &NodeRef) -> ProviderResult<InstanceMetadata> {

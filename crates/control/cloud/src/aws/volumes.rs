@@ -11,6 +11,7 @@ use super::instances::instance_id;
 use super::xml::{items, tag, text};
 use super::{Aws, PROVISIONER};
 use crate::provider::{NodeRef, Progress, ProviderError, ProviderResult, Volume, VolumeSpec, Volumes};
+use crate::request::printable;
 
 /// The tag that holds the PersistentVolume's name.
 const VOLUME_NAME_TAG: &str = "skiff.dev/persistent-volume";
@@ -288,15 +289,78 @@ impl Volumes for Aws {
         let Some(found) = self.by_handle(handle).await? else {
             return Err(ProviderError::NotFound(format!("volume {handle}")));
         };
-        if found.volume.gibibytes >= gibibytes {
-            return Ok(Progress::Done(found.volume.gibibytes));
+
+        // DescribeVolumes may show the new size before the instance does, and the file system would then not grow.
+        let latest = self.latest_modification(handle).await?.unwrap_or_default();
+        let is_sufficient = latest.target_gibibytes >= gibibytes;
+        let has_failed = is_sufficient && latest.state == "failed";
+        match latest.state.as_str() {
+            "modifying" => return Ok(Progress::Pending),
+            "optimizing" | "completed" if is_sufficient => {
+                return Ok(Progress::Done(latest.target_gibibytes));
+            }
+            _ if !has_failed && found.volume.gibibytes >= gibibytes => {
+                return Ok(Progress::Done(found.volume.gibibytes));
+            }
+            _ => {}
         }
-        let parameters = Parameters::default().with("VolumeId", handle).with("Size", gibibytes.to_string());
+
+        let size = gibibytes.max(found.volume.gibibytes);
+        let parameters = Parameters::default().with("VolumeId", handle).with("Size", size.to_string());
         match self.client.call(&self.ec2, "ModifyVolume", &parameters).await {
-            // The previous call's modification has not taken effect yet.
-            Err(failure) if !failure.error.to_string().contains("MODIFYING") => Err(failure.into()),
-            Ok(_) | Err(_) => Ok(Progress::Pending),
+            // The previous call's modification is not visible yet.
+            Err(failure) if failure.error.to_string().contains("MODIFYING") => Ok(Progress::Pending),
+            Err(failure) => Err(failure.into()),
+            // The error gives the user an event, and the controller a backoff.
+            Ok(_) if has_failed => Err(ProviderError::Transient(format!(
+                "the modification of {handle} failed, and was requested again: {}",
+                latest.message
+            ))),
+            Ok(_) => Ok(Progress::Pending),
         }
+    }
+}
+
+/// A change of a volume's size or type.
+#[derive(Default)]
+struct Modification {
+    state: String,
+    target_gibibytes: i64,
+    message: String,
+}
+
+impl Aws {
+    async fn latest_modification(&self, handle: &str) -> ProviderResult<Option<Modification>> {
+        let parameters = Parameters::default().with("VolumeId.1", handle);
+        let found = self.client.list_pages(
+            &self.ec2,
+            "DescribeVolumesModifications",
+            parameters,
+            Pagination::EC2,
+            |page| items(page, &["volumeModificationSet"]).into_iter().map(parse_modification).collect(),
+        );
+
+        match found.await {
+            Ok(mut found) => Ok(found.pop()),
+            Err(failure) if failure.code == "InvalidVolumeModification.NotFound" => Ok(None),
+            // An IAM policy that was written for version 0.2 lacks this action.
+            Err(failure) if matches!(failure.error, ProviderError::Forbidden(_)) => {
+                tracing::warn!(
+                    volume = handle,
+                    "a resize may finish too early: allow ec2:DescribeVolumesModifications"
+                );
+                Ok(None)
+            }
+            Err(failure) => Err(failure.into()),
+        }
+    }
+}
+
+fn parse_modification(node: Node<'_, '_>) -> Modification {
+    Modification {
+        state: text(node, &["modificationState"]).to_owned(),
+        target_gibibytes: text(node, &["targetSize"]).parse().unwrap_or(0),
+        message: printable(text(node, &["statusMessage"])),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Finds the virtual machines of nodes, standalone or in scale sets, and their addresses.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
@@ -9,7 +10,7 @@ use small_code::StableSort;
 
 use super::Azure;
 use super::resource_manager::with_api_version;
-use crate::provider::{InstanceMetadata, Instances, NodeRef, ProviderError, ProviderResult};
+use crate::provider::{InstanceMetadata, InstanceState, Instances, NodeRef, ProviderError, ProviderResult};
 use crate::rest::client::missing_resource_error;
 use crate::rest::is_name;
 use crate::rest::json::Fields;
@@ -160,19 +161,23 @@ impl Azure {
 
 #[async_trait]
 impl Instances for Azure {
-    async fn exists(&self, node: &NodeRef) -> ProviderResult<bool> {
-        Ok(self.find_machine(node).await?.is_some())
+    /// Azure refills a VM's quota by 12 reads a minute. The node lifecycle controller and each disk that waits for the VM
+    /// take four of them.
+    fn min_poll_interval(&self) -> Duration {
+        Duration::from_secs(15)
     }
 
-    async fn is_shut_down(&self, node: &NodeRef) -> ProviderResult<bool> {
-        let machine = self.find_machine(node).await?.unwrap_or_default();
+    async fn state(&self, node: &NodeRef) -> ProviderResult<InstanceState> {
+        let Some(machine) = self.find_machine(node).await? else { return Ok(InstanceState::Gone) };
+
         let is_off = |status: &Value| {
             matches!(
                 status.str_at("/code"),
                 "PowerState/stopped" | "PowerState/deallocating" | "PowerState/deallocated"
             )
         };
-        Ok(machine.array_at("/properties/instanceView/statuses").iter().any(is_off))
+        let statuses = machine.array_at("/properties/instanceView/statuses");
+        Ok(if statuses.iter().any(is_off) { InstanceState::Off } else { InstanceState::On })
     }
 
     async fn metadata(&self, node: &NodeRef) -> ProviderResult<InstanceMetadata> {

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::Gce;
 use super::compute::{list_filter, path_of};
 use super::config::region_of;
-use crate::provider::{InstanceMetadata, Instances, NodeRef, ProviderError, ProviderResult};
+use crate::provider::{InstanceMetadata, InstanceState, Instances, NodeRef, ProviderError, ProviderResult};
 use crate::rest::client::missing_resource_error;
 use crate::rest::{is_name, last_segment};
 
@@ -100,13 +100,13 @@ impl Gce {
 
 #[async_trait]
 impl Instances for Gce {
-    async fn exists(&self, node: &NodeRef) -> ProviderResult<bool> {
-        Ok(self.find_instance(node).await?.is_some())
-    }
-
-    async fn is_shut_down(&self, node: &NodeRef) -> ProviderResult<bool> {
-        let instance = self.find_instance(node).await?.unwrap_or_default();
-        Ok(matches!(instance.str_at("/status"), "STOPPED" | "SUSPENDED" | "TERMINATED"))
+    async fn state(&self, node: &NodeRef) -> ProviderResult<InstanceState> {
+        let instance = self.find_instance(node).await?;
+        Ok(match instance.as_ref().map(|instance| instance.str_at("/status")) {
+            None => InstanceState::Gone,
+            Some("STOPPED" | "SUSPENDED" | "TERMINATED") => InstanceState::Off,
+            Some(_) => InstanceState::On,
+        })
     }
 
     async fn metadata(&self, node: &NodeRef) -> ProviderResult<InstanceMetadata> {

@@ -25,9 +25,9 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::informers::Informers;
 use crate::node::plan::node_ref;
-use crate::provider::Provider;
+use crate::provider::{InstanceState, Provider};
 use crate::reconcile::{ProviderBackoff, ReconcileError, is_not_found, start_when_synced};
-use plan::{Action, InstanceState};
+use plan::Action;
 
 const WORKERS: usize = 4;
 
@@ -52,11 +52,14 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
             keys.add(ObjectKey::of(&**change.latest()).name);
         }
     });
+
+    let min_period =
+        config.provider.instances().map(|instances| instances.min_poll_interval()).unwrap_or_default();
     let controller = Arc::new(Controller {
         api: Api::all(context.client.clone()),
         nodes: informers.nodes.clone(),
         provider: config.provider.clone(),
-        period: config.node_monitor_period,
+        period: config.node_monitor_period.max(min_period),
         missing_since: Mutex::default(),
         retries: ProviderBackoff::new(config.retry_delay),
         events: Recorder::new(context, "cloud-node-lifecycle-controller", None),
@@ -83,17 +86,13 @@ impl Controller {
     async fn reconcile(&self, name: &str) -> Result<Next, ReconcileError> {
         let Some(node) = self.nodes.get(&ObjectKey::new("", name)) else { return Ok(Next::Done) };
         let uid = node.metadata.uid.clone().unwrap_or_default();
-        let instance = if plan::needs_check(&node) {
-            self.instance_state(&node).await
-        } else {
-            Ok(InstanceState::NotQueried)
-        };
+        let instance = if plan::needs_check(&node) { self.instance_state(&node).await } else { Ok(None) };
         let instance = instance.inspect_err(|error| {
             let note = format!("Error checking whether the node's instance exists: {error}");
             self.events.event(&reference(&*node), EventType::Warning, "SyncNodeFailed", note);
         })?;
         let was_missing = match instance {
-            InstanceState::Gone => {
+            Some(InstanceState::Gone) => {
                 let since = *self.missing_since().entry(uid.clone()).or_insert_with(Instant::now);
                 since.elapsed() >= self.period
             }
@@ -116,18 +115,14 @@ impl Controller {
                     Err(error) => return Err(error.into()),
                     Ok(_) => {}
                 }
-                Ok(if instance == InstanceState::NotQueried { Next::Done } else { Next::After(self.period) })
+                Ok(if instance.is_none() { Next::Done } else { Next::After(self.period) })
             }
         }
     }
 
-    async fn instance_state(&self, node: &Node) -> Result<InstanceState, ReconcileError> {
-        let Some(instances) = self.provider.instances() else { return Ok(InstanceState::NotQueried) };
-        let node = node_ref(node);
-        if !instances.exists(&node).await? {
-            return Ok(InstanceState::Gone);
-        }
-        Ok(if instances.is_shut_down(&node).await? { InstanceState::Off } else { InstanceState::On })
+    async fn instance_state(&self, node: &Node) -> Result<Option<InstanceState>, ReconcileError> {
+        let Some(instances) = self.provider.instances() else { return Ok(None) };
+        Ok(Some(instances.state(&node_ref(node)).await?))
     }
 
     async fn delete_node(&self, node: &Node, name: &str) -> Result<(), ReconcileError> {

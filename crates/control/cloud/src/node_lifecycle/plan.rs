@@ -4,15 +4,7 @@ use k8s_openapi::api::core::v1::{Node, Taint};
 use serde_json::{Value, json};
 
 use crate::node::plan::{SHUTDOWN_TAINT, has_taint, is_uninitialized};
-
-/// The state of a node's instance.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum InstanceState {
-    NotQueried,
-    On,
-    Off,
-    Gone,
-}
+use crate::provider::InstanceState;
 
 /// The change to make to a Node.
 #[derive(Clone, Debug, PartialEq)]
@@ -38,23 +30,24 @@ pub(super) fn needs_check(node: &Node) -> bool {
     !is_ready(node) && !is_uninitialized(node) && node.metadata.deletion_timestamp.is_none()
 }
 
-/// Decides the action. `was_missing` says that the previous check also found the instance missing.
-pub(super) fn plan(node: &Node, instance: InstanceState, was_missing: bool) -> Action {
+/// Decides the action. `instance` is `None` if it was not queried.
+/// `was_missing` says that the previous check also found the instance missing.
+pub(super) fn plan(node: &Node, instance: Option<InstanceState>, was_missing: bool) -> Action {
     let tainted = has_taint(node, SHUTDOWN_TAINT);
     match instance {
-        InstanceState::Gone if was_missing => Action::Delete,
-        InstanceState::Gone => Action::Recheck,
-        InstanceState::Off if !tainted => {
+        Some(InstanceState::Gone) if was_missing => Action::Delete,
+        Some(InstanceState::Gone) => Action::Recheck,
+        Some(InstanceState::Off) if !tainted => {
             let mut all: Vec<Value> = taints(node).iter().map(|taint| json!(taint)).collect();
             all.push(json!({"key": SHUTDOWN_TAINT, "effect": "NoSchedule"}));
             patch_taints(node, &all)
         }
-        InstanceState::NotQueried | InstanceState::On if tainted => {
+        None | Some(InstanceState::On) if tainted => {
             let kept = taints(node).iter().filter(|taint| taint.key != SHUTDOWN_TAINT);
             patch_taints(node, &kept.map(|taint| json!(taint)).collect::<Vec<_>>())
         }
-        InstanceState::NotQueried => Action::Nothing,
-        InstanceState::On | InstanceState::Off => Action::Recheck,
+        None => Action::Nothing,
+        Some(InstanceState::On | InstanceState::Off) => Action::Recheck,
     }
 }
 

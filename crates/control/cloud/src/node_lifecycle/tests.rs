@@ -3,8 +3,9 @@
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
 
-use super::plan::{Action, InstanceState, needs_check, plan};
+use super::plan::{Action, needs_check, plan};
 use crate::node::plan::SHUTDOWN_TAINT;
+use crate::provider::InstanceState;
 
 fn node(ready: &str, taints: &[&str]) -> Node {
     let taints: Vec<Value> = taints.iter().map(|key| json!({"key": key, "effect": "NoSchedule"})).collect();
@@ -31,10 +32,10 @@ fn only_initialized_unready_nodes_are_checked() {
 #[test]
 fn an_instance_must_be_missing_twice() {
     let silent = node("Unknown", &[]);
-    assert_eq!(plan(&silent, InstanceState::Gone, false), Action::Recheck);
-    assert_eq!(plan(&silent, InstanceState::Gone, true), Action::Delete);
-    assert_eq!(plan(&silent, InstanceState::On, true), Action::Recheck);
-    assert_eq!(plan(&node("True", &[]), InstanceState::NotQueried, true), Action::Nothing);
+    assert_eq!(plan(&silent, Some(InstanceState::Gone), false), Action::Recheck);
+    assert_eq!(plan(&silent, Some(InstanceState::Gone), true), Action::Delete);
+    assert_eq!(plan(&silent, Some(InstanceState::On), true), Action::Recheck);
+    assert_eq!(plan(&node("True", &[]), None, true), Action::Nothing);
 }
 
 #[test]
@@ -48,9 +49,9 @@ fn the_taint_comes_and_goes_and_others_stay() {
     };
     let own = json!({"key": "own", "effect": "NoSchedule"});
     let off = json!({"key": SHUTDOWN_TAINT, "effect": "NoSchedule"});
-    assert_eq!(taints(plan(&node("Unknown", &["own"]), InstanceState::Off, false)), json!([own, off]));
+    assert_eq!(taints(plan(&node("Unknown", &["own"]), Some(InstanceState::Off), false)), json!([own, off]));
     let marked = node("Unknown", &["own", SHUTDOWN_TAINT]);
-    assert_eq!(plan(&marked, InstanceState::Off, false), Action::Recheck);
-    assert_eq!(taints(plan(&marked, InstanceState::On, false)), json!([own]));
-    assert_eq!(taints(plan(&node("True", &[SHUTDOWN_TAINT]), InstanceState::NotQueried, false)), json!([]));
+    assert_eq!(plan(&marked, Some(InstanceState::Off), false), Action::Recheck);
+    assert_eq!(taints(plan(&marked, Some(InstanceState::On), false)), json!([own]));
+    assert_eq!(taints(plan(&node("True", &[SHUTDOWN_TAINT]), None, false)), json!([]));
 }

@@ -93,7 +93,7 @@ impl Controller {
             };
         }
         let Progress::Done(device) = self.cloud()?.attach(&handle, &machine).await? else {
-            return Ok(Next::After(POLL_INTERVAL));
+            return Ok(self.poll_instance_again());
         };
         // The kubelet's `cloud_disks` reads these.
         let mut metadata = json!({"devicePath": device, "attachmentUID": attachment.metadata.uid});
@@ -110,10 +110,16 @@ impl Controller {
         Ok(Next::Done)
     }
 
+    /// Each poll of a pending attachment reads its instance.
+    fn poll_instance_again(&self) -> Next {
+        let minimum = self.provider.instances().map(|instances| instances.min_poll_interval());
+        Next::After(POLL_INTERVAL.max(minimum.unwrap_or_default()))
+    }
+
     async fn detach(&self, key: &ObjectKey, attachment: &VolumeAttachment) -> Result<Next, ReconcileError> {
         if let Some(handle) = self.volume_handle(attachment) {
             match self.cloud()?.detach(&handle, &self.instance_of(attachment)).await? {
-                Progress::Pending => return Ok(Next::After(POLL_INTERVAL)),
+                Progress::Pending => return Ok(self.poll_instance_again()),
                 Progress::Done(()) => {}
             }
         }

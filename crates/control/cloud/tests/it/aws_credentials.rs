@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use cloud::aws::{Aws, AwsConfig};
-use cloud::provider::{Instances, NodeRef, ProviderError, ProviderResult};
+use cloud::provider::{InstanceState, Instances, NodeRef, ProviderError, ProviderResult};
 use http::{Request, Response};
 use jiff::SignedDuration;
 use serde_json::json;
@@ -130,7 +130,7 @@ impl Account {
 
     /// The access key that signs the provider's next request.
     async fn caller(&self, aws: &Aws) -> ProviderResult<String> {
-        aws.exists(&node(SignedDuration::from_hours(1))).await?;
+        aws.state(&node(SignedDuration::from_hours(1))).await?;
         Ok(self.state().callers.pop().expect("a request").trim().to_owned())
     }
 }
@@ -244,7 +244,7 @@ async fn credentials_are_cached_and_renewed_when_they_expire_or_are_rejected() {
 async fn an_empty_response_means_gone_only_for_an_old_node() {
     let account = Account::start().await;
     let aws = account.provider(&[]).await.expect("a provider");
-    assert_eq!(aws.exists(&node(SignedDuration::from_hours(2))).await, Ok(false));
-    let new = aws.exists(&node(SignedDuration::from_secs(30))).await;
+    assert_eq!(aws.state(&node(SignedDuration::from_hours(2))).await, Ok(InstanceState::Gone));
+    let new = aws.state(&node(SignedDuration::from_secs(30))).await;
     assert!(matches!(&new, Err(ProviderError::Transient(what)) if what.contains("not visible")), "{new:?}");
 }

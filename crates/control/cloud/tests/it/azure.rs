@@ -1,8 +1,11 @@
 //! The Azure provider against its fake.
 
+use std::time::Duration;
+
 use cloud::provider::{LoadBalancerSpec, Progress};
 use serde_json::{Value, json};
 
+use crate::cluster::{Cluster, make, until};
 use crate::contract::TestCloud;
 use crate::fake::{
     Fake, assert_fails, assert_invalid_parameters, create_routes_beside, delete, done, ensure, pairs, ports,
@@ -362,4 +365,32 @@ async fn attaching_keeps_the_other_disks_of_a_machine() {
     assert_eq!(done(volumes.attach(&handle, &member).await), "/dev/disk/azure/scsi1/lun0");
     done(volumes.detach(&handle, &member).await);
     assert_eq!(data_disks(""), json!([users, []]));
+}
+
+#[tokio::test]
+async fn a_node_that_is_not_ready_leaves_most_reads_of_its_vm_for_detaching() {
+    let fake = Fake::start("azure").await;
+    let provider = fake.configured("").await;
+    let node = fake.node(&*provider, json!([])).await;
+    fake.stop_instance(&node).await;
+    fake.call("take", json!(["log"]));
+
+    let started = tokio::time::Instant::now();
+    let cluster = Cluster::start(provider).await;
+    make(
+        &cluster.nodes(),
+        json!({"metadata": {"name": node.name}, "spec": {"providerID": node.provider_id}}),
+    )
+    .await;
+    until(&cluster.nodes(), "tainted", |nodes| json!(nodes).to_string().contains("kubernetes.io/shutdown"))
+        .await;
+    // Ten periods of this cluster's node monitor.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    cluster.stop().await;
+
+    let log: Vec<String> = serde_json::from_value(fake.call("take", json!(["log"]))).expect("a list");
+    let reads = log.iter().filter(|line| line.contains("/virtualMachines/")).count() as u64;
+    // Both node controllers read it for the new Node, and again after a change or a conflict.
+    let allowed = 8 + started.elapsed().as_secs() / 5;
+    assert!((1..=allowed).contains(&reads), "{log:?}");
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use api_client::ObjectKey;
 use cloud::aws::client::Parameters;
 use cloud::provider::{
-    LoadBalancerPort, LoadBalancerSpec, LoadBalancers, NodeRef, Progress, ProviderError, ProviderResult,
-    Route, Routes, ServiceId, VolumeSpec, Volumes,
+    InstanceState, Instances as _, LoadBalancerPort, LoadBalancerSpec, LoadBalancers, NodeRef, Progress,
+    ProviderError, ProviderResult, Route, Routes, ServiceId, VolumeSpec, Volumes,
 };
 
 use crate::moto::{Fault, Moto, error, settle, values};
@@ -374,5 +374,55 @@ async fn routes_are_created_moved_and_deleted() {
     aws.delete(&to(&two)).await.expect("removed");
     aws.delete(&to(&two)).await.expect("removed before");
     assert_eq!(aws.list().await, Ok(Vec::new()));
+    moto.stop().await;
+}
+
+#[tokio::test]
+async fn an_unknown_instance_is_gone_only_if_its_node_is_old() {
+    let moto = Moto::start().await;
+    let aws = moto.provider().await;
+    let now = crate::moto::environment().clock.now();
+    let provider_id = Some("aws:///us-east-1a/i-0123456789abcdef0".to_owned());
+    moto.fail(
+        "DescribeInstances",
+        (0..2).map(|_| Fault::Refuse(400, None, error("InvalidInstanceID.NotFound"))),
+    );
+
+    let new = NodeRef { provider_id, created: Some(now), ..NodeRef::default() };
+    let state = aws.state(&new).await;
+    assert!(matches!(state, Err(ProviderError::Transient(_))), "{state:?}");
+
+    let old = NodeRef { created: Some(now - Duration::from_secs(3600)), ..new };
+    assert_eq!(aws.state(&old).await, Ok(InstanceState::Gone));
+    moto.stop().await;
+}
+
+#[tokio::test]
+async fn a_resize_waits_for_the_state_of_its_modification() {
+    let moto = Moto::start().await;
+    let provider = moto.provider().await;
+    let aws: &dyn Volumes = &provider;
+    let wanted = volume("pvc-1");
+    let handle = settle(|| aws.create(&wanted)).await.handle;
+    assert_eq!(settle(|| aws.resize(&handle, 9)).await, 9);
+
+    // DescribeVolumes shows the new size throughout.
+    let in_state = |state: &str| {
+        Fault::Lie(format!(
+            "<DescribeVolumesModificationsResponse><volumeModificationSet><item><targetSize>9</targetSize>\
+             <modificationState>{state}</modificationState></item></volumeModificationSet></DescribeVolumesModificationsResponse>"
+        ))
+    };
+    for (response, expected) in [
+        (in_state("modifying"), Some(Progress::Pending)),
+        (in_state("optimizing"), Some(Progress::Done(9))),
+        (Fault::Refuse(400, None, error("InvalidVolumeModification.NotFound")), Some(Progress::Done(9))),
+        (Fault::Refuse(403, None, error("UnauthorizedOperation")), Some(Progress::Done(9))),
+        (in_state("failed"), None),
+    ] {
+        moto.fail("DescribeVolumesModifications", [response]);
+        assert_eq!(aws.resize(&handle, 9).await.ok(), expected);
+    }
+    assert_eq!(moto.count("ModifyVolume"), 2, "only the failed one is requested again");
     moto.stop().await;
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use cloud::environment::Environment;
-use cloud::provider::{NodeRef, ProviderError};
+use cloud::provider::{InstanceState, NodeRef, ProviderError};
 use serde_json::json;
 
 use crate::contract::{self, TestCloud};
@@ -41,7 +41,7 @@ async fn tokens_are_cached_and_renewed(fake: &Fake) {
     let node = fake.node(&*provider, json!([])).await;
     let instances = provider.instances().expect("instances");
     let new_tokens = async || {
-        assert_eq!(instances.exists(&node).await, Ok(true));
+        assert_eq!(instances.state(&node).await, Ok(InstanceState::On));
         fake.call("take", json!(["grants"])).as_array().expect("a list").len()
     };
     assert_eq!([new_tokens().await, new_tokens().await], [1, 0]);
@@ -61,12 +61,12 @@ async fn only_the_clouds_own_not_found_means_that_an_instance_is_gone(fake: &Fak
     let redirect = json!({"location": fake.elsewhere.url});
     for (status, headers, body) in [(404, json!({}), "<html>"), (200, json!({}), ""), (307, redirect, "")] {
         fake.call("inject", json!(["GET", status, headers, body]));
-        instances.exists(&node).await.expect_err("no conclusion");
+        instances.state(&node).await.expect_err("no conclusion");
     }
     let id = node.provider_id.clone().expect("an ID");
     let other_account = id.replace("//shop/", "//other/").replace("/sub/", "/other/");
     for id in [other_account, format!("{id}/../x"), format!("{id}?x"), "aws:///zone/i-1".to_owned()] {
-        let result = instances.exists(&NodeRef { provider_id: Some(id), ..node.clone() }).await;
+        let result = instances.state(&NodeRef { provider_id: Some(id), ..node.clone() }).await;
         assert!(matches!(result, Err(ProviderError::Permanent(_))), "{result:?}");
     }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use api_client::ObjectKey;
 use cloud::provider::{
-    LoadBalancerPort, LoadBalancerSpec, NodeRef, Progress, Provider, ProviderError, ProviderResult, Route,
-    ServiceId, Volume, VolumeSpec,
+    InstanceState, LoadBalancerPort, LoadBalancerSpec, NodeRef, Progress, Provider, ProviderError,
+    ProviderResult, Route, ServiceId, Volume, VolumeSpec,
 };
 
 use super::TestCloud;
@@ -50,14 +50,14 @@ pub(super) async fn add_node(cloud: &dyn TestCloud, provider: &dyn Provider) -> 
 pub(super) async fn instances_are_stopped_and_removed(cloud: &dyn TestCloud, node: &NodeRef) {
     let provider = cloud.provider(CLUSTER).await;
     let instances = provider.instances().expect("instances");
-    assert_eq!((instances.exists(node).await, instances.is_shut_down(node).await), (Ok(true), Ok(false)));
+    assert_eq!(instances.state(node).await, Ok(InstanceState::On));
     cloud.faults().refuse(Some(super::Refusal::Credentials));
-    instances.exists(node).await.expect_err("a refusal does not mean that the instance is gone");
+    instances.state(node).await.expect_err("a refusal does not mean that the instance is gone");
     cloud.faults().refuse(None);
     cloud.stop_instance(node).await;
-    assert_eq!((instances.exists(node).await, instances.is_shut_down(node).await), (Ok(true), Ok(true)));
+    assert_eq!(instances.state(node).await, Ok(InstanceState::Off));
     cloud.remove_instance(node).await;
-    assert_eq!(instances.exists(node).await, Ok(false));
+    assert_eq!(instances.state(node).await, Ok(InstanceState::Gone));
     let missing = instances.metadata(node).await;
     assert!(matches!(missing, Err(ProviderError::NotFound(_))), "{missing:?}");
 }

@@ -412,7 +412,7 @@ fn running_containers_are_resized_to_their_allocation() {
             &by_restart,
             "sandbox s0 ready ip=1; main exited cpu=1 ago=0",
             "replaced main",
-            "start main 1 then 10s",
+            "start main 1 then 0s",
             "Running; main ContainerCreating",
         ),
     ]);
@@ -632,8 +632,8 @@ fn a_new_image_replaces_no_running_init_container() {
 #[test]
 fn a_container_that_is_replaced_is_never_reported_as_terminated_for_good() {
     check(cases! {
-        "on failure": {"restartPolicy": "OnFailure"} "", "sandbox s0 ready ip=1; main exited code=0", "replaced main" => "start main 1 then 10s", "Running; main ContainerCreating";
-        "never": {"restartPolicy": "Never"} "", "sandbox s0 ready ip=1; main exited code=143", "replaced main" => "start main 1 then 10s", "Running; main ContainerCreating";
+        "on failure": {"restartPolicy": "OnFailure"} "", "sandbox s0 ready ip=1; main exited code=0", "replaced main" => "start main 1 then 0s", "Running; main ContainerCreating";
+        "never": {"restartPolicy": "Never"} "", "sandbox s0 ready ip=1; main exited code=143", "replaced main" => "start main 1 then 0s", "Running; main ContainerCreating";
         "its successor is created": {"restartPolicy": "OnFailure"} "", "sandbox s0 ready ip=1; main created n=1; main exited code=0", "replaced main; flight start main" => "", "Running; main ContainerCreating";
         "in a new sandbox": {"restartPolicy": "OnFailure"} "", "sandbox s0 dead; main exited code=0", "replaced main; stopped s0" => "sandbox 1", "Running; main ContainerCreating";
     });

@@ -213,6 +213,7 @@ pub fn parse_service(command: &[String], origin: &Origin) -> Result<Service> {
         _ => bail!("only `server` and `agent` can be installed"),
     };
     // Otherwise a working service would be restarted into a refusal.
+    node.addressing.check_interface()?;
     if has_node && origin.root == Path::new("/") {
         let mut config = node.base_kubelet_config()?;
         node.runtime.apply(&mut config)?;

@@ -11,6 +11,7 @@ mod components;
 mod flag_reference;
 mod flags;
 mod high_availability;
+mod host_changes;
 mod load_balancers;
 mod local_storage;
 mod logging;
@@ -128,8 +129,8 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
             let command = kubelet::images_command::run(flags, settings::config_file::data_dir);
             shutdown.run_until_cancelled(command).await.context("interrupted")?
         }
-        Command::Server(flags) => server::run(flags, shutdown).await,
-        Command::Agent(flags) => agent::run(flags, shutdown).await,
+        Command::Server(flags) => host_changes::run(flags, shutdown, server::run).await,
+        Command::Agent(flags) => host_changes::run(flags, shutdown, agent::run).await,
         Command::Etcd(flags) => managed_etcd::command::run(flags).await,
         Command::Certificate(flags) => rotation::command::certificate(flags).await,
         Command::SecretsEncrypt(flags) => rotation::command::secrets_encrypt(flags).await,

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use host::disk_reserve::DiskReserve;
 use host::process::{Command, Daemon, Identity, LinuxRunner, ProcessError, Runner as _};
 use serde_json::json;
 use tokio::net::TcpListener;
@@ -30,6 +31,8 @@ const ARM64: (&str, &str) = ("ETCD_UNSUPPORTED_ARCH", "arm64");
 /// Time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG_TAIL_BYTES: u64 = 64 << 10;
+/// etcd exits when it cannot grow its database or allocate the next WAL segment of 64 MB.
+const RESERVE_BYTES: u64 = 160 << 20;
 /// The most that etcd recommends, and more than the API server accepts.
 const MAX_REQUEST_BYTES: usize = 10 << 20;
 
@@ -126,6 +129,9 @@ pub async fn ensure_running(
 ) -> Result<Identity> {
     let path = files.member_path(CONFIG);
     let wanted = render_config(files, name, record);
+    let reserve = DiskReserve::new(&files.member_path(""), RESERVE_BYTES);
+    reserve.fill();
+
     if let Some(running) = find_running(files)? {
         let is_upgraded = running.program().is_some_and(|program| !program.exists());
         if !is_upgraded && files::read_if_exists(&path)?.as_ref() == Some(&wanted) {
@@ -135,6 +141,7 @@ pub async fn ensure_running(
     }
     // Only a test, so that a port conflict is reported with its remedy.
     drop(bind_ports(record.address).await?);
+    reserve.release_if_needed();
     pki::write_if_changed(&path, &wanted)?;
     pki::write_if_changed(&files.member_path(STDIN), "")?;
     let stdin = File::open(files.member_path(STDIN)).context("cannot open etcd's standard input")?;

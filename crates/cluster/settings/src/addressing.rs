@@ -2,8 +2,9 @@
 //! first, and a flag that is not set is derived from the others.
 
 use std::ffi::OsString;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
+use std::sync::OnceLock;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_machinery::range::{Range, check_no_overlap};
@@ -11,6 +12,7 @@ use clap::Args;
 use host::ip_family::IpFamily;
 use host::network::NodeRanges;
 
+use crate::address_choice::Candidates;
 use crate::interface::Interface;
 
 /// The default CIDRs, for IPv4 and IPv6. They are those of k3s.
@@ -21,7 +23,11 @@ const CNI_CONFIG: &str = "agent/cni/net.d/10-skiff.conflist";
 /// The offset of the cluster DNS address in a Service CIDR.
 const DNS_OFFSET: u128 = 10;
 /// Used in any Service CIDR that contains it, since existing clusters with such a CIDR have it.
-const USUAL_DNS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 43, 0, 10));
+const USUAL_DNS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 43, 0, 10));
+
+/// What a server or agent found at its start. It is global because flags are parsed again as settings are learned, and all
+/// components of a process must agree on its addresses however the host's change.
+pub(crate) static PINNED: OnceLock<Candidates> = OnceLock::new();
 
 /// Flags for addresses and CIDRs. No accessor returns an empty list.
 #[derive(Args, Clone, Debug, Default)]
@@ -49,13 +55,15 @@ impl AddressingFlags {
         if !self.node_ip.is_empty() {
             return self.node_ip.clone();
         }
-        let given = if self.service_cidr.is_empty() { &self.cluster_cidr } else { &self.service_cidr };
+        let given = self.configured_cidrs();
         let family = |range: &Range| if range.is_v4() { IpFamily::V4 } else { IpFamily::V6 };
-        if let Some(Interface { addresses, .. }) = &self.flannel_iface {
+        let pinned = PINNED.get().map(Candidates::addresses);
+        if let Some(addresses) = pinned.as_ref().or(self.flannel_iface.as_ref().map(|link| &link.addresses)) {
             let of_family =
                 |range: &Range| addresses.iter().find(|address| address.is_ipv4() == range.is_v4());
             let found: Vec<IpAddr> = given.iter().filter_map(of_family).copied().collect();
-            return if found.is_empty() { vec![addresses[0]] } else { found };
+            let first = addresses.first().copied().unwrap_or(Ipv4Addr::LOCALHOST.into());
+            return if found.is_empty() { vec![first] } else { found };
         }
         // The fallback reports why addresses cannot be listed.
         let found =
@@ -64,11 +72,45 @@ impl AddressingFlags {
         if found.is_empty() { vec![host::system::primary_address()] } else { found }
     }
 
+    /// `--node-ip`, which may be empty.
+    pub fn configured_ips(&self) -> &[IpAddr] {
+        &self.node_ip
+    }
+
+    pub(crate) fn configured_cidrs(&self) -> &[Range] {
+        if self.service_cidr.is_empty() { &self.cluster_cidr } else { &self.service_cidr }
+    }
+
+    pub(crate) fn interface_name(&self) -> Option<&str> {
+        self.flannel_iface.as_ref().map(|interface| interface.name.as_str())
+    }
+
+    /// The node's addresses, followed by those that it has had and may get back.
+    pub fn known_ips(&self) -> Vec<IpAddr> {
+        let mut addresses = self.node_ips();
+        for known in PINNED.get().map(|pinned| pinned.known_after(&addresses)).unwrap_or_default() {
+            if !addresses.contains(&known.address) {
+                addresses.push(known.address);
+            }
+        }
+        addresses
+    }
+
+    /// Describes what `--flannel-iface` lacks at this moment. An unreadable host is reported when the flags are parsed.
+    pub fn missing_on_interface(&self) -> Option<String> {
+        let Interface { name, addresses } = Interface::find(self.interface_name()?).ok()?;
+        let is_ready =
+            !addresses.is_empty() && self.node_ip.iter().all(|address| addresses.contains(address));
+        (!is_ready).then(|| format!("the interface {name:?} of --flannel-iface and its address"))
+    }
+
     /// The node's address in the family of the primary Service CIDR, and so of the `kubernetes` Service; else its first.
+    /// Without a network it is the last known one.
     pub fn api_server_ip(&self) -> IpAddr {
-        let addresses = self.node_ips();
+        let addresses = self.known_ips();
         let is_v4 = self.service_cidrs()[0].is_v4();
-        addresses.iter().copied().find(|address| address.is_ipv4() == is_v4).unwrap_or(addresses[0])
+        let of_family = addresses.iter().copied().filter(|address| address.is_ipv4() == is_v4);
+        of_family.min_by_key(IpAddr::is_loopback).unwrap_or(addresses[0])
     }
 
     /// Refuses a server address that cannot be the endpoint of an IPv6 `kubernetes` Service.
@@ -134,7 +176,12 @@ impl AddressingFlags {
         let mut families: Vec<bool> =
             self.cluster_cidr.iter().chain(&self.service_cidr).map(Range::is_v4).collect();
         if families.is_empty() {
-            families.push(self.node_ips().iter().any(IpAddr::is_ipv4));
+            // A cluster keeps its family while the host has no address in it.
+            let stored = PINNED.get().and_then(|pinned| pinned.families.first());
+            families.push(match stored {
+                Some(family) => *family == IpFamily::V4,
+                None => self.node_ips().iter().any(IpAddr::is_ipv4),
+            });
         }
         families.into_iter().map(|is_v4| if is_v4 { v4 } else { v6 }.parse().expect("a valid CIDR")).collect()
     }
@@ -183,8 +230,12 @@ impl AddressingFlags {
     }
 
     /// Pod traffic goes between the nodes' addresses. With another one, it would bypass the interface, which may be a VPN.
-    fn check_interface(&self) -> Result<()> {
+    pub fn check_interface(&self) -> Result<()> {
         let Some(Interface { name, addresses }) = &self.flannel_iface else { return Ok(()) };
+        ensure!(
+            !addresses.is_empty(),
+            "--flannel-iface: this host has no network interface {name:?} with an IP address"
+        );
         for address in &self.node_ip {
             ensure!(
                 addresses.contains(address),
@@ -257,5 +308,14 @@ mod tests {
         std::fs::write(file, r#"{"routes": [{"dst": "0.0.0.0/0"}]}"#).unwrap();
         assert_eq!(ipv6.kept_family(directory.path()).unwrap(), "--cluster-cidr=10.42.0.0/16");
         assert!(flags("192.0.2.1", &[], &[]).kept_family(directory.path()).is_none());
+    }
+
+    #[test]
+    fn a_missing_interface_is_awaited_and_then_refused() {
+        let flannel_iface = Some(Interface::find("no-such-link").unwrap());
+        let flags = AddressingFlags { flannel_iface, ..AddressingFlags::default() };
+        assert!(flags.missing_on_interface().is_some());
+        let error = flags.check().unwrap_err().to_string();
+        assert!(error.contains("this host has no network interface \"no-such-link\""), "{error}");
     }
 }

@@ -107,6 +107,16 @@ impl ClusterSettings {
         Self::read(&data_dir.join(AGENT_COPY))
     }
 
+    /// The Service CIDRs with which a server or an agent last ran; none before its first start.
+    pub(crate) fn stored_service_cidrs(data_dir: &Path) -> Vec<Range> {
+        let stored = Self::read(&data_dir.join(RECORD)).or_else(|| Self::read_copy(data_dir));
+        stored.unwrap_or_default().ranges("service-cidr")
+    }
+
+    fn ranges(&self, name: &str) -> Vec<Range> {
+        self.get(name).unwrap_or_default().split(',').filter_map(|text| text.parse().ok()).collect()
+    }
+
     /// Refuses, before a server changes anything, CIDRs that replace those of its last start.
     pub fn check_restart(&self, data_dir: &Path) -> Result<()> {
         Self::read(&data_dir.join(RECORD)).map_or(Ok(()), |earlier| self.check_change(&earlier))
@@ -168,18 +178,10 @@ impl ClusterSettings {
     fn check_change(&self, earlier: &Self) -> Result<()> {
         let covers: fn(&Range, &Range) -> bool = Range::covers;
         for (name, keeps) in [("cluster-cidr", covers), ("service-cidr", Range::eq)] {
-            let ranges = |settings: &Self| -> Vec<Range> {
-                settings
-                    .get(name)
-                    .unwrap_or_default()
-                    .split(',')
-                    .filter_map(|text| text.parse().ok())
-                    .collect()
-            };
-            let current = ranges(self);
+            let current = self.ranges(name);
             let is_kept =
                 |(index, old): &(usize, Range)| current.get(*index).is_some_and(|new| keeps(new, old));
-            if let Some((_, old)) = ranges(earlier).into_iter().enumerate().find(|old| !is_kept(old)) {
+            if let Some((_, old)) = earlier.ranges(name).into_iter().enumerate().find(|old| !is_kept(old)) {
                 bail!(
                     "--{name}: this cluster uses {old}, which cannot be replaced while it has addresses from it; pass \
                      --{name} {}. To renumber the cluster by hand, first delete the ConfigMap {NAMESPACE}/{NAME} \
@@ -340,7 +342,7 @@ pub fn restart_process() -> anyhow::Error {
     let token: Vec<_> =
         std::env::var_os("SKIFF_TOKEN").map(|token| ("SKIFF_TOKEN", token)).into_iter().collect();
     let error = host::process::exec(&program, &words.collect::<Vec<_>>(), &token);
-    anyhow::Error::new(error).context("cannot restart with the cluster's new settings")
+    anyhow::Error::new(error).context("cannot restart with the new settings")
 }
 
 #[cfg(test)]

@@ -2,35 +2,34 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow};
 
 /// The scope of global addresses in `if_inet6`.
 const GLOBAL_SCOPE: &str = "00";
-/// The flags of addresses that do not last: temporary, duplicate and deprecated.
-const UNSTABLE_FLAGS: u32 = 0x01 | 0x08 | 0x20;
+/// The flags of addresses that cannot be relied on: temporary, duplicate, deprecated and tentative.
+const UNSTABLE_FLAGS: u32 = 0x01 | 0x08 | 0x20 | 0x40;
 
 /// A network interface of this host.
 #[derive(Clone, Debug)]
 pub(crate) struct Interface {
     pub name: String,
-    /// Never empty; IPv4 first.
+    /// IPv4 first. Empty if the interface is missing or not configured yet.
     pub addresses: Vec<IpAddr>,
 }
 
 impl Interface {
-    /// Looks up an interface, which must have an address.
+    /// Looks up an interface's addresses.
     pub fn find(name: &str) -> Result<Self> {
         let links = list_links()?;
         let link = links.iter().find(|link| link.name == name);
-        let link = link.with_context(|| format!("this host has no network interface {name:?}"))?;
         let ipv6_table = match std::fs::read_to_string("/proc/thread-self/net/if_inet6") {
             // IPv6 is turned off.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
             table => table.context("cannot list the host's IPv6 addresses")?,
         };
-        let mut addresses: Vec<IpAddr> = link.addresses.iter().copied().map(IpAddr::V4).collect();
+        let mut addresses: Vec<IpAddr> =
+            link.iter().flat_map(|link| &link.addresses).copied().map(IpAddr::V4).collect();
         addresses.extend(ipv6_table.lines().filter_map(|row| stable_ipv6_address(row, name)));
-        ensure!(!addresses.is_empty(), "the network interface {name:?} has no IP address");
         Ok(Self { name: name.to_owned(), addresses })
     }
 }
@@ -62,11 +61,5 @@ mod tests {
         let address = |rest: &str| stable_ipv6_address(&format!("20010db8{:024x} 02 40 {rest}", 1), "wg0");
         assert_eq!(address("00 80 wg0"), "2001:db8::1".parse().ok());
         assert_eq!(["20 80 wg0", "00 01 wg0", "00 80 eth0"].map(address), [None; 3]);
-    }
-
-    #[test]
-    fn a_missing_interface_is_named() {
-        let error = Interface::find("no-such-link").expect_err("missing");
-        assert_eq!(error.to_string(), "this host has no network interface \"no-such-link\"");
     }
 }

@@ -1,5 +1,7 @@
 //! The settings of `skiff server` and `skiff agent`: where they come from, and what is derived from them.
 
+mod address_choice;
+pub mod address_tracker;
 pub mod addressing;
 pub mod cluster;
 pub mod command_line;

@@ -45,7 +45,8 @@ impl ServingFlags {
         SocketAddr::new(self.bind_address.unwrap_or(any), self.https_listen_port)
     }
 
-    fn only_address(&self) -> Option<IpAddr> {
+    /// `--bind-address`, unless the server listens on all addresses.
+    pub fn only_address(&self) -> Option<IpAddr> {
         self.bind_address.filter(|address| !address.is_unspecified())
     }
 

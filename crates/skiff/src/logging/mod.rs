@@ -38,6 +38,8 @@ pub struct LoggingFlags {
 pub fn init(flags: &LoggingFlags, line: &CommandLine) {
     let filter = EnvFilter::try_new(moved_targets::extend(&flags.log_level));
     let log = tracing_subscriber::fmt()
+        // It would report an unwritable log with `eprintln!`, which then panics.
+        .log_internal_errors(false)
         .with_env_filter(filter.unwrap_or_else(|_| EnvFilter::new("info")))
         .event_format(SelectedFormat { text: Format::default(), clock: Clock::system() })
         .with_writer(|| EscapedStderr)

@@ -6,6 +6,7 @@ pub mod compatibility;
 pub mod components;
 pub mod configuration;
 pub mod home_server;
+pub mod host_changes;
 pub mod join;
 pub mod laptop;
 pub mod local_cluster;

@@ -165,12 +165,13 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("instrumentation", &[]),
     ("small-code", &[]),
     ("transport", &[]),
+    ("trust", &[]),
     ("workspace-hack", &[]),
     ("xtask", &[]),
 ];
 
 /// Crates that all may depend on.
-const SHARED: [&str; 4] = ["field-support", "instrumentation", "small-code", "transport"];
+const SHARED: [&str; 5] = ["field-support", "instrumentation", "small-code", "transport", "trust"];
 
 /// The crates of the workspace, as cargo describes them.
 pub fn packages(repository: &Path) -> Result<Vec<Value>> {

@@ -17,10 +17,10 @@ use cloud::aws::session::Session;
 use cloud::aws::sign::{self, Credentials, Scope};
 use cloud::aws::{AwsConfig, checksum, profile, xml};
 use cloud::environment::Environment;
-use http::{Method, Request, Response, StatusCode, Uri, header};
-use http_client::Client;
+use http::{Method, Request, Response, Uri, header};
+use http_client::retry::{Failure, Retries};
+use http_client::{Client, ClientOptions, Proxies};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use transport::retry::Backoff;
 
 use crate::flags::{BucketLookup, S3Flags, parse_name};
 use crate::support::{block_on, read_limited};
@@ -30,8 +30,6 @@ const PART_BYTES: usize = 8 << 20;
 const MAX_PARTS: usize = 10_000;
 /// The most pages of a listing, of 1,000 objects each.
 const MAX_PAGES: usize = 100;
-const MAX_ATTEMPTS: u32 = 3;
-const RETRY_BACKOFF: Backoff = Backoff::from_millis(200, 2000);
 const MAX_CREDENTIALS_BYTES: u64 = 64 << 10;
 const AWS_ENDPOINT: &str = "s3.amazonaws.com";
 const MAX_CA_BUNDLE_BYTES: u64 = 16 << 20;
@@ -92,10 +90,14 @@ impl Bucket {
             BucketLookup::Auto => host.ends_with(".amazonaws.com") && !bucket.contains('.'),
             lookup => lookup == BucketLookup::Dns,
         };
-        let tls = if scheme == "http" { None } else { Some(tls_config(flags)?) };
+        let tls = if scheme == "http" { None } else { Some(tls_config(flags)?.into()) };
         Ok(Some(Bucket {
             // A server often has HTTPS_PROXY only for image pulls, and its bucket on the local network.
-            client: Client::without_proxy(tls),
+            client: Client::with_options(ClientOptions {
+                tls,
+                proxies: Proxies::from_env().with_direct_fallback(),
+                ..ClientOptions::default()
+            }),
             scheme,
             host: if is_in_host { format!("{bucket}.{host}") } else { host },
             root: if is_in_host { String::new() } else { format!("/{bucket}") },
@@ -220,11 +222,12 @@ impl Bucket {
                 utf8_percent_encode(value, QUERY)
             );
         }
-        let mut backoff = RETRY_BACKOFF;
-        let mut attempts = 1;
+
+        // A repeated POST can at worst leave an upload without parts behind.
+        let mut retries = Retries::new(true);
         loop {
             let request = self.signed_request(&method, &target, range, &body)?;
-            let (error, is_transient) = match block_on(self.client.send(request, PART_BYTES, self.timeout)) {
+            let (error, failure) = match block_on(self.client.send(request, PART_BYTES, self.timeout)) {
                 Ok(response) if response.status().is_success() => return Ok(response),
                 Ok(response) => {
                     let status = response.status();
@@ -232,15 +235,15 @@ impl Bucket {
                         "{status}{}",
                         error_of(&response).map(|text| format!(": {text}")).unwrap_or_default()
                     );
-                    (error, status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS)
+                    (error, Failure::of_response(status, response.headers()))
                 }
-                Err(error) => (error.into(), true),
+                Err(error) => (error.into(), Some(Failure::Transient)),
             };
-            if !is_transient || attempts == MAX_ATTEMPTS {
+
+            let Some(delay) = failure.and_then(|failure| retries.next_delay(failure)) else {
                 return Err(error.context(format!("{method} {} at {}", self.location(name), self.host)));
-            }
-            attempts += 1;
-            block_on(async { tokio::time::sleep(backoff.next_delay()).await });
+            };
+            block_on(async { tokio::time::sleep(delay).await });
         }
     }
 

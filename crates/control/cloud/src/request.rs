@@ -7,8 +7,8 @@ use std::time::Duration;
 use api_machinery::entropy::Entropy;
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
+use http_client::retry::{Failure, Retries, retry_after};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use transport::retry::Backoff;
 
 use crate::environment::{SettingError, read_file};
 use crate::provider::{ProviderError, ProviderResult};
@@ -19,11 +19,6 @@ const MAX_RESPONSE_BYTES: usize = 8 << 20;
 const MAX_MESSAGE_CHARS: usize = 700;
 /// The timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-const MAX_ATTEMPTS: u32 = 4;
-/// The backoff between attempts of one request.
-const RETRY_BACKOFF: Backoff = Backoff::from_millis(200, 2000);
-/// The longest `Retry-After` that a request waits out. Longer ones go to the workqueue, so that other keys can proceed.
-const MAX_INLINE_DELAY: Duration = Duration::from_secs(2);
 /// The delay after throttling without `Retry-After`.
 const DEFAULT_THROTTLE_DELAY: Duration = Duration::from_secs(15);
 /// The longest `Retry-After` that is honoured.
@@ -92,7 +87,7 @@ impl HttpClient {
     }
 }
 
-/// Repeats `attempt` after transient errors and brief throttling, four times at most. A request that is not `repeatable`
+/// Repeats `attempt` after transient errors and brief throttling, by the shared policy. A request that is not `repeatable`
 /// is repeated only after throttling, when it certainly had no effect.
 pub async fn retry<T, F>(
     entropy: &Entropy,
@@ -102,22 +97,28 @@ pub async fn retry<T, F>(
 where
     F: Future<Output = Result<T, RequestError>>,
 {
-    for retries in 0..MAX_ATTEMPTS - 1 {
+    let mut retries = Retries::new(repeatable);
+    loop {
         let failure = match attempt().await {
             Ok(response) => return Ok(response),
             Err(failure) => failure,
         };
-        let jittered = || RETRY_BACKOFF.delay(retries).mul_f64(0.5 + entropy.unit_f64());
-        let delay = match failure.error {
-            ProviderError::Transient(_) if repeatable => jittered(),
-            ProviderError::Throttled { retry_after: DEFAULT_THROTTLE_DELAY, .. } => jittered(),
-            ProviderError::Throttled { retry_after, .. } if retry_after <= MAX_INLINE_DELAY => retry_after,
+
+        let kind = match failure.error {
+            ProviderError::Transient(_) => Failure::Transient,
+            ProviderError::Throttled { retry_after: DEFAULT_THROTTLE_DELAY, .. } => Failure::Throttled(None),
+            ProviderError::Throttled { retry_after, .. } => Failure::Throttled(Some(retry_after)),
             _ => return Err(failure),
         };
+        let Some(mut delay) = retries.next_delay(kind) else { return Err(failure) };
+        // Workers that fail together must not retry together.
+        if !matches!(kind, Failure::Throttled(Some(_))) {
+            delay = delay.mul_f64(0.5 + entropy.unit_f64());
+        }
+
         tracing::debug!(error = %failure.error, "retrying a cloud request");
         tokio::time::sleep(delay).await;
     }
-    attempt().await
 }
 
 /// Classifies a failed response by its status. A provider first checks for error codes that say more.
@@ -137,8 +138,7 @@ pub fn classify(status: StatusCode, headers: &HeaderMap, message: String) -> Pro
 
 /// A throttling error, with the response's `Retry-After`.
 pub fn throttled(headers: &HeaderMap, message: String) -> ProviderError {
-    let seconds = headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
-    let retry_after = seconds.map_or(DEFAULT_THROTTLE_DELAY, Duration::from_secs).min(MAX_THROTTLE_DELAY);
+    let retry_after = retry_after(headers).unwrap_or(DEFAULT_THROTTLE_DELAY).min(MAX_THROTTLE_DELAY);
     ProviderError::Throttled { retry_after, message }
 }
 

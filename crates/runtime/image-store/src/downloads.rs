@@ -17,7 +17,7 @@ use crate::error::{AtPath, Error, Result};
 use crate::file_range::FileRange;
 use crate::manifest::Descriptor;
 use crate::records::list_directory;
-use crate::registry_client::Repository;
+use crate::registry_client::{Repository, Response};
 use crate::sharing::SharedByKey;
 
 const MAX_ATTEMPTS: u32 = 100;
@@ -94,7 +94,8 @@ impl Download {
 
     /// Checks that the repository would serve the blob with these credentials, by asking for its last byte.
     pub async fn check_access(&self, repository: &Repository<'_>) -> Result<()> {
-        repository.open_blob(&self.blob.digest, self.blob.size.saturating_sub(1)).await.map(drop)
+        repository.open_blob(&self.blob.digest, self.blob.size.saturating_sub(1)).await?.discard().await;
+        Ok(())
     }
 
     /// The verified blob.
@@ -160,6 +161,27 @@ impl Download {
 
     async fn download_rest(&self, repository: &Repository<'_>, file: &Arc<File>) -> Result<()> {
         let mut response = repository.open_blob(&self.blob.digest, self.received_bytes()).await?;
+
+        // Object stores also label a compressed layer as encoded, and send it unchanged. Only the size tells the two apart.
+        let unchanged_length = if response.status == StatusCode::PARTIAL_CONTENT {
+            self.blob.size - self.received_bytes()
+        } else {
+            self.blob.size
+        };
+        if !response.is_gzip_encoded() || response.content_length() == Some(unchanged_length) {
+            return self.write_body(response, file).await;
+        }
+
+        response.decode_gzip();
+        match self.write_body(response, file).await {
+            Err(Error::SizeMismatch { .. } | Error::InvalidResponse(_)) => {
+                self.write_body(repository.open_blob(&self.blob.digest, 0).await?, file).await
+            }
+            result => result,
+        }
+    }
+
+    async fn write_body(&self, mut response: Response, file: &Arc<File>) -> Result<()> {
         let mut offset =
             if response.status == StatusCode::PARTIAL_CONTENT { self.received_bytes() } else { 0 };
         while let Some(chunk) = response.next_chunk().await? {

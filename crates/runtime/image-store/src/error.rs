@@ -86,15 +86,15 @@ impl Error {
         matches!(self, Error::Disk { cause, .. } | Error::Archive(cause) if is_disk_full(cause))
     }
 
-    /// Whether the same request may succeed in a moment.
+    /// Whether a download may succeed if it is resumed. Error statuses and lost requests have been retried already.
     pub(crate) fn is_transient(&self) -> bool {
-        match self {
-            Error::Request(_) | Error::Interrupted(_) => true,
-            Error::UnexpectedStatus { status, .. } => {
-                status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS
-            }
-            _ => false,
-        }
+        matches!(
+            self,
+            Error::Interrupted(_)
+                | Error::Request(
+                    http_client::CallError::Transport { .. } | http_client::CallError::Timeout(_)
+                )
+        )
     }
 }
 

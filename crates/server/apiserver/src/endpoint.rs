@@ -1,11 +1,13 @@
 //! The `clientConfig` of a webhook or an APIService, parsed once, with its TLS configuration.
 
-use std::sync::{Arc, OnceLock};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, OnceLock};
 
 use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::ClientConfig;
+use rustls_pki_types::CertificateDer;
 use serde_json::Value;
 
 /// The network location of an endpoint.
@@ -46,26 +48,36 @@ pub enum ClientConfigError {
 #[derive(Debug)]
 pub struct Endpoint {
     pub target: Target,
-    pub path_and_query: String,
-    /// The same with scheme and host, as errors name it.
     pub url: String,
     /// The CA bundle in PEM; the system's CAs if it is empty.
     pub authorities: Vec<u8>,
     /// Built on first use.
     pub tls: OnceLock<Result<Arc<ClientConfig>, ClientConfigError>>,
+    /// Each endpoint has its own, so a connection is not reused for another webhook, or after its CA bundle has changed.
+    pub client: Mutex<Option<(ConnectionKey, Arc<http_client::Client>)>>,
+}
+
+/// What an endpoint's connections depend on. They are replaced when it changes.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ConnectionKey {
+    /// The host that a Service of type ExternalName stands for.
+    pub external_name: Option<String>,
+    /// The ready endpoints of any other Service, so that a pod that is no longer ready gets no further calls.
+    pub addresses: Vec<SocketAddr>,
+    /// A connection keeps the certificate of its handshake, even after that has expired.
+    pub client_certificate: Vec<CertificateDer<'static>>,
 }
 
 impl Endpoint {
     /// Parses a `clientConfig`. `query` begins with a question mark, or is empty.
     pub fn from_client_config(client_config: &Value, query: &str) -> Result<Endpoint, ClientConfigError> {
         let Location { target, authority, path } = parse_location(client_config)?;
-        let path_and_query = format!("{path}{query}");
         Ok(Endpoint {
             target,
-            url: format!("https://{authority}{path_and_query}"),
-            path_and_query: if path_and_query.is_empty() { "/".to_owned() } else { path_and_query },
+            url: format!("https://{authority}{path}{query}"),
             authorities: STANDARD.decode(client_config.str_field("caBundle"))?,
             tls: OnceLock::new(),
+            client: Mutex::default(),
         })
     }
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 use api_client::subject::Subject;
 use async_trait::async_trait;
 use http::Request;
-use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::ClientConfig;
+use rustls::client::{ResolvesClientCert, Resumption};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 
 use crate::egress::{Destination, Egress};
@@ -40,19 +40,11 @@ impl TlsKubelets {
         key: PrivateKeyDer<'static>,
         pods: ClientConfig,
     ) -> Result<TlsKubelets, TlsError> {
-        let mut roots = RootCertStore::empty();
-        for authority in authorities.into_iter().flatten() {
-            roots.add(authority.clone())?;
-        }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let mut config = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_client_auth_cert(chain, key)?;
-        if authorities.is_none() {
-            let own = std::mem::replace(&mut config, pods.clone()).client_auth_cert_resolver;
-            config.client_auth_cert_resolver = own;
-        }
+        let mut config = match authorities {
+            Some(authorities) => trust::client_config(trust::Roots::new(authorities)?)?,
+            None => pods.clone(),
+        };
+        config.client_auth_cert_resolver = trust::single_certificate(chain, key)?;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(TlsKubelets {
             tls: RwLock::new(Arc::new(config)),
@@ -69,12 +61,7 @@ impl TlsKubelets {
 
     /// Verifies kubelets against other CAs from now on.
     pub fn trust(&self, authorities: &[CertificateDer<'static>]) -> Result<(), TlsError> {
-        let mut roots = RootCertStore::empty();
-        for authority in authorities {
-            roots.add(authority.clone())?;
-        }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build()?;
+        let verifier = Arc::new(trust::Roots::new(authorities)?);
         let mut tls = self.tls.write().unwrap_or_else(PoisonError::into_inner);
         Arc::make_mut(&mut tls).dangerous().set_certificate_verifier(verifier);
         Ok(())

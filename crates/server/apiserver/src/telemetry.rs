@@ -308,7 +308,7 @@ pub fn span(name: &str) -> Option<Span> {
 }
 
 /// Like [`span`], for a request to another server, which gets the trace context.
-pub fn client_span(request: &mut Request<RequestBody>) -> Option<Span> {
+pub fn client_span<B>(request: &mut Request<B>) -> Option<Span> {
     let span = current_scope()?.span.get()?.child(&format!("HTTP {}", request.method()), SpanKind::Client);
     span.set_text(
         "server.address",

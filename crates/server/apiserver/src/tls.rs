@@ -9,9 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use http::Extensions;
 use pki::Pki;
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig, SignatureScheme};
+use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use small_code::CollectBTree;
@@ -31,7 +30,7 @@ pub enum TlsError {
     Rustls(#[from] rustls::Error),
     /// The client CA cannot be used.
     #[error("invalid client CA")]
-    ClientCa(#[from] rustls::server::VerifierBuilderError),
+    ClientCa(#[source] rustls::Error),
     /// The front proxies' authorities cannot be read.
     #[error("invalid front proxy CA")]
     FrontProxyCa(#[from] rustls_pki_types::pem::Error),
@@ -82,7 +81,7 @@ impl Tls {
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(Arc::new(KeyPossessionVerifier(clients.clone())))
-            .with_single_cert(chain, key)?;
+            .with_cert_resolver(trust::single_certificate(chain, key)?);
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let authorities = client_authorities.into();
         let connections = Arc::default();
@@ -195,13 +194,7 @@ impl Tls {
 }
 
 fn client_verifier(authorities: &[CertificateDer<'static>]) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-    let mut roots = RootCertStore::empty();
-    for authority in authorities {
-        roots.add(authority.clone())?;
-    }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
-    Ok(builder.allow_unauthenticated().build()?)
+    Ok(Arc::new(trust::Roots::new(authorities).map_err(TlsError::ClientCa)?))
 }
 
 /// Accepts any certificate whose key the client holds. Trust is checked after the handshake, so that a client with the

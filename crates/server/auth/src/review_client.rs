@@ -22,7 +22,7 @@ const BACKOFF: Backoff = Backoff::from_millis(100, 1000);
 const STALL_TIME: Duration = Duration::from_secs(5);
 /// The concurrent calls to a stalled webhook. Others fail at once, so that they do not occupy the server.
 const MAX_PROBES: usize = 4;
-/// The different reviews that may be running or waiting for a connection.
+/// The different reviews that may be running.
 const MAX_PENDING: usize = 1024;
 
 /// Why a review has no result.
@@ -120,7 +120,7 @@ impl ReviewClient {
 fn is_transient(error: &CallError) -> bool {
     match error {
         CallError::Status { code, .. } => matches!(code, 429 | 500 | 504),
-        CallError::Transport { why, .. } => why.starts_with("connection"),
+        CallError::ConnectionLost { .. } => true,
         _ => false,
     }
 }

@@ -1,88 +1,169 @@
-//! Opens TCP connections, directly or through the proxy that `HTTPS_PROXY` names.
+//! Opens TCP connections to the first of a host's addresses that responds (RFC 8305).
+//!
+//! hyper-util's connector cannot do this for us, because the API server reaches some addresses through its nodes' tunnels.
 
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use api_machinery::tunnel::{TIMEOUT, dial_error};
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use http::Uri;
-use hyper_util::client::proxy::matcher::{Intercept, Matcher};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use streaming::Stream;
 use tokio::net::TcpStream;
 
+/// For each address.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many of a host's addresses are tried.
-const MAX_ADDRESSES: usize = 4;
-const MAX_PROXY_RESPONSE_BYTES: usize = 8192;
+/// The head start of an attempt over the next one, as Go's `Dialer.FallbackDelay`.
+const FALLBACK_DELAY: Duration = Duration::from_millis(300);
 
-/// The host of a URL. An IPv6 address has brackets in a URL and nowhere else.
-pub fn host(url: &Uri) -> &str {
-    url.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']')
+/// An attempt to connect. It starts when it is first polled.
+pub type Attempt<'a> = BoxFuture<'a, Result<Stream>>;
+
+/// Opens a client's connections in place of plain TCP.
+pub trait Dialer: Send + Sync {
+    /// Connects to a server or a proxy, within a bounded time.
+    fn dial<'a>(&'a self, host: &'a str, port: u16) -> Attempt<'a>;
 }
 
-pub fn is_https(url: &Uri) -> bool {
+/// The host of a URL. An IPv6 address has brackets in a URL and nowhere else.
+pub(crate) fn host(url: &Uri) -> &str {
+    url.host()
+        .unwrap_or_default()
+        .trim_start_matches('[')
+        .trim_end_matches(']')
+}
+
+pub(crate) fn is_https(url: &Uri) -> bool {
     url.scheme_str() == Some("https")
 }
 
-fn port(url: &Uri) -> u16 {
-    url.port_u16().unwrap_or(if is_https(url) { 443 } else { 80 })
+pub(crate) fn port(url: &Uri) -> u16 {
+    url.port_u16().unwrap_or(match url.scheme_str() {
+        Some("https") => 443,
+        Some("socks5" | "socks5h") => 1080,
+        _ => 80,
+    })
 }
 
-pub fn is_local(url: &Uri) -> bool {
-    host(url) == "localhost" || host(url).parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+pub(crate) async fn dial_tcp(host: &str, port: u16) -> Result<Stream> {
+    let addresses = resolve(host, port).await?;
+    let attempts = addresses
+        .into_iter()
+        .map(|address| dial_address(address).boxed())
+        .collect();
+    first_to_connect(attempts).await
 }
 
-/// Connects to the host of a URL. Only HTTPS to other machines uses a proxy.
-pub async fn connect(url: &Uri, proxies: &Matcher) -> Result<TcpStream> {
-    match proxies.intercept(url).filter(|_| is_https(url) && !is_local(url)) {
-        Some(proxy) => connect_through_proxy(&proxy, url).await.context("proxyconnect tcp"),
-        None => dial(url).await,
+async fn dial_address(address: SocketAddr) -> Result<Stream> {
+    let stream = match tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await {
+        Ok(Ok(stream)) => stream,
+        Ok(Err(error)) => bail!("dial tcp {address}: {}", dial_error(&error)),
+        Err(_) => bail!("dial tcp {address}: {TIMEOUT}"),
+    };
+    stream.set_nodelay(true)?;
+    Ok(Box::new(stream))
+}
+
+/// All addresses of a host, in the order in which to try them.
+pub async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>> {
+    let found = tokio::net::lookup_host((host, port)).await;
+    let addresses: Vec<_> = found
+        .with_context(|| format!("dial tcp: lookup {host}"))?
+        .collect();
+    Ok(alternate_families(&addresses))
+}
+
+/// A family whose packets get lost then costs one delay, however many addresses it has.
+fn alternate_families(addresses: &[SocketAddr]) -> Vec<SocketAddr> {
+    let prefers_ipv6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
+    let mut others = addresses
+        .iter()
+        .filter(|address| address.is_ipv6() != prefers_ipv6);
+
+    let mut ordered = Vec::new();
+    for preferred in addresses
+        .iter()
+        .filter(|address| address.is_ipv6() == prefers_ipv6)
+    {
+        ordered.push(*preferred);
+        ordered.extend(others.next());
     }
+    ordered.extend(others);
+    ordered
 }
 
-/// Connects to the first reachable address.
-async fn dial(url: &Uri) -> Result<TcpStream> {
-    let host = host(url);
-    let found = tokio::net::lookup_host((host, port(url))).await;
-    let addresses = found.with_context(|| format!("dial tcp: lookup {host}"))?;
-    let mut why = format!("dial tcp: lookup {host}: no such host");
-    for address in addresses.take(MAX_ADDRESSES).collect::<Vec<_>>() {
-        let cause = match tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await {
-            Ok(Ok(stream)) => {
-                stream.set_nodelay(true)?;
-                return Ok(stream);
+/// Starts each attempt when an earlier one has failed or had its head start. If all fail, the error is that of the first.
+pub async fn first_to_connect(attempts: Vec<Attempt<'_>>) -> Result<Stream> {
+    let mut waiting = attempts.into_iter().enumerate();
+    let mut running = FuturesUnordered::new();
+    let mut first_error = None;
+
+    loop {
+        if let Some((position, attempt)) = waiting.next() {
+            running.push(async move { (position, attempt.await) });
+        }
+        match tokio::time::timeout(FALLBACK_DELAY, running.next()).await {
+            Ok(Some((_, Ok(stream)))) => return Ok(stream),
+            Ok(Some((0, Err(error)))) => first_error = Some(error),
+            Ok(Some((_, Err(error)))) => tracing::debug!(%error, "a fallback connection failed"),
+            Ok(None) => {
+                return Err(first_error.unwrap_or_else(|| anyhow!("dial tcp: no such host")));
             }
-            Ok(Err(error)) => dial_error(&error),
-            Err(_) => TIMEOUT.to_owned(),
-        };
-        why = format!("dial tcp {address}: {cause}");
+            Err(_head_start_is_over) => {}
+        }
     }
-    bail!(why)
 }
 
-pub async fn dial_proxy(proxy: &Intercept) -> Result<TcpStream> {
-    if proxy.uri().scheme_str() != Some("http") {
-        bail!("only http:// proxies are supported");
-    }
-    dial(proxy.uri()).await
-}
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
 
-async fn connect_through_proxy(proxy: &Intercept, url: &Uri) -> Result<TcpStream> {
-    let mut stream = dial_proxy(proxy).await?;
-    let target = format!("{}:{}", url.host().unwrap_or_default(), port(url));
-    let credentials = proxy.basic_auth().and_then(|value| value.to_str().ok());
-    let credentials =
-        credentials.map(|value| format!("Proxy-Authorization: {value}\r\n")).unwrap_or_default();
-    let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{credentials}\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    // Byte by byte, so that nothing after the header is consumed.
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") && head.len() < MAX_PROXY_RESPONSE_BYTES {
-        head.push(stream.read_u8().await?);
+    use tokio::time::Instant;
+
+    use super::*;
+
+    fn connected() -> Attempt<'static> {
+        ready(Ok(Box::new(tokio::io::duplex(1).0) as Stream)).boxed()
     }
-    let head = String::from_utf8_lossy(&head);
-    match head.split_whitespace().nth(1) {
-        Some("200") => Ok(stream),
-        _ => bail!("the proxy responded with {:?}", head.lines().next().unwrap_or_default()),
+
+    fn refused(number: u32) -> Attempt<'static> {
+        ready(Err(anyhow!("refused {number}"))).boxed()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_family_costs_one_delay() {
+        let mut addresses = vec!["[2001:db8::1]:443".parse().expect("an address"); 8];
+        addresses.push("192.0.2.1:443".parse().expect("an address"));
+        let attempts = alternate_families(&addresses).into_iter().map(|address| {
+            if address.is_ipv4() {
+                connected()
+            } else {
+                pending().boxed()
+            }
+        });
+
+        let started = Instant::now();
+        assert!(first_to_connect(attempts.collect()).await.is_ok());
+        assert_eq!(started.elapsed(), FALLBACK_DELAY);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refusals_cost_no_time_and_the_first_is_reported() {
+        let started = Instant::now();
+        assert!(
+            first_to_connect((0..20).map(refused).chain([connected()]).collect())
+                .await
+                .is_ok()
+        );
+
+        let error = first_to_connect((0..3).map(refused).collect())
+            .await
+            .err()
+            .expect("no connection");
+        assert_eq!(error.to_string(), "refused 0");
+        assert_eq!(started.elapsed(), Duration::ZERO);
     }
 }

@@ -6,7 +6,15 @@ use http::StatusCode;
 /// Why a call failed. The text never holds credentials or a URL's query.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// A connection or protocol failure.
+    /// An established connection broke, so the server may have acted on the request.
+    #[error("{request}: {why}")]
+    ConnectionLost {
+        /// As in [`CallError::Transport`].
+        request: String,
+        /// The cause.
+        why: String,
+    },
+    /// A failure to connect, or an invalid response.
     #[error("{request}: {why}")]
     Transport {
         /// Such as `Post "https://example.com/path"`.
@@ -34,7 +42,7 @@ impl CallError {
     /// Whether the same call may succeed later.
     pub fn is_retriable(&self) -> bool {
         match self {
-            CallError::Transport { .. } | CallError::Timeout(_) => true,
+            CallError::ConnectionLost { .. } | CallError::Transport { .. } | CallError::Timeout(_) => true,
             CallError::Status { code, .. } => *code >= 500 || *code == 429,
             CallError::TooLarge(_) => false,
         }

@@ -27,7 +27,7 @@ pub type Body = http_body_util::combinators::UnsyncBoxBody<Bytes, BoxError>;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit on the status line and headers of a response.
-const MAX_HEADER_BYTES: usize = 64 << 10;
+pub(crate) const MAX_HEADER_BYTES: usize = 64 << 10;
 
 /// Why a request got no response.
 #[derive(Debug, thiserror::Error)]
@@ -41,6 +41,9 @@ pub enum ExchangeError {
     /// A protocol error, or the connection closed.
     #[error(transparent)]
     Http(#[from] hyper::Error),
+    /// A client could not connect, or lost its connection.
+    #[error("{0}")]
+    Transport(String),
     /// The response headers did not arrive in time.
     #[error("net/http: timeout awaiting response headers")]
     Timeout,
@@ -117,11 +120,11 @@ pub async fn exchange(
 }
 
 /// The future that moves the bytes of a connection.
-pub(crate) type Driver = Fuse<BoxFuture<'static, hyper::Result<()>>>;
+type Driver = Fuse<BoxFuture<'static, hyper::Result<()>>>;
 
 /// Starts HTTP on a connection. The future is boxed, so that hyper's client is compiled only here.
 #[inline(never)]
-pub(crate) fn open(stream: Stream) -> BoxFuture<'static, hyper::Result<(SendRequest<Body>, Driver)>> {
+fn open(stream: Stream) -> BoxFuture<'static, hyper::Result<(SendRequest<Body>, Driver)>> {
     Box::pin(async move {
         let mut builder = Builder::new();
         let (sender, connection) =

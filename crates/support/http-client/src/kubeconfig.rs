@@ -64,9 +64,8 @@ impl Kubeconfig {
         if config.insecure && !config.authorities.is_empty() && is_https(&config.url) {
             bail!("specifying a root certificates file with the insecure flag is not allowed");
         }
-        if config.proxy.as_ref().is_some_and(|proxy| !proxy.starts_with("http://") || !is_https(&config.url))
-        {
-            bail!("cluster.proxy-url must start with http://, and needs an https:// server");
+        if config.proxy.is_some() && !is_https(&config.url) {
+            bail!("cluster.proxy-url needs an https:// server");
         }
         Ok(config)
     }

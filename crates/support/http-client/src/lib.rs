@@ -1,21 +1,24 @@
-//! The HTTP/1.1 client for webhooks, identity providers and proxied requests.
+//! The one way out: the HTTP/1.1 client for image pulls, webhooks, aggregated API servers, identity providers, S3 and clouds.
 //!
-//! [`exchange`] streams one request over a given connection. [`Client`] dials, keeps connections alive and bounds each call
-//! in time and size. [`Webhook`] configures a client from a kubeconfig. Redirects are never followed, and errors are worded
-//! as upstream's client words them.
+//! [`Client`] is hyper-util's pool over a connector that behaves like Go's: it tries all addresses, follows the proxy variables,
+//! and verifies with `trust`. [`retry`] decides what is repeated. [`Webhook`] configures a client from a kubeconfig.
+//! [`exchange`] streams one request over a connection that is never shared, as for upgrades. Redirects are never followed,
+//! and errors are worded as upstream's client words them.
 
 mod client;
-mod dial;
-mod download;
+mod connector;
+pub mod dial;
 mod error;
 pub mod exchange;
-pub mod keep_alive;
 mod kubeconfig;
+mod proxy;
+pub mod retry;
 mod tls;
 mod webhook;
 
 pub use client::Client;
-pub use download::{NOT_A_TLS_SERVER, start_download};
+pub use connector::ClientOptions;
 pub use error::{CallError, status_message};
-pub use tls::{TlsConfigError, describe_tls_error, system_ca_file, tls_config, unverified_config};
+pub use proxy::Proxies;
+pub use tls::{TlsConfigError, add_pem_roots, has_system_bundle, system_roots, tls_config};
 pub use webhook::Webhook;

@@ -1,169 +1,152 @@
-//! The verification of servers' certificates.
+//! The CAs that servers are verified against, and the wording of TLS errors.
 
-use std::sync::Arc;
+use std::io;
+use std::path::{Path, PathBuf};
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, InvalidMessage};
+use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use x509_parser::prelude::{FromDer, X509Certificate};
+use trust::Roots;
 
 use crate::exchange::ExchangeError;
 
-/// Where Debian, Red Hat, SUSE and Alpine keep the system's CAs.
-const SYSTEM_BUNDLES: [&str; 4] = [
+/// The cause of a failed call if the server does not speak TLS.
+const NOT_A_TLS_SERVER: &str = "http: server gave HTTP response to HTTPS client";
+
+/// Where distributions keep the system's CAs. Go reads the first bundle that exists, and all directories.
+const SYSTEM_BUNDLES: [&str; 6] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
+    "/etc/pki/tls/cacert.pem",
+    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
     "/etc/ssl/cert.pem",
 ];
+const SYSTEM_DIRECTORIES: &str = "/etc/ssl/certs:/etc/pki/tls/certs";
+const MAX_CA_FILE_BYTES: u64 = 16 << 20;
 
 /// Why there is no TLS configuration.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum TlsConfigError {
-    /// The CA bundle is unreadable, or has no usable certificate.
-    #[error("unable to load root certificates: {0}")]
-    RootCertificates(String),
+    /// The given bundle has no usable certificate.
+    #[error("unable to load root certificates: unable to parse bytes as PEM block")]
+    EmptyBundle,
+    /// The system has no usable certificate.
+    #[error(
+        "unable to load root certificates: the system has none; install ca-certificates, or check SSL_CERT_FILE and SSL_CERT_DIR"
+    )]
+    NoSystemRoots,
     /// rustls rejects the protocol versions.
     #[error(transparent)]
     Rustls(#[from] rustls::Error),
 }
 
-/// The path of the system's CAs. The file may not exist.
-pub fn system_ca_file() -> String {
-    let named = std::env::var("SSL_CERT_FILE").ok().filter(|file| !file.is_empty());
-    let found = SYSTEM_BUNDLES.into_iter().find(|file| std::path::Path::new(file).exists());
-    named.unwrap_or_else(|| found.unwrap_or(SYSTEM_BUNDLES[0]).to_owned())
-}
-
 /// A TLS configuration that trusts these CAs (in PEM), or the system's if there are none.
 pub fn tls_config(authorities: &[u8]) -> Result<ClientConfig, TlsConfigError> {
-    let mut roots = RootCertStore::empty();
-    let mut listed = Vec::new();
-    let unusable = |why: &dyn std::fmt::Display| TlsConfigError::RootCertificates(why.to_string());
-    if authorities.is_empty() {
-        let file = system_ca_file();
-        let pem = std::fs::read(&file).map_err(|error| unusable(&format_args!("{file}: {error}")))?;
-        // Some system CAs may not parse.
-        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).filter_map(Result::ok));
-    } else {
-        for certificate in CertificateDer::pem_slice_iter(authorities) {
-            let certificate = certificate.map_err(|error| unusable(&error))?;
-            // As in Go, one unusable certificate does not spoil a bundle.
-            if roots.add(certificate.clone()).is_ok() {
-                listed.push(certificate);
-            }
-        }
-    }
+    let mut roots = if authorities.is_empty() { system_roots() } else { Roots::default() };
+    add_pem_roots(&mut roots, authorities);
     if roots.is_empty() {
-        return Err(unusable(&"unable to parse bytes as PEM block"));
+        return Err(if authorities.is_empty() {
+            TlsConfigError::NoSystemRoots
+        } else {
+            TlsConfigError::EmptyBundle
+        });
     }
-    with_roots(Some(roots), listed)
-}
 
-/// A TLS configuration for `insecure-skip-tls-verify`.
-pub fn unverified_config() -> Result<ClientConfig, TlsConfigError> {
-    with_roots(None, Vec::new())
-}
-
-fn with_roots(
-    roots: Option<RootCertStore>,
-    listed: Vec<CertificateDer<'static>>,
-) -> Result<ClientConfig, TlsConfigError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = Verifier { roots, listed, algorithms: provider.signature_verification_algorithms };
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder?.dangerous();
-    let mut config = builder.with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
+    let mut config = trust::client_config(roots)?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(config)
 }
 
-/// Verifies as rustls does. Like Go, it also accepts a server whose certificate is itself one of the configured CAs, which
-/// is what `openssl req -x509` creates.
-#[derive(Debug)]
-struct Verifier {
-    /// `None` accepts any certificate.
-    roots: Option<RootCertStore>,
-    listed: Vec<CertificateDer<'static>>,
-    algorithms: WebPkiSupportedAlgorithms,
-}
-
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        _ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
-        let parsed = ParsedCertificate::try_from(certificate)?;
-        if self.listed.iter().any(|listed| listed[..] == certificate[..]) {
-            check_validity(certificate, now)?;
-        } else {
-            verify_server_cert_signed_by_trust_anchor(
-                &parsed,
-                roots,
-                intermediates,
-                now,
-                self.algorithms.all,
-            )?;
+/// Trusts the certificates of a bundle. As in Go, an unusable one does not spoil the others.
+pub fn add_pem_roots(roots: &mut Roots, pem: &[u8]) {
+    for certificate in CertificateDer::pem_slice_iter(pem) {
+        if !certificate.is_ok_and(|certificate| roots.add(&certificate).is_ok()) {
+            tracing::debug!("skipping a malformed CA certificate");
         }
-        verify_server_name(&parsed, name)?;
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
     }
 }
 
-fn check_validity(certificate: &[u8], now: UnixTime) -> Result<(), CertificateError> {
-    let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?;
-    let period = parsed.validity().not_before.timestamp()..=parsed.validity().not_after.timestamp();
-    let is_valid = i64::try_from(now.as_secs()).is_ok_and(|now| period.contains(&now));
-    if is_valid { Ok(()) } else { Err(CertificateError::Expired) }
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Describes a certificate error, in Go's wording where there is one.
-pub fn describe_tls_error(error: &ExchangeError) -> String {
-    let ExchangeError::Tls(io) = error else { return error.to_string() };
-    let inner = io.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    let Some(rustls::Error::InvalidCertificate(why)) = inner else { return error.to_string() };
+fn system_bundle() -> Option<PathBuf> {
+    match variable("SSL_CERT_FILE") {
+        Some(file) => Some(file.into()),
+        None => SYSTEM_BUNDLES.into_iter().map(PathBuf::from).find(|file| file.exists()),
+    }
+}
+
+/// Whether the system has a CA bundle, or `SSL_CERT_FILE` names one.
+pub fn has_system_bundle() -> bool {
+    system_bundle().is_some()
+}
+
+/// The system's CAs. `SSL_CERT_FILE` replaces the bundle, and `SSL_CERT_DIR` the directories.
+pub fn system_roots() -> Roots {
+    read_roots(system_bundle().as_deref(), variable("SSL_CERT_DIR").as_deref().unwrap_or(SYSTEM_DIRECTORIES))
+}
+
+fn read_roots(bundle: Option<&Path>, directories: &str) -> Roots {
+    let mut roots = Roots::default();
+    if let Some(bundle) = bundle
+        && let Err(error) = add_file(&mut roots, bundle)
+    {
+        tracing::warn!(file = ?bundle, %error, "failed to read the system's CA bundle");
+    }
+
+    for directory in directories.split(':') {
+        if let Err(error) = add_directory(&mut roots, directory)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(directory, %error, "failed to list the system's CAs");
+        }
+    }
+    roots
+}
+
+fn add_directory(roots: &mut Roots, directory: &str) -> io::Result<()> {
+    for entry in std::fs::read_dir(directory)? {
+        let file = entry?.path();
+        // `openssl rehash` adds a link beside each file.
+        let is_alias = file.read_link().is_ok_and(|target| target.components().count() == 1);
+        if !is_alias && let Err(error) = add_file(roots, &file) {
+            tracing::debug!(?file, %error, "skipping a CA file");
+        }
+    }
+    Ok(())
+}
+
+fn add_file(roots: &mut Roots, file: &Path) -> io::Result<()> {
+    let metadata = file.metadata()?;
+    if !metadata.is_file() || metadata.len() > MAX_CA_FILE_BYTES {
+        return Err(io::Error::other("not a regular file of at most 16 MiB"));
+    }
+    add_pem_roots(roots, &std::fs::read(file)?);
+    Ok(())
+}
+
+/// Describes a failed handshake, in Go's wording where there is one.
+pub(crate) fn describe_tls_error(error: &ExchangeError) -> String {
+    let ExchangeError::Tls(io) = error else {
+        return error.to_string();
+    };
+    let why = match io.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        Some(rustls::Error::InvalidCertificate(why)) => why,
+        Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
+            return NOT_A_TLS_SERVER.to_owned();
+        }
+        _ => return error.to_string(),
+    };
+
     let why = match why {
-        // A bad signature means another CA of the same name.
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "certificate signed by unknown authority".to_owned()
-        }
-        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
+        CertificateError::UnknownIssuer => "certificate signed by unknown authority".to_owned(),
+        CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. } => {
             "certificate has expired or is not yet valid".to_owned()
         }
-        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            "certificate has expired or is not yet valid".to_owned()
-        }
+        CertificateError::BadEncoding => "malformed certificate".to_owned(),
+        CertificateError::Other(violation) => violation.to_string(),
         other => other.to_string(),
     };
     format!("tls: failed to verify certificate: x509: {why}")
@@ -171,36 +154,28 @@ pub fn describe_tls_error(error: &ExchangeError) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use rustls::server::danger::ClientCertVerifier as _;
 
     use super::*;
 
-    fn self_signed() -> CertificateDer<'static> {
-        let mut params = rcgen::CertificateParams::new(["hook.example".to_owned()]).expect("a name");
-        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-        params.not_before = rcgen::date_time_ymd(2020, 1, 1);
-        params.not_after = rcgen::date_time_ymd(2030, 1, 1);
-        params.self_signed(&rcgen::KeyPair::generate().expect("a key")).expect("a certificate").der().clone()
-    }
-
     #[test]
-    fn a_listed_self_signed_certificate_is_valid_for_its_name_and_period() {
-        let listed = self_signed();
-        let other = self_signed();
-        let mut roots = RootCertStore::empty();
-        roots.add(listed.clone()).expect("a root");
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
-        let verifier = Verifier { roots: Some(roots), listed: vec![listed.clone()], algorithms };
-        for (certificate, name, seconds, valid) in [
-            (&listed, "hook.example", 1_700_000_000, true),
-            (&listed, "other.example", 1_700_000_000, false),
-            (&listed, "hook.example", 2_000_000_000, false),
-            (&other, "hook.example", 1_700_000_000, false),
-        ] {
-            let now = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-            let server = ServerName::try_from(name).expect("a name");
-            let verified = verifier.verify_server_cert(certificate, &[], &server, &[], now);
-            assert_eq!(verified.is_ok(), valid, "{name} at {seconds}");
+    fn the_bundle_and_every_directory_count_in_spite_of_bad_files() {
+        let root = tempfile::tempdir().expect("a directory");
+        let path = |name: &str| root.path().join(name);
+        for directory in ["a/java", "b"] {
+            std::fs::create_dir_all(path(directory)).expect("created");
         }
+        for file in ["bundle", "a/company.pem", "elsewhere"] {
+            let pem = rcgen::generate_simple_self_signed([]).expect("a certificate").cert.pem();
+            std::fs::write(path(file), pem + "-----BEGIN CERTIFICATE-----\nunfinished").expect("written");
+        }
+        for (link, target) in
+            [("a/0.0", "company.pem"), ("b/linked", "../elsewhere"), ("b/broken", "../absent")]
+        {
+            std::os::unix::fs::symlink(target, path(link)).expect("a link");
+        }
+
+        let directories = format!("{0}/absent:{0}/a:{0}/b", root.path().display());
+        assert_eq!(read_roots(Some(&path("bundle")), &directories).root_hint_subjects().len(), 3);
     }
 }

@@ -9,18 +9,19 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, Response};
-use hyper_util::client::proxy::matcher::Matcher;
 use rustls::ClientConfig;
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::time::Instant;
 
 use crate::client::Client;
+use crate::connector::ClientOptions;
 use crate::dial::is_https;
 use crate::error::{CallError, status_message};
 use crate::kubeconfig::Kubeconfig;
-use crate::tls::{tls_config, unverified_config};
+use crate::proxy::Proxies;
+use crate::retry::Repeatable;
+use crate::tls::tls_config;
 
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// How much of an error response is quoted.
@@ -68,6 +69,9 @@ impl Webhook {
             let mut request = Request::new(body);
             *request.method_mut() = Method::POST;
             *request.uri_mut() = url.clone();
+            // A review changes nothing, and audit events have IDs.
+            request.extensions_mut().insert(Repeatable);
+
             let headers = request.headers_mut();
             headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
             headers.insert(ACCEPT, HeaderValue::from_static("application/json, */*"));
@@ -109,14 +113,26 @@ impl Webhook {
 impl Loaded {
     fn new(config: Kubeconfig) -> Result<Loaded> {
         let tls = is_https(&config.url).then(|| client_config(&config)).transpose()?;
-        let proxies =
-            config.proxy.clone().map_or_else(Matcher::from_env, |url| Matcher::builder().https(url).build());
-        Ok(Loaded { client: Client::from_parts(tls, config.server_name.clone(), proxies), config })
+        let proxies = match &config.proxy {
+            Some(url) => {
+                Proxies::from_url(url).context("cluster.proxy-url must be an http, https or socks5 URL")?
+            }
+            None => Proxies::from_env(),
+        };
+
+        let options = ClientOptions {
+            tls: tls.map(Arc::new),
+            server_name: config.server_name.clone(),
+            proxies,
+            dialer: None,
+        };
+        Ok(Loaded { client: Client::with_options(options), config })
     }
 }
 
 fn client_config(config: &Kubeconfig) -> Result<ClientConfig> {
-    let mut tls = if config.insecure { unverified_config()? } else { tls_config(&config.authorities)? };
+    let mut tls =
+        if config.insecure { trust::unverified_client_config()? } else { tls_config(&config.authorities)? };
     let Kubeconfig { client_certificate: chain, client_key: key, .. } = config;
     if !chain.is_empty() || !key.is_empty() {
         let chain: Option<Vec<_>> = CertificateDer::pem_slice_iter(chain).map(Result::ok).collect();
@@ -124,9 +140,8 @@ fn client_config(config: &Kubeconfig) -> Result<ClientConfig> {
             chain.filter(|chain| !chain.is_empty()).context("client-certificate holds no PEM certificate")?;
         let key =
             PrivateKeyDer::from_pem_slice(key).map_err(|_| anyhow!("client-key holds no PEM private key"))?;
-        let identity = CertifiedKey::from_der(chain, key, tls.crypto_provider());
-        let identity = identity.context("client-certificate and client-key")?;
-        tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity));
+        tls.client_auth_cert_resolver =
+            trust::single_certificate(chain, key).context("client-certificate and client-key")?;
     }
     Ok(tls)
 }

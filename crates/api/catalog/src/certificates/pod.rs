@@ -1,8 +1,7 @@
 //! PodCertificateRequests: a node requests a certificate for one of its pods. The spec is immutable. The signer
 //! responds once, through `/status`, with a chain or a reason for refusal.
 //!
-//! Not supported: checking that `notBefore` is near the current time, which needs a clock, and P-521 keys, whose
-//! signatures Skiff cannot verify.
+//! Not supported: checking that `notBefore` is near the current time, which needs a clock.
 
 use api_machinery::clock;
 use api_machinery::field::Errors;
@@ -147,7 +146,7 @@ fn verify_proof_of_possession(request: &At, errors: &mut Errors) {
     if let Err((shown, detail)) = check_key_type(&parsed.certification_request_info.subject_pki) {
         return request.invalid_as(errors, shown, detail);
     }
-    if parsed.verify_signature().is_err() {
+    if trust::verify_request_signature(&parsed).is_err() {
         request.invalid_as(errors, OMITTED, "invalid signature");
     }
 }
@@ -157,6 +156,7 @@ fn check_key_type(info: &SubjectPublicKeyInfo<'_>) -> Result<(), (String, &'stat
     const ED25519: &str = "1.3.101.112";
     const P256: &str = "1.2.840.10045.3.1.7";
     const P384: &str = "1.3.132.0.34";
+    const P521: &str = "1.3.132.0.35";
     if info.algorithm.algorithm.to_id_string() == ED25519 {
         return Ok(());
     }
@@ -169,7 +169,8 @@ fn check_key_type(info: &SubjectPublicKeyInfo<'_>) -> Result<(), (String, &'stat
             let curve = info.algorithm.parameters.as_ref().and_then(|parameters| parameters.as_oid().ok());
             let curve = curve.map(|curve| curve.to_id_string()).unwrap_or_default();
             match curve.as_str() {
-                P256 | P384 => Ok(()),
+                P256 | P384 | P521 => Ok(()),
+                // Upstream's message omits P-521 too.
                 _ => Err((format!("curve {curve}"), "elliptic public keys must use curve P256 or P384")),
             }
         }

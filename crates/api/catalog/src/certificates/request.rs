@@ -4,7 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::error::X509Error;
-use x509_parser::oid_registry::{OID_PKCS1_RSASSAPSS, OID_SIG_ED25519};
+use x509_parser::oid_registry::OID_SIG_ED25519;
 use x509_parser::prelude::FromDer;
 use x509_parser::public_key::PublicKey;
 
@@ -35,10 +35,10 @@ pub(super) fn check(encoded: &str) -> Result<(), CsrError> {
     wrong_signature(&request).map_or(Ok(()), |message| Err(CsrError::WrongSignature(message)))
 }
 
-/// Go's error for a signature that is known to be wrong. One that `ring` cannot verify may suit an external signer, and
+/// Go's error for a signature that is known to be wrong. One that Skiff cannot verify may suit an external signer, and
 /// the built-in signer refuses it.
 fn wrong_signature(request: &X509CertificationRequest<'_>) -> Option<&'static str> {
-    if !matches!(request.verify_signature(), Err(X509Error::SignatureVerificationError)) {
+    if trust::verify_request_signature(request) != Err(trust::SignatureError::Mismatch) {
         return None;
     }
     let info = &request.certification_request_info.subject_pki;
@@ -47,13 +47,7 @@ fn wrong_signature(request: &X509CertificationRequest<'_>) -> Option<&'static st
     }
     match info.parsed().ok()? {
         PublicKey::EC(_) => Some("x509: ECDSA verification failure"),
-        // `ring` reports other sizes and other PSS parameters like a wrong signature.
-        PublicKey::RSA(key)
-            if (2048..=8192).contains(&key.key_size())
-                && request.signature_algorithm.algorithm != OID_PKCS1_RSASSAPSS =>
-        {
-            Some("crypto/rsa: verification error")
-        }
+        PublicKey::RSA(_) => Some("crypto/rsa: verification error"),
         _ => None,
     }
 }

@@ -7,6 +7,7 @@ use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::Request;
+use http_client::retry::Repeatable;
 use jiff::SignedDuration;
 use serde_json::Value;
 
@@ -34,7 +35,8 @@ pub(crate) async fn fetch(
     body: Option<String>,
 ) -> ProviderResult<String> {
     let operation = url.split('?').next().unwrap_or_default();
-    let mut request = if body.is_some() { Request::post(url) } else { Request::get(url) };
+    let mut request =
+        if body.is_some() { Request::post(url).extension(Repeatable) } else { Request::get(url) };
     for (name, value) in headers {
         request = request.header(*name, *value);
     }

@@ -75,7 +75,7 @@ pub enum ParseError {
     #[error(transparent)]
     Der(#[from] x509_parser::nom::Err<X509Error>),
     #[error("the request is not signed by its own key: {0}")]
-    Signature(X509Error),
+    Signature(trust::SignatureError),
     #[error(transparent)]
     Subject(#[from] SubjectError),
 }
@@ -87,7 +87,7 @@ pub fn parse(pem_bytes: &[u8]) -> Result<ParsedCsr, ParseError> {
         return Err(ParseError::BlockType);
     }
     let (_, request) = X509CertificationRequest::from_der(block.contents())?;
-    request.verify_signature().map_err(ParseError::Signature)?;
+    trust::verify_request_signature(&request).map_err(ParseError::Signature)?;
     let info = &request.certification_request_info;
     let subject = Subject::read(&info.subject)?;
     let mut csr = ParsedCsr {

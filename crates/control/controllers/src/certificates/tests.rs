@@ -359,3 +359,40 @@ fn the_index_finds_the_service_that_a_csr_conflicts_with() {
         assert_eq!(super::names::requested_hosts(&csr).any(|host| hosts.contains(&host)), found, "{name}");
     }
 }
+
+/// From `openssl req -sha512`, with a P-521 and a P-256 key. rcgen can create neither.
+const SHA512_REQUESTS: [&str; 2] = [
+    "-----BEGIN CERTIFICATE REQUEST-----
+MIIBUTCBswIBADAOMQwwCgYDVQQDDANhbm4wgZswEAYHKoZIzj0CAQYFK4EEACMD
+gYYABADEEjPC6p/5dQPfn2RUHmpDO84SjxHhDOFN2bGStEfCJZ5lLlk0+wtybhKW
+M3cJRlKq57kVduDSKn8QojNjm0IV4QCwBut1d7e/QuyUHkbdVwzV9BWksFVSdfVz
+oDazWbJcFimLSHPN+9u/iq924XlySXbBBKFewhq40O32XhuNfe0U9aAAMAoGCCqG
+SM49BAMEA4GMADCBiAJCATGrf/xs3nUgFIgZz0n2VN1mCC4roIMkzSSkckyo3XqE
+c3YTxfSNsA6g8SbVNRMWmpFl2wBH3k9oetMfIj6Wk/7jAkIAslzWHUOOtbTuwau2
+Pcv9XdlAGKJD7XtX0CoRKZrqnZia0WnlmrHZS+zSHwAw/sFnN2D0JLsE7s2iXMuO
+p4dDHI8=
+-----END CERTIFICATE REQUEST-----",
+    "-----BEGIN CERTIFICATE REQUEST-----
+MIHIMHACAQAwDjEMMAoGA1UEAwwDYW5uMFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcD
+QgAEhe5ZEN21RJec+PjHucyzCbustwb4Xvmtcoo5tPMyx59pMz7um8+4/1yT7Kqr
+BnIMXJA8FP9JRZBcbICOjc8EhKAAMAoGCCqGSM49BAMEA0gAMEUCIQCNuraxUbnG
+4aKoTRiPdnTDMXlt8RefZLzhxP6MFJq8+gIgE3OWrGkRi3Wd1CJlKygcWM7gehIa
+D40+rUEP79Ypa74=
+-----END CERTIFICATE REQUEST-----",
+];
+
+#[test]
+fn requests_with_p521_or_sha512_are_signed_unless_forged() {
+    let (authority, _) = authority();
+    let now: Timestamp = "2026-06-01T00:00:00Z".parse().unwrap();
+    for text in SHA512_REQUESTS {
+        let csr = parse(text.as_bytes()).unwrap();
+        let signed =
+            pem::parse(authority.sign(&csr, &CLIENT.map(str::to_owned), None, now).unwrap()).unwrap();
+        assert_eq!(X509Certificate::from_der(signed.contents()).unwrap().1.public_key().raw, csr.public_key);
+
+        let mut forged = pem::parse(text).unwrap().into_contents();
+        *forged.last_mut().unwrap() ^= 1;
+        assert!(parse(pem::encode(&pem::Pem::new("CERTIFICATE REQUEST", forged)).as_bytes()).is_err());
+    }
+}

@@ -9,12 +9,23 @@ use crate::registries::{Host, Registries};
 
 pub enum Credentials {
     Anonymous,
-    /// `USERNAME:PASSWORD` in base64.
-    Basic(String),
+    Basic(Login),
     /// An OAuth refresh token, for the token server.
     IdentityToken(String),
     /// A bearer token, for the registry itself.
     RegistryToken(String),
+}
+
+pub struct Login {
+    pub username: String,
+    pub password: String,
+}
+
+impl Login {
+    /// `USERNAME:PASSWORD` in base64.
+    pub fn encode(&self) -> String {
+        STANDARD.encode(format!("{}:{}", self.username, self.password))
+    }
 }
 
 impl Credentials {
@@ -69,7 +80,7 @@ impl Credentials {
             "" if password.is_empty() => Credentials::Anonymous,
             // The conventions of containerd and of Docker's credential helpers.
             "" | "<token>" => Credentials::IdentityToken(password.to_owned()),
-            _ => Credentials::Basic(STANDARD.encode(format!("{username}:{password}"))),
+            _ => Credentials::Basic(Login { username: username.to_owned(), password: password.to_owned() }),
         }
     }
 }

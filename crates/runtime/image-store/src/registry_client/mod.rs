@@ -3,6 +3,7 @@
 mod challenge;
 mod credentials;
 mod endpoints;
+mod gzip;
 mod transport;
 
 use std::time::Duration;
@@ -10,7 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use cri::messages::AuthConfig;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, RANGE, WWW_AUTHENTICATE};
-use http::{HeaderValue, Method, Request, StatusCode};
+use http::{HeaderValue, Method, Request, StatusCode, Uri};
+use http_client::retry::Repeatable;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::sync::Mutex;
 
@@ -18,7 +20,7 @@ use self::challenge::{Challenge, parse_challenges};
 use self::credentials::Credentials;
 pub use self::endpoints::{Location, locations_of};
 pub use self::transport::Response;
-use self::transport::{Transport, is_https, parse_url};
+use self::transport::{Transport, host_of, is_https, parse_url};
 use crate::digest::Digest;
 use crate::error::{Error, Result};
 use crate::manifest::{Document, MANIFEST_TYPES, MAX_DOCUMENT_BYTES};
@@ -33,6 +35,9 @@ pub struct Repository<'a> {
     /// The registry in the image's name.
     registry: &'a Host,
     credentials: Credentials,
+    /// The sources of credentials, for the target of a redirect.
+    auth: Option<&'a AuthConfig>,
+    registries: &'a Registries,
     transport: Transport<'a>,
     authorization: Mutex<Option<HeaderValue>>,
 }
@@ -41,7 +46,7 @@ impl<'a> Repository<'a> {
     pub fn new(
         location: &'a Location,
         registry: &'a Host,
-        auth: Option<&AuthConfig>,
+        auth: Option<&'a AuthConfig>,
         registries: &'a Registries,
         stall_timeout: Duration,
     ) -> Result<Self> {
@@ -49,6 +54,8 @@ impl<'a> Repository<'a> {
             location,
             registry,
             credentials: Credentials::for_host(&location.endpoint.host, registry, auth, registries)?,
+            auth,
+            registries,
             transport: Transport::new(registries, location, stall_timeout),
             authorization: Mutex::default(),
         })
@@ -126,20 +133,24 @@ impl<'a> Repository<'a> {
             // Otherwise a parallel download has just renewed it.
             if *current == sent {
                 let challenges = challenges_in(&response);
-                *current = self.respond_to_challenges(&challenges, &self.credentials).await?;
+                *current = self.respond_to_challenges(&challenges, &response.url, &self.credentials).await?;
             }
             let Some(authorization) = current.clone() else { return Ok(response) };
             drop(current);
+            response.discard().await;
+
             request.headers_mut().insert(AUTHORIZATION, authorization);
             response = self.transport.send(request.clone()).await?;
         }
-        // The target of a redirect could name any token server, so it gets only an anonymous token.
+
         if response.status == StatusCode::UNAUTHORIZED && response.is_from_other_origin {
             let challenges = challenges_in(&response);
+            let credentials = self.credentials_after_redirect(&response.url)?;
             if let Some(authorization) =
-                self.respond_to_challenges(&challenges, &Credentials::Anonymous).await?
+                self.respond_to_challenges(&challenges, &response.url, &credentials).await?
             {
-                *request.uri_mut() = response.url;
+                *request.uri_mut() = response.url.clone();
+                response.discard().await;
                 request.headers_mut().insert(AUTHORIZATION, authorization);
                 return self.transport.send(request).await;
             }
@@ -147,35 +158,79 @@ impl<'a> Repository<'a> {
         Ok(response)
     }
 
+    /// The target of a redirect could name any token server, so it gets only the credentials that are meant for its own host,
+    /// and those only for a request that a pull from it could send too.
+    fn credentials_after_redirect(&self, target: &Uri) -> Result<Credentials> {
+        let path = target.path();
+        let is_pull = path.starts_with("/v2/")
+            && !path.contains("..")
+            && !path.contains('%')
+            && matches!(path.rsplit('/').nth(1), Some("manifests" | "blobs"));
+
+        match host_of(target) {
+            Some(host) if is_pull && (is_https(target) || host.is_loopback()) => {
+                Credentials::for_host(&host, self.registry, self.auth, self.registries)
+            }
+            _ => Ok(Credentials::Anonymous),
+        }
+    }
+
     async fn respond_to_challenges(
         &self,
         challenges: &[Challenge],
+        challenger: &Uri,
         credentials: &Credentials,
     ) -> Result<Option<HeaderValue>> {
         let offered = |scheme: &str| challenges.iter().find(|challenge| challenge.scheme == scheme);
         let header = match (credentials, offered("bearer")) {
             (Credentials::RegistryToken(token), _) => authorization_header("Bearer", token),
             (_, Some(challenge)) => {
-                authorization_header("Bearer", &self.fetch_token(challenge, credentials).await?)
+                authorization_header("Bearer", &self.fetch_token(challenge, challenger, credentials).await?)
             }
             (Credentials::Basic(login), None) if offered("basic").is_some() => {
-                authorization_header("Basic", login)
+                authorization_header("Basic", &login.encode())
             }
             _ => return Ok(None),
         };
         header.map(Some)
     }
 
-    async fn fetch_token(&self, challenge: &Challenge, credentials: &Credentials) -> Result<String> {
-        let request = self.new_token_request(challenge, credentials)?;
-        let is_downgrade = self.location.endpoint.is_https && !is_https(request.uri());
+    async fn fetch_token(
+        &self,
+        challenge: &Challenge,
+        challenger: &Uri,
+        credentials: &Credentials,
+    ) -> Result<String> {
+        let mut request = match credentials {
+            Credentials::IdentityToken(token) => self
+                .new_token_request(challenge, &[("grant_type", "refresh_token"), ("refresh_token", token)])?,
+            _ => self.new_token_request(challenge, &[])?,
+        };
+        if let Credentials::Basic(login) = credentials {
+            request.headers_mut().insert(AUTHORIZATION, authorization_header("Basic", &login.encode())?);
+        }
+
+        let is_downgrade = is_https(challenger) && !is_https(request.uri());
         if is_downgrade && !matches!(credentials, Credentials::Anonymous) {
             return Err(Error::InvalidResponse(
                 "it uses HTTPS, but its token server would get the credentials unencrypted",
             ));
         }
-        let response = self.transport.send(request).await?.require_success().await?;
-        let body = response.read_body(MAX_TOKEN_RESPONSE_BYTES).await?;
+
+        let mut response = self.transport.send(request).await?;
+        // Some token servers have only OAuth's POST. containerd tries both forms too, and changes on these statuses.
+        if let Credentials::Basic(login) = credentials
+            && matches!(response.status.as_u16(), 400 | 401 | 404 | 405)
+        {
+            let grant =
+                [("grant_type", "password"), ("username", &login.username), ("password", &login.password)];
+            let posted = self.transport.send(self.new_token_request(challenge, &grant)?).await?;
+            if posted.status.is_success() || response.status != StatusCode::UNAUTHORIZED {
+                response = posted;
+            }
+        }
+
+        let body = response.require_success().await?.read_body(MAX_TOKEN_RESPONSE_BYTES).await?;
         // A decoding error could quote the token.
         let body: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
         let token = ["access_token", "token"]
@@ -185,7 +240,8 @@ impl<'a> Repository<'a> {
         token.map(str::to_owned).ok_or(Error::InvalidResponse("the token server sent no token"))
     }
 
-    fn new_token_request(&self, challenge: &Challenge, credentials: &Credentials) -> Result<Request<Bytes>> {
+    /// A POST with the fields of an OAuth `grant`, or a GET if there are none.
+    fn new_token_request(&self, challenge: &Challenge, grant: &[(&str, &str)]) -> Result<Request<Bytes>> {
         let parameter = |name: &str| challenge.parameters.get(name).filter(|value| !value.is_empty());
         let realm = parameter("realm").ok_or(Error::InvalidResponse("a bearer challenge has no realm"))?;
         // Behind a path prefix, only the server knows the repository's full name. Some servers send a placeholder.
@@ -198,11 +254,11 @@ impl<'a> Repository<'a> {
         let mut pairs: Vec<String> =
             parameter("service").iter().map(|service| query_pair("service", service)).collect();
         let mut request = Request::new(Bytes::new());
-        if let Credentials::IdentityToken(token) = credentials {
+        if !grant.is_empty() {
             pairs.push(query_pair("scope", &scopes.join(" ")));
             pairs.push(query_pair("client_id", "skiff"));
-            pairs.push(query_pair("grant_type", "refresh_token"));
-            pairs.push(query_pair("refresh_token", token));
+            pairs.extend(grant.iter().map(|(name, value)| query_pair(name, value)));
+            request.extensions_mut().insert(Repeatable);
             *request.method_mut() = Method::POST;
             *request.uri_mut() = parse_url(realm)?;
             *request.body_mut() = pairs.join("&").into();
@@ -214,9 +270,6 @@ impl<'a> Repository<'a> {
         pairs.extend(scopes.iter().map(|scope| query_pair("scope", scope)));
         let separator = if realm.contains('?') { '&' } else { '?' };
         *request.uri_mut() = parse_url(&format!("{realm}{separator}{}", pairs.join("&")))?;
-        if let Credentials::Basic(login) = credentials {
-            request.headers_mut().insert(AUTHORIZATION, authorization_header("Basic", login)?);
-        }
         Ok(request)
     }
 }

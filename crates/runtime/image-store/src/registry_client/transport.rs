@@ -1,4 +1,4 @@
-//! HTTP for one attempt of a pull: TLS settings, redirects, timeouts and bounded bodies.
+//! HTTP for one attempt of a pull: TLS settings, retries, redirects, timeouts and bounded bodies.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,30 +11,44 @@ use http::header::{AUTHORIZATION, LOCATION};
 use http::{HeaderMap, Request, StatusCode, Uri};
 use http_body_util::BodyExt;
 use http_client::exchange::Body;
+use http_client::retry::{Failure, Retries, is_repeatable};
+use http_client::{CallError, Client, ClientOptions, Proxies};
 use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use trust::Roots;
 
 use super::endpoints::Location;
+use super::gzip::GzipDecoder;
 use crate::error::{Error, Result, check_limit};
 use crate::registries::{Host, Registries, Tls, read_text};
 use crate::sharing::lock;
 
 const MAX_REDIRECTS: usize = 10;
 const MAX_ERROR_BYTES: u64 = 16 << 10;
+/// An unwanted body is read up to this size and time. Beyond them, a new connection is cheaper.
+const MAX_DISCARDED_BYTES: u64 = 64 << 10;
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The TLS settings of a client.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Security {
+    PlainHttp,
+    Unverified,
+    SettingsOf(Host),
+}
 
 pub struct Transport<'a> {
     registries: &'a Registries,
     location: &'a Location,
     stall_timeout: Duration,
     /// Not kept between pulls, so that renewed certificates apply and an idle node holds no CAs.
-    tls_configs: Mutex<BTreeMap<Host, Arc<ClientConfig>>>,
+    clients: Mutex<BTreeMap<Security, Arc<Client>>>,
 }
 
 impl<'a> Transport<'a> {
     pub fn new(registries: &'a Registries, location: &'a Location, stall_timeout: Duration) -> Self {
-        Transport { registries, location, stall_timeout, tls_configs: Mutex::default() }
+        Transport { registries, location, stall_timeout, clients: Mutex::default() }
     }
 
     /// Follows redirects. Credentials stay with the scheme, host and port of the first URL.
@@ -42,22 +56,18 @@ impl<'a> Transport<'a> {
         let mut is_from_other_origin = false;
         for _ in 0..=MAX_REDIRECTS {
             let url = request.uri().clone();
-            let tls = is_https(&url).then(|| self.tls_config_for(&url)).transpose()?;
-            let response = http_client::start_download(&request, tls, self.stall_timeout).await;
-            let (head, body) = response.map_err(Error::Request)?.into_parts();
-            let Some(target) = head.headers.get(LOCATION).filter(|_| head.status.is_redirection()) else {
-                return Ok(Response {
-                    status: head.status,
-                    headers: head.headers,
-                    is_from_other_origin,
-                    url,
-                    body,
-                    stall_timeout: self.stall_timeout,
-                });
+            let mut response = self.send_with_retries(&request).await?;
+            response.is_from_other_origin = is_from_other_origin;
+            let target = match response.headers.get(LOCATION) {
+                Some(target) if response.status.is_redirection() => {
+                    resolve_url(&url, &String::from_utf8_lossy(target.as_bytes()))?
+                }
+                _ => return Ok(response),
             };
-            let target = resolve_url(&url, &String::from_utf8_lossy(target.as_bytes()))?;
+            response.discard().await;
+
             if origin_of(&target) != origin_of(&url) {
-                // Only a request with a refresh token has a body.
+                // Only a request with a refresh token or a password has a body.
                 if !request.body().is_empty() {
                     return Err(Error::InvalidResponse("the token server redirects to another host"));
                 }
@@ -69,55 +79,99 @@ impl<'a> Transport<'a> {
         Err(Error::InvalidResponse("more than 10 redirects"))
     }
 
+    /// A server that is unreachable or silent is not retried, so that the next mirror gets its turn.
+    async fn send_with_retries(&self, request: &Request<Bytes>) -> Result<Response> {
+        let client = self.client_for(request.uri())?;
+        let mut retries = Retries::new(is_repeatable(request));
+        loop {
+            let result = client.open(request, self.stall_timeout).await;
+            let failure = match &result {
+                Ok(response) => Failure::of_response(response.status(), response.headers()),
+                Err(CallError::ConnectionLost { .. }) => Some(Failure::Transient),
+                Err(_) => None,
+            };
+            if let Some(delay) = failure.and_then(|failure| retries.next_delay(failure)) {
+                drop(result);
+                tokio::time::sleep(delay).await;
+                continue;
+            }
+
+            let (head, body) = result.map_err(Error::Request)?.into_parts();
+            return Ok(Response {
+                status: head.status,
+                headers: head.headers,
+                is_from_other_origin: false,
+                url: request.uri().clone(),
+                body,
+                decoder: None,
+                stall_timeout: self.stall_timeout,
+            });
+        }
+    }
+
+    fn client_for(&self, url: &Uri) -> Result<Arc<Client>> {
+        let security = self.security_for(url);
+        let mut clients = lock(&self.clients);
+        if let Some(client) = clients.get(&security) {
+            return Ok(client.clone());
+        }
+
+        let tls = match &security {
+            Security::PlainHttp => None,
+            Security::Unverified => Some(trust::unverified_client_config().map_err(anyhow::Error::from)),
+            Security::SettingsOf(host) => {
+                let config = load_tls_config(self.registries.tls_of(host).unwrap_or(&Tls::default()));
+                Some(config.with_context(|| format!("failed to set up TLS for {}", host.0)))
+            }
+        };
+        let tls = tls.transpose().map_err(Error::Configuration)?.map(Arc::new);
+
+        let options =
+            ClientOptions { tls, proxies: Proxies::from_env_with_http(), ..ClientOptions::default() };
+        let client = Arc::new(Client::with_options(options));
+        clients.insert(security, client.clone());
+        Ok(client)
+    }
+
     /// As in containerd, an endpoint's settings also apply to its token server and storage, unless those have their own.
-    fn tls_config_for(&self, url: &Uri) -> Result<Arc<ClientConfig>> {
-        let has_settings =
-            |host: &Host| self.registries.configs.get(host).is_some_and(|config| config.tls.is_some());
-        let contacted = url.authority().and_then(|authority| Host::try_from(authority.to_string()).ok());
-        if self.location.is_loopback_fallback && contacted.as_ref().is_some_and(Host::is_loopback) {
-            return http_client::unverified_config()
-                .map(Arc::new)
-                .map_err(|error| Error::Configuration(error.into()));
+    fn security_for(&self, url: &Uri) -> Security {
+        if !is_https(url) {
+            return Security::PlainHttp;
         }
-        let host = contacted.filter(has_settings).unwrap_or_else(|| self.location.endpoint.host.clone());
-        let mut configs = lock(&self.tls_configs);
-        if let Some(config) = configs.get(&host) {
-            return Ok(config.clone());
+        match host_of(url) {
+            Some(host) if self.location.is_loopback_fallback && host.is_loopback() => Security::Unverified,
+            Some(host) if self.registries.configs.get(&host).is_some_and(|config| config.tls.is_some()) => {
+                Security::SettingsOf(host)
+            }
+            _ => Security::SettingsOf(self.location.endpoint.host.clone()),
         }
-        let config = load_tls_config(self.registries.tls_of(&host).unwrap_or(&Tls::default()));
-        let config = config.with_context(|| format!("failed to set up TLS for {}", host.0));
-        let config = Arc::new(config.map_err(Error::Configuration)?);
-        configs.insert(host, config.clone());
-        Ok(config)
     }
 }
 
-/// The system's CA bundle or, on a machine without one, Mozilla's. A missing `SSL_CERT_FILE` widens no trust.
-fn public_authorities() -> anyhow::Result<Vec<u8>> {
-    let file = http_client::system_ca_file();
-    let is_named = std::env::var("SSL_CERT_FILE").is_ok_and(|named| named == file);
-    match std::fs::read(&file) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound && !is_named => Ok(built_in_authorities()),
-        result => result.context(file),
+/// The system's CAs and, on a machine without a bundle, Mozilla's. A missing `SSL_CERT_FILE` widens no trust.
+fn public_roots() -> Result<Roots, rustls::Error> {
+    let mut roots = http_client::system_roots();
+    if !http_client::has_system_bundle() {
+        for certificate in webpki_root_certs::TLS_SERVER_ROOT_CERTS {
+            roots.add(certificate)?;
+        }
     }
-}
-
-fn built_in_authorities() -> Vec<u8> {
-    let certificates = webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter();
-    certificates
-        .flat_map(|der| pem::encode(&pem::Pem::new("CERTIFICATE", der.as_ref())).into_bytes())
-        .collect()
+    Ok(roots)
 }
 
 fn load_tls_config(tls: &Tls) -> anyhow::Result<ClientConfig> {
     let read_pem = |path: &Path| read_text(path).map(String::into_bytes).with_context(|| format!("{path:?}"));
     let mut config = if tls.insecure_skip_verify {
-        http_client::unverified_config()?
-    } else if tls.has_ca() {
-        http_client::tls_config(&[read_pem(&tls.ca_file)?, public_authorities()?].join(&b'\n'))?
+        trust::unverified_client_config()?
     } else {
-        http_client::tls_config(&public_authorities()?)?
+        let mut roots = public_roots()?;
+        if tls.has_ca() {
+            http_client::add_pem_roots(&mut roots, &read_pem(&tls.ca_file)?);
+        }
+        trust::client_config(roots)?
     };
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+
     if tls.has_client_certificate() {
         let chain = CertificateDer::pem_slice_iter(&read_pem(&tls.cert_file)?)
             .collect::<Result<_, _>>()
@@ -125,11 +179,14 @@ fn load_tls_config(tls: &Tls) -> anyhow::Result<ClientConfig> {
         let key = PrivateKeyDer::from_pem_slice(&read_pem(&tls.key_file)?)
             .ok()
             .context("key_file holds no PEM private key")?;
-        let identity =
-            CertifiedKey::from_der(chain, key, config.crypto_provider()).context("cert_file and key_file")?;
-        config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity));
+        config.client_auth_cert_resolver =
+            trust::single_certificate(chain, key).context("cert_file and key_file")?;
     }
     Ok(config)
+}
+
+pub fn host_of(url: &Uri) -> Option<Host> {
+    Host::try_from(url.authority()?.to_string()).ok()
 }
 
 pub fn is_https(url: &Uri) -> bool {
@@ -171,6 +228,7 @@ pub struct Response {
     pub is_from_other_origin: bool,
     pub url: Uri,
     body: Body,
+    decoder: Option<Box<GzipDecoder>>,
     stall_timeout: Duration,
 }
 
@@ -179,7 +237,46 @@ impl Response {
         self.headers.get(name)?.to_str().ok()
     }
 
+    pub fn content_length(&self) -> Option<u64> {
+        self.header("content-length")?.parse().ok()
+    }
+
+    /// Skiff asks for no encoding, but some proxies and object stores apply one anyway.
+    pub fn is_gzip_encoded(&self) -> bool {
+        self.header("content-encoding").is_some_and(|encoding| encoding.eq_ignore_ascii_case("gzip"))
+    }
+
+    /// Makes [`Response::next_chunk`] decompress the body.
+    pub fn decode_gzip(&mut self) {
+        self.decoder = Some(Box::new(GzipDecoder::new()));
+    }
+
+    /// Reads a short body to its end, which frees the connection for the next request.
+    pub async fn discard(self) {
+        if self.content_length().is_some_and(|length| length > MAX_DISCARDED_BYTES) {
+            return;
+        }
+        let read = tokio::time::timeout(DISCARD_TIMEOUT, self.read_body(MAX_DISCARDED_BYTES)).await;
+        if !matches!(read, Ok(Ok(_))) {
+            tracing::debug!("closing a connection with an unread response");
+        }
+    }
+
     pub async fn next_chunk(&mut self) -> Result<Option<Bytes>> {
+        loop {
+            if let Some(decoder) = &mut self.decoder
+                && let Some(chunk) = decoder.next_output()?
+            {
+                return Ok(Some(chunk));
+            }
+            match (self.next_raw_chunk().await?, &mut self.decoder) {
+                (Some(chunk), Some(decoder)) => decoder.set_input(chunk),
+                (chunk, _) => return Ok(chunk),
+            }
+        }
+    }
+
+    async fn next_raw_chunk(&mut self) -> Result<Option<Bytes>> {
         match tokio::time::timeout(self.stall_timeout, self.body.frame()).await {
             Ok(Some(frame)) => Ok(frame.map_err(Error::Interrupted)?.into_data().ok()),
             Ok(None) => Ok(None),
@@ -188,6 +285,10 @@ impl Response {
     }
 
     pub async fn read_body(mut self, limit: u64) -> Result<Vec<u8>> {
+        if self.is_gzip_encoded() {
+            self.decode_gzip();
+        }
+
         let mut bytes = Vec::new();
         while let Some(chunk) = self.next_chunk().await? {
             check_limit("the size of the response in bytes", (bytes.len() + chunk.len()) as u64, limit)?;
@@ -226,8 +327,6 @@ mod tests {
 
     #[test]
     fn the_built_in_authorities_are_a_usable_bundle() {
-        let bundle = built_in_authorities();
-        assert!(CertificateDer::pem_slice_iter(&bundle).flatten().count() > 100);
-        assert!(http_client::tls_config(&bundle).is_ok());
+        assert!(Roots::new(webpki_root_certs::TLS_SERVER_ROOT_CERTS).is_ok());
     }
 }

@@ -100,3 +100,30 @@ fn credentials_reach_neither_a_mirror_nor_the_target_of_a_redirect() {
         );
     });
 }
+
+#[test]
+fn the_target_of_a_redirect_gets_its_own_login_from_a_token_server_that_takes_only_post() {
+    isolated(async {
+        serve(6000, |request| match request {
+            _ if request.starts_with("GET") => Response::new(405, "", ""),
+            _ if request.ends_with("grant_type=password&username=a&password=b%26") => {
+                Response::new(200, "", r#"{"access_token": "granted"}"#)
+            }
+            _ => Response::new(401, "", ""),
+        });
+        serve(5001, |request| {
+            if !request.contains("Bearer granted") {
+                return Response::new(401, BEARER_CHALLENGE, "");
+            }
+            respond_with(&Image::with_file("a"), request)
+        });
+        serve(5000, |request| {
+            let path = request.split(' ').nth(1).unwrap().replace("/v2/elsewhere", "/admin");
+            Response::new(307, &format!("Location: //localhost:5001{path}"), "")
+        });
+
+        let store = open_store_with("configs: {'localhost:5001': {auth: {username: a, password: b&}}}");
+        store.pull("localhost:5000/a", Some(&login("sesame"))).await.unwrap();
+        assert_fails(store.pull("localhost:5000/elsewhere", None).await, "405");
+    });
+}

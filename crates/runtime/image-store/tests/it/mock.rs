@@ -13,8 +13,19 @@ pub struct Response {
 
 impl Response {
     pub fn new(status: u16, header: &str, body: impl AsRef<[u8]>) -> Response {
-        let head = format!("HTTP/1.1 {status} Mock\r\nContent-Length: {}\r\n{header}", body.as_ref().len());
+        let head = format!(
+            "HTTP/1.1 {status} Mock\r\nConnection: close\r\nContent-Length: {}\r\n{header}",
+            body.as_ref().len()
+        );
         Response { bytes: [head.trim_end().as_bytes(), b"\r\n\r\n", body.as_ref()].concat(), stalls: false }
+    }
+
+    /// With `Content-Encoding: gzip`. The body ends with the connection, so that its length gives no hint.
+    pub fn labelled_as_gzip(body: &[u8]) -> Response {
+        Response {
+            bytes: [b"HTTP/1.0 200 Mock\r\nContent-Encoding: gzip\r\n\r\n", body].concat(),
+            stalls: false,
+        }
     }
 
     pub fn closed_before_last(mut self, count: usize) -> Response {
@@ -55,6 +66,28 @@ pub fn serve(port: u16, mut respond: impl FnMut(&str) -> Response + Send + 'stat
         }
     });
     requests
+}
+
+/// Serves an image on connections that stay open. Returns the client's address for each of them.
+pub fn serve_with_keep_alive(port: u16, image: &Image) -> Requests {
+    let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
+    let connections = Requests::default();
+    let log = connections.clone();
+    let image = image.clone();
+
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().map(Result::unwrap) {
+            log.0.lock().unwrap().push(stream.peer_addr().unwrap().to_string());
+            let image = image.clone();
+            std::thread::spawn(move || {
+                while let Some(request) = read_request(&stream) {
+                    let response = String::from_utf8(respond_with(&image, &request).bytes).unwrap();
+                    stream.write_all(response.replace("Connection: close\r\n", "").as_bytes()).unwrap();
+                }
+            });
+        }
+    });
+    connections
 }
 
 /// `None` for a TLS handshake.

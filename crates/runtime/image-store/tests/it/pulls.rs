@@ -182,3 +182,67 @@ fn proxies_are_used_unless_a_host_is_exempt() {
         assert_fails(store.pull("192.0.2.1/a", None).await, "connection refused");
     });
 }
+
+#[test]
+fn the_layers_of_a_pull_share_connections() {
+    isolated(async {
+        let layers: Vec<_> = (0..30).map(|number| tar_file(&format!("file-{number}"), "")).collect();
+        let connections = serve_with_keep_alive(5000, &Image::new(&layers));
+
+        // The second pull only checks its access to each layer.
+        let store = open_store();
+        store.pull("localhost:5000/a", None).await.unwrap();
+        store.pull("localhost:5000/b", None).await.unwrap();
+        assert!(connections.count("") < layers.len(), "{} connections", connections.count(""));
+    });
+}
+
+#[test]
+fn every_request_of_a_pull_survives_one_failure() {
+    isolated(async {
+        let mut count = 0;
+        serve(5000, move |request| {
+            count += 1;
+            match count {
+                1 => Response::new(503, "", ""),
+                3 => Response::new(200, "", "").closed_before_last(10),
+                5 => Response::new(429, "Retry-After: 0", ""),
+                _ => respond_with(&Image::with_file("a"), request),
+            }
+        });
+
+        open_store().pull("localhost:5000/a", None).await.unwrap();
+    });
+}
+
+fn gzip(bytes: &[u8]) -> Vec<u8> {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    std::io::Write::write_all(&mut encoder, bytes).unwrap();
+    encoder.finish().unwrap()
+}
+
+#[test]
+fn gzip_encoding_is_removed_unless_it_is_the_layers_own() {
+    isolated(async {
+        serve(5000, |request| {
+            let name = request.split('/').nth(2).unwrap();
+            let mut image = Image::with_file(name.repeat(20_000));
+            if name == "mislabelled" {
+                image.layers[0] = gzip(&image.layers[0]);
+            }
+
+            let blob = image.blobs().into_iter().find(|blob| request.contains(&digest_of(blob)));
+            let body = blob.unwrap_or_else(|| image.manifest());
+            match name {
+                "bomb" => Response::labelled_as_gzip(&gzip(&[b' '; 1 << 16]).repeat(1000)),
+                "mislabelled" if body == image.layers[0] => Response::labelled_as_gzip(&body),
+                _ => Response::labelled_as_gzip(&gzip(&body)),
+            }
+        });
+
+        let store = open_store();
+        store.pull("localhost:5000/encoded", None).await.unwrap();
+        store.pull("localhost:5000/mislabelled", None).await.unwrap();
+        assert_fails(store.pull("localhost:5000/bomb", None).await, "exceeds the limit");
+    });
+}

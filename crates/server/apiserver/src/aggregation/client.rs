@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use rustls::ClientConfig;
 use rustls::client::ResolvesClientCert;
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::egress::Routes;
@@ -34,9 +33,7 @@ impl ProxyClient {
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
     ) -> Result<ProxyClient, TlsError> {
-        let provider = rustls::crypto::ring::default_provider();
-        let key = CertifiedKey::from_der(chain, key, &provider)?;
-        Ok(ProxyClient(Arc::new(SingleCertAndKey::from(key))))
+        Ok(ProxyClient(trust::single_certificate(chain, key)?))
     }
 }
 

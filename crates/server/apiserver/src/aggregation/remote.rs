@@ -14,9 +14,9 @@ use serde_json::Value;
 use super::client::BackendClient;
 use crate::authn::front_proxy;
 use crate::body::full;
-use crate::egress::webhook;
+use crate::egress::client::client_for;
 use crate::endpoint::{ClientConfigError, Endpoint};
-use crate::exchange::{Exchanged, exchange};
+use crate::exchange::Exchanged;
 use crate::types::{RequestBody, UserInfo};
 
 /// The timeout of this server's own requests for discovery and OpenAPI documents.
@@ -120,14 +120,20 @@ impl RemoteApiService {
         front_proxy::set_user_headers(&user, headers)?;
         let host = HeaderValue::from_str(&backend.endpoint.server_name())?;
         headers.insert(HOST, host);
-        // Set before `connect`, which would otherwise build a configuration without the front proxy certificate.
+
+        let mut url = backend.endpoint.url.parse::<http::Uri>()?.into_parts();
+        url.path_and_query = request.uri().path_and_query().cloned();
+        *request.uri_mut() = url.try_into()?;
+
+        // Set before `client_for`, which would otherwise build a configuration without the front proxy certificate.
         backend
             .endpoint
             .tls
             .get_or_init(|| client.tls_config(&backend.endpoint, backend.insecure_skip_verify));
-        let stream = webhook::connect(&client.routes, &backend.endpoint).await?;
+        let http = client_for(&client.routes, &backend.endpoint).await?;
+
         let _span = crate::telemetry::client_span(&mut request);
-        Ok(exchange(stream, request, timeout).await?)
+        Ok(http.forward(request, timeout).await?)
     }
 
     /// Fetches a document as the aggregator. Errors are worded as upstream's controller does.

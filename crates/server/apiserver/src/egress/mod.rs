@@ -3,6 +3,7 @@
 //!
 //! No name is resolved here: a destination is an address that was read from API objects and checked once.
 
+pub(crate) mod client;
 pub(crate) mod connect;
 pub mod service;
 mod tunnel;
@@ -19,7 +20,6 @@ use api_machinery::status::ApiError;
 use api_machinery::tunnel::{TIMEOUT, dial_error};
 use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
-use http_client::keep_alive::IdleConnections;
 use serde_json::Value;
 use streaming::Stream;
 use tokio::net::TcpStream;
@@ -33,8 +33,6 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_TUNNELS_PER_NODE: usize = 4;
 /// Endpoints of a Service that are tried before giving up.
 const MAX_ENDPOINT_ATTEMPTS: usize = 3;
-/// Of all webhooks together. Each may hold a stream of a node's tunnel.
-const MAX_IDLE_WEBHOOK_CONNECTIONS: usize = 64;
 
 /// Which traffic uses tunnels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -117,7 +115,6 @@ pub struct Routes {
     tunnels: Tunnels,
     lookup: Arc<dyn Lookup>,
     turn: AtomicUsize,
-    idle_webhooks: IdleConnections<webhook::Peer>,
     /// The memory for the responses of webhooks and aggregated servers.
     pub(crate) responses: webhook::ResponseBudget,
 }
@@ -132,7 +129,6 @@ impl Routes {
             tunnels: Tunnels::default(),
             lookup,
             turn: AtomicUsize::default(),
-            idle_webhooks: IdleConnections::new(MAX_IDLE_WEBHOOK_CONNECTIONS),
             responses,
         }
     }

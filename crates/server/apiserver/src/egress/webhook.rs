@@ -1,28 +1,22 @@
 //! The HTTPS client for webhooks: POSTs on kept connections, bounded in time and size. Redirects are not followed.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::anyhow;
 use api_machinery::field::go_quote;
 use bytes::{Bytes, BytesMut};
 use http::header::{ACCEPT, CONTENT_TYPE, HOST};
 use http::{Request, Response};
 use http_body::Body as _;
 use http_body_util::BodyExt;
-use http_client::keep_alive::Connection;
-use http_client::{describe_tls_error, status_message};
-use rustls::ClientConfig;
-use rustls_pki_types::ServerName;
-use streaming::Stream;
+use http_client::retry::Repeatable;
+use http_client::status_message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout_at};
 
-use super::service::{ServicePort, Trust, resolve_endpoints};
-use super::{Destination, Egress, Routes, ServiceError};
-use crate::body::full;
-use crate::endpoint::{Endpoint, Target};
-use crate::exchange::{self, BoxError};
+use super::Routes;
+use super::client::client_for;
+use crate::endpoint::Endpoint;
 use crate::types::Body;
 
 /// Large enough for the base64-encoded patch of a large object.
@@ -33,8 +27,6 @@ const UNCHARGED_BYTES: usize = 64 << 10;
 const MAX_ERROR_BYTES: usize = 2048;
 /// Go's error text for a timeout.
 const DEADLINE_EXCEEDED: &str = "context deadline exceeded";
-/// How many of a host's addresses are tried.
-const MAX_ADDRESSES: usize = 4;
 
 /// Why a webhook call failed, worded as upstream's client does.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,163 +43,57 @@ pub enum CallError {
     TooLarge,
 }
 
-/// Where a connection leads, and what it was verified against.
-pub(super) struct Peer {
-    /// Each [`Endpoint`] has its own, so a connection is not reused for another webhook, or after its CA bundle has changed.
-    tls: Arc<ClientConfig>,
-    address: PeerAddress,
-}
-
-#[derive(PartialEq)]
-enum PeerAddress {
-    Host(String),
-    ServiceEndpoint(SocketAddr),
-}
-
-impl Peer {
-    fn belongs_to(&self, endpoint: &Endpoint) -> bool {
-        matches!(endpoint.tls.get(), Some(Ok(tls)) if Arc::ptr_eq(tls, &self.tls))
-    }
-}
-
 /// Posts a review and reads the response, both within `timeout`.
 pub async fn post(
-    routes: &Routes,
+    routes: &Arc<Routes>,
     endpoint: &Endpoint,
     body: Vec<u8>,
     timeout: Duration,
 ) -> Result<Bytes, CallError> {
-    let transport = |why: String| CallError::Transport { url: endpoint.url.clone(), why };
-    match tokio::time::timeout(timeout, send_review(routes, endpoint, body.into())).await {
-        Ok(Ok(response)) => Ok(response),
-        Ok(Err(ReadError::TooLarge)) => Err(CallError::TooLarge),
-        Ok(Err(ReadError::Broken(why))) => Err(transport(why)),
-        Ok(Err(ReadError::Error(error))) => Err(error),
-        Err(_) => {
-            // Its node may be gone. Each of the other connections would cost a call too, where dialing tries another endpoint.
-            routes.idle_webhooks.close(|peer| peer.belongs_to(endpoint));
-            Err(transport(DEADLINE_EXCEEDED.to_owned()))
-        }
-    }
+    send_review(routes, endpoint, body.into(), Instant::now() + timeout).await.map_err(|error| match error {
+        ReadError::TooLarge => CallError::TooLarge,
+        ReadError::Broken(why) => CallError::Transport { url: endpoint.url.clone(), why },
+        ReadError::Error(error) => error,
+    })
 }
 
-/// The review is sent again on a new connection if a reused one turns out to be closed.
-async fn send_review(routes: &Routes, endpoint: &Endpoint, body: Bytes) -> Result<Bytes, ReadError> {
+async fn send_review(
+    routes: &Arc<Routes>,
+    endpoint: &Endpoint,
+    body: Bytes,
+    deadline: Instant,
+) -> Result<Bytes, ReadError> {
+    let client = timeout_at(deadline, client_for(routes, endpoint)).await;
+    let client = client.map_err(|_| broken(DEADLINE_EXCEEDED))?.map_err(broken)?;
+
     let without_scheme = endpoint.url.trim_start_matches("https://");
-    let authority = without_scheme.split(['/', '?']).next().unwrap_or_default();
-    let mut reused = take_idle_connection(routes, endpoint).await;
-    loop {
-        let is_new = reused.is_none();
-        let mut connection = match reused.take() {
-            Some(connection) => connection,
-            None => {
-                let (stream, peer) = connect_to_peer(routes, endpoint).await.map_err(broken)?;
-                Connection::open(stream, peer).await.map_err(broken)?
-            }
-        };
-        let mut request = Request::post(&endpoint.path_and_query)
-            .header(HOST, authority)
-            .header(CONTENT_TYPE, "application/json")
-            .header(ACCEPT, "application/json, */*")
-            .body(full(body.clone()))
-            .map_err(broken)?;
-        let _span = crate::telemetry::client_span(&mut request);
-        let round_trip = connection.round_trip(request, |response| {
-            read_response(&routes.responses, response.map(|body| body.map_err(BoxError::from).boxed_unsync()))
-        });
-        match round_trip.await {
-            Err(_) if !is_new => {}
-            Err(error) => return Err(broken(error)),
-            Ok(response) => return response.inspect(|_| routes.idle_webhooks.put(connection)),
-        }
-    }
+    let mut request = Request::post(&endpoint.url)
+        .header(HOST, without_scheme.split(['/', '?']).next().unwrap_or_default())
+        .header(CONTENT_TYPE, "application/json")
+        .header(ACCEPT, "application/json, */*")
+        // Otherwise a write would fail whenever the webhook closes an idle connection at that moment.
+        .extension(Repeatable)
+        .body(body)
+        .map_err(broken)?;
+    let _span = crate::telemetry::client_span(&mut request);
+
+    // The client enforces the deadline itself, so that it drops its other connections to a node that is gone.
+    let response = match client.open(&request, deadline - Instant::now()).await {
+        Ok(response) => response,
+        Err(http_client::CallError::Timeout(_)) => return Err(broken(DEADLINE_EXCEEDED)),
+        Err(
+            http_client::CallError::Transport { why, .. }
+            | http_client::CallError::ConnectionLost { why, .. },
+        ) => return Err(broken(why)),
+        Err(other) => return Err(broken(other)),
+    };
+    timeout_at(deadline, read_response(&routes.responses, response))
+        .await
+        .map_err(|_| broken(DEADLINE_EXCEEDED))?
 }
 
 fn broken(error: impl std::fmt::Display) -> ReadError {
     ReadError::Broken(error.to_string())
-}
-
-/// A kept connection to an address that the endpoint still has: a pod that is no longer ready gets no further calls. If the
-/// addresses cannot be read, connecting reports why.
-async fn take_idle_connection(routes: &Routes, endpoint: &Endpoint) -> Option<Connection<Peer>> {
-    let addresses = match &endpoint.target {
-        Target::Url { host, .. } => vec![PeerAddress::Host(host.clone())],
-        Target::Service { namespace, name, port } => {
-            match routes.external_name(namespace, name).await.ok()? {
-                Some(host) => vec![PeerAddress::Host(host)],
-                None => {
-                    let port = ServicePort::Number(*port);
-                    let ready =
-                        resolve_endpoints(&*routes.lookup, namespace, name, port, Trust::All).await.ok()?;
-                    ready
-                        .iter()
-                        .map(|destination| PeerAddress::ServiceEndpoint(destination.address()))
-                        .collect()
-                }
-            }
-        }
-    };
-    routes.idle_webhooks.take(|peer| peer.belongs_to(endpoint) && addresses.contains(&peer.address))
-}
-
-/// Opens a verified TLS connection to an endpoint. Errors are worded as upstream's client does.
-pub async fn connect(routes: &Routes, endpoint: &Endpoint) -> anyhow::Result<Stream> {
-    let (stream, _peer) = connect_to_peer(routes, endpoint).await?;
-    Ok(stream)
-}
-
-async fn connect_to_peer(routes: &Routes, endpoint: &Endpoint) -> anyhow::Result<(Stream, Peer)> {
-    let tls = endpoint.tls.get_or_init(|| endpoint.build_tls_config().map(Arc::new)).clone()?;
-    let name = endpoint.server_name();
-    let server_name = ServerName::try_from(name.clone()).map_err(|error| anyhow!("{name}: {error}"))?;
-    let (stream, address) = match &endpoint.target {
-        Target::Service { namespace, name, port } => {
-            match routes.external_name(namespace, name).await? {
-                // The certificate must still be for the Service's name in the cluster.
-                Some(host) => (dial_host(routes, &host, *port).await?, PeerAddress::Host(host)),
-                None => {
-                    let port = ServicePort::Number(*port);
-                    let connected = routes.connect_service(namespace, name, port, Trust::All).await;
-                    let (stream, address) =
-                        connected.map_err(|error| anyhow!(describe_service_error(&error, name)))?;
-                    (stream, PeerAddress::ServiceEndpoint(address))
-                }
-            }
-        }
-        Target::Url { host, port } => {
-            (dial_host(routes, host, *port).await?, PeerAddress::Host(host.clone()))
-        }
-    };
-    let secured = exchange::start_tls(stream, tls.clone(), server_name).await;
-    let stream = secured.map_err(|error| anyhow!(describe_tls_error(&error)))?;
-    Ok((stream, Peer { tls, address }))
-}
-
-fn describe_service_error(error: &ServiceError, service: &str) -> String {
-    match error {
-        ServiceError::Unresolved(error) if error.code() == 404 => {
-            format!("service {} not found", go_quote(service))
-        }
-        other => other.to_string(),
-    }
-}
-
-/// Connects to the first reachable address of a host.
-async fn dial_host(routes: &Routes, host: &str, port: u16) -> anyhow::Result<Stream> {
-    let resolved = tokio::net::lookup_host((host, port)).await;
-    let addresses: Vec<SocketAddr> =
-        resolved.map_err(|error| anyhow!("dial tcp: lookup {host}: {error}"))?.take(MAX_ADDRESSES).collect();
-    let mut last_error = None;
-    for address in addresses {
-        match routes.dial(&Destination::Address(address)).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) => last_error = Some(error),
-        }
-    }
-    match last_error {
-        Some(error) => Err(error.into()),
-        None => Err(anyhow!("dial tcp: lookup {host}: no such host")),
-    }
 }
 
 /// Why a response body could not be read.
@@ -313,6 +199,7 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
+    use crate::body::full;
 
     #[tokio::test]
     async fn large_responses_wait_for_the_budget_and_small_ones_do_not() {

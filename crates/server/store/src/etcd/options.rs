@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -90,28 +89,21 @@ impl EtcdTls {
         let bad = |what: &str, error: &dyn fmt::Display| {
             StoreError::InvalidOptions(format!("etcd's {what}: {error}"))
         };
-        let mut roots = RootCertStore::empty();
-        for certificate in parse_certificates(ca).map_err(|error| bad("CA file", &error))? {
-            roots.add(certificate).map_err(|error| bad("CA file", &error))?;
-        }
-        if roots.is_empty() {
+        let authorities = parse_certificates(ca).map_err(|error| bad("CA file", &error))?;
+        if authorities.is_empty() {
             return Err(bad("CA file", &"it holds no certificate"));
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = rustls::ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(|error| bad("TLS versions", &error))?
-            .with_root_certificates(roots);
-        let mut config = match own {
-            None => config.with_no_client_auth(),
-            Some((certificate, key)) => {
-                let chain = parse_certificates(certificate)
-                    .map_err(|error| bad("client certificate file", &error))?;
-                let key =
-                    PrivateKeyDer::from_pem_slice(key).map_err(|error| bad("client key file", &error))?;
-                config.with_client_auth_cert(chain, key).map_err(|error| bad("client certificate", &error))?
-            }
-        };
+        let roots = trust::Roots::new(&authorities).map_err(|error| bad("CA file", &error))?;
+        let mut config = trust::client_config(roots).map_err(|error| bad("TLS versions", &error))?;
+
+        if let Some((certificate, key)) = own {
+            let chain =
+                parse_certificates(certificate).map_err(|error| bad("client certificate file", &error))?;
+            let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| bad("client key file", &error))?;
+            config.client_auth_cert_resolver =
+                trust::single_certificate(chain, key).map_err(|error| bad("client certificate", &error))?;
+        }
+
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(EtcdTls { config: Arc::new(config) })
     }

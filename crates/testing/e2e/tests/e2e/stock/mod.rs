@@ -2,6 +2,7 @@
 
 pub mod adopted;
 pub mod callers;
+pub mod chains;
 pub mod kubeadm;
 pub mod kubelets;
 pub mod mixed;

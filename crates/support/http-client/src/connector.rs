@@ -1,0 +1,262 @@
+//! Opens the connections of a client's pool: TCP, then a proxy if one applies, then TLS.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail};
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, TryFutureExt as _};
+use http::{HeaderValue, Uri};
+use hyper::rt::{Read, ReadBufCursor, Write};
+use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
+use hyper_util::client::legacy::connect::{Connected, Connection};
+use hyper_util::client::proxy::matcher::Intercept;
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use rustls_pki_types::ServerName;
+use streaming::Stream;
+use tower::Service;
+
+use crate::dial::{self, Attempt, Dialer, host, is_https, port};
+use crate::exchange;
+use crate::proxy::{Proxies, Route};
+use crate::tls::{describe_tls_error, tls_config};
+
+/// For all steps together. The pool completes a connection even if its request has found another, so it needs its own limit.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How a client connects.
+#[derive(Default)]
+pub struct ClientOptions {
+    /// By default, the system's CAs are loaded on first use.
+    pub tls: Option<Arc<ClientConfig>>,
+    /// The name that the server's certificate must have, if not the URL's host.
+    pub server_name: Option<String>,
+    /// By default, none.
+    pub proxies: Proxies,
+    /// By default, plain TCP.
+    pub dialer: Option<Box<dyn Dialer>>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Connector {
+    options: Arc<ClientOptions>,
+    system_tls: Arc<OnceLock<Arc<ClientConfig>>>,
+}
+
+impl Connector {
+    pub(crate) fn new(options: ClientOptions) -> Connector {
+        Connector {
+            options: Arc::new(options),
+            system_tls: Arc::default(),
+        }
+    }
+
+    /// Proxies commonly refuse to tunnel plain HTTP. They take requests with the whole URL instead.
+    fn forwarding_proxy(&self, url: &Uri) -> Option<&Intercept> {
+        if is_https(url) {
+            return None;
+        }
+        match self.options.proxies.route(url) {
+            Route::Proxy(proxy) if matches!(proxy.uri().scheme_str(), Some("http" | "https")) => {
+                Some(proxy)
+            }
+            _ => None,
+        }
+    }
+
+    /// The `Proxy-Authorization` header of requests for this URL.
+    pub(crate) fn proxy_authorization(&self, url: &Uri) -> Option<HeaderValue> {
+        self.forwarding_proxy(url)?.basic_auth().cloned()
+    }
+
+    pub(crate) async fn connect(&self, url: &Uri) -> Result<Stream> {
+        if !matches!(url.scheme_str(), Some("http" | "https")) {
+            bail!(
+                "unsupported protocol scheme {:?}",
+                url.scheme_str().unwrap_or_default()
+            );
+        }
+        if let Some(proxy) = self.forwarding_proxy(url) {
+            return self
+                .clone()
+                .connect_to_proxy(proxy.uri().clone())
+                .await
+                .context("proxyconnect tcp");
+        }
+
+        let attempts = match self.options.proxies.route(url) {
+            Route::Direct => vec![self.connect_to_server(url, None)],
+            Route::Proxy(proxy) => vec![self.connect_to_server(url, Some(proxy))],
+            Route::ProxyThenDirect(proxy) => vec![
+                self.connect_to_server(url, Some(proxy)),
+                self.connect_to_server(url, None),
+            ],
+        };
+        dial::first_to_connect(attempts).await
+    }
+
+    fn connect_to_server<'a>(&'a self, url: &'a Uri, proxy: Option<&'a Intercept>) -> Attempt<'a> {
+        Box::pin(async move {
+            let stream = match proxy {
+                Some(proxy) => {
+                    let tunnel = self.open_tunnel(proxy, url)?;
+                    tunnel
+                        .await
+                        .with_context(|| format!("proxyconnect tcp: proxy {}", host(proxy.uri())))?
+                }
+                None => self.dial(url).await?,
+            };
+
+            let name = self.options.server_name.as_deref().unwrap_or(host(url));
+            if is_https(url) {
+                self.start_tls(stream, name).await
+            } else {
+                Ok(stream)
+            }
+        })
+    }
+
+    /// As in Go, an HTTPS proxy is verified with the same CAs as the server.
+    fn connect_to_proxy(self, proxy: Uri) -> Attempt<'static> {
+        Box::pin(async move {
+            let stream = self.dial(&proxy).await?;
+            if is_https(&proxy) {
+                self.start_tls(stream, host(&proxy)).await
+            } else {
+                Ok(stream)
+            }
+        })
+    }
+
+    fn open_tunnel(&self, proxy: &Intercept, url: &Uri) -> Result<Attempt<'static>> {
+        // hyper-util would assume port 443 for any scheme.
+        let target: Uri = format!("{}:{}", url.host().unwrap_or_default(), port(url)).parse()?;
+        let connector = self.clone();
+        let to_proxy = tower::service_fn(move |proxy: Uri| {
+            let connecting = connector.clone().connect_to_proxy(proxy);
+            connecting.map_ok(TokioIo::new).map_err(io::Error::other)
+        });
+
+        match proxy.uri().scheme_str().unwrap_or_default() {
+            "http" | "https" => {
+                let mut tunnel = Tunnel::new(proxy.uri().clone(), to_proxy);
+                if let Some(credentials) = proxy.basic_auth() {
+                    tunnel = tunnel.with_auth(credentials.clone());
+                }
+                Ok(tunnel
+                    .call(target)
+                    .map_ok(TokioIo::into_inner)
+                    .err_into()
+                    .boxed())
+            }
+            "socks5" | "socks5h" => {
+                let mut tunnel = SocksV5::new(proxy.uri().clone(), to_proxy);
+                if let Some((user, password)) = proxy.raw_auth() {
+                    tunnel = tunnel.with_auth(user.to_owned(), password.to_owned());
+                }
+                Ok(tunnel
+                    .call(target)
+                    .map_ok(TokioIo::into_inner)
+                    .err_into()
+                    .boxed())
+            }
+            scheme => bail!("{scheme} proxies are not supported: use http, https or socks5"),
+        }
+    }
+
+    fn dial<'a>(&'a self, url: &'a Uri) -> Attempt<'a> {
+        match &self.options.dialer {
+            Some(dialer) => dialer.dial(host(url), port(url)),
+            None => dial::dial_tcp(host(url), port(url)).boxed(),
+        }
+    }
+
+    async fn start_tls(&self, stream: Stream, name: &str) -> Result<Stream> {
+        let config = match self.options.tls.as_ref().or(self.system_tls.get()) {
+            Some(config) => config.clone(),
+            None => {
+                // A failure is not remembered, since CAs may be installed later.
+                let config = tls_config(&[])?;
+                self.system_tls.get_or_init(|| Arc::new(config)).clone()
+            }
+        };
+
+        let name = ServerName::try_from(name.to_owned()).with_context(|| name.to_owned())?;
+        exchange::start_tls(stream, config, name)
+            .await
+            .map_err(|error| anyhow!(describe_tls_error(&error)))
+    }
+}
+
+impl Service<Uri> for Connector {
+    type Response = PooledStream;
+    type Error = anyhow::Error;
+    type Future = BoxFuture<'static, Result<PooledStream>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, url: Uri) -> Self::Future {
+        let connector = self.clone();
+        Box::pin(async move {
+            let stream = tokio::time::timeout(CONNECT_TIMEOUT, connector.connect(&url))
+                .await
+                .context("dial tcp")??;
+            Ok(PooledStream {
+                stream: TokioIo::new(stream),
+                is_forwarded: connector.forwarding_proxy(&url).is_some(),
+            })
+        })
+    }
+}
+
+/// Whether a connection has delivered a response. The pool attaches it to each response and error.
+#[derive(Clone, Default)]
+pub(crate) struct HasResponded(pub(crate) Arc<AtomicBool>);
+
+pub(crate) struct PooledStream {
+    stream: TokioIo<Stream>,
+    is_forwarded: bool,
+}
+
+impl Connection for PooledStream {
+    fn connected(&self) -> Connected {
+        Connected::new()
+            .proxy(self.is_forwarded)
+            .extra(HasResponded::default())
+    }
+}
+
+impl Read for PooledStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(context, buffer)
+    }
+}
+
+impl Write for PooledStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}

@@ -1,0 +1,17 @@
+//! Verifies certificates by the rules of Go's `crypto/x509`, so that those of a stock cluster work here, and no others.
+//!
+//! rustls' own verifier is for the public web, and differs in both directions (ADR 43). This crate holds rules only:
+//! x509-parser decodes, and ring and RustCrypto do all cryptography. It reads no file and no clock.
+
+mod certificate;
+mod chain;
+mod identity;
+mod key_exchange;
+mod names;
+mod signature;
+mod verifier;
+
+pub use chain::Roots;
+pub use identity::{certified_key, single_certificate};
+pub use signature::{SignatureError, verify_request_signature};
+pub use verifier::{client_config, unverified_client_config};

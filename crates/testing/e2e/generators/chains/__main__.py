@@ -1,0 +1,155 @@
+"""`generate` writes the chains of cases.py, and roots.crt for the servers' --client-ca-file.
+
+`check` exits with 1 if a server on this machine accepts or refuses a chain against that table.
+"""
+
+import argparse
+import base64
+import http.client
+import json
+import ssl
+import sys
+import threading
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+from .cases import CASES, Case
+from .issuing import issue_chain
+
+HOST = "127.0.0.1"
+TIMEOUT_SECONDS = 120
+VERSIONS = {"tls12": ssl.TLSVersion.TLSv1_2, "tls13": ssl.TLSVersion.TLSv1_3}
+#: The status with which the webhooks deny, so that it proves a completed call.
+WEBHOOK_WAS_CALLED = 418
+ORDINARY = CASES[0]
+
+
+def generate(directory: Path) -> None:
+    directory.mkdir()
+    roots: list[str] = []
+    for case in CASES:
+        chain, key = issue_chain(directory, case.name, case.chain)
+        roots.append(roots[0] if case.trusted is None else chain[case.trusted])
+        (directory / f"{case.name}.crt").write_text(roots[-1])
+        (directory / f"{case.name}.pem").write_text("".join(reversed(chain)) + key.read_text())
+    (directory / "roots.crt").write_text("".join(roots))
+
+
+def present(context: ssl.SSLContext, directory: Path, case: Case, version: str) -> ssl.SSLContext:
+    # Otherwise OpenSSL would not even send a weak chain.
+    context.set_ciphers("DEFAULT:@SECLEVEL=0")
+    context.maximum_version = VERSIONS[version]
+    context.load_cert_chain(directory / f"{case.name}.pem")
+    return context
+
+
+class Webhook(BaseHTTPRequestHandler):
+    disable_nagle_algorithm = True
+
+    def do_POST(self) -> None:
+        review = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        review["response"] = {"uid": review.pop("request")["uid"], "allowed": False, "status": {"code": WEBHOOK_WAS_CALLED}}
+        body = json.dumps(review).encode()
+
+        self.send_response_only(200)
+        self.send_header("Content-Type", "application/json")
+        self.send_header("Content-Length", str(len(body)))
+        self.send_header("Connection", "close")
+        self.end_headers()
+        self.wfile.write(body)
+
+
+def start_webhook(directory: Path, case: Case, version: str) -> object:
+    """Returns its entry for a ValidatingWebhookConfiguration."""
+    server = ThreadingHTTPServer((HOST, 0), Webhook)
+    context = present(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), directory, case, version)
+    server.socket = context.wrap_socket(server.socket, server_side=True)
+    threading.Thread(target=server.serve_forever, args=[TIMEOUT_SECONDS], daemon=True).start()
+
+    bundle = base64.b64encode((directory / f"{case.name}.crt").read_bytes()).decode()
+    return {
+        "name": f"{case.name}.{version}.example",
+        "clientConfig": {"url": f"https://{HOST}:{server.server_port}", "caBundle": bundle},
+        "objectSelector": {"matchLabels": {version: case.name}},
+        "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["namespaces"]}],
+        "admissionReviewVersions": ["v1"],
+        "sideEffects": "None",
+        "timeoutSeconds": 30,
+    }
+
+
+class ApiServer:
+    def __init__(self, port: int, authority: Path, directory: Path) -> None:
+        self.port = port
+        self._authority = authority
+        self._directory = directory
+
+    def post(self, path: str, body: object, case: Case = ORDINARY, version: str = "tls13") -> int:
+        context = present(ssl.create_default_context(cafile=self._authority), self._directory, case, version)
+        connection = http.client.HTTPSConnection(HOST, self.port, context=context, timeout=TIMEOUT_SECONDS)
+        try:
+            connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
+            return connection.getresponse().status
+        finally:
+            connection.close()
+
+    def accepts(self, role: str, case: Case, version: str) -> bool:
+        path = "/api/v1/namespaces?dryRun=All"
+        if role == "webhook":
+            return self.post(path, {"metadata": {"name": "a", "labels": {version: case.name}}}) == WEBHOOK_WAS_CALLED
+
+        try:
+            return self.post(path, {"metadata": {"name": "a"}}, case, version) == 201
+        except (ssl.SSLError, ConnectionError):
+            # Go ends the handshake for a certificate that it cannot parse.
+            return False
+
+    def register(self, webhooks: list[object]) -> None:
+        path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations"
+        status = self.post(path, {"metadata": {"name": "chains"}, "webhooks": webhooks})
+
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while not self.accepts("webhook", ORDINARY, "tls13"):
+            if status != 201 or time.monotonic() > deadline:
+                raise RuntimeError(f"port {self.port} does not call the webhooks; their creation got {status}")
+            time.sleep(0.05)
+
+
+def check(directory: Path, servers: list[ApiServer]) -> list[str]:
+    # Only the leaf's key takes part in the handshake, so the version cannot matter for the other cases.
+    trials = [(case, "tls13") for case in CASES]
+    trials += [(case, "tls12") for case in CASES if case is ORDINARY or case.chain[-1].key != "P-256"]
+    webhooks = [start_webhook(directory, case, version) for case, version in trials]
+
+    failures = []
+    for server in servers:
+        server.register(webhooks)
+        for case, version in trials:
+            accepted_as = tuple(role for role in ["client", "webhook"] if server.accepts(role, case, version))
+            if accepted_as != case.accepted_as:
+                failures.append(f"port {server.port} accepts {case.name} ({version}) as {accepted_as}, not {case.accepted_as}")
+    return failures
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="chains", description=__doc__)
+    parser.add_argument("directory", type=Path)
+    commands = parser.add_subparsers(dest="command", required=True)
+    commands.add_parser("generate")
+    checking = commands.add_parser("check")
+    checking.add_argument("authority", type=Path, help="CA certificate of the servers")
+    checking.add_argument("ports", type=int, nargs="+")
+    options = parser.parse_args()
+
+    if options.command == "generate":
+        generate(options.directory)
+        return
+
+    servers = [ApiServer(port, options.authority, options.directory) for port in options.ports]
+    if failures := check(options.directory, servers):
+        sys.exit("\n".join(failures))
+
+
+if __name__ == "__main__":
+    main()

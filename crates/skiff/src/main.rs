@@ -1,5 +1,8 @@
 //! The binary: flags and wiring only. Each component is in a crate of its own.
 
+#[macro_use]
+extern crate printing;
+
 mod agent;
 mod bench;
 mod checks;
@@ -58,7 +61,7 @@ fn main() -> ExitCode {
             | Command::Tool(_)
             | Command::Why(_)
     );
-    match run(flags.command) {
+    match run(flags.command).and_then(|()| check_output()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if is_interactive => {
             crate::logging::print_error(&local_cluster::selection::explain_if_stopped(error));
@@ -68,6 +71,14 @@ fn main() -> ExitCode {
             crate::logging::fatal(&sources.locate(error));
             ExitCode::FAILURE
         }
+    }
+}
+
+/// A script must not take a truncated token or kubeconfig for a whole one.
+fn check_output() -> Result<()> {
+    match printing::lost_output() {
+        Some(error) => anyhow::bail!("cannot write to standard output: {error}"),
+        None => Ok(()),
     }
 }
 

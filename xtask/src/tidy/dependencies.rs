@@ -163,6 +163,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("test-support", &["host"]),
     ("fuzz", &["*"]),
     ("instrumentation", &[]),
+    ("printing", &[]),
     ("small-code", &[]),
     ("transport", &[]),
     ("trust", &[]),
@@ -171,7 +172,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
 ];
 
 /// Crates that all may depend on.
-const SHARED: [&str; 5] = ["field-support", "instrumentation", "small-code", "transport", "trust"];
+const SHARED: [&str; 6] =
+    ["field-support", "instrumentation", "printing", "small-code", "transport", "trust"];
 
 /// The crates of the workspace, as cargo describes them.
 pub fn packages(repository: &Path) -> Result<Vec<Value>> {

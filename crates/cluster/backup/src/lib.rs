@@ -3,6 +3,9 @@
 //! `command`, `repair` and `server` are the entry points. `save` copies a `source` and the `key_files` into an `archive`,
 //! which is kept in a `directory` and in `s3`; `restore` reads it back. All of these block, and run on a thread of their own.
 
+#[macro_use]
+extern crate printing;
+
 pub mod archive;
 pub mod command;
 mod directory;

@@ -1,5 +1,8 @@
 //! `skiff install`, `skiff upgrade`, `skiff stop` and `skiff uninstall`: the binary and its systemd unit on one machine.
 
+#[macro_use]
+extern crate printing;
+
 mod environment;
 pub mod install;
 mod joining;

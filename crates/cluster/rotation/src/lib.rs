@@ -4,6 +4,9 @@
 //! file. `command` asks the running server for a step through `request`, and `server` takes it once `safety` has no
 //! objection. `peers` carries it to the other servers, and `certificates` puts the files into effect. `check` reports.
 
+#[macro_use]
+extern crate printing;
+
 mod certificates;
 mod check;
 pub mod command;

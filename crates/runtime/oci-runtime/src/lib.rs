@@ -4,6 +4,9 @@
 //! libcontainer sets up namespaces, the root file system, AppArmor, capabilities and seccomp, and libcgroups the limits.
 //! Their builders differ from runc in ways that weaken isolation, so this crate calls the steps itself. ADR 40 has the list.
 
+#[macro_use]
+extern crate printing;
+
 pub mod cgroup;
 mod command;
 pub mod executable;

@@ -12,6 +12,9 @@
 //! - `cluster`: the caches.
 //! - `api`, `location`, `yaml`: requests and formats.
 
+#[macro_use]
+extern crate printing;
+
 mod actions;
 mod api;
 mod browser;

@@ -5,6 +5,9 @@
 //! Processes are found in /proc and not by PID files, so a half-created cluster is deleted like any other. There is no
 //! daemon.
 
+#[macro_use]
+extern crate printing;
+
 // Commands.
 pub mod commands;
 mod create;

@@ -6,6 +6,9 @@
 //!
 //! [`history`] is the command `skiff history`, which selects a cluster and an object in the same way.
 
+#[macro_use]
+extern crate printing;
+
 mod admission;
 mod cluster;
 pub mod command;

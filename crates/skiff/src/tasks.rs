@@ -9,6 +9,9 @@ use tokio_util::sync::CancellationToken;
 /// Waits for all components. One that exits before `shutdown` stops the others, so that the process restarts as a
 /// whole.
 pub async fn supervise(mut components: JoinSet<Result<()>>, shutdown: &CancellationToken) -> Result<()> {
+    // Every component has been started by now.
+    installer::notify::set_ready();
+
     let mut outcome = Ok(());
     while let Some(joined) = components.join_next().await {
         let mut result = joined.context("a component panicked").and_then(|result| result);

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use host::disk_reserve::{DiskReserve, allocate_ahead};
+use host::disk_reserve::DiskReserve;
 use host::process::{Command, Daemon, Identity, LinuxRunner, ProcessError, Runner as _};
 use serde_json::json;
 use tokio::net::TcpListener;
@@ -33,8 +33,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG_TAIL_BYTES: u64 = 64 << 10;
 /// etcd exits when it cannot grow its database or allocate the next WAL segment of 64 MB.
 const RESERVE_BYTES: u64 = 160 << 20;
-/// The step by which etcd grows its database.
-const DATABASE_GROWTH_BYTES: u64 = 16 << 20;
 /// The most that etcd recommends, and more than the API server accepts.
 const MAX_REQUEST_BYTES: usize = 10 << 20;
 
@@ -144,11 +142,6 @@ pub async fn ensure_running(
     // Only a test, so that a port conflict is reported with its remedy.
     drop(bind_ports(record.address).await?);
     reserve.release_if_needed();
-    // Whatever has filled the disk may still be writing, and would take the released space first.
-    if let Err(error) = allocate_ahead(&files.member_path("data/member/snap/db"), DATABASE_GROWTH_BYTES) {
-        tracing::warn!(%error, "failed to allocate disk space for etcd's database");
-    }
-
     pki::write_if_changed(&path, &wanted)?;
     pki::write_if_changed(&files.member_path(STDIN), "")?;
     let stdin = File::open(files.member_path(STDIN)).context("cannot open etcd's standard input")?;

@@ -13,20 +13,6 @@ pub const FILE: &str = "start-reserve";
 /// A reserve takes at most one part in this many of the free space.
 const FREE_SPACE_PARTS: u64 = 8;
 
-/// Allocates a file's holes and up to `bytes` beyond its end, without changing its size or contents. Nothing else can then take
-/// the space into which it grows. Does nothing if the file is missing, or the file system cannot do that.
-pub fn allocate_ahead(path: &Path, bytes: u64) -> io::Result<()> {
-    let file = match File::options().write(true).open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        opened => opened?,
-    };
-    let growth = bytes.min(crate::system::disk(path)?.available / FREE_SPACE_PARTS);
-    match rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, file.metadata()?.len() + growth) {
-        Err(Errno::OPNOTSUPP) => Ok(()),
-        outcome => Ok(outcome?),
-    }
-}
-
 /// The reserve in one directory. Its failures are only logged, because no start depends on having one.
 #[derive(Clone, Debug)]
 pub struct DiskReserve {

@@ -8,8 +8,7 @@ use anyhow::Result;
 use http::{HeaderMap, HeaderValue};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use percent_encoding::percent_decode_str;
-use rustls::RootCertStore;
-use rustls::server::WebPkiClientVerifier;
+use rustls::server::NoClientAuth;
 use rustls::server::danger::ClientCertVerifier;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, UnixTime};
@@ -74,7 +73,7 @@ impl ClientAuthenticator {
 
     /// The verifier for handshakes. Without CAs it requests no certificate.
     pub(crate) fn verifier(&self) -> Arc<dyn ClientCertVerifier> {
-        self.all.clone().unwrap_or_else(WebPkiClientVerifier::no_client_auth)
+        self.all.clone().unwrap_or_else(|| Arc::new(NoClientAuth))
     }
 
     /// Authenticates a certificate chain.
@@ -99,14 +98,7 @@ impl ClientAuthenticator {
 }
 
 fn build_verifier(authorities: Vec<CertificateDer<'static>>) -> Result<Arc<dyn ClientCertVerifier>> {
-    let mut roots = RootCertStore::empty();
-    for authority in authorities {
-        roots.add(authority)?;
-    }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
-    // A client without a certificate may have a token.
-    Ok(builder.allow_unauthenticated().build()?)
+    Ok(Arc::new(trust::Roots::new(&authorities)?))
 }
 
 impl ClientIdentity {

@@ -187,8 +187,10 @@ impl Server {
 fn build_serving_tls(tls: Tls<'_>, options: &TlsOptions, only_http1: bool) -> Result<ServingTls> {
     let chain = CertificateDer::pem_slice_iter(tls.chain).collect::<Result<Vec<_>, _>>()?;
     let key = PrivateKeyDer::from_pem_slice(tls.key)?;
-    let mut config =
-        options.builder()?.with_client_cert_verifier(tls.clients.verifier()).with_single_cert(chain, key)?;
+    let mut config = options
+        .builder()?
+        .with_client_cert_verifier(tls.clients.verifier())
+        .with_cert_resolver(trust::single_certificate(chain, key)?);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     config.alpn_protocols.retain(|protocol| !only_http1 || protocol != b"h2");
     Ok(ServingTls { acceptor: TlsAcceptor::from(Arc::new(config)), clients: tls.clients.clone() })

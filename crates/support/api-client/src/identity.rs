@@ -128,8 +128,7 @@ fn certified_key(certificate: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>, Id
         return Err(IdentityError::Empty);
     }
     let key = PrivateKeyDer::from_pem_slice(key).map_err(IdentityError::Pem)?;
-    let provider = rustls::crypto::ring::default_provider();
-    CertifiedKey::from_der(chain, key, &provider).map(Arc::new).map_err(IdentityError::Tls)
+    trust::certified_key(chain, key).map(Arc::new).map_err(IdentityError::Tls)
 }
 
 impl ResolvesServerCert for Identity {

@@ -1,7 +1,7 @@
 //! TLS for probes and hooks, which authenticate nobody.
 //!
 //! The handshake's signature is not checked either. It would only prove that the server has the key of a certificate that is not
-//! verified, and checking it fails for certificates that Go accepts: version 1, P-521 and short RSA keys.
+//! verified, and checking it fails for the short RSA keys that Go accepts.
 
 use std::sync::Arc;
 

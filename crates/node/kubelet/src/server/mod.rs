@@ -25,10 +25,8 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
-use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::server::WebPkiClientVerifier;
 use small_code::SpawnBoxed;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -143,15 +141,7 @@ fn reloading_acceptor(tls: ServerTls, options: TlsOptions) -> anyhow::Result<Rel
 
 fn build_acceptor(tls: &ServerTls, options: &TlsOptions) -> anyhow::Result<TlsAcceptor> {
     let authorities: Vec<_> = CertificateDer::pem_slice_iter(&tls.client_ca).collect::<Result<_, _>>()?;
-    let mut roots = RootCertStore::empty();
-    for authority in authorities {
-        roots.add(authority)?;
-    }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
-        // A client without a certificate may have a token, or gets a 401.
-        .allow_unauthenticated()
-        .build()?;
+    let verifier = Arc::new(trust::Roots::new(&authorities)?);
     let mut config =
         options.builder()?.with_client_cert_verifier(verifier).with_cert_resolver(tls.identity.clone());
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];

@@ -59,12 +59,8 @@ const SIGNS_OF_USE: [&str; 8] = [
 ];
 
 /// A start replaces these, whoever wrote them.
-const REPLACED_FILES: [&str; 4] = [
-    "agent/client-ca.crt",
-    "agent/kubelet.kubeconfig",
-    "agent/serving-kubelet.key",
-    "server/cred/admin.kubeconfig",
-];
+const REPLACED_FILES: [&str; 3] =
+    ["agent/client-ca.crt", "agent/kubelet.kubeconfig", "agent/serving-kubelet.key"];
 
 /// The directories in which Skiff's entries may be beside those of others.
 pub const MAIN_DIRECTORIES: [&str; 3] = ["agent", "server", "storage"];

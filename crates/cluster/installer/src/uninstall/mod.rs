@@ -76,7 +76,7 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
         .context("cannot uninstall; nothing was deleted")?;
     managed_etcd::command::uninstall(&data_dir, !flags.keep_data).await?;
     remove_containers(&data_dir).await?;
-    remove_shared_files()?;
+    remove_shared_files(&data_dir)?;
     release_host(&data_dir, &on_disk, &flags.installation).await?;
     if !flags.keep_data {
         on_disk.remove()?;
@@ -156,14 +156,17 @@ fn remove_installed_files(root: &Path) -> Result<()> {
 }
 
 /// Removes what a node leaves in directories that it shares with other programs.
-fn remove_shared_files() -> Result<()> {
+fn remove_shared_files(data_dir: &Path) -> Result<()> {
     let drop_in = LogindPaths::default().config;
     if std::fs::read_to_string(&drop_in).is_ok_and(|text| text.starts_with(host::logind::CONFIG_HEADER)) {
         data_dir::remove_tree(&drop_in)?;
         drop_in.parent().map_or(Ok(()), data_dir::remove_if_empty)?;
     }
 
-    // The CNI library's cache, which is empty once all pods are gone.
+    // containerd's cache of CNI results, which is empty once all pods are gone.
+    if !Layout::under(data_dir).config_file().exists() {
+        return Ok(());
+    }
     data_dir::remove_if_empty(Path::new("/var/lib/cni/results"))?;
     data_dir::remove_if_empty(Path::new("/var/lib/cni"))
 }

@@ -13,7 +13,7 @@ fn overlay_system(cluster: &Cluster) {
     cluster.inside(&format!(
         "for directory in /usr /etc /var/lib/dpkg; do layer={}$directory; mkdir -p $layer/upper $layer/work && \
          mount -t overlay -o lowerdir=$directory,upperdir=$layer/upper,workdir=$layer/work overlay $directory || exit; done; \
-         mkdir -p /run/systemd; mount -t tmpfs skiff-test /run/systemd",
+         for directory in /run/systemd /var/lib/cni; do mkdir -p $directory; mount -t tmpfs skiff-test $directory; done",
         layers.display()
     ));
 }

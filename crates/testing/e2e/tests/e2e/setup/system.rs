@@ -90,7 +90,8 @@ setsid sh -c "echo \$\$ >/run/main; exec $line" </dev/null >>LOG 2>&1 &
 /// The machine shares the host's files: what is installed and removed lies on file systems of its own.
 pub fn use_private_directories(cluster: &Cluster) {
     cluster.inside(
-        "for folder in /run /etc/systemd/system /usr/local/bin; do mkdir -p $folder && mount -t tmpfs skiff-test $folder; done; \
+        "for folder in /run /etc/systemd/system /usr/local/bin /var/lib/cni; do \
+         mkdir -p $folder && mount -t tmpfs skiff-test $folder; done; \
          mkdir -p /run/netns",
     );
 }

@@ -93,8 +93,8 @@ impl Units<'_> {
              {mounts}{BLOCK_END}\n"
         );
 
-        // Going back may mean no more than replacing the binary, so the unit itself has to notice it. SIGKILL leaves no core
-        // file, which would hold Secrets.
+        // Going back may mean no more than replacing the binary, so the unit itself has to notice it. A reload does not change
+        // the watchdog of a start that has begun, but a report does. SIGKILL leaves no core file, which would hold Secrets.
         let binary = quote_argument(self.binary);
         let score = oom::SCORE;
         let service_section = format!(
@@ -107,7 +107,8 @@ impl Units<'_> {
              OOMScoreAdjust={score}\n\
              # Versions up to 0.2.0 report nothing to systemd. Before one of them starts, this stops expecting reports.\n\
              ExecStartPre=-/bin/sh -c '\"$$0\" service --help >/dev/null 2>&1 || ! grep -q ^Watchdog \"$$1\" || \
-             {{ sed -i -e /^Type=/s/notify/exec/ -e /^Watchdog/d -e /^Notify/d \"$$1\" && systemctl daemon-reload; }}' \
+             {{ systemd-notify WATCHDOG_USEC=0; \
+             sed -i -e /^Type=/s/notify/exec/ -e /^Watchdog/d -e /^Notify/d \"$$1\" && systemctl daemon-reload; }}' \
              {binary} /{UNIT_DIRECTORY}/{name}\n\
              {BLOCK_END}\n"
         );

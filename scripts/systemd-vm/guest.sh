@@ -1,0 +1,286 @@
+#!/usr/bin/env bash
+# Runs in the machine after each boot, and calls the function that $STAGE names. Each stage ends the boot in its own way.
+set -eEuo pipefail
+export HOME=/root PATH=$PATH:/test DEBIAN_FRONTEND=noninteractive
+
+address=192.0.2.10
+data=/var/lib/skiff
+unit=/etc/systemd/system/skiff-server.service
+pods=/api/v1/namespaces/default/pods
+
+report_failure() {
+  [ "$BASH_SUBSHELL" = 0 ] || return
+  set +e
+  echo "failed at lines ${BASH_LINENO[*]}: $1"
+  journalctl --no-pager --unit 'skiff*' | grep --invert-match --extended-regexp 'left-over|unclean|remains running' | tail --lines 30
+  tail --lines 15 $data/agent/agent.log /srv/witness/log
+  systemctl poweroff --force --force
+}
+trap 'report_failure "$BASH_COMMAND"' ERR
+
+step() { echo "$STAGE, ${SECONDS}s: $*"; }
+
+eventually() {
+  local deadline=$((SECONDS + 400))
+  until "$@" >/dev/null 2>&1; do
+    [ $SECONDS -lt $deadline ] || { echo "timed out: $*"; return 1; }
+    sleep 3
+  done
+}
+
+prints() { # prints TEXT COMMAND…
+  local found
+  found=$("${@:2}") || true
+  [ "$found" = "$1" ] || { echo "${*:2} printed '$found', not '$1'"; return 1; }
+}
+
+# kubectl takes seconds to start in emulation.
+api() { # api PATH [CURL ARGUMENT…]
+  curl --silent --show-error --fail --max-time 60 --cacert $data/server/tls/ca.pem --cert $data/server/tls/admin.pem \
+    "https://127.0.0.1:6443$1" "${@:2}"
+}
+create() { api "$1" --header 'Content-Type: application/yaml' --data-binary "$2" >/dev/null; }
+field() { api "$1" | jq --raw-output "$2"; }
+property() { systemctl show --value --property "$1" skiff-server; }
+witnessed() { xargs </srv/witness/log; }
+witness_pid() { pgrep --full '^sleep 99999'; }
+daemon_pids() { pgrep --full '^/usr/bin/skiff (server|agent)|^[a-z/]*containerd .*skiff'; }
+
+wait_for_node() {
+  eventually api /readyz
+  local lease=/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/debian
+  eventually prints true field $lease ".spec.renewTime > \"$(date --utc +%FT%T)\""
+  eventually prints True field /api/v1/nodes/debian '.status.conditions[] | select(.type == "Ready").status'
+  eventually witness_pid
+  eventually prints true field $pods/witness '.status.containerStatuses[0].ready'
+}
+
+connect_network() {
+  printf '[NetDev]\nName=lan0\nKind=dummy\n' >/etc/systemd/network/lan0.netdev
+  printf '[Match]\nName=lan0\n[Network]\nAddress=%s/24\nGateway=192.0.2.1\n' $address >/etc/systemd/network/lan0.network
+  networkctl reload
+  eventually ip route get 198.51.100.1
+}
+
+pass() {
+  step "done"
+  echo "passed $STAGE"
+  # Setting the terminal waits until its output is sent.
+  stty --file /dev/ttyS1 onlcr
+}
+
+first_boot() {
+  connect_network
+  step "install as the README says"
+  apt-get install --yes /test/skiff_*.deb >/dev/null
+  install -D --target-directory $data/agent/images /test/busybox.tar
+  skiff install server
+  eventually prints Ready property StatusText
+  skiff kubectl get nodes
+  prints "" sh -c 'systemd-analyze verify /etc/systemd/system/skiff-*.service 2>&1'
+
+  step "run pods"
+  eventually api /api/v1/namespaces/default/serviceaccounts/default
+  skiff kubectl create --validate=false --filename /test/pods.yaml
+  wait_for_node
+  eventually prints Running field $pods/stubborn .status.phase
+
+  step "stopping the units leaves containers running"
+  systemctl stop skiff-server skiff-server-shutdown
+  systemctl start skiff-server
+  wait_for_node
+  prints started witnessed
+
+  rm /etc/systemd/network/lan0.network
+  pass
+  systemctl reboot
+}
+
+late_address() {
+  step "the reboot was graceful, and the boot has ended without an address"
+  prints $'started\npreStop\nSIGTERM' head --lines 3 /srv/witness/log
+  eventually prints active property ActiveState
+
+  step "the address arrives"
+  connect_network
+  wait_for_node
+  eventually prints $address field /api/v1/nodes/debian '.status.addresses[] | select(.type == "InternalIP").address'
+  eventually prints $address field /api/v1/namespaces/default/endpoints/kubernetes '.subsets[0].addresses[0].ip'
+  prints "started preStop SIGTERM started" witnessed
+
+  survive_memory_hog
+
+  step "reset the machine right after a write"
+  sync
+  create /api/v1/namespaces/default/configmaps 'metadata: {name: last-write}'
+  pass
+  echo b >/proc/sysrq-trigger
+}
+
+hog_is_full() { [ "$(ps -C dd -o rss=)" -ge 300000 ]; }
+count_oom_kills() { grep ^oom_kill /proc/vmstat; }
+
+survive_memory_hog() {
+  step "a critical pod is the largest process when memory runs out"
+  local before pid kills
+  before=$(daemon_pids)
+  prints 3 wc --lines <<<"$before"
+  for pid in $before; do
+    prints -999 cat "/proc/$pid/oom_score_adj"
+  done
+  prints 1000 cat "/proc/$(witness_pid)/oom_score_adj"
+
+  create $pods 'metadata: {name: hog}
+spec:
+  nodeName: debian
+  priorityClassName: system-node-critical
+  restartPolicy: Never
+  containers: [{name: hog, image: "skiff.local/busybox:1.35", command: [sh, -c, "dd if=/dev/zero bs=300M count=1 | sleep 9999"]}]'
+  eventually hog_is_full
+
+  # These would be chosen first, and restarted faster than they are killed.
+  for pid in $(pgrep '^systemd-(journal|logind|network)'); do
+    echo -1000 >"/proc/$pid/oom_score_adj"
+  done
+
+  # An emulated machine that really runs out thrashes for many minutes before the kernel acts. So the OOM killer is called
+  # directly, for one victim at a time.
+  until dmesg | grep 'Killed process .*(dd)'; do
+    kills=$(count_oom_kills)
+    echo f >/proc/sysrq-trigger
+    for _ in {1..100}; do
+      [ "$(count_oom_kills)" = "$kills" ] || break
+      sleep 0.05
+    done
+  done
+  eventually prints 137 field $pods/hog '.status.containerStatuses[0].state.terminated.exitCode'
+  prints "$before" daemon_pids
+}
+
+hard_reset() {
+  step "the write and the pods are back"
+  wait_for_node
+  api /api/v1/namespaces/default/configmaps/last-write >/dev/null
+  eventually pgrep --full '^sleep 88888'
+
+  survive_full_disk
+
+  step "the watchdog replaces a server that hangs"
+  mkdir -p $unit.d
+  printf '[Service]\nWatchdogSec=30s\n' >$unit.d/watchdog.conf
+  systemctl daemon-reload
+  systemctl restart skiff-server
+  kill -STOP "$(property MainPID)"
+  eventually journalctl --boot --unit skiff-server --grep 'Watchdog timeout'
+  eventually api /readyz
+  rm $unit.d/watchdog.conf
+
+  pass
+  systemctl reboot
+}
+
+survive_full_disk() {
+  step "with no byte free, everything restarts and a pod can be deleted"
+  fallocate --length "$(df --output=avail --block-size=1 / | tail --lines 1 | xargs)" /filler
+  cat /dev/zero >/filler-rest 2>/dev/null || true
+  daemon_pids | xargs kill -KILL
+
+  eventually api $pods/stubborn --request DELETE
+  eventually prints "" pgrep --full '^sleep 88888'
+  eventually prints 0 field "$pods?fieldSelector=metadata.name=stubborn" '.items | length'
+
+  # The kubelet may have evicted the witness.
+  rm /filler /filler-rest
+  eventually api $pods --request DELETE
+  eventually prints 0 field $pods '.items | length'
+}
+
+upgrade() {
+  eventually api /readyz
+  skiff kubectl create --validate=false --filename /test/pods.yaml
+  wait_for_node
+  local container
+  container=$(witness_pid)
+
+  step "the package updates the unit of 0.2.0, and keeps a drop-in"
+  systemctl stop skiff-server-shutdown
+  rm /etc/systemd/system/skiff-server-*.service
+  sed s,/usr/local/bin,/usr/bin, /test/skiff-server-b6b25c32.service >$unit
+  printf '[Service]\nRestartSec=3s\n' >$unit.d/own.conf
+  systemctl daemon-reload
+  apt-get install --yes --reinstall /test/skiff_*.deb >/dev/null
+  prints notify property Type
+  prints 2min property WatchdogUSec
+  prints 3s property RestartUSec
+  wait_for_node
+
+  go_back_and_forth
+  prints "$container" witness_pid
+
+  step "pods stop gracefully even if the service is stopped"
+  systemctl stop skiff-server
+  : >/srv/witness/log
+  # At the next boot, the data directory is on a disk that is not there yet.
+  echo "LABEL=late $data ext4 nofail,x-systemd.device-timeout=5s 0 0" >>/etc/fstab
+  pass
+  systemctl reboot
+}
+
+go_back_and_forth() {
+  step "a binary that reports nothing to systemd still starts"
+  mv /usr/bin/skiff /usr/bin/skiff.new
+  if [ -e /test/released ]; then
+    cp /test/released /usr/bin/skiff
+  else
+    # shellcheck disable=SC2016 # The stand-in expands it.
+    printf '#!/bin/sh\n[ "$1" = server ] || exit 2\nexec sleep infinity\n' | install /dev/stdin /usr/bin/skiff
+  fi
+  timeout 300 systemctl restart skiff-server
+  prints exec property Type
+  prints 0 property WatchdogUSec
+  [ ! -e /test/released ] || wait_for_node
+
+  step "a new binary that an older version has put in place updates the unit itself"
+  mv /usr/bin/skiff.new /usr/bin/skiff
+  systemctl restart skiff-server
+  eventually prints notify property Type
+  # This process was given no socket to report to.
+  prints 0 property WatchdogUSec
+  wait_for_node
+}
+
+late_disk() {
+  prints "preStop SIGTERM" witnessed
+
+  step "the service waits for its disk beyond systemd's timeout"
+  eventually systemctl is-active skiff-server-retry
+  prints 0 property MainPID
+  truncate --size 1G /late.img
+  mke2fs -q -t ext4 -L late -d $data /late.img
+  losetup --find /late.img
+  wait_for_node
+
+  purge
+  pass
+  systemctl poweroff
+}
+
+purge() {
+  step "purge"
+  touch $data/photo
+  if apt-get remove --yes --quiet=2 skiff; then
+    echo "the package was removed while its service runs"
+    return 1
+  fi
+  skiff uninstall
+  apt-get purge --yes skiff >/dev/null
+
+  prints $'lost+found\nphoto' ls -A $data
+  prints $unit.d find /etc /usr/bin /usr/share/doc /sys/class/net/ -name '*skiff*'
+  prints "" find /var/lib /sys/fs/cgroup -maxdepth 1 -name cni -or -name 'kubepods*'
+  prints "" pgrep --list-full 'skiff|containerd|pause'
+  prints "" nft list ruleset
+  prints "" systemctl list-units --no-legend 'skiff*.service'
+}
+
+"$STAGE"

@@ -157,8 +157,8 @@ fn restart_on_a_full_disk(runtime: Runtime, store_flag: &str) {
     assert!(cluster.process("^sleep 9999").is_err());
 
     // A panic would give 101.
-    for command in ["certificate check", "why pod/absent"] {
-        let line = format!("{} {command} --data-dir {data} >/dev/full 2>&1; echo $?", binary().display());
+    for command in [&format!("certificate check --data-dir {data}"), "why pod/app --kubeconfig /absent"] {
+        let line = format!("{} {command} >/dev/full 2>&1; echo $?", binary().display());
         assert_eq!(cluster.inside(&line), "1", "{command}");
     }
 }

@@ -268,7 +268,7 @@ late_disk() {
 purge() {
   step "purge"
   touch $data/photo
-  if apt-get remove --yes --quiet=2 skiff; then
+  if apt-get remove --yes skiff >/dev/null; then
     echo "the package was removed while its service runs"
     return 1
   fi
@@ -278,7 +278,7 @@ purge() {
   prints $'lost+found\nphoto' ls -A $data
   prints $unit.d find /etc /usr/bin /usr/share/doc /sys/class/net/ -name '*skiff*'
   prints "" find /var/lib /sys/fs/cgroup -maxdepth 1 -name cni -or -name 'kubepods*'
-  prints "" pgrep --list-full 'skiff|containerd|pause'
+  prints "" pgrep --list-full --full 'skiff|containerd|pause'
   prints "" nft list ruleset
   prints "" systemctl list-units --no-legend 'skiff*.service'
 }

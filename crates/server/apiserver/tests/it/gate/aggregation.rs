@@ -58,7 +58,12 @@ struct Toys {
 impl Toys {
     /// Serves at an address, to the users that the cluster's front proxies assert.
     async fn start(machine: &Machine, authority: &Authority) -> (Toys, SocketAddr) {
-        let reported = machine.cluster.must(&admin(), "GET", AUTHENTICATION, None).await;
+        // As upstream, the server publishes this in the background.
+        let reported = test_support::wait_for("the authentication settings", async || {
+            let (code, found) = machine.cluster.send(&admin(), "GET", AUTHENTICATION, None).await;
+            (code == 200).then_some(found)
+        })
+        .await;
         let proxies = reported["data"]["requestheader-client-ca-file"].as_str().expect("an authority");
         assert_eq!(reported["data"]["requestheader-allowed-names"], json!([FRONT_PROXY]).to_string());
         assert_eq!(reported["data"]["client-ca-file"], machine.cluster.pki.ca_certificate());

@@ -18,6 +18,8 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use small_code::SpawnBoxed;
 use tokio::sync::{Notify, watch};
 
+use crate::restores::LastRestore;
+
 /// One `ADDRESS:PORT` per line, below the data directory.
 const SERVERS_FILE: &str = "agent/servers";
 /// The most servers that are remembered.
@@ -31,6 +33,7 @@ const FAILURE_THRESHOLD: u32 = 2;
 pub(crate) struct KnownServers {
     path: PathBuf,
     known: Vec<SocketAddr>,
+    last_restore: Arc<LastRestore>,
     pub(crate) failover: Arc<Failover>,
 }
 
@@ -49,7 +52,10 @@ impl KnownServers {
             tracing::warn!(%error, path = %path.display(), "ignoring the list of servers");
             Vec::new()
         });
-        let servers = KnownServers { path, known, failover: Arc::default() };
+
+        let last_restore = Arc::new(LastRestore::load(data_dir));
+        let servers = KnownServers { path, known, last_restore, failover: Arc::default() };
+        servers.failover.set_check(servers.last_restore.clone());
         servers.apply();
         servers
     }
@@ -82,7 +88,12 @@ impl KnownServers {
     pub(crate) fn start(mut self, context: Context) -> watch::Receiver<Vec<SocketAddr>> {
         let (running, receiver) = watch::channel(Vec::new());
         let (has_alternatives, probing) = watch::channel(self.has_alternatives());
-        let probes = probe_current_server(context.client.clone(), self.failover.clone(), probing);
+        let probes = probe_current_server(
+            context.client.clone(),
+            self.failover.clone(),
+            self.last_restore.clone(),
+            probing,
+        );
         context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(probes));
         context.tasks.clone().spawn_boxed(async move {
             let slices: Informer<EndpointSlice> = Informer::start(
@@ -120,10 +131,19 @@ pub fn local_clients(data_dir: &Path, base: &BaseContext) -> Result<(kube::Clien
 async fn probe_current_server(
     client: kube::Client,
     failover: Arc<Failover>,
+    last_restore: Arc<LastRestore>,
     mut has_alternatives: watch::Receiver<bool>,
 ) {
     let mut failures = 0;
+    // With only one server known, the first connections were made without the check.
+    let mut is_checked = *has_alternatives.borrow();
     while has_alternatives.wait_for(|has_alternatives| *has_alternatives).await.is_ok() {
+        if !is_checked {
+            let outcome = tokio::time::timeout(PROBE_TIMEOUT, last_restore.follow(&client)).await;
+            tracing::debug!(?outcome, "checked whether the cluster was restored");
+            is_checked = matches!(outcome, Ok(Ok(())));
+        }
+
         tokio::time::sleep(PROBE_INTERVAL).await;
         let mut request = http::Request::new(kube::client::Body::empty());
         *request.uri_mut() = http::Uri::from_static("/readyz");

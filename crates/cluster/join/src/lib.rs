@@ -7,6 +7,7 @@ mod certificates;
 mod discovery;
 pub mod failover;
 pub mod kubeconfig_command;
+mod restores;
 pub mod server_token;
 pub mod session;
 pub mod skew;

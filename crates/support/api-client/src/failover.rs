@@ -6,6 +6,8 @@
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use tower::BoxError;
+
 /// The name that a server must have when it is reached by address. Every API server has it, and no node can get it, so a
 /// node that inherits the address of a former server is not trusted.
 pub const API_SERVER_NAME: &str = "kubernetes.default.svc";
@@ -23,8 +25,18 @@ impl PartialEq for Failover {
     }
 }
 
+/// Decides whether a server may be used, from its response to a request that precedes all others on a connection.
+pub trait ServerCheck: std::fmt::Debug + Send + Sync {
+    /// The path and query to get.
+    fn path(&self) -> &'static str;
+
+    /// Fails if the server must not be used.
+    fn check(&self, response: http::Response<bytes::Bytes>) -> Result<(), BoxError>;
+}
+
 #[derive(Debug, Default)]
 struct State {
+    check: Option<Arc<dyn ServerCheck>>,
     others: Vec<SocketAddr>,
     current: Target,
     /// The open connections to the current server.
@@ -64,6 +76,16 @@ impl Failover {
     /// Replaces the other servers, which are tried in this order.
     pub fn set_servers(&self, others: Vec<SocketAddr>) {
         self.state().others = others;
+    }
+
+    /// Applies a check to new connections while there are several servers.
+    pub fn set_check(&self, check: Arc<dyn ServerCheck>) {
+        self.state().check = Some(check);
+    }
+
+    pub(crate) fn check(&self) -> Option<Arc<dyn ServerCheck>> {
+        let state = self.state();
+        if state.others.is_empty() { None } else { state.check.clone() }
     }
 
     /// Leaves the current server, which accepts connections but does not work, for the next one.

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _};
 use http::header::HOST;
 use http::{HeaderValue, Request, Response, Uri};
+use http_body_util::{BodyExt as _, Limited};
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper::rt::Executor;
@@ -18,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tower::BoxError;
 
-use super::connector::{Connector, NegotiatedStream};
+use super::connector::NegotiatedStream;
 
 /// Interval of HTTP/2 pings, and the timeout of each.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
@@ -26,9 +27,10 @@ const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// do not use up the window of the others.
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 1 << 30;
+const MAX_SMALL_RESPONSE_BYTES: usize = 4 << 20;
 
 /// Must be polled for requests to make progress.
-type Driver = BoxFuture<'static, hyper::Result<()>>;
+pub(super) type Driver = BoxFuture<'static, hyper::Result<()>>;
 
 enum Sender {
     Http1(http1::SendRequest<Body>),
@@ -50,8 +52,7 @@ struct State {
 }
 
 impl Connection {
-    pub(super) async fn open(connector: Connector, server: Uri) -> Result<(Self, Driver), BoxError> {
-        let stream = connector.open(server).await?;
+    pub(super) async fn start(stream: NegotiatedStream) -> Result<(Arc<Self>, Driver), BoxError> {
         if stream.is_http2() {
             return tokio::time::timeout(2 * PING_INTERVAL, Self::start_http2(stream)).await?;
         }
@@ -60,7 +61,7 @@ impl Connection {
         Ok((Self::new(Sender::Http1(sender), 1), driver.with_upgrades().boxed()))
     }
 
-    async fn start_http2(stream: NegotiatedStream) -> Result<(Self, Driver), BoxError> {
+    async fn start_http2(stream: NegotiatedStream) -> Result<(Arc<Self>, Driver), BoxError> {
         let progress = Arc::new(Notify::new());
         let (sender, mut driver) = http2::Builder::new(ObservedExecutor(progress.clone()))
             .timer(TokioTimer::new())
@@ -85,8 +86,8 @@ impl Connection {
         Ok((Self::new(Sender::Http2(sender), driver.current_max_send_streams()), driver.boxed()))
     }
 
-    fn new(sender: Sender, max_streams: usize) -> Self {
-        Self { max_streams, state: Mutex::new(State { sender, open_streams: 0, last_used: None }) }
+    fn new(sender: Sender, max_streams: usize) -> Arc<Self> {
+        Arc::new(Self { max_streams, state: Mutex::new(State { sender, open_streams: 0, last_used: None }) })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -110,6 +111,42 @@ impl Connection {
             Sender::Http2(sender) => sender.is_closed(),
         };
         is_closed || (state.open_streams == 0 && last_used.elapsed() >= idle_timeout)
+    }
+
+    /// Gets a small response on a connection that is not shared yet. It does not count as the first request.
+    pub(super) async fn get(&self, server: &Uri, path: &str) -> Result<Response<Bytes>, BoxError> {
+        let mut request = Request::get(path).body(Body::empty())?;
+        self.address(&mut request, server)?;
+
+        let (parts, body) = self.send(request).await.map_err(TrySendError::into_error)?.into_parts();
+        let body = Limited::new(body, MAX_SMALL_RESPONSE_BYTES).collect().await?;
+        Ok(Response::from_parts(parts, body.to_bytes()))
+    }
+
+    /// Names the server where the protocol expects it: in the URL for HTTP/2, and in a header for HTTP/1.1.
+    pub(super) fn address(&self, request: &mut Request<Body>, server: &Uri) -> Result<(), BoxError> {
+        let mut parts = server.clone().into_parts();
+        parts.path_and_query = request.uri().path_and_query().cloned();
+
+        if self.is_http1()
+            && let Some(authority) = parts.authority.take()
+        {
+            parts.scheme = None;
+            let host = authority.as_str().rsplit('@').next().unwrap_or_default();
+            request.headers_mut().insert(HOST, HeaderValue::from_str(host.trim_end_matches(":443"))?);
+        }
+        *request.uri_mut() = Uri::from_parts(parts)?;
+        Ok(())
+    }
+
+    pub(super) fn send(
+        &self,
+        request: Request<Body>,
+    ) -> BoxFuture<'static, Result<Response<Incoming>, TrySendError<Request<Body>>>> {
+        match &mut self.state().sender {
+            Sender::Http1(sender) => sender.try_send_request(request).boxed(),
+            Sender::Http2(sender) => sender.try_send_request(request).boxed(),
+        }
     }
 
     /// Reserves a stream, if one is free.
@@ -152,7 +189,7 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ObservedExecutor {
 
 /// A reserved stream. Dropping it frees the stream.
 pub(super) struct StreamSlot {
-    connection: Arc<Connection>,
+    pub(super) connection: Arc<Connection>,
     is_first: bool,
 }
 
@@ -160,32 +197,6 @@ impl StreamSlot {
     /// Whether this is the first request of its connection.
     pub(super) fn is_first(&self) -> bool {
         self.is_first
-    }
-
-    /// Names the server where the protocol expects it: in the URL for HTTP/2, and in a header for HTTP/1.1.
-    pub(super) fn address(&self, request: &mut Request<Body>, server: &Uri) -> Result<(), BoxError> {
-        let mut parts = server.clone().into_parts();
-        parts.path_and_query = request.uri().path_and_query().cloned();
-
-        if self.connection.is_http1()
-            && let Some(authority) = parts.authority.take()
-        {
-            parts.scheme = None;
-            let host = authority.as_str().rsplit('@').next().unwrap_or_default();
-            request.headers_mut().insert(HOST, HeaderValue::from_str(host.trim_end_matches(":443"))?);
-        }
-        *request.uri_mut() = Uri::from_parts(parts)?;
-        Ok(())
-    }
-
-    pub(super) fn send(
-        &self,
-        request: Request<Body>,
-    ) -> BoxFuture<'static, Result<Response<Incoming>, TrySendError<Request<Body>>>> {
-        match &mut self.connection.state().sender {
-            Sender::Http1(sender) => sender.try_send_request(request).boxed(),
-            Sender::Http2(sender) => sender.try_send_request(request).boxed(),
-        }
     }
 
     /// Keeps the stream reserved until the body is dropped.

@@ -25,12 +25,10 @@ use tokio_util::either::Either;
 use tower::{BoxError, Service, ServiceExt as _};
 use transport::cork::Corked;
 
-use crate::failover::{API_SERVER_NAME, Failover};
+use crate::failover::Failover;
 
 /// Timeout of each step of connecting: TCP, the proxy's handshake, TLS.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The head start of each server over the next one, when there are several.
-const ATTEMPT_DELAY: Duration = Duration::from_millis(500);
 
 /// A connection to the API server before TLS: plain TCP, or a tunnel through an HTTPS proxy.
 type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
@@ -47,10 +45,15 @@ pub(super) struct Connector {
 
 impl Connector {
     pub(super) async fn open(self, server: Uri) -> Result<NegotiatedStream, BoxError> {
-        let (stream, handle) = match self.failover.clone() {
-            Some(failover) => self.connect_to_any(server, &failover).await?,
-            None => (self.connect(server).await?, None),
+        let needs_handle = self.failover.is_some();
+        let stream = self.connect(server).await?;
+
+        let tcp = match stream.get_ref().0 {
+            Either::Left(tcp) => tcp,
+            Either::Right(proxied) => proxied.get_ref().0,
         };
+        let handle =
+            if needs_handle { Some(Arc::new(tcp.as_fd().try_clone_to_owned()?.into())) } else { None };
 
         let stream = match stream.get_ref().1.alpn_protocol() {
             Some(b"h2") => Either::Left(Corked::new(stream)),
@@ -65,38 +68,6 @@ impl Connector {
             None => dial(server, None).await?,
         };
         Ok(tokio::time::timeout(CONNECT_TIMEOUT, self.tls.connect(self.name, socket.into_inner())).await??)
-    }
-
-    /// Connects to the first server that completes the handshake. Also returns a handle to the socket, with which
-    /// `failover` closes it.
-    async fn connect_to_any(
-        self,
-        own: Uri,
-        failover: &Failover,
-    ) -> Result<(TlsStream<Socket>, Option<Arc<std::net::TcpStream>>), BoxError> {
-        let mut attempts = Vec::new();
-        for (position, target) in (0_u32..).zip(failover.targets()) {
-            let (connector, url) = match target {
-                None => (self.clone(), own.clone()),
-                Some(address) => {
-                    let name = ServerName::try_from(API_SERVER_NAME)?;
-                    (Self { name, ..self.clone() }, format!("https://{address}").parse::<Uri>()?)
-                }
-            };
-            let attempt = async move {
-                tokio::time::sleep(ATTEMPT_DELAY * position).await;
-                connector.connect(url).await.map(|stream| (target, stream))
-            };
-            attempts.push(attempt.boxed());
-        }
-        let (target, stream) = futures::future::select_ok(attempts).await?.0;
-        let tcp = match stream.get_ref().0 {
-            Either::Left(tcp) => tcp,
-            Either::Right(proxied) => proxied.get_ref().0,
-        };
-        let handle = Arc::new(std::net::TcpStream::from(tcp.as_fd().try_clone_to_owned()?));
-        failover.record_connection(target, &handle);
-        Ok((stream, Some(handle)))
     }
 }
 
@@ -175,11 +146,15 @@ impl Proxy {
 /// A TLS connection to an API server. Writes are corked if ALPN selected HTTP/2.
 pub(super) struct NegotiatedStream(
     Either<Corked<TlsStream<Socket>>, TlsStream<Socket>>,
-    #[expect(dead_code, reason = "keeps the handle that a failover refers to open")]
     Option<Arc<std::net::TcpStream>>,
 );
 
 impl NegotiatedStream {
+    /// A second handle to the socket, with which a failover closes it. `None` without a failover.
+    pub(super) fn socket(&self) -> Option<Arc<std::net::TcpStream>> {
+        self.1.clone()
+    }
+
     pub(super) fn is_http2(&self) -> bool {
         matches!(self.0, Either::Left(_))
     }

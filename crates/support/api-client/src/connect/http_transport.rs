@@ -15,8 +15,9 @@ use hyper_util::rt::TokioExecutor;
 use kube::client::Body;
 use tower::BoxError;
 
-use super::connection::{Connection, ResponseBody, StreamSlot};
+use super::connection::{Connection, Driver, ResponseBody, StreamSlot};
 use super::connector::Connector;
+use super::server_choice;
 use crate::deadline;
 
 /// How long a connection without requests stays open. The same as in client-go.
@@ -82,9 +83,9 @@ impl Transport {
         let is_long_running = deadline::is_long_running(&request);
         loop {
             let slot = self.reserve(is_long_running).await?;
-            slot.address(&mut request, &self.server)?;
+            slot.connection.address(&mut request, &self.server)?;
 
-            let mut error = match slot.send(request).await {
+            let mut error = match slot.connection.send(request).await {
                 Ok(response) => return Ok(response.map(|body| slot.hold_during(body))),
                 Err(error) => error,
             };
@@ -128,13 +129,13 @@ impl Transport {
     }
 
     async fn dial(self: Arc<Self>) -> Result<(), DialError> {
-        let opened = Connection::open(self.connector.clone(), self.server.clone()).await;
+        let opened = server_choice::connect(&self.connector, &self.server).await;
 
         let mut state = self.state();
         state.dial = None;
         let (connection, driver) = opened.map_err(|error| DialError(error.into()))?;
         state.is_http1 = connection.is_http1();
-        state.connections.push(Arc::new(connection));
+        state.connections.push(connection);
 
         TokioExecutor::new().execute(drive(driver, Arc::downgrade(&self)).boxed());
         Ok(())
@@ -142,7 +143,7 @@ impl Transport {
 }
 
 /// Runs a connection until it closes. It outlives the transport while it has requests.
-async fn drive(mut driver: BoxFuture<'static, hyper::Result<()>>, transport: Weak<Transport>) {
+async fn drive(mut driver: Driver, transport: Weak<Transport>) {
     loop {
         match tokio::time::timeout(IDLE_TIMEOUT, &mut driver).await {
             Ok(Ok(())) => return,

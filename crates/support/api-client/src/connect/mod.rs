@@ -4,6 +4,7 @@
 mod connection;
 mod connector;
 mod http_transport;
+mod server_choice;
 #[cfg(test)]
 mod tests;
 

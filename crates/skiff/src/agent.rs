@@ -63,6 +63,7 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
         domain: flags.node.cluster_domain.clone(),
         resolv_conf: kubelet.resolv_conf.clone(),
         requires_service: true,
+        state_dir: Some(flags.node.data_dir.join("agent")),
     };
     let kubelet_context = base.context(credentials.kubelet);
     let proxy_context = base.context(credentials.proxy);

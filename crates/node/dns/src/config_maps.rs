@@ -9,11 +9,13 @@ use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Informer, Selection};
 use api_client::selector;
 use api_client::{Api, Context};
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use k8s_openapi::api::core::v1::ConfigMap;
 use tokio::sync::Notify;
 
 use crate::forward::Forwarder;
 use crate::role::NAMESPACE;
+use crate::saved::SavedFile;
 use crate::stub_domains::{COREDNS_CUSTOM, KUBE_DNS, Parser};
 
 /// How often a missing permission is checked again. Another API server than Skiff's does not grant it by default.
@@ -21,8 +23,29 @@ const PERMISSION_INTERVAL: Duration = Duration::from_secs(60);
 /// The most events for one version of a ConfigMap.
 const MAX_EVENTS: usize = 10;
 
+pub(crate) const FILE: &str = "dns-settings.json";
+
+/// The data of each ConfigMap, by its name.
+type Settings = BTreeMap<String, BTreeMap<String, String>>;
+
 /// Keeps the stub domains of `forwarder` current. Never returns.
-pub(crate) async fn follow(context: Context, domain: String, own: Vec<IpAddr>, forwarder: Arc<Forwarder>) {
+pub(crate) async fn follow(
+    context: &Context,
+    domain: &str,
+    own: &[IpAddr],
+    forwarder: &Forwarder,
+    mut file: SavedFile,
+) {
+    // The problems of the saved settings were reported when those were new.
+    let mut settings: Settings = file.load().unwrap_or_default();
+    let mut parser = Parser::new(domain, own);
+    for name in [KUBE_DNS, COREDNS_CUSTOM] {
+        if let Some(data) = settings.get(name) {
+            parser.add(name, data);
+        }
+    }
+    forwarder.set_stub_domains(parser.finish());
+
     let api: Api<ConfigMap> = Api::namespaced(context.client.clone(), NAMESPACE);
     wait_for_permission(&api).await;
     let changed = Arc::new(Notify::new());
@@ -33,14 +56,29 @@ pub(crate) async fn follow(context: Context, domain: String, own: Vec<IpAddr>, f
         informer.on_change(move |_| changed.notify_one());
         (name, informer)
     });
-    let events = Recorder::new(&context, "cluster-dns", None);
+
+    // A ConfigMap that was deleted while this node was down causes no event, only the end of the first list.
+    let mut first_lists: FuturesUnordered<_> =
+        informers.iter().map(|(_, informer)| informer.synced()).collect();
+    let events = Recorder::new(context, "cluster-dns", None);
     let mut reported: BTreeMap<&str, Option<String>> = BTreeMap::new();
     loop {
-        changed.notified().await;
-        let mut parser = Parser::new(&domain, &own);
+        tokio::select! {
+            () = changed.notified() => {}
+            Some(()) = first_lists.next() => {}
+        }
+
+        let mut parser = Parser::new(domain, own);
         for (name, informer) in &informers {
-            let Some(config_map) = informer.list().pop() else { continue };
-            let problems = config_map.data.as_ref().map(|data| parser.add(name, data)).unwrap_or_default();
+            let has_synced = informer.has_synced();
+            let config_map = informer.list().pop();
+            if has_synced || config_map.is_some() {
+                let data = config_map.as_ref().and_then(|config_map| config_map.data.clone());
+                settings.insert((*name).to_owned(), data.unwrap_or_default());
+            }
+            let problems = settings.get(*name).map(|data| parser.add(name, data)).unwrap_or_default();
+
+            let Some(config_map) = config_map else { continue };
             let version = config_map.metadata.resource_version.clone();
             if reported.insert(*name, version.clone()) == Some(version) {
                 continue;
@@ -51,6 +89,9 @@ pub(crate) async fn follow(context: Context, domain: String, own: Vec<IpAddr>, f
             }
         }
         forwarder.set_stub_domains(parser.finish());
+
+        let current = settings.clone();
+        file.save(move || current).await;
     }
 }
 
@@ -64,5 +105,19 @@ async fn wait_for_permission(api: &Api<ConfigMap>) {
     tracing::warn!("stub domains are off: not allowed to read the ConfigMap {NAMESPACE}/{KUBE_DNS}");
     while is_forbidden().await {
         tokio::time::sleep(PERMISSION_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn format_1_of_the_saved_settings_opens() {
+        let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../testing/e2e/fixtures/node-state");
+        let settings: Settings = SavedFile::new(Some(&fixtures), FILE).load().expect("format 1");
+        assert!(settings[KUBE_DNS]["stubDomains"].contains("corp.example"));
     }
 }

@@ -16,10 +16,12 @@ mod plugins;
 mod records;
 mod redirect;
 mod role;
+mod saved;
 pub mod server;
 pub mod stub_domains;
 mod wire;
 pub mod zone;
+mod zone_objects;
 
 pub use node::{NodeConfig, run};
 pub use server::{Config, Error};

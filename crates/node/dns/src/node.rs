@@ -19,12 +19,16 @@ use transport::retry::Backoff;
 use crate::forward::{Forwarder, Upstreams};
 use crate::namespaces_and_nodes::NamespacesAndNodes;
 use crate::redirect::{self, Role};
+use crate::saved::SavedFile;
 use crate::server::{Error, Server};
 use crate::zone::{SharedZone, Zone};
+use crate::zone_objects::{self, ZoneObjects};
 use crate::{config_maps, role};
 
 /// Changes within this interval cause one rebuild of the zone.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
+/// How long the API server may take before the saved zone is served. That may deny names that exist by now.
+const SAVED_ZONE_DELAY: Duration = Duration::from_secs(2);
 const RULES_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
 const DNS_PORT: u16 = 53;
 /// The server listens on the first free port from the first to the last.
@@ -42,6 +46,14 @@ pub struct NodeConfig {
     pub resolv_conf: PathBuf,
     /// Serve only while the cluster has the built-in DNS Service. This is how agents follow `--disable coredns`.
     pub requires_service: bool,
+    /// An existing directory in which names and stub domains are kept for a restart without a server.
+    pub state_dir: Option<PathBuf>,
+}
+
+impl NodeConfig {
+    fn saved_zone(&self) -> SavedFile {
+        SavedFile::new(self.state_dir.as_deref(), zone_objects::FILE)
+    }
 }
 
 /// Runs until shutdown.
@@ -80,14 +92,20 @@ pub async fn run(context: Context, config: NodeConfig) -> Result<(), Error> {
             rules.reapply_on_change(monitor, wanted).await;
         }
     };
-    let stubs =
-        config_maps::follow(context.clone(), config.domain.clone(), config.addresses.clone(), forwarder);
+
+    let settings = SavedFile::new(config.state_dir.as_deref(), config_maps::FILE);
+    let stubs = config_maps::follow(&context, &config.domain, &config.addresses, &forwarder, settings);
+
     let changed = Arc::new(Notify::new());
     let namespaces_and_nodes = NamespacesAndNodes::default();
-    let keep_zone = follow_services(&context, &config, &zone, &roles, &namespaces_and_nodes, &changed);
+    let (objects, unsaved) = watch::channel(Arc::default());
+    let keep_zone =
+        follow_services(&context, &config, &zone, &roles, &namespaces_and_nodes, &changed, objects);
     let work =
         async { tokio::join!(keep_zone, namespaces_and_nodes.start(&context, &changed), keep_rules, stubs) };
-    context.shutdown.run_until_cancelled(work).await;
+    let saving = zone_objects::keep_saved(config.saved_zone(), unsaved, &context.shutdown);
+    tokio::join!(context.shutdown.run_until_cancelled(work), saving);
+
     if has_rules && let Err(error) = rules.release().await {
         tracing::warn!(%error, "failed to release the DNS packet rules");
     }
@@ -180,25 +198,39 @@ async fn follow_services(
     roles: &watch::Sender<Option<Vec<Role>>>,
     namespaces_and_nodes: &NamespacesAndNodes,
     changed: &Arc<Notify>,
+    to_save: watch::Sender<Arc<ZoneObjects>>,
 ) {
+    let serve = |objects: &ZoneObjects| {
+        let new = Arc::new(objects.zone(&config.domain, &config.addresses));
+        *zone.write().unwrap_or_else(PoisonError::into_inner) = new;
+    };
+
     let services: Informer<Service> = start_informer(context, changed);
     let slices: Informer<EndpointSlice> = start_informer(context, changed);
-    services.synced().await;
-    slices.synced().await;
+    let synced = || async { tokio::join!(services.synced(), slices.synced()) };
+    if tokio::time::timeout(SAVED_ZONE_DELAY, synced()).await.is_err()
+        && let Some(saved) = ZoneObjects::load(&config.saved_zone())
+    {
+        tracing::info!("serving the last known DNS names until the API server responds");
+        serve(&saved);
+    }
+    synced().await;
+
     let built_in = ObjectKey::new(role::NAMESPACE, role::SERVICE);
     loop {
         let is_enabled = !config.requires_service
             || services.is_unreadable(&built_in)
             || services.get(&built_in).is_some_and(|service| role::is_built_in(&service));
-        let services = services.list();
-        let slices = slices.list();
-        let new = Zone::build(&config.domain, &services, &slices)
-            .with_namespaces(namespaces_and_nodes.namespace_names())
-            .with_nodes(namespaces_and_nodes.node_addresses())
-            .with_name_server(config.addresses.clone());
-        *zone.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+        let objects = ZoneObjects {
+            services: services.list(),
+            slices: slices.list(),
+            namespaces: namespaces_and_nodes.namespace_names(),
+            nodes: namespaces_and_nodes.node_addresses(),
+        };
+        serve(&objects);
+
         let role_of = |address: &IpAddr| {
-            if is_enabled && !role::is_replaced(*address, &services, &slices) {
+            if is_enabled && !role::is_replaced(*address, &objects.services, &objects.slices) {
                 Role::Serving
             } else {
                 Role::Standby
@@ -209,7 +241,8 @@ async fn follow_services(
             tracing::info!(addresses = ?config.addresses, roles = ?wanted, "cluster DNS");
             roles.send_replace(Some(wanted));
         }
-        drop((services, slices));
+
+        to_save.send_replace(Arc::new(objects));
         changed.notified().await;
         tokio::time::sleep(BATCH_INTERVAL).await;
     }

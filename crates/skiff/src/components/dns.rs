@@ -33,6 +33,7 @@ pub async fn run(flags: DnsFlags, shutdown: CancellationToken) -> Result<()> {
         domain: flags.cluster_domain,
         resolv_conf: flags.resolver.resolv_conf.unwrap_or_default(),
         requires_service: false,
+        state_dir: None,
     };
     let outcome = dns::run(context.clone(), config).await.context("DNS");
     shutdown.cancel();

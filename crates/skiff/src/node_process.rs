@@ -10,18 +10,21 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use api_client::options::log_format;
+use data_dir::layout::AgentFiles;
 use host::process::Daemon;
 use k8s_openapi::api::core::v1::Node;
 use settings::supervised;
 use tokio_util::sync::CancellationToken;
 use transport::retry::Backoff;
 
-use crate::flags::AgentFlags;
+use crate::flags::{AgentFlags, ServerFlags};
 
 const LOG: &str = "agent.log";
 /// Initial and maximum backoff before the agent is restarted.
 const MIN_RESTART_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(10);
+/// A server that is ready within this time starts its agent only then.
+const USUAL_START_TIME: Duration = Duration::from_secs(10);
 
 /// What an agent gets from its server besides flags.
 pub struct AgentContext {
@@ -46,6 +49,30 @@ pub async fn supervise(flags: AgentFlags, server: AgentContext, shutdown: Cancel
     std::fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let lock = directory.join("agent.lock");
     installer::processes::stop_outdated_agent(&lock, &server.fingerprint(&flags)?).await?;
+    restart_on_exit(&flags, &server, &shutdown).await
+}
+
+/// Keeps the agent of an earlier start running while the server waits for a quorum, so that the node keeps its DNS and its
+/// static pods.
+pub async fn supervise_during_start(flags: &ServerFlags, shutdown: &CancellationToken) -> Result<()> {
+    if flags.disable_agent || !AgentFiles::below(&flags.node.data_dir).kubelet_kubeconfig.exists() {
+        return Ok(());
+    }
+    tokio::time::sleep(USUAL_START_TIME).await;
+
+    // The credentials may change once the server is up. Without them in its fingerprint, this agent is then replaced.
+    let server = AgentContext { log_level: flags.log_level.clone(), connection: String::new() };
+    let flags = AgentFlags { join: Default::default(), node: flags.node.clone() };
+    restart_on_exit(&flags, &server, shutdown).await
+}
+
+async fn restart_on_exit(
+    flags: &AgentFlags,
+    server: &AgentContext,
+    shutdown: &CancellationToken,
+) -> Result<()> {
+    let directory = flags.node.data_dir.join("agent");
+    let lock = directory.join("agent.lock");
     let mut backoff = Backoff::new(MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF);
     loop {
         let lock_file = tokio::select! {
@@ -55,7 +82,7 @@ pub async fn supervise(flags: AgentFlags, server: AgentContext, shutdown: Cancel
             lock_file = wait_for_lock(lock.clone()) => lock_file?,
         };
         // The control plane must outlast whatever keeps its node from starting, such as a binary that is being replaced.
-        if let Err(error) = spawn_agent(&flags, &server, lock_file, &directory) {
+        if let Err(error) = spawn_agent(flags, server, lock_file, &directory) {
             tracing::error!(error = format!("{error:#}"), "failed to start the agent; retrying");
         }
         if shutdown.run_until_cancelled(backoff.wait()).await.is_none() {

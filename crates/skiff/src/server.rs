@@ -57,7 +57,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
         .await
         .with_context(|| format!("cannot listen on {}", plan.listen))?;
     let mut lock = RoleLock::acquire(&plan.data_dir, "server")?;
-    if !ha.start(&mut lock).await? {
+    if !start_etcd(&mut ha, &mut lock, &flags, &shutdown).await? {
         return Ok(());
     }
     let (server, datastore, certificates) =
@@ -106,6 +106,19 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     server.stop().await;
     datastore.close().await?;
     outcome
+}
+
+/// Starts this server's etcd member, if it has one, and waits for a quorum. Returns false if shutdown comes first.
+async fn start_etcd(
+    ha: &mut HighAvailability,
+    lock: &mut RoleLock,
+    flags: &ServerFlags,
+    shutdown: &CancellationToken,
+) -> Result<bool> {
+    tokio::select! {
+        started = ha.start(lock) => started,
+        Err(error) = node_process::supervise_during_start(flags, shutdown) => Err(error),
+    }
 }
 
 /// Starts or adopts this server's agent, relays its errors, and keeps its Node's labels and taints current.

@@ -92,7 +92,16 @@ impl Installation {
         let server: SourceOpener<'_> = ("from the running server", &|| Source::from_server(data_dir));
         let files: SourceOpener<'_> = ("from the store's files", &|| Source::from_files(data_dir));
         let etcd: SourceOpener<'_> = ("from etcd", &|| Source::from_etcd(data_dir, &self.datastore));
-        self.save(path, &if is_embedded { [files, server] } else { [server, etcd] })
+        let member: SourceOpener<'_> = ("from etcd's files", &|| Source::from_member_files(data_dir));
+
+        if is_embedded {
+            self.save(path, &[files, server])
+        } else if matches!(managed_etcd::command::datastore(data_dir), Ok(Some(_))) {
+            self.save(path, &[server, etcd, member])
+        } else {
+            // If the member's record is damaged, the second source reports that.
+            self.save(path, &[server, etcd])
+        }
     }
 
     /// Writes a snapshot from the first source that works.

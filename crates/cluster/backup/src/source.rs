@@ -13,6 +13,7 @@ use data_dir::checks;
 use data_dir::layout::{ADMIN_KUBECONFIG, CA, EMBEDDED_STORE};
 use datastore::{Datastore, DatastoreFlags};
 use http_body_util::BodyExt as _;
+use managed_etcd::member_copy::MemberCopy;
 use store::files::StoreFiles;
 use store::scan::{Scan, is_cluster_key};
 use store::{EmbeddedStore, FileDisk, ListOptions, Packed, Revision, Store};
@@ -54,6 +55,19 @@ pub(crate) enum Source {
     },
     Files(Box<StoreFiles>),
     Server(Box<Reader<'static>>),
+    /// A temporary etcd on a copy of the member's files.
+    MemberFiles(Box<Source>, TemporaryEtcd),
+}
+
+/// Removes the etcd when dropped.
+pub(crate) struct TemporaryEtcd(MemberCopy);
+
+impl Drop for TemporaryEtcd {
+    fn drop(&mut self) {
+        if let Err(error) = block_on(self.0.remove()) {
+            tracing::warn!(error = format!("{error:#}"), "failed to remove the temporary etcd");
+        }
+    }
 }
 
 impl Source {
@@ -83,14 +97,26 @@ impl Source {
             tracing::warn!(
                 "etcd has no quorum; the snapshot has what this server's member holds, which may lack the newest writes"
             );
-            let store = block_on(flags.open_member_copy(data_dir))?;
-            let revision =
-                block_on(store.list("", ListOptions { at: None, limit: 1, after: None }))?.revision;
-            return Ok(Source::Store { store, revision });
+            return Source::from_one_member(data_dir, &flags);
         }
         ensure!(!flags.datastore_endpoint.is_empty(), "pass the server's --datastore-* flags");
         let ca = std::fs::read_to_string(data_dir.join(CA)).with_context(|| format!("cannot read {CA}"))?;
         Source::from_store(&OpenStore::new(&block_on(flags.open(Some(data_dir), &ca))?))
+    }
+
+    /// Reads the files of this server's member, which may be stopped or waiting for a quorum.
+    pub(crate) fn from_member_files(data_dir: &Path) -> Result<Source> {
+        let etcd = TemporaryEtcd(block_on(MemberCopy::reserve(data_dir))?);
+        let source = Source::from_one_member(data_dir, &block_on(etcd.0.start())?)?;
+
+        tracing::warn!("the snapshot has what this server's member holds, which may lack the newest writes");
+        Ok(Source::MemberFiles(Box::new(source), etcd))
+    }
+
+    fn from_one_member(data_dir: &Path, flags: &DatastoreFlags) -> Result<Source> {
+        let store = block_on(flags.open_member_copy(data_dir))?;
+        let revision = block_on(store.list("", ListOptions { at: None, limit: 1, after: None }))?.revision;
+        Ok(Source::Store { store, revision })
     }
 
     /// Requests the entries from the server of this data directory.
@@ -114,6 +140,7 @@ impl Source {
             Source::Memory { revision, .. } | Source::Store { revision, .. } => *revision,
             Source::Files(files) => files.revision(),
             Source::Server(reader) => reader.header.revision,
+            Source::MemberFiles(source, _) => source.revision(),
         }
     }
 
@@ -138,6 +165,7 @@ impl Source {
                     Ok(())
                 }
             })?,
+            Source::MemberFiles(source, _etcd) => source.copy_to(writer)?,
             Source::Server(mut reader) => {
                 while let Some((key, value)) =
                     reader.next_entry().context("the server's response broke off; see its log")?

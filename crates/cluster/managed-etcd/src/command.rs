@@ -16,13 +16,16 @@ use store::EtcdMember;
 use crate::files::{MemberFiles, MemberRecord};
 use crate::membership::{ChangeError, Membership};
 use crate::plan::{Phase, RemovalBlocker};
-use crate::process;
 use crate::protocol::client_url;
 use crate::supervisor::Supervisor;
+use crate::{member_copy, process};
 
 /// Several elections.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 const RESET_TIMEOUT: Duration = Duration::from_mins(5);
+
+const MEMBER_DOWN: &str = "this server's member is down or has no quorum. Start the servers that are down; if a majority is \
+                           lost for good, run `skiff snapshot save` and then `skiff etcd reset`";
 
 /// Flags of `skiff etcd`.
 #[derive(Args, Clone, Debug)]
@@ -80,8 +83,7 @@ pub async fn run(flags: EtcdFlags) -> Result<()> {
         )
     })?;
     let cluster = connect(&files, &record)?;
-    let members =
-        async { cluster.admin.members().await.context("this server's member is down or has no quorum") };
+    let members = async { cluster.admin.members().await.context(MEMBER_DOWN) };
     match flags.command {
         EtcdCommand::List => match members.await {
             Ok(members) => print!("{}", format_member_table(&cluster, members).await),
@@ -168,6 +170,7 @@ pub async fn uninstall(data_dir: &Path, leave: bool) -> Result<()> {
             escape(&format!("{error:#}"))
         );
     }
+    member_copy::remove_copy(&files).await?;
     process::stop(&files).await
 }
 

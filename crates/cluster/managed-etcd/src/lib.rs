@@ -8,6 +8,7 @@ pub mod command;
 mod files;
 mod flags;
 mod joining;
+pub mod member_copy;
 mod membership;
 pub mod memory;
 mod nodes;

@@ -12,7 +12,7 @@ use api_client::selector::{self, FieldSelector};
 use api_client::{Api, Context};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
-use kube::api::{Patch, PatchParams};
+use kube::api::{ListParams, Patch, PatchParams};
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use transport::retry::Backoff;
@@ -71,6 +71,32 @@ pub async fn run(context: &Context, membership: &Membership, local: &LocalServer
         tracing::warn!(error = format!("{error:#}"), "failed to reconcile the Node of a server; retrying");
         backoff.wait().await;
     }
+}
+
+/// Removes the marks of members from all Nodes. A cluster that was restored into another store still has them, and nothing
+/// would ever remove its finalizers.
+pub async fn release_all(client: kube::Client) {
+    let nodes = Api::all(client);
+    let mut backoff = RETRY;
+    while let Err(error) = try_release_all(&nodes).await {
+        tracing::warn!(%error, "failed to remove the finalizer {FINALIZER} from Nodes; retrying");
+        backoff.wait().await;
+    }
+}
+
+async fn try_release_all(nodes: &Api<Node>) -> kube::Result<()> {
+    for node in nodes.list(&ListParams::default().labels(ROLE_LABEL)).await?.items {
+        if !node.finalizers().iter().any(|finalizer| finalizer == FINALIZER) {
+            continue;
+        }
+
+        // The label stays, since workloads may select it.
+        let metadata =
+            json!({"$deleteFromPrimitiveList/finalizers": [FINALIZER], "annotations": {ID_ANNOTATION: null}});
+        let patch = Patch::Strategic(json!({"metadata": metadata}));
+        nodes.patch(&node.name_any(), &PatchParams::default(), &patch).await?;
+    }
+    Ok(())
 }
 
 impl Controller<'_> {

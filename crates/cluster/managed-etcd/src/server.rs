@@ -335,6 +335,7 @@ impl HighAvailability {
     /// Supervises the member until shutdown, which etcd survives. `client` has all permissions.
     pub async fn run(self, client: kube::Client) -> Result<()> {
         let Some((supervisor, service)) = self.supervisor.as_ref().zip(self.service.as_ref()) else {
+            self.base.shutdown.run_until_cancelled(nodes::release_all(client)).await;
             self.base.shutdown.cancelled().await;
             return Ok(());
         };

@@ -14,6 +14,10 @@ use crate::kubeconfig::{KubeconfigFlags, Session};
 use crate::query::{ObjectQuery, explain_object, explain_problems};
 use crate::reader::{self, Error};
 
+const UNREACHABLE_REMEDY: &str = "Check that the server runs, and read its log: journalctl -u skiff-server\n\
+    One of several servers serves nothing after its start until etcd has a quorum. Start the other servers; if a majority is \
+    lost for good, run `skiff snapshot save` and `skiff etcd reset`.";
+
 /// Flags of `skiff why`.
 #[derive(Args, Clone, Debug)]
 pub struct WhyFlags {
@@ -55,7 +59,7 @@ pub async fn run(flags: WhyFlags, data_dir: fn() -> Result<PathBuf>) -> Result<(
     };
     let output = match output {
         Err(error @ Error::Api(kube::Error::Service(_))) => {
-            bail!("cannot reach {address}: {error}")
+            bail!("cannot reach {address}: {error}\n{UNREACHABLE_REMEDY}")
         }
         output => output?,
     };

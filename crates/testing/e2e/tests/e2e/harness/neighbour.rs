@@ -97,8 +97,16 @@ impl<'a> Neighbour<'a> {
 
     /// Runs a shell command on it; it must succeed.
     pub fn inside(&self, line: &str) -> String {
-        let all = "--net --mount --uts --pid";
-        self.cluster.inside(&format!("nsenter --target {} {all} --wd=$PWD -- {line}", self.first()))
+        self.cluster.inside(&self.entering(line))
+    }
+
+    /// Runs a shell command on it.
+    pub fn try_inside(&self, line: &str) -> Result<String, String> {
+        self.cluster.try_inside(&self.entering(line))
+    }
+
+    fn entering(&self, line: &str) -> String {
+        format!("nsenter --target {} --net --mount --uts --pid --wd=$PWD -- {line}", self.first())
     }
 
     /// Its init process.

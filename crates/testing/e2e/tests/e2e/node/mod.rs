@@ -3,6 +3,7 @@
 pub mod applications;
 pub mod builtin_runtime;
 pub mod dra;
+mod full_node;
 pub mod images;
 pub mod node_args;
 pub mod pods;

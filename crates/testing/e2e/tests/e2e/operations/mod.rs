@@ -1,6 +1,7 @@
 //! Failures, recovery and the duties of a long-lived cluster.
 
 pub mod console;
+mod double_mishaps;
 pub mod etcd;
 pub mod failures;
 pub mod kills;

@@ -208,9 +208,9 @@ fn stock_components_on_skiffs_api_server() {
     tokens_in_secrets(&cluster);
 }
 
-#[test]
-fn skiffs_components_on_the_stock_api_server() {
-    let cluster = machine("stock-server");
+/// A machine with the stock API server, and Skiff's other components. `kubelet` has further flags.
+pub fn with_stock_api_server(name: &str, kubelet: &str) -> Cluster {
+    let cluster = machine(name);
     let pki = cluster.kubeconfig();
     let pki = pki.parent().map(Path::display).expect("a folder");
     let data = cluster.data();
@@ -242,9 +242,15 @@ fn skiffs_components_on_the_stock_api_server() {
         &cluster,
         &format!("--use-service-account-credentials --service-account-private-key-file {pki}/sa.key"),
     );
-    components::start_node(&cluster, &Node::first(&cluster));
+    components::start_node(&cluster, &Node { kubelet, ..Node::first(&cluster) });
     cluster.kubectl("wait --for=create node/skiff-node --timeout=60s");
     cluster.kubectl("wait --for=condition=Ready node/skiff-node --timeout=60s");
+    cluster
+}
+
+#[test]
+fn skiffs_components_on_the_stock_api_server() {
+    let cluster = with_stock_api_server("stock-server", "");
     works(&cluster);
     tokens_in_secrets(&cluster);
     let log = std::fs::read_to_string(cluster.state().join("kube-controller-manager.log")).expect("a log");

@@ -19,8 +19,7 @@ use http::{Request, Response, StatusCode, Uri};
 use instrumentation::Component;
 use kube::client::middleware::AuthLayer;
 use kube::client::{AuthError, Body, ConfigExt as _};
-use rustls::client::WantsClientCert;
-use rustls::{ClientConfig, ConfigBuilder, WantsVerifier};
+use rustls::ClientConfig;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio::net::TcpStream;
@@ -30,7 +29,7 @@ use tokio_rustls::client::TlsStream;
 use tower::{BoxError, Layer as _, ServiceExt as _};
 
 use self::connection::ResponseBody;
-use self::connector::{CONNECT_TIMEOUT, Connector, NoCertificateVerification, Proxy, server_name};
+use self::connector::{CONNECT_TIMEOUT, Connector, Proxy, server_name};
 use self::http_transport::Transport;
 use crate::deadline::{Deadline, DeadlineBody};
 use crate::failover::Failover;
@@ -148,10 +147,10 @@ fn build_sender(endpoint: &Endpoint, credentials: &Credentials) -> Result<Sender
             let key = PrivateKeyDer::from_pem_slice(key);
             let key = key.map_err(|error| ConnectError::Invalid("client-key", error.to_string()))?;
             let chain = parse_certificates("client-certificate", certificate)?;
-            let pool = ConnectionPool::new(
-                endpoint,
-                verifying_tls_builder(&endpoint.authority)?.with_client_auth_cert(chain, key)?,
-            )?;
+            let mut tls = verifying_tls_config(&endpoint.authority)?;
+            tls.client_auth_cert_resolver = trust::single_certificate(chain, key)?;
+
+            let pool = ConnectionPool::new(endpoint, tls)?;
             Arc::new(move |request| pool.send(request))
         }
         Credentials::Exec(exec) => {
@@ -190,7 +189,11 @@ impl ExecPlugin {
         let token = self.config.auth_layer()?;
         let pool = match token {
             Some(_) => ConnectionPool::anonymous(&self.endpoint)?,
-            None => ConnectionPool::new(&self.endpoint, self.config.rustls_client_config()?)?,
+            None => {
+                let mut tls = verifying_tls_config(&self.endpoint.authority)?;
+                tls.client_auth_cert_resolver = self.config.rustls_client_config()?.client_auth_cert_resolver;
+                ConnectionPool::new(&self.endpoint, tls)?
+            }
         };
         Ok(ExecSession { pool, token })
     }
@@ -259,8 +262,9 @@ pub fn endpoint_with_identity(
     let endpoint = endpoint.clone();
     let resolver = identity.clone();
     let connect = move || {
-        let tls = verifying_tls_builder(resolver.authority().as_deref().unwrap_or(&endpoint.authority))?;
-        ConnectionPool::new(&endpoint, tls.with_client_cert_resolver(resolver.clone()))
+        let mut tls = verifying_tls_config(resolver.authority().as_deref().unwrap_or(&endpoint.authority))?;
+        tls.client_auth_cert_resolver = resolver.clone();
+        ConnectionPool::new(&endpoint, tls)
     };
     // A connection keeps the certificate of its handshake, so a new certificate needs new connections.
     let current = Mutex::new((identity.version(), connect()?));
@@ -296,8 +300,7 @@ pub fn unverified(server: &str) -> Result<kube::Client, ConnectError> {
 
 /// A TLS configuration that accepts any certificate, for peers identified by their address alone, such as a probed pod.
 pub fn any_certificate() -> Result<ClientConfig, rustls::Error> {
-    let verifier = Arc::new(NoCertificateVerification(Arc::new(rustls::crypto::ring::default_provider())));
-    Ok(tls_builder()?.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
+    trust::unverified_client_config()
 }
 
 /// Opens an HTTP/1.1 connection outside the pool, for upgrades and tunnels. Also returns the server's `host:port`.
@@ -308,8 +311,8 @@ pub async fn dedicated(
 ) -> Result<(TlsStream<TcpStream>, String), ConnectError> {
     let uri = parse_server_url(server)?;
     let name = server_name(&uri).ok_or_else(|| ConnectError::Server(server.to_owned()))?;
-    let tls = verifying_tls_builder(identity.authority().as_deref().unwrap_or(authority))?;
-    let mut config = tls.with_client_cert_resolver(identity.clone());
+    let mut config = verifying_tls_config(identity.authority().as_deref().unwrap_or(authority))?;
+    config.client_auth_cert_resolver = identity.clone();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     let connecting = async {
         let stream = TcpStream::connect((name.to_str().into_owned(), uri.port_u16().unwrap_or(443))).await?;
@@ -334,7 +337,7 @@ pub(crate) struct ConnectionPool {
 impl ConnectionPool {
     /// Connections without a client certificate.
     pub(crate) fn anonymous(endpoint: &Endpoint) -> Result<Self, ConnectError> {
-        Self::new(endpoint, verifying_tls_builder(&endpoint.authority)?.with_no_client_auth())
+        Self::new(endpoint, verifying_tls_config(&endpoint.authority)?)
     }
 
     fn new(endpoint: &Endpoint, mut tls: ClientConfig) -> Result<Self, ConnectError> {
@@ -418,17 +421,7 @@ fn parse_certificates(field: &'static str, pem: &[u8]) -> Result<Vec<Certificate
 }
 
 /// A TLS configuration that verifies servers against the CA bundle `authority`.
-fn verifying_tls_builder(
-    authority: &[u8],
-) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, ConnectError> {
-    let mut roots = rustls::RootCertStore::empty();
-    parse_certificates("certificate-authority", authority)?
-        .into_iter()
-        .try_for_each(|root| roots.add(root))?;
-    Ok(tls_builder()?.with_root_certificates(roots))
-}
-
-fn tls_builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()
+fn verifying_tls_config(authority: &[u8]) -> Result<ClientConfig, ConnectError> {
+    let roots = trust::Roots::new(&parse_certificates("certificate-authority", authority)?)?;
+    Ok(trust::client_config(roots)?)
 }

@@ -45,6 +45,7 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
         return Ok(());
     };
     lock.create()?;
+    crate::host_changes::prepare_next_start(&flags.node, "agent");
     let node = &flags.node;
     let node_ranges = flags.node.addressing.node_ranges();
     let ranges = Ranges {
@@ -238,6 +239,7 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: Option<u32>) -> Res
     if !node.disable_kube_proxy {
         config.required_programs.push("nft".into());
     }
+    config.normalize_pod = apiserver::normalize_pod;
     config.default_pod = apiserver::default_pod;
     config.validate_pod = apiserver::validate_pod;
     config.builtin.program = crate::node_process::program_file()?;

@@ -147,7 +147,7 @@ fn certificate_names(flags: &ServerFlags) -> Result<Names> {
     Ok(Names {
         node_name: node.name()?,
         hostname: host::system::machine().context("cannot read the hostname")?.hostname,
-        addresses: node.addressing.node_ips(),
+        addresses: node.addressing.known_ips(),
         // The `kubernetes` Service has the first address of the primary Service CIDR.
         service_address: node.addressing.service_cidrs()[0].nth(1),
         cluster_domain: node.cluster_domain.clone(),
@@ -304,6 +304,7 @@ impl ServerConfig {
         let datastore = store.open(&certificates.pki.ca_lineage()).await?;
         let server = self.start_api_server(flags, &certificates, &datastore).await?;
         certificates.write_files()?;
+        crate::host_changes::prepare_next_start(&flags.node, "server");
         Ok((server, datastore, certificates))
     }
 

@@ -1,6 +1,9 @@
 //! How a node joins a cluster and stays connected: tokens, cluster discovery, certificates by CSR, version skew,
 //! failover between servers and the agent's tunnels; and `skiff kubeconfig`, which admits a user. Talks only to the API.
 
+#[macro_use]
+extern crate printing;
+
 pub mod agent;
 pub mod authority;
 mod certificates;

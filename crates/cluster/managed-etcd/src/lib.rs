@@ -4,6 +4,9 @@
 //! a join, `supervisor` keeps the member running, and `nodes` removes the members of deleted Nodes. All of these use
 //! `membership` to change the cluster, `process` to run etcd and `files` for its state. `plan` and `settings` are pure.
 
+#[macro_use]
+extern crate printing;
+
 pub mod command;
 mod files;
 mod flags;

@@ -192,7 +192,10 @@ impl HighAvailability {
         let mut supervisor =
             self.supervisor(local, MemberRecord { phase: Phase::Member, address: local.address, ..record })?;
         self.files.save_record(&supervisor.record)?;
-        let members = supervisor.wait_until_ready().await?;
+        let members = tokio::select! {
+            members = supervisor.wait_until_ready() => members?,
+            never = supervisor.renew_certificates(&self.base) => match never {},
+        };
         supervisor.record.id = supervisor.membership.admin.status().await?.id;
         self.files.save_record(&supervisor.record)?;
         self.finish_reset(local).await?;
@@ -343,7 +346,8 @@ impl HighAvailability {
         tokio::select! {
             () = context.shutdown.cancelled() => Ok(()),
             outcome = supervisor.keep_running() => outcome,
-            () = supervisor.maintain(&self.base) => Ok(()),
+            () = supervisor.maintain() => Ok(()),
+            never = supervisor.renew_certificates(&self.base) => match never {},
             () = nodes::run(&context, &supervisor.membership, &service.local, supervisor.record.id) => Ok(()),
         }
     }

@@ -1,6 +1,7 @@
 //! Keeps a server's etcd member running with valid certificates and free space, and removes learners whose join was abandoned.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -24,7 +25,6 @@ const READY_BACKOFF: Backoff = Backoff::from_millis(50, 500);
 /// How often a server logs that it is waiting for a quorum.
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(15);
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-const RENEWAL_INTERVAL: Duration = Duration::from_hours(1);
 /// etcd allows one learner at a time. One that has been unreachable for this long is removed for the next.
 const LEARNER_DOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// So does one that its server has not promoted in time.
@@ -110,21 +110,24 @@ impl Supervisor {
         }
     }
 
+    /// Keeps the member's certificates valid, forever. They can expire at any moment, when the clock is set.
+    pub async fn renew_certificates(&self, base: &BaseContext) -> Infallible {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if let Err(error) = self.files.issue_certificates(self.record.address, false, base) {
+                tracing::error!(error = format!("{error:#}"), "failed to renew etcd's certificates");
+            }
+        }
+    }
+
     /// Runs the periodic tasks, forever.
-    pub async fn maintain(&self, base: &BaseContext) {
+    pub async fn maintain(&self) {
         let mut learners = Learners::new();
-        let mut renewed = Instant::now();
         let mut reclaim_at = Instant::now();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             if let Err(error) = process::rotate_log(&self.files, host::daemon_log::MAX_BYTES) {
                 tracing::warn!(error = format!("{error:#}"), "failed to rotate etcd's log");
-            }
-            if renewed.elapsed() > RENEWAL_INTERVAL {
-                renewed = Instant::now();
-                if let Err(error) = self.files.issue_certificates(self.record.address, false, base) {
-                    tracing::error!(error = format!("{error:#}"), "failed to renew etcd's certificates");
-                }
             }
             if Instant::now() >= reclaim_at {
                 match self.membership.admin.reclaim_space(RECLAIM_BELOW_BYTES).await {

@@ -34,6 +34,7 @@ pub async fn run(flags: KubeletFlags, shutdown: CancellationToken) -> Result<()>
 
 /// Adds what other crates provide: API defaulting and validation of static pods, and the NetworkPolicy gate.
 fn with_external_hooks(mut config: kubelet::Config) -> kubelet::Config {
+    config.normalize_pod = apiserver::normalize_pod;
     config.default_pod = apiserver::default_pod;
     config.validate_pod = apiserver::validate_pod;
     config.network_gate = Some(standalone_gate());

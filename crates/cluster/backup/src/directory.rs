@@ -1,12 +1,14 @@
 //! Snapshot files on this machine: their names, atomic creation, listing and retention.
 
 use std::fs::{self, File};
+use std::io::Read as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use small_code::StableSort;
 
+use crate::archive::MAGIC;
 use crate::support::{create_directory, list_file_names, sync_directory};
 
 /// Ends the name of a file that is being written.
@@ -97,6 +99,15 @@ fn remove_abandoned(directory: &Path) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Whether Skiff wrote the file. k3s gives its snapshots the same names, and its config.yaml may name the same directory.
+pub(crate) fn is_own_snapshot(path: &Path) -> Result<bool> {
+    let mut start = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(MAGIC.len() as u64).read_to_end(&mut start))
+        .with_context(|| format!("cannot read {}", path.display()))?;
+    Ok(start == MAGIC)
 }
 
 /// The names of the complete files in a directory.

@@ -22,6 +22,7 @@ use http_client::retry::{Failure, Retries};
 use http_client::{Client, ClientOptions, Proxies};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
+use crate::archive::MAGIC;
 use crate::flags::{BucketLookup, S3Flags, parse_name};
 use crate::support::{block_on, read_limited};
 
@@ -186,6 +187,16 @@ impl Bucket {
         let response = self.send(Method::POST, name, &[("uploadId", upload_id)], "", body.into())?;
         // This request can fail after its status was sent.
         error_of(&response).map_or(Ok(()), |error| Err(anyhow!("{}: {error}", self.location(name))))
+    }
+
+    /// Whether Skiff wrote the object, and not k3s, which uses the same names.
+    pub(crate) fn is_own_snapshot(&self, name: &str) -> Result<bool> {
+        match self.send(Method::GET, name, &[], &format!("bytes=0-{}", MAGIC.len() - 1), Bytes::new()) {
+            Ok(response) => Ok(response.body().starts_with(MAGIC)),
+            // With credentials that may delete but not read, retention has only the name to go by.
+            Err(error) if error.root_cause().to_string().starts_with("403 ") => Ok(true),
+            Err(error) => Err(error),
+        }
     }
 
     /// Appends an object to a file.

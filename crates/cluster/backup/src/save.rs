@@ -173,6 +173,9 @@ impl Installation {
         let retention = self.storage.etcd_snapshot_retention;
         for name in Series::new(name, &self.node).expired(directory::list(&directory)?, retention, latest) {
             let path = directory.join(name);
+            if !directory::is_own_snapshot(&path)? {
+                continue;
+            }
             std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
             removed(path.display().to_string());
         }
@@ -188,8 +191,12 @@ impl Installation {
     ) -> Result<()> {
         let Some(bucket) = Bucket::new(&self.storage.s3)? else { return Ok(()) };
         let retention = self.storage.s3.etcd_s3_retention.unwrap_or(self.storage.etcd_snapshot_retention);
-        let names = bucket.list()?.into_iter().map(|object| object.name).collect();
+        let names =
+            bucket.list()?.into_iter().filter(|object| object.size > 0).map(|object| object.name).collect();
         for name in Series::new(name, &self.node).expired(names, retention, latest) {
+            if !bucket.is_own_snapshot(&name)? {
+                continue;
+            }
             bucket.delete(&name)?;
             removed(bucket.location(&name));
         }

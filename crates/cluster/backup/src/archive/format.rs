@@ -12,7 +12,7 @@ use store::Revision;
 
 use crate::key_files::{KeyFiles, STORE_KEYS};
 
-pub(super) const MAGIC: &[u8; 8] = b"SKIFFSNP";
+pub(crate) const MAGIC: &[u8; 8] = b"SKIFFSNP";
 /// The format that is written.
 pub(crate) const FORMAT: u32 = 1;
 pub(super) const MAX_HEADER_BYTES: usize = 4 << 10;

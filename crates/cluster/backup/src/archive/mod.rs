@@ -16,7 +16,7 @@ mod tests;
 mod writer;
 
 pub use format::Header;
-pub(crate) use format::{Contents, FORMAT};
+pub(crate) use format::{Contents, FORMAT, MAGIC};
 pub use reader::verify;
 pub(crate) use reader::{Reader, read_header};
 pub(crate) use writer::Writer;

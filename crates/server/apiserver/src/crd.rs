@@ -118,7 +118,7 @@ pub enum Conversion {
     /// Only the version's name changes.
     Rename,
     /// A conversion webhook is called.
-    Webhook(Webhook),
+    Webhook(Box<Webhook>),
 }
 
 /// A conversion webhook.
@@ -143,9 +143,9 @@ impl Conversion {
             "v1beta1" => Some("apiextensions.k8s.io/v1beta1"),
             _ => None,
         });
-        Conversion::Webhook(Webhook {
+        Conversion::Webhook(Box::new(Webhook {
             endpoint: Endpoint::from_client_config(&webhook["clientConfig"], ""),
             review,
-        })
+        }))
     }
 }

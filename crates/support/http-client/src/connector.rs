@@ -50,10 +50,7 @@ pub(crate) struct Connector {
 
 impl Connector {
     pub(crate) fn new(options: ClientOptions) -> Connector {
-        Connector {
-            options: Arc::new(options),
-            system_tls: Arc::default(),
-        }
+        Connector { options: Arc::new(options), system_tls: Arc::default() }
     }
 
     /// Proxies commonly refuse to tunnel plain HTTP. They take requests with the whole URL instead.
@@ -62,9 +59,7 @@ impl Connector {
             return None;
         }
         match self.options.proxies.route(url) {
-            Route::Proxy(proxy) if matches!(proxy.uri().scheme_str(), Some("http" | "https")) => {
-                Some(proxy)
-            }
+            Route::Proxy(proxy) if matches!(proxy.uri().scheme_str(), Some("http" | "https")) => Some(proxy),
             _ => None,
         }
     }
@@ -76,26 +71,18 @@ impl Connector {
 
     pub(crate) async fn connect(&self, url: &Uri) -> Result<Stream> {
         if !matches!(url.scheme_str(), Some("http" | "https")) {
-            bail!(
-                "unsupported protocol scheme {:?}",
-                url.scheme_str().unwrap_or_default()
-            );
+            bail!("unsupported protocol scheme {:?}", url.scheme_str().unwrap_or_default());
         }
         if let Some(proxy) = self.forwarding_proxy(url) {
-            return self
-                .clone()
-                .connect_to_proxy(proxy.uri().clone())
-                .await
-                .context("proxyconnect tcp");
+            return self.clone().connect_to_proxy(proxy.uri().clone()).await.context("proxyconnect tcp");
         }
 
         let attempts = match self.options.proxies.route(url) {
             Route::Direct => vec![self.connect_to_server(url, None)],
             Route::Proxy(proxy) => vec![self.connect_to_server(url, Some(proxy))],
-            Route::ProxyThenDirect(proxy) => vec![
-                self.connect_to_server(url, Some(proxy)),
-                self.connect_to_server(url, None),
-            ],
+            Route::ProxyThenDirect(proxy) => {
+                vec![self.connect_to_server(url, Some(proxy)), self.connect_to_server(url, None)]
+            }
         };
         dial::first_to_connect(attempts).await
     }
@@ -105,19 +92,13 @@ impl Connector {
             let stream = match proxy {
                 Some(proxy) => {
                     let tunnel = self.open_tunnel(proxy, url)?;
-                    tunnel
-                        .await
-                        .with_context(|| format!("proxyconnect tcp: proxy {}", host(proxy.uri())))?
+                    tunnel.await.with_context(|| format!("proxyconnect tcp: proxy {}", host(proxy.uri())))?
                 }
                 None => self.dial(url).await?,
             };
 
             let name = self.options.server_name.as_deref().unwrap_or(host(url));
-            if is_https(url) {
-                self.start_tls(stream, name).await
-            } else {
-                Ok(stream)
-            }
+            if is_https(url) { self.start_tls(stream, name).await } else { Ok(stream) }
         })
     }
 
@@ -125,11 +106,7 @@ impl Connector {
     fn connect_to_proxy(self, proxy: Uri) -> Attempt<'static> {
         Box::pin(async move {
             let stream = self.dial(&proxy).await?;
-            if is_https(&proxy) {
-                self.start_tls(stream, host(&proxy)).await
-            } else {
-                Ok(stream)
-            }
+            if is_https(&proxy) { self.start_tls(stream, host(&proxy)).await } else { Ok(stream) }
         })
     }
 
@@ -148,22 +125,14 @@ impl Connector {
                 if let Some(credentials) = proxy.basic_auth() {
                     tunnel = tunnel.with_auth(credentials.clone());
                 }
-                Ok(tunnel
-                    .call(target)
-                    .map_ok(TokioIo::into_inner)
-                    .err_into()
-                    .boxed())
+                Ok(tunnel.call(target).map_ok(TokioIo::into_inner).err_into().boxed())
             }
             "socks5" | "socks5h" => {
                 let mut tunnel = SocksV5::new(proxy.uri().clone(), to_proxy);
                 if let Some((user, password)) = proxy.raw_auth() {
                     tunnel = tunnel.with_auth(user.to_owned(), password.to_owned());
                 }
-                Ok(tunnel
-                    .call(target)
-                    .map_ok(TokioIo::into_inner)
-                    .err_into()
-                    .boxed())
+                Ok(tunnel.call(target).map_ok(TokioIo::into_inner).err_into().boxed())
             }
             scheme => bail!("{scheme} proxies are not supported: use http, https or socks5"),
         }
@@ -187,9 +156,7 @@ impl Connector {
         };
 
         let name = ServerName::try_from(name.to_owned()).with_context(|| name.to_owned())?;
-        exchange::start_tls(stream, config, name)
-            .await
-            .map_err(|error| anyhow!(describe_tls_error(&error)))
+        exchange::start_tls(stream, config, name).await.map_err(|error| anyhow!(describe_tls_error(&error)))
     }
 }
 
@@ -227,9 +194,7 @@ pub(crate) struct PooledStream {
 
 impl Connection for PooledStream {
     fn connected(&self) -> Connected {
-        Connected::new()
-            .proxy(self.is_forwarded)
-            .extra(HasResponded::default())
+        Connected::new().proxy(self.is_forwarded).extra(HasResponded::default())
     }
 }
 

@@ -30,10 +30,7 @@ pub trait Dialer: Send + Sync {
 
 /// The host of a URL. An IPv6 address has brackets in a URL and nowhere else.
 pub(crate) fn host(url: &Uri) -> &str {
-    url.host()
-        .unwrap_or_default()
-        .trim_start_matches('[')
-        .trim_end_matches(']')
+    url.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']')
 }
 
 pub(crate) fn is_https(url: &Uri) -> bool {
@@ -50,10 +47,7 @@ pub(crate) fn port(url: &Uri) -> u16 {
 
 pub(crate) async fn dial_tcp(host: &str, port: u16) -> Result<Stream> {
     let addresses = resolve(host, port).await?;
-    let attempts = addresses
-        .into_iter()
-        .map(|address| dial_address(address).boxed())
-        .collect();
+    let attempts = addresses.into_iter().map(|address| dial_address(address).boxed()).collect();
     first_to_connect(attempts).await
 }
 
@@ -70,24 +64,17 @@ async fn dial_address(address: SocketAddr) -> Result<Stream> {
 /// All addresses of a host, in the order in which to try them.
 pub async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>> {
     let found = tokio::net::lookup_host((host, port)).await;
-    let addresses: Vec<_> = found
-        .with_context(|| format!("dial tcp: lookup {host}"))?
-        .collect();
+    let addresses: Vec<_> = found.with_context(|| format!("dial tcp: lookup {host}"))?.collect();
     Ok(alternate_families(&addresses))
 }
 
 /// A family whose packets get lost then costs one delay, however many addresses it has.
 fn alternate_families(addresses: &[SocketAddr]) -> Vec<SocketAddr> {
     let prefers_ipv6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
-    let mut others = addresses
-        .iter()
-        .filter(|address| address.is_ipv6() != prefers_ipv6);
+    let mut others = addresses.iter().filter(|address| address.is_ipv6() != prefers_ipv6);
 
     let mut ordered = Vec::new();
-    for preferred in addresses
-        .iter()
-        .filter(|address| address.is_ipv6() == prefers_ipv6)
-    {
+    for preferred in addresses.iter().filter(|address| address.is_ipv6() == prefers_ipv6) {
         ordered.push(*preferred);
         ordered.extend(others.next());
     }
@@ -137,13 +124,9 @@ mod tests {
     async fn a_silent_family_costs_one_delay() {
         let mut addresses = vec!["[2001:db8::1]:443".parse().expect("an address"); 8];
         addresses.push("192.0.2.1:443".parse().expect("an address"));
-        let attempts = alternate_families(&addresses).into_iter().map(|address| {
-            if address.is_ipv4() {
-                connected()
-            } else {
-                pending().boxed()
-            }
-        });
+        let attempts = alternate_families(&addresses)
+            .into_iter()
+            .map(|address| if address.is_ipv4() { connected() } else { pending().boxed() });
 
         let started = Instant::now();
         assert!(first_to_connect(attempts.collect()).await.is_ok());
@@ -153,16 +136,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn refusals_cost_no_time_and_the_first_is_reported() {
         let started = Instant::now();
-        assert!(
-            first_to_connect((0..20).map(refused).chain([connected()]).collect())
-                .await
-                .is_ok()
-        );
+        assert!(first_to_connect((0..20).map(refused).chain([connected()]).collect()).await.is_ok());
 
-        let error = first_to_connect((0..3).map(refused).collect())
-            .await
-            .err()
-            .expect("no connection");
+        let error = first_to_connect((0..3).map(refused).collect()).await.err().expect("no connection");
         assert_eq!(error.to_string(), "refused 0");
         assert_eq!(started.elapsed(), Duration::ZERO);
     }

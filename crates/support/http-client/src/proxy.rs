@@ -28,10 +28,7 @@ pub(crate) enum Route<'a> {
 impl Proxies {
     /// Follows `HTTPS_PROXY` and `NO_PROXY`. Plain HTTP stays direct: it carries the credentials of metadata services.
     pub fn from_env() -> Proxies {
-        Proxies {
-            http: None,
-            ..Proxies::from_env_with_http()
-        }
+        Proxies { http: None, ..Proxies::from_env_with_http() }
     }
 
     /// Also follows `HTTP_PROXY`.
@@ -43,18 +40,12 @@ impl Proxies {
     /// and which a working `NO_PROXY` therefore need not list.
     #[must_use]
     pub fn with_direct_fallback(self) -> Proxies {
-        Proxies {
-            has_direct_fallback: true,
-            ..self
-        }
+        Proxies { has_direct_fallback: true, ..self }
     }
 
     /// One proxy for all HTTPS requests. `None` if the URL is invalid.
     pub(crate) fn from_url(url: &str) -> Option<Proxies> {
-        Some(Proxies {
-            https: Some(parse_proxy(url)?),
-            ..Proxies::default()
-        })
+        Some(Proxies { https: Some(parse_proxy(url)?), ..Proxies::default() })
     }
 
     pub(crate) fn from_variables(lookup: &dyn Fn(&str) -> Option<String>) -> Proxies {
@@ -73,47 +64,30 @@ impl Proxies {
             proxy
         };
 
-        let no_proxy = variable("NO_PROXY")
-            .unwrap_or_default()
-            .to_ascii_lowercase();
+        let no_proxy = variable("NO_PROXY").unwrap_or_default().to_ascii_lowercase();
         Proxies {
             https: proxy("HTTPS_PROXY").or_else(|| proxy("ALL_PROXY")),
             http: proxy("HTTP_PROXY").or_else(|| proxy("ALL_PROXY")),
-            exemptions: no_proxy
-                .split(',')
-                .map(|entry| entry.trim().to_owned())
-                .collect(),
+            exemptions: no_proxy.split(',').map(|entry| entry.trim().to_owned()).collect(),
             has_direct_fallback: false,
         }
     }
 
     pub(crate) fn route(&self, url: &Uri) -> Route<'_> {
-        let configured = if is_https(url) {
-            &self.https
-        } else {
-            &self.http
-        };
+        let configured = if is_https(url) { &self.https } else { &self.http };
         let Some(proxy) = configured else {
             return Route::Direct;
         };
 
         let host = host(url).to_ascii_lowercase();
-        let is_local = host == "localhost"
-            || parse_address(&host).is_some_and(|address| address.is_loopback());
-        if is_local
-            || self
-                .exemptions
-                .iter()
-                .any(|entry| exempts(entry, &host, port(url)))
-        {
+        let is_local =
+            host == "localhost" || parse_address(&host).is_some_and(|address| address.is_loopback());
+        if is_local || self.exemptions.iter().any(|entry| exempts(entry, &host, port(url))) {
             return Route::Direct;
         }
 
         // For Go, `.example.com` does not exempt `example.com`. Up to version 0.2 it did, and that must keep working.
-        let was_exempt = self
-            .exemptions
-            .iter()
-            .any(|entry| entry.strip_prefix('.') == Some(&host));
+        let was_exempt = self.exemptions.iter().any(|entry| entry.strip_prefix('.') == Some(&host));
         if !was_exempt && !self.has_direct_fallback {
             Route::Proxy(proxy)
         } else if is_https(url) {
@@ -126,16 +100,11 @@ impl Proxies {
 
 /// A matcher is the only way to hyper-util's parser, which defaults the scheme and decodes the credentials.
 fn parse_proxy(url: &str) -> Option<Intercept> {
-    Matcher::builder()
-        .https(url.to_owned())
-        .build()
-        .intercept(&Uri::from_static("https://any"))
+    Matcher::builder().https(url.to_owned()).build().intercept(&Uri::from_static("https://any"))
 }
 
 fn parse_address(host: &str) -> Option<IpAddr> {
-    host.parse()
-        .ok()
-        .map(|address: IpAddr| address.to_canonical())
+    host.parse().ok().map(|address: IpAddr| address.to_canonical())
 }
 
 /// Whether an entry of `NO_PROXY` covers a destination. Names are not resolved for this.
@@ -169,8 +138,7 @@ fn exempts(entry: &str, host: &str, port: u16) -> bool {
 }
 
 fn is_subdomain(host: &str, domain: &str) -> bool {
-    host.strip_suffix(domain)
-        .is_some_and(|prefix| prefix.ends_with('.'))
+    host.strip_suffix(domain).is_some_and(|prefix| prefix.ends_with('.'))
 }
 
 #[cfg(test)]
@@ -208,12 +176,11 @@ mod tests {
                 _ => Some(String::new()),
             });
 
-            let found =
-                match proxies.route(&format!("https://{destination}/").parse().expect("a URL")) {
-                    Route::Direct => "direct",
-                    Route::Proxy(_) => "proxy",
-                    Route::ProxyThenDirect(_) => "both",
-                };
+            let found = match proxies.route(&format!("https://{destination}/").parse().expect("a URL")) {
+                Route::Direct => "direct",
+                Route::Proxy(_) => "proxy",
+                Route::ProxyThenDirect(_) => "both",
+            };
             assert_eq!(found, expected, "{destination} with NO_PROXY={no_proxy}");
         }
     }

@@ -37,9 +37,7 @@ impl Failure {
     pub fn of_response(status: StatusCode, headers: &HeaderMap) -> Option<Failure> {
         match status.as_u16() {
             429 => Some(Failure::Throttled(retry_after(headers))),
-            500.. if headers.contains_key(RETRY_AFTER) => {
-                Some(Failure::Throttled(retry_after(headers)))
-            }
+            500.. if headers.contains_key(RETRY_AFTER) => Some(Failure::Throttled(retry_after(headers))),
             408 | 500.. => Some(Failure::Transient),
             _ => None,
         }
@@ -48,13 +46,7 @@ impl Failure {
 
 /// The `Retry-After` header, if it is in seconds.
 pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
-    headers
-        .get(RETRY_AFTER)?
-        .to_str()
-        .ok()?
-        .parse()
-        .ok()
-        .map(Duration::from_secs)
+    headers.get(RETRY_AFTER)?.to_str().ok()?.parse().ok().map(Duration::from_secs)
 }
 
 /// The retries of one request.
@@ -67,10 +59,7 @@ pub struct Retries {
 impl Retries {
     /// A request that is not repeatable is retried only after throttling.
     pub fn new(is_repeatable: bool) -> Retries {
-        Retries {
-            is_repeatable,
-            count: 0,
-        }
+        Retries { is_repeatable, count: 0 }
     }
 
     /// The delay before the next attempt, or `None` to give up.
@@ -98,18 +87,12 @@ mod tests {
         for (is_repeatable, failure, expected) in [
             (true, Failure::Transient, &[200, 400, 800][..]),
             (false, Failure::Transient, &[]),
-            (
-                false,
-                Failure::Throttled(Some(Duration::from_secs(1))),
-                &[1000; 3],
-            ),
+            (false, Failure::Throttled(Some(Duration::from_secs(1))), &[1000; 3]),
             (true, Failure::Throttled(Some(Duration::from_secs(60))), &[]),
         ] {
             let mut retries = Retries::new(is_repeatable);
-            let delays: Vec<_> = (0..10)
-                .map_while(|_| retries.next_delay(failure))
-                .map(|delay| delay.as_millis())
-                .collect();
+            let delays: Vec<_> =
+                (0..10).map_while(|_| retries.next_delay(failure)).map(|delay| delay.as_millis()).collect();
             assert_eq!(delays, expected, "{failure:?}");
         }
     }

@@ -20,9 +20,7 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 
 use crate::connector::{ClientOptions, Connector, HasResponded};
 use crate::error::CallError;
-use crate::exchange::{
-    self, Body, BoxError, ExchangeError, Exchanged, MAX_HEADER_BYTES, full_body,
-};
+use crate::exchange::{self, Body, BoxError, ExchangeError, Exchanged, MAX_HEADER_BYTES, full_body};
 use crate::proxy::Proxies;
 use crate::retry::is_repeatable;
 use crate::tls::{TlsConfigError, tls_config};
@@ -49,11 +47,7 @@ impl std::fmt::Debug for Client {
 impl Client {
     /// A client that trusts these CAs (in PEM), or the system's if there are none, and follows [`Proxies::from_env`].
     pub fn new(authorities: &[u8]) -> Result<Client, TlsConfigError> {
-        let tls = if authorities.is_empty() {
-            None
-        } else {
-            Some(Arc::new(tls_config(authorities)?))
-        };
+        let tls = if authorities.is_empty() { None } else { Some(Arc::new(tls_config(authorities)?)) };
         Ok(Client::with_options(ClientOptions {
             tls,
             proxies: Proxies::from_env(),
@@ -64,10 +58,7 @@ impl Client {
     /// A client with other ways to connect.
     pub fn with_options(options: ClientOptions) -> Client {
         let connector = Connector::new(options);
-        Client {
-            pool: Mutex::new(new_pool(&connector)),
-            connector,
-        }
+        Client { pool: Mutex::new(new_pool(&connector)), connector }
     }
 
     /// Sends a request and reads at most `limit` bytes of the response, all within `timeout`.
@@ -97,8 +88,7 @@ impl Client {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Response<Body>, CallError>> {
         Box::pin(async move {
-            let Ok(result) = tokio::time::timeout(timeout, self.send_buffered(request)).await
-            else {
+            let Ok(result) = tokio::time::timeout(timeout, self.send_buffered(request)).await else {
                 // The server may be gone, and each of its other connections would cost a call too.
                 self.close_idle_connections();
                 return Err(CallError::Timeout(describe_request(request)));
@@ -127,15 +117,10 @@ impl Client {
             if request.headers().contains_key(UPGRADE) || request.method() == Method::CONNECT {
                 let url = request.uri().clone();
                 let connected = self.connector.connect(&url).await;
-                let stream =
-                    connected.map_err(|error| ExchangeError::Transport(format!("{error:#}")))?;
+                let stream = connected.map_err(|error| ExchangeError::Transport(format!("{error:#}")))?;
 
                 self.add_headers(&mut request);
-                *request.uri_mut() = url
-                    .path_and_query()
-                    .cloned()
-                    .map(Uri::from)
-                    .unwrap_or_default();
+                *request.uri_mut() = url.path_and_query().cloned().map(Uri::from).unwrap_or_default();
                 return exchange::exchange(stream, request, timeout).await;
             }
 
@@ -144,32 +129,23 @@ impl Client {
             } else {
                 self.send_once(request).await
             };
-            let response =
-                result.map_err(|error| ExchangeError::Transport(describe_pool_error(&error)))?;
+            let response = result.map_err(|error| ExchangeError::Transport(describe_pool_error(&error)))?;
             if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                 return Err(ExchangeError::Unasked);
             }
-            Ok(Exchanged {
-                response,
-                upgraded: None,
-            })
+            Ok(Exchanged { response, upgraded: None })
         };
 
         Box::pin(async move {
-            tokio::time::timeout(timeout, forwarding)
-                .await
-                .unwrap_or_else(|_| {
-                    self.close_idle_connections();
-                    Err(ExchangeError::Timeout)
-                })
+            tokio::time::timeout(timeout, forwarding).await.unwrap_or_else(|_| {
+                self.close_idle_connections();
+                Err(ExchangeError::Timeout)
+            })
         })
     }
 
     /// A server may close an idle connection just as a request arrives. The pool repeats only a request that it had not written.
-    async fn send_buffered(
-        &self,
-        request: &Request<Bytes>,
-    ) -> Result<Response<Body>, legacy::Error> {
+    async fn send_buffered(&self, request: &Request<Bytes>) -> Result<Response<Body>, legacy::Error> {
         match self.send_once(request.clone().map(full_body)).await {
             Err(error) if is_repeatable(request) && was_reused(&error) => {
                 // After a restart of the server, the others are just as stale.
@@ -182,11 +158,7 @@ impl Client {
 
     async fn send_once(&self, mut request: Request<Body>) -> Result<Response<Body>, legacy::Error> {
         self.add_headers(&mut request);
-        let sending = self
-            .pool
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .request(request);
+        let sending = self.pool.lock().unwrap_or_else(PoisonError::into_inner).request(request);
         let mut response = sending.await?;
 
         if let Some(HasResponded(flag)) = response.extensions_mut().remove() {
@@ -196,18 +168,13 @@ impl Client {
     }
 
     fn add_headers(&self, request: &mut Request<Body>) {
-        request
-            .headers_mut()
-            .entry(USER_AGENT)
-            .or_insert(HeaderValue::from_static("skiff"));
+        request.headers_mut().entry(USER_AGENT).or_insert(HeaderValue::from_static("skiff"));
         // The pool would drop a default port, which a signature may cover.
         if let Ok(host) = HeaderValue::from_str(host_and_port(request.uri())) {
             request.headers_mut().entry(HOST).or_insert(host);
         }
         if let Some(credentials) = self.connector.proxy_authorization(request.uri()) {
-            request
-                .headers_mut()
-                .insert(PROXY_AUTHORIZATION, credentials);
+            request.headers_mut().insert(PROXY_AUTHORIZATION, credentials);
         }
     }
 
@@ -230,23 +197,15 @@ fn was_reused(error: &legacy::Error) -> bool {
     if let Some(connection) = error.connect_info() {
         connection.get_extras(&mut extras);
     }
-    extras
-        .get::<HasResponded>()
-        .is_some_and(|flag| flag.0.load(Ordering::Relaxed))
+    extras.get::<HasResponded>().is_some_and(|flag| flag.0.load(Ordering::Relaxed))
 }
 
 fn is_connection_lost(error: &legacy::Error) -> bool {
-    let cause = error
-        .source()
-        .and_then(|cause| cause.downcast_ref::<hyper::Error>());
+    let cause = error.source().and_then(|cause| cause.downcast_ref::<hyper::Error>());
     !error.is_connect() && cause.is_some_and(|cause| !cause.is_parse() && !cause.is_user())
 }
 
-async fn read_body(
-    request: &Request<Bytes>,
-    mut body: Body,
-    limit: usize,
-) -> Result<Bytes, CallError> {
+async fn read_body(request: &Request<Bytes>, mut body: Body, limit: usize) -> Result<Bytes, CallError> {
     let mut bytes = Vec::new();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| CallError::ConnectionLost {
@@ -275,20 +234,13 @@ fn with_causes(error: &dyn Error) -> String {
 }
 
 fn host_and_port(url: &Uri) -> &str {
-    url.authority()
-        .and_then(|authority| authority.as_str().rsplit('@').next())
-        .unwrap_or_default()
+    url.authority().and_then(|authority| authority.as_str().rsplit('@').next()).unwrap_or_default()
 }
 
 /// `Post "https://example.com/path"`, without the parts of the URL that may be secret.
 fn describe_request(request: &Request<Bytes>) -> String {
     let (first, rest) = request.method().as_str().split_at(1);
     let url = request.uri();
-    let url = format!(
-        "{}://{}{}",
-        url.scheme_str().unwrap_or_default(),
-        host_and_port(url),
-        url.path()
-    );
+    let url = format!("{}://{}{}", url.scheme_str().unwrap_or_default(), host_and_port(url), url.path());
     format!("{first}{} {}", rest.to_lowercase(), go_quote(&url))
 }

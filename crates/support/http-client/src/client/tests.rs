@@ -14,9 +14,7 @@ struct MemoryDialer(UnboundedSender<(String, Stream)>);
 impl Dialer for MemoryDialer {
     fn dial<'a>(&'a self, host: &'a str, port: u16) -> Attempt<'a> {
         let (near, far) = tokio::io::duplex(1 << 16);
-        self.0
-            .send((format!("{host}:{port}"), Box::new(far)))
-            .expect("the test is listening");
+        self.0.send((format!("{host}:{port}"), Box::new(far))).expect("the test is listening");
         Box::pin(async { Ok(Box::new(near) as Stream) })
     }
 }
@@ -39,48 +37,27 @@ impl Network {
 }
 
 fn set_up(proxies: Proxies) -> (Client, Network) {
-    let identity = rcgen::generate_simple_self_signed(["a.test".into(), "proxy.test".into()])
-        .expect("a certificate");
-    let server = transport::tls::TlsOptions::default()
-        .builder()
-        .expect("TLS")
-        .with_no_client_auth();
-    let server = server.with_single_cert(
-        vec![identity.cert.der().clone()],
-        identity.signing_key.into(),
-    );
+    let identity =
+        rcgen::generate_simple_self_signed(["a.test".into(), "proxy.test".into()]).expect("a certificate");
+    let server = transport::tls::TlsOptions::default().builder().expect("TLS").with_no_client_auth();
+    let server = server.with_single_cert(vec![identity.cert.der().clone()], identity.signing_key.into());
 
     let (sender, connections) = unbounded_channel();
     let client = Client::with_options(ClientOptions {
-        tls: Some(Arc::new(
-            tls_config(identity.cert.pem().as_bytes()).expect("a CA"),
-        )),
+        tls: Some(Arc::new(tls_config(identity.cert.pem().as_bytes()).expect("a CA"))),
         server_name: None,
         proxies,
         dialer: Some(Box::new(MemoryDialer(sender))),
     });
-    (
-        client,
-        Network {
-            connections,
-            tls: Arc::new(server.expect("a key")).into(),
-        },
-    )
+    (client, Network { connections, tls: Arc::new(server.expect("a key")).into() })
 }
 
 async fn call(client: &Client, method: Method, url: &str) -> Result<Bytes, CallError> {
     // Virtual time advances only when the pool's tasks have nothing left to do.
     tokio::time::sleep(Duration::from_millis(1)).await;
 
-    let request = Request::builder()
-        .method(method)
-        .uri(url)
-        .body(Bytes::new())
-        .expect("a request");
-    client
-        .send(request, 5, Duration::from_secs(10))
-        .await
-        .map(Response::into_body)
+    let request = Request::builder().method(method).uri(url).body(Bytes::new()).expect("a request");
+    client.send(request, 5, Duration::from_secs(10)).await.map(Response::into_body)
 }
 
 async fn read_until(stream: &mut Stream, end: &[u8]) -> String {
@@ -93,14 +70,8 @@ async fn read_until(stream: &mut Stream, end: &[u8]) -> String {
 
 async fn respond(stream: &mut Stream, body: &str) -> String {
     let head = read_until(stream, b"\r\n\r\n").await;
-    let response = format!(
-        "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    stream
-        .write_all(response.as_bytes())
-        .await
-        .expect("written");
+    let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    stream.write_all(response.as_bytes()).await.expect("written");
     head
 }
 
@@ -110,19 +81,12 @@ async fn connections_are_reused_and_calls_are_bounded() {
     let (client, mut network) = set_up(Proxies::default());
     let server = async {
         let mut stream = network.accept("a.test:80").await;
-        assert!(
-            respond(&mut stream, "one")
-                .await
-                .starts_with("GET /?secret HTTP/1.1\r\n")
-        );
+        assert!(respond(&mut stream, "one").await.starts_with("GET /?secret HTTP/1.1\r\n"));
         respond(&mut stream, "too long").await;
     };
     let calls = async {
         assert_eq!(call(&client, Method::GET, URL).await, Ok("one".into()));
-        assert_eq!(
-            call(&client, Method::GET, URL).await,
-            Err(CallError::TooLarge(5))
-        );
+        assert_eq!(call(&client, Method::GET, URL).await, Err(CallError::TooLarge(5)));
     };
     tokio::join!(server, calls);
 
@@ -142,90 +106,61 @@ async fn only_a_repeatable_request_is_sent_again_when_a_reused_connection_closes
     };
     let calls = async {
         for body in ["one", "two"] {
-            assert_eq!(
-                call(&client, Method::GET, "http://a.test/").await,
-                Ok(body.into())
-            );
+            assert_eq!(call(&client, Method::GET, "http://a.test/").await, Ok(body.into()));
         }
         call(&client, Method::POST, "http://a.test/").await
     };
 
     let ((), posted) = tokio::join!(server, calls);
-    assert!(
-        matches!(posted, Err(CallError::ConnectionLost { .. })),
-        "{posted:?}"
-    );
+    assert!(matches!(posted, Err(CallError::ConnectionLost { .. })), "{posted:?}");
     assert!(network.connections.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_call_waits_for_another() {
     let (client, network) = set_up(Proxies::default());
-    let calls =
-        futures::future::join_all((0..300).map(|_| call(&client, Method::GET, "http://a.test/")));
+    let calls = futures::future::join_all((0..300).map(|_| call(&client, Method::GET, "http://a.test/")));
 
-    tokio::time::timeout(Duration::from_secs(1), calls)
-        .await
-        .expect_err("nobody responds");
+    tokio::time::timeout(Duration::from_secs(1), calls).await.expect_err("nobody responds");
     assert_eq!(network.connections.len(), 300);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_https_proxy_gets_its_password_and_the_server_does_not() {
-    let (client, mut network) =
-        set_up(Proxies::from_url("https://a:b@proxy.test").expect("a proxy"));
+    let (client, mut network) = set_up(Proxies::from_url("https://a:b@proxy.test").expect("a proxy"));
     let server = async {
         let stream = network.accept("proxy.test:443").await;
         let mut stream = network.start_tls(stream).await;
         let connect = respond(&mut stream, "").await;
-        assert!(
-            connect.starts_with("CONNECT a.test:443 ") && connect.contains("Basic YTpi"),
-            "{connect}"
-        );
+        assert!(connect.starts_with("CONNECT a.test:443 ") && connect.contains("Basic YTpi"), "{connect}");
 
-        assert!(
-            !respond(&mut network.start_tls(stream).await, "one")
-                .await
-                .contains("YTpi")
-        );
+        assert!(!respond(&mut network.start_tls(stream).await, "one").await.contains("YTpi"));
     };
-    assert_eq!(
-        tokio::join!(server, call(&client, Method::GET, "https://a.test/")).1,
-        Ok("one".into())
-    );
+    assert_eq!(tokio::join!(server, call(&client, Method::GET, "https://a.test/")).1, Ok("one".into()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_socks_proxy_resolves_the_name() {
-    let proxies = Proxies::from_variables(&|name| {
-        (name == "HTTP_PROXY").then(|| "socks5://proxy.test".into())
-    });
+    let proxies =
+        Proxies::from_variables(&|name| (name == "HTTP_PROXY").then(|| "socks5://proxy.test".into()));
     let (client, mut network) = set_up(proxies);
     let server = async {
         let mut stream = network.accept("proxy.test:1080").await;
         read_until(&mut stream, &[5, 1, 0]).await;
         stream.write_all(&[5, 0]).await.expect("written");
         read_until(&mut stream, b"a.test\x00\x50").await;
-        stream
-            .write_all(&[5, 0, 0, 1, 0, 0, 0, 0, 0, 0])
-            .await
-            .expect("written");
+        stream.write_all(&[5, 0, 0, 1, 0, 0, 0, 0, 0, 0]).await.expect("written");
 
         assert!(respond(&mut stream, "one").await.starts_with("GET / "));
     };
-    assert_eq!(
-        tokio::join!(server, call(&client, Method::GET, "http://a.test/")).1,
-        Ok("one".into())
-    );
+    assert_eq!(tokio::join!(server, call(&client, Method::GET, "http://a.test/")).1, Ok("one".into()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_silent_proxy_is_bypassed_only_with_the_fallback() {
     let proxies = || Proxies::from_url("proxy.test:3128").expect("a proxy");
     let (client, network) = set_up(proxies());
-    call(&client, Method::GET, "https://a.test/")
-        .await
-        .expect_err("no tunnel");
+    call(&client, Method::GET, "https://a.test/").await.expect_err("no tunnel");
     assert_eq!(network.connections.len(), 1);
 
     let (client, mut network) = set_up(proxies().with_direct_fallback());
@@ -234,8 +169,5 @@ async fn a_silent_proxy_is_bypassed_only_with_the_fallback() {
         let stream = network.accept("a.test:443").await;
         respond(&mut network.start_tls(stream).await, "one").await;
     };
-    assert_eq!(
-        tokio::join!(server, call(&client, Method::GET, "https://a.test/")).1,
-        Ok("one".into())
-    );
+    assert_eq!(tokio::join!(server, call(&client, Method::GET, "https://a.test/")).1, Ok("one".into()));
 }

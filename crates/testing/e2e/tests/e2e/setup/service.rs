@@ -33,9 +33,15 @@ spec:
 /// A machine whose `systemctl is-system-running` prints /run/state.
 fn machine_with_systemctl(name: &str) -> Cluster {
     let cluster = Cluster::machine(name, Form::Server);
+    let state = cluster.state().display();
+
+    // An agent's token is installed in /etc itself, from where the uninstall of another test would remove it.
+    cluster.inside(&format!(
+        "set -e; cd {state}; mkdir etc; mount -t tmpfs etc etc; mkdir etc/upper etc/work; \
+         mount -t overlay etc -o lowerdir=/etc,upperdir={state}/etc/upper,workdir={state}/etc/work /etc"
+    ));
     use_private_directories(&cluster);
 
-    let state = cluster.state().display();
     let script = SYSTEMCTL.replace("LOG", &format!("{state}/service.log"));
     let script = script.replacen('\n', "\n[ \"$1\" != is-system-running ] || cat /run/state\n", 1);
     std::fs::write(cluster.state().join("systemctl"), script).expect("a script");

@@ -10,6 +10,7 @@ use api_client::options::BaseContext;
 use data_dir::layout::AgentFiles;
 use data_dir::lock::RoleLock;
 use host::nft::NftProgram;
+use installer::cluster_upgrade::machine::LocalMachine;
 use join::agent::LocalNode;
 use kube_proxy::options::ProxySettings;
 use kube_proxy::plan::Ranges;
@@ -188,7 +189,8 @@ async fn obtain_credentials(
         let mode = flags.join.egress_selector_mode;
         let context = base.context(joined.client.clone());
         let services = flags.node.addressing.service_cidrs()[0].to_string();
-        join::tunnel::start(&context, &joined, mode, &node.name, kubelet, &services)?;
+        let upgrades = LocalMachine::new("agent", flags.node.allow_cluster_upgrade).into_tunnel_handler();
+        join::tunnel::start(&context, &joined, mode, &node.name, kubelet, &services, Some(upgrades))?;
         let tls = ServerTls {
             identity: joined.serving,
             client_ca: joined.authority.into_bytes(),

@@ -12,7 +12,6 @@ use installer::install::InstallFlags;
 use installer::service::Service;
 use installer::uninstall::UninstallFlags;
 use installer::uninstall::stop::StopFlags;
-use installer::upgrade::UpgradeFlags;
 use join::server_token::ServerToken;
 use join::token_command::TokenFlags;
 use kube_proxy::options::KubeProxyFlags;
@@ -182,8 +181,8 @@ pub enum Command {
     Bench(BenchFlags),
     /// Install this binary and a systemd unit that runs it
     Install(InstallFlags),
-    /// Upgrade the installed binary without restarting containers; upgrade servers before agents
-    Upgrade(UpgradeFlags),
+    /// Upgrade this machine or the whole cluster, without restarting containers
+    Upgrade(Box<crate::upgrade::UpgradeFlags>),
     /// Stop everything on this machine, including pods and etcd, and delete nothing
     Stop(StopFlags),
     /// Stop Skiff and remove everything that it created on this machine

@@ -130,6 +130,9 @@ pub struct NodeFlags {
     pub cgroup_root: String,
     #[command(flatten)]
     pub backend: pod_network::options::BackendFlags,
+    /// Let cluster administrators replace this machine's binary with `skiff upgrade --cluster`
+    #[arg(long)]
+    pub allow_cluster_upgrade: bool,
     /// Do not run kube-proxy, so that another implementation can handle Services
     #[arg(long)]
     pub disable_kube_proxy: bool,

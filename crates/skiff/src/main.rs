@@ -26,6 +26,7 @@ mod service;
 #[cfg(test)]
 mod start_tests;
 mod tasks;
+mod upgrade;
 mod why;
 
 use std::pin::Pin;
@@ -60,6 +61,7 @@ fn main() -> ExitCode {
             | Command::History(_)
             | Command::Kubeconfig(_)
             | Command::Tool(_)
+            | Command::Upgrade(_)
             | Command::Why(_)
     );
     match run(flags.command).and_then(|()| check_output()) {
@@ -172,8 +174,10 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         }
         Command::CheckConfig(flags) => checks::run(flags).await,
         Command::Install(flags) => installer::install::run(flags, cli::parse_service).await,
-        Command::Upgrade(flags) => installer::upgrade::run(flags, cli::parse_service).await,
-        Command::Service(command) => installer::service_command::run(command).await,
+        Command::Upgrade(flags) => upgrade::run(*flags, cli::parse_service, shutdown).await,
+        Command::Service(command) => {
+            installer::service_command::run(command, cli::parse_service, shutdown.cancelled()).await
+        }
         Command::Stop(flags) => installer::uninstall::stop::run(flags).await,
         Command::Uninstall(flags) => installer::uninstall::run(flags).await,
         Command::Cluster(_) | Command::Tool(_) => unreachable!("run above"),

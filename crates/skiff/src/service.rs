@@ -48,10 +48,12 @@ pub fn prepare(command: &Command) -> Result<Option<Service>> {
 pub async fn accompany(service: Option<Service>) -> Infallible {
     let Some(service) = service else { return std::future::pending().await };
     let refresh = async {
-        if let Service::Installed { role, data_dir } = service
-            && let Err(error) = installer::units::refresh_own(role, &data_dir).await
-        {
+        let Service::Installed { role, data_dir } = service else { return };
+        if let Err(error) = installer::units::refresh_own(role, &data_dir).await {
             tracing::warn!(error = format!("{error:#}"), "failed to update the systemd units");
+        }
+        if let Err(error) = installer::trial::watch(role).await {
+            tracing::warn!(error = format!("{error:#}"), "failed to clean up after an interrupted upgrade");
         }
     };
     tokio::join!(installer::notify::keep_reporting(), refresh).0

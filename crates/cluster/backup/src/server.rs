@@ -1,6 +1,7 @@
 //! The server's part: scheduled snapshots, and the stream of its store for `skiff snapshot save`.
 
 use std::io::{self, Write};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -69,6 +70,40 @@ impl StepReporter {
     }
 }
 
+async fn save_from_store(
+    installation: &Installation,
+    name: &str,
+    store: &OpenStore,
+) -> Result<SavedSnapshot> {
+    let installation = installation.clone();
+    let path = installation.next_path(name);
+    let store = store.clone();
+    let saving = move || {
+        // The second attempt covers a compaction during the first.
+        let source: SourceOpener<'_> = ("from the store", &|| Source::from_store(&store));
+        installation.save(&path, &[source, source])
+    };
+    let saved = tokio::task::spawn_blocking(saving).await??;
+    tracing::info!(path = %saved.path.display(), contents = saved.summary, "saved a snapshot");
+    Ok(saved)
+}
+
+impl Installation {
+    /// Takes a snapshot in the running server for `skiff upgrade --cluster`, and returns its path. A failed upload is only logged.
+    pub async fn save_on_request(&self, datastore: &Datastore, name: &'static str) -> Result<PathBuf> {
+        let saved = save_from_store(self, name, &OpenStore::new(datastore)).await?;
+        let path = saved.path.clone();
+
+        let installation = self.clone();
+        let uploaded =
+            run_on_blocking_thread(Box::new(move || installation.upload_and_prune(name, &saved))).await;
+        if let Err(error) = uploaded {
+            tracing::warn!("{error:#}");
+        }
+        Ok(path)
+    }
+}
+
 /// Takes the scheduled snapshots of one server.
 pub struct Scheduler {
     installation: Installation,
@@ -123,7 +158,7 @@ impl Scheduler {
                 tokio::time::sleep(remaining.min(CLOCK_INTERVAL)).await;
                 continue;
             }
-            let saved = self.save(&store).await;
+            let saved = save_from_store(&self.installation, &self.name, &store).await;
             last_attempt = clock.now();
             retry_at = if saved.is_err() { last_attempt.checked_add(RETRY_DELAY).ok() } else { None };
             match saved {
@@ -139,20 +174,6 @@ impl Scheduler {
                 }
             }
         }
-    }
-
-    async fn save(&self, store: &OpenStore) -> Result<SavedSnapshot> {
-        let installation = self.installation.clone();
-        let path = installation.next_path(&self.name);
-        let store = store.clone();
-        let saving = move || {
-            // The second attempt covers a compaction during the first.
-            let source: SourceOpener<'_> = ("from the store", &|| Source::from_store(&store));
-            installation.save(&path, &[source, source])
-        };
-        let saved = tokio::task::spawn_blocking(saving).await??;
-        tracing::info!(path = %saved.path.display(), contents = saved.summary, "saved a snapshot");
-        Ok(saved)
     }
 
     async fn upload(&self, saved: SavedSnapshot) -> Result<()> {

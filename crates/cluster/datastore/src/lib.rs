@@ -108,6 +108,7 @@ impl Origin {
 }
 
 /// An open store.
+#[derive(Clone)]
 pub enum Datastore {
     /// In the data directory, for one server.
     Embedded(Arc<EmbeddedStore>),

@@ -15,6 +15,7 @@ use crate::service::{
     BINARY, ParseService, Service, UNIT_DIRECTORY, install_binary, is_packaged, is_systemd_running,
     systemctl, unit_name,
 };
+use crate::trial::Trial;
 use crate::{environment, joining, secrets, units};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -52,6 +53,8 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     let packaged = flags.root == Path::new("/") && is_packaged(&own);
     if !packaged && binary.canonicalize().ok().as_ref() != Some(&own) {
         install_binary(&own, &binary)?;
+        // After an interrupted upgrade, the next start would put an older binary back.
+        Trial::below(&flags.root, role).commit()?;
     }
     let name = unit_name(role);
     let path = flags.root.join(UNIT_DIRECTORY).join(&name);

@@ -1,8 +1,11 @@
 //! `skiff install`, `skiff upgrade`, `skiff stop` and `skiff uninstall`: the binary and its systemd unit on one machine.
+//! `cluster_upgrade` runs the upgrade on every machine of a cluster.
 
 #[macro_use]
 extern crate printing;
 
+mod binary;
+pub mod cluster_upgrade;
 mod environment;
 pub mod install;
 mod joining;
@@ -12,6 +15,7 @@ pub mod processes;
 pub mod secrets;
 pub mod service;
 pub mod service_command;
+pub mod trial;
 pub mod uninstall;
 pub mod units;
 pub mod upgrade;

@@ -13,7 +13,7 @@ pub const BINARY: &str = "usr/local/bin/skiff";
 pub const PACKAGED_BINARY: &str = "/usr/bin/skiff";
 /// Exists while the Debian package is installed.
 const PACKAGE_FILE_LIST: &str = "/var/lib/dpkg/info/skiff.list";
-/// The backup of the binary that `skiff upgrade` keeps until the new one is ready.
+/// The backup of the binary that an interrupted `skiff upgrade` of 0.2.0 or earlier leaves.
 pub const PREVIOUS_BINARY: &str = "skiff.previous";
 /// The directory of systemd units.
 pub const UNIT_DIRECTORY: &str = "etc/systemd/system";
@@ -49,6 +49,16 @@ pub type ParseService = fn(&[String], &Origin) -> Result<Service>;
 /// The unit that runs `role`.
 pub fn unit_name(role: &str) -> String {
     format!("skiff-{role}.service")
+}
+
+/// Whether this machine has the unit of `role`.
+pub fn has_unit(role: &str) -> bool {
+    Path::new("/").join(UNIT_DIRECTORY).join(unit_name(role)).exists()
+}
+
+/// Whether this process was started by the path that `skiff install` writes into a unit.
+pub fn is_installed_binary() -> bool {
+    std::env::args_os().next().is_some_and(|program| program == Path::new("/").join(BINARY))
 }
 
 /// Whether dpkg owns this binary. A copy of it would miss the package's upgrades.

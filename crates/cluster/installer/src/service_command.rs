@@ -1,4 +1,4 @@
-//! `skiff service`: the steps that the systemd units and the Debian package run.
+//! `skiff service`: the steps that the systemd units, the Debian package and cluster upgrades run.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,8 +11,8 @@ use kubelet::managed_runtime::ManagedRuntime;
 use kubelet::managed_runtime::choice::RuntimeChoice;
 
 use crate::processes::{is_runtime_process, is_skiff, terminate_all};
-use crate::service::ROLES;
-use crate::units;
+use crate::service::{ParseService, ROLES};
+use crate::{units, upgrade};
 
 const GRACE_LIMITS: GraceLimits =
     GraceLimits { regular: Duration::from_secs(60), critical: Duration::from_secs(20) };
@@ -29,13 +29,36 @@ pub enum ServiceCommand {
         /// Data directory of the installation
         directory: PathBuf,
     },
+    /// Upgrade to the binary that `skiff upgrade --cluster` has sent
+    Upgrade {
+        /// The service to upgrade
+        #[arg(value_parser = parse_role)]
+        role: &'static str,
+        /// SHA-256 of the binary
+        digest: String,
+        /// Seconds to wait for readiness before rolling back
+        timeout: u64,
+    },
 }
 
-/// Runs `skiff service`.
-pub async fn run(command: ServiceCommand) -> Result<()> {
+fn parse_role(text: &str) -> Result<&'static str> {
+    ROLES.into_iter().find(|role| *role == text).context("must be server or agent")
+}
+
+/// Runs `skiff service`. `terminated` completes at SIGTERM.
+pub async fn run(
+    command: ServiceCommand,
+    parse: ParseService,
+    terminated: impl Future<Output = ()>,
+) -> Result<()> {
     match command {
         ServiceCommand::Refresh => units::refresh_installed().await,
         ServiceCommand::Shutdown { directory } => shut_down(&directory).await,
+        ServiceCommand::Upgrade { role, digest, timeout } => tokio::select! {
+            outcome = upgrade::run_staged(role, digest, timeout, parse) => outcome,
+            // It must not hold up a reboot. The service then rolls back.
+            () = terminated => anyhow::bail!("interrupted"),
+        },
     }
 }
 

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::value_ext::ValueExt;
 use clap::Args;
 use data_dir::layout::ADMIN_KUBECONFIG;
@@ -17,15 +17,21 @@ use kubelet::managed_runtime::choice::RuntimeChoice;
 use serde_json::Value;
 use settings::command_line::Origin;
 
+use crate::binary::{check_digest, parse_digest};
 use crate::processes::{is_skiff, terminate_all};
 use crate::service::{
-    BINARY, PACKAGED_BINARY, PREVIOUS_BINARY, ParseService, ROLES, Service, UNIT_DIRECTORY, install_binary,
-    is_systemd_running, runs_packaged_binary, systemctl, unit_name,
+    BINARY, PACKAGED_BINARY, ParseService, ROLES, Service, has_unit, install_binary, is_systemd_running,
+    runs_packaged_binary, systemctl, unit_name,
 };
+use crate::trial::{Trial, remove_if_exists};
 
 /// Interval of readiness polls. There is nothing to watch while the server restarts.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The old binary gets at least this long, so that a short `--timeout` does not make the rollback fail too.
+const MIN_ROLLBACK_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the new processes must keep running once they are ready.
+const STABLE_TIME: Duration = Duration::from_secs(3);
 /// The exit status of a binary that does not have a command.
 const UNKNOWN_COMMAND: i32 = 2;
 
@@ -35,6 +41,9 @@ pub struct UpgradeFlags {
     /// New binary to install; defaults to the running one
     #[arg(long)]
     pub binary: Option<PathBuf>,
+    /// SHA-256 that the new binary must have
+    #[arg(long, value_parser = parse_digest, value_name = "DIGEST")]
+    pub sha256: Option<String>,
     /// Seconds to wait for readiness before rolling back
     #[arg(long, default_value_t = 120)]
     pub timeout: u64,
@@ -42,8 +51,23 @@ pub struct UpgradeFlags {
     #[arg(long)]
     pub no_snapshot: bool,
     /// Only take the snapshot of the running server, as the Debian package does before it restarts it
-    #[arg(long, conflicts_with_all = ["binary", "no_snapshot"])]
+    #[arg(long, conflicts_with_all = ["binary", "sha256", "no_snapshot"])]
     pub snapshot_only: bool,
+}
+
+impl UpgradeFlags {
+    /// The path of the new binary, whose digest is checked if one was given.
+    pub(crate) async fn find_binary(&self) -> Result<PathBuf> {
+        let path = match &self.binary {
+            Some(file) => file.canonicalize().with_context(|| format!("--binary {}", file.display()))?,
+            None => std::env::current_exe().context("cannot find the running executable")?,
+        };
+        ensure!(path.is_file(), "{} is not a file", path.display());
+        if let Some(digest) = &self.sha256 {
+            check_digest(&path, digest).await?;
+        }
+        Ok(path)
+    }
 }
 
 /// Refuses a binary from before the built-in runtime on a node that uses it. It would start every pod again in containerd.
@@ -65,9 +89,10 @@ async fn check_container_runtime(binary: &Path, data_dir: &Path) -> Result<()> {
 
 /// Checks, replaces, restarts, and waits until the new one is ready.
 pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
-    let installed = Path::new("/").join(BINARY);
-    let has_unit = |role: &&str| Path::new("/").join(UNIT_DIRECTORY).join(unit_name(role)).exists();
-    let role = ROLES.into_iter().find(has_unit).context("Skiff is not installed; run `skiff install`")?;
+    let role = ROLES
+        .into_iter()
+        .find(|role| has_unit(role))
+        .context("Skiff is not installed; run `skiff install`")?;
     if flags.snapshot_only {
         let service = InstalledService::find(role, parse, Duration::from_secs(flags.timeout))?;
         return service
@@ -83,21 +108,71 @@ pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
         );
     }
     if !is_systemd_running() {
-        bail!("systemd is not running; replace {} and restart Skiff manually", installed.display());
+        bail!("systemd is not running; replace /{BINARY} and restart Skiff manually");
     }
-    let new = match flags.binary {
-        Some(file) => file.canonicalize().with_context(|| format!("--binary {}", file.display()))?,
-        None => std::env::current_exe().context("cannot find the running executable")?,
-    };
+
+    let trial = Trial::of(role);
+    let _lock = trial.try_lock()?.context("another upgrade is running on this machine")?;
+    upgrade_and_clean_up(&flags, role, &trial, parse).await
+}
+
+/// Upgrades to the binary that a cluster upgrade has staged, and leaves any error for the service to report. The service has
+/// passed the lock to this process.
+pub(crate) async fn run_staged(
+    role: &'static str,
+    digest: String,
+    timeout: u64,
+    parse: ParseService,
+) -> Result<()> {
+    let trial = Trial::of(role);
+    let binary = Some(trial.staged.clone());
+    let flags =
+        UpgradeFlags { binary, sha256: Some(digest), timeout, no_snapshot: true, snapshot_only: false };
+
+    let outcome = upgrade_and_clean_up(&flags, role, &trial, parse).await;
+    if let Err(error) = &outcome {
+        host::files::write_atomic(&trial.failure, format!("{error:#}").as_bytes(), 0o600)
+            .with_context(|| format!("{error:#}; cannot write {}", trial.failure.display()))?;
+    }
+    outcome
+}
+
+async fn upgrade_and_clean_up(
+    flags: &UpgradeFlags,
+    role: &'static str,
+    trial: &Trial,
+    parse: ParseService,
+) -> Result<()> {
+    // An earlier upgrade may have died, and its binary must not become the one to go back to.
+    trial.roll_back()?;
+    let outcome = Box::pin(upgrade_service(flags, role, trial, parse)).await;
+
+    if let Err(error) = remove_if_exists(&trial.staged).and(trial.finish().await) {
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "failed to clean up; the service does so at its next start"
+        );
+    }
+    outcome
+}
+
+async fn upgrade_service(
+    flags: &UpgradeFlags,
+    role: &'static str,
+    trial: &Trial,
+    parse: ParseService,
+) -> Result<()> {
+    let installed = &trial.installed;
+    let new = flags.find_binary().await?;
     if installed.canonicalize().is_ok_and(|installed| installed == new) {
         bail!("{} is the installed binary; pass the new one with --binary", new.display());
     }
-    let from = version_of(&installed).await?;
+    let from = version_of(installed).await?;
     let to = version_of(&new).await?;
     skew::check_upgrade(&from, &to)?;
     let outcome = describe_outcome(
         &unit_name(role),
-        Build { version: &from, id: &host::build_id::of(&installed)? },
+        Build { version: &from, id: &host::build_id::of(installed)? },
         Build { version: &to, id: &host::build_id::of(&new)? },
     );
     let service = InstalledService::find(role, parse, Duration::from_secs(flags.timeout))?;
@@ -110,7 +185,13 @@ pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
             .context("nothing was upgraded; --no-snapshot skips the snapshot")?;
     }
     crate::secrets::migrate_unit(Path::new("/")).await?;
-    replace_binary(&service, &installed, &new, &from, &to).await?;
+
+    if !trial.staged.canonicalize().is_ok_and(|staged| staged == new) {
+        install_binary(&new, &trial.staged)?;
+    }
+    trial.write_guard()?;
+    systemctl(&["daemon-reload"]).await?;
+    replace_binary(&service, trial, &from, &to).await?;
     println!("{outcome}");
     Ok(())
 }
@@ -134,7 +215,7 @@ fn describe_outcome(unit: &str, old: Build<'_>, new: Build<'_>) -> String {
     }
 }
 
-async fn version_of(program: &Path) -> Result<String> {
+pub(crate) async fn version_of(program: &Path) -> Result<String> {
     let name = program.display();
     let path = program.to_str().with_context(|| format!("the path {name} is not valid UTF-8"))?;
     let output = host::process::run(path, &["--version"]).await.map_err(|error| match error {
@@ -154,32 +235,32 @@ async fn version_of(program: &Path) -> Result<String> {
 trait Restart {
     /// Restarts everything from the file that is installed now, and waits until it is ready in this version.
     async fn restart(&self, version: &str) -> Result<()>;
+
+    /// The same for the binary that has run before.
+    async fn restore(&self, version: &str) -> Result<()> {
+        self.restart(version).await
+    }
 }
 
-/// Installs the new binary and restarts, rolling back on failure.
-async fn replace_binary(
-    service: &impl Restart,
-    installed: &Path,
-    new: &Path,
-    from: &str,
-    to: &str,
-) -> Result<()> {
-    let previous = installed.with_file_name(PREVIOUS_BINARY);
-    install_binary(installed, &previous)?;
-    install_binary(new, installed)?;
-    if let Err(error) = service.restart(to).await {
-        std::fs::rename(&previous, installed)
-            .with_context(|| format!("{error:#}; cannot restore {}", previous.display()))?;
+/// Installs the staged binary and restarts, rolling back on failure.
+async fn replace_binary(service: &impl Restart, trial: &Trial, from: &str, to: &str) -> Result<()> {
+    let attempt = async {
+        trial.begin()?;
+        service.restart(to).await
+    };
+    if let Err(error) = attempt.await {
+        trial.roll_back().with_context(|| format!("{error:#}"))?;
         println!("rolling back: {}", api_machinery::terminal::escape(&format!("{error:#}")));
-        service.restart(from).await.with_context(|| {
+        service.restore(from).await.with_context(|| {
             format!("{error:#}; rolled back to {from}, which did not become ready either")
         })?;
         return Err(error.context(format!("upgrade to {to} failed; rolled back to {from}, which is ready")));
     }
-    std::fs::remove_file(&previous).with_context(|| format!("cannot remove {}", previous.display()))
+    trial.commit()
 }
 
 /// The service that `skiff install` set up on this machine.
+#[derive(Clone)]
 struct InstalledService {
     role: &'static str,
     /// The name of its node, if it has one.
@@ -295,10 +376,25 @@ impl InstalledService {
             }
         }
     }
-}
 
-impl Restart for InstalledService {
-    async fn restart(&self, version: &str) -> Result<()> {
+    /// systemd restarts a process that keeps crashing, and it may look ready in between.
+    async fn check_stable(&self) -> Result<()> {
+        let processes = host::process::all().context("cannot list processes")?;
+        let mut roles = vec![self.role];
+        if self.role == "server" && self.node.is_some() {
+            roles.push("agent");
+        }
+
+        tokio::time::sleep(STABLE_TIME).await;
+        for role in roles {
+            let has_lasted =
+                processes.iter().any(|process| process.is_alive() && is_skiff(process, &self.data_dir, role));
+            ensure!(has_lasted, "the {role} exited right after it became ready");
+        }
+        Ok(())
+    }
+
+    async fn restart_until_ready(&self, version: &str) -> Result<()> {
         // Each version writes its own units. If that fails, the service tries again when it starts.
         match host::process::run(&format!("/{BINARY}"), &["service", "refresh"]).await {
             Ok(_) => {}
@@ -325,6 +421,18 @@ impl Restart for InstalledService {
     }
 }
 
+impl Restart for InstalledService {
+    async fn restart(&self, version: &str) -> Result<()> {
+        self.restart_until_ready(version).await?;
+        self.check_stable().await
+    }
+
+    async fn restore(&self, version: &str) -> Result<()> {
+        let ready_timeout = self.ready_timeout.max(MIN_ROLLBACK_TIMEOUT);
+        InstalledService { ready_timeout, ..self.clone() }.restart_until_ready(version).await
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
@@ -346,17 +454,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_failed_upgrade_is_rolled_back() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let installed = directory.path().join("skiff");
-        let new = directory.path().join("new");
-        let service = Fake(installed.clone());
         for (content, works) in [("broken", false), ("v2", true)] {
-            std::fs::write(&installed, "v1").expect("a file");
-            std::fs::write(&new, content).expect("a file");
-            let outcome = replace_binary(&service, &installed, &new, "v1", "v2").await;
-            let now = std::fs::read_to_string(&installed).expect("a file");
+            let (_root, trial) = crate::trial::tests::machine_with_staged(content);
+            let outcome = replace_binary(&Fake(trial.installed.clone()), &trial, "v1", "v2").await;
+            let now = std::fs::read_to_string(&trial.installed).expect("a file");
             assert_eq!((outcome.is_ok(), now.as_str()), (works, if works { "v2" } else { "v1" }));
-            assert!(!directory.path().join(PREVIOUS_BINARY).exists());
+            assert!(!trial.is_open());
             if let Err(error) = outcome {
                 let printed = format!("{error:#}");
                 assert_eq!(

@@ -201,6 +201,7 @@ pub fn token_rejected_error(id: &str, state: TokenState) -> anyhow::Error {
     }
 }
 
+/// An error with those of its causes that it does not quote already.
 pub fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut inner = error.source();

@@ -18,3 +18,5 @@ pub mod tls_bootstrap;
 pub mod token;
 pub mod token_command;
 pub mod tunnel;
+
+pub use discovery::format_error_chain;

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result};
 use api_client::informer::{Informer, Selection};
 use api_client::selector;
 use api_client::tunnel::targets::Targets;
-use api_client::tunnel::{self, Config};
+use api_client::tunnel::{self, Config, RequestHandler};
 use api_client::{Api, Context};
 use api_machinery::range::Range;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -27,6 +27,7 @@ pub fn start(
     node: &str,
     kubelet: SocketAddr,
     service_cidr: &str,
+    handler: Option<RequestHandler>,
 ) -> Result<()> {
     if mode == EgressSelectorMode::Disabled {
         return Ok(());
@@ -42,6 +43,7 @@ pub fn start(
         authority: joined.authority.as_bytes().into(),
         identity: joined.identity.clone(),
         targets: targets.clone(),
+        handler,
     };
     context.tasks.spawn_boxed(tunnel::maintain_tunnels(context.clone(), config, servers.subscribe()));
     let following = follow_servers(joined.server.clone(), joined.servers.clone(), servers);

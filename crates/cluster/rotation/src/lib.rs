@@ -17,5 +17,5 @@ mod server;
 mod steps;
 
 pub use certificates::{ControllerAuthority, ServerCertificates, Settings};
-pub use peers::ServerIdentity;
+pub use peers::{ServerIdentity, known_servers};
 pub use server::{ReloadHook, run};

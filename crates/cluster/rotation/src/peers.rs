@@ -140,12 +140,7 @@ impl Peers {
 
     /// All servers that have ever reported, running or not.
     pub async fn list_servers(&self) -> Result<Vec<ServerState>> {
-        let listed = self.store.list(SERVERS_PREFIX, ListOptions::default()).await?.items;
-        let parse = |item: &store::Item| {
-            serde_json::from_slice(&item.value)
-                .with_context(|| format!("invalid record {:?} in etcd", item.key))
-        };
-        listed.iter().map(parse).collect()
+        read_server_states(&*self.store).await
     }
 
     /// Stops waiting for the servers that lack these files, until they report again.
@@ -155,6 +150,19 @@ impl Peers {
         }
         Ok(())
     }
+}
+
+/// All servers that have ever run on this etcd. Unlike Nodes and Endpoints, these records cannot be written through the API.
+pub async fn known_servers(store: &dyn Store) -> Result<Vec<ServerIdentity>> {
+    Ok(read_server_states(store).await?.into_iter().map(|state| state.server).collect())
+}
+
+async fn read_server_states(store: &dyn Store) -> Result<Vec<ServerState>> {
+    let listed = store.list(SERVERS_PREFIX, ListOptions::default()).await?.items;
+    let parse = |item: &store::Item| {
+        serde_json::from_slice(&item.value).with_context(|| format!("invalid record {:?} in etcd", item.key))
+    };
+    listed.iter().map(parse).collect()
 }
 
 fn parse_key_file(value: &[u8]) -> Result<KeyFile> {

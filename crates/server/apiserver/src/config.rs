@@ -10,6 +10,7 @@ use api_machinery::range::Range;
 
 use crate::aggregation::ProxyClient;
 use crate::authn::front_proxy::RequestHeader;
+use crate::cluster_upgrade::UpgradeHandler;
 use crate::computed::Explain;
 use crate::dump::DumpSource;
 use crate::egress::Mode;
@@ -85,6 +86,8 @@ pub struct Config {
     pub dump: Option<Arc<dyn DumpSource>>,
     /// Lets machines join with the server token.
     pub join: Option<Arc<dyn JoinHandler>>,
+    /// Serves `skiff upgrade --cluster`.
+    pub cluster_upgrade: Option<Arc<dyn UpgradeHandler>>,
     /// The authentication settings that are published for aggregated servers.
     pub authentication: Authentication,
     /// Replaces them while the server runs.
@@ -162,6 +165,7 @@ impl Default for Config {
             tracing: None,
             dump: None,
             join: None,
+            cluster_upgrade: None,
             authentication: Authentication::default(),
             authentication_updates: None,
             encryption: None,

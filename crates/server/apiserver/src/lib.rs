@@ -23,6 +23,7 @@ mod body;
 pub mod bootstrap;
 mod call;
 pub mod catalog;
+pub mod cluster_upgrade;
 mod computed;
 pub mod config;
 mod controllers;

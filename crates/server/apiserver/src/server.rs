@@ -341,6 +341,7 @@ fn build_handler(
         },
         responder: build_responder(config, &registry, &lifecycle),
         join: config.join.clone(),
+        cluster_upgrade: config.cluster_upgrade.clone(),
         max_body: config.max_body,
         request_timeout: config.request_timeout,
         aggregation,

@@ -31,8 +31,9 @@ use small_code::StableSort;
 use crate::processes::{DATA_DIR, find_other_node, is_runtime_process, is_skiff, terminate_all};
 use crate::secrets::token_file;
 use crate::service::{
-    BINARY, PREVIOUS_BINARY, ROLES, UNIT_DIRECTORY, is_systemd_running, systemctl, unit_name,
+    BINARY, PREVIOUS_BINARY, ROLES, UNIT_DIRECTORY, has_unit, is_systemd_running, systemctl, unit_name,
 };
+use crate::trial::Trial;
 use crate::{environment, units};
 
 /// The prefix of Skiff's links and nftables tables.
@@ -99,9 +100,7 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
 /// Stops the server and the agent. `verb` tells systemd what to do with their units.
 async fn stop_processes(data_dir: &Path, verb: &[&str]) -> Result<()> {
     if is_systemd_running() {
-        for role in
-            ROLES.iter().filter(|role| Path::new("/").join(UNIT_DIRECTORY).join(unit_name(role)).exists())
-        {
+        for role in ROLES.iter().filter(|role| has_unit(role)) {
             units::stop_companions(role).await?;
             systemctl(&[verb, &[&unit_name(role)]].concat()).await?;
         }
@@ -147,6 +146,10 @@ async fn release_host(data_dir: &Path, on_disk: &data_dir::DataDir, flags: &Inst
 }
 
 fn remove_installed_files(root: &Path) -> Result<()> {
+    for role in ROLES {
+        Trial::below(root, role).remove_files()?;
+    }
+
     let units = ROLES.into_iter().flat_map(units::all_names).map(|name| root.join(UNIT_DIRECTORY).join(name));
     let binary = root.join(BINARY);
     let secrets =

@@ -20,6 +20,8 @@ use api_machinery::status::ApiError;
 use api_machinery::tunnel::{TIMEOUT, dial_error};
 use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
+use bytes::Bytes;
+use http::Response;
 use serde_json::Value;
 use streaming::Stream;
 
@@ -169,6 +171,20 @@ impl Routes {
     /// How many tunnels a node has open.
     pub fn tunnel_count(&self, node: &str) -> usize {
         self.tunnels.of_node(node).len()
+    }
+
+    /// Sends a request to a node's agent, through its newest tunnel. No address in the Node decides where it goes.
+    pub(crate) async fn post_to_agent(
+        &self,
+        node: &str,
+        path: &str,
+        body: Bytes,
+    ) -> Result<Response<Bytes>, ApiError> {
+        let Some(tunnel) = self.tunnels.of_node(node).into_iter().next() else {
+            return Err(ApiError::service_unavailable("the node has no tunnel to this server"));
+        };
+        let response = tunnel.post(path, body).await;
+        response.map_err(|error| ApiError::service_unavailable(format!("the node's tunnel: {error}")))
     }
 
     /// The open tunnels by which `destination` is reached, best first; none where it is reached directly.

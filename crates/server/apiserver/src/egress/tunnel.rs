@@ -1,5 +1,5 @@
 //! One tunnel: an HTTP/2 connection on which the API server is the client and the node the server. Each stream is a
-//! CONNECT.
+//! CONNECT, or a POST to the agent itself.
 //!
 //! All of its tasks stop when `end` is cancelled, so no stream outlives the tunnel.
 
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use api_machinery::tunnel::{CONNECTION_BYTES, STREAM_BYTES, STREAMS};
 use bytes::Bytes;
-use http::{Request, StatusCode};
-use http_body_util::{BodyExt, Empty, Limited};
+use http::{Request, Response, StatusCode};
+use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -19,11 +19,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::types::BoxError;
+
 /// Tunnels are pinged whether in use or not. A dead one is detected within the sum of interval and timeout.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit on a node's error message.
 const MAX_ERROR_BYTES: usize = 1 << 10;
+/// The limit on an agent's response to a POST.
+const MAX_RESPONSE_BYTES: usize = 16 << 10;
 
 /// A failure to open a stream.
 #[derive(Debug)]
@@ -35,7 +39,7 @@ pub enum DialError {
 
 /// An open tunnel to a node.
 pub struct Tunnel {
-    sender: SendRequest<Empty<Bytes>>,
+    sender: SendRequest<Full<Bytes>>,
     stream_permits: Arc<Semaphore>,
     /// Closes the tunnel.
     pub end: CancellationToken,
@@ -70,6 +74,17 @@ impl Tunnel {
         drop(self.stream_permits.acquire_many(STREAMS).await);
     }
 
+    /// Sends a request to the agent itself.
+    pub async fn post(&self, path: &str, body: Bytes) -> Result<Response<Bytes>, BoxError> {
+        let request = Request::post(format!("https://agent/{path}")).body(Full::new(body))?;
+        let mut sender = self.sender.clone();
+        sender.ready().await?;
+
+        let (parts, body) = sender.send_request(request).await?.into_parts();
+        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?;
+        Ok(Response::from_parts(parts, body.to_bytes()))
+    }
+
     pub async fn dial(&self, address: SocketAddr) -> Result<Stream, DialError> {
         let gone = |error: hyper::Error| DialError::Gone(format!("the node's tunnel: {error}"));
         let permit = self.stream_permits.clone().try_acquire_owned().map_err(|_| {
@@ -77,7 +92,7 @@ impl Tunnel {
         })?;
         let mut sender = self.sender.clone();
         sender.ready().await.map_err(gone)?;
-        let request = Request::connect(address.to_string()).body(Empty::new());
+        let request = Request::connect(address.to_string()).body(Full::default());
         let request = request.map_err(|error| DialError::Refused(error.to_string()))?;
         let response = sender.send_request(request).await.map_err(gone)?;
         if response.status() == StatusCode::OK {

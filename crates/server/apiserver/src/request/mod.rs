@@ -35,6 +35,7 @@ use crate::authz;
 use crate::body::with_guard;
 use crate::call::query::Query;
 use crate::call::{ResourceCall, negotiate};
+use crate::cluster_upgrade::{self, UPGRADE_PATH, UpgradeHandler};
 use crate::computed::{self, ComputedResources};
 use crate::egress::connect::{self, TunnelAcceptor};
 use crate::join::{self, JOIN_PATH, JoinHandler};
@@ -58,6 +59,7 @@ pub struct RequestHandler {
     pub flow: Arc<FlowStage>,
     pub tunnels: TunnelAcceptor,
     pub join: Option<Arc<dyn JoinHandler>>,
+    pub cluster_upgrade: Option<Arc<dyn UpgradeHandler>>,
     pub aggregation: Arc<ApiServiceIndex>,
     pub backends: Arc<BackendClient>,
     pub non_resource: NonResourceHandler,
@@ -144,12 +146,7 @@ impl RequestHandler {
             return Box::pin(join::serve(handler, self.client(crate::loopback::identity()), parts, body))
                 .await;
         }
-        // The query of a proxied request belongs to its backend.
-        let query = if path::is_proxy_path(parts.uri.path()) {
-            Query::default()
-        } else {
-            Query::parse(parts.uri.query().unwrap_or_default())?
-        };
+        let query = parse_query(&parts.uri)?;
         let (parsed, remote) = self.parse_path(&mut parts, &query)?;
         state.observation.parsed(&parsed.info);
         let user = self.authenticate(&mut parts, &parsed).await;
@@ -158,13 +155,8 @@ impl RequestHandler {
         let user = user?;
         state.observation.authenticated(&user, &parsed.info);
         state.tenant = Tenant::of(&user);
-        state.observation.metrics.classify(
-            &self.registry.cache.catalog(),
-            &user,
-            &parsed.info,
-            &query,
-            &parts,
-        );
+        let metrics = &mut state.observation.metrics;
+        metrics.classify(&self.registry.cache.catalog(), &user, &parsed.info, &query, &parts);
         let mut permit = self.flow.enter(&mut state.flow, &parts, &user, &parsed.info, &query).await?;
         if let Some(slot) = &state.upgrade {
             permit = Permit::holding((permit, slot.clone()));
@@ -174,6 +166,13 @@ impl RequestHandler {
         state.observation.metrics.authorized();
         if parsed.info.tunnel_node().is_some() {
             return Box::pin(connect::accept(&self.tunnels, &user, &parsed.info, parts)).await;
+        }
+        if let Some(handler) = self.cluster_upgrade.as_deref()
+            && parts.uri.path().starts_with(UPGRADE_PATH)
+        {
+            state.flow.forward();
+            let routes = &self.tunnels.routes;
+            return Box::pin(cluster_upgrade::serve(handler, &*self.gate, routes, &user, parts, body)).await;
         }
         if let Some(remote) = remote {
             let timeout = timeout::parse(&parsed.info, &query, self.request_timeout)?;
@@ -384,4 +383,12 @@ impl RequestHandler {
         let body = body.map_err(Into::into).boxed_unsync();
         self.handle(Request::from_parts(parts, body)).await
     }
+}
+
+fn parse_query(uri: &http::Uri) -> Result<Query, ApiError> {
+    // The query of a proxied request belongs to its backend.
+    if path::is_proxy_path(uri.path()) {
+        return Ok(Query::default());
+    }
+    Query::parse(uri.query().unwrap_or_default())
 }

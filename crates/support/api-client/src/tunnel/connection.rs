@@ -1,5 +1,5 @@
 //! One tunnel: an upgraded request, over which the server then speaks HTTP/2 as the client. Each stream is a CONNECT, which
-//! becomes a TCP connection if the node allows it.
+//! becomes a TCP connection if the node allows it, or a POST to the agent itself.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -14,15 +14,18 @@ use http_body_util::{BodyExt, Empty, Full, Limited};
 use hyper::body::Incoming;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::ParsedCertificate;
 use small_code::SpawnBoxed;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use transport::stream::Stream;
 
-use super::Config;
 use super::targets::Targets;
+use super::{Config, MAX_REQUEST_BYTES, RequestHandler};
 use crate::connect::{self, ConnectError};
+use crate::failover::API_SERVER_NAME;
 use crate::http_connection::{self, ClientConnection};
 
 /// The timeout for the server's response to the upgrade request.
@@ -57,11 +60,31 @@ pub enum OpenError {
     Refused(String),
 }
 
+/// A tunnel that a server has accepted.
+pub struct OpenTunnel {
+    upgraded: Upgraded,
+    /// Present if the peer may send requests to the agent itself.
+    handler: Option<RequestHandler>,
+}
+
 /// Requests the node's tunnel from a server.
-pub async fn open(config: &Config, server: &str) -> Result<Upgraded, OpenError> {
+pub async fn open(config: &Config, server: &str) -> Result<OpenTunnel, OpenError> {
     let (stream, host) = connect::dedicated(server, &config.authority, &config.identity).await?;
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let handler = if chain.first().is_some_and(is_api_server) { config.handler.clone() } else { None };
+
     let requesting = send_request(config, Box::new(stream), &host);
-    tokio::time::timeout(RESPONSE_TIMEOUT, requesting).await.map_err(|_| OpenError::Timeout)?
+    let upgraded =
+        tokio::time::timeout(RESPONSE_TIMEOUT, requesting).await.map_err(|_| OpenError::Timeout)??;
+    Ok(OpenTunnel { upgraded, handler })
+}
+
+/// The servers' addresses come from EndpointSlices, and a kubelet's certificate for its own address has the same CA. Only this
+/// name tells a server from a node.
+fn is_api_server(certificate: &CertificateDer<'_>) -> bool {
+    let Ok(certificate) = ParsedCertificate::try_from(certificate) else { return false };
+    ServerName::try_from(API_SERVER_NAME)
+        .is_ok_and(|name| rustls::client::verify_server_name(&certificate, &name).is_ok())
 }
 
 async fn send_request(config: &Config, stream: Stream, host: &str) -> Result<Upgraded, OpenError> {
@@ -98,13 +121,14 @@ async fn rejection_message(response: Response<Incoming>) -> String {
     message.map_or_else(|| code.to_string(), |message| format!("{message} ({})", code.as_u16()))
 }
 
-/// Serves the server's CONNECT requests until the tunnel closes, and returns why it did.
+/// Serves the server's requests until the tunnel closes, and returns why it did.
 pub async fn serve(
-    upgraded: Upgraded,
+    tunnel: OpenTunnel,
     targets: &Arc<Targets>,
     tasks: &TaskTracker,
     end: &CancellationToken,
 ) -> String {
+    let OpenTunnel { upgraded, handler } = tunnel;
     // Connections dialed for this tunnel close with it.
     let ended = end.child_token();
     let _guard = ended.clone().drop_guard();
@@ -112,7 +136,14 @@ pub async fn serve(
         let targets = targets.clone();
         let tasks = tasks.clone();
         let ended = ended.clone();
-        async move { Ok::<_, Infallible>(handle_connect(request, &targets, &tasks, ended).await) }
+        let handler = handler.clone();
+        async move {
+            let response = match handler {
+                Some(handler) if request.method() == Method::POST => handle_post(request, handler).await,
+                _ => handle_connect(request, &targets, &tasks, ended).await,
+            };
+            Ok::<_, Infallible>(response)
+        }
     });
     let served = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
@@ -125,6 +156,23 @@ pub async fn serve(
         .serve_connection(upgraded, service)
         .await;
     served.map_or_else(|error| error.to_string(), |()| "the API server closed it".to_owned())
+}
+
+/// Handles one request to the agent itself.
+async fn handle_post(request: Request<Incoming>, handler: RequestHandler) -> Response<Full<Bytes>> {
+    let path = request.uri().path().to_owned();
+    let body = match Limited::new(request.into_body(), MAX_REQUEST_BYTES).collect().await {
+        Ok(body) => body.to_bytes(),
+        Err(error) => return error_response(StatusCode::BAD_REQUEST, error.to_string()),
+    };
+
+    match handler(path, body).await {
+        Ok(result) => Response::new(Full::new(Bytes::from(result.to_string()))),
+        Err(error) => {
+            let code = StatusCode::from_u16(error.code()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+            error_response(code, error.message().to_owned())
+        }
+    }
 }
 
 /// Handles one CONNECT request.
@@ -173,4 +221,18 @@ fn error_response(code: StatusCode, why: String) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(Bytes::from(why)));
     *response.status_mut() = code;
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kubelets_certificate_does_not_pass_for_a_servers() {
+        for (name, expected) in [(API_SERVER_NAME, true), ("worker-1", false), ("kubernetes", false)] {
+            let names = ["192.0.2.1", name].map(str::to_owned);
+            let issued = rcgen::generate_simple_self_signed(names).expect("a certificate");
+            assert_eq!(is_api_server(issued.cert.der()), expected, "{name}");
+        }
+    }
 }

@@ -12,6 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
+use api_machinery::status::ApiError;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use serde_json::Value;
 use small_code::{CollectBTree, SpawnBoxed};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -25,6 +29,16 @@ use crate::identity::Identity;
 const RECONNECT_BACKOFF: Backoff = Backoff::from_millis(250, 15_000);
 /// The most servers that a node connects to.
 const MAX_SERVERS: usize = 16;
+/// A tunnel that has lasted this long resets the backoff.
+const STABLE_TIME: Duration = Duration::from_secs(2);
+/// The largest body of a request to the agent itself.
+pub const MAX_REQUEST_BYTES: usize = 1 << 20;
+
+/// Serves the requests that an API server addresses to the agent itself, given their path and body.
+///
+/// Everything that the server proxies for users is inside a CONNECT, so no proxied request can arrive here.
+pub type RequestHandler =
+    Arc<dyn Fn(String, Bytes) -> BoxFuture<'static, Result<Value, ApiError>> + Send + Sync>;
 
 /// The node's credentials and allowed targets.
 #[derive(Clone)]
@@ -37,6 +51,8 @@ pub struct Config {
     pub identity: Arc<Identity>,
     /// The allowed targets.
     pub targets: Arc<Targets>,
+    /// Without one, the tunnels serve only CONNECT requests.
+    pub handler: Option<RequestHandler>,
 }
 
 /// Keeps a tunnel to every server, such as `https://192.0.2.1:6443`, until shutdown.
@@ -75,16 +91,22 @@ async fn maintain_tunnel(context: Context, config: Config, server: String, shutd
     loop {
         let version = config.identity.version();
         let why = match connection::open(&config, &server).await {
-            Ok(upgraded) => {
+            Ok(tunnel) => {
                 tracing::info!(server, "opened a tunnel to the API server");
                 reported.clear();
+                let opened = tokio::time::Instant::now();
                 let targets = config.targets.clone();
                 let tasks = context.tasks.clone();
                 let stop = shutdown.clone();
                 let mut serving =
-                    Box::pin(async move { connection::serve(upgraded, &targets, &tasks, &stop).await });
+                    Box::pin(async move { connection::serve(tunnel, &targets, &tasks, &stop).await });
                 tokio::select! {
-                    why = &mut serving => why,
+                    why = &mut serving => {
+                        if opened.elapsed() >= STABLE_TIME {
+                            backoff.reset();
+                        }
+                        why
+                    }
                     // The successor opens before the old certificate expires; the server drains this one then.
                     () = config.identity.replaced(version) => {
                         let draining = async move {

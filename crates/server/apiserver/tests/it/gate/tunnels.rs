@@ -108,6 +108,7 @@ impl Machine {
             authority: self.cluster.pki.ca_certificate().as_bytes().into(),
             identity,
             targets: Arc::new(Targets::new(kubelet, None)),
+            handler: None,
         };
         let servers = watch::Sender::new(BTreeSet::from([self.url.clone()]));
         self.tasks.spawn(tunnel::maintain_tunnels(context, config, servers.subscribe()));

@@ -38,3 +38,4 @@ pub mod remove;
 pub mod resolv_conf;
 pub mod system;
 pub mod tunables;
+pub mod wireguard;

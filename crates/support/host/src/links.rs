@@ -20,6 +20,7 @@ pub use change::{BridgedVeth, Change, PROTOCOL_BOOT};
 pub use primary::{HostAddress, Reach, host_addresses, primary_address};
 pub(crate) use primary::{is_internal, primary_address_of_any_family};
 pub use socket::RouteSocket;
+pub(crate) use socket::is_floating;
 use socket::{LinkAddress, LinkDetails};
 
 use crate::arp::MacAddress;
@@ -78,6 +79,17 @@ pub struct Underlay {
     pub address: IpAddr,
     /// Prefix length of that address.
     pub prefix: u8,
+}
+
+/// The settings that every kind of link has.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LinkState {
+    /// MTU.
+    pub mtu: u32,
+    /// Whether it is administratively up.
+    pub up: bool,
+    /// Addresses of global scope.
+    pub addresses: Vec<IpAddr>,
 }
 
 /// A VXLAN device.
@@ -172,6 +184,33 @@ pub async fn underlay(address: IpAddr) -> Result<Underlay, LinkError> {
             }
         }
         Err(LinkError::NoSuchAddress(address))
+    })
+    .await
+}
+
+/// This host's addresses whose subnet contains `address`, each with its link. Blocks briefly.
+pub fn attached_to(address: IpAddr) -> Result<Vec<Underlay>, LinkError> {
+    let socket = RouteSocket::open()?;
+    let mut found = Vec::new();
+    for LinkDetails { index, name, mtu, .. } in socket.links()? {
+        for own in socket.addresses(Some(index))?.iter().filter(|own| own.net.contains(&address)) {
+            found.push(Underlay {
+                link: name.clone(),
+                mtu,
+                address: own.net.addr(),
+                prefix: own.net.prefix_len(),
+            });
+        }
+    }
+    Ok(found)
+}
+
+/// Reads one link. `None` if it does not exist.
+pub async fn link_state(name: &'static str) -> Result<Option<LinkState>, LinkError> {
+    run_blocking(RouteSocket::open()?, move |socket| {
+        let Some(link) = socket.links()?.into_iter().find(|link| link.name == name) else { return Ok(None) };
+        let addresses = socket.global_addresses(name)?.iter().map(IpNet::addr).collect();
+        Ok(Some(LinkState { mtu: link.mtu, up: link.up, addresses }))
     })
     .await
 }

@@ -1,6 +1,7 @@
 //! A blocking netlink socket, message framing and attributes, independent of the netlink family.
 
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::net::netlink::SocketAddrNetlink;
@@ -29,6 +30,12 @@ const HEADER_BYTES: usize = 16;
 const SMALL_REQUEST_BYTES: usize = 2048;
 /// Receive buffer size, for bursts of notifications and acknowledgements.
 const RECEIVE_BUFFER_BYTES: usize = 32 << 20;
+
+/// `GENL_ID_CTRL`, which resolves the names of generic families, with its command and attributes.
+const CONTROL: u16 = 0x10;
+const GET_FAMILY: u8 = 3;
+const FAMILY_ID: u16 = 1;
+const FAMILY_NAME: u16 = 2;
 
 /// A rejected request of a batch.
 #[derive(Debug)]
@@ -133,6 +140,23 @@ impl Socket {
         })
     }
 
+    /// The ID of a generic netlink family, whose module the kernel loads if necessary. `None` if it has no such family.
+    pub(crate) fn generic_family(&self, name: &str) -> io::Result<Option<u16>> {
+        let mut request = Vec::new();
+        put_generic_message(&mut request, CONTROL, REQUEST | ACK, 0, GET_FAMILY, |out| {
+            put_attribute(out, FAMILY_NAME, |out| put_string(out, name));
+        });
+
+        let found = self.dump(&request, |message| {
+            find_attribute(message.body.get(4..)?, FAMILY_ID)?.first_chunk().copied()
+        });
+        match found {
+            Ok(found) => Ok(found.first().copied().map(u16::from_ne_bytes)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Passes queued messages to `each` until it returns false.
     fn receive(&self, mut each: impl FnMut(&Message<'_>) -> bool) -> io::Result<()> {
         let mut buffer = vec![0; 1 << 17];
@@ -204,6 +228,21 @@ pub(crate) fn put_message(
     out[start..start + 4].copy_from_slice(&length.to_ne_bytes());
 }
 
+/// Writes a message of version 1 of a generic netlink family.
+pub(crate) fn put_generic_message(
+    out: &mut Vec<u8>,
+    family: u16,
+    flags: u16,
+    sequence: u32,
+    command: u8,
+    body: impl FnOnce(&mut Vec<u8>),
+) {
+    put_message(out, family, flags, sequence, |out| {
+        out.extend([command, 1, 0, 0]);
+        body(out);
+    });
+}
+
 pub(crate) fn put_attribute(out: &mut Vec<u8>, kind: u16, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend([0; 2]);
@@ -264,6 +303,17 @@ pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
     })
 }
 
+/// The value of the first attribute of a type.
+pub(crate) fn find_attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
+    attributes(bytes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value)
+}
+
+/// Decodes an IP address, whose length tells its family.
+pub(crate) fn decode_ip(bytes: &[u8]) -> Option<IpAddr> {
+    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -291,5 +341,12 @@ mod tests {
             assert_eq!(dump(3, marked).unwrap(), [3]);
             assert!(dump(MAX_DUMP_ATTEMPTS, marked).is_err());
         }
+    }
+
+    #[test]
+    fn generic_families_are_found_by_name() {
+        let socket = Socket::open(Some(netlink::GENERIC)).unwrap();
+        assert_eq!(socket.generic_family("nlctrl").unwrap(), Some(CONTROL));
+        assert_eq!(socket.generic_family("skiff-absent").unwrap(), None);
     }
 }

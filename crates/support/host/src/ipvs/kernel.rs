@@ -65,11 +65,7 @@ impl IpvsSocket {
     /// `None` if the kernel has no IPVS.
     fn open() -> io::Result<Option<Self>> {
         let socket = Socket::open(Some(GENERIC))?;
-        match socket.dump(&wire::family_request(), |message| wire::decode_family_id(message.body)) {
-            Ok(found) => Ok(found.first().map(|&family| Self { socket, family })),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        Ok(socket.generic_family(wire::NAME)?.map(|family| Self { socket, family }))
     }
 
     fn destinations(&self, of: VirtualService) -> io::Result<BTreeMap<Destination, Load>> {
@@ -281,7 +277,8 @@ async fn forward_changes(mut socket: AsyncFd<OwnedFd>, own: u32, signals: &mpsc:
         let read =
             |socket: &mut OwnedFd| Ok(rustix::net::recv(&*socket, &mut buffer, RecvFlags::DONTWAIT)?.0);
         let by_others = match socket.async_io_mut(Interest::READABLE, read).await {
-            Ok(length) => messages(&buffer[..length]).any(|message| message.port != own),
+            Ok(length) => messages(&buffer[..length])
+                .any(|message| message.port != own && !links::is_floating(message.body)),
             // The receive buffer overflowed.
             Err(error) if error.raw_os_error() == Some(rustix::io::Errno::NOBUFS.raw_os_error()) => true,
             Err(error) => return error,

@@ -3,15 +3,12 @@
 use std::net::Ipv4Addr;
 
 use super::{Change, Destination, Load, Scheduling, VirtualService};
-use crate::netlink::{ACK, DUMP, NESTED, REQUEST, attributes, put_attribute, put_message, put_string};
+use crate::netlink::{
+    ACK, DUMP, NESTED, REQUEST, attributes, put_attribute, put_generic_message, put_string,
+};
 
 /// The generic netlink family's name; the kernel assigns its ID.
-const NAME: &str = "IPVS";
-/// `GENL_ID_CTRL`, which resolves family names.
-const CONTROL: u16 = 0x10;
-const GET_FAMILY: u8 = 3;
-const FAMILY_ID: u16 = 1;
-const FAMILY_NAME: u16 = 2;
+pub(super) const NAME: &str = "IPVS";
 
 const NEW_SERVICE: u8 = 1;
 const SET_SERVICE: u8 = 2;
@@ -57,33 +54,6 @@ const PERSISTENT: u32 = 1;
 const SETTABLE_FLAGS: u32 = PERSISTENT | 4 | 8 | 16;
 /// `IP_VS_CONN_F_MASQ`: forwarding by NAT.
 const FORWARD_NAT: u32 = 0;
-
-pub(super) fn family_request() -> Vec<u8> {
-    let mut out = Vec::new();
-    put_generic_message(&mut out, CONTROL, REQUEST | ACK, 0, GET_FAMILY, |out| {
-        put_attribute(out, FAMILY_NAME, |out| put_string(out, NAME));
-    });
-    out
-}
-
-pub(super) fn decode_family_id(body: &[u8]) -> Option<u16> {
-    let (_, value) = attributes(body.get(4..)?).find(|(kind, _)| *kind == FAMILY_ID)?;
-    Some(u16::from_ne_bytes(*value.first_chunk()?))
-}
-
-fn put_generic_message(
-    out: &mut Vec<u8>,
-    kind: u16,
-    flags: u16,
-    sequence: u32,
-    command: u8,
-    body: impl FnOnce(&mut Vec<u8>),
-) {
-    put_message(out, kind, flags, sequence, |out| {
-        out.extend([command, 1, 0, 0]);
-        body(out);
-    });
-}
 
 pub(super) fn put_change(out: &mut Vec<u8>, family: u16, sequence: u32, change: &Change) {
     let (command, service, scheduling) = match change {
@@ -317,17 +287,5 @@ mod tests {
             put_attribute(out, 5, |out| out.extend(77_u32.to_ne_bytes()));
         });
         assert_eq!(decode_service(&marked), None);
-    }
-
-    #[test]
-    fn the_family_is_requested_by_name() {
-        let bytes = family_request();
-        assert_eq!(bytes[..4], 32_u32.to_le_bytes());
-        assert_eq!(bytes[16..], [3, 1, 0, 0, 9, 0, 2, 0, b'I', b'P', b'V', b'S', 0, 0, 0, 0]);
-        let mut response = vec![1, 2, 0, 0];
-        put_attribute(&mut response, FAMILY_NAME, |out| put_string(out, NAME));
-        put_attribute(&mut response, FAMILY_ID, |out| out.extend(0x21_u16.to_ne_bytes()));
-        assert_eq!(decode_family_id(&response), Some(0x21));
-        assert_eq!(decode_family_id(&response[..16]), None);
     }
 }

@@ -1,12 +1,12 @@
 //! Changes to links, addresses, routes and neighbours, and their rtnetlink requests. Defaults are those of iproute2.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::RawFd;
 use std::{fmt, io};
 
 use ipnet::IpNet;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
-use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, CacheInfo};
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkMessage};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
@@ -14,7 +14,8 @@ use rtnetlink::packet_route::neighbour::{
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteScope, RouteType};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use rtnetlink::{
-    LinkBridge, LinkBridgePort, LinkDummy, LinkUnspec, LinkVeth, LinkVxlan, RouteMessageBuilder,
+    LinkBridge, LinkBridgePort, LinkDummy, LinkUnspec, LinkVeth, LinkVxlan, LinkWireguard,
+    RouteMessageBuilder,
 };
 use rustix::io::Errno;
 
@@ -27,6 +28,8 @@ pub const PROTOCOL_BOOT: u8 = 3;
 const LOCAL_TABLE: u32 = 255;
 /// `NUD_NOARP | NUD_PERMANENT`.
 const PERMANENT_FDB: NeighbourState = NeighbourState::Other(0xc0);
+/// The label of an address from [`Change::RenewFloatingAddress`].
+pub(super) const FLOATING_LABEL: &str = "skiff-vip";
 
 /// A veth pair with one end on a bridge and the other in a network namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,6 +104,8 @@ pub enum Change {
         /// UDP port.
         port: u16,
     },
+    /// Creates a WireGuard device.
+    AddWireGuard(String),
     /// Brings a link up.
     SetUp(String),
     /// Sets a link's MTU.
@@ -117,6 +122,10 @@ pub enum Change {
     ReplaceSubnetAddress(String, IpNet),
     /// Removes an address.
     DeleteAddress(String, IpNet),
+    /// Assigns an address that the kernel removes after this many seconds. No function of this module lists it.
+    RenewFloatingAddress(String, Ipv4Addr, u32),
+    /// Removes an address, if it is a floating one.
+    DeleteFloatingAddress(String, Ipv4Addr),
     /// Sets a route through a gateway.
     ReplaceRoute {
         /// The route.
@@ -153,12 +162,6 @@ impl Change {
         let set = |link| (Message::SetLink(link), 0);
         let replace = |message| (message, NLM_F_CREATE | NLM_F_REPLACE);
         let link = |name: &str| index(name).map(LinkUnspec::new_with_index);
-        let via = |Route { destination, gateway, link }: &Route, protocol: u8| -> io::Result<_> {
-            let mut builder =
-                route_builder(*destination).output_interface(index(link)?).protocol(protocol.into());
-            builder.get_mut().attributes.push(RouteAttribute::Gateway((*gateway).into()));
-            Ok(builder)
-        };
         Ok(match self {
             Self::AddBridge(name) => create(LinkBridge::new(name).down().build()),
             Self::AddDummy(name) => create(LinkDummy::new(name).build()),
@@ -171,6 +174,7 @@ impl Change {
             Self::AddVxlan { name, mac, mtu, id, local, port } => {
                 create(vxlan_message(name, *mac, *mtu, *id, *local, *port))
             }
+            Self::AddWireGuard(name) => create(LinkWireguard::new(name).build()),
             Self::SetUp(name) => set(link(name)?.up().build()),
             Self::SetMtu(name, mtu) => set(link(name)?.mtu(*mtu).build()),
             Self::SetMac(name, mac) => set(link(name)?.address(mac.0.into()).build()),
@@ -183,11 +187,19 @@ impl Change {
             }
             Self::ReplaceSubnetAddress(name, net) => replace(new_subnet_address(index(name)?, *net)),
             Self::DeleteAddress(name, net) => (Message::DelAddress(address_message(index(name)?, *net)), 0),
+            Self::RenewFloatingAddress(name, address, seconds) => {
+                replace(Message::NewAddress(floating_message(index(name)?, *address, *seconds)))
+            }
+            Self::DeleteFloatingAddress(name, address) => {
+                (Message::DelAddress(floating_message(index(name)?, *address, 0)), 0)
+            }
             Self::ReplaceRoute { route, onlink, protocol } => {
-                let route = via(route, *protocol)?;
+                let route = gateway_route(route, index(&route.link)?, *protocol);
                 replace(Message::NewRoute(if *onlink { route.onlink() } else { route }.build()))
             }
-            Self::DeleteRoute(route, protocol) => delete_route(via(route, *protocol)?),
+            Self::DeleteRoute(route, protocol) => {
+                delete_route(gateway_route(route, index(&route.link)?, *protocol))
+            }
             Self::ReplaceLinkRoute(name, net) => replace(Message::NewRoute(
                 route_builder(*net).output_interface(index(name)?).scope(RouteScope::Link).build(),
             )),
@@ -220,6 +232,7 @@ impl Change {
             Self::AddBridge(_) | Self::AddDummy(_) => errno == Some(Errno::EXIST),
             Self::DeleteLink(_)
             | Self::DeleteAddress(..)
+            | Self::DeleteFloatingAddress(..)
             | Self::DeleteRoute(..)
             | Self::DeleteUnreachableRoute(_)
             | Self::DeleteNeighbour(..)
@@ -242,6 +255,17 @@ fn address_message(link: u32, net: IpNet) -> AddressMessage {
     message.header.index = link;
     message.header.flags.set(AddressHeaderFlags::Nodad, net.addr().is_ipv6());
     message.attributes = vec![AddressAttribute::Local(net.addr()), AddressAttribute::Address(net.addr())];
+    message
+}
+
+fn floating_message(link: u32, address: Ipv4Addr, seconds: u32) -> AddressMessage {
+    let mut lifetime = CacheInfo::default();
+    lifetime.ifa_valid = seconds;
+    lifetime.ifa_preferred = seconds;
+
+    let mut message = address_message(link, IpAddr::V4(address).into());
+    message.attributes.push(AddressAttribute::Label(FLOATING_LABEL.to_owned()));
+    message.attributes.push(AddressAttribute::CacheInfo(lifetime));
     message
 }
 
@@ -273,6 +297,12 @@ fn route_builder(net: IpNet) -> RouteMessageBuilder {
     header.address_family = family(net.addr());
     header.destination_prefix_length = net.prefix_len();
     attributes.push(RouteAttribute::Destination(net.addr().into()));
+    builder
+}
+
+fn gateway_route(route: &Route, link: u32, protocol: u8) -> RouteMessageBuilder {
+    let mut builder = route_builder(route.destination).output_interface(link).protocol(protocol.into());
+    builder.get_mut().attributes.push(RouteAttribute::Gateway(route.gateway.into()));
     builder
 }
 
@@ -318,6 +348,13 @@ impl fmt::Display for Change {
             }
             Self::EnableHairpin(name) => write!(f, "link set {name} type bridge_slave hairpin on"),
             Self::ReplaceSubnetAddress(name, net) => write!(f, "address replace {net} brd + dev {name}"),
+            Self::AddWireGuard(name) => write!(f, "link add {name} type wireguard"),
+            Self::RenewFloatingAddress(name, address, seconds) => {
+                write!(f, "address replace {address} dev {name} label {FLOATING_LABEL} valid_lft {seconds}")
+            }
+            Self::DeleteFloatingAddress(name, address) => {
+                write!(f, "address delete {address} dev {name} label {FLOATING_LABEL}")
+            }
             Self::SetUp(name) => write!(f, "link set {name} up"),
             Self::SetMtu(name, mtu) => write!(f, "link set {name} mtu {mtu}"),
             Self::SetMac(name, mac) => write!(f, "link set {name} address {mac}"),

@@ -8,10 +8,11 @@ use super::{LinkError, RouteSocket};
 use crate::ip_family::IpFamily;
 
 /// Name prefixes of links whose addresses are never the node's: they hold pod gateways and Service addresses.
-const CLUSTER_LINKS: [&str; 11] = [
+const CLUSTER_LINKS: [&str; 12] = [
     "skiff-pods",
     "skiff-services",
     "skiff-vxlan",
+    "skiff-wg",
     "skiff-ipvs",
     "kube-",
     "cni",

@@ -22,6 +22,7 @@ use rtnetlink::sys;
 use rustix::io::Errno;
 use rustix::net::netdevice;
 
+use super::change::FLOATING_LABEL;
 use super::{Change, LinkError, Neighbour, Route};
 use crate::arp::MacAddress;
 use crate::netlink::{self, ACK, DUMP, REQUEST, Socket};
@@ -248,6 +249,12 @@ fn decode_link(body: &[u8]) -> Result<LinkDetails, DecodeError> {
     Ok(link)
 }
 
+/// Whether a notification is about a floating address, which is renewed all the time.
+pub(crate) fn is_floating(body: &[u8]) -> bool {
+    let label = AddressAttribute::Label(FLOATING_LABEL.to_owned());
+    AddressMessage::parse(body).is_ok_and(|message| message.attributes.contains(&label))
+}
+
 fn decode_address(AddressMessage { header, attributes, .. }: &AddressMessage) -> Option<LinkAddress> {
     let mut local = None;
     let mut other = None;
@@ -256,6 +263,8 @@ fn decode_address(AddressMessage { header, attributes, .. }: &AddressMessage) ->
             AddressAttribute::Local(address) => local = Some(*address),
             // The peer of a point-to-point link; otherwise IPv6 sends only this one.
             AddressAttribute::Address(address) => other = Some(*address),
+            // It may move to another host at any time, so nothing may take it for one of this host's.
+            AddressAttribute::Label(label) if label == FLOATING_LABEL => return None,
             _ => {}
         }
     }
@@ -315,8 +324,7 @@ fn decode_neighbour(message: &NeighbourMessage, link: u32) -> Option<Neighbour> 
             NeighbourAttribute::Destination(NeighbourAddress::Inet6(v6)) => address = Some((*v6).into()),
             // In an FDB entry only the length tells the family.
             NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
-                let v4 = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
-                address = v4.or_else(|_| <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from)).ok();
+                address = netlink::decode_ip(bytes);
             }
             _ => {}
         }

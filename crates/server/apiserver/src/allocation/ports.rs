@@ -135,7 +135,10 @@ impl PortAllocation<'_> {
         let size = range.len() as u128;
         let reserved = if size <= 16 { 0 } else { (size / 32).clamp(16, 128) };
         pick_upper(&self.allocator.entropy, first..first + size, reserved, |port| {
-            u16::try_from(port).ok().filter(|port| !self.taken.contains(port) && !self.own.contains(port))
+            // A range may begin at 0, which in a Service means that there is no node port.
+            u16::try_from(port)
+                .ok()
+                .filter(|port| *port != 0 && !self.taken.contains(port) && !self.own.contains(port))
         })
     }
 

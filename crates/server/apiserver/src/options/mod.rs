@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
+use api_client::options::parse_port_range;
 use api_machinery::entropy::Entropy;
 use api_machinery::range::Range;
 use clap::{ArgAction, Args};
@@ -132,19 +133,6 @@ pub struct KubeApiserverFlags {
     /// The flags that `skiff server` takes too.
     #[command(flatten)]
     pub settings: ApiserverSettings,
-}
-
-/// `30000-32767`
-fn parse_port_range(text: &str) -> Result<RangeInclusive<u16>> {
-    if let Some((first, last)) = text.split_once('-')
-        && let Ok(first) = first.parse::<u16>()
-        && let Ok(last) = last.parse::<u16>()
-        && first != 0
-        && first <= last
-    {
-        return Ok(first..=last);
-    }
-    bail!("{text:?} is not a range such as 30000-32767")
 }
 
 /// One range, or one of each family.
@@ -379,13 +367,5 @@ mod tests {
         flags.client_ca_file = Some("/dev/null".into());
 
         assert_eq!(flags.config(Ipv4Addr::LOCALHOST.into()).expect("valid").event_ttl, Duration::MAX);
-    }
-
-    #[test]
-    fn ranges_of_ports() {
-        assert_eq!(parse_port_range("30000-32767").ok(), Some(30000..=32767));
-        for bad in ["", "30000", "2-1", "0-5", "1-70000", "a-b"] {
-            assert!(parse_port_range(bad).is_err(), "{bad}");
-        }
     }
 }

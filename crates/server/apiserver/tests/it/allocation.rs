@@ -395,3 +395,12 @@ async fn a_stock_servers_allocations_are_respected_until_they_have_leaked() {
     fixture.must("DELETE", &format!("{SERVICES}/a"), None).await;
     assert_eq!(data().await, "");
 }
+
+#[tokio::test(start_paused = true)]
+async fn port_zero_of_a_range_is_never_allocated() {
+    let fixture =
+        Fixture::with(Config { node_ports: 0..=1, ..few() }, Arc::new(NoKubelets), SimDisk::new(1)).await;
+    let first = fixture.must("POST", SERVICES, Some(&service("first"))).await;
+    assert_eq!(first["spec"]["ports"][0]["nodePort"], 1);
+    assert_eq!(fixture.send("POST", SERVICES, Some(&service("second"))).await.0, 500);
+}

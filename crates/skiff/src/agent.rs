@@ -17,7 +17,7 @@ use kube_proxy::plan::Ranges;
 use kubelet::config::ServerTls;
 use kubelet::log_links::POD_LOGS;
 use pod_network::node::NodeNetwork;
-use settings::cluster::Adoption;
+use settings::cluster::{Adoption, ClusterSettings};
 use settings::recorded::Recorded;
 use settings::registration::Writer;
 use small_code::SpawnBoxedInSet;
@@ -53,13 +53,11 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
         unmasqueraded: node.backend.unmasqueraded(),
         ..Ranges::new(&node_ranges.pods, &node_ranges.services)
     };
-    let mode = node.backend.mode();
-    let addresses = node.addressing.node_ips();
-    let network =
-        NodeNetwork::prepare(node.name()?, mode, &addresses, node_ranges, kubelet::network::BRIDGE).await?;
+    let network = prepare_network(node).await?;
 
     let mut components: JoinSet<Result<()>> = JoinSet::new();
     let mut kubelet = kubelet_config(node, credentials.tls, network.pod_mtu())?;
+    kubelet.network_problem = network.problem();
     kubelet.add_on_directories = data_dir::ownership::add_on_directories(&node.data_dir)?;
     let dns = dns::NodeConfig {
         addresses: flags.node.addressing.cluster_dns(),
@@ -103,6 +101,13 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
     outcome
 }
 
+async fn prepare_network(node: &NodeFlags) -> Result<NodeNetwork> {
+    let addresses = node.addressing.node_ips();
+    let ranges = node.addressing.node_ranges();
+    Ok(NodeNetwork::prepare(node.name()?, node.pod_network()?, &addresses, ranges, kubelet::network::BRIDGE)
+        .await?)
+}
+
 /// The kubelet listens only after the join. This reports a port conflict before any CSR is created.
 async fn check_kubelet_port(node: &NodeFlags) -> Result<()> {
     let address = SocketAddr::new(node.address(), KUBELET_PORT);
@@ -116,6 +121,10 @@ async fn run_proxy(node: Recorded<NodeFlags>, ranges: Ranges, context: api_clien
         return kube_proxy::run_without_services(context, ranges, nft).await.context("pod masquerading");
     }
     let mut proxy = kube_proxy::Config::new(node.name()?, ranges, node.addressing.cluster_dns());
+    proxy.optional_ports = kube_proxy::OptionalPorts {
+        wireguard: node.backend.wireguard_port(),
+        control_plane_vip: ClusterSettings::stored(&node.data_dir).vip(),
+    };
     let settings = proxy_settings(&node)?;
     settings.start(&mut proxy, &node.addressing.node_ips(), &context).await?;
     kube_proxy::run(context, proxy, nft).await.context("kube-proxy")

@@ -84,7 +84,8 @@ fn preflight_node(flags: &NodeFlags, knows_cidrs: bool) -> Result<Node> {
         cluster_domain: flags.cluster_domain.clone(),
         runtime,
         cni_plugins: flags.backend.mode().map(|_| preflight::CNI_PLUGINS_DIR.into()),
-        vxlan: flags.backend.mode().is_some_and(|mode| mode != Mode::Direct),
+        vxlan: flags.backend.mode().is_some_and(Mode::uses_vxlan),
+        wireguard_port: flags.backend.wireguard_port(),
         kube_proxy: !flags.disable_kube_proxy,
         route_protocol: pod_network::plan::PROTOCOL,
     })

@@ -172,6 +172,11 @@ impl NodeFlags {
         Ok(config)
     }
 
+    /// The validated choice of a pod network. An agent must first have the cluster's settings.
+    pub fn pod_network(&self) -> Result<pod_network::plan::Backend> {
+        self.backend.resolve(self.addressing.cluster_cidrs().iter().any(|cidr| !cidr.is_v4()))
+    }
+
     /// The node's primary address.
     pub fn address(&self) -> IpAddr {
         self.addressing.node_ips()[0]

@@ -28,6 +28,7 @@ pub fn configure(ha: &mut HighAvailability, flags: &mut ServerFlags) -> Result<A
             "control-plane-endpoint",
             flags.control_plane_endpoint.iter().map(|endpoint| &*endpoint.url).collect(),
         ),
+        ("control-plane-vip", flags.serving.vip_endpoint().map(|vip| vip.to_string()).unwrap_or_default()),
         ("disable", disabled.collect::<Vec<_>>().join(",")),
         ("disable-network-policy", flags.node.network_policy.disable_network_policy.to_string()),
         ("egress-selector-mode", format!("{:?}", flags.egress_selector_mode).to_lowercase()),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail};
 use api_client::Context;
 use cloud::bare_metal::{BareMetal, BareMetalConfig};
-use cloud::service_lb::{Mode, Settings};
+use cloud::service_lb::{Mode, ReservedPort, Settings};
 use host::arp::{ArpSocket, PacketSocket};
 
 use crate::flags::ServerFlags;
@@ -22,7 +22,9 @@ pub fn provider(flags: &ServerFlags, node: IpAddr) -> Result<Option<Arc<BareMeta
     let addressing = &flags.node.addressing;
     let pods = addressing.cluster_cidrs().into_iter().map(|range| ("--cluster-cidr", range.to_string()));
     let services = addressing.service_cidrs().into_iter().map(|range| ("--service-cidr", range.to_string()));
-    for (what, range) in pods.chain(services).chain([("the node's own address", node.to_string())]) {
+    let vip = flags.serving.control_plane_vip.map(|vip| ("--control-plane-vip", vip.to_string()));
+    for (what, range) in pods.chain(services).chain(vip).chain([("the node's own address", node.to_string())])
+    {
         // An IPv6 range cannot overlap an IPv4 pool.
         if let Some(pool) = config.overlapping_pool(&range).ok().flatten() {
             bail!("--load-balancer-pool: {pool} overlaps with {what} {range}");
@@ -40,7 +42,12 @@ pub fn service_lb(flags: &ServerFlags) -> Settings {
     ];
     let mode =
         reasons.into_iter().find(|(applies, _)| *applies).map_or(Mode::Default, |(_, flag)| Mode::Off(flag));
-    Settings::new(mode, flags.serving.https_listen_port)
+
+    let mut settings = Settings::new(mode, flags.serving.https_listen_port);
+    if let Some(port) = flags.node.backend.wireguard_port() {
+        settings.reserved.push(ReservedPort { protocol: "UDP", port, user: "the pod network" });
+    }
+    settings
 }
 
 /// Answers ARP on `link` for the addresses that this node is elected for, until shutdown.

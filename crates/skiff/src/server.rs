@@ -34,7 +34,7 @@ use tokio_util::task::TaskTracker;
 use crate::flags::{AgentFlags, ServerFlags};
 use crate::tasks::{election_identity, run_in_server, supervise};
 use crate::why::Explainer;
-use crate::{load_balancers, local_storage, node_process};
+use crate::{control_plane_vip, load_balancers, local_storage, node_process};
 
 /// Runs until shutdown, or until a control plane component fails.
 pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<()> {
@@ -84,8 +84,8 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     )?;
     components.spawn_boxed(ha.run(loopback.clone()));
     let context = BaseContext::new(&shutdown).context(loopback.clone());
-    let settings = ClusterSettings::of(&flags.node, &flags.node.addressing);
-    components.spawn_boxed(settings.publish(context.clone(), &plan.data_dir).await?);
+    components.spawn_boxed(plan.shared.clone().publish(context.clone(), &plan.data_dir).await?);
+    components.spawn_boxed(control_plane_vip::run(plan.vip, plan.listen.port(), context.clone()));
     let connection = certificates.agent_connection();
     let accept: rotation::ReloadHook = Box::new(move |pki| token.accept(pki));
     let renewal = rotation::run(certificates, context.clone(), datastore.store(), server.clone(), accept);
@@ -191,11 +191,25 @@ fn addons_config(flags: &ServerFlags) -> Result<addons::Config> {
     flags.addons.config(&node.data_dir, &node.name()?, disabled, &settings::packaged::COMPONENTS)
 }
 
+/// Validates the settings that the server shares with its agents.
+fn shared_settings(flags: &ServerFlags) -> Result<ClusterSettings> {
+    let node = &flags.node;
+    node.addressing.check()?;
+    node.pod_network()?;
+
+    let settings = ClusterSettings::of(node, &node.addressing).with_vip(flags.serving.vip_endpoint());
+    settings.check_restart(&node.data_dir)?;
+    Ok(settings)
+}
+
 /// The validated flags of a server.
 struct ServerConfig {
     data_dir: PathBuf,
     /// The URL of `--control-plane-endpoint`.
     endpoint: Option<String>,
+    vip: Option<kube_proxy::announcer::vip::Config>,
+    /// The settings that it publishes for its agents.
+    shared: ClusterSettings,
     listen: SocketAddr,
     names: Names,
     config: apiserver::Config,
@@ -213,8 +227,7 @@ struct ServerConfig {
 
 impl ServerConfig {
     fn from_flags(flags: &ServerFlags) -> Result<ServerConfig> {
-        flags.node.addressing.check()?;
-        ClusterSettings::of(&flags.node, &flags.node.addressing).check_restart(&flags.node.data_dir)?;
+        let shared = shared_settings(flags)?;
         let advertise_address = flags.serving.advertise_address(flags.node.addressing.api_server_ip());
         flags.node.addressing.check_advertised(advertise_address)?;
         let service_cidr = flags.node.addressing.service_cidrs()[0];
@@ -256,6 +269,8 @@ impl ServerConfig {
         Ok(ServerConfig {
             data_dir: flags.node.data_dir.clone(),
             endpoint: flags.control_plane_endpoint.as_ref().map(|endpoint| endpoint.url.clone()),
+            vip: control_plane_vip::config(flags).context("--control-plane-vip")?,
+            shared,
             listen: flags.serving.listen(&flags.node.addressing.node_ips()),
             names,
             components: flags.components.parse(
@@ -389,7 +404,8 @@ impl ServerConfig {
         }
         let controllers = context(gate::controller_manager());
         let authority = certificates.controller_authority();
-        let advertised = SocketAddr::new(self.config.advertise_address, self.config.port);
+        let advertised =
+            self.shared.vip().unwrap_or(SocketAddr::new(self.config.advertise_address, self.config.port));
         let (config, embedded) = self.components.controllers(server);
         let config = controllers::Config {
             api_servers: ApiServers {

@@ -36,6 +36,8 @@ pub enum Workload {
     ContainerdSystemd,
     /// An ordinary user's `skiff cluster`, with cgroups that systemd delegates.
     RootlessSystemd,
+    /// Two nodes on WireGuard, with NAT between them.
+    Wireguard,
 }
 
 impl Workload {
@@ -48,6 +50,7 @@ impl Workload {
             Self::ContainerdCgroupfs => "containerd-cgroupfs",
             Self::ContainerdSystemd => "containerd-systemd",
             Self::RootlessSystemd => "rootless-systemd",
+            Self::Wireguard => "wireguard",
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Kernel tests in a virtual machine. The host's kernel may lack IPVS or cgroup v2, so tests that need a kernel also
+//! Kernel tests in a virtual machine. The host's kernel may lack IPVS, WireGuard or cgroup v2, so tests that need a kernel also
 //! run on Debian's: in qemu's software emulation (no KVM needed), from an initramfs of the test binaries and the
 //! programs that they call. The VM has no network device. Other tests do not run here, since emulation is
 //! ten times slower.
@@ -20,13 +20,14 @@ use machine::{Template, Workload};
 use root::Root;
 
 /// Packages whose kernel tests run when none is named.
-const PACKAGES: [&str; 3] = ["host", "kube-proxy", "network-policy"];
+const PACKAGES: [&str; 4] = ["host", "kube-proxy", "network-policy", "pod-network"];
 
 /// Tests that are too large or too sensitive to timing for emulation. A filter that names one still does not run it.
 const SKIPPED: [&str; 2] = ["announcer::", "scale::"];
 
 /// Programs that the tests run.
 const PROGRAMS: &[&str] = &[
+    "bridge",
     "busybox",
     "conntrack",
     "dbus-daemon",
@@ -42,7 +43,6 @@ const PROGRAMS: &[&str] = &[
 
 /// Programs that a node needs.
 const NODE_PROGRAMS: &[&str] = &[
-    "bridge",
     "containerd",
     "containerd-shim-runc-v2",
     "ctr",
@@ -68,6 +68,7 @@ const FINISH: &str = include_str!("finish.sh");
 const POD: &str = include_str!("pod.sh");
 const POWER_CUT: &str = include_str!("power-cut.sh");
 const ROOTLESS: &str = include_str!("rootless.sh");
+const WIREGUARD: &str = include_str!("wireguard.sh");
 const POD_SERVICE: &str = include_str!("pod.service");
 
 #[derive(Args)]
@@ -159,6 +160,10 @@ pub fn run(repository: &Path, options: &Options) -> Result<()> {
     }
     if pod {
         node(&root, repository)?;
+    }
+    if workloads.contains(&Workload::Wireguard) {
+        root.program("tcpdump")?;
+        root.script("wireguard", WIREGUARD)?;
     }
     root.script("init", INIT)?;
     root.script("run-test", RUN_TEST)?;

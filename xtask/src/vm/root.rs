@@ -22,6 +22,7 @@ const MODULES: &[&str] = &[
     "drivers/net/tun.ko",
     "drivers/net/veth.ko",
     "drivers/net/vxlan",
+    "drivers/net/wireguard",
     "fs/overlayfs",
     "lib",
     "net",

@@ -7,6 +7,7 @@ if [ "$1" = pod ]; then
   script=/pod
   [ "$2" != power-cut ] || script=/power-cut
   [ "$2" != rootless-systemd ] || script=/rootless
+  [ "$2" != wireguard ] || script=/wireguard
   timeout -k 5 "$pod_bound" "$script" "$2" >"$output" 2>&1
   code=$?
 else

@@ -40,6 +40,7 @@ const SERVICES: [Feature; 9] = [
 ];
 const HOST_PORTS: Feature = ("NFT_FIB_INET", "nft_fib_inet");
 const VXLAN: Feature = ("VXLAN", "vxlan");
+const WIREGUARD: Feature = ("WIREGUARD", "wireguard");
 
 pub fn check(setup: &Setup, node: &Node) -> Vec<Finding> {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
@@ -48,6 +49,7 @@ pub fn check(setup: &Setup, node: &Node) -> Vec<Finding> {
     let mut needed = CONTAINERS.to_vec();
     needed.extend(SERVICES.into_iter().filter(|_| node.kube_proxy));
     needed.extend(node.vxlan.then_some(VXLAN));
+    needed.extend(node.wireguard_port.map(|_| WIREGUARD));
     needed.extend(matches!(node.runtime, Runtime::Builtin { .. }).then_some(HOST_PORTS));
     match read_config(release) {
         Some(config) => {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use host::process::Identity;
 
 use crate::finding::Finding;
-use crate::setup::{Port, Setup, VXLAN_DEVICE};
+use crate::setup::{Port, Setup, VXLAN_DEVICE, WIREGUARD_DEVICE};
 
 /// Socket states in `/proc/net`: a TCP listener, and an unconnected UDP socket.
 const LISTEN: &str = "0A";
@@ -38,11 +38,12 @@ fn check_port(port: &Port, data_dir: &Path) -> Finding {
     let holder = find_socket_owner(socket.inode);
     let is_ours = match holder {
         Some(process) => uses_data_dir(process, data_dir),
-        // The socket of a VXLAN device belongs to the kernel.
+        // The socket of a VXLAN or WireGuard device belongs to the kernel.
         None => {
+            let device = if port.user == "WireGuard" { WIREGUARD_DEVICE } else { VXLAN_DEVICE };
             port.protocol == "udp"
                 && host::network::link_stats(None)
-                    .is_ok_and(|links| links.iter().any(|link| link.link == VXLAN_DEVICE))
+                    .is_ok_and(|links| links.iter().any(|link| link.link == device))
         }
     };
     if is_ours {
@@ -55,6 +56,7 @@ fn check_port(port: &Port, data_dir: &Path) -> Finding {
     let remedy = match port.user {
         "the API server" => "Stop it, or change --https-listen-port.",
         "VXLAN" => "Delete the VXLAN device of the other pod network: ip link show type vxlan",
+        "WireGuard" => "Give it another port. To find other WireGuard devices: ip link show type wireguard",
         _ => "Stop it. It usually belongs to another Kubernetes on this machine.",
     };
     Finding::problem(port.required, format!("{name} is in use by {holder}"), remedy)

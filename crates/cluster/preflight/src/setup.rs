@@ -41,6 +41,8 @@ pub struct Node {
     pub cni_plugins: Option<PathBuf>,
     /// Whether Skiff's pod network uses VXLAN.
     pub vxlan: bool,
+    /// The UDP port of WireGuard, if Skiff's pod network uses it.
+    pub wireguard_port: Option<u16>,
     /// Whether kube-proxy runs.
     pub kube_proxy: bool,
     /// The routing protocol number of the routes to other nodes' pods.
@@ -79,6 +81,8 @@ pub struct Port {
 pub const CNI_PLUGINS_DIR: &str = "/usr/lib/cni";
 /// The VXLAN device of the pod network.
 pub(crate) const VXLAN_DEVICE: &str = "skiff-vxlan";
+/// Its WireGuard device.
+pub(crate) const WIREGUARD_DEVICE: &str = "skiff-wg";
 
 impl Setup {
     pub(crate) fn ports(&self) -> Vec<Port> {
@@ -104,6 +108,7 @@ impl Setup {
         if node.vxlan {
             ports.push(Port { required: false, ..port("VXLAN", "udp", any, 8472) });
         }
+        ports.extend(node.wireguard_port.map(|number| port("WireGuard", "udp", any, number)));
         if node.kube_proxy {
             let status = |number| Port { required: false, ..port("kube-proxy", "tcp", loopback, number) };
             ports.extend([10249, 10256].map(status));

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -26,19 +27,23 @@ const AGENT_COPY: &str = "agent/cluster-settings.json";
 /// The settings that a server last published.
 const RECORD: &str = "server/cluster-settings.json";
 const COPY_FORMAT: u64 = 1;
-/// The shared flags. The flags in one group are alternatives. Nothing else is ever taken from the ConfigMap.
-const SHARED_FLAGS: [&[&str]; 8] = [
+/// The shared flags. The flags in one group are alternatives. No other flag is ever taken from the ConfigMap.
+const SHARED_FLAGS: [&[&str]; 9] = [
     &["cluster-cidr"],
     &["service-cidr"],
     &["cluster-dns"],
     &["cluster-domain"],
     &["pod-network", "flannel-backend"],
     &["flannel-ipv6-masq"],
+    &[EXTERNAL_IP],
     &["disable-kube-proxy"],
     &[STORAGE_PATH],
 ];
 /// May differ between nodes.
 const STORAGE_PATH: &str = "default-local-storage-path";
+const EXTERNAL_IP: &str = "flannel-external-ip";
+/// `ADDRESS:PORT`. Agents have no such flag; they only keep Services off it.
+const VIP: &str = "control-plane-vip";
 /// How long a start waits for the server, with and without a copy of the settings.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 const FIRST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -71,7 +76,22 @@ impl ClusterSettings {
         values.insert("cluster-cidr".to_owned(), list(&addressing.cluster_cidrs()));
         values.insert("service-cidr".to_owned(), list(&addressing.service_cidrs()));
         values.insert("cluster-dns".to_owned(), list(&addressing.cluster_dns()));
+        // A server that spells out the default does not differ from one that leaves it out.
+        if flags.value(EXTERNAL_IP) == Some("false") {
+            values.remove(EXTERNAL_IP);
+        }
         Self(values)
+    }
+
+    /// Adds the control plane VIP, if there is one.
+    pub fn with_vip(mut self, vip: Option<SocketAddr>) -> Self {
+        self.0.extend(vip.map(|vip| (VIP.to_owned(), vip.to_string())));
+        self
+    }
+
+    /// The control plane VIP with the API server's port.
+    pub fn vip(&self) -> Option<SocketAddr> {
+        self.get(VIP)?.parse().ok()
     }
 
     /// The value of every shared flag, for a server that joins. One that is not set is empty.
@@ -109,8 +129,12 @@ impl ClusterSettings {
 
     /// The Service CIDRs with which a server or an agent last ran; none before its first start.
     pub(crate) fn stored_service_cidrs(data_dir: &Path) -> Vec<Range> {
-        let stored = Self::read(&data_dir.join(RECORD)).or_else(|| Self::read_copy(data_dir));
-        stored.unwrap_or_default().ranges("service-cidr")
+        Self::stored(data_dir).ranges("service-cidr")
+    }
+
+    /// The settings with which a server or an agent last ran; empty before its first start.
+    pub fn stored(data_dir: &Path) -> Self {
+        Self::read(&data_dir.join(RECORD)).or_else(|| Self::read_copy(data_dir)).unwrap_or_default()
     }
 
     fn ranges(&self, name: &str) -> Vec<Range> {
@@ -120,6 +144,11 @@ impl ClusterSettings {
     /// Refuses, before a server changes anything, CIDRs that replace those of its last start.
     pub fn check_restart(&self, data_dir: &Path) -> Result<()> {
         Self::read(&data_dir.join(RECORD)).map_or(Ok(()), |earlier| self.check_change(&earlier))
+    }
+
+    /// Records the CIDRs of an imported cluster, so that even its first start refuses others.
+    pub fn record_imported(values: BTreeMap<String, String>, data_dir: &Path) -> Result<()> {
+        Self(values).save(&data_dir.join(RECORD))
     }
 
     fn read(path: &Path) -> Option<Self> {
@@ -309,6 +338,7 @@ impl<T: Args + Clone> Adoption<T> {
     async fn poll(mut self, client: &kube::Client) -> anyhow::Error {
         let running =
             self.known.as_ref().map(|known| known.compare_with(&self.own).arguments).unwrap_or_default();
+        let running_vip = self.known.as_ref().and_then(ClusterSettings::vip);
         let mut backoff = RETRY;
         loop {
             tokio::time::sleep(if self.is_current { POLL_INTERVAL } else { backoff.next_delay() }).await;
@@ -316,11 +346,9 @@ impl<T: Args + Clone> Adoption<T> {
             let Ok(found) = fetch_within(client, FIRST_TIMEOUT).await else { continue };
             if let Err(error) = self.accept(found) {
                 tracing::warn!("{error:#}");
-            } else if self
-                .known
-                .as_ref()
-                .is_some_and(|known| known.compare_with(&self.own).arguments != running)
-            {
+            } else if self.known.as_ref().is_some_and(|known| {
+                known.compare_with(&self.own).arguments != running || known.vip() != running_vip
+            }) {
                 tracing::info!("the cluster's settings changed; restarting");
                 return restart_process();
             }

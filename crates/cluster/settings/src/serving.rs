@@ -5,8 +5,11 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use api_client::options::parse_port_range;
 use api_machinery::names::is_dns1123_subdomain;
 use clap::Args;
+
+use crate::addressing::AddressingFlags;
 
 /// Where `--write-kubeconfig-mode` alone puts a kubeconfig, since other users cannot enter the data directory.
 pub const SHARED_KUBECONFIG: &str = "/etc/skiff/skiff.yaml";
@@ -23,6 +26,9 @@ pub struct ServingFlags {
     /// IP address at which pods and nodes reach this server; defaults to --bind-address, or to the node's address
     #[arg(long, value_parser = parse_advertise_address)]
     advertise_address: Option<IpAddr>,
+    /// Unused IPv4 address on the servers' link, which one healthy server holds for the API; give it to every server
+    #[arg(long, value_parser = parse_vip, value_name = "ADDRESS")]
+    pub control_plane_vip: Option<Ipv4Addr>,
     /// Further host names and IP addresses for the API server's certificate
     #[arg(long, value_delimiter = ',', value_parser = parse_subject_name)]
     tls_san: Vec<String>,
@@ -48,6 +54,33 @@ impl ServingFlags {
     /// `--bind-address`, unless the server listens on all addresses.
     pub fn only_address(&self) -> Option<IpAddr> {
         self.bind_address.filter(|address| !address.is_unspecified())
+    }
+
+    /// `--control-plane-vip` with the API server's port.
+    pub fn vip_endpoint(&self) -> Option<SocketAddr> {
+        self.control_plane_vip.map(|vip| (vip, self.https_listen_port).into())
+    }
+
+    /// Refuses a `--control-plane-vip` that other flags contradict.
+    pub fn check_vip(&self, addressing: &AddressingFlags) -> Result<()> {
+        let Some(vip) = self.control_plane_vip.map(IpAddr::V4) else { return Ok(()) };
+        if let Some(only) = self.only_address() {
+            bail!("the server listens only on {only}; remove --bind-address");
+        }
+        if addressing.node_ips().contains(&vip) || self.advertise_address == Some(vip) {
+            bail!(
+                "{vip} is this server's own address (--node-ip or --advertise-address); choose an unused one"
+            );
+        }
+
+        for (flag, ranges) in
+            [("--cluster-cidr", addressing.cluster_cidrs()), ("--service-cidr", addressing.service_cidrs())]
+        {
+            if let Some(range) = ranges.iter().find(|range| range.contains(vip)) {
+                bail!("{vip} is in {flag} {range}; choose an unused address on the servers' link");
+            }
+        }
+        Ok(())
     }
 
     /// The kubeconfig that is written without `--write-kubeconfig`. A second server on the machine must not replace it.
@@ -78,6 +111,7 @@ impl ServingFlags {
     pub fn certificate_names(&self, external_ips: &[IpAddr]) -> Vec<String> {
         let addresses =
             self.only_address().into_iter().chain(self.advertise_address).chain(external_ips.iter().copied());
+        let addresses = addresses.chain(self.control_plane_vip.map(IpAddr::V4));
         addresses.map(|address| address.to_string()).chain(self.tls_san.iter().cloned()).collect()
     }
 }
@@ -88,6 +122,13 @@ fn parse_advertise_address(text: &str) -> Result<IpAddr> {
         bail!("must be an address that pods and other nodes can connect to");
     }
     Ok(address)
+}
+
+fn parse_vip(text: &str) -> Result<Ipv4Addr> {
+    match parse_advertise_address(text)? {
+        IpAddr::V4(address) => Ok(address),
+        IpAddr::V6(_) => bail!("must be an IPv4 address, since it is announced by ARP"),
+    }
 }
 
 fn parse_subject_name(text: &str) -> Result<String> {
@@ -121,18 +162,6 @@ fn group_id(text: &str) -> Result<u32> {
         fields.nth(1)?.parse().ok()
     });
     id.ok_or_else(|| anyhow!("/etc/group has no group {text:?}; create it, or give its number"))
-}
-
-/// `FIRST-LAST`, or `FIRST+COUNT` as upstream.
-fn parse_port_range(text: &str) -> Result<RangeInclusive<u16>> {
-    let numbers = |sign: char| {
-        let (first, second) = text.split_once(sign)?;
-        first.trim().parse::<u16>().ok().zip(second.trim().parse::<u16>().ok())
-    };
-    let ends = numbers('-')
-        .or_else(|| numbers('+').and_then(|(first, more)| Some((first, first.checked_add(more)?))));
-    let ends = ends.filter(|(first, last)| 0 < *first && first <= last);
-    ends.map(|(first, last)| first..=last).context("must be a range such as 30000-32767")
 }
 
 #[cfg(test)]

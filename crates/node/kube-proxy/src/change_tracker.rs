@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use crate::metrics::{self, ENDPOINT_CHANGES, SERVICE_CHANGES};
 use crate::node_services::{OwnAddresses, depends_on_own_addresses, listed_addresses};
 use crate::plan::ServiceName;
-use crate::protected_ports::{ProtectedPorts, is_exposed};
+use crate::protected_ports::{OptionalPorts, ProtectedPorts, is_exposed};
 use crate::proxier::ProxyMode;
 
 /// The most trigger times that are kept for one sync.
@@ -119,6 +119,11 @@ impl ChangeTracker {
             };
             this.changed.notify_one();
         });
+    }
+
+    /// Call it before the first sync.
+    pub(crate) fn set_optional_ports(&self, ports: OptionalPorts) {
+        self.known().protected_mut().optional = ports;
     }
 
     /// Sets the listeners of Skiff's processes on this machine.

@@ -53,6 +53,7 @@ pub use egress_only::run_without_services;
 use listener_guard::ListenerGuard;
 use plan::{Changes, Node, Plan, Ranges, RangesError, ServicePlan};
 use port_conflicts::ConflictReporter;
+pub use protected_ports::OptionalPorts;
 use protected_ports::PortFilter;
 pub use proxier::ProxyMode;
 use proxier::{ApplyError, Proxier};
@@ -74,6 +75,8 @@ pub struct Config {
     pub health: status::ProxyHealth,
     /// Connection tracking parameters.
     pub conntrack: tuning::ConntrackSettings,
+    /// Further ports that no Service gets.
+    pub optional_ports: OptionalPorts,
 }
 
 impl Config {
@@ -87,6 +90,7 @@ impl Config {
             ipvs: ipvs::Settings::default(),
             health: status::ProxyHealth::default(),
             conntrack: tuning::ConntrackSettings::default(),
+            optional_ports: OptionalPorts::default(),
         }
     }
 }
@@ -184,6 +188,7 @@ async fn run_stacks(
 ) -> Result<(), Error> {
     let services: Informer<Service> = start_informer(&context, Selection::default());
     let slices: Informer<EndpointSlice> = start_informer(&context, Selection::default());
+    tracker.set_optional_ports(config.optional_ports);
     tracker.follow(&services, &slices);
     // Rules do not wait for the Node: without its zone, traffic goes to every zone.
     let fields = Some(selector::named(&config.node_name));

@@ -2,10 +2,11 @@
 //! traffic is not interrupted.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use host::links::{Change, Neighbour, OverlayState, Route, Vxlan};
 
-use crate::plan::{DEVICE, Device, PROTOCOL, Plan, VXLAN_ID, VXLAN_PORT};
+use crate::plan::{DEVICE, Device, PROTOCOL, Plan, VXLAN_ID, VXLAN_PORT, WIREGUARD_DEVICE};
 
 /// The changes to apply, in order.
 #[must_use]
@@ -50,7 +51,7 @@ fn add_route_changes(wanted: &BTreeSet<Route>, current: &[Route], changes: &mut 
     for route in wanted.iter().filter(|route| !current.contains(route)) {
         changes.push(Change::ReplaceRoute {
             route: route.clone(),
-            onlink: route.link == DEVICE,
+            onlink: route.link == DEVICE || route.link == WIREGUARD_DEVICE,
             protocol: PROTOCOL,
         });
     }
@@ -92,9 +93,16 @@ fn add_device_changes(wanted: Option<&Device>, current: Option<&Vxlan>, changes:
         changes.push(Change::SetUp(name()));
     }
     let assigned = kept.map_or(&[][..], |kept| &kept.addresses);
-    let missing = addresses.iter().filter(|address| !assigned.contains(address));
-    changes.extend(missing.map(|address| Change::ReplaceAddress(name(), (*address).into())));
-    let stale = assigned.iter().filter(|address| !addresses.contains(address));
-    changes.extend(stale.map(|address| Change::DeleteAddress(name(), (*address).into())));
+    changes.extend(address_changes(DEVICE, addresses, assigned));
     kept.is_some()
+}
+
+/// Additions come first: the kernel deletes a link's IPv4 routes together with its last address.
+pub(crate) fn address_changes(link: &str, wanted: &BTreeSet<IpAddr>, assigned: &[IpAddr]) -> Vec<Change> {
+    let mut changes = Vec::new();
+    let missing = wanted.iter().filter(|address| !assigned.contains(address));
+    changes.extend(missing.map(|address| Change::ReplaceAddress(link.to_owned(), (*address).into())));
+    let stale = assigned.iter().filter(|address| !wanted.contains(address));
+    changes.extend(stale.map(|address| Change::DeleteAddress(link.to_owned(), (*address).into())));
+    changes
 }

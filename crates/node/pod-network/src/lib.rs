@@ -10,6 +10,7 @@ pub mod options;
 pub mod plan;
 #[cfg(test)]
 mod tests;
+pub mod wireguard;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use transport::retry::Backoff;
 
 use plan::{DEVICE, MAC_ANNOTATION, PROTOCOL};
 pub use plan::{Mode, pod_mtu};
+use wireguard::{KEY_ANNOTATION, Tunnel};
 
 /// Changes within this interval are applied together.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
@@ -48,6 +50,8 @@ pub struct Config {
     pub secondary: Option<Underlay>,
     /// The families in which the Node should have a pod CIDR.
     pub families: Vec<IpFamily>,
+    /// The tunnel of [`Mode::WireGuard`]. Without it, that mode reaches no other node.
+    pub tunnel: Option<Tunnel>,
 }
 
 impl Config {
@@ -69,7 +73,7 @@ impl Config {
             }
         }
         let secondary = match secondary {
-            Some(address) if mode != Mode::Vxlan && families.contains(&IpFamily::of(address)) => {
+            Some(address) if mode.uses_direct_routes() && families.contains(&IpFamily::of(address)) => {
                 Some(links::underlay(address).await?)
             }
             _ => None,
@@ -80,6 +84,7 @@ impl Config {
             underlay: links::underlay(primary).await?,
             secondary,
             families: families.to_vec(),
+            tunnel: None,
         })
     }
 }
@@ -116,7 +121,14 @@ pub async fn run(context: Context, own: kube::Client, config: Config) -> Result<
     let network = Network { nodes, own: Api::all(own), config };
     let mut backoff = SYNC_BACKOFF;
     loop {
-        let retry = match network.reconcile().await {
+        let outcome = match &network.config.tunnel {
+            Some(tunnel) => network.reconcile_tunnel(tunnel, context.clock.now().as_second()).await,
+            None => network.reconcile().await,
+        };
+        let retry = match outcome {
+            SyncOutcome::Done if network.config.tunnel.is_some() => {
+                Some(Instant::now() + wireguard::RESYNC_INTERVAL)
+            }
             SyncOutcome::Done => None,
             SyncOutcome::Retry => Some(Instant::now() + backoff.next_delay()),
         };
@@ -169,7 +181,7 @@ impl Network {
             secondary.as_ref(),
         );
         let mac = plan.device.as_ref().map(|device| device.mac.to_string());
-        let Err(error) = apply(&plan).await else { return self.publish_mac(&nodes, mac).await };
+        let Err(error) = apply(&plan).await else { return self.publish(&nodes, mac, None).await };
         tracing::warn!(%error, "failed to sync the pod network; retrying");
 
         // The MAC address is published only once this node can receive. That needs its device, but not the route to every
@@ -179,24 +191,37 @@ impl Network {
             && device.up
             && Some(device.mac.to_string()) == mac
         {
-            self.publish_mac(&nodes, mac).await;
+            self.publish(&nodes, mac, None).await;
         }
         SyncOutcome::Retry
     }
 
-    async fn publish_mac(&self, nodes: &[Arc<Node>], mac: Option<String>) -> SyncOutcome {
+    /// Like [`Self::reconcile`], for WireGuard. `now` is the Unix time.
+    async fn reconcile_tunnel(&self, tunnel: &Tunnel, now: i64) -> SyncOutcome {
+        let nodes = self.nodes.list();
+        let borrowed: Vec<&Node> = nodes.iter().map(Arc::as_ref).collect();
+        let synced = tunnel.sync(&borrowed, now).await;
+        let published = self.publish(&nodes, None, synced.public_key.map(wireguard::encode_key)).await;
+
+        let Err(error) = synced.outcome else { return published };
+        tracing::warn!(%error, "failed to sync the pod network; retrying");
+        SyncOutcome::Retry
+    }
+
+    /// Sets one backend's annotation and removes the other's, so that nodes with the other backend send nothing here.
+    async fn publish(&self, nodes: &[Arc<Node>], mac: Option<String>, key: Option<String>) -> SyncOutcome {
         let name = self.config.node_name.as_str();
         let Some(node) = nodes.iter().find(|node| node.metadata.name.as_deref() == Some(name)) else {
             return SyncOutcome::Done;
         };
-        let published = node.metadata.annotations.as_ref().and_then(|all| all.get(MAC_ANNOTATION));
-        if published == mac.as_ref() {
+        let published = |name: &str| node.metadata.annotations.as_ref().and_then(|all| all.get(name));
+        if published(MAC_ANNOTATION) == mac.as_ref() && published(KEY_ANNOTATION) == key.as_ref() {
             return SyncOutcome::Done;
         }
-        let patch = json!({"metadata": {"annotations": {MAC_ANNOTATION: mac}}});
+        let patch = json!({"metadata": {"annotations": {MAC_ANNOTATION: mac, KEY_ANNOTATION: key}}});
         let written = self.own.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await;
         if let Err(error) = &written {
-            tracing::warn!(%error, node = name, "failed to annotate the Node with its VTEP MAC address; retrying");
+            tracing::warn!(%error, node = name, "failed to annotate the Node for the pod network; retrying");
             return SyncOutcome::Retry;
         }
         SyncOutcome::Done

@@ -7,9 +7,11 @@ use api_client::Context;
 use host::ip_family::IpFamily;
 use host::links::{self, LinkError, Monitor};
 use host::network::{NetworkError, NodeRanges, is_node_prepared, parse_cidrs, prepare_node};
-use host::nft::NftError;
+use host::nft::{NftError, NftProgram};
+use tokio::sync::watch;
 
-use crate::plan::{Mode, pod_mtu};
+use crate::plan::{Backend, Mode, pod_mtu};
+use crate::wireguard::{self, Tunnel, TunnelError};
 use crate::{Config, firewall};
 
 /// The routes are checked at most this often, however many pods come and go.
@@ -27,6 +29,9 @@ pub enum NodeNetworkError {
     /// The overlay failed.
     #[error(transparent)]
     Overlay(#[from] crate::Error),
+    /// WireGuard cannot be set up or removed.
+    #[error(transparent)]
+    Tunnel(#[from] TunnelError),
     /// The firewall cannot be monitored.
     #[error(transparent)]
     Firewall(#[from] NftError),
@@ -48,7 +53,7 @@ impl NodeNetwork {
     /// starts. `addresses` are the node's, the primary first; `bridge` is the one that pods are attached to.
     pub async fn prepare(
         node_name: String,
-        mode: Option<Mode>,
+        backend: Backend,
         addresses: &[IpAddr],
         mut ranges: NodeRanges,
         bridge: &'static str,
@@ -58,7 +63,7 @@ impl NodeNetwork {
         let families: Vec<_> = pods.iter().map(|cidr| IpFamily::of(cidr.addr())).collect();
         let link = links::underlay(addresses[0]).await.map_err(NodeNetworkError::Address)?.link;
         let secondary = addresses.get(1).copied();
-        let overlay = match mode {
+        let mut overlay = match backend.mode {
             Some(mode) => Some(Config::detect(node_name, mode, addresses[0], secondary, &families).await?),
             None => {
                 crate::remove(&pods).await.map_err(NetworkError::from)?;
@@ -67,6 +72,22 @@ impl NodeNetwork {
             }
         };
         prepare_node(&ranges).await?;
+
+        let nft = NftProgram::new(Default::default());
+        match &mut overlay {
+            Some(config) if config.mode == Mode::WireGuard => {
+                let settings = wireguard::Settings {
+                    node_name: config.node_name.clone(),
+                    underlay: config.underlay.clone(),
+                    bridge,
+                    cluster_cidrs: pods,
+                    use_external_ip: backend.use_external_ip,
+                };
+                config.tunnel = Some(Tunnel::prepare(settings, &nft).await?);
+            }
+            _ => wireguard::remove(&nft).await?,
+        }
+
         Ok(Self {
             link,
             overlay,
@@ -80,8 +101,18 @@ impl NodeNetwork {
         self.overlay.as_ref().map(|overlay| pod_mtu(overlay.mode, &overlay.underlay))
     }
 
+    /// Why pods cannot reach other nodes at present, if the backend can tell.
+    pub fn problem(&self) -> Option<watch::Receiver<Option<String>>> {
+        self.tunnel().map(Tunnel::problem)
+    }
+
+    fn tunnel(&self) -> Option<&Tunnel> {
+        self.overlay.as_ref()?.tunnel.as_ref()
+    }
+
     /// Runs until shutdown. `context` may read all Nodes; `node_client` may annotate this one.
     pub async fn run(self, context: Context, node_client: kube::Client) -> Result<(), NodeNetworkError> {
+        let guard = keep_guard(self.tunnel().cloned(), context.clone());
         let firewall = firewall::run(context.clone(), self.firewall);
         let shutdown = context.shutdown.clone();
         let routes =
@@ -94,8 +125,16 @@ impl NodeNetwork {
                 None => Ok(()),
             }
         };
-        tokio::try_join!(routes, overlay, async { firewall.await.map_err(NodeNetworkError::from) }).map(drop)
+        tokio::try_join!(guard, routes, overlay, async { firewall.await.map_err(NodeNetworkError::from) })
+            .map(drop)
     }
+}
+
+async fn keep_guard(tunnel: Option<Tunnel>, context: Context) -> Result<(), NodeNetworkError> {
+    let Some(tunnel) = tunnel else { return Ok(()) };
+    let nft = NftProgram::new(context.tasks.clone());
+    context.shutdown.run_until_cancelled(tunnel.keep_guard(&nft)).await.transpose()?;
+    Ok(())
 }
 
 /// Puts back the routes of [`prepare_node`] whenever another program removes them, as systemd-networkd does when it restarts.

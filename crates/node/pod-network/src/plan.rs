@@ -8,9 +8,12 @@ use host::links::{Neighbour, Route, Underlay};
 use host::network::parse_cidr;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 /// Name of the VXLAN device.
 pub const DEVICE: &str = "skiff-vxlan";
+/// Name of the WireGuard device.
+pub const WIREGUARD_DEVICE: &str = "skiff-wg";
 /// The routing protocol number that marks Skiff's routes.
 pub const PROTOCOL: u8 = 83;
 /// The VNI.
@@ -23,6 +26,8 @@ pub const MAC_ANNOTATION: &str = "skiff.local/vtep-mac";
 /// Bytes that VXLAN adds to a packet: an outer IP, UDP and VXLAN header, and the inner Ethernet header.
 const OVERHEAD_IPV4: u32 = 50;
 const OVERHEAD_IPV6: u32 = 70;
+/// Bytes that WireGuard adds over IPv6. A peer may call from either family.
+const OVERHEAD_WIREGUARD: u32 = 80;
 /// The minimum MTU of IPv6.
 const MIN_MTU: u32 = 1280;
 
@@ -36,6 +41,29 @@ pub enum Mode {
     Direct,
     /// Plain routes to nodes on the same subnet, VXLAN to the others.
     Auto,
+    /// WireGuard to every node. [`crate::wireguard`] has its plan.
+    WireGuard,
+}
+
+impl Mode {
+    /// Whether the node has a VXLAN device.
+    pub fn uses_vxlan(self) -> bool {
+        matches!(self, Self::Vxlan | Self::Auto)
+    }
+
+    /// Whether packets may go to other nodes without encapsulation.
+    pub(crate) fn uses_direct_routes(self) -> bool {
+        matches!(self, Self::Direct | Self::Auto)
+    }
+}
+
+/// An agent's choice of a pod network.
+#[derive(Clone, Copy, Debug)]
+pub struct Backend {
+    /// `None` if another CNI plugin provides the network.
+    pub mode: Option<Mode>,
+    /// Whether WireGuard calls nodes at their ExternalIP.
+    pub use_external_ip: bool,
 }
 
 /// The MTU of pod interfaces.
@@ -43,11 +71,13 @@ pub enum Mode {
 pub fn pod_mtu(mode: Mode, underlay: &Underlay) -> u32 {
     // The MTU of loopback says nothing about the path to other nodes.
     let link = if underlay.mtu > 9500 { 1500 } else { underlay.mtu };
-    let overhead = if underlay.address.is_ipv4() { OVERHEAD_IPV4 } else { OVERHEAD_IPV6 };
-    match mode {
-        Mode::Direct => link,
-        Mode::Vxlan | Mode::Auto => link.saturating_sub(overhead).max(MIN_MTU.min(link)),
-    }
+    let overhead = match mode {
+        Mode::Direct => 0,
+        Mode::WireGuard => OVERHEAD_WIREGUARD,
+        Mode::Vxlan | Mode::Auto if underlay.address.is_ipv4() => OVERHEAD_IPV4,
+        Mode::Vxlan | Mode::Auto => OVERHEAD_IPV6,
+    };
+    link.saturating_sub(overhead).max(MIN_MTU.min(link))
 }
 
 /// The MAC address of a node's device: locally administered, and derived from the node's unique IP address.
@@ -85,7 +115,7 @@ pub struct Device {
 /// The desired overlay state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// The device; `None` in direct mode.
+    /// The VXLAN device, if the mode has one.
     pub device: Option<Device>,
     /// A route for each pod CIDR of another node.
     pub routes: BTreeSet<Route>,
@@ -115,7 +145,7 @@ pub fn dual_stack_plan<'a>(
     underlay: &Underlay,
     secondary: Option<&Underlay>,
 ) -> Plan {
-    let device = (mode != Mode::Direct).then(|| Device {
+    let device = mode.uses_vxlan().then(|| Device {
         mac: vtep_mac(underlay.address),
         mtu: pod_mtu(mode, underlay),
         local: underlay.address,
@@ -123,7 +153,6 @@ pub fn dual_stack_plan<'a>(
     });
     let mut plan = Plan { device, ..Plan::default() };
 
-    // A new Node must not displace an established one, so the others are ordered by their age, which they cannot write.
     let mut claims = Claims::default();
     let mut others = BTreeMap::new();
     for node in nodes {
@@ -137,7 +166,7 @@ pub fn dual_stack_plan<'a>(
                 claims.claim_cidr(range);
             }
         } else {
-            others.insert((node.metadata.creation_timestamp.as_ref(), name), node);
+            others.insert(seniority(node), node);
         }
     }
 
@@ -157,11 +186,11 @@ pub fn dual_stack_plan<'a>(
             }
             let direct =
                 [underlay].into_iter().chain(secondary).find_map(|link| direct_route(node, range, link));
-            match (direct.filter(|_| mode != Mode::Vxlan), endpoint) {
+            match (direct.filter(|_| mode.uses_direct_routes()), endpoint) {
                 (Some(route), _) => {
                     plan.routes.insert(route);
                 }
-                (None, Some(endpoint)) if mode != Mode::Direct => {
+                (None, Some(endpoint)) if mode.uses_vxlan() => {
                     if let Some(mac) = published_mac(node)
                         && claims.claim_mac(mac, endpoint)
                     {
@@ -175,9 +204,14 @@ pub fn dual_stack_plan<'a>(
     plan
 }
 
+/// The order in which Nodes claim. A new one must not displace an established one, and none can write its own age.
+pub(crate) fn seniority(node: &Node) -> (Option<&Time>, Option<&str>) {
+    (node.metadata.creation_timestamp.as_ref(), node.metadata.name.as_deref())
+}
+
 /// The pod CIDRs and MAC addresses that are taken. A node writes its own, so they may be those of another.
 #[derive(Default)]
-struct Claims {
+pub(crate) struct Claims {
     /// The first and last address of each CIDR. They do not overlap.
     cidrs: BTreeMap<IpAddr, IpAddr>,
     /// The node address behind each MAC address.
@@ -186,7 +220,7 @@ struct Claims {
 
 impl Claims {
     /// Takes a CIDR. Returns false if any part of it is taken: a more specific route would win in the kernel.
-    fn claim_cidr(&mut self, cidr: IpNet) -> bool {
+    pub(crate) fn claim_cidr(&mut self, cidr: IpNet) -> bool {
         let nearest = self.cidrs.range(..=cidr.broadcast()).next_back();
         if nearest.is_some_and(|(_, last)| *last >= cidr.network()) {
             return false;
@@ -226,9 +260,14 @@ impl Plan {
 
 /// The node's InternalIP in the given family.
 fn internal_ip(node: &Node, v4: bool) -> Option<IpAddr> {
+    node_address(node, "InternalIP", v4)
+}
+
+/// The node's first address of a type and family.
+pub(crate) fn node_address(node: &Node, address_type: &str, v4: bool) -> Option<IpAddr> {
     let all = node.status.as_ref()?.addresses.as_ref()?;
-    let internal = all.iter().filter(|address| address.type_ == "InternalIP");
-    internal.filter_map(|address| address.address.parse().ok()).find(|address: &IpAddr| {
+    let of_type = all.iter().filter(|address| address.type_ == address_type);
+    of_type.filter_map(|address| address.address.parse().ok()).find(|address: &IpAddr| {
         address.is_ipv4() == v4 && !address.is_unspecified() && !address.is_multicast()
     })
 }

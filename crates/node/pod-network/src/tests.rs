@@ -61,6 +61,7 @@ fn the_pod_mtu_follows_the_underlay() {
         (Mode::Direct, "172.30.0.2", 1500, 1500),
         (Mode::Vxlan, "172.30.0.2", 9001, 8951),
         (Mode::Vxlan, "172.30.0.2", 1300, 1280),
+        (Mode::WireGuard, "172.30.0.2", 1500, 1420),
         (Mode::Vxlan, "fd00::2", 1500, 1430),
         (Mode::Vxlan, "127.0.0.1", 65536, 1450),
         (Mode::Direct, "127.0.0.1", 65536, 1500),

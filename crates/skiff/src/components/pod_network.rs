@@ -50,6 +50,7 @@ pub async fn run(flags: PodNetworkFlags, shutdown: CancellationToken) -> Result<
         underlay: host::links::underlay(address).await.context("--node-ip")?,
         secondary: None,
         families: Vec::new(),
+        tunnel: None,
     };
     let mtu = pod_network::pod_mtu(config.mode, &config.underlay);
     tracing::info!(mtu, "the kubelet's --network-plugin-mtu must not exceed this MTU");

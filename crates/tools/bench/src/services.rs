@@ -135,6 +135,7 @@ pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()
         ipvs: kube_proxy::ipvs::Settings::default(),
         health: Default::default(),
         conntrack: Default::default(),
+        optional_ports: Default::default(),
     };
     let nft = Arc::new(NftProgram::new(tasks.clone()));
     let mut proxy = JoinSet::new();

@@ -80,7 +80,7 @@ impl Election {
             contested = by.is_some();
             if announcements_left > 0 && self.table.announces(self.address) {
                 announcements_left -= 1;
-                self.announce();
+                announce(&*self.socket, self.address);
             }
             is_running = stop.run_until_cancelled(self.wait(attempt, &wake)).await.is_some();
         }
@@ -117,19 +117,6 @@ impl Election {
         self.recorder.event(&self.reference(), EventType::Warning, "AddressContested", message);
     }
 
-    fn announce(&self) {
-        let send_all = || -> io::Result<()> {
-            let own = self.socket.hardware_address()?;
-            for packet in responder::announcements(self.address, own) {
-                self.socket.send(MacAddress::BROADCAST, &packet)?;
-            }
-            Ok(())
-        };
-        if let Err(error) = send_all() {
-            tracing::warn!(address = %self.address, %error, "failed to send gratuitous ARP");
-        }
-    }
-
     fn reference(&self) -> ObjectReference {
         let Candidacy { service, uid, .. } = &self.candidacy;
         ObjectReference {
@@ -140,5 +127,18 @@ impl Election {
             uid: Some(uid.clone()),
             ..ObjectReference::default()
         }
+    }
+}
+
+/// Tells the other hosts on the link that an address is here now.
+pub(super) fn announce(socket: &dyn ArpSocket, address: Ipv4Addr) {
+    let send_all = || -> io::Result<()> {
+        for packet in responder::announcements(address, socket.hardware_address()?) {
+            socket.send(MacAddress::BROADCAST, &packet)?;
+        }
+        Ok(())
+    };
+    if let Err(error) = send_all() {
+        tracing::warn!(%address, %error, "failed to send gratuitous ARP");
     }
 }

@@ -12,6 +12,7 @@ pub mod plan;
 pub mod responder;
 #[cfg(test)]
 mod tests;
+pub mod vip;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -126,11 +127,7 @@ impl Announcer {
             Reaction::Contested(address) => {
                 self.table.record_conflict(address, packet.sender.mac, Instant::now())
             }
-            Reaction::Respond(reply) => {
-                if let Err(error) = socket.send(packet.sender.mac, &reply) {
-                    tracing::warn!(%error, "failed to send an ARP reply");
-                }
-            }
+            Reaction::Respond(reply) => send_reply(socket, &reply),
         }
         Ok(())
     }
@@ -201,6 +198,12 @@ impl Announcer {
         let api = Api::namespaced(self.context.client.clone(), &key.namespace);
         let selection = Selection { labels, ..Selection::default() };
         (start_informer(&self.context, &stop, api, selection, &self.changed), stop)
+    }
+}
+
+fn send_reply(socket: &dyn ArpSocket, reply: &Packet) {
+    if let Err(error) = socket.send(reply.target.mac, reply) {
+        tracing::warn!(%error, "failed to send an ARP reply");
     }
 }
 

@@ -28,9 +28,19 @@ const LISTENER: &str = "a part of Skiff";
 /// The most endpoints of API servers that are remembered.
 const MAX_API_SERVERS: usize = 256;
 
+/// The places where Skiff listens only in some clusters. Elsewhere, Services may have them.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct OptionalPorts {
+    /// The UDP port of the pod network's WireGuard.
+    pub wireguard: Option<u16>,
+    /// `--control-plane-vip`, with the API server's port.
+    pub control_plane_vip: Option<SocketAddr>,
+}
+
 /// What is known about the places where Skiff listens.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ProtectedPorts {
+    pub optional: OptionalPorts,
     /// The TCP listeners of Skiff's processes on this machine.
     pub listeners: BTreeSet<SocketAddr>,
     /// The cluster IP of the Service `kubernetes`.
@@ -66,8 +76,19 @@ impl ProtectedPorts {
 
         let has_port = |number: u16| spec.ports.iter().flatten().any(|port| port.port == i32::from(number));
         mode == ProxyMode::Ipvs
-            || CLUSTER_PORTS.iter().any(|(_, port, _)| has_port(*port))
+            || self.cluster_ports().any(|(_, port, _)| has_port(port))
             || self.api_servers.iter().any(|server| has_port(server.port()))
+    }
+
+    fn cluster_ports(&self) -> impl Iterator<Item = (Protocol, u16, &'static str)> {
+        let wireguard = self.optional.wireguard.map(|port| (Protocol::Udp, port, "the pod network"));
+        CLUSTER_PORTS.into_iter().chain(wireguard)
+    }
+
+    fn find_cluster_port_user(&self, protocol: Protocol, port: u16) -> Option<&'static str> {
+        self.cluster_ports().find_map(|(known_protocol, known_port, user)| {
+            (known_protocol == protocol && known_port == port).then_some(user)
+        })
     }
 }
 
@@ -150,7 +171,7 @@ impl PortFilter<'_> {
     }
 
     fn find_node_port_user(&self, protocol: Protocol, port: u16) -> Option<&'static str> {
-        let cluster_user = find_cluster_port_user(protocol, port);
+        let cluster_user = self.ports.find_cluster_port_user(protocol, port);
         if cluster_user.is_some() || protocol != Protocol::Tcp {
             return cluster_user;
         }
@@ -169,7 +190,15 @@ impl PortFilter<'_> {
         frontend_type: FrontendType,
     ) -> Option<&'static str> {
         let address = wanted.ip();
-        if let Some(user) = find_cluster_port_user(protocol, wanted.port()) {
+        if let Some(vip) = self.ports.optional.control_plane_vip {
+            // IPVS mode would assign the address to every node, whatever the port.
+            let takes_address = self.mode == ProxyMode::Ipvs && vip.ip() == address;
+            if takes_address || (vip == wanted && protocol == Protocol::Tcp) {
+                return Some(API_SERVER);
+            }
+        }
+
+        if let Some(user) = self.ports.find_cluster_port_user(protocol, wanted.port()) {
             // Until the Nodes are known, any address may be one's.
             let is_node = self.ports.nodes.is_empty()
                 || self.ports.nodes.values().flatten().any(|known| *known == address);
@@ -225,11 +254,4 @@ impl PortFilter<'_> {
             None => address.is_loopback() || (self.is_api_server(address) && !(self.is_local)(address)),
         }
     }
-}
-
-fn find_cluster_port_user(protocol: Protocol, port: u16) -> Option<&'static str> {
-    let mut all = CLUSTER_PORTS.into_iter();
-    all.find_map(|(known_protocol, known_port, user)| {
-        (known_protocol == protocol && known_port == port).then_some(user)
-    })
 }

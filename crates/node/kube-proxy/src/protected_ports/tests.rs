@@ -107,3 +107,22 @@ fn only_ipvs_mode_leaves_all_ports_of_another_node_to_that_node() {
         assert_eq!(filter(&protected(), service.clone(), mode), (!is_left, String::new()));
     }
 }
+
+#[test]
+fn optional_ports_are_protected_only_in_clusters_that_use_them() {
+    let control_plane_vip = Some(SocketAddr::new(ip(UNRELATED), 7443));
+    let using = ProtectedPorts {
+        optional: OptionalPorts { wireguard: Some(51820), control_plane_vip },
+        ..protected()
+    };
+
+    for (service, mode, is_served) in [
+        (node_port("UDP", 51820), ProxyMode::Nftables, false),
+        (external_ip(UNRELATED, 7443), ProxyMode::Nftables, false),
+        (external_ip(UNRELATED, 80), ProxyMode::Nftables, true),
+        (external_ip(UNRELATED, 80), ProxyMode::Ipvs, false),
+    ] {
+        assert!(filter(&protected(), service.clone(), mode).0, "{service}");
+        assert_eq!(filter(&using, service.clone(), mode).0, is_served, "{service} {mode:?}");
+    }
+}

@@ -111,6 +111,7 @@ pub fn surroundings(
         ipvs: Settings::default(),
         health: Default::default(),
         conntrack: Default::default(),
+        optional_ports: Default::default(),
     };
     (context, config)
 }

@@ -91,6 +91,8 @@ pub struct Config {
     pub containerd_additions: crate::containerd_config::ContainerdAdditions,
     /// Programs that other components need for pods to work. The node is not Ready without them.
     pub required_programs: Vec<PathBuf>,
+    /// Why the pod network cannot carry traffic at present. The node is not Ready meanwhile.
+    pub network_problem: Option<tokio::sync::watch::Receiver<Option<String>>>,
     /// The directory of CNI plugins.
     pub cni_plugins: PathBuf,
     /// Another pod network installs its CNI configuration and plugins in the standard directories, and none is written.
@@ -207,6 +209,7 @@ impl Config {
             containerd: "containerd".into(),
             containerd_additions: Default::default(),
             required_programs: Vec::new(),
+            network_problem: None,
             cni_plugins: "/usr/lib/cni".into(),
             external_cni: false,
             install_cni_config: false,

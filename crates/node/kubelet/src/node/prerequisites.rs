@@ -24,7 +24,8 @@ pub(super) fn unmet(
     imported: bool,
 ) -> Vec<String> {
     let mut programs = config.required_programs.clone();
-    let mut problems = Vec::new();
+    let mut problems =
+        Vec::from_iter(config.network_problem.as_ref().and_then(|problem| problem.borrow().clone()));
     // An external runtime may see other files than the kubelet does.
     match status {
         _ if config.runtime_endpoint.is_some() => {}

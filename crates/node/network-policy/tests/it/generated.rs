@@ -82,6 +82,7 @@ async fn start_cluster(api: &FakeApi, mode: ProxyMode) -> Vec<Host> {
             ipvs: Default::default(),
             health: Default::default(),
             conntrack: Default::default(),
+            optional_ports: Default::default(),
         };
         node.runtime.spawn(node.run(Controller::new(context.clone(), config)).await.unwrap().run());
         let nft = Arc::new(NftProgram::new(context.tasks.clone()));

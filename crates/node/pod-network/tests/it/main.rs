@@ -1,5 +1,7 @@
 //! Plans on a real kernel, in an isolated network namespace: applied, damaged, repaired, removed. Needs root.
 
+mod wireguard;
+
 use std::time::Duration;
 
 use host::links::{self, Change, Monitor, Underlay};
@@ -144,5 +146,18 @@ fn the_monitor_reports_external_changes() {
             let reported = tokio::time::timeout(limit, monitor.changed()).await;
             reported.unwrap_or_else(|_| panic!("not reported: {damage}")).expect("readable");
         }
+    });
+}
+
+#[test]
+fn a_floating_address_is_never_chosen_as_the_nodes() {
+    isolated(async |underlay| {
+        let floating = std::net::Ipv4Addr::new(172, 30, 0, 1);
+        links::apply([Change::RenewFloatingAddress(underlay.link, floating, 3600)]).await.expect("assigned");
+        line("ip", "address delete 172.30.0.2/24 dev eth0").await;
+
+        assert!(links::can_bind(floating.into()));
+        assert_eq!(links::host_addresses().expect("listed"), []);
+        assert!(links::all().await.expect("listed").iter().all(|link| !link.addresses.contains(&floating)));
     });
 }

@@ -5,4 +5,4 @@ pub mod load;
 pub mod machine;
 pub mod neighbour;
 pub mod runtime;
-mod waiting;
+pub mod waiting;

@@ -1,5 +1,6 @@
 //! Services, DNS, NetworkPolicy and load balancers, with real packets.
 
+mod control_plane_vip;
 pub mod internet;
 pub mod load_balancers;
 pub mod network_policy;
@@ -7,3 +8,4 @@ pub mod node_services;
 pub mod protected_ports;
 pub mod services;
 pub mod shared_network;
+mod wireguard;

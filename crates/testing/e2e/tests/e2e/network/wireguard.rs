@@ -1,0 +1,67 @@
+//! A node that is switched to WireGuard and cannot use it. Working tunnels are tested on the virtual machine's kernel.
+
+use crate::harness::machine::{Cluster, Form, until};
+
+const READY: &str = r#".status.conditions[?(@.type=="Ready")]"#;
+const NODE: &str = "node skiff-node";
+const PEER: &str = r#"
+apiVersion: v1
+kind: Node
+metadata: {name: peer, annotations: {skiff.local/vtep-mac: "0e:53:ac:1e:00:09"}}
+spec: {podCIDR: 10.42.9.0/24}
+status: {addresses: [{type: InternalIP, address: 172.30.0.9}]}
+"#;
+const SERVICE: &str = r#"
+apiVersion: v1
+kind: Service
+metadata: {name: vpn}
+spec: {type: NodePort, ports: [{port: 51820, nodePort: 51820, protocol: UDP}]}
+"#;
+const UDP_SOCKET: &str = "import socket, signal; udp = socket.socket(type=socket.SOCK_DGRAM)";
+
+fn restart(cluster: &Cluster, flags: &str) {
+    let server = cluster.process("skiff server").expect("it runs");
+    cluster.inside(&format!("kill {server}"));
+    cluster.wait_for_end(&server);
+    cluster.start_skiff("server.log", &format!("{} {flags}", cluster.server_arguments()));
+    cluster.wait_for_server();
+}
+
+fn send_to_peer(cluster: &Cluster) -> Result<String, String> {
+    cluster.try_inside(&format!("python3 -c \"{UDP_SOCKET}; udp.sendto(b'secret', ('10.42.9.5', 9))\""))
+}
+
+#[test]
+fn a_node_without_wireguard_says_so_and_sends_nothing_in_the_clear() {
+    let cluster = Cluster::start("wireguard", Form::Server);
+    cluster.apply(PEER);
+    until(60, "a route through VXLAN", || send_to_peer(&cluster).is_ok());
+
+    // With its port taken, the device fails on a kernel that has WireGuard too.
+    cluster.start_program(
+        "port.log",
+        &format!("exec python3 -c \"{UDP_SOCKET}; udp.bind(('', 51820)); signal.pause()\""),
+    );
+    until(60, "the port is taken", || cluster.inside("ss -uln").contains(":51820"));
+    restart(&cluster, "--flannel-backend wireguard-native --service-node-port-range 0-65535");
+    cluster.wait_for(120, NODE, READY, |ready| ready.contains("WireGuard") && ready.contains("\"False\""));
+    cluster.wait_for(60, NODE, ".metadata.annotations", |all| {
+        !all.contains("vtep-mac") && !all.contains("public-key")
+    });
+    assert!(cluster.try_inside("ip link show skiff-vxlan").is_err());
+
+    cluster.inside("ip route add 10.42.9.5 via 172.30.0.9");
+    assert!(send_to_peer(&cluster).expect_err("dropped").contains("PermissionError"));
+    cluster.inside("nft flush ruleset");
+    until(60, "the rules are restored", || send_to_peer(&cluster).is_err());
+    cluster.inside("ip route delete 10.42.9.5");
+
+    cluster.apply(SERVICE);
+    let conflicts = "events --field-selector reason=PortConflict";
+    cluster.wait_for(60, conflicts, ".items[*].message", |messages| messages.contains("the pod network"));
+    cluster.kubectl("delete service vpn");
+
+    restart(&cluster, "");
+    cluster.wait_for(120, NODE, READY, |ready| ready.contains("\"True\""));
+    until(60, "VXLAN works again", || send_to_peer(&cluster).is_ok());
+}

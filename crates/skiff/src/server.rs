@@ -90,9 +90,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let accept: rotation::ReloadHook = Box::new(move |pki| token.accept(pki));
     let renewal = rotation::run(certificates, context.clone(), datastore.store(), server.clone(), accept);
     components.spawn_boxed(renewal);
-    let client =
-        server.client(UserInfo::new("system:skiff:addons", &["system:masters", "system:authenticated"]));
-    components.spawn_boxed(addons::run(Context { client, ..context.clone() }, addons));
+    start_addons(&server, addons, &context, datastore.is_shared(), &mut components);
     components.spawn_boxed(snapshots.run(&datastore, context.clone()));
     if plan.local_storage {
         components.spawn_boxed(local_storage::run(loopback.clone(), shutdown.clone()));
@@ -106,6 +104,32 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     server.stop().await;
     datastore.close().await?;
     outcome
+}
+
+/// Every server applies its own manifests directory, and one of them runs the Helm controller.
+fn start_addons(
+    server: &Arc<ApiServer>,
+    config: addons::Config,
+    context: &Context,
+    leader_elect: bool,
+    components: &mut JoinSet<Result<()>>,
+) {
+    let context_of = |user: &str| Context {
+        client: server.client(UserInfo::new(user, &["system:masters", "system:authenticated"])),
+        tasks: TaskTracker::new(),
+        ..context.clone()
+    };
+
+    if let Some(helm) = config.helm.clone() {
+        let run = move |context| addons::helm::run(context, helm.clone());
+        components.spawn_boxed(run_in_server(
+            context_of("system:skiff:helm"),
+            addons::helm::NAME,
+            leader_elect,
+            run,
+        ));
+    }
+    components.spawn_boxed(addons::run(context_of("system:skiff:addons"), config));
 }
 
 /// Starts this server's etcd member, if it has one, and waits for a quorum. Returns false if shutdown comes first.

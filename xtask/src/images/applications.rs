@@ -16,6 +16,16 @@ pub(super) const IMAGES: &[Image] = &[
         config: || json!({"Entrypoint": ["/traefik"], "User": "65534"}),
     },
     Image {
+        reference: "skiff.local/helm:test",
+        archive: "helm.tar",
+        packages: &["busybox-static"],
+        copies: &[("out/bin/helm", "bin/helm")],
+        files: &[("etc/passwd", PASSWD), ("etc/group", GROUP)],
+        directories: &["tmp"],
+        links: &[("bin/sh", "busybox")],
+        config: || json!({"Cmd": ["/bin/helm"], "Env": ["PATH=/bin"]}),
+    },
+    Image {
         reference: "skiff.local/patroni:4.1",
         archive: "patroni.tar",
         #[rustfmt::skip]

@@ -1,4 +1,4 @@
-//! Requests for objects of any kind. Responses are decoded only as far as their metadata.
+//! Requests for objects of any kind. Most responses are decoded only as far as their metadata.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +15,15 @@ use crate::object::ObjectRef;
 pub(crate) const ADDON_KEY: &str = "skiff.dev/addon";
 pub(crate) const FIELD_MANAGER: &str = "skiff-addons";
 const ONLY_METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json";
+const ONLY_METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Metadata {
+    pub name: String,
     pub uid: String,
+    pub deletion_timestamp: Option<String>,
+    pub labels: BTreeMap<String, String>,
     pub resource_version: String,
     pub annotations: BTreeMap<String, String>,
     pub managed_fields: Vec<ManagedFields>,
@@ -59,15 +63,20 @@ pub(crate) struct Location {
     pub namespaced: bool,
 }
 
-/// A client that caches discovery. It is used for one pass over the files.
+/// A client that caches discovery. So one that locates objects is used for only one pass over the files.
 pub(crate) struct ObjectClient {
     client: kube::Client,
+    field_manager: &'static str,
     discovered: BTreeMap<String, ResourceList>,
 }
 
 impl ObjectClient {
     pub fn new(client: kube::Client) -> Self {
-        Self { client, discovered: BTreeMap::new() }
+        Self::with_manager(client, FIELD_MANAGER)
+    }
+
+    pub fn with_manager(client: kube::Client, field_manager: &'static str) -> Self {
+        Self { client, field_manager, discovered: BTreeMap::new() }
     }
 
     /// Sends a request, and returns the response or the API server's error.
@@ -92,6 +101,33 @@ impl ObjectClient {
         Ok(self.get::<Envelope>(path, ONLY_METADATA).await?.map(|object| object.metadata))
     }
 
+    pub async fn get_object(&self, path: &str) -> Result<Option<Value>> {
+        self.get(path, "application/json").await
+    }
+
+    pub async fn list(&self, collection: &str, labels: &str) -> Result<Vec<Value>> {
+        self.list_as(collection, labels, "application/json").await
+    }
+
+    pub async fn list_metadata(&self, collection: &str, labels: &str) -> Result<Vec<Value>> {
+        self.list_as(collection, labels, ONLY_METADATA_LIST).await
+    }
+
+    async fn list_as(&self, collection: &str, labels: &str, accept: &str) -> Result<Vec<Value>> {
+        let list = self
+            .get::<Value>(&format!("{collection}?labelSelector={}", path::escape(labels)), accept)
+            .await?;
+        let mut list = list.ok_or_else(|| anyhow!("{collection} is not served"))?;
+        Ok(list["items"].as_array_mut().map(std::mem::take).unwrap_or_default())
+    }
+
+    /// Creates an object, and returns its name. Unknown fields are errors.
+    pub async fn create(&self, collection: &str, object: &Value) -> Result<String> {
+        let uri = format!("{collection}?fieldManager={}&fieldValidation=Strict", self.field_manager);
+        let created = self.write("POST", &uri, object).await?;
+        Ok(created.ok_or_else(|| anyhow!("{} already exists", object["metadata"]["name"]))?.name)
+    }
+
     /// Creates or replaces an object; `None` if another client has written it first.
     pub async fn write(&self, method: &str, path: &str, object: &Value) -> Result<Option<Metadata>> {
         let request =
@@ -106,7 +142,7 @@ impl ObjectClient {
 
     /// Applies an object, taking its fields over from other managers. Unknown fields are errors.
     pub async fn apply(&self, path: &str, object: &Value) -> Result<Metadata> {
-        let uri = format!("{path}?fieldManager={FIELD_MANAGER}&force=true&fieldValidation=Strict");
+        let uri = format!("{path}?fieldManager={}&force=true&fieldValidation=Strict", self.field_manager);
         let request = http::Request::patch(uri).header(CONTENT_TYPE, "application/apply-patch+yaml");
         let response = self.send(request, Some(object)).await?.map_err(describe_api_error)?;
         Ok(serde_json::from_str::<Envelope>(&response)?.metadata)
@@ -114,7 +150,7 @@ impl ObjectClient {
 
     /// Returns the patched object.
     pub async fn merge_patch(&self, path: &str, patch: &Value) -> Result<Value> {
-        let request = http::Request::patch(format!("{path}?fieldManager={FIELD_MANAGER}"))
+        let request = http::Request::patch(format!("{path}?fieldManager={}", self.field_manager))
             .header(CONTENT_TYPE, "application/merge-patch+json");
         Ok(serde_json::from_str(&self.send(request, Some(patch)).await?.map_err(describe_api_error)?)?)
     }

@@ -15,10 +15,11 @@ use transport::retry::Backoff;
 use crate::addon::{Addon, Problem, delete_objects};
 use crate::api::{Location, ObjectClient};
 use crate::directory::{Listing, selects};
+use crate::helm;
 use crate::manifest::Document;
 use crate::object::ObjectRef;
-use crate::packaged::{self, TRAEFIK};
 use crate::record::{self, Record};
+use crate::traefik::{self, TRAEFIK, Traefik};
 
 /// The delay between passes while a file is not applied.
 const RETRY: Backoff = Backoff::from_millis(250, 10_000);
@@ -41,6 +42,8 @@ pub struct Config {
     pub disabled: Vec<String>,
     /// The image of the packaged Traefik, if it is enabled.
     pub traefik_image: Option<String>,
+    /// The settings of the Helm controller, unless it is disabled.
+    pub helm: Option<helm::Config>,
     /// How often objects and subdirectories are checked for changes.
     pub resync_interval: Duration,
 }
@@ -50,15 +53,25 @@ pub async fn run(context: Context, mut config: Config) -> Result<()> {
     let directory = config.directory.clone();
     let failed = || format!("cannot write to {}", directory.display());
     host::files::create_dir_if_missing(&directory, 0o700).with_context(failed)?;
-    match &config.traefik_image {
-        Some(image) => packaged::write_traefik(&directory, image).with_context(failed)?,
-        None if packaged::has_traefik(&directory) => config.disabled.push(TRAEFIK.to_owned()),
-        None => {}
+    if config.traefik_image.is_none() && traefik::has_manifest(&directory) {
+        config.disabled.push(TRAEFIK.to_owned());
     }
+
+    if config.helm.is_some()
+        && let Some(Err(error)) = context.shutdown.run_until_cancelled(helm::prepare(&context)).await
+    {
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "failed to prepare for HelmCharts; the Helm controller will retry"
+        );
+    }
+
+    let client = ObjectClient::new(context.client.clone());
     let controller = Controller {
         client: context.client.clone(),
         events: Recorder::new(&context, "addon-controller", Some(config.server_name.clone())),
         has_disabled_objects: !config.disabled.is_empty(),
+        traefik: config.traefik_image.as_ref().map(|image| Traefik::new(client, &directory, image)),
         config,
         addons: BTreeMap::new(),
         reported: BTreeMap::new(),
@@ -81,6 +94,7 @@ struct Controller {
     client: kube::Client,
     events: Recorder,
     config: Config,
+    traefik: Option<Traefik>,
     addons: BTreeMap<String, Addon>,
     /// The objects of disabled add-ons have not been deleted yet. This is done once, so that it never fights another server.
     has_disabled_objects: bool,
@@ -95,10 +109,22 @@ impl Controller {
         loop {
             // A new watch for each pass also follows a directory that was replaced.
             let watch = Watch::of_directory(&self.config.directory);
+            if let Some(traefik) = &mut self.traefik
+                && let Err(error) = traefik.refresh().await
+            {
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to update the packaged Traefik; retrying"
+                );
+            }
             if self.scan_directory() {
                 backoff.reset();
             }
-            if let Err(error) = self.sync().await {
+            let synced = match self.sync().await {
+                Ok(()) => self.report_on_traefik().await,
+                failed => failed,
+            };
+            if let Err(error) = synced {
                 tracing::warn!(error = format!("{error:#}"), "failed to sync add-ons; retrying");
             }
             self.report_outcomes();
@@ -112,6 +138,17 @@ impl Controller {
                 () = tokio::time::sleep(delay) => {}
                 () = wait_for_change(watch) => {}
             }
+        }
+    }
+
+    /// Of several servers, only those whose manifest counts report.
+    async fn report_on_traefik(&mut self) -> Result<()> {
+        let problem = self.addons.get(TRAEFIK).and_then(|addon| addon.problems.first());
+        match &mut self.traefik {
+            Some(traefik) if problem.is_none_or(|problem| problem.reason != "ManifestSuperseded") => {
+                traefik.report(problem.map(|problem| problem.message.as_str()), &self.events).await
+            }
+            _ => Ok(()),
         }
     }
 
@@ -217,10 +254,10 @@ impl Controller {
         let location = loop {
             match client.locate(object).await? {
                 Some(location) => break location,
-                None if object.api_version.starts_with("helm.cattle.io/") => {
-                    bail!("k3s's Helm controller is not included; use helm, or the output of helm template")
-                }
                 None if Instant::now() < crd_deadline => tokio::time::sleep(CRD_POLL_INTERVAL).await,
+                None if object.api_version == helm::chart::API_VERSION && self.config.helm.is_none() => {
+                    bail!("the kind is not served, because of --disable-helm-controller")
+                }
                 None => bail!("the kind is not served in {:?}; is its CRD installed?", object.api_version),
             }
         };
@@ -250,8 +287,8 @@ impl Controller {
         }
         // The file is removed last, because it marks that there are objects to delete.
         let directory = &self.config.directory;
-        if self.config.traefik_image.is_none() && packaged::has_traefik(directory) {
-            std::fs::remove_file(packaged::traefik_path(directory)).context("cannot remove traefik.yaml")?;
+        if self.config.traefik_image.is_none() && traefik::has_manifest(directory) {
+            std::fs::remove_file(traefik::manifest_path(directory)).context("cannot remove traefik.yaml")?;
         }
         Ok(())
     }

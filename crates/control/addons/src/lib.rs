@@ -3,19 +3,23 @@
 //! Every server applies its own directory with server-side apply. Servers meet in one ConfigMap for each file (`record`),
 //! which says whose version of the file counts and which objects it has created.
 //!
-//! Layers, from the bottom: `object`, `manifest`, `directory` and `packaged` read and write files; `api` and `record` talk to
-//! the API server; `ownership` and `strategy` adapt an apply to the live object; `addon` syncs one file; `controller` loops over all; `options` has the flags.
+//! Layers, from the bottom: `object`, `manifest`, `directory` and `crds` read files and tables; `api` and `record` talk to
+//! the API server; `ownership` and `strategy` adapt an apply to the live object; `addon` syncs one file; `helm` is the controller of
+//! HelmCharts; `traefik` writes the packaged manifest; `controller` loops over all files; `options` has the flags.
 
 mod addon;
 mod api;
 mod controller;
+mod crds;
 mod directory;
+pub mod helm;
 mod manifest;
 mod object;
 pub mod options;
 mod ownership;
-mod packaged;
 mod record;
 mod strategy;
+mod traefik;
 
 pub use controller::{Config, run};
+pub use manifest::parse_objects;

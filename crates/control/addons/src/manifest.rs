@@ -59,6 +59,12 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Manifest> {
     Ok(Manifest { documents, is_blank })
 }
 
+/// The objects of a file, each after its rank in the order of applying.
+pub fn parse_objects(bytes: &[u8]) -> Result<Vec<(u8, Value)>> {
+    let documents = parse(bytes)?.documents.into_iter();
+    Ok(documents.map(|document| (document.reference.apply_order(), document.body)).collect())
+}
+
 fn collect_documents(mut value: Value, line: usize, documents: &mut Vec<Document>) -> Result<()> {
     if value.is_null() {
         return Ok(());

@@ -44,7 +44,9 @@ impl ObjectRef {
             _ if self.holds_others() => 0,
             (_, "IngressClass" | "StorageClass" | "PriorityClass" | "RuntimeClass") => 1,
             ("", "LimitRange" | "ResourceQuota" | "ServiceAccount") => 1,
-            ("admissionregistration.k8s.io" | "apiregistration.k8s.io", _) => 3,
+            ("admissionregistration.k8s.io" | "apiregistration.k8s.io", _) => 4,
+            // After its HelmChartConfig and its Secrets, so that the first install has all values.
+            ("helm.cattle.io", "HelmChart") => 3,
             _ => 2,
         }
     }

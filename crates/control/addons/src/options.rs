@@ -8,10 +8,15 @@ use clap::{Args, ValueEnum};
 
 use crate::Config;
 use crate::directory::{Listing, selects};
-use crate::packaged::{DEFAULT_TRAEFIK_IMAGE, TRAEFIK};
+use crate::helm;
+use crate::traefik::{self, TRAEFIK};
 
 /// The manifests directory, below the data directory.
 const MANIFESTS: &str = "server/manifests";
+/// The directory of chart archives, below the data directory.
+const STATIC_FILES: &str = "server/static";
+/// The image that k3s uses, which its users' mirrors already have.
+const DEFAULT_HELM_IMAGE: &str = "rancher/klipper-helm:v0.13.3-build20260727";
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A packaged add-on that is off by default.
@@ -30,6 +35,23 @@ pub struct AddonFlags {
     /// Image for --enable traefik; defaults to traefik:v3.7.1
     #[arg(long, value_name = "IMAGE", value_parser = parse_image)]
     pub traefik_image: Option<String>,
+    /// Do not install HelmCharts or their CRDs
+    #[arg(long)]
+    pub disable_helm_controller: bool,
+    /// Image with sh and helm that installs HelmCharts; defaults to rancher/klipper-helm:v0.13.3-build20260727
+    #[arg(long, value_name = "IMAGE", value_parser = parse_image)]
+    pub helm_job_image: Option<String>,
+}
+
+/// The proxy settings of this process, under their upper-case names.
+fn proxy_variables() -> Vec<(String, String)> {
+    let mut variables = Vec::new();
+    for name in ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"] {
+        if let Ok(value) = std::env::var(name).or_else(|_| std::env::var(name.to_lowercase())) {
+            variables.push((name.to_owned(), value));
+        }
+    }
+    variables
 }
 
 fn parse_image(text: &str) -> Result<String> {
@@ -37,7 +59,7 @@ fn parse_image(text: &str) -> Result<String> {
     if is_valid && (1..=512).contains(&text.len()) && !text.contains("://") {
         return Ok(text.to_owned());
     }
-    bail!("must be an image reference, such as registry.example/traefik:v3")
+    bail!("must be an image reference, such as registry.example/name:v3")
 }
 
 impl AddonFlags {
@@ -60,12 +82,22 @@ impl AddonFlags {
         if !has_traefik && self.traefik_image.is_some() {
             tracing::warn!("--traefik-image has no effect without --enable traefik");
         }
+        if self.disable_helm_controller && self.helm_job_image.is_some() {
+            tracing::warn!("--helm-job-image has no effect with --disable-helm-controller");
+        }
         let listing = Listing::read(&directory);
         for selector in disabled {
             check_disabled(selector, &listing, components)?;
         }
-        let image = || self.traefik_image.clone().unwrap_or_else(|| DEFAULT_TRAEFIK_IMAGE.to_owned());
+        let image = || self.traefik_image.clone().unwrap_or_else(|| traefik::DEFAULT_IMAGE.to_owned());
+        let helm = helm::Config {
+            job_image: self.helm_job_image.as_deref().unwrap_or(DEFAULT_HELM_IMAGE).to_owned(),
+            static_directory: data_dir.join(STATIC_FILES),
+            proxy: proxy_variables(),
+            has_traefik,
+        };
         Ok(Config {
+            helm: (!self.disable_helm_controller).then_some(helm),
             directory,
             server_name: server_name.to_owned(),
             disabled: disabled.to_vec(),
@@ -103,7 +135,7 @@ mod tests {
         let data = tempfile::tempdir().expect("a temporary directory");
         std::fs::create_dir_all(data.path().join(MANIFESTS)).expect("created");
         std::fs::write(data.path().join(MANIFESTS).join("web.yaml"), "").expect("written");
-        let flags = AddonFlags { enable: vec![OptionalAddon::Traefik], traefik_image: None };
+        let flags = AddonFlags { enable: vec![OptionalAddon::Traefik], ..AddonFlags::default() };
         let error = |name: &str| {
             let config = flags.config(data.path(), "s", &[name.to_owned()], &["local-storage", TRAEFIK]);
             config.err().map(|error| error.to_string()).unwrap_or_default()

@@ -7,6 +7,7 @@ use pod_rules::{status, volumes};
 use serde_json::{Value, json};
 
 use crate::explanation::{Cause, Reference};
+use crate::helm_charts;
 use crate::remedy::{self, Effect};
 use crate::snapshot::{ClusterSnapshot, decode_as};
 
@@ -77,6 +78,10 @@ fn finalizer_cause(
     finalizer: &str,
     dependents: &dyn Fn() -> Vec<Cause>,
 ) -> Cause {
+    if finalizer == helm_charts::FINALIZER {
+        return helm_charts::pending_uninstall(snapshot, object);
+    }
+
     let cause = Cause::new(format!("it waits for its finalizer {finalizer}"));
     if finalizer == "kubernetes.io/pvc-protection" {
         let uses = |pod: &Pod| {

@@ -33,7 +33,9 @@ const OPTIONAL: [BuiltInResource; 5] = [
     BuiltInResource { prefix: "apis/policy/v1", plural: "poddisruptionbudgets" },
 ];
 /// Listed for those who may read them, if they are installed. That is not usual enough to report a failure.
-const UNCOMMON: [BuiltInResource; 3] = [
+const UNCOMMON: [BuiltInResource; 5] = [
+    BuiltInResource { prefix: "apis/helm.cattle.io/v1", plural: "helmcharts" },
+    BuiltInResource { prefix: "apis/helm.cattle.io/v1", plural: "helmchartconfigs" },
     BuiltInResource { prefix: "apis/rbac.authorization.k8s.io/v1", plural: "rolebindings" },
     BuiltInResource { prefix: "apis/gateway.networking.k8s.io/v1", plural: "gateways" },
     BuiltInResource { prefix: "apis/gateway.networking.k8s.io/v1", plural: "httproutes" },

@@ -6,8 +6,8 @@ use serde_json::Value;
 use crate::explanation::{Cause, Diagnosis, Explanation, NO_PROBLEM, merge_causes, replace_placeholders};
 use crate::snapshot::{self, ClusterSnapshot};
 use crate::{
-    autoscalers, changes, deletion, generic, ingresses, jobs, network_policies, nodes, permissions, pods,
-    pvcs, services, workloads,
+    autoscalers, changes, deletion, generic, helm_charts, ingresses, jobs, network_policies, nodes,
+    permissions, pods, pvcs, services, workloads,
 };
 
 /// How many levels of owned objects are explained. Owner references may form a cycle.
@@ -115,6 +115,7 @@ fn by_kind(snapshot: &ClusterSnapshot, object: &Value) -> Option<Diagnosis> {
             Some(permissions::diagnose_binding(snapshot, object))
         }
         ("autoscaling", "HorizontalPodAutoscaler") => Some(autoscalers::diagnose(snapshot, object)),
+        ("helm.cattle.io", "HelmChart") => Some(helm_charts::diagnose(snapshot, object)),
         ("batch", "Job") => Some(jobs::diagnose_job(snapshot, object)),
         ("batch", "CronJob") => Some(jobs::diagnose_cron_job(snapshot, object)),
         ("apps", "Deployment" | "ReplicaSet" | "StatefulSet" | "DaemonSet")

@@ -1,5 +1,7 @@
 //! The add-on controller against a real API server in this process.
 
+mod helm;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +39,7 @@ spec:
 struct Cluster {
     client: kube::Client,
     root: tempfile::TempDir,
-    _server: Arc<ApiServer>,
+    server: Arc<ApiServer>,
 }
 
 /// A running controller.
@@ -70,7 +72,7 @@ impl Cluster {
         let server = ApiServer::start(apiserver::Config::default(), dependencies, cluster_gate(gate)).await;
         let server = server.expect("an API server");
         let client = server.client(UserInfo::new("admin", &["system:masters", "system:authenticated"]));
-        Self { client, root: tempfile::tempdir().expect("a temporary directory"), _server: server }
+        Self { client, root: tempfile::tempdir().expect("a temporary directory"), server }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -89,6 +91,7 @@ impl Cluster {
             server_name: name.to_owned(),
             disabled: disabled.iter().map(|name| (*name).to_owned()).collect(),
             traefik_image: traefik_image.map(str::to_owned),
+            helm: None,
             resync_interval: Duration::from_millis(200),
         };
         let shutdown = CancellationToken::new();

@@ -12,6 +12,7 @@ mod deny_external_ips;
 pub mod devices;
 mod event_rate_limit;
 mod extended_resource_toleration;
+mod helm_charts;
 mod limit_ranger;
 mod local_path;
 mod namespace_lifecycle;
@@ -218,6 +219,7 @@ impl Admission {
         if settings.runs("PodResizeValidator") {
             timer.checked("PodResizeValidator", pod_resize::validate_capacity(lookup, request).await)?;
         }
+        helm_charts::validate(lookup, &self.authorizer, request).await?;
         local_path::validate(&self.authorizer, request).await?;
         Ok(warnings)
     }

@@ -32,6 +32,8 @@ const IDENTITY_LABEL: &str = "apiserver.kubernetes.io/identity";
 const IDENTITY: &str = "kube-apiserver";
 /// The annotation that holds the server's port.
 const PORT_ANNOTATION: &str = "skiff.dev/port";
+/// Tells the Helm controller that this server checks who writes HelmCharts. It waits until all do.
+const HELM_ADMISSION_ANNOTATION: &str = "skiff.dev/helm-admission";
 const DEFAULT_PORT: u16 = 6443;
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
 
@@ -214,7 +216,7 @@ impl EndpointReconciler {
             "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
             "metadata": {
                 "name": self.name, "namespace": "kube-system", "labels": {IDENTITY_LABEL: IDENTITY},
-                "annotations": {PORT_ANNOTATION: self.address.port().to_string()},
+                "annotations": {HELM_ADMISSION_ANNOTATION: "true", PORT_ANNOTATION: self.address.port().to_string()},
             },
             "spec": {
                 "holderIdentity": self.address.ip().to_string(),

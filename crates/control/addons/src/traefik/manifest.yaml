@@ -1,4 +1,4 @@
-# Managed by Skiff, which rewrites this file at each start. To keep your own changes, delete this line.
+# Managed by Skiff, which rewrites this file. To keep your own changes, delete this line.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: traefik, namespace: kube-system}
@@ -7,10 +7,11 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: traefik-kube-system}
 rules:
-  - {apiGroups: [""], resources: [services, secrets, nodes], verbs: [get, list, watch]}
+  - {apiGroups: [""], resources: [services, secrets, configmaps, nodes], verbs: [get, list, watch]}
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
   - {apiGroups: [networking.k8s.io], resources: [ingresses, ingressclasses], verbs: [get, list, watch]}
   - {apiGroups: [networking.k8s.io], resources: [ingresses/status], verbs: [update]}
+  - {apiGroups: [traefik.io], resources: ["*"], verbs: [get, list, watch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -56,6 +57,8 @@ spec:
             - --entrypoints.websecure.http.tls=true
             - --entrypoints.traefik.address=:8080
             - --ping=true
+            - --api.dashboard=true
+            - --providers.kubernetescrd=true
             - --providers.kubernetesingress=true
             - --providers.kubernetesingress.ingressendpoint.publishedservice=kube-system/traefik
           ports:

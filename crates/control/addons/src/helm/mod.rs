@@ -1,0 +1,146 @@
+//! The Helm controller: k3s's HelmChart and HelmChartConfig, carried out by `helm` in a Job.
+//!
+//! The controller trusts these objects, because the API server's `helm_charts` admission lets only those write them who could
+//! have created that Job themselves. Both act only while the CRDs have Skiff's label.
+//!
+//! `reconcile` reads a chart's `inputs`, its `release` and its `job`, and does what `plan` decides. `adoption` takes charts over.
+
+mod adoption;
+pub(crate) mod chart;
+mod inputs;
+mod job;
+pub(crate) mod kinds;
+mod plan;
+mod reconcile;
+mod release;
+pub(crate) mod values;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use api_client::informer::{Informer, Selection};
+use api_client::metadata_api::MetadataApi;
+use api_client::workqueue::WorkQueue;
+use api_client::{Context, ObjectKey};
+use kube::core::{ApiResource, DynamicObject, PartialObjectMeta};
+
+use self::chart::{API_VERSION, CHARTS, CONFIGS};
+use self::kinds::Availability;
+use self::reconcile::Reconciler;
+use crate::api::ObjectClient;
+
+/// The name of the controller's Lease, field manager and events.
+pub const NAME: &str = "skiff-helm-controller";
+const WORKERS: usize = 2;
+const CRD_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The API server takes a moment to serve a CRD that was just written.
+const SERVING_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const SERVING_POLLS: usize = 50;
+
+/// The settings of the Helm controller.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The image of Jobs, unless a chart names another.
+    pub job_image: String,
+    /// Where `https://%{KUBERNETES_API}%/static/` leads.
+    pub static_directory: PathBuf,
+    /// The server's proxy variables, for the charts of administrators.
+    pub proxy: Vec<(String, String)>,
+    /// Whether the packaged Traefik is enabled. It then reports on its own HelmChartConfig.
+    pub has_traefik: bool,
+}
+
+/// Installs the CRDs and adopts the releases of k3s. This precedes the manifests directory, whose changes to a chart would
+/// otherwise be taken for what k3s has installed.
+pub(crate) async fn prepare(context: &Context) -> Result<()> {
+    let client = ObjectClient::with_manager(context.client.clone(), NAME);
+    if kinds::install(&client, &context.clock, &mut Default::default()).await? != Availability::Ours {
+        return Ok(());
+    }
+
+    for _ in 0..SERVING_POLLS {
+        if adoption::adopt_all(&client).await.is_ok() {
+            return Ok(());
+        }
+        tokio::time::sleep(SERVING_POLL_INTERVAL).await;
+    }
+    adoption::adopt_all(&client).await
+}
+
+/// Runs the controller until shutdown. Only one server may do so at a time.
+pub async fn run(context: Context, config: Config) {
+    context.shutdown.run_until_cancelled(follow_crds(&context, config)).await;
+}
+
+/// Keeps the CRDs installed, and runs the workers while the CRDs are Skiff's.
+async fn follow_crds(context: &Context, config: Config) {
+    let client = ObjectClient::with_manager(context.client.clone(), NAME);
+    let reconciler = Arc::new(Reconciler::new(context, config));
+    let mut applied_versions = Default::default();
+    let mut known = None;
+    let mut workers = context.shutdown.child_token();
+    loop {
+        match kinds::install(&client, &context.clock, &mut applied_versions).await {
+            Ok(availability) if known == Some(availability) => {}
+            Ok(availability) => {
+                known = Some(availability);
+                workers.cancel();
+                workers = context.shutdown.child_token();
+                match availability.obstacle() {
+                    Some(reason) => tracing::info!(reason, "the Helm controller is not running"),
+                    None => start_workers(
+                        &Context { shutdown: workers.clone(), ..context.clone() },
+                        reconciler.clone(),
+                    ),
+                }
+            }
+            Err(error) => {
+                tracing::warn!(error = format!("{error:#}"), "failed to install the Helm CRDs; retrying")
+            }
+        }
+        tokio::time::sleep(CRD_CHECK_INTERVAL).await;
+    }
+}
+
+fn start_workers(context: &Context, reconciler: Arc<Reconciler>) {
+    let queue = WorkQueue::with_max_backoff(reconcile::POLL_INTERVAL);
+    for plural in [CHARTS, CONFIGS] {
+        let queue = queue.clone();
+        watch(context, API_VERSION, plural, None)
+            .on_change(move |change| queue.add(ObjectKey::of(&**change.latest())));
+    }
+
+    let job_queue = queue.clone();
+    watch(context, "batch/v1", "jobs", Some(job::CHART_KEY)).on_change(move |change| {
+        let chart = change.latest().metadata.annotations.as_ref().and_then(|all| all.get(job::CHART_KEY));
+        if let Some((namespace, name)) = chart.and_then(|chart| chart.split_once('/')) {
+            job_queue.add(ObjectKey::new(namespace, name));
+        }
+    });
+
+    api_client::controller::run(&context.tasks, context.shutdown.clone(), NAME, queue, WORKERS, move |key| {
+        let reconciler = reconciler.clone();
+        async move { reconciler.reconcile(&key).await }
+    });
+}
+
+fn watch(
+    context: &Context,
+    api_version: &str,
+    plural: &str,
+    label: Option<&str>,
+) -> Informer<PartialObjectMeta<DynamicObject>> {
+    let (group, version) = api_version.split_once('/').unwrap_or_default();
+    let resource = ApiResource {
+        group: group.to_owned(),
+        version: version.to_owned(),
+        api_version: api_version.to_owned(),
+        kind: String::new(),
+        plural: plural.to_owned(),
+    };
+    let api = MetadataApi::new(context.client.clone(), None, &resource);
+    let selection = Selection { labels: label.map(str::to_owned), fields: None };
+    Informer::start_metadata(&context.tasks, context.shutdown.clone(), api, selection)
+}

@@ -1,0 +1,193 @@
+//! The packaged Traefik: its manifest, which `--enable traefik` writes into the manifests directory, its CRDs, and its
+//! HelmChartConfig.
+
+mod chart_values;
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use api_client::ObjectKey;
+use api_client::events::{EventType, Recorder};
+use api_machinery::decode::yaml;
+use api_machinery::meta;
+use api_machinery::patch::merge;
+use serde_json::{Value, json};
+
+use crate::api::{FIELD_MANAGER, ObjectClient};
+use crate::crds::{self, CRDS};
+use crate::helm::chart::{self, CHARTS, CONFIGS, InvalidChart};
+use crate::helm::{kinds, values};
+use crate::manifest;
+
+pub(crate) const TRAEFIK: &str = "traefik";
+pub(crate) const DEFAULT_IMAGE: &str = "traefik:v3.7.1";
+const TEMPLATE: &str = include_str!("manifest.yaml");
+/// The start of a file that Skiff may rewrite and remove.
+const MARKER: &[u8] = b"# Managed by Skiff";
+const CLAIMS: &str = "/api/v1/namespaces/kube-system/persistentvolumeclaims";
+
+pub(crate) fn manifest_path(directory: &Path) -> PathBuf {
+    directory.join("traefik.yaml")
+}
+
+/// Whether the directory has a Traefik manifest that Skiff wrote.
+pub(crate) fn has_manifest(directory: &Path) -> bool {
+    std::fs::read(manifest_path(directory)).is_ok_and(|bytes| bytes.starts_with(MARKER))
+}
+
+pub(crate) struct Traefik {
+    client: ObjectClient,
+    directory: PathBuf,
+    image: String,
+    has_crds: bool,
+    /// The HelmChartConfig of the last refresh, and what of it has no effect.
+    config: Option<Value>,
+    config_problem: Option<String>,
+}
+
+impl Traefik {
+    pub fn new(client: ObjectClient, directory: &Path, image: &str) -> Self {
+        let traefik = Self {
+            client,
+            directory: directory.to_owned(),
+            image: image.to_owned(),
+            has_crds: false,
+            config: None,
+            config_problem: None,
+        };
+        if traefik.is_taken_over() {
+            tracing::warn!(file = ?manifest_path(directory), "using this file in place of the packaged Traefik manifest and --traefik-image");
+        }
+        traefik
+    }
+
+    fn is_taken_over(&self) -> bool {
+        manifest_path(&self.directory).exists() && !has_manifest(&self.directory)
+    }
+
+    /// Brings the manifest in line with the HelmChartConfig. An invalid one leaves it as it is.
+    pub async fn refresh(&mut self) -> Result<()> {
+        self.config = self.read_config().await?;
+        self.config_problem = None;
+        let path = manifest_path(&self.directory);
+        if self.is_taken_over() || path.with_added_extension("skip").exists() {
+            self.config_problem = Some(
+                "it has no effect, because the packaged traefik.yaml was replaced or is skipped".to_owned(),
+            );
+            return Ok(());
+        }
+        if !self.has_crds {
+            self.install_crds().await.context("cannot install the CRDs")?;
+            self.has_crds = true;
+        }
+
+        let plain = TEMPLATE.replace("TRAEFIK_IMAGE", &Value::from(self.image.as_str()).to_string());
+        let Some(config) = &self.config else { return self.write_manifest(&plain) };
+        self.config_problem = self.configure(&plain, config).await.err().map(|error| format!("{error:#}"));
+        Ok(())
+    }
+
+    /// The HelmChartConfig, unless it belongs to a HelmChart or to another controller.
+    async fn read_config(&self) -> Result<Option<Value>> {
+        let key = ObjectKey::new("kube-system", TRAEFIK);
+        let config = chart::read(&self.client, CONFIGS, &key).await?;
+        if config.is_none()
+            || !kinds::are_guarded(&self.client).await?
+            || chart::read(&self.client, CHARTS, &key).await?.is_some()
+        {
+            return Ok(None);
+        }
+        Ok(config)
+    }
+
+    /// The CRDs are not in the manifest, which would overwrite those that the user or k3s has installed.
+    async fn install_crds(&self) -> Result<()> {
+        for (kind, spec) in crds::parse_table(include_str!("kinds.yaml"))? {
+            let crd = crds::build("traefik.io", "v1alpha1", &kind, &json!({"spec!": spec}));
+            let path = format!("{CRDS}/{}", meta::name(&crd));
+            let is_ours = self.client.get_metadata(&path).await?.is_none_or(|live| {
+                let mut own_fields =
+                    live.managed_fields.iter().filter(|entry| entry.manager == FIELD_MANAGER);
+                live.annotations.is_empty()
+                    && own_fields.any(|entry| entry.fields_v1["f:spec"]["f:versions"].is_object())
+            });
+            if is_ours {
+                self.client.apply(&path, &crd).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn configure(&self, plain: &str, config: &Value) -> Result<()> {
+        ensure!(chart::service_account(config).is_none(), InvalidChart::UntrustedConfig);
+        let mut merged = json!({});
+        for file in values::read(&self.client, config).await? {
+            for document in
+                yaml::documents(&file.content).map_err(|error| anyhow!("{}: {error}", file.name))?
+            {
+                match document.value {
+                    Value::Null => {}
+                    Value::Object(_) => merged = merge::apply(&merged, &document.value),
+                    _ => bail!("{}: must be a map", file.name),
+                }
+            }
+        }
+
+        let objects = manifest::parse(plain.as_bytes())?.documents.into_iter().map(|document| document.body);
+        let configured = chart_values::apply(objects.collect(), &merged)?;
+
+        // The PVC holds certificates. Outside the manifest, it is never deleted.
+        if let Some(claim) = &configured.claim
+            && self.client.get_metadata(&format!("{CLAIMS}/{TRAEFIK}")).await?.is_none()
+        {
+            self.client.create(CLAIMS, claim).await?;
+        }
+
+        let mut text = plain.lines().next().unwrap_or_default().to_owned();
+        for object in &configured.objects {
+            text += &format!("\n---\n{object:#}");
+        }
+        self.write_manifest(&text)?;
+
+        ensure!(
+            configured.unused.is_empty(),
+            "the packaged Traefik uses all values but these: {}",
+            configured.unused.join(", ")
+        );
+        Ok(())
+    }
+
+    fn write_manifest(&self, text: &str) -> Result<()> {
+        let path = manifest_path(&self.directory);
+        let written = match std::fs::read(&path) {
+            Ok(bytes) if bytes == text.as_bytes() || !bytes.starts_with(MARKER) => Ok(()),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => host::files::write_atomic(&path, text.as_bytes(), 0o600),
+        };
+        written.with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    /// Sets the condition of the HelmChartConfig, after the manifest was applied.
+    pub async fn report(&mut self, manifest_problem: Option<&str>, events: &Recorder) -> Result<()> {
+        let Some(mut config) = self.config.take() else { return Ok(()) };
+        let problem = manifest_problem.or(self.config_problem.as_deref());
+        let reason = if problem.is_some() { "NotFullyApplied" } else { "Applied" };
+        let ready = chart::condition(
+            &config,
+            "Ready",
+            problem.is_none(),
+            reason,
+            problem.unwrap_or("the packaged Traefik uses it"),
+        );
+
+        if chart::update_status(&self.client, &mut config, json!({"conditions": [ready]})).await?
+            && problem.is_some()
+        {
+            let note = "for the cause, run: skiff why -n kube-system helmchartconfig/traefik";
+            tracing::warn!(detail = note, "the HelmChartConfig of Traefik is not fully applied");
+            events.event(&chart::event_subject(&config), EventType::Warning, reason, note);
+        }
+        Ok(())
+    }
+}

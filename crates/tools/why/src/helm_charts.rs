@@ -1,0 +1,67 @@
+//! Explains HelmCharts, from the conditions that the Helm controller sets and from their Jobs.
+
+use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
+use serde_json::Value;
+
+use crate::explanation::{Cause, Diagnosis, Reference};
+use crate::generic;
+use crate::snapshot::ClusterSnapshot;
+
+pub const FINALIZER: &str = "skiff.dev/helm-uninstall";
+
+pub fn diagnose(snapshot: &ClusterSnapshot, chart: &Value) -> Diagnosis {
+    if meta::annotation(chart, "helmcharts.helm.cattle.io/unmanaged").is_some() {
+        return ("is unmanaged".to_owned(), Vec::new());
+    }
+    let conditions = chart.array_at("/status/conditions");
+    let Some(ready) = conditions.iter().find(|condition| condition["type"] == "Ready") else {
+        return diagnose_foreign(snapshot, chart);
+    };
+
+    let message = ready.str_field("message");
+    let fix = match ready.str_field("reason") {
+        "Deployed" => return (format!("is installed: {message}"), Vec::new()),
+        "JobRunning" => return ("waits for Helm".to_owned(), job(chart)),
+        "Retrying" => {
+            "Correct the chart or its values. Helm is run again with a growing delay, and at once after a change."
+        }
+        "BackOffLimitReached" => {
+            "Its backOffLimit is used up. Correct the chart or its values, or delete its Job to try again."
+        }
+        "Aborted" => {
+            "Its failurePolicy is abort. Correct the cause, then run helm rollback or set failurePolicy: retry."
+        }
+        "ChangedByOthers" => "If that helm no longer runs, return to a deployed revision with helm rollback.",
+        _ => "Correct this; the Helm controller checks again every 10 s.",
+    };
+    ("has failed".to_owned(), vec![Cause::new(message).fix(fix)])
+}
+
+/// A chart on which Skiff's controller has not reported.
+fn diagnose_foreign(snapshot: &ClusterSnapshot, chart: &Value) -> Diagnosis {
+    if chart["status"]["jobName"].is_string() || snapshot.is_new(chart) {
+        let (state, mut causes) = generic::diagnose(snapshot, chart, Vec::new());
+        causes.extend(job(chart));
+        return (state, causes);
+    }
+
+    let cause = Cause::new("no Helm controller has acted on it").fix(
+        "Skiff's does not with --disable-helm-controller, if the annotation helmcharts.cattle.io/managed-by names another, \
+         or if the CRDs of helm.cattle.io lack the label skiff.dev/helm-controller=true.",
+    );
+    ("is not installed".to_owned(), vec![cause])
+}
+
+/// What the finalizer of a deleted chart waits for.
+pub fn pending_uninstall(snapshot: &ClusterSnapshot, chart: &Value) -> Cause {
+    Cause::step("the Helm controller first uninstalls its release", diagnose(snapshot, chart).1).fix(format!(
+        "To keep the release, or if the controller is disabled, remove the finalizer {FINALIZER}."
+    ))
+}
+
+fn job(chart: &Value) -> Vec<Cause> {
+    let status = &chart["status"];
+    let namespace = status["jobNamespace"].as_str().unwrap_or(meta::namespace(chart));
+    Vec::from_iter(status["jobName"].as_str().map(|name| Reference::object("jobs", namespace, name)))
+}

@@ -2,6 +2,7 @@
 
 pub mod bootstrap;
 pub mod checks;
+pub mod cluster_upgrade;
 pub mod compatibility;
 pub mod components;
 pub mod configuration;

@@ -8,7 +8,7 @@ use super::laptop::{SCENARIOS, run_script};
 use crate::harness::machine::{Cluster, Form, NODE, binary, repository, require_files};
 use crate::node::registries::start_registry;
 
-fn code_blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
+pub fn code_blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
     let fenced = page.split("```").skip(1).step_by(2);
     let blocks: Vec<&str> =
         fenced.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect();

@@ -31,6 +31,8 @@ const RELEASE_HASH: &str = "skiff.dev/release-hash";
 const SETTINGS_HASH: &str = "skiff.dev/settings-hash";
 const ATTEMPT: &str = "skiff.dev/attempt";
 const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
+/// What `helm repo update` prints when all is well.
+const PROGRESS_LINES: [&str; 3] = ["Hang tight", "...Successfully", "Update Complete"];
 const MAX_JOB_NAME: usize = 63;
 
 /// The objects of one chart in the namespace of its Jobs.
@@ -335,9 +337,8 @@ impl ObservedJob {
         let texts = [exit.str_field("message"), pod.str_at("/status/message")];
         match texts.into_iter().find(|text| !text.trim().is_empty()) {
             Some(text) => {
-                let lines = text
-                    .lines()
-                    .filter(|line| !line.starts_with("Hang tight") && !line.starts_with("Update Complete"));
+                let lines =
+                    text.lines().filter(|line| !PROGRESS_LINES.iter().any(|start| line.starts_with(start)));
                 lines.flat_map(str::split_whitespace).collect::<Vec<_>>().join(" ")
             }
             None => format!("helm exited with code {} ({})", exit["exitCode"], exit.str_field("reason")),

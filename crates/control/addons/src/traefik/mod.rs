@@ -14,7 +14,7 @@ use api_machinery::meta;
 use api_machinery::patch::merge;
 use serde_json::{Value, json};
 
-use crate::api::{FIELD_MANAGER, ObjectClient};
+use crate::api::{ADDON_KEY, FIELD_MANAGER, Metadata, ObjectClient};
 use crate::crds::{self, CRDS};
 use crate::helm::chart::{self, CHARTS, CONFIGS, InvalidChart};
 use crate::helm::{kinds, values};
@@ -34,6 +34,15 @@ pub(crate) fn manifest_path(directory: &Path) -> PathBuf {
 /// Whether the directory has a Traefik manifest that Skiff wrote.
 pub(crate) fn has_manifest(directory: &Path) -> bool {
     std::fs::read(manifest_path(directory)).is_ok_and(|bytes| bytes.starts_with(MARKER))
+}
+
+/// Whether Skiff has installed a CRD, and neither a client nor a file in the manifests directory has replaced it.
+fn is_packaged_crd(crd: &Metadata) -> bool {
+    let mut spec_owners =
+        crd.managed_fields.iter().filter(|entry| entry.fields_v1["f:spec"].is_object()).peekable();
+    spec_owners.peek().is_some()
+        && spec_owners.all(|entry| entry.manager == FIELD_MANAGER)
+        && !crd.annotations.contains_key(ADDON_KEY)
 }
 
 pub(crate) struct Traefik {
@@ -106,15 +115,20 @@ impl Traefik {
         for (kind, spec) in crds::parse_table(include_str!("kinds.yaml"))? {
             let crd = crds::build("traefik.io", "v1alpha1", &kind, &json!({"spec!": spec}));
             let path = format!("{CRDS}/{}", meta::name(&crd));
-            let is_ours = self.client.get_metadata(&path).await?.is_none_or(|live| {
-                let mut own_fields =
-                    live.managed_fields.iter().filter(|entry| entry.manager == FIELD_MANAGER);
-                live.annotations.is_empty()
-                    && own_fields.any(|entry| entry.fields_v1["f:spec"]["f:versions"].is_object())
-            });
-            if is_ours {
-                self.client.apply(&path, &crd).await?;
+            if !self.client.get_metadata(&path).await?.as_ref().is_none_or(is_packaged_crd) {
+                continue;
             }
+            self.client.apply(&path, &crd).await?;
+
+            // Owning the schema would make a server-side apply of Traefik's own CRDs conflict, as in an install of its chart.
+            let owner = json!({
+                            "manager": FIELD_MANAGER,
+                            "operation": "Apply",
+                            "apiVersion": crd["apiVersion"],
+                            "fieldsType": "FieldsV1",
+                            "fieldsV1": {"f:spec": {"f:group": {}}},
+            });
+            self.client.merge_patch(&path, &json!({"metadata": {"managedFields": [owner]}})).await?;
         }
         Ok(())
     }

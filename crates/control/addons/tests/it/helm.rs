@@ -347,6 +347,11 @@ async fn traefik_follows_its_helm_chart_config() {
         .await;
     let own_crd = cluster.send("GET", &format!("{CRDS}/middlewares.traefik.io"), "").await;
     assert!(!own_crd.to_string().contains("stripPrefix"), "a CRD of the user is kept");
+    let packaged_crd = cluster.send("GET", &format!("{CRDS}/ingressroutes.traefik.io"), "").await.to_string();
+    assert!(
+        packaged_crd.contains("entryPoints") && !packaged_crd.contains("f:versions"),
+        "anyone can apply over it"
+    );
 
     let image = "/spec/template/spec/containers/0/image";
     cluster.send("PATCH", &format!("{configs}/traefik"), r#"{"spec": {"valuesContent": "a: b: c"}}"#).await;

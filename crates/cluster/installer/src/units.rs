@@ -108,7 +108,8 @@ impl Units<'_> {
              # Versions up to 0.2.0 report nothing to systemd. Before one of them starts, this stops expecting reports.\n\
              ExecStartPre=-/bin/sh -c '\"$$0\" service --help >/dev/null 2>&1 || ! grep -q ^Watchdog \"$$1\" || \
              {{ systemd-notify WATCHDOG_USEC=0; \
-             sed -i -e /^Type=/s/notify/exec/ -e /^Watchdog/d -e /^Notify/d \"$$1\" && systemctl daemon-reload; }}' \
+             cp -p \"$$1\" \"$$1~\" && sed -i -e /^Type=/s/notify/exec/ -e /^Watchdog/d -e /^Notify/d \"$$1~\" && \
+             sync \"$$1~\" && mv \"$$1~\" \"$$1\" && systemctl daemon-reload; }}' \
              {binary} /{UNIT_DIRECTORY}/{name}\n\
              {BLOCK_END}\n"
         );

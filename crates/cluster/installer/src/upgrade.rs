@@ -27,7 +27,8 @@ use crate::trial::{Trial, remove_if_exists};
 
 /// Interval of readiness polls. There is nothing to watch while the server restarts.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Enough for a slow machine to list the nodes of a large cluster.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The old binary gets at least this long, so that a short `--timeout` does not make the rollback fail too.
 const MIN_ROLLBACK_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the new processes must keep running once they are ready.

@@ -35,7 +35,9 @@ pub async fn list_machines(client: &Client, skipped: &[String]) -> Result<Vec<Ma
         }
         let has_node = server["has_node"] == true;
         machines.push(match agents.iter().position(|agent| agent.name == name) {
-            Some(index) if has_node => Machine { is_server: true, ..agents.remove(index) },
+            Some(index) if has_node && !has_tunnel(client, &agents[index]).await => {
+                Machine { is_server: true, ..agents.remove(index) }
+            }
             _ => {
                 let node = if has_node { NodeState::Deleted } else { NodeState::Disabled };
                 Machine { name, is_server: true, version: String::new(), node, decision: Decision::Upgrade }
@@ -54,6 +56,11 @@ pub async fn list_machines(client: &Client, skipped: &[String]) -> Result<Vec<Ma
         machine.decision = Decision::Skip("it is named in --skip".to_owned());
     }
     Ok(machines)
+}
+
+/// A server's own node opens no tunnel. One that does has joined under the name of a server that was removed.
+async fn has_tunnel(client: &Client, agent: &Machine) -> bool {
+    matches!(client.read_status(agent).await, Ok(_) | Err(CallError::NotFound))
 }
 
 fn parse_node(node: &Value) -> Machine {

@@ -13,11 +13,14 @@ use api_client::tunnel::targets::Targets;
 use api_client::tunnel::{self};
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
+use api_machinery::status::ApiError;
 use api_machinery::tunnel::{PATH, PROTOCOL};
+use apiserver::cluster_upgrade::UpgradeHandler;
 use apiserver::egress::{Destination, Egress, Mode};
 use apiserver::gate::Methods;
 use apiserver::{Config, serve};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::Request;
 use http_body_util::{BodyExt, Empty};
 use hyper_util::rt::TokioIo;
@@ -384,4 +387,29 @@ async fn a_dead_tunnel_is_noticed_within_30_seconds_and_old_ones_are_evicted() {
     tokio::time::resume();
     drop(others);
     machine.stop().await;
+}
+
+/// Enables the paths of cluster upgrades, and knows no servers.
+#[derive(Debug)]
+struct OnlyAgents;
+
+impl UpgradeHandler for OnlyAgents {
+    fn handle<'a>(&'a self, _: &'a str, _: Bytes) -> BoxFuture<'a, Result<Value, ApiError>> {
+        Box::pin(async { Err(ApiError::bad_request("no such server")) })
+    }
+}
+
+#[tokio::test]
+async fn an_upgrade_tells_an_older_agent_from_one_that_is_offline() {
+    let machine = Machine::start(Config { cluster_upgrade: Some(Arc::new(OnlyAgents)), ..local() }).await;
+    let post = async |body: Value| {
+        machine.cluster.send(&admin(), "POST", "/v1-skiff/upgrade/agents/a/status", Some(&body)).await.0
+    };
+    assert_eq!(post(json!({})).await, 503);
+
+    // Like 0.2.0, it serves only CONNECT.
+    machine.agent(machine.node(), Vec::new());
+    machine.tunnels(1).await;
+    assert_eq!(post(json!({})).await, 404);
+    assert_eq!(post("x".repeat(tunnel::MAX_REQUEST_BYTES).into()).await, 413);
 }

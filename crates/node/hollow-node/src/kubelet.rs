@@ -1,7 +1,7 @@
 //! A hollow node's kubelet: moves its pods through their phases.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use api_machinery::duration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use pod_rules::partial::PartialPod;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::heartbeat::NodeHeartbeat;
@@ -27,6 +27,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The number of pod addresses per node.
 const POD_ADDRESSES_PER_NODE: u16 = 1024;
+
+/// How long a pod takes from being bound to being ready. `None` leaves its status as it is.
+pub type StartTimes = Arc<dyn Fn(&PartialPod) -> Option<Duration> + Send + Sync>;
 
 /// A running hollow node. Dropping it simulates a power loss.
 pub struct HollowNode {
@@ -49,6 +52,7 @@ struct PodFaults {
 struct Kubelet {
     context: Context,
     script: NodeScript,
+    start_times: Option<StartTimes>,
     pods: Informer<PartialPod>,
     by_address: Index<PartialPod>,
     faults: Arc<Mutex<PodFaults>>,
@@ -67,7 +71,17 @@ type Outcome = Result<Next, kube::Error>;
 
 impl HollowNode {
     /// Starts a kubelet for a node. It ends with `context.shutdown`, or when it is dropped.
-    pub fn start(mut context: Context, script: NodeScript) -> Self {
+    pub fn start(context: Context, script: NodeScript) -> Self {
+        Self::start_with(context, script, None)
+    }
+
+    /// Takes over a Ready node of a copied cluster. `start_times` replaces the script's start time. New pods get an address of
+    /// each family, since the cluster's Services may have either.
+    pub fn adopt(context: Context, script: NodeScript, start_times: StartTimes) -> Self {
+        Self::start_with(context, script, Some(start_times))
+    }
+
+    fn start_with(mut context: Context, script: NodeScript, start_times: Option<StartTimes>) -> Self {
         let alive = context.shutdown.child_token();
         context.shutdown = alive.clone();
         let faults: Arc<Mutex<PodFaults>> = Arc::default();
@@ -82,6 +96,7 @@ impl HollowNode {
         let kubelet = Kubelet {
             context: context.clone(),
             script: script.clone(),
+            start_times,
             pods: pods.clone(),
             by_address: pods.index(|pod| Vec::from_iter(pod_ip(pod))),
             faults: faults.clone(),
@@ -153,7 +168,13 @@ impl Kubelet {
         if let Some(deleted) = seen.deleted {
             return self.stop(key, &pod, deleted + self.script.stop).await;
         }
-        let ready_at = seen.bound.unwrap_or(now) + self.script.start;
+
+        let start_time = match &self.start_times {
+            Some(start_times) => start_times(&pod),
+            None => Some(self.script.start),
+        };
+        let Some(start_time) = start_time else { return Ok(Next::Done) };
+        let ready_at = seen.bound.unwrap_or(now) + start_time;
         if now < ready_at {
             return Ok(Next::After(ready_at - now));
         }
@@ -217,7 +238,14 @@ impl Kubelet {
 
         let address = pod_ip(pod).unwrap_or_else(|| self.free_address());
         let now = Time(self.context.clock.now());
-        self.patch_status(key, running.patch(pod, &address, self.script.address(), &now)).await
+        let mut patch = running.patch(pod, &address, self.script.address(), &now);
+        if self.start_times.is_some()
+            && let Ok(ipv4) = address.parse::<Ipv4Addr>()
+        {
+            let ipv6 = Ipv6Addr::from((0xfd00 << 112) | u128::from(ipv4.to_bits()));
+            patch["status"]["podIPs"] = json!([{"ip": address}, {"ip": ipv6.to_string()}]);
+        }
+        self.patch_status(key, patch).await
     }
 
     /// Addresses are reused when they wrap around, and after a restart. If all are taken, two pods share one.

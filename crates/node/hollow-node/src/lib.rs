@@ -1,6 +1,6 @@
 //! Hollow nodes: kubelets that register, renew their Lease and report pod status without running containers.
 //!
-//! The simulation runs them on virtual time, and `skiff bench nodes` and `skiff envtest` build clusters from them.
+//! `skiff what-if` and the simulation run them on virtual time, and `skiff bench nodes` and `skiff envtest` build clusters from them.
 //! A [`NodeScript`] sets their capacity and timing.
 
 mod heartbeat;
@@ -10,6 +10,6 @@ mod script;
 mod status;
 
 pub use heartbeat::NodeHeartbeat;
-pub use kubelet::HollowNode;
+pub use kubelet::{HollowNode, StartTimes};
 pub use proxy::{ProxyTraffic, start_hollow_proxy};
 pub use script::{MAX_NODE_NUMBER, NodeScript};

@@ -137,13 +137,16 @@ impl StorageFlags {
         self.etcd_snapshot_dir.clone().unwrap_or_else(|| data_dir.join(DEFAULT_DIRECTORY))
     }
 
-    /// The passphrase, without the line break at the end of its file.
     pub(crate) fn passphrase(&self) -> Result<Option<Vec<u8>>> {
-        let Some(path) = &self.etcd_snapshot_passphrase_file else { return Ok(None) };
-        let mut passphrase =
-            read_limited(path, MAX_PASSPHRASE_BYTES).context("--etcd-snapshot-passphrase-file")?;
-        while passphrase.pop_if(|last| matches!(last, b'\n' | b'\r')).is_some() {}
-        ensure!(!passphrase.is_empty(), "--etcd-snapshot-passphrase-file: {} is empty", path.display());
-        Ok(Some(passphrase))
+        self.etcd_snapshot_passphrase_file.as_deref().map(read_passphrase).transpose()
     }
+}
+
+/// The passphrase of snapshots, without the line break at the end of its file.
+pub fn read_passphrase(path: &Path) -> Result<Vec<u8>> {
+    let mut passphrase =
+        read_limited(path, MAX_PASSPHRASE_BYTES).context("--etcd-snapshot-passphrase-file")?;
+    while passphrase.pop_if(|last| matches!(last, b'\n' | b'\r')).is_some() {}
+    ensure!(!passphrase.is_empty(), "--etcd-snapshot-passphrase-file: {} is empty", path.display());
+    Ok(passphrase)
 }

@@ -20,6 +20,7 @@ mod server;
 mod source;
 mod support;
 
-pub use flags::ScheduleFlags;
+pub use flags::{ScheduleFlags, read_passphrase};
 pub use save::Installation;
 pub use server::{Scheduler, StoreDump};
+pub use support::{revision_after_recovery, sync_directory};

@@ -37,7 +37,7 @@ pub(crate) fn as_store_error(error: anyhow::Error) -> StoreError {
 
 /// The first revision after a restore or a repair. It must exceed every revision that a client has seen, including those
 /// after an earlier restore. The time in microseconds does, since no store commits that fast.
-pub(crate) fn revision_after_recovery(known: Revision, clock: &Clock) -> Revision {
+pub fn revision_after_recovery(known: Revision, clock: &Clock) -> Revision {
     Revision::try_from(clock.now().as_microsecond())
         .unwrap_or(0)
         .max(known + store::offset::MIN_REVISION_JUMP)
@@ -66,7 +66,7 @@ pub(crate) fn list_file_names(directory: &Path) -> Result<Vec<String>> {
 }
 
 /// Makes the entries of a directory durable.
-pub(crate) fn sync_directory(directory: &Path) -> Result<()> {
+pub fn sync_directory(directory: &Path) -> Result<()> {
     let synced = File::open(directory).and_then(|directory| directory.sync_all());
     synced.with_context(|| format!("cannot sync {}", directory.display()))
 }

@@ -69,7 +69,7 @@ pub fn require_keys(data_dir: &Path, keys: &[&str], evidence: &str) -> Result<()
 pub fn refuse_interrupted_restore(data_dir: &Path) -> Result<()> {
     if exists(&data_dir.join(RESTORE_MARKER))? {
         bail!(
-            "a restore into {} is running or was interrupted; run `skiff snapshot restore` again",
+            "a restore into {} is running or was interrupted; run `skiff snapshot restore` again, or `skiff import` if that began it",
             data_dir.display()
         );
     }

@@ -15,7 +15,7 @@ pub const EMBEDDED_STORE: &str = "server/db";
 pub const NODE_TOKEN: &str = "server/node-token";
 /// Records which kind of store the directory was last used with.
 pub const STORE_KIND_MARKER: &str = "server/datastore";
-/// Exists while a restore from a snapshot is incomplete.
+/// Exists while a restore from a snapshot or an import is incomplete.
 pub const RESTORE_MARKER: &str = "server/restore-incomplete";
 /// The keys that encrypt Secrets at rest.
 pub const ENCRYPTION_KEYS: &str = "server/cred/encryption.keys";

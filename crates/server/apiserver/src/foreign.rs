@@ -88,10 +88,15 @@ impl Foreign {
     }
 
     fn translate_built_in(&self, stored: &Resource, bytes: &[u8]) -> Result<Bytes, ApiError> {
-        let mut object = match api_protobuf::api_version(bytes) {
+        let object = match api_protobuf::api_version(bytes) {
             Some(version) => self.decode_protobuf(stored, version, bytes)?,
             None => json(bytes, None)?.value,
         };
+        Self::encode_built_in(stored, object)
+    }
+
+    /// The stored form of an object of a built-in kind that another API server has stored or served.
+    pub fn encode_built_in(stored: &Resource, mut object: Value) -> Result<Bytes, ApiError> {
         must_be_object(&object)?;
         if object["apiVersion"] == CRD_STORAGE_VERSION {
             convert_v1beta1_crd(&mut object["spec"]);

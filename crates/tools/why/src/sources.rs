@@ -167,6 +167,29 @@ pub fn of_pod(spec: &Value) -> Vec<Source<'_>> {
     sources
 }
 
+/// A ConfigMap or Secret without which a pod does not start.
+#[derive(Debug)]
+pub struct RequiredSource {
+    /// `ConfigMap` or `Secret`.
+    pub kind: &'static str,
+    /// Its name.
+    pub name: String,
+    /// The key that it must have; empty for none.
+    pub key: String,
+}
+
+/// The sources of a pod's spec that are not optional.
+pub fn required_sources(spec: &Value) -> Vec<RequiredSource> {
+    let required = of_pod(spec).into_iter().filter(|source| !source.is_optional);
+    required
+        .map(|Source { kind, name, key, .. }| RequiredSource {
+            kind: kind.name,
+            name: name.to_owned(),
+            key: key.to_owned(),
+        })
+        .collect()
+}
+
 /// The keys and values of a ConfigMap or Secret. Those of a Secret are in Base64, and must never be printed.
 pub fn entries(object: &Value) -> Vec<(&str, &str)> {
     let maps = ["data", "binaryData"].into_iter().filter_map(|field| object[field].as_object());

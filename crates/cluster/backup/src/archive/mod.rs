@@ -17,6 +17,6 @@ mod writer;
 
 pub use format::Header;
 pub(crate) use format::{Contents, FORMAT, MAGIC};
-pub use reader::verify;
-pub(crate) use reader::{Reader, read_header};
+pub(crate) use reader::read_header;
+pub use reader::{Reader, verify};
 pub(crate) use writer::Writer;

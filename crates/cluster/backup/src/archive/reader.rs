@@ -177,8 +177,9 @@ impl Records<'_> {
 }
 
 /// A snapshot that is being read. Nothing in it is verified until the last entry has been read.
-pub(crate) struct Reader<'a> {
-    pub(crate) header: Header,
+pub struct Reader<'a> {
+    /// When and where the snapshot was taken.
+    pub header: Header,
     /// Their names are safe to write below `DATA_DIR/server`.
     pub(crate) files: KeyFiles,
     contents: Contents,
@@ -189,7 +190,7 @@ pub(crate) struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// Reads the header and the files.
-    pub(crate) fn open(source: Box<dyn Read + 'a>, passphrase: Option<&[u8]>) -> Result<Reader<'a>> {
+    pub fn open(source: Box<dyn Read + 'a>, passphrase: Option<&[u8]>) -> Result<Reader<'a>> {
         let AfterHeader { input, header, json } = Input::open(source)?;
         Reader::after_header(input, header, &json, passphrase)
     }
@@ -221,7 +222,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The next key of the store with its value. `None` once the whole snapshot has been verified.
-    pub(crate) fn next_entry(&mut self) -> Result<Option<(Arc<str>, Bytes)>> {
+    pub fn next_entry(&mut self) -> Result<Option<(Arc<str>, Bytes)>> {
         if self.has_ended {
             return Ok(None);
         }

@@ -25,10 +25,11 @@ use crate::supervised;
 /// The commands that k3s has too.
 const ROLES: [&str; 2] = ["server", "agent"];
 /// Commands that act on an installation, and the settings that they take from its files.
-const COMPANIONS: [&str; 10] = [
+const COMPANIONS: [&str; 11] = [
     "certificate",
     "etcd",
     "history",
+    "import",
     "kubeconfig",
     "secrets-encrypt",
     "stop",

@@ -1,0 +1,10 @@
+//! The objects of a cluster in memory, read through its API or from a snapshot.
+
+mod discovery;
+mod objects;
+mod reader;
+mod snapshot;
+
+pub use objects::{ClusterCopy, Objects, Unread, describe, resource_key};
+pub use reader::{ReadOptions, Secrets, read};
+pub use snapshot::read_snapshot;

@@ -141,6 +141,8 @@ pub enum Command {
     /// Save, list, verify and restore snapshots of the cluster
     #[command(visible_alias = "etcd-snapshot")]
     Snapshot(Box<backup::command::SnapshotFlags>),
+    /// Copy a running cluster, such as k3s, into a new data directory
+    Import(import::command::ImportFlags),
     /// Repair the embedded store
     Store(backup::repair::StoreFlags),
     /// List, pull, import and remove the container images of this node
@@ -171,6 +173,8 @@ pub enum Command {
     Dns(Box<DnsFlags>),
     /// Explain why an object is not healthy and how to fix it
     Why(why::command::WhyFlags),
+    /// Try a drain, a failure or a release on a copy of the cluster, and show what would happen
+    WhatIf(what_if::command::WhatIfFlags),
     /// Show who changed which field of an object and when, or put an earlier version back
     History(why::history::command::HistoryCommand),
     /// Show the cluster, its problems and its changes in a web browser

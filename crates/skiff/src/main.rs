@@ -10,6 +10,7 @@ mod cli;
 mod cli_tools;
 mod component_args;
 mod components;
+mod control_plane_vip;
 #[cfg(test)]
 mod flag_reference;
 mod flags;
@@ -54,11 +55,19 @@ fn main() -> ExitCode {
     crate::logging::init(&flags.logging, &line);
     host::memory::configure_allocator();
     host::nss::disable_plugins();
+    if let Command::WhatIf(flags) = &flags.command {
+        return what_if::command::run(flags, settings::config_file::data_dir).unwrap_or_else(|error| {
+            crate::logging::print_error(&local_cluster::selection::explain_if_stopped(error));
+            ExitCode::from(what_if::command::CANNOT_TELL)
+        });
+    }
+
     let is_interactive = matches!(
         flags.command,
         Command::Cluster(_)
             | Command::Envtest(_)
             | Command::History(_)
+            | Command::Import(_)
             | Command::Kubeconfig(_)
             | Command::Tool(_)
             | Command::Upgrade(_)
@@ -149,6 +158,10 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         Command::Certificate(flags) => rotation::command::certificate(flags).await,
         Command::SecretsEncrypt(flags) => rotation::command::secrets_encrypt(flags).await,
         Command::Snapshot(flags) => backup::command::run(*flags, shutdown).await,
+        Command::Import(flags) => shutdown
+            .run_until_cancelled(import::command::run(flags))
+            .await
+            .context("interrupted; nothing was written")?,
         Command::Store(flags) => backup::repair::run(flags, shutdown).await,
         Command::Kubeconfig(flags) => join::kubeconfig_command::run(flags).await,
         Command::Token(flags) => join::token_command::run(flags).await,
@@ -180,7 +193,7 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         }
         Command::Stop(flags) => installer::uninstall::stop::run(flags).await,
         Command::Uninstall(flags) => installer::uninstall::run(flags).await,
-        Command::Cluster(_) | Command::Tool(_) => unreachable!("run above"),
+        Command::Cluster(_) | Command::Tool(_) | Command::WhatIf(_) => unreachable!("run above"),
     }
 }
 

@@ -1,0 +1,73 @@
+//! Makes a change in a sandbox, with the requests that kubectl would send.
+
+mod apply;
+pub(crate) mod drain;
+mod request;
+
+use anyhow::{Result, ensure};
+use api_machinery::meta;
+use http::Method;
+use import::copy::describe;
+use kube::Client;
+use serde_json::{Value, json};
+
+use crate::change::{Change, Target};
+use crate::sandbox::ControlPlane;
+pub use request::ActionLog;
+use request::{JSON, MERGE_PATCH, get, send};
+
+/// Fails if the change names something that does not exist. A request that the API server refuses goes into the log.
+pub async fn perform(change: &Change, control_plane: &ControlPlane, log: &mut ActionLog) -> Result<()> {
+    let client = &control_plane.client("what-if");
+    match change {
+        // It takes no request.
+        Change::Lose(_) => {}
+        Change::Drain(nodes) => drain::drain(client, nodes, log).await?,
+        Change::Apply { objects, namespace } => {
+            for object in objects {
+                apply::apply(client, &control_plane.server, object.clone(), namespace, log).await?;
+            }
+        }
+        Change::Replace(object) => apply::replace(client, &control_plane.server, object.clone(), log).await?,
+        Change::Delete(targets) => {
+            for (path, object) in find_all(client, targets).await? {
+                let response =
+                    send(client, Method::DELETE, &path, JSON, &json!({"propagationPolicy": "Background"}))
+                        .await?;
+                // It may have been a dependent of an earlier one.
+                if response.code != 404 {
+                    log.record(object, &response);
+                }
+            }
+        }
+        Change::Scale(targets, replicas) => {
+            for (path, object) in find_all(client, targets).await? {
+                let patch = json!({"spec": {"replicas": replicas}});
+                let response =
+                    send(client, Method::PATCH, &format!("{path}/scale"), MERGE_PATCH, &patch).await?;
+                ensure!(
+                    response.code != 404,
+                    "cannot scale {}: a {} has no replicas",
+                    describe(&object),
+                    meta::kind(&object)
+                );
+                log.record(object, &response);
+            }
+        }
+    }
+    log.is_complete = true;
+    Ok(())
+}
+
+/// The path and the current contents of each object.
+async fn find_all(client: &Client, targets: &[Target]) -> Result<Vec<(String, Value)>> {
+    let mut found = Vec::new();
+    for target in targets {
+        api_client::path::segment(&target.name)?;
+        let path = why::discover(client, &target.resource).await?.object(&target.namespace, &target.name);
+        let response = get(client, &path).await?;
+        ensure!(response.is_success(), "{}", response.message());
+        found.push((path, response.body));
+    }
+    Ok(found)
+}

@@ -1,0 +1,150 @@
+//! The command `skiff what-if`.
+
+mod arguments;
+mod flags;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use api_machinery::{meta, terminal};
+use serde_json::Value;
+use tokio::time::timeout;
+
+use crate::change::Change;
+use crate::forecast::{Forecast, Verdict};
+use crate::output::{self, Survey};
+use crate::prepare::{Options, PreparedCluster};
+use crate::progress::Progress;
+use crate::trials;
+pub use flags::WhatIfFlags;
+use flags::{ChangeFlags, Output, Unit};
+
+/// The exit code of every error, since 1 means that the change does harm.
+pub const CANNOT_TELL: u8 = 2;
+
+/// A report in both formats.
+struct Answer {
+    verdict: Verdict,
+    text: String,
+    json: Value,
+}
+
+/// Runs the command. `data_dir` gives the data directory of a server on this machine.
+pub fn run(flags: &WhatIfFlags, data_dir: fn() -> Result<PathBuf>) -> Result<ExitCode> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let progress = Progress::default();
+    let answer = runtime.block_on(Box::pin(async {
+        tokio::select! {
+            biased;
+            () = small_code::fatal_panic() => Err(anyhow!("a component of the copy has panicked; see above")),
+            answer = answer(flags, data_dir, &progress) => answer,
+            never = progress.show() => match never {},
+        }
+    }));
+    runtime.shutdown_background();
+    Progress::clear();
+
+    match (&answer, flags.output) {
+        (Ok(answer), Output::Text) => why::command::print(&answer.text)?,
+        (Ok(answer), Output::Json) => why::command::print(&(terminal::json(&answer.json) + "\n"))?,
+        (Err(error), Output::Json) => println!("{}", terminal::json(&output::error_json(error))),
+        (Err(_), Output::Text) => {}
+    }
+    Ok(match answer?.verdict {
+        Verdict::Safe => ExitCode::SUCCESS,
+        Verdict::Unsafe => ExitCode::FAILURE,
+        Verdict::Unknown => ExitCode::from(CANNOT_TELL),
+    })
+}
+
+async fn answer(
+    flags: &WhatIfFlags,
+    data_dir: fn() -> Result<PathBuf>,
+    progress: &Progress,
+) -> Result<Answer> {
+    // Mistakes in the arguments are reported before the cluster is read.
+    let mut objects = Vec::new();
+    match &flags.change {
+        ChangeFlags::Apply { filename } => objects = arguments::read_manifests(filename)?,
+        ChangeFlags::Drain(nodes) | ChangeFlags::Lose { nodes, each: None } => {
+            let has_selector = nodes.selector.as_ref().is_some_and(|selector| !selector.trim().is_empty());
+            ensure!(has_selector || !nodes.names.is_empty(), "name a node, or select some with --selector");
+        }
+        ChangeFlags::Delete(named) | ChangeFlags::Scale { objects: named, .. } => {
+            drop(arguments::targets(named, "")?)
+        }
+        ChangeFlags::Lose { .. } => {}
+    }
+    let (cluster, namespace) = open_cluster(flags, &objects, data_dir, progress).await?;
+
+    let change = match &flags.change {
+        ChangeFlags::Apply { .. } => Change::Apply { objects, namespace },
+        ChangeFlags::Delete(objects) => Change::Delete(arguments::targets(objects, &namespace)?),
+        ChangeFlags::Scale { objects, replicas } => {
+            Change::Scale(arguments::targets(objects, &namespace)?, *replicas)
+        }
+        ChangeFlags::Drain(nodes) => Change::Drain(arguments::select_nodes(nodes, &cluster)?),
+        ChangeFlags::Lose { nodes, each: None } => Change::Lose(arguments::select_nodes(nodes, &cluster)?),
+        ChangeFlags::Lose { nodes, each: Some(unit) } => {
+            let mut survey =
+                Survey { unit: if *unit == Unit::Node { "node" } else { "zone" }, forecasts: Vec::new() };
+            for (name, nodes) in
+                arguments::group_nodes(arguments::select_nodes(nodes, &cluster)?, *unit, &cluster)?
+            {
+                survey
+                    .forecasts
+                    .push((name, forecast(flags, &cluster, Change::Lose(nodes), progress).await?));
+            }
+            return Ok(Answer { verdict: survey.verdict(), text: survey.to_text(), json: survey.to_json() });
+        }
+    };
+
+    let forecast = forecast(flags, &cluster, change, progress).await?;
+    Ok(Answer { verdict: forecast.verdict, text: forecast.to_text(), json: forecast.to_json() })
+}
+
+/// Returns the copy, and the namespace of objects that name none.
+async fn open_cluster(
+    flags: &WhatIfFlags,
+    manifests: &[Value],
+    data_dir: fn() -> Result<PathBuf>,
+    progress: &Progress,
+) -> Result<(Arc<PreparedCluster>, String)> {
+    let mut options = Options {
+        added_nodes: flags.add_node.clone(),
+        trusted_webhooks: flags.trust_webhook.clone(),
+        own_namespaces: Vec::new(),
+    };
+    if let Some(path) = &flags.snapshot {
+        let copy = import::copy::read_snapshot(path, flags.etcd_snapshot_passphrase_file.as_deref())
+            .context("--snapshot")?;
+        let namespace = flags.namespace.clone().unwrap_or_else(|| "default".to_owned());
+        return Ok((Arc::new(PreparedCluster::new(copy, options)?), namespace));
+    }
+
+    let session = flags.kubeconfig.connect(flags.namespace.clone(), data_dir)?;
+    for namespace in manifests.iter().map(meta::namespace).chain([session.namespace.as_str()]) {
+        if !namespace.is_empty() && !options.own_namespaces.iter().any(|known| known == namespace) {
+            options.own_namespaces.push(namespace.to_owned());
+        }
+    }
+
+    let cluster = timeout(flags.timeout, trials::read_cluster(&session.client, options, progress)).await;
+    let cluster = cluster.unwrap_or_else(|_| Err(anyhow!("it takes longer than --timeout")));
+    Ok((
+        cluster.with_context(|| format!("cannot copy the cluster at {}", session.address))?,
+        session.namespace,
+    ))
+}
+
+async fn forecast(
+    flags: &WhatIfFlags,
+    cluster: &Arc<PreparedCluster>,
+    change: Change,
+    progress: &Progress,
+) -> Result<Forecast> {
+    let forecast = timeout(flags.timeout, trials::forecast(cluster, change, progress)).await;
+    forecast.unwrap_or_else(|_| Err(anyhow!("the forecast takes longer than --timeout")))
+}

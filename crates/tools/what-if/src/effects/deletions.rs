@@ -1,0 +1,95 @@
+//! Objects that are deleted, or whose deletion does not finish.
+
+use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
+use import::copy::{Objects, resource_key};
+use serde_json::Value;
+
+use super::comparison::Comparison;
+use crate::finding::{Category, Finding, Outcome, Subject};
+use crate::pods::is_custom_resource;
+use crate::prepare::isolation::OPERATOR_FINALIZERS;
+
+/// Records that the control plane keeps about other objects.
+const BOOKKEEPING: [&str; 4] =
+    ["endpoints", "endpointslices.discovery.k8s.io", "events", "ipaddresses.networking.k8s.io"];
+
+pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
+    let Comparison { before, after, .. } = comparison;
+    let bookkeeping = BOOKKEEPING.map(|resource| resource_key(resource, "", ""));
+    let changed = before.objects.0.iter().filter(|(key, stored)| after.objects.0.get(*key) != Some(stored));
+
+    for (key, stored) in changed.filter(|(key, _)| !bookkeeping.iter().any(|prefix| key.starts_with(prefix)))
+    {
+        let old = Objects::decode(stored);
+        let subject = Subject::of(&old);
+        let current = after.objects.at(key).filter(|current| meta::uid(current) == meta::uid(&old));
+        let pod = before.pods.get(key);
+
+        if let Some(current) = current.filter(|current| !is_left_to_its_driver(&old, current)) {
+            let is_named =
+                || comparison.log.written.iter().any(|object| meta::uid(object) == meta::uid(&old));
+            if meta::is_deleting(&current) && !meta::is_deleting(&old) && (pod.is_none() || is_named()) {
+                let mut finding = Finding::harm(Category::Blocked, subject, "stay Terminating");
+                finding.reasons.extend(
+                    meta::finalizers(&current).iter().map(|name| format!("it has the finalizer {name}")),
+                );
+                outcome.findings.push(finding);
+            }
+            continue;
+        }
+
+        if let Some(finalizers) = meta::annotation(&old, OPERATOR_FINALIZERS) {
+            outcome.unknowns.push(format!(
+                "An operator may hold {subject} or delete more, for the finalizer {finalizers}."
+            ));
+        }
+        // Running pods are reported with their workload.
+        if !pod.is_some_and(|pod| before.is_running(pod) || pod.workload.kind != "Pod") {
+            outcome.findings.push(describe_deleted(&old, &before.objects));
+        }
+    }
+}
+
+/// Whether a volume has lost its PVC, after which its CSI driver deletes it.
+fn is_left_to_its_driver(old: &Value, current: &Value) -> bool {
+    meta::kind(old) == "PersistentVolume"
+        && current["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
+        && matches!(current.str_at("/status/phase"), "Released" | "Failed")
+        && (old["status"]["phase"] == "Bound" || old["spec"]["persistentVolumeReclaimPolicy"] != "Delete")
+}
+
+fn describe_deleted(object: &Value, before: &Objects) -> Finding {
+    let subject = Subject::of(object);
+    let spec = &object["spec"];
+    match meta::kind(object) {
+        _ if is_custom_resource(object) => Finding::note(Category::Deleted, subject, "be deleted"),
+        "PersistentVolume" => {
+            let claim =
+                Subject::new("PVC", spec.str_at("/claimRef/namespace"), spec.str_at("/claimRef/name"));
+            let pvc = before.get("persistentvolumeclaims", &claim.namespace, &claim.name).unwrap_or_default();
+            let is_ephemeral = meta::controller(&pvc).is_some_and(|owner| owner["kind"] == "Pod");
+
+            let size = spec.str_at("/capacity/storage");
+            let policy = spec.str_field("persistentVolumeReclaimPolicy");
+            let effect = if policy == "Retain" { "be deleted" } else { "be deleted with its data" };
+            let holder = if claim.name.is_empty() { String::new() } else { format!(" of {claim}") };
+            let finding = Finding::harm(Category::DeletedVolume, subject, effect);
+            Finding {
+                is_harmful: !is_ephemeral,
+                ..finding.because(format!("{size}{holder}; its reclaim policy is {policy}"))
+            }
+        }
+        "PersistentVolumeClaim" => {
+            let volume =
+                before.get("persistentvolumes", "", spec.str_field("volumeName")).unwrap_or_default();
+            let finding = Finding::note(Category::DeletedVolume, subject, "be deleted");
+            match volume.str_at("/spec/persistentVolumeReclaimPolicy") {
+                "Retain" => finding.because(format!("its volume {} keeps the data", meta::name(&volume))),
+                "Recycle" => Finding { is_harmful: true, ..finding.because("its volume is erased") },
+                _ => finding,
+            }
+        }
+        _ => Finding::note(Category::Deleted, subject, "be deleted"),
+    }
+}

@@ -1,0 +1,93 @@
+//! Services without a ready endpoint, and a control plane without a quorum.
+
+use std::time::Duration;
+
+use api_machinery::meta;
+use api_machinery::table::human_duration;
+use api_machinery::value_ext::ValueExt;
+use serde_json::Value;
+
+use super::comparison::Comparison;
+use crate::finding::{Category, Finding, Outcome, Subject};
+use crate::prepare::nodes;
+
+/// A shorter gap is only the order of two writes, as when endpoints move to another slice.
+const SHORTEST_OUTAGE: Duration = Duration::from_millis(100);
+
+/// Comes after everything that adds unknowns.
+pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
+    for (subject, availability) in &comparison.outages.0 {
+        let is_down = availability.down_since.is_some();
+        if !is_down && availability.downtime < SHORTEST_OUTAGE {
+            continue;
+        }
+        let service = comparison.after.objects.get("services", &subject.namespace, &subject.name);
+        if service.is_none_or(|service| service["spec"]["type"] == "ExternalName") {
+            continue;
+        }
+
+        let mut finding =
+            Finding::harm(Category::Outage, subject.clone(), "have no ready endpoint from then on");
+        if !is_down {
+            let seconds = availability.downtime.as_secs_f64().ceil() as u64;
+            finding.seconds = Some(seconds);
+            finding.effect = format!("have no ready endpoint for about {}", human_duration(seconds as i64));
+        }
+        outcome.findings.push(finding);
+    }
+
+    for service in
+        comparison.changed("services").iter().filter(|service| service["spec"]["selector"].is_object())
+    {
+        let subject = Subject::of(service);
+        let is_new = !comparison.before.objects.contains("services", &subject.namespace, &subject.name);
+        if is_new && !comparison.outages.0.contains_key(&subject) {
+            // Its pods may be those that the copy cannot create or start.
+            let is_certain = outcome.unknowns.is_empty();
+            outcome.findings.push(Finding {
+                is_certain,
+                ..Finding::harm(Category::Outage, subject, "never get a ready endpoint")
+            });
+        }
+    }
+
+    outcome.findings.extend(lost_control_plane(comparison));
+}
+
+/// The copy's own control plane outlives every node, so this is read from the nodes' roles.
+fn lost_control_plane(comparison: &Comparison<'_>) -> Option<Finding> {
+    let Comparison { before, after, .. } = comparison;
+    let api_servers = before.objects.get("endpoints", "default", "kubernetes").unwrap_or_default();
+    let api_servers = api_servers.array_at("/subsets/0/addresses");
+    let is_server = |node: &Value| {
+        let addresses = node.array_at("/status/addresses");
+        meta::label(node, "node-role.kubernetes.io/control-plane").is_some()
+            || api_servers.iter().any(|server| addresses.iter().any(|own| own["address"] == server["ip"]))
+    };
+
+    let servers = Vec::from_iter(
+        before
+            .objects
+            .list("nodes")
+            .filter(nodes::is_real)
+            .filter(is_server)
+            .map(|node| meta::name(&node).to_owned()),
+    );
+    let down = Vec::from_iter(servers.iter().filter(|name| after.down_nodes.contains(*name)));
+    let lost = down
+        .iter()
+        .find(|name| !before.down_nodes.contains(**name) && after.objects.contains("nodes", "", name))?;
+    let total = servers.len().max(api_servers.len());
+    if down.len() * 2 < total {
+        return None;
+    }
+
+    let reason = format!(
+        "{} of {total} servers would be down; without a quorum no pod is replaced, whatever else is listed here",
+        down.len()
+    );
+    let finding =
+        Finding::harm(Category::Outage, Subject::new("Node", "", lost), "take the control plane down");
+    // One API server is enough if etcd runs elsewhere.
+    Some(Finding { is_certain: down.len() == total, ..finding.because(reason) })
+}

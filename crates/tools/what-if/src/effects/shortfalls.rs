@@ -1,0 +1,203 @@
+//! Workloads that end up further from their desired state than they were.
+
+use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
+use serde_json::Value;
+
+use super::comparison::{Comparison, Pods, Workloads, workload_object};
+use super::unknowns;
+use crate::change::count;
+use crate::finding::{Category, Finding, Outcome, Subject};
+use crate::pods::{PodFacts, condition, workload_of};
+use crate::state::State;
+
+/// Numbers of pods.
+#[derive(Default)]
+struct Shortfall {
+    /// Wanted, and not ready.
+    missing: usize,
+    /// Not scheduled.
+    pending: usize,
+    /// Still to be replaced by a rollout.
+    outdated: usize,
+}
+
+impl Shortfall {
+    fn of(state: &State, workload: &Value, pods: &[&PodFacts]) -> Shortfall {
+        let number = |pointer: &str| workload.pointer(pointer).and_then(Value::as_u64).unwrap_or(0) as usize;
+        let running = pods.iter().filter(|pod| state.is_running(pod)).count();
+        let ready = pods.iter().filter(|pod| state.is_running(pod) && pod.is_ready).count();
+        let pending = pods.iter().filter(|pod| pod.is_active && pod.node.is_empty()).count();
+
+        let desired = match meta::kind(workload) {
+            "" => running + pending,
+            // A node that is down needs none of its pods.
+            "DaemonSet" => {
+                running
+                    + pending
+                    + number("/status/desiredNumberScheduled")
+                        .saturating_sub(number("/status/currentNumberScheduled"))
+            }
+            "Job" => desired_of_job(workload),
+            _ => number("/spec/replicas"),
+        };
+
+        let is_manual =
+            workload["spec"]["paused"] == true || workload["spec"]["updateStrategy"]["type"] == "OnDelete";
+        let outdated = match meta::kind(workload) {
+            _ if is_manual => 0,
+            "DaemonSet" => running.saturating_sub(number("/status/updatedNumberScheduled")),
+            "Deployment" | "StatefulSet" => {
+                let kept = number("/spec/updateStrategy/rollingUpdate/partition");
+                (running + pending).saturating_sub(number("/status/updatedReplicas") + kept)
+            }
+            _ => 0,
+        };
+        Shortfall { missing: desired.saturating_sub(ready), pending, outdated }
+    }
+}
+
+fn desired_of_job(job: &Value) -> usize {
+    let is_idle = ["Complete", "SuccessCriteriaMet", "Suspended"]
+        .iter()
+        .any(|name| condition(job, name)["status"] == "True");
+    let succeeded = job["status"]["succeeded"].as_u64().unwrap_or(0);
+    let remaining = match job["spec"]["completions"].as_u64() {
+        _ if is_idle => 0,
+        Some(completions) => completions.saturating_sub(succeeded),
+        None if succeeded > 0 => 0,
+        None => u64::MAX,
+    };
+    job["spec"]["parallelism"].as_u64().unwrap_or(1).min(remaining) as usize
+}
+
+pub fn describe(comparison: &Comparison<'_>, workloads: &Workloads<'_>, outcome: &mut Outcome) {
+    let refusals = refused_creations(comparison);
+    let autoscaler = unknowns::node_autoscaler(comparison.after);
+
+    for (subject, pods) in workloads {
+        let object = workload_object(comparison.after, subject);
+        let old_object = workload_object(comparison.before, subject);
+        let before = Shortfall::of(comparison.before, &old_object, &pods.before);
+        let after = Shortfall::of(comparison.after, &object, &pods.after);
+
+        // A new template that does not work is the change's doing, even if the old one did not work either.
+        let has_new_template = object["spec"]["template"] != old_object["spec"]["template"];
+        let before = if has_new_template { Shortfall::default() } else { before };
+        if after.missing <= before.missing
+            && after.pending <= before.pending
+            && after.outdated <= before.outdated
+        {
+            outcome.findings.extend(missing_source(comparison, subject, pods));
+            continue;
+        }
+
+        let stuck = pods
+            .after
+            .iter()
+            .filter(|pod| pod.is_active && !pod.is_ready)
+            .min_by_key(|pod| !pod.node.is_empty());
+        let stuck = stuck
+            .and_then(|pod| comparison.after.objects.get("pods", &subject.namespace, &pod.name))
+            .unwrap_or_default();
+        let effect = match after.missing.saturating_sub(before.missing) {
+            0 => "not finish its rollout".to_owned(),
+            missing => format!("lack {}", count(missing, "ready pod")),
+        };
+
+        let mut finding = Finding::harm(Category::Unavailable, subject.clone(), effect);
+        if after.pending > before.pending {
+            finding.category = Category::Pending;
+            finding.effect = match subject.kind.as_str() {
+                "Pod" => "stay Pending".to_owned(),
+                _ => format!("have {} stay Pending", count(after.pending - before.pending, "pod")),
+            };
+        }
+        finding.reasons.extend(condition(&stuck, "PodScheduled")["message"].as_str().map(str::to_owned));
+        finding.reasons.extend(other_reason(comparison, &object, pods));
+
+        if let Some((_, refusal)) = refusals.iter().rfind(|(workload, _)| workload == subject) {
+            finding.reasons.push(refusal.clone());
+            if finding.category == Category::Unavailable {
+                finding.category = Category::Blocked;
+            }
+        }
+        if let Some(unknown) = unknowns::of_stuck_pod(comparison.after, &stuck, autoscaler.as_deref()) {
+            finding.is_certain = false;
+            outcome.unknowns.push(format!("{subject} {unknown}."));
+        }
+        outcome.findings.push(finding);
+    }
+}
+
+/// The workloads whose new pods admission has refused, with its messages.
+fn refused_creations(comparison: &Comparison<'_>) -> Vec<(Subject, String)> {
+    let mut refusals = Vec::new();
+    for event in comparison.after.objects.list("events").filter(|event| event["reason"] == "FailedCreate") {
+        let involved = &event["involvedObject"];
+        let controller = Subject::new(
+            involved.str_field("kind"),
+            involved.str_field("namespace"),
+            involved.str_field("name"),
+        );
+
+        // What comes before names a pod that never existed.
+        let message = event.str_field("message");
+        let message = message.split_once(" is forbidden: ").map_or(message, |(_, reason)| reason);
+        refusals.push((workload_of(&comparison.after.objects, controller), message.to_owned()));
+    }
+    refusals
+}
+
+fn other_reason(comparison: &Comparison<'_>, workload: &Value, pods: &Pods<'_>) -> Option<String> {
+    if let Some(message) = condition(workload, "FailureTarget")["message"].as_str() {
+        return Some(format!("it fails: {message}"));
+    }
+
+    // Other controllers replace a pod as soon as it is terminating.
+    let is_stateful = meta::kind(workload) == "StatefulSet";
+    let mut on_lost_nodes = pods.after.iter().filter(|pod| comparison.after.down_nodes.contains(&pod.node));
+    if let Some(PodFacts { name, node, is_active, .. }) =
+        on_lost_nodes.find(|pod| pod.is_active || is_stateful)
+    {
+        let state = if *is_active { "is not evicted from" } else { "stays Terminating on" };
+        return Some(format!("{name} {state} {node}, and is replaced only once it or that Node is deleted"));
+    }
+
+    let is_broken =
+        pods.started.iter().any(|pod| comparison.cluster.start_times.is_broken(&pod.workload, &pod.revision));
+    is_broken.then(|| {
+        "none of its pods is ready today, so new ones with the same template are assumed to fail too"
+            .to_owned()
+    })
+}
+
+/// A hollow node starts any pod, but a kubelet waits for its ConfigMaps and Secrets.
+fn missing_source(comparison: &Comparison<'_>, workload: &Subject, pods: &Pods<'_>) -> Option<Finding> {
+    let exists = |state: &State, source: &why::RequiredSource| {
+        let resource = if source.kind == "Secret" { "secrets" } else { "configmaps" };
+        // The keys of Secrets are not read.
+        if source.key.is_empty() || source.kind == "Secret" {
+            return state.objects.contains(resource, &workload.namespace, &source.name);
+        }
+        let map = state.objects.get(resource, &workload.namespace, &source.name).unwrap_or_default();
+        map["data"].get(&source.key).or(map["binaryData"].get(&source.key)).is_some()
+    };
+
+    let started = pods.started.first();
+    let pod = started.or_else(|| pods.after.iter().find(|pod| comparison.after.is_running(pod)))?;
+    let is_starting = started.is_some_and(|pod| pod.is_ready);
+    let source = pod.sources.iter().find(|source| {
+        let is_listed = comparison.cluster.why_unread(&format!("{}s", source.kind.to_lowercase())).is_none();
+        !exists(comparison.after, source) && ((is_starting && is_listed) || exists(comparison.before, source))
+    })?;
+
+    let effect = if is_starting {
+        "have new pods that cannot start"
+    } else {
+        "keep running, but could start no new pod"
+    };
+    let key = if source.key.is_empty() { String::new() } else { format!(" with the key {}", source.key) };
+    let finding = Finding::harm(Category::Unavailable, workload.clone(), effect);
+    Some(finding.because(format!("there is no {} {}{key}", source.kind, source.name)))
+}

@@ -1,0 +1,144 @@
+//! One effect of a change on one object.
+
+use std::fmt;
+
+use api_machinery::meta;
+use apiserver::storage_keys;
+use serde_json::Value;
+
+/// The kinds of effects, in the order of the report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Category {
+    /// A Service has no ready endpoint, or the control plane no quorum.
+    Outage,
+    /// Pods fit on no node.
+    Pending,
+    /// A workload lacks ready pods for another reason, or its rollout does not finish.
+    Unavailable,
+    /// Pods make way for others of a higher priority.
+    Preempted,
+    /// Pods are replaced.
+    Restarted,
+    /// A budget, a quota, admission or a finalizer keeps the change from completing.
+    Blocked,
+    /// A PersistentVolume or a PVC is deleted.
+    DeletedVolume,
+    /// Another object is deleted.
+    Deleted,
+    /// Pods of a workload are deleted, and it wants no others.
+    Stopped,
+}
+
+impl Category {
+    /// The heading of its findings.
+    pub fn title(self) -> &'static str {
+        match self {
+            Category::Outage => "Outages",
+            Category::Pending => "Pending",
+            Category::Unavailable => "Unavailable",
+            Category::Preempted => "Preempted",
+            Category::Restarted => "Restarted",
+            Category::Blocked => "Blocked",
+            Category::DeletedVolume => "Deleted volumes",
+            Category::Deleted => "Deleted",
+            Category::Stopped => "Stopped",
+        }
+    }
+}
+
+/// The object that a finding is about. Pods are represented by their workload, since new ones have random names.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Subject {
+    /// Its kind.
+    pub kind: String,
+    /// Empty for a cluster-scoped object.
+    pub namespace: String,
+    /// Its name.
+    pub name: String,
+}
+
+impl Subject {
+    pub(crate) fn new(kind: &str, namespace: &str, name: &str) -> Subject {
+        Subject { kind: kind.to_owned(), namespace: namespace.to_owned(), name: name.to_owned() }
+    }
+
+    pub(crate) fn of(object: &Value) -> Subject {
+        Subject::new(meta::kind(object), meta::namespace(object), meta::name(object))
+    }
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} {}", self.kind, storage_keys::key(&self.namespace, &self.name))
+    }
+}
+
+/// One effect. Its texts contain users' text, and are not escaped.
+#[derive(Clone, Debug)]
+pub struct Finding {
+    /// The kind of effect.
+    pub category: Category,
+    /// The affected object.
+    pub subject: Subject,
+    /// What follows "would" or "may": "have no ready endpoint for 20s".
+    pub effect: String,
+    /// Why, one line for each cause.
+    pub reasons: Vec<String>,
+    /// The existing pods that it concerns.
+    pub pods: Vec<String>,
+    /// The length of an outage that ends.
+    pub seconds: Option<u64>,
+    /// Whether it makes the change unsafe.
+    pub is_harmful: bool,
+    /// False if ties in scheduling or something outside the copy decide.
+    pub is_certain: bool,
+}
+
+impl Finding {
+    pub(crate) fn harm(category: Category, subject: Subject, effect: impl Into<String>) -> Finding {
+        Finding {
+            category,
+            subject,
+            effect: effect.into(),
+            reasons: Vec::new(),
+            pods: Vec::new(),
+            seconds: None,
+            is_harmful: true,
+            is_certain: true,
+        }
+    }
+
+    pub(crate) fn note(category: Category, subject: Subject, effect: impl Into<String>) -> Finding {
+        Finding { is_harmful: false, ..Finding::harm(category, subject, effect) }
+    }
+
+    pub(crate) fn because(mut self, reason: impl Into<String>) -> Finding {
+        self.reasons.push(reason.into());
+        self
+    }
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            formatter,
+            "{} {} {}",
+            self.subject,
+            if self.is_certain { "would" } else { "may" },
+            self.effect
+        )
+    }
+}
+
+/// The result of one trial.
+#[derive(Debug, Default)]
+pub(crate) struct Outcome {
+    pub findings: Vec<Finding>,
+    /// What is outside the copy, and could change the result.
+    pub unknowns: Vec<String>,
+    pub assumptions: Vec<String>,
+    /// The virtual time from the change to its last effect.
+    pub seconds: u64,
+    /// Whether pods were scheduled or chosen for deletion, so that another seed could give another result.
+    pub has_choices: bool,
+}

@@ -1,0 +1,73 @@
+//! Removes from an object what would make the copy call, or wait for, a program outside it.
+
+use api_machinery::meta;
+use serde_json::{Value, json};
+
+/// The annotation with the removed finalizers of operators, whose work at a deletion is unknown.
+pub const OPERATOR_FINALIZERS: &str = "what-if.skiff.dev/finalizers";
+
+/// The finalizers that Kubernetes' own controllers remove.
+const BUILT_IN_FINALIZERS: [&str; 9] = [
+    "batch.kubernetes.io/job-tracking",
+    "customresourcecleanup.apiextensions.k8s.io",
+    "foregroundDeletion",
+    "kubernetes.io/pv-protection",
+    "kubernetes.io/pvc-protection",
+    "kubernetes.io/vac-protection",
+    "networking.k8s.io/service-cidr-finalizer",
+    "orphan",
+    "resource.kubernetes.io/delete-protection",
+];
+
+/// Those of clouds and CSI drivers, which only release what the object stands for.
+const INFRASTRUCTURE_FINALIZERS: [&str; 4] =
+    ["external-attacher/", "external-provisioner.", "kubernetes.io/pv-controller", "service.kubernetes.io/"];
+
+/// Every object passes through this before it enters the copy. One from a manifest may have any shape.
+pub fn isolate(object: &mut Value) {
+    match (meta::api_version(object), meta::kind(object)) {
+        ("apiregistration.k8s.io/v1", "APIService") => {
+            remove(object, "spec", &["service", "caBundle", "insecureSkipTLSVerify"])
+        }
+        ("apiextensions.k8s.io/v1", "CustomResourceDefinition") => {
+            if let Some(conversion) = object.pointer_mut("/spec/conversion") {
+                *conversion = json!({"strategy": "None"});
+            }
+        }
+        // No pod finishes here, so every Job would reach its deadline.
+        ("batch/v1", "Job") => remove(object, "spec", &["activeDeadlineSeconds"]),
+        // They are half of these objects' size, and matter only to what users apply.
+        ("v1", "Pod") | ("apps/v1", "ReplicaSet") if meta::controller(object).is_some() => {
+            remove(object, "metadata", &["managedFields"]);
+        }
+        // With it, the built-in local-path provisioner stands in for the one of k3s or kind.
+        ("v1", "Node") => meta::set_annotation(object, pod_rules::local_path::DIRECTORY, "/storage"),
+        _ => {}
+    }
+
+    // A deletion that is stuck today stays so.
+    if !meta::is_deleting(object) {
+        remove_foreign_finalizers(object);
+    }
+}
+
+fn remove(object: &mut Value, section: &str, fields: &[&str]) {
+    if let Some(Value::Object(section)) = object.get_mut(section) {
+        section.retain(|field, _| !fields.contains(&field.as_str()));
+    }
+}
+
+fn remove_foreign_finalizers(object: &mut Value) {
+    let all = meta::finalizers(object).into_iter().map(str::to_owned);
+    let (built_in, mut foreign): (Vec<String>, Vec<String>) =
+        all.partition(|name| BUILT_IN_FINALIZERS.contains(&name.as_str()));
+    if foreign.is_empty() {
+        return;
+    }
+
+    meta::set_finalizers(object, built_in);
+    foreign.retain(|name| !INFRASTRUCTURE_FINALIZERS.iter().any(|prefix| name.starts_with(prefix)));
+    if !foreign.is_empty() {
+        meta::set_annotation(object, OPERATOR_FINALIZERS, &foreign.join(", "));
+    }
+}

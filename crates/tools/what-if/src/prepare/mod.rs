@@ -1,0 +1,154 @@
+//! Makes a copy of a cluster self-contained, once for all trials.
+
+pub(crate) mod isolation;
+pub(crate) mod nodes;
+pub(crate) mod webhooks;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use anyhow::Result;
+use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
+use import::copy::{ClusterCopy, Objects, Unread, resource_key};
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::start_times::StartTimes;
+use crate::state::State;
+pub use nodes::AddedNodes;
+
+/// A group that is not served. The garbage collector keeps an object with such an owner.
+const UNKNOWN_OWNER: &str = "unread.what-if.skiff.dev/v1";
+
+/// What the user adds to a copy, or vouches for.
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    /// Further capacity.
+    pub added_nodes: Vec<AddedNodes>,
+    /// The webhooks or their configurations that are assumed to admit requests unchanged; `*` for all.
+    pub trusted_webhooks: Vec<String>,
+    /// Where a user without cluster-wide rights may read.
+    pub own_namespaces: Vec<String>,
+}
+
+/// A cluster on which any number of changes can be tried.
+#[derive(Debug)]
+pub struct PreparedCluster {
+    pub(crate) state: State,
+    pub(crate) start_times: Arc<StartTimes>,
+    pub(crate) time: Timestamp,
+    pub(crate) unread: Vec<Unread>,
+    pub(crate) options: Options,
+    pub(crate) server_config: apiserver::Config,
+    /// Those that hold for every change.
+    pub(crate) assumptions: Vec<String>,
+}
+
+impl PreparedCluster {
+    /// Prepares a copy. This takes CPU time in proportion to its size.
+    pub fn new(copy: ClusterCopy, options: Options) -> Result<PreparedCluster> {
+        let mut objects = isolate_all(&copy, &options)?;
+        let mut assumptions = Vec::new();
+        if copy.version != api_machinery::VERSION {
+            assumptions.push(format!(
+                "Kubernetes {} decides as {} does.",
+                copy.version,
+                api_machinery::VERSION
+            ));
+        }
+
+        if copy.unread.iter().any(|unread| unread.resource == "nodes") {
+            nodes::add_stand_ins(&mut objects)?;
+        }
+        for added in &options.added_nodes {
+            assumptions.push(nodes::add_copies(&mut objects, added)?);
+        }
+        webhooks::replace_with_policies(&mut objects, &options.trusted_webhooks)?;
+        if !options.trusted_webhooks.is_empty() {
+            assumptions.push(format!(
+                "These webhooks admit requests unchanged: {}",
+                options.trusted_webhooks.join(", ")
+            ));
+        }
+
+        let server_config = server_config(&objects);
+        let state = State::new(objects);
+        let start_times = Arc::new(StartTimes::learn(&state));
+        Ok(PreparedCluster {
+            state,
+            start_times,
+            time: copy.time,
+            unread: copy.unread,
+            options,
+            server_config,
+            assumptions,
+        })
+    }
+
+    /// Why some objects of the resource may be missing.
+    pub(crate) fn why_unread(&self, resource: &str) -> Option<&str> {
+        self.unread.iter().find(|unread| unread.resource == resource).map(|unread| unread.reason.as_str())
+    }
+}
+
+fn isolate_all(copy: &ClusterCopy, options: &Options) -> Result<Objects> {
+    let mut objects = Objects::default();
+    let mut uids = BTreeSet::new();
+    let mut dependents = Vec::new();
+    let mut namespaces = BTreeSet::new();
+    if copy.unread.iter().any(|unread| unread.resource == "namespaces") {
+        namespaces.extend(options.own_namespaces.iter().cloned());
+    }
+
+    // The hollow nodes create their own.
+    let node_leases = resource_key("leases.coordination.k8s.io", "kube-node-lease", "");
+    for (key, stored) in copy.objects.0.iter().filter(|(key, _)| !key.starts_with(&node_leases)) {
+        let mut object = Objects::decode(stored);
+        isolation::isolate(&mut object);
+        uids.insert(meta::uid(&object).to_owned());
+        namespaces.insert(meta::namespace(&object).to_owned());
+        dependents.extend(
+            meta::owner_references(&object).iter().map(|owner| (key, owner.str_field("uid").to_owned())),
+        );
+        objects.insert_at(key.clone(), &object)?;
+    }
+
+    // An owner that was not read still exists.
+    for (key, uid) in dependents.into_iter().filter(|(_, uid)| !uids.contains(uid)) {
+        let mut object = objects.at(key).unwrap_or_default();
+        let owners = object["metadata"]["ownerReferences"].as_array_mut().into_iter().flatten();
+        owners
+            .filter(|owner| owner["uid"] == uid)
+            .for_each(|owner| owner["apiVersion"] = UNKNOWN_OWNER.into());
+        objects.insert_at(key.clone(), &object)?;
+    }
+
+    for name in
+        namespaces.iter().filter(|name| !name.is_empty() && !copy.objects.contains("namespaces", "", name))
+    {
+        objects.insert("namespaces", &stand_in_namespace(name))?;
+    }
+    Ok(objects)
+}
+
+fn stand_in_namespace(name: &str) -> Value {
+    json!({
+        "apiVersion": "v1", "kind": "Namespace",
+        "metadata": {"name": name, "uid": format!("namespace:{name}"), "labels": {"kubernetes.io/metadata.name": name}},
+        "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"},
+    })
+}
+
+fn server_config(objects: &Objects) -> apiserver::Config {
+    let cidrs = import::networks::cidrs(objects).remove("service-cidr").unwrap_or_default();
+    let mut ranges = cidrs.split(',').filter_map(|range| range.parse().ok());
+    let defaults = apiserver::Config::default();
+    apiserver::Config {
+        service_cidr: ranges.next().unwrap_or(defaults.service_cidr),
+        secondary_service_cidr: ranges.next(),
+        node_ports: import::networks::node_ports(objects),
+        dns_addresses: Vec::new(),
+        ..defaults
+    }
+}

@@ -1,0 +1,214 @@
+//! Starts the components. They end with the runtime, which belongs to one trial.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::Result;
+use api_client::Context;
+use api_machinery::clock::Clock;
+use api_machinery::entropy::Entropy;
+use api_machinery::meta;
+use apiserver::catalog::Catalog;
+use apiserver::gate::{self, AdmissionSettings, GateConfig, Methods};
+use apiserver::limits::Limits;
+use apiserver::proxy::NoKubelets;
+use apiserver::tokens::Tokens;
+use apiserver::types::UserInfo;
+use apiserver::{ApiServer, Dependencies};
+use hollow_node::{HollowNode, MAX_NODE_NUMBER, NodeScript};
+use http::{Method, Request};
+use import::copy::Objects;
+use small_code::SpawnBoxed;
+use store::{EmbeddedStore, Store, Txn, Watch, Writer};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::no_disk::NoDisk;
+use crate::prepare::{PreparedCluster, webhooks};
+use crate::start_times;
+
+/// How long a deleted pod takes to exit. The API keeps no record of how long others took.
+pub const STOP_TIME: Duration = Duration::from_secs(2);
+/// Each write takes up to this long, so that another seed gives another order of events.
+const MAX_LATENCY_MILLIS: u64 = 20;
+/// From this seed on, which only small clusters reach, some writes take many times as long. That finds the rare orders.
+const FIRST_ERRATIC_SEED: u64 = 3;
+
+/// The controllers that act because time passes and not because of a change, or that need a CA or a CSI driver.
+const DISABLED_CONTROLLERS: [&str; 12] = [
+    "bootstrap-signer",
+    "certificatesigningrequest-approving",
+    "certificatesigningrequest-cleaner",
+    "cronjob",
+    "legacy-serviceaccount-token-cleaner",
+    "persistentvolume-attach-detach",
+    "podcertificaterequest-cleaner",
+    "root-ca-certificate-publisher",
+    "serviceaccount-token",
+    "storage-version-migrator",
+    "token-cleaner",
+    "ttl-after-finished",
+];
+
+/// An API server with a copy's objects.
+pub struct ControlPlane {
+    pub server: Arc<ApiServer>,
+    entropy: Entropy,
+    seed: u64,
+    tasks: TaskTracker,
+    called_webhooks: Arc<Mutex<BTreeSet<String>>>,
+}
+
+impl ControlPlane {
+    /// Also returns the changes to the prepared objects.
+    pub async fn start(cluster: &PreparedCluster, seed: u64) -> Result<(ControlPlane, Watch)> {
+        let store = load_store(&cluster.state.objects).await?;
+        let changes = store.watch(apiserver::storage_keys::REGISTRY, store.current_revision()).await?;
+
+        let clock = Clock::simulated(cluster.time);
+        let entropy = Entropy::seeded(seed);
+        let unlimited = Limits::UNLIMITED;
+        let gate_config = GateConfig {
+            clock: clock.clone(),
+            entropy: entropy.clone(),
+            tokens: Arc::new(Tokens::ephemeral("https://kubernetes.default.svc", entropy.clone())?),
+            limits: Limits {
+                priority_and_fairness: false,
+                readonly: unlimited,
+                mutating: unlimited,
+                system: unlimited,
+                ..Limits::default()
+            },
+        };
+        let admission = AdmissionSettings::new(&[], &webhooks::PLUGINS.map(str::to_owned), None)?;
+        let gate = gate::gate_with(gate_config, Methods::default(), Arc::new(admission));
+
+        let kubelets = Arc::new(NoKubelets);
+        let dependencies =
+            Dependencies { store, catalog: Catalog::built_in(), clock, entropy: entropy.clone(), kubelets };
+        let server = ApiServer::start(cluster.server_config.clone(), dependencies, gate).await?;
+        Ok((
+            ControlPlane {
+                server,
+                entropy,
+                seed,
+                tasks: TaskTracker::new(),
+                called_webhooks: Arc::default(),
+            },
+            changes,
+        ))
+    }
+
+    /// Starts the scheduler and the controllers with their default settings.
+    pub fn start_components(&self) -> Result<()> {
+        let mut selection = Vec::from(DISABLED_CONTROLLERS.map(|name| format!("-{name}-controller")));
+        selection.push("*".to_owned());
+        let config = controllers::Config {
+            controllers: controllers::Selection::new(&selection)?,
+            local_path: true,
+            ..controllers::Config::default()
+        };
+
+        let manager = self.context(self.client("system:kube-controller-manager"));
+        self.tasks.spawn_boxed(controllers::run(manager, config));
+        let scheduler = self.context(self.client("system:kube-scheduler"));
+        self.tasks.spawn_boxed(scheduler::run(scheduler, scheduler::Settings::default()));
+        Ok(())
+    }
+
+    /// Starts the kubelets of the nodes that work, and returns them with their names.
+    pub fn start_kubelets(&self, cluster: &PreparedCluster) -> Vec<(String, HollowNode)> {
+        let times = cluster.start_times.clone();
+        let start_times: hollow_node::StartTimes = Arc::new(move |pod| times.of_pod(pod));
+        let client = self.server.client(administrator("what-if:kubelet"));
+
+        let mut kubelets = Vec::new();
+        for (node, number) in cluster.state.objects.list("nodes").zip((1..=MAX_NODE_NUMBER).cycle()) {
+            let name = meta::name(&node).to_owned();
+            if cluster.state.down_nodes.contains(&name) {
+                continue;
+            }
+            let script = NodeScript {
+                name: name.clone(),
+                capacity: BTreeMap::new(),
+                labels: BTreeMap::new(),
+                start: start_times::DEFAULT,
+                stop: STOP_TIME,
+                number,
+            };
+            kubelets
+                .push((name, HollowNode::adopt(self.context(client.clone()), script, start_times.clone())));
+        }
+        kubelets
+    }
+
+    /// A client whose writes take a random time, and are checked for the webhooks that they would call.
+    pub fn client(&self, user: &str) -> kube::Client {
+        let shared = Arc::new((self.server.clone(), administrator(user), self.called_webhooks.clone()));
+        let entropy = self.entropy.clone();
+        let is_erratic = self.seed >= FIRST_ERRATIC_SEED;
+        let service = tower::service_fn(move |request: Request<kube::client::Body>| {
+            let shared = shared.clone();
+            let slowdown = if is_erratic && entropy.below(4) == 0 { 15 } else { 1 };
+            let latency = Duration::from_millis(entropy.below(MAX_LATENCY_MILLIS * slowdown));
+            async move {
+                let (server, user, called_webhooks) = &*shared;
+                // Events are written all the time, and a refused one changes nothing.
+                let is_write = request.method() != Method::GET && !is_event(request.uri().path());
+                if is_write {
+                    tokio::time::sleep(latency).await;
+                }
+
+                let response = server.call(user.clone(), request).await;
+                if is_write {
+                    let warnings = response.headers().get_all(http::header::WARNING).iter();
+                    let called = warnings.filter_map(|warning| webhooks::named_in(warning.to_str().ok()?));
+                    called_webhooks
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .extend(called.map(str::to_owned));
+                }
+                Ok::<_, Infallible>(response)
+            }
+        });
+        kube::Client::new(service, "default")
+    }
+
+    /// The webhooks that the real cluster would have called since this was last asked.
+    pub fn take_called_webhooks(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.called_webhooks.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn context(&self, client: kube::Client) -> Context {
+        Context {
+            client,
+            clock: self.server.clock().clone(),
+            entropy: self.entropy.clone(),
+            tasks: self.tasks.clone(),
+            shutdown: CancellationToken::new(),
+        }
+    }
+}
+
+/// Everyone may do everything, since the copied roles are those of another distribution, or are missing.
+fn administrator(name: &str) -> UserInfo {
+    UserInfo::new(name, &["system:masters", "system:authenticated"])
+}
+
+fn is_event(path: &str) -> bool {
+    let is_core_event = path.starts_with("/api/v1/namespaces/") && path.split('/').nth(5) == Some("events");
+    is_core_event || path.starts_with("/apis/events.k8s.io/")
+}
+
+async fn load_store(objects: &Objects) -> Result<Arc<dyn Store>> {
+    // Virtual time would run on while a writer thread works.
+    let options =
+        store::Options { mode: Writer::Inline, snapshot_after_bytes: u64::MAX, ..store::Options::default() };
+    let store = EmbeddedStore::open(Arc::new(NoDisk), options)?;
+    for (key, value) in &objects.0 {
+        store.commit(Txn::new().put(key.clone(), value.clone())).await?;
+    }
+    Ok(Arc::new(store))
+}

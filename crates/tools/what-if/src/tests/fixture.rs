@@ -1,0 +1,130 @@
+//! Small clusters, which a sandbox builds from manifests.
+
+use import::copy::ClusterCopy;
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use crate::actions::{ActionLog, perform};
+use crate::sandbox::{ControlPlane, Observer};
+use crate::{Change, Forecast, Options, PreparedCluster, Target, trial};
+
+/// The nodes `a`, `b` and `c` with two CPUs each. The objects are applied while all but `a` are cordoned.
+pub fn cluster(objects: &[Value]) -> ClusterCopy {
+    let mut copy =
+        ClusterCopy { time: "2026-01-01T00:00:00Z".parse().expect("a time"), ..ClusterCopy::default() };
+    for name in ["a", "b", "c"] {
+        let node = json!({
+            "apiVersion": "v1", "kind": "Node", "spec": {"unschedulable": name != "a"},
+            "metadata": {"name": name, "uid": name, "labels": {"kubernetes.io/hostname": name}},
+            "status": {"allocatable": {"cpu": "2", "pods": "20"}, "conditions": [{"type": "Ready", "status": "True"}]},
+        });
+        copy.objects.insert("nodes", &node).expect("a node");
+    }
+
+    let uncordon =
+        ["b", "c"].map(|name| object("v1", "Node", name, json!({"spec": {"unschedulable": false}})));
+    let empty = PreparedCluster::new(copy.clone(), Options::default()).expect("prepared");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    runtime.expect("a runtime").block_on(async {
+        // With a trial's seed, its new objects would get the UIDs of these.
+        let (control_plane, changes) = ControlPlane::start(&empty, u64::MAX).await.expect("a server");
+        control_plane.start_components().expect("components");
+        let mut observer = Observer::new(&empty, changes, control_plane.start_kubelets(&empty));
+        for change in [apply(&[]), apply(objects), apply(&uncordon)] {
+            let mut log = ActionLog::default();
+            observer.take_baseline();
+            perform(&change, &control_plane, &mut log).await.expect("applied");
+            assert!(log.blockers.is_empty(), "{:?}", log.blockers);
+            assert!(observer.settle().await.expect("a watch"));
+        }
+        copy.objects = observer.state.objects;
+        copy.time = control_plane.server.clock().now();
+    });
+    copy
+}
+
+/// Changes all objects of a resource past the API server.
+pub fn edit(copy: &mut ClusterCopy, resource: &str, change: impl Fn(&mut Value)) {
+    for mut object in Vec::from_iter(copy.objects.list(resource)) {
+        change(&mut object);
+        copy.objects.insert(resource, &object).expect("stored");
+    }
+}
+
+pub fn report_with(copy: &ClusterCopy, change: &Change, options: Options, trials: u64) -> String {
+    let cluster = PreparedCluster::new(copy.clone(), options).expect("prepared");
+    let outcomes = (0..trials)
+        .map(|seed| trial::run(&cluster, change, seed, &CancellationToken::new()).expect("a trial"));
+    Forecast::merge(change.to_string(), outcomes.collect(), &cluster.assumptions).to_text()
+}
+
+/// The report starts with the first text, and contains the others.
+#[track_caller]
+pub fn assert_says(report: &str, texts: &[&str]) {
+    println!("{report}");
+    assert!(report.starts_with(texts[0]), "expected {:?}", texts[0]);
+    for text in texts {
+        assert!(report.contains(text), "expected {text:?}");
+    }
+}
+
+#[track_caller]
+pub fn expect(copy: &ClusterCopy, change: Change, texts: &[&str]) {
+    assert_says(&report_with(copy, &change, Options::default(), 1), texts);
+}
+
+pub fn apply(objects: &[Value]) -> Change {
+    Change::Apply { objects: objects.to_vec(), namespace: "default".to_owned() }
+}
+
+pub fn drain(node: &str) -> Change {
+    Change::Drain(vec![node.to_owned()])
+}
+
+pub fn lose(node: &str) -> Change {
+    Change::Lose(vec![node.to_owned()])
+}
+
+pub fn target(resource: &str, name: &str) -> Vec<Target> {
+    vec![Target { resource: resource.to_owned(), namespace: "default".to_owned(), name: name.to_owned() }]
+}
+
+pub fn object(api_version: &str, kind: &str, name: &str, mut rest: Value) -> Value {
+    rest["apiVersion"] = api_version.into();
+    rest["kind"] = kind.into();
+    rest["metadata"]["name"] = name.into();
+    rest
+}
+
+/// `pod` has further fields of the pod's spec.
+pub fn deployment(name: &str, replicas: u32, cpu: &str, mut pod: Value) -> Value {
+    pod["containers"] = json!([{"name": "main", "image": "app:1", "resources": {"requests": {"cpu": cpu}}}]);
+    let template = json!({"metadata": {"labels": {"app": name}}, "spec": pod});
+    let spec =
+        json!({"replicas": replicas, "selector": {"matchLabels": {"app": name}}, "template": template});
+    object("apps/v1", "Deployment", name, json!({"spec": spec}))
+}
+
+pub fn web(replicas: u32) -> Value {
+    deployment("web", replicas, "100m", json!({}))
+}
+
+/// A StatefulSet `db` with one volume, and its StorageClass.
+pub fn database(provisioner: &str) -> [Value; 2] {
+    let mut set = deployment("db", 1, "100m", json!({}));
+    let pvc = json!({"storageClassName": "disks", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    set["kind"] = "StatefulSet".into();
+    set["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec": pvc}]);
+
+    let class = json!({"provisioner": provisioner, "volumeBindingMode": "WaitForFirstConsumer"});
+    [object("storage.k8s.io/v1", "StorageClass", "disks", class), set]
+}
+
+pub fn service(name: &str) -> Value {
+    object("v1", "Service", name, json!({"spec": {"selector": {"app": name}, "ports": [{"port": 80}]}}))
+}
+
+pub fn budget(name: &str, min_available: u32) -> Value {
+    let spec = json!({"selector": {"matchLabels": {"app": name}}, "minAvailable": min_available});
+    object("policy/v1", "PodDisruptionBudget", name, json!({"spec": spec}))
+}

@@ -1,0 +1,5 @@
+//! Forecasts on small clusters. The end-to-end tests compare others with what really happens.
+
+mod effects;
+mod fixture;
+mod unknowns;

@@ -1,0 +1,123 @@
+//! Tries a change once, on a runtime of its own.
+
+use anyhow::{Context as _, Result};
+use tokio::runtime::{Builder, RngSeed};
+use tokio_util::sync::CancellationToken;
+use why::{Cause, ObjectQuery};
+
+use crate::actions::{self, ActionLog};
+use crate::change::{Change, abbreviate};
+use crate::effects::{self, Comparison};
+use crate::finding::{Category, Finding, Outcome};
+use crate::prepare::PreparedCluster;
+use crate::sandbox::{ControlPlane, Observer};
+
+/// `why` reads all pods for each explanation. One trial lets it read this many, and other findings keep their short reasons.
+const EXPLANATION_BUDGET: usize = 2000;
+const MAX_CAUSES: usize = 4;
+
+/// Blocks until the trial ends or is cancelled.
+pub fn run(
+    cluster: &PreparedCluster,
+    change: &Change,
+    seed: u64,
+    cancel: &CancellationToken,
+) -> Result<Outcome> {
+    // Without an I/O driver, no component can open a connection.
+    let runtime = Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
+        .build()?;
+
+    // The components' log would read as if it were about the real cluster.
+    let is_debugging = tracing::enabled!(tracing::Level::DEBUG);
+    let _silence = (!is_debugging).then(|| tracing::dispatcher::set_default(&tracing::Dispatch::none()));
+    runtime
+        .block_on(Box::pin(cancel.run_until_cancelled(try_change(cluster, change, seed))))
+        .context("cancelled")?
+}
+
+async fn try_change(cluster: &PreparedCluster, change: &Change, seed: u64) -> Result<Outcome> {
+    let (control_plane, changes) =
+        ControlPlane::start(cluster, seed).await.context("cannot start the copy")?;
+    control_plane.start_components()?;
+    let mut observer = Observer::new(cluster, changes, control_plane.start_kubelets(cluster));
+
+    // What the cluster was about to do anyway is no effect of the change.
+    let was_settled = observer.settle().await?;
+    let before = observer.take_baseline();
+    let began = observer.last_change;
+    control_plane.take_called_webhooks();
+
+    if let Change::Lose(nodes) = change {
+        observer.power_off(nodes);
+    }
+    let mut log = ActionLog::default();
+    let is_settled = tokio::select! {
+        biased;
+        Err(error) = actions::perform(change, &control_plane, &mut log) => return Err(error),
+        is_settled = observer.settle() => is_settled?,
+    };
+
+    let Observer { state: after, outages, preempted, .. } = &observer;
+    let mut outcome = effects::describe(&Comparison {
+        cluster,
+        change,
+        before: &before,
+        after,
+        log: &log,
+        outages,
+        preempted,
+    });
+    outcome.seconds = (observer.last_change - began).as_secs();
+    if !was_settled || !is_settled || (!log.is_complete && log.blockers.is_empty()) {
+        outcome.findings.iter_mut().for_each(|finding| finding.is_certain = false);
+        outcome.unknowns.push("The copy did not settle.".to_owned());
+    }
+    for webhook in control_plane.take_called_webhooks() {
+        outcome.unknowns.push(format!(
+            "The webhook {webhook} may change or refuse a request; --trust-webhook assumes that it does not."
+        ));
+    }
+
+    if seed == 0 {
+        let client = control_plane.client("what-if");
+        let stuck = outcome.findings.iter_mut().filter(|finding| needs_explanation(finding));
+        for finding in stuck.take(EXPLANATION_BUDGET / after.pods.len().max(100)) {
+            explain(&client, finding).await;
+        }
+    }
+    Ok(outcome)
+}
+
+fn needs_explanation(finding: &Finding) -> bool {
+    match finding.category {
+        Category::Pending => finding.is_certain,
+        Category::Unavailable => finding.reasons.is_empty(),
+        _ => finding.effect == "stay Terminating",
+    }
+}
+
+/// Adds the root causes that `skiff why` finds in the copy.
+async fn explain(client: &kube::Client, finding: &mut Finding) {
+    let query = ObjectQuery { kind: finding.subject.kind.clone(), name: finding.subject.name.clone() };
+    match why::explain_object(client, &finding.subject.namespace, &query).await {
+        Ok(explanation) => add_root_causes(&explanation.causes, &mut finding.reasons),
+        Err(error) => finding.reasons.push(format!("cannot explain it further: {error}")),
+    }
+}
+
+fn add_root_causes(causes: &[Cause], reasons: &mut Vec<String>) {
+    // The rollout that it would point to is the change itself.
+    for cause in causes.iter().filter(|cause| !cause.what.starts_with("its last rollout")) {
+        let reason = match cause.objects.as_slice() {
+            [] => cause.what.clone(),
+            objects => format!("{}: {}", abbreviate(objects), cause.what),
+        };
+        if cause.because.is_empty() && reasons.len() <= MAX_CAUSES && !reasons.contains(&reason) {
+            reasons.push(reason);
+        }
+        add_root_causes(&cause.because, reasons);
+    }
+}

@@ -5,6 +5,7 @@ pub mod builtin_runtime;
 mod conventions;
 pub mod dra;
 mod full_node;
+mod helm_charts;
 pub mod images;
 mod node_agents;
 pub mod node_args;

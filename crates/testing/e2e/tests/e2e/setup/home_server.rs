@@ -58,6 +58,21 @@ spec:
     - host: shop.example
       http:
         paths: [{path: /, pathType: Prefix, backend: {service: {name: shop, port: {number: 80}}}}]
+---
+{apiVersion: traefik.io/v1alpha1, kind: Middleware, metadata: {name: strip}, spec: {stripPrefix: {prefixes: [/shop]}}}
+---
+apiVersion: traefik.io/v1alpha1
+kind: IngressRoute
+metadata: {name: shop}
+spec:
+  entryPoints: [extra]
+  routes: [{match: PathPrefix(`/shop`), middlewares: [{name: strip}], services: [{name: shop, port: 80}]}]
+---
+apiVersion: helm.cattle.io/v1
+kind: HelmChartConfig
+metadata: {name: traefik, namespace: kube-system}
+spec:
+  valuesContent: "ports: {extra: {port: 8100, exposedPort: 81, expose: {default: true}}}"
 "#;
 
 #[test]
@@ -150,7 +165,14 @@ fn serves(network: &Cluster, host: &Neighbour<'_>) -> String {
             .unwrap_or_default()
     };
     until(240, "the Ingress serves the application", || get("http").starts_with("shop "));
-    let page = get("http");
+    let route = format!("curl -sf --max-time 2 http://{}:81/shop/", host.address);
+    until(240, "the IngressRoute serves it on the port of the HelmChartConfig", || {
+        network.try_inside(&route).is_ok_and(|page| page.starts_with("shop "))
+    });
+    // Not through Traefik, whose pod may be being replaced.
+    let read_page = || kubectl(network, host, "exec deployment/shop -- cat /www/index.html");
+    until(60, "the page can be read", || read_page().is_ok());
+    let page = read_page().expect("the page");
     until(60, "it is served over TLS", || get("https") == page);
     let status = "get ingress shop -o jsonpath='{.status.loadBalancer.ingress[*].ip}'";
     until(60, "the Ingress has the host's address", || {

@@ -5,19 +5,21 @@
 #   hub 172.30.0.2 ── router (203.0.113.2 is hub) ── edge 192.168.1.2
 set -eu
 export KUBECONFIG=/data/hub/server/cred/admin.kubeconfig
-kubectl='kubectl --request-timeout=120s'
 public=203.0.113.2
 secret=not-for-the-router
 
 diagnose() {
   code=$?
   [ $code -ne 0 ] || exit 0
-  $kubectl get nodes,pods -o wide || true
+  kubectl get nodes,pods -o wide || true
   ip route
   tail -n 40 /run/*.log /data/hub/agent/agent.log
 }
 trap diagnose EXIT
 
+# This shell prefers its own applets to the programs in PATH.
+ip() { /usr/sbin/ip "$@"; }
+kubectl() { /usr/bin/kubectl --request-timeout=120s "$@"; }
 now() { cut -d. -f1 /proc/uptime; }
 step() { echo "[$(now)] $*"; }
 not() { ! "$@"; }
@@ -37,16 +39,16 @@ start_server() {
   skiff server --data-dir /data/hub --node-name hub --node-ip 172.30.0.2 --node-external-ip $public --cgroup-root /hub \
     --cluster-cidr 10.42.0.0/16,fd42::/56 "$@" >>/run/hub.log 2>&1 &
   server=$!
-  eventually $kubectl get --raw /readyz
+  eventually kubectl get --raw /readyz
 }
 fetch() { # fetch POD HOST: the file is larger than a packet
-  $kubectl exec "$1" -- busybox timeout 10 busybox wget -q -O - "http://$2:8080/" | tail -n 1 | grep -q "2000 $secret"
+  kubectl exec "$1" -- busybox timeout 10 busybox wget -q -O - "http://$2:8080/" | tail -n 1 | grep -q "2000 $secret"
 }
-pod_ip() { $kubectl get pod "$1" -o jsonpath="{.status.podIPs[$2].ip}"; }
+pod_ip() { kubectl get pod "$1" -o jsonpath="{.status.podIPs[$2].ip}"; }
 captured() { tcpdump -Z root -n -r /run/capture "$1" | grep -q .; }
 
 step 'the network'
-/usr/bin/busybox ln -s /run /var/run
+ln -s /run /var/run
 ip netns add router
 ip netns add edge
 ip link add eth0 up type veth peer name hub netns router
@@ -85,13 +87,13 @@ done
 start_server --flannel-backend wireguard-native --flannel-external-ip
 on edge /usr/bin/unshare --mount --pid --fork --mount-proc skiff agent --data-dir /data/edge --node-name edge --cgroup-root /edge \
   --server https://$public:6443 --token-file /data/hub/server/node-token >/run/edge.log 2>&1 &
-eventually $kubectl get serviceaccount default
+eventually kubectl get serviceaccount default
 for node in hub edge; do
-  $kubectl run $node --image skiff.local/busybox:1.35 \
+  kubectl run $node --image skiff.local/busybox:1.35 \
     --overrides "{\"spec\": {\"nodeSelector\": {\"kubernetes.io/hostname\": \"$node\"}}}" --command -- \
     sh -c "mkdir /www; busybox seq 2000 | busybox sed 's/\$/ $secret/' >/www/index.html; exec httpd -f -p 8080 -h /www"
 done
-$kubectl wait --for=condition=Ready pod/hub pod/edge --timeout=400s
+kubectl wait --for=condition=Ready pod/hub pod/edge --timeout=400s
 hub_pod=$(pod_ip hub 0)
 edge_pod=$(pod_ip edge 0)
 
@@ -99,19 +101,19 @@ step 'pods reach each other in both directions and families, and through a Servi
 eventually fetch hub "$edge_pod"
 eventually fetch edge "$hub_pod"
 eventually fetch hub "[$(pod_ip edge 1)]"
-$kubectl expose pod edge --port 8080 --cluster-ip 10.43.0.80
+kubectl expose pod edge --port 8080 --cluster-ip 10.43.0.80
 eventually fetch hub 10.43.0.80
-[ "$($kubectl exec edge -- cat /sys/class/net/eth0/mtu)" = 1420 ]
+[ "$(kubectl exec edge -- cat /sys/class/net/eth0/mtu)" = 1420 ]
 
 step 'a lost device comes back with a new key'
 ip link delete skiff-wg
 eventually fetch hub "$edge_pod"
 
 step 'a deleted node is cut off, although its frozen agent keeps the session'
-agent=$(pgrep --oldest --full '^skiff agent --data-dir /data/edge')
+agent=$(/usr/bin/pgrep --oldest --full '^skiff agent --data-dir /data/edge')
 kill -STOP "$agent"
 eventually on edge ping -c 1 -W 2 "$hub_pod"
-$kubectl delete node edge
+kubectl delete node edge
 eventually not ip route get "$edge_pod"
 not on edge ping -c 1 -W 2 "$hub_pod"
 

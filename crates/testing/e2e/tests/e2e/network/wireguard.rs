@@ -27,6 +27,18 @@ fn restart(cluster: &Cluster, flags: &str) {
     cluster.wait_for_server();
 }
 
+/// Returns the address of the pod `web`.
+fn start_two_pods(cluster: &Cluster) -> String {
+    cluster.kubectl("wait --for=create serviceaccount/default --timeout=120s");
+    for name in ["client", "web"] {
+        cluster.kubectl(&format!(
+            "run {name} --image skiff.local/busybox:1.35 --command -- httpd -f -p 8080 -h /etc"
+        ));
+    }
+    cluster.kubectl("wait --for=condition=Ready pod --all --timeout=120s");
+    cluster.kubectl("get pod web -o jsonpath={.status.podIP}")
+}
+
 fn send_to_peer(cluster: &Cluster) -> Result<String, String> {
     cluster.try_inside(&format!("python3 -c \"{UDP_SOCKET}; udp.sendto(b'secret', ('10.42.9.5', 9))\""))
 }
@@ -34,6 +46,7 @@ fn send_to_peer(cluster: &Cluster) -> Result<String, String> {
 #[test]
 fn a_node_without_wireguard_says_so_and_sends_nothing_in_the_clear() {
     let cluster = Cluster::start("wireguard", Form::Server);
+    let web = start_two_pods(&cluster);
     cluster.apply(PEER);
     until(60, "a route through VXLAN", || send_to_peer(&cluster).is_ok());
 
@@ -49,6 +62,10 @@ fn a_node_without_wireguard_says_so_and_sends_nothing_in_the_clear() {
         !all.contains("vtep-mac") && !all.contains("public-key")
     });
     assert!(cluster.try_inside("ip link show skiff-vxlan").is_err());
+    let fetch = format!("exec client -- busybox timeout 10 busybox wget -q -O - {web}:8080/hostname");
+    until(60, "pods on one node still reach each other", || {
+        cluster.try_kubectl(&fetch).as_deref() == Ok("web")
+    });
 
     cluster.inside("ip route add 10.42.9.5 via 172.30.0.9");
     assert!(send_to_peer(&cluster).expect_err("dropped").contains("PermissionError"));

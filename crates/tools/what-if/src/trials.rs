@@ -48,7 +48,8 @@ pub async fn forecast(
 ) -> Result<Forecast> {
     check_nodes(cluster, &change)?;
     let pods = cluster.state.pods.len().max(1);
-    let wanted = (POD_BUDGET / pods).clamp(MIN_TRIALS, MAX_TRIALS);
+    let wanted =
+        cluster.options.trials.map_or((POD_BUDGET / pods).clamp(MIN_TRIALS, MAX_TRIALS), usize::from);
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
 
     let change = Arc::new(change);

@@ -38,6 +38,9 @@ pub struct WhatIfFlags {
     /// Namespace of the objects; defaults to that of the kubeconfig's context
     #[arg(long, short = 'n')]
     pub(super) namespace: Option<String>,
+    /// Try a change that moves pods this often, with other ties and timing; by default 2 to 16 times, by the cluster's size
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    pub(super) trials: Option<u16>,
     /// Give up on the copy, or on one forecast, after this long
     #[arg(long, default_value = "10m", value_parser = parse_setting)]
     pub(super) timeout: Duration,

@@ -115,6 +115,7 @@ async fn open_cluster(
     let mut options = Options {
         added_nodes: flags.add_node.clone(),
         trusted_webhooks: flags.trust_webhook.clone(),
+        trials: flags.trials,
         own_namespaces: Vec::new(),
     };
     if let Some(path) = &flags.snapshot {

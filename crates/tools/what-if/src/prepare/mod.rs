@@ -28,6 +28,8 @@ pub struct Options {
     pub added_nodes: Vec<AddedNodes>,
     /// The webhooks or their configurations that are assumed to admit requests unchanged; `*` for all.
     pub trusted_webhooks: Vec<String>,
+    /// How often each change is tried; by default the more often the smaller the cluster is.
+    pub trials: Option<u16>,
     /// Where a user without cluster-wide rights may read.
     pub own_namespaces: Vec<String>,
 }

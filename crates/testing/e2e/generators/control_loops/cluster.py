@@ -86,9 +86,9 @@ class Cluster:
                 self.api.require("POST", kind.path(), manifest)
         wait_until("the CRDs are served", lambda: all(self.api.send("GET", kind.path()).ok for kind in (ROLLOUT, BUNDLE)))
         for kind in COMPARED:
-            _start_thread(partial(self._watch, kind))
+            start_thread(partial(self._watch, kind))
         for _ in range(KUBELET_THREADS):
-            _start_thread(self._run_kubelet)
+            start_thread(self._run_kubelet)
 
     def start_controllers(self) -> None:
         for component, command in self._commands.items():
@@ -149,7 +149,7 @@ class Cluster:
             self._kubelet_work.get()()
 
 
-def _start_thread(work: Callable[[], None]) -> None:
+def start_thread(work: Callable[[], None]) -> None:
     """Without one of its threads a cluster would only seem to have settled, so a failure interrupts the whole run."""
 
     def run() -> None:

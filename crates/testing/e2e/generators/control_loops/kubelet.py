@@ -40,14 +40,14 @@ def sync_pod(api: Api, view: View, name: str) -> None:
         return
     should_be_ready = behaviour == "ready" and uid_of(pod) not in view.unready_pods
     if pod["status"]["phase"] == "Pending" or is_ready(pod) != should_be_ready:
-        _report_status(api, pod, "Running", should_be_ready, {"running": {"startedAt": timestamp()}})
+        report_status(api, pod, "Running", should_be_ready, {"running": {"startedAt": timestamp()}})
 
 
 def finish_pod(api: Api, pod: Json, exit_code: int) -> None:
     # A Job's backoff counts from the time of the failure, so one that is long past does not slow the scenario down.
     long_ago = timestamp(seconds_ago=3600)
     terminated = {"exitCode": exit_code, "startedAt": long_ago, "finishedAt": long_ago}
-    _report_status(api, pod, "Failed" if exit_code else "Succeeded", False, {"terminated": terminated})
+    report_status(api, pod, "Failed" if exit_code else "Succeeded", False, {"terminated": terminated})
 
 
 def terminate(api: Api, pod: Json) -> None:
@@ -58,7 +58,7 @@ def terminate(api: Api, pod: Json) -> None:
         _check(api.send("DELETE", POD.path(pod["metadata"]["namespace"], name_of(pod)), options))
 
 
-def _report_status(api: Api, pod: Json, phase: str, ready: bool, state: Json) -> None:
+def report_status(api: Api, pod: Json, phase: str, ready: bool, state: Json) -> None:
     number = int(uid_of(pod)[:6], 16)
     address = f"10.{64 + (number >> 16) % 64}.{(number >> 8) % 256}.{number % 256}"
     age = int(pod["metadata"].get("annotations", {}).get(AGE_ANNOTATION, 0))

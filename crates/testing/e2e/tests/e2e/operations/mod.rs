@@ -15,4 +15,5 @@ pub mod rollouts;
 pub mod rotation;
 pub mod servers;
 pub mod snapshots;
+pub mod what_if;
 pub mod why;

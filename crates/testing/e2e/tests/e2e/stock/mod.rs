@@ -4,6 +4,7 @@ pub mod adopted;
 pub mod callers;
 pub mod chains;
 pub mod extensions;
+pub mod forecasts;
 pub mod from_k3s;
 pub mod kubeadm;
 pub mod kubelets;

@@ -62,7 +62,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("scheduler", &["api-machinery", "cel", "api-client", "pod-rules"]),
     ("hollow-node", &["api-machinery", "api-client", "pod-rules"]),
     ("why", &["api-machinery", "api-client", "network-policy", "pod-rules", "scheduler"]),
-    ("console", &["api-machinery", "api-client", "host", "pod-rules", "streaming", "why"]),
+    ("console", &["api-machinery", "api-client", "host", "pod-rules", "streaming", "what-if", "why"]),
     (
         "what-if",
         &[

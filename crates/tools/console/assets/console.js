@@ -211,6 +211,7 @@ app.addEventListener('change', ({ target }) => {
 
 /** @type {{input?: string, original?: string}} */
 let dialogState = {};
+let forecastStream = new AbortController();
 
 /** Also while the plan is shown in place of the editor. */
 function hasUnsavedEdit() {
@@ -220,6 +221,7 @@ function hasUnsavedEdit() {
 
 /** It may have shown a Secret, so nothing of it is kept. */
 function closeDialog() {
+  forecastStream.abort();
   dialogState = {};
   dialog.close();
   dialog.replaceChildren();
@@ -260,13 +262,39 @@ async function submit(form) {
     dialog.replaceChildren(parse(reply.dialog));
     if (!dialog.open) dialog.showModal();
     loadFields(document.getElementById('fields'));
+    followForecast();
     // Never the confirming button, which a second Enter would press.
-    /** @type {HTMLElement | null} */ (dialog.querySelector('[name=input], [data-close]'))?.focus();
+    /** @type {HTMLElement | null} */ (dialog.querySelector('[name=input], [data-close]'))?.focus({ preventScroll: true });
+    dialog.scrollTop = 0;
   } catch (error) {
     toast(`The request failed: ${describe(error)}`);
   } finally {
     dialog.ariaBusy = null;
     for (const control of controls) control.disabled = false;
+  }
+}
+
+/** Cancels the previous dialog's forecast, and shows this one's if it has one. */
+async function followForecast() {
+  forecastStream.abort();
+  forecastStream = new AbortController();
+  const panel = document.getElementById('forecast');
+  if (!panel) return;
+
+  try {
+    const response = await request('/data/forecast', { method: 'POST', body: JSON.stringify(dialogState), signal: forecastStream.signal });
+    for await (const frames of readLines(response)) {
+      /** @type {{html: string, done: boolean}} */
+      const { html, done } = JSON.parse(frames[frames.length - 1]);
+      // A screen reader announces an alert only if its element is new.
+      if (done) return panel.replaceChildren(parse(html));
+      mergeChildren(panel, parse(html));
+    }
+    throw new Error('the response is incomplete');
+  } catch (error) {
+    // After a cancellation, the panel is no longer in the document.
+    const notice = { className: 'notice', role: 'alert', textContent: `Cannot tell: ${describe(error)}` };
+    panel.replaceChildren(Object.assign(document.createElement('p'), notice));
   }
 }
 

@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use tokio_util::sync::CancellationToken;
 use why::KubeconfigFlags;
 
+use crate::actions::Forecaster;
 use crate::cluster::{Cluster, Sampling, lock};
 
 const MAX_CONTEXTS: usize = 32;
@@ -18,6 +19,7 @@ const MAX_CONTEXTS: usize = 32;
 pub struct Contexts {
     /// The context that the console was started with.
     pub initial: Arc<Cluster>,
+    pub forecaster: Forecaster,
     others: Mutex<BTreeMap<String, Arc<Cluster>>>,
     flags: KubeconfigFlags,
     data_dir: fn() -> Result<PathBuf>,
@@ -31,7 +33,14 @@ impl Contexts {
         data_dir: fn() -> Result<PathBuf>,
         shutdown: CancellationToken,
     ) -> Contexts {
-        Contexts { initial, others: Mutex::default(), flags, data_dir, shutdown }
+        Contexts {
+            initial,
+            forecaster: Forecaster::new(),
+            others: Mutex::default(),
+            flags,
+            data_dir,
+            shutdown,
+        }
     }
 
     /// The cluster of a context; the initial one if the name is empty.

@@ -151,6 +151,12 @@ async fn respond_with_data(contexts: &Contexts, request: Request<Incoming>) -> R
             ensure!(query.get("context").is_empty(), "an action names its context in the form");
             act(contexts, read_json(body).await?).await?
         }
+        (&Method::POST, "/data/forecast") if cluster.is_read_only => refuse_as_read_only(),
+        (&Method::POST, "/data/forecast") => {
+            ensure!(query.get("context").is_empty(), "an action names its context in the form");
+            let form: actions::Form = read_json(body).await?;
+            json_lines(contexts.forecaster.forecast(contexts.open(&form.context)?, form))
+        }
         (method, "/data/session") => serve_session(&cluster, method, query.get("id"), body).await?,
         _ => refusal(StatusCode::METHOD_NOT_ALLOWED, "This path does not support the method."),
     })

@@ -5,7 +5,7 @@ use maud::{Markup, html};
 use serde_json::Value;
 
 use super::plan::Plan;
-use super::{Action, Form, Step, secret_text};
+use super::{Action, Form, Step, forecast, secret_text};
 use crate::location::Location;
 use crate::{helm, widgets, yaml};
 
@@ -90,6 +90,7 @@ pub fn confirmation(form: &Form, effects: Markup, commands: &[String]) -> Markup
         @if form.step == Step::Confirm {
             p.notice role="alert" { "Something changed in the meantime, so nothing was done. This is the new plan." }
         }
+        (forecast::placeholder(form.action))
         (effects)
         h3 { "The same in a terminal" }
         (widgets::commands(commands))

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use api_client::path::escape;
 use api_client::selector;
+use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use http::Method;
 use kube::Client;
@@ -26,7 +27,6 @@ pub struct Eviction {
     pub has_local_data: bool,
 }
 
-/// All pods but those of DaemonSets and static ones, which would come straight back.
 pub async fn list_evictions(client: &Client, node: &str) -> Result<Vec<Eviction>> {
     let pods = api::get(
         client,
@@ -37,17 +37,16 @@ pub async fn list_evictions(client: &Client, node: &str) -> Result<Vec<Eviction>
 }
 
 fn eviction_of(pod: &Value) -> Option<Eviction> {
-    let metadata = &pod["metadata"];
-    let controller = metadata.array_field("ownerReferences").iter().find(|owner| owner["controller"] == true);
-    let is_static = metadata["annotations"].get("kubernetes.io/config.mirror").is_some();
-    if is_static || controller.is_some_and(|owner| owner["kind"] == "DaemonSet") {
+    if !what_if::is_evicted_by_drain(pod) {
         return None;
     }
+
+    let metadata = &pod["metadata"];
     Some(Eviction {
         namespace: metadata.str_field("namespace").to_owned(),
         name: metadata.str_field("name").to_owned(),
         uid: metadata.str_field("uid").to_owned(),
-        is_unmanaged: controller.is_none(),
+        is_unmanaged: meta::controller(pod).is_none(),
         has_local_data: pod.array_at("/spec/volumes").iter().any(|volume| volume["emptyDir"].is_object()),
     })
 }

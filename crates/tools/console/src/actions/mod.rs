@@ -3,6 +3,7 @@
 mod create;
 mod dialogs;
 mod drain;
+mod forecast;
 mod patch;
 mod plan;
 mod rollback;
@@ -11,7 +12,7 @@ mod selection;
 
 use std::sync::Arc;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -20,6 +21,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub use self::forecast::Forecaster;
 use self::plan::Plan;
 use crate::api::{self, Unavailable};
 use crate::cluster::Cluster;
@@ -187,6 +189,10 @@ impl Form {
     fn takes_input(&self) -> bool {
         matches!(self.action, Action::Scale | Action::Edit | Action::Create | Action::Forward)
             || self.choices.len() > 1
+    }
+
+    fn replicas(&self) -> Result<u32> {
+        self.input.trim().parse().context("the replicas must be a whole number from 0")
     }
 
     /// Whether the user has confirmed this plan for this cluster. If not, it becomes the plan to confirm.

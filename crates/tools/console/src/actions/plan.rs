@@ -42,6 +42,8 @@ pub struct Plan {
     pub warnings: Vec<String>,
     pub fields: Vec<FieldChange>,
     pub evictions: Vec<Eviction>,
+    /// The object after the patch, from the dry run.
+    pub patched: Value,
     write: Write,
     path: String,
     /// What is at `path` now.
@@ -136,15 +138,15 @@ impl Plan {
                     None => patch["metadata"] = json!({"resourceVersion": version}),
                 }
                 let url = write_url(&self.path, is_dry_run);
-                let result = api::write(client, Method::PATCH, &url, &patch).await?;
+                self.patched = api::write(client, Method::PATCH, &url, &patch).await?;
                 self.fields = if target.is_secret() && !self.is_confidential {
                     history::changes(
                         &secret_text::decode(self.current.clone()),
-                        &secret_text::decode(result),
+                        &secret_text::decode(self.patched.clone()),
                         false,
                     )
                 } else {
-                    history::changes(&self.current, &result, self.is_confidential)
+                    history::changes(&self.current, &self.patched, self.is_confidential)
                 };
             }
             Write::Create { collection, object } => {
@@ -204,6 +206,7 @@ impl Planner<'_> {
             warnings: Vec::new(),
             fields: Vec::new(),
             evictions: Vec::new(),
+            patched: Value::Null,
             write,
             path: self.path,
             current: self.current,
@@ -212,8 +215,7 @@ impl Planner<'_> {
     }
 
     fn scale(self) -> Result<Plan> {
-        let replicas: u32 =
-            self.form.input.trim().parse().context("the replicas must be a whole number from 0")?;
+        let replicas = self.form.replicas()?;
         let write = Write::Patch(json!({"spec": {"replicas": replicas}}));
         Ok(self.plan(write, "kubectl scale", &[format!("--replicas={replicas}")]))
     }

@@ -19,11 +19,17 @@ const MAX_OBJECTS: usize = 100;
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Selected {
-    namespace: String,
+    pub namespace: String,
     name: String,
 }
 
-pub async fn advance(cluster: &Cluster, resource: &Arc<Resource>, form: &mut Form) -> Result<Reply> {
+pub struct Planned {
+    pub plans: Vec<(ObjectRef, Plan)>,
+    /// The objects whose dry run failed, with the reasons.
+    skipped: Vec<String>,
+}
+
+pub async fn prepare(cluster: &Cluster, resource: &Arc<Resource>, form: &Form) -> Result<Planned> {
     ensure!(ACTIONS.contains(&form.action), "this action takes one object");
     ensure!(form.selection.len() <= MAX_OBJECTS, "select at most {MAX_OBJECTS} objects");
 
@@ -37,6 +43,11 @@ pub async fn advance(cluster: &Cluster, resource: &Arc<Resource>, form: &mut For
         }
     }
     ensure!(!plans.is_empty(), "{}", skipped.join("\n"));
+    Ok(Planned { plans, skipped })
+}
+
+pub async fn advance(cluster: &Cluster, resource: &Arc<Resource>, form: &mut Form) -> Result<Reply> {
+    let Planned { plans, skipped } = prepare(cluster, resource, form).await?;
 
     let description: String = plans.iter().map(|(_, plan)| plan.describe()).collect();
     if !form.confirms(cluster, &description) {

@@ -13,6 +13,7 @@ const require = createRequire(`${process.cwd()}/out/browser/`);
 const { SKIFF, KUBECONFIG } = process.env;
 const WEB = '/resources/deployments.apps/shop/web';
 const ORDERS = '/resources/pods/shop/orders-0';
+const FORECAST = '**/data/forecast';
 const GOOD_IMAGE = 'skiff.local/busybox:1.35';
 
 const shell = (line, input) =>
@@ -50,6 +51,8 @@ async function openPage(link, start = link.href) {
   page.setDefaultTimeout(60_000);
   page.on('pageerror', (error) => faults.push(error.message));
   page.on('console', (message) => message.text().includes('Content Security Policy') && faults.push(message.text()));
+  // Forecasts take seconds of CPU, so only their own scenarios allow them. The others confirm after a failed one.
+  await page.route(FORECAST, (route) => route.abort());
   await page.goto(start);
   await see(page, 'h1');
   return page;
@@ -88,6 +91,17 @@ async function confirm(expectedCommand, manifest) {
   }
   await page.click('#dialog [value=Confirm]');
   await page.locator('#dialog').waitFor({ state: 'hidden' });
+}
+
+/** Handles the page's requests for forecasts until the end of a test. By default they reach the console. */
+async function routeForecasts(context, handler = (route) => route.continue()) {
+  await page.route(FORECAST, handler);
+  context.after(() => page.unroute(FORECAST, handler));
+}
+
+async function readForecast() {
+  await page.locator('#forecast [role=alert]').waitFor({ timeout: 240_000 });
+  return page.innerText('#forecast');
 }
 
 function statusOf(server, path, headers, body) {
@@ -140,6 +154,7 @@ test('a workload is scaled, restarted and rolled back', async () => {
   await press('Scale', '#dialog');
   await see(page, '#dialog', 'changed in the meantime');
   assert.equal(field('deployment/web', '.spec.replicas'), '3');
+  assert.match(await readForecast(), /^Cannot tell: /);
   await confirm('--replicas=1');
   assert.equal(field('deployment/web', '.spec.replicas'), '1');
   await press('Restart');
@@ -227,7 +242,8 @@ test('a Secret stays hidden until it is asked for', async () => {
   await see(page, '#dialog', 'correct-pony');
 });
 
-test('the editor shows a Secret as text, and asks before it discards an edit', async () => {
+test('the editor shows a Secret as text, and asks before it discards an edit', async (context) => {
+  await routeForecasts(context);
   await visit(page, '/resources/secrets/shop/database');
   await press('Reveal and edit');
   const edited = (await page.inputValue('textarea')).replace('password: correct-pony', 'phrase: staple');
@@ -242,6 +258,7 @@ test('the editor shows a Secret as text, and asks before it discards an edit', a
   }
   await press('Review', '#dialog');
   await see(page, '#dialog ins', 'staple');
+  assert.equal(await readForecast(), 'Cannot tell: a forecast does not read the keys or values of Secrets');
   await press('Apply', '#dialog');
   await see(page, '#toast', 'done');
   assert.deepEqual(JSON.parse(field('secret/database', '.data')), { phrase: btoa('staple') });
@@ -451,12 +468,13 @@ test('a read-only console opens the browser through a private file, and takes no
   await reader.close();
   const form = JSON.stringify({ action: 'Delete', resource: 'services', namespace: 'shop', name: 'web' });
   assert.equal(await statusOf(readOnly, '/data/action', keyOf(readOnly), form), 403);
+  assert.equal(await statusOf(readOnly, '/data/forecast', keyOf(readOnly), form), 403);
   assert.equal(await statusOf(link, '/data/action', keyOf(readOnly), form), 401);
 });
 
 test('requests need the key, the host and the origin', async () => {
   assert.equal(await statusOf(link, '/data/page', keyOf(link)), 200);
-  for (const path of ['/data/page', '/data/log', '/data/logs', '/data/fields']) assert.equal(await statusOf(link, path, {}), 401);
+  for (const path of ['/data/page', '/data/log', '/data/logs', '/data/fields', '/data/forecast']) assert.equal(await statusOf(link, path, {}), 401);
   for (const header of [{ host: `other.invalid:${link.port}` }, { origin: 'http://127.0.0.1:1' }, { origin: 'null' }]) {
     assert.equal(await statusOf(link, '/data/page', { ...keyOf(link), ...header }), 403);
   }
@@ -473,18 +491,64 @@ test('pods are seen to leave a node that was killed', async () => {
   await see(page, '.problem', /Node node-3.*Outage.*stopped reporting/s);
 });
 
-test('a node is cordoned, drained and uncordoned', async () => {
+test('a forecast shows what an edit, scaling and a deletion would do', async (context) => {
+  await routeForecasts(context);
+  await visit(page, '/resources/services/shop/web');
+  await press('Edit');
+  await page.fill('textarea', (await page.inputValue('textarea')).replace('app: web', 'app: typo'));
+  await press('Review', '#dialog');
+  assert.match(await readForecast(), /^Not safe: Service shop.web would have no ready endpoint.*Outages.*Assumed/s);
+  assert.equal(field('service/web', '.spec.selector.app'), 'web');
+  await assertAccessible(page);
+  await Promise.all([page.waitForEvent('dialog').then((question) => question.accept()), press('Cancel', '#dialog')]);
+
+  kubectl('create quota full --hard=pods=1');
+  await visit(page, WEB);
+  await press('Scale');
+  await page.fill('#dialog input', '5');
+  await press('Review', '#dialog');
+  assert.match(await readForecast(), /^Not safe: .*exceeded quota: full/s);
+  kubectl('delete quota full');
+
+  for (const name of ['spare-1', 'spare-2']) kubectl(`create secret generic ${name} --from-literal=pin=unseen`);
+  await visit(page, '/resources/secrets?ns=shop');
+  for (const name of ['spare-1', 'spare-2']) await page.getByLabel(`Select ${name}`).check();
+  await press('Delete', '#selection');
+  assert.match(await readForecast(), /^Safe: .*spare-1 would be deleted.*spare-2 would be deleted/s);
+  assert.doesNotMatch(await page.innerHTML('#dialog'), new RegExp(`unseen|${btoa('unseen')}`));
+});
+
+test('a node is cordoned, drained and uncordoned', async (context) => {
+  await routeForecasts(context);
   await visit(page, '/resources/nodes/node-2');
   await press('Cordon');
   await confirm('kubectl cordon');
   await see(page, '.heading', 'Cordoned');
+  // A drain that can evict nothing takes one trial, and not sixteen.
+  kubectl('create pdb all --selector=app --min-available=99');
   await press('Drain');
   await see(page, '#dialog', 'shop/orders-0');
+  assert.match(await readForecast(), /^Not safe: PodDisruptionBudget shop.all would block the drain of node-2/);
+  kubectl('delete pdb all');
   await confirm('kubectl drain');
   await see(page, '.node', '0 pods');
   await press('Uncordon');
   await confirm('kubectl uncordon');
   assert.equal(field('node/node-2', '.spec.unschedulable'), '');
+});
+
+test('a forecast ends with its dialog, and does not delay the action', async (context) => {
+  // The requests get no response.
+  await routeForecasts(context, () => {});
+  await visit(page, WEB);
+  for (const button of ['Back', 'Cancel', 'Scale']) {
+    if (await page.isHidden('#dialog')) await press('Scale');
+    await page.fill('#dialog input', '1');
+    const [request] = await Promise.all([page.waitForRequest(FORECAST), press('Review', '#dialog')]);
+    await see(page, '#forecast .loading');
+    await Promise.all([page.waitForEvent('requestfailed', (failed) => failed === request), press(button, '#dialog')]);
+  }
+  assert.equal(field('deployment/web', '.spec.replicas'), '1');
 });
 
 test('a page recovers when the API server restarts', async () => {

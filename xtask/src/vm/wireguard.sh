@@ -132,7 +132,7 @@ not grep -q $secret /run/capture
 step 'back to VXLAN'
 kill "$server"
 wait "$server"
-start_server
+start_server --flannel-backend vxlan
 eventually ip link show skiff-vxlan
 not ip link show skiff-wg
 not nft list table inet skiff-wireguard

@@ -205,6 +205,8 @@ impl ClusterSettings {
 
     /// Nodes keep their pod CIDRs and Services their cluster IPs, so a CIDR can be added but not replaced.
     fn check_change(&self, earlier: &Self) -> Result<()> {
+        self.check_encryption_is_kept(earlier)?;
+
         let covers: fn(&Range, &Range) -> bool = Range::covers;
         for (name, keeps) in [("cluster-cidr", covers), ("service-cidr", Range::eq)] {
             let current = self.ranges(name);
@@ -218,6 +220,21 @@ impl ClusterSettings {
                     earlier.get(name).unwrap_or_default().escape_debug()
                 );
             }
+        }
+        Ok(())
+    }
+
+    /// Agents follow the server that started last, so a forgotten flag would turn encryption off for all.
+    fn check_encryption_is_kept(&self, earlier: &Self) -> Result<()> {
+        let uses_wireguard = |settings: &Self| {
+            let backend = settings.get("flannel-backend").or(settings.get("pod-network"));
+            backend.is_some_and(|backend| backend.starts_with("wireguard"))
+        };
+        if uses_wireguard(earlier) && !uses_wireguard(self) && self.get("flannel-backend").is_none() {
+            bail!(
+                "--flannel-backend: this cluster encrypts its pod traffic; pass --flannel-backend wireguard-native, or name \
+                 another backend to turn that off"
+            );
         }
         Ok(())
     }
@@ -453,5 +470,14 @@ mod tests {
         let copy = read(r#"{"format":1,"settings":{"cluster-domain":"a"}}"#).expect("a copy");
         assert_eq!(copy.get("cluster-domain"), Some("a"));
         assert_eq!(read(r#"{"format":2,"settings":{}}"#).or(read("")), None);
+    }
+
+    #[test]
+    fn only_a_named_backend_turns_wireguard_off() {
+        let with = |flag: &str, value: &str| ClusterSettings([(flag.to_owned(), value.to_owned())].into());
+        let encrypted = with("flannel-backend", "wireguard-native");
+        let error = with("pod-network", "vxlan").check_change(&encrypted).expect_err("the default");
+        assert!(error.to_string().contains("encrypts its pod traffic"), "{error}");
+        with("flannel-backend", "vxlan").check_change(&encrypted).expect("a choice");
     }
 }

@@ -78,7 +78,7 @@ fn a_node_without_wireguard_says_so_and_sends_nothing_in_the_clear() {
     cluster.wait_for(60, conflicts, ".items[*].message", |messages| messages.contains("the pod network"));
     cluster.kubectl("delete service vpn");
 
-    restart(&cluster, "");
+    restart(&cluster, "--flannel-backend vxlan");
     cluster.wait_for(120, NODE, READY, |ready| ready.contains("\"True\""));
     until(60, "VXLAN works again", || send_to_peer(&cluster).is_ok());
 }

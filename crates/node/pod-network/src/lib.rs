@@ -5,6 +5,7 @@
 
 pub mod difference;
 pub mod firewall;
+mod kernel;
 pub mod node;
 pub mod options;
 pub mod plan;
@@ -29,6 +30,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use transport::retry::Backoff;
 
+pub use kernel::apply;
 use plan::{DEVICE, MAC_ANNOTATION, PROTOCOL};
 pub use plan::{Mode, pod_mtu};
 use wireguard::{KEY_ANNOTATION, Tunnel};
@@ -226,15 +228,6 @@ impl Network {
         }
         SyncOutcome::Done
     }
-}
-
-/// Applies a plan.
-pub async fn apply(plan: &plan::Plan) -> Result<(), LinkError> {
-    let changes = difference::difference(plan, &links::overlay_state(DEVICE, PROTOCOL).await?);
-    for change in &changes {
-        tracing::debug!(%change, "updating the pod network");
-    }
-    links::apply(changes).await
 }
 
 /// Removes the device and all routes to the cluster's pod CIDRs, which would shadow those of another network plugin.

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 pub use self::plan::{KEY_ANNOTATION, PORT, Settings, encode_key};
 use crate::difference::address_changes;
+use crate::kernel;
 use crate::plan::{DEVICE, Mode, PROTOCOL, Plan, WIREGUARD_DEVICE, pod_mtu};
 
 /// Nothing reports the end of a session, or another program's changes to the peers.
@@ -64,7 +65,7 @@ impl Tunnel {
         let mut kept = Plan::default();
         let routes = links::overlay_state(DEVICE, PROTOCOL).await?.routes;
         kept.routes.extend(routes.into_iter().filter(|route| route.link == WIREGUARD_DEVICE));
-        crate::apply(&kept).await?;
+        kernel::apply(&kept).await?;
         guard::install(nft, &settings).await?;
 
         let tunnel = Self { settings, problem: watch::Sender::new(None) };
@@ -145,7 +146,7 @@ impl Tunnel {
 async fn apply_addresses_and_routes(plan: plan::Plan) -> Result<(), TunnelError> {
     let link = links::link_state(WIREGUARD_DEVICE).await?.unwrap_or_default();
     links::apply(address_changes(WIREGUARD_DEVICE, &plan.addresses, &link.addresses)).await?;
-    Ok(crate::apply(&Plan { routes: plan.routes, ..Plan::default() }).await?)
+    Ok(kernel::apply(&Plan { routes: plan.routes, ..Plan::default() }).await?)
 }
 
 /// Removes the device with its key, and the rules that would block another backend.

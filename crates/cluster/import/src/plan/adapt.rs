@@ -52,6 +52,11 @@ pub fn adapt(object: &mut Value, distribution: &Distribution<'_>, now: Timestamp
         "APIService" => {
             return Some(format!("The objects of {} stay with its own server.", describe(object)));
         }
+        "" if meta::kind(object) == "HelmChartConfig" && !distribution.has_own_helm_controller => {
+            // k3s writes its default into every object, and with it a failed upgrade would uninstall the release.
+            let has_default = object["spec"]["failurePolicy"] == "reinstall";
+            remove_entries(object, "/spec", &|field| has_default && field == "failurePolicy");
+        }
         _ => {}
     }
     None

@@ -85,3 +85,19 @@ fn a_pvc_that_was_bound_during_the_read_stops_the_import() {
         plan_of(&[object("v1", "PersistentVolumeClaim", "shop", "data", bound)]).err().expect("refused");
     assert!(error.to_string().contains("PersistentVolumeClaim shop/data is bound"), "{error}");
 }
+
+#[test]
+fn k3s_default_of_reinstalling_a_failed_release_is_dropped() {
+    let config = |policy| {
+        object(
+            "helm.cattle.io/v1",
+            "HelmChartConfig",
+            "shop",
+            policy,
+            json!({"spec": {"failurePolicy": policy}}),
+        )
+    };
+    let plan = plan_of(&[config("abort"), config("reinstall")]).expect("a plan");
+    let specs = Vec::from_iter(plan.objects.list("helmchartconfigs").map(|config| config["spec"].clone()));
+    assert_eq!(specs, [json!({"failurePolicy": "abort"}), json!({})]);
+}

@@ -151,6 +151,8 @@ def remove(world: World, batch: list[Scenario]) -> None:
 def main() -> None:
     programs = {"controllers": "kube-controller-manager", "scheduler": "kube-scheduler"}
     commands = {component: [f"{options.stock_binaries}/{program}"] for component, program in programs.items()}
+    # The pods of a lost node leave their quota only at a resync.
+    commands["controllers"].append("--resource-quota-sync-period=5s")
     cluster = Cluster("stock", options.kubeconfig, commands, options.logs)
     # Without a healthy node, the node lifecycle controller would take a loss for its own partition.
     cluster.api.require("POST", NODE.path(), manifests.node("healthy", labels={}))

@@ -79,6 +79,7 @@ class Generator:
         spec: Json = {
             "containers": [{"name": "main", "image": image, "resources": {"requests": requests}}],
             "nodeSelector": {SCENARIO_LABEL: self.scenario.name},
+            "terminationGracePeriodSeconds": 2,
             "tolerations": [
                 {"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 2}
             ],

@@ -87,7 +87,8 @@ class World:
             with self.lock:
                 state = self.states[pod["metadata"]["namespace"]]
                 # A later version of the pod has an entry of its own.
-                if state.objects.get((POD, name_of(pod))) is not pod or pod["spec"]["nodeName"] in state.lost_nodes:
+                is_outdated = state.objects.get((POD, name_of(pod))) is not pod
+                if is_outdated or pod["spec"]["nodeName"] in state.lost_nodes:
                     continue
 
             if is_terminating(pod):

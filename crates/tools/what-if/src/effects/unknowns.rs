@@ -44,6 +44,12 @@ pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
     describe_pod_autoscalers(comparison, outcome);
     describe_unread(comparison, outcome);
 
+    let before = comparison.before;
+    let unready = before.pods.values().filter(|pod| before.is_running(pod) && !pod.is_ready);
+    let unready = Vec::from_iter(unready.map(|pod| pod.name.clone()));
+    if !unready.is_empty() {
+        outcome.assumptions.push(format!("Pods that are not ready today stay so: {}.", abbreviate(&unready)));
+    }
     if matches!(comparison.change, Change::Delete(_)) {
         outcome
             .assumptions
@@ -76,6 +82,10 @@ fn of_written_object(comparison: &Comparison<'_>, object: &Value) -> Option<Stri
             meta::kind(owner),
             owner.str_field("name")
         ));
+    }
+
+    if let Some(addon) = meta::annotation(object, "skiff.dev/addon") {
+        return Some(format!("The manifest {addon} on the servers may undo the change to {subject}."));
     }
 
     let is_deleted = matches!(comparison.change, Change::Delete(_));

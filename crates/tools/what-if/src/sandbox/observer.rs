@@ -20,6 +20,8 @@ use crate::state::{State, WORKLOADS};
 
 /// Longer than the controllers' own periods, such as a node's grace period and the slowest rate of evictions.
 const QUIET_PERIOD: Duration = Duration::from_secs(120);
+/// A quota counts a pod that cannot terminate until its next resync, and by then the refused controller backs off as long.
+const QUOTA_RELEASE: Duration = Duration::from_secs(600);
 /// What waits longer than this counts as never happening.
 const LONGEST_TIMER: Duration = Duration::from_secs(2 * 3600);
 /// A cluster that still changes after this long does not settle.
@@ -101,6 +103,12 @@ impl Observer {
             if !pod.is_ready {
                 longest = longest.max(self.start_times.known(&pod.workload).unwrap_or_default());
             }
+        }
+
+        let has_stuck_pod =
+            self.state.pods.values().any(|pod| !pod.is_active && self.state.down_nodes.contains(&pod.node));
+        if has_stuck_pod && objects.entries("resourcequotas").next().is_some() {
+            longest = longest.max(QUOTA_RELEASE);
         }
 
         // Few workloads have the field, and decoding all of them would take longer than the wait.

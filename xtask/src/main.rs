@@ -25,11 +25,7 @@ struct Arguments {
 #[derive(Subcommand)]
 enum Task {
     /// Check the dependency table, import cycles, module documentation and lengths
-    Tidy {
-        /// Write today's lengths into the ratchet (it may only shrink)
-        #[arg(long)]
-        bless: bool,
-    },
+    Tidy,
     /// List the import cycles between top-level modules
     Cycles {
         /// Check only this crate
@@ -52,7 +48,7 @@ enum Task {
 
 fn main() -> ExitCode {
     let outcome = match Arguments::parse().task {
-        Task::Tidy { bless } => tidy::run(&repository(), bless),
+        Task::Tidy => tidy::run(&repository()),
         Task::Cycles { name } => tidy::print_cycles(&repository(), name.as_deref()),
         Task::Images { out, applications } => {
             let out = repository().join(out);

@@ -1,6 +1,5 @@
 //! Checks of the code's structure: dependencies between crates, import cycles inside them, unified library features,
-//! module documentation, and file and function lengths. Lengths over the limit are listed in `xtask/ratchet.txt` and
-//! may only shrink. Formatting and lints are left to rustfmt and clippy.
+//! module documentation, and file and function lengths. Formatting and lints are left to rustfmt and clippy.
 
 mod cycles;
 mod dependencies;
@@ -14,7 +13,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 
 /// Runs every check and reports all findings at once.
-pub fn run(repository: &Path, bless: bool) -> Result<()> {
+pub fn run(repository: &Path) -> Result<()> {
     let files = sources(repository)?;
     let packages = dependencies::packages(repository)?;
     let mut findings = dependencies::check(&packages)?;
@@ -24,7 +23,7 @@ pub fn run(repository: &Path, bless: bool) -> Result<()> {
     findings.extend(cycles::check(repository, &files)?);
     findings.extend(undocumented(repository, &files)?);
     findings.extend(unescaped_clients(repository, &files)?);
-    findings.extend(lengths::check(repository, &files, bless)?);
+    findings.extend(lengths::check(repository, &files)?);
     for finding in &findings {
         eprintln!("{finding}");
     }

@@ -75,6 +75,7 @@ bench-stock: setup-tests release images ## Benchmark Skiff beside the stock cont
 	scripts/bench-node
 	scripts/bench-idle
 	scripts/bench-envtest
+	scripts/bench-what-if
 
 train-profile: setup-tests ## Record the profile that optimises the release build
 	scripts/train-profile

@@ -14,7 +14,7 @@ use crate::progress::Progress;
 use crate::trial;
 
 /// The trials of a forecast together simulate about this many pods. A tie matters most where there are few.
-const POD_BUDGET: usize = 4000;
+const POD_BUDGET: usize = 2500;
 const MIN_TRIALS: usize = 2;
 const MAX_TRIALS: usize = 16;
 /// The pods of the trials that run at once, which bounds their memory.

@@ -37,11 +37,13 @@ const MAX_LATENCY_MILLIS: u64 = 20;
 const FIRST_ERRATIC_SEED: u64 = 3;
 
 /// The controllers that act because time passes and not because of a change, or that need a CA or a CSI driver.
-const DISABLED_CONTROLLERS: [&str; 12] = [
+const DISABLED_CONTROLLERS: [&str; 13] = [
     "bootstrap-signer",
     "certificatesigningrequest-approving",
     "certificatesigningrequest-cleaner",
     "cronjob",
+    // It would repeat the work for EndpointSlices.
+    "endpoints",
     "legacy-serviceaccount-token-cleaner",
     "persistentvolume-attach-detach",
     "podcertificaterequest-cleaner",

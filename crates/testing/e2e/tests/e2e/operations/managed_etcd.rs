@@ -247,22 +247,8 @@ fn members_are_removed(cluster: &Cluster, two: &Neighbour<'_>, three: &Neighbour
     kubectl(cluster, two, "create configmap at-the-end").expect("the cluster works");
 }
 
-fn tools_work_without_a_quorum(cluster: &Cluster) {
-    until(60, "the members are listed without a quorum", || {
-        etcd(cluster, &cluster.data(), "list").is_err_and(|error| error.contains("etcd has no quorum"))
-    });
-    let why = crate::operations::mishaps::why(cluster);
-    assert!(why.contains("needs a quorum") && why.contains("skiff etcd reset"), "{why}");
-    let saved = cluster.inside(&format!(
-        "{} snapshot save --data-dir {}",
-        binary().display(),
-        cluster.data().display()
-    ));
-    assert!(saved.contains("saved"), "{saved}");
-}
-
 #[test]
-fn a_member_recovers_from_interruptions_and_lost_servers() {
+fn a_member_recovers_from_interruptions_and_a_new_address() {
     let cluster = Cluster::machine("managed-etcd-recovery", Form::Server);
     cluster.prepare();
     let data = cluster.data();
@@ -296,12 +282,11 @@ fn a_member_recovers_from_interruptions_and_lost_servers() {
     two.start(&[("server.log", arguments("server", &two, &join))]);
     wait_until_ready(&cluster, &two);
     kubectl(&cluster, &two, "create configmap shared").expect("created");
-    let revision_before = revision(&cluster.get("configmap shared"));
+    // `setup::procedures` loses a quorum.
+    etcd(&cluster, &data, "remove two").expect("removed");
     two.switch_off();
-    tools_work_without_a_quorum(&cluster);
-    assert!(etcd(&cluster, &data, "reset").is_err_and(|error| error.contains("stop this server first")));
     kill_server(&cluster);
-    etcd(&cluster, &data, "reset").expect("reset");
+    kill(&cluster, &etcd_process(&cluster, &data).expect("etcd runs"));
 
     // Without its member, a server neither uses the old store nor starts an empty one.
     for lost in ["server/etcd", "server/etcd/data"] {
@@ -319,10 +304,6 @@ fn a_member_recovers_from_interruptions_and_lost_servers() {
     cluster.start_skiff("server.log", &alone.replace(NODE, "172.30.0.9"));
     cluster.wait_for_server();
     cluster.kubectl("get configmap shared");
-    // The lost member may have been ahead, so a client must list again rather than continue its watch.
-    let watch = format!("/api/v1/configmaps?watch=true&timeoutSeconds=1&resourceVersion={revision_before}");
-    let (Ok(response) | Err(response)) = cluster.try_kubectl(&format!("get --raw '{watch}'"));
-    assert!(response.contains("too old resource version"), "{response}");
     let table = etcd(&cluster, &data, "list").expect("the members");
     assert!(table.lines().count() == 2 && table.ends_with("https://172.30.0.9:2380"), "{table}");
 }

@@ -7,7 +7,7 @@ use api_machinery::VERSION;
 
 use super::home_server::prepare_disk;
 use super::system::SYSTEMCTL;
-use super::tutorial::code_blocks;
+use super::tutorial::{assert_shows, code_blocks};
 use super::versions::{other_binary, version};
 use crate::harness::machine::{Cluster, Form, binary, or_in_full, repository, until};
 use crate::harness::neighbour::Neighbour;
@@ -70,13 +70,6 @@ fn try_shell(network: &Cluster, commands: &str) -> Result<String, String> {
 
 fn shell(network: &Cluster, commands: &str) -> String {
     try_shell(network, commands).unwrap_or_else(|error| panic!("{commands}: {error}"))
-}
-
-/// Asserts that the output has this text, in which `…` stands for anything.
-#[track_caller]
-fn assert_shows(output: &str, expected: &str) {
-    let found = expected.trim_end().split('…').try_fold(output, |rest, part| Some(rest.split_once(part)?.1));
-    assert!(found.is_some(), "the output lacks\n{expected}\n\n{output}");
 }
 
 #[track_caller]

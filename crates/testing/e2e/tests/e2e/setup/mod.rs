@@ -13,6 +13,7 @@ pub mod laptop;
 pub mod local_cluster;
 pub mod ownership;
 pub mod package;
+pub mod procedures;
 pub mod refusals;
 pub mod server_args;
 pub mod service;

@@ -16,6 +16,16 @@ pub fn code_blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
     blocks
 }
 
+/// Whether the output has this text, in which `…` stands for anything.
+pub fn shows(output: &str, expected: &str) -> bool {
+    expected.trim_end().split('…').try_fold(output, |rest, part| Some(rest.split_once(part)?.1)).is_some()
+}
+
+#[track_caller]
+pub fn assert_shows(output: &str, expected: &str) {
+    assert!(shows(output, expected), "the output lacks\n{expected}\n\n{output}");
+}
+
 #[test]
 fn an_ordinary_user_follows_the_tutorial() {
     require_files(&[TRAEFIK]);

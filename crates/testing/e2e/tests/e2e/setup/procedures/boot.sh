@@ -1,0 +1,23 @@
+#!/bin/sh
+# usage: boot.sh STATE CGROUP
+# Gives a machine an empty disk, so that the manual's commands can use their default paths.
+set -eu
+state=$1
+disk=$(mktemp -d "$state/$(hostname)/disk.XXXX")
+
+mount -t tmpfs run /run
+mkdir -p /run/systemd/system /run/etc /run/work "$disk/lib" "$disk/bin"
+mount -t overlay etc -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/work /etc
+mount --bind "$disk/lib" /var/lib
+mount --bind "$disk/bin" /usr/local/bin
+
+rm -rf /etc/skiff /etc/systemd/system
+mkdir -p /etc/skiff /etc/systemd/system
+echo "cgroup-root: $2" >/etc/skiff/config.yaml
+echo "127.0.0.1 localhost
+172.30.0.11 api.example.com" >/etc/hosts
+echo "nameserver 127.0.0.1" >/etc/resolv.conf
+
+install "$(dirname "$0")/systemctl.sh" /usr/local/bin/systemctl
+ln -s "$PWD/out/bin/kubectl" /usr/local/bin
+touch "$state/booted"

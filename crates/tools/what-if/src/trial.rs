@@ -77,7 +77,7 @@ async fn try_change(cluster: &PreparedCluster, change: &Change, seed: u64) -> Re
     }
     for webhook in control_plane.take_called_webhooks() {
         outcome.unknowns.push(format!(
-            "The webhook {webhook} may change or refuse a request; --trust-webhook assumes that it does not."
+            "The webhook {webhook} may change or refuse a request; `skiff what-if --trust-webhook` assumes that it does not."
         ));
     }
 

@@ -10,7 +10,7 @@ use api_machinery::selector::LabelSelector;
 use serde_json::Value;
 use small_code::StableSort;
 
-use super::flags::{MAX_REPLICAS, NodeFlags, ObjectFlags, Unit};
+use super::flags::{NodeFlags, ObjectFlags, Unit};
 use crate::change::Target;
 use crate::prepare::PreparedCluster;
 
@@ -84,11 +84,6 @@ pub fn read_manifests(paths: &[PathBuf]) -> Result<Vec<Value>> {
     }
     ensure!(!objects.is_empty(), "no objects passed to apply");
 
-    let replicas = objects.iter().filter_map(|(_, object)| object["spec"]["replicas"].as_i64());
-    ensure!(
-        replicas.fold(0, i64::saturating_add) <= MAX_REPLICAS,
-        "the manifests have more than {MAX_REPLICAS} replicas"
-    );
     objects.stable_sort_by_key(|(order, _)| *order);
     Ok(objects.into_iter().map(|(_, object)| object).collect())
 }

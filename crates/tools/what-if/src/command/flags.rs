@@ -9,9 +9,6 @@ use why::KubeconfigFlags;
 
 use crate::prepare::AddedNodes;
 
-/// A typing mistake must not fill the memory with pods.
-pub(super) const MAX_REPLICAS: i64 = 150_000;
-
 /// Flags of `skiff what-if`.
 #[derive(Args, Clone, Debug)]
 #[command(
@@ -74,7 +71,7 @@ pub(super) enum ChangeFlags {
         #[command(flatten)]
         objects: ObjectFlags,
         /// The new number of replicas
-        #[arg(long, value_parser = clap::value_parser!(u32).range(..=MAX_REPLICAS))]
+        #[arg(long)]
         replicas: u32,
     },
 }

@@ -2,9 +2,11 @@
 
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
+use import::copy::Unread;
 use pod_rules::local_path;
 use pod_rules::volumes::{NO_PROVISIONER, PROVISIONER, ephemeral_name};
 use serde_json::Value;
+use small_code::StableSort;
 
 use super::comparison::{Comparison, workload_object};
 use crate::change::{Change, abbreviate};
@@ -144,19 +146,16 @@ fn describe_unread(comparison: &Comparison<'_>, outcome: &mut Outcome) {
 
     let (decisive, others): (Vec<_>, Vec<_>) =
         comparison.cluster.unread.iter().partition(|unread| is_decisive(&unread.resource));
-    let names = |all: &[&import::copy::Unread]| {
-        Vec::from_iter(all.iter().map(|unread| unread.resource.split('.').next().unwrap_or_default()))
-            .join(", ")
-    };
     if !others.is_empty() {
-        outcome
-            .assumptions
-            .push(format!("What could not be read of these makes no difference: {}.", names(&others)));
+        outcome.assumptions.push(format!(
+            "What could not be read of these makes no difference: {}.",
+            name_resources(&others)
+        ));
     }
     let Some(first) = decisive.first() else { return };
     outcome.unknowns.push(format!(
         "Not all of these could be read: {}. The first error was: {}",
-        names(&decisive),
+        name_resources(&decisive),
         first.reason
     ));
 
@@ -167,6 +166,20 @@ fn describe_unread(comparison: &Comparison<'_>, outcome: &mut Outcome) {
             matches!(finding.category, Category::Pending | Category::Unavailable | Category::Blocked);
         finding.is_certain &= !is_shortfall || finding.reasons.iter().any(is_real);
     }
+}
+
+/// A user of one namespace lacks dozens of resources, so a long list has only those that matter most.
+fn name_resources(unread: &[&Unread]) -> String {
+    const MAX_NAMES: usize = 12;
+    const FIRST: [&str; 4] = ["nodes", "persistentvolumes", "poddisruptionbudgets", "pods"];
+
+    let mut names =
+        Vec::from_iter(unread.iter().filter_map(|one| one.resource.split('.').next().map(str::to_owned)));
+    if names.len() <= MAX_NAMES {
+        return names.join(", ");
+    }
+    names.stable_sort_by_key(|name| !FIRST.contains(&name.as_str()));
+    abbreviate(&names)
 }
 
 /// The program that adds nodes for Pending pods. A cloud that runs it outside the cluster still leaves its status or its CRDs.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use hollow_node::HollowNode;
@@ -26,6 +26,8 @@ const QUOTA_RELEASE: Duration = Duration::from_secs(600);
 const LONGEST_TIMER: Duration = Duration::from_secs(2 * 3600);
 /// A cluster that still changes after this long does not settle.
 const HORIZON: Duration = Duration::from_secs(12 * 3600);
+/// A mistyped number of replicas must not fill the memory.
+const MAX_NEW_PODS: usize = 50_000;
 
 pub struct Observer {
     pub state: State,
@@ -69,11 +71,13 @@ impl Observer {
     /// Returns whether the cluster has settled before the horizon.
     pub async fn settle(&mut self) -> Result<bool> {
         let horizon = Instant::now() + HORIZON;
+        let max_pods = self.state.pods.len() + MAX_NEW_PODS;
         let mut timers_end = Instant::now();
         while self.last_change < horizon {
             let deadline = timers_end.max(self.last_change + QUIET_PERIOD);
             if let Ok(event) = timeout_at(deadline, self.changes.next()).await {
                 self.observe(event.context("the copy's store has closed")??);
+                ensure!(self.state.pods.len() <= max_pods, "the change adds more than {MAX_NEW_PODS} pods");
                 continue;
             }
 

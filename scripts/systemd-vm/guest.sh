@@ -289,4 +289,48 @@ purge() {
   prints "" systemctl list-units --no-legend 'skiff*.service'
 }
 
+upgrade_cluster() { /srv/old upgrade --cluster --kubeconfig $data/server/cred/admin.kubeconfig --timeout 400 "$@"; }
+
+cluster_upgrade() {
+  data=/srv/skiff
+  connect_network
+  step "install without the package"
+  dpkg-deb --fsys-tarfile /test/skiff_*.deb | tar --extract --to-stdout ./usr/bin/skiff | install /dev/stdin /srv/old
+  /srv/old install server --data-dir $data --disable-agent --allow-cluster-upgrade
+  eventually api /readyz
+
+  step "a binary that exits at once is rolled back"
+  printf '#!/bin/sh\n[ "$*" = --version ] && exec echo %s\n' "$(/srv/old --version)" >/srv/broken
+  upgrade_cluster --binary /srv/broken 2>&1 | tee /srv/output || true
+  grep --quiet 'rolled back to .*, which is ready' /srv/output
+  prints notify property Type
+
+  step "the power is cut while a binary that hangs is in place"
+  echo '[ "$*" = "service refresh" ] || exec sleep 77777' >>/srv/broken
+  sync
+  upgrade_cluster --binary /srv/broken &
+  eventually pgrep --full '^sleep 77777'
+  cmp /srv/broken /usr/local/bin/skiff
+  pass
+  echo b >/proc/sysrq-trigger
+}
+
+power_cut() {
+  data=/srv/skiff
+  step "the old binary is back"
+  eventually api /readyz
+  cmp /srv/old /usr/local/bin/skiff
+
+  # Without --cluster, since TLS is too slow for a whole binary in emulation.
+  step "a binary that works is kept"
+  eventually test ! -e $unit.d/skiff-upgrade.conf
+  cat /srv/old - <<<"another build" | install /dev/stdin /srv/new
+  /srv/new upgrade --timeout 400
+  cmp /srv/new "/proc/$(property MainPID)/exe"
+  prints skiff ls -A /usr/local/bin
+  test ! -e $unit.d/skiff-upgrade.conf
+  pass
+  systemctl poweroff
+}
+
 "$STAGE"

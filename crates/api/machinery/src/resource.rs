@@ -122,14 +122,6 @@ impl Resource {
         }
     }
 
-    /// The names that field selectors may use.
-    pub fn selectable_fields(&self) -> impl Iterator<Item = &str> {
-        let namespace = self.namespaced().then_some("metadata.namespace");
-        std::iter::once("metadata.name")
-            .chain(namespace)
-            .chain(self.selectable.iter().map(|entry| &*entry.field))
-    }
-
     /// The part of the object that a subresource of this name changes.
     pub fn part(&self, subresource: &str) -> Option<&'static PartialUpdate> {
         self.rules.parts.iter().find(|part| part.name == subresource)

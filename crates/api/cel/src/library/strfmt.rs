@@ -1,9 +1,8 @@
-//! `"...%s...".format([...])`.
+//! `"...%s...".format([...])` and `strings.quote`.
 
 use small_code::StableSort;
 
 use super::conversions::{display_value, type_name};
-use super::strings::quote;
 use super::{Outcome, expect_str};
 use crate::meter::Meter;
 use crate::value::{EvalError, Value};
@@ -215,4 +214,25 @@ fn literal(scalar: &Value<'_>) -> String {
         Value::Duration(length) => format!("duration(\"{length}\")"),
         other => display_value(other),
     }
+}
+
+pub(super) fn quote(source: &str) -> String {
+    let mut out = String::with_capacity(source.len() + 2);
+    out.push('"');
+    for character in source.chars() {
+        match character {
+            '\u{7}' => out.push_str("\\a"),
+            '\u{8}' => out.push_str("\\b"),
+            '\u{c}' => out.push_str("\\f"),
+            '\n' => out.push_str("\\n"),
+            '\r' => out.push_str("\\r"),
+            '\t' => out.push_str("\\t"),
+            '\u{b}' => out.push_str("\\v"),
+            '\\' => out.push_str("\\\\"),
+            '"' => out.push_str("\\\""),
+            plain => out.push(plain),
+        }
+    }
+    out.push('"');
+    out
 }

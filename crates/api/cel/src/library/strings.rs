@@ -1,5 +1,6 @@
 //! Strings. Positions and lengths count characters, not bytes.
 
+use super::strfmt::quote;
 use super::{Declaration, Outcome, expect_int, expect_str};
 use crate::cost::Charge::{Contains, Join, Parse, Quote, Replace, Split, Text as Walked};
 use crate::meter::Meter;
@@ -156,25 +157,4 @@ fn join<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
         joined.push_str(&item);
     }
     Ok(Value::text(joined))
-}
-
-pub(super) fn quote(source: &str) -> String {
-    let mut out = String::with_capacity(source.len() + 2);
-    out.push('"');
-    for character in source.chars() {
-        match character {
-            '\u{7}' => out.push_str("\\a"),
-            '\u{8}' => out.push_str("\\b"),
-            '\u{c}' => out.push_str("\\f"),
-            '\n' => out.push_str("\\n"),
-            '\r' => out.push_str("\\r"),
-            '\t' => out.push_str("\\t"),
-            '\u{b}' => out.push_str("\\v"),
-            '\\' => out.push_str("\\\\"),
-            '"' => out.push_str("\\\""),
-            plain => out.push(plain),
-        }
-    }
-    out.push('"');
-    out
 }

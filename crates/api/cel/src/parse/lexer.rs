@@ -1,29 +1,9 @@
 //! Source text to tokens. Literals are decoded here, so that the parser sees values.
 
 use super::literal;
+use super::token::{Token, TokenKind};
 use crate::ast::Literal;
 use crate::source::Issue;
-
-/// The kind of a token.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum TokenKind {
-    /// A name, reserved ones included.
-    Ident(String),
-    /// A constant, words such as `true` included.
-    Literal(Literal),
-    /// An integer literal that fits only with a minus in front.
-    SmallestInt,
-    Symbol(&'static str),
-    End,
-}
-
-/// A token and its offset in characters.
-#[derive(Clone, Debug)]
-pub(super) struct Token {
-    pub kind: TokenKind,
-    pub offset: u32,
-    pub text: String,
-}
 
 const SYMBOLS: &[&str] = &[
     "==", "!=", "<=", ">=", "&&", "||", "<", ">", "+", "-", "*", "/", "%", "!", "?", ":", ",", ".", "(", ")",

@@ -1,6 +1,6 @@
 //! Number and string literals, with the escapes of the CEL specification.
 
-use super::lexer::TokenKind;
+use super::token::TokenKind;
 use crate::ast::Literal;
 
 /// A number that does not fit its type.

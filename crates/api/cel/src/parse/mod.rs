@@ -5,8 +5,9 @@
 mod lexer;
 mod literal;
 mod macros;
+mod token;
 
-use lexer::{Token, TokenKind};
+use token::{Token, TokenKind};
 
 use crate::ast::{Call, CostClass, Entry, Expr, ListItem, Literal, Member, Message, Node, Select};
 use crate::source::{CompileError, Issue, MAX_SOURCE};

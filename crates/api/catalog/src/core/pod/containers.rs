@@ -6,6 +6,7 @@ use api_machinery::field::Errors;
 use api_machinery::names;
 use serde_json::Value;
 
+use super::downward_api::{ENV_FIELDS, validate_field_ref, validate_resource_ref};
 use super::{handlers, security, volumes};
 use crate::at::At;
 use crate::check::table::{LABEL, Rule, Table, validate_fields};
@@ -259,132 +260,6 @@ fn validate_value_from(from: &At, has_value: bool, errors: &mut Errors) {
     } else if sources > 1 {
         from.invalid_as(errors, "", "may not have more than one field specified at a time");
     }
-}
-
-/// The downward API fields allowed in environment variables.
-const ENV_FIELDS: &[&str] = &[
-    "metadata.name",
-    "metadata.namespace",
-    "metadata.uid",
-    "spec.nodeName",
-    "spec.serviceAccountName",
-    "status.hostIP",
-    "status.hostIPs",
-    "status.podIP",
-    "status.podIPs",
-];
-
-/// The downward API fields allowed in volumes.
-pub(crate) const VOLUME_FIELDS: &[&str] =
-    &["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
-
-/// All field paths that a `v1` field reference can name.
-const KNOWN_FIELDS: &[&str] = &[
-    "metadata.annotations",
-    "metadata.labels",
-    "metadata.name",
-    "metadata.namespace",
-    "metadata.uid",
-    "spec.nodeName",
-    "spec.restartPolicy",
-    "spec.serviceAccountName",
-    "spec.schedulerName",
-    "status.phase",
-    "status.hostIP",
-    "status.hostIPs",
-    "status.podIP",
-    "status.podIPs",
-    "spec.host",
-];
-
-pub(crate) fn validate_field_ref(at: &At, supported: &[&str], errors: &mut Errors) {
-    let version = at.get("apiVersion");
-    let path = at.get("fieldPath");
-    if !version.must_be_set(errors) || !path.must_be_set(errors) {
-        return;
-    }
-    if version.text() != "v1" {
-        return path.invalid(
-            errors,
-            format!("error converting fieldPath: unsupported pod version: {}", version.text()),
-        );
-    }
-    let subscript = path.text().strip_suffix("']").and_then(|text| text.split_once("['"));
-    if let Some((map, key)) = subscript.filter(|(map, _)| !map.is_empty()) {
-        let key = match map {
-            "metadata.annotations" => key.to_lowercase(),
-            "metadata.labels" => key.to_owned(),
-            _ => {
-                let detail = "error converting fieldPath: field label does not support subscript";
-                return path.invalid(errors, format!("{detail}: {}", path.text()));
-            }
-        };
-        for message in names::is_qualified_name(&key) {
-            at.invalid_as(errors, key.as_str(), message);
-        }
-        return;
-    }
-    if !KNOWN_FIELDS.contains(&path.text()) {
-        return path.invalid(
-            errors,
-            format!("error converting fieldPath: field label not supported: {}", path.text()),
-        );
-    }
-    let name = if path.text() == "spec.host" { "spec.nodeName" } else { path.text() };
-    if !supported.contains(&name) {
-        path.not_supported_as(errors, name, supported);
-    }
-}
-
-const RESOURCES: &[&str] = &[
-    "limits.cpu",
-    "limits.ephemeral-storage",
-    "limits.memory",
-    "requests.cpu",
-    "requests.ephemeral-storage",
-    "requests.memory",
-];
-
-pub(crate) fn validate_resource_ref(at: &At, in_volume: bool, errors: &mut Errors) {
-    let resource = at.get("resource");
-    if in_volume && at.get("containerName").is_empty() {
-        at.get("containerName").required(errors, "");
-    } else if resource.must_be_set(errors)
-        && !RESOURCES.contains(&resource.text())
-        && !is_huge_pages(resource.text())
-    {
-        resource.not_supported(errors, RESOURCES);
-    }
-    let divisor = at.get("divisor");
-    if resources::is_zero(&divisor) {
-        return;
-    }
-    let shown = resources::canonical_text(&divisor);
-    let (allowed, words): (&[&str], &str) = match resource.text() {
-        "limits.cpu" | "requests.cpu" => (&["1m", "1"], "1m and 1 are supported with the cpu resource"),
-        "limits.memory" | "requests.memory" => (
-            BYTES,
-            "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei are supported with the memory resource",
-        ),
-        "limits.ephemeral-storage" | "requests.ephemeral-storage" => (
-            BYTES,
-            "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei are supported with the local ephemeral storage resource",
-        ),
-        other if is_huge_pages(other) => (
-            BYTES,
-            "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei are supported with the hugepages resource",
-        ),
-        _ => return,
-    };
-    if !allowed.contains(&shown.as_str()) {
-        divisor.invalid_as(errors, resource.text(), format!("only divisor's values {words}"));
-    }
-}
-
-const BYTES: &[&str] = &["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"];
-
-fn is_huge_pages(resource: &str) -> bool {
-    ["limits.hugepages-", "requests.hugepages-"].iter().any(|prefix| resource.starts_with(prefix))
 }
 
 fn validate_env_from(sources: &At, errors: &mut Errors) {

@@ -6,6 +6,7 @@ pub(crate) mod binding;
 pub(crate) mod columns;
 pub(crate) mod containers;
 pub(crate) mod defaults;
+mod downward_api;
 mod ephemeral;
 pub(crate) mod handlers;
 pub(crate) mod in_tree;

@@ -6,7 +6,7 @@ use api_machinery::field::{Errors, go_quote};
 use serde_json::Value;
 use small_code::CollectBTree;
 
-use super::containers::{VOLUME_FIELDS, validate_field_ref, validate_resource_ref};
+use super::downward_api::{VOLUME_FIELDS, validate_field_ref, validate_resource_ref};
 use super::in_tree;
 use crate::at::At;
 use crate::check::table::{LABEL, Rule, SUBDOMAIN, Table, validate_fields};

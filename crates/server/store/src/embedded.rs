@@ -63,6 +63,7 @@ impl EmbeddedStore {
         let mut lock = disk::lock(&*disk)?;
         let Recovered { index, wal, report, snapshot_bytes } =
             recovery::recover(&disk, &cipher, &options, lock.was_used())?;
+        // From now on, a directory without a WAL means lost data, and not a new store.
         lock.mark_used();
         tracing::info!(
             revision = report.revision,
@@ -70,6 +71,7 @@ impl EmbeddedStore {
             "opened {}",
             disk.describe("")
         );
+
         let shared = Arc::new(SharedIndex::new(index));
         let mode = options.mode;
         let mut writer = Writer::new(shared.clone(), disk, cipher.clone(), options, wal, lock);
@@ -78,6 +80,7 @@ impl EmbeddedStore {
             options::Writer::Thread => WriterHandle::Thread(WriterThread::start(writer)?),
             options::Writer::Inline => WriterHandle::Inline(Box::new(Mutex::new(Some(writer)))),
         };
+
         Ok(EmbeddedStore {
             shared,
             cipher,
@@ -169,6 +172,7 @@ impl EmbeddedStore {
         let limit = if options.limit == 0 { usize::MAX } else { options.limit };
         let mut items = Vec::new();
         let mut after: Option<Arc<str>> = options.after.map(Arc::from);
+
         while items.len() < limit {
             let page = {
                 let index = self.shared.read();
@@ -182,11 +186,13 @@ impl EmbeddedStore {
             }
             tokio::task::yield_now().await;
         }
+
         let after_previous_page = options.after.and_then(|after| self.take_position(prefix, revision, after));
         let remaining = match after_previous_page {
             Some(count) => count - items.len() as u64,
             None => self.count_after(prefix, after, revision, max_scan_keys)?,
         };
+
         if remaining > 0
             && let Some(last) = items.last()
         {
@@ -230,10 +236,9 @@ impl EmbeddedStore {
     /// How many items follow this key, if a page has ended there.
     fn take_position(&self, prefix: &str, revision: Revision, after: &str) -> Option<u64> {
         let mut positions = self.list_positions.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_same = |known: &ListPosition| {
-            (known.revision, &*known.prefix, &*known.last) == (revision, prefix, after)
-        };
-        let at = positions.iter().rposition(is_same)?;
+        let at = positions.iter().rposition(|known| {
+            known.revision == revision && &*known.prefix == prefix && &*known.last == after
+        })?;
         positions.remove(at).map(|known| known.remaining)
     }
 }
@@ -248,6 +253,7 @@ impl Store for EmbeddedStore {
         if let Some(revision) = options.at {
             return self.list_at(prefix, &options, revision, MAX_SCAN_KEYS).await;
         }
+
         let mut max_scan_keys = MAX_SCAN_KEYS;
         loop {
             let newest = self.current_revision();
@@ -261,6 +267,7 @@ impl Store for EmbeddedStore {
 
     async fn commit(&self, txn: Txn) -> Result<Outcome, StoreError> {
         group::validate_txn(&txn)?;
+
         match &self.writer {
             WriterHandle::Thread(thread) => thread.commit(txn).await,
             WriterHandle::Inline(writer) => Self::run_inline(writer, |writer| {

@@ -22,6 +22,7 @@ pub(crate) fn validate_txn(txn: &Txn) -> Result<(), StoreError> {
     if let Some(twice) = txn.ops.iter().map(Op::key).find(|key| !keys.insert(&***key)) {
         return Err(StoreError::BadTransaction(format!("it changes {twice} twice")));
     }
+
     let bytes = txn_bytes(txn);
     if bytes > MAX_TXN_BYTES {
         return Err(StoreError::BadTransaction(format!(
@@ -77,11 +78,14 @@ impl<'a> Group<'a> {
                 return Ok(Outcome::Conflict { key, current });
             }
         }
+
+        // As in etcd, deleting a key that does not exist is no change, and takes no revision.
         let mut ops = txn.ops;
         ops.retain(|op| matches!(op, Op::Put(..)) || self.get(op.key()).is_some());
         if ops.is_empty() {
             return Ok(Outcome::Committed { revision: self.revision });
         }
+
         if let Some(mut admission) = self.admission.take() {
             let admitted = admission.admit(&ops, &|key| self.get(key), &|key| self.index.shares_base(key));
             self.admission = Some(admission);
@@ -89,6 +93,7 @@ impl<'a> Group<'a> {
         }
         record::encode_txn(&ops, self.cipher, records)
             .map_err(|error| StoreError::io("encrypting a value", error))?;
+
         self.revision += 1;
         for op in &ops {
             let item = match op {
@@ -109,7 +114,10 @@ impl<'a> Group<'a> {
     }
 
     fn get(&self, key: &str) -> Option<Item> {
-        self.after.get(key).cloned().unwrap_or_else(|| self.index.get(key))
+        match self.after.get(key) {
+            Some(changed) => changed.clone(),
+            None => self.index.get(key),
+        }
     }
 }
 

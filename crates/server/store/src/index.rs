@@ -188,6 +188,7 @@ impl Index {
         let key = Arc::clone(entry.key());
         let versions = entry.or_default();
         let value = value.map(|value| self.packer.pack(&key, value, versions.current()));
+
         let usage = |value: Option<&Packed>| value.map(|value| Usage::of(&key, value)).unwrap_or_default();
         self.usage.replace(usage(versions.current()), usage(value.as_ref()));
         if let Some(value) = &value {
@@ -196,6 +197,7 @@ impl Index {
         if let Some(old_base) = versions.current().and_then(BaseId::of) {
             self.bases.remove(&old_base);
         }
+
         let weight = EVENT_OVERHEAD + (key.len() + value.as_ref().map_or(0, Packed::footprint)) as u64;
         versions.push(self.revision, value.clone());
         self.history.push_back(Change { revision: self.revision, key, value, weight });
@@ -226,6 +228,7 @@ impl Index {
             Some(after) if after >= prefix => Bound::Excluded(after),
             _ => Bound::Included(prefix),
         };
+
         let mut page = Page::default();
         let mut last: Option<&Arc<str>> = None;
         for (key, versions) in self.keys.range::<str, _>((begin, Bound::Unbounded)) {
@@ -236,6 +239,7 @@ impl Index {
                 page.next = last.cloned();
                 return page;
             }
+
             page.visited += 1;
             page.items.extend(item_at(key, versions, at));
             last = Some(key);
@@ -261,6 +265,7 @@ impl Index {
             if visited == max_scanned {
                 return (count, last);
             }
+
             count += u64::from(versions.at(at).is_some());
             last = Some(Arc::clone(key));
         }
@@ -272,9 +277,11 @@ impl Index {
         let begin = self.history.partition_point(|event| event.revision <= after);
         let mut batch = Batch { events: Vec::new(), revision: after };
         for (visited, event) in self.history.range(begin..).enumerate() {
+            // A watch resumes by revision, so a batch must not end inside a transaction.
             if visited >= max_scanned && event.revision != batch.revision {
                 return batch;
             }
+
             batch.revision = event.revision;
             if event.key.starts_with(prefix) {
                 let value = event.value.as_ref().map(Packed::bytes);
@@ -286,18 +293,21 @@ impl Index {
 
     /// Compacts and frees the history that exceeds the limits on its size. All watches have read up to `read`.
     pub(crate) fn trim(&mut self, retention: &Retention, read: Revision) {
+        // Beyond a reserve for lists and new watches, events that every watch has read are of no use.
         let wanted = retention.min_events.max(usize::try_from(self.usage.keys / 2).unwrap_or(usize::MAX));
         let spare = self.history.len().saturating_sub(wanted);
         if spare > 0 {
             self.compact(self.history[spare - 1].revision.min(read));
         }
+
+        // The hard limits hold even if a slow watch loses its place.
         let scale = 1 + self.usage.keys / KEYS_PER_HISTORY_LIMIT;
         let max_events = retention.max_events.saturating_mul(scale as usize);
-        if let Some(excess) =
-            self.revision_within_limits(max_events, retention.max_bytes.saturating_mul(scale))
-        {
+        let max_bytes = retention.max_bytes.saturating_mul(scale);
+        if let Some(excess) = self.revision_within_limits(max_events, max_bytes) {
             self.compact(excess);
         }
+
         self.collect_garbage();
     }
 
@@ -331,6 +341,8 @@ impl Index {
                 self.forget_before(&event);
             }
         }
+
+        // Otherwise one burst of writes would keep its memory for good.
         if self.history.capacity() > 4096 && self.history.len() < self.history.capacity() / 4 {
             self.history.shrink_to(self.history.len() * 2);
         }

@@ -79,10 +79,12 @@ fn read_and_check(
         Some(revision) => snapshot::load(disk, cipher, revision)?,
         None => (Index::new(FIRST_REVISION), 0),
     };
+
     let obsolete = split_obsolete(&mut listing.segments, index.revision());
     let segments = listing.segments;
     check_beginning(disk, &segments, snapshot, index.revision())?;
     let watermark = watermark::read(disk)?;
+    // Starting empty would look to every client as if all objects had been deleted.
     if segments.is_empty() && (used_before || watermark.is_some()) {
         return Err(StoreError::Emptied(disk.describe("")));
     }
@@ -103,6 +105,7 @@ fn read_and_check(
     if let Some((first, segment)) = &last {
         replay.check_end(*first, segment, watermark)?;
     }
+
     let Replay { replayed, torn, .. } = replay;
     let mut leftovers = listing.temporary;
     leftovers.extend(obsolete.into_iter().map(layout::segment_name));
@@ -124,6 +127,7 @@ pub(crate) fn recover(
     if let Some(TornTail { file, offset, what }) = &report.torn {
         tracing::warn!(file, offset, what, "truncating an incomplete write at the end of the WAL");
     }
+
     let active = match last {
         Some((first, segment)) => {
             activate_last_segment(&**disk, layout::segment_name(first), first, segment)?
@@ -149,6 +153,7 @@ pub(crate) fn write_end_marker(wal: &mut Wal, revision: Revision) -> Result<(), 
         }
         done => done?,
     }
+
     wal.checkpoint(revision);
     Ok(())
 }
@@ -200,6 +205,7 @@ fn activate_last_segment(
             Err(error) => return Err(error),
         }
     }
+
     let path = disk.describe(&name);
     file.set_len(end).map_err(|error| StoreError::io(format!("truncating {path}"), error))?;
     layout::sync(disk, &mut *file, &name)?;
@@ -270,12 +276,8 @@ impl Replay<'_> {
                     at = frame.next;
                 }
                 Read::End => {
-                    self.check_complete(
-                        successor,
-                        &path,
-                        at,
-                        "records are missing, here or in a segment that followed",
-                    )?;
+                    let what = "records are missing, here or in a segment that followed";
+                    self.check_complete(successor, &path, at, what)?;
                     break;
                 }
                 Read::Bad(what) if successor.is_some() => {
@@ -291,6 +293,7 @@ impl Replay<'_> {
                 }
             }
         }
+
         bytes.truncate(end);
         Ok(Segment { file, salt: header.salt, bytes, maybe_unsynced })
     }
@@ -308,7 +311,10 @@ impl Replay<'_> {
             let what = format!("the WAL ends at revision {found}, before its snapshot");
             return Err(StoreError::corrupt(file, last.bytes.len() as u64, what));
         }
-        if let Some(expected) = watermark.filter(|expected| found < *expected) {
+
+        if let Some(expected) = watermark
+            && found < expected
+        {
             return Err(match &self.torn {
                 Some(TornTail { offset, what, .. }) => {
                     let what = format!(
@@ -319,6 +325,7 @@ impl Replay<'_> {
                 None => StoreError::Shortened { directory: self.disk.describe(""), found, expected },
             });
         }
+
         if watermark.is_none() && last.maybe_unsynced {
             tracing::warn!(
                 file,
@@ -358,6 +365,7 @@ impl Replay<'_> {
             let what = format!("{what}, and a valid record follows at offset {valid}");
             return Err(StoreError::corrupt(path, at as u64, what));
         }
+
         self.torn = Some(TornTail { file: path.to_owned(), offset: at as u64, what: what.to_owned() });
         Ok(())
     }
@@ -367,9 +375,11 @@ impl Replay<'_> {
             let what = format!("found revision {} instead of {}", frame.first, self.next);
             return Err(DecodeFailure::Order(what));
         }
+
         let mut entries = Reader::new(frame.payload, self.cipher);
         for _ in 0..frame.count {
             let ops = entries.read_txn().map_err(DecodeFailure::Decode)?;
+            // The first segment may begin before the snapshot.
             if self.next > self.index.revision() {
                 self.index.apply(ops);
                 self.replayed += 1;

@@ -49,6 +49,7 @@ pub(crate) fn write(
     let written = Writer::begin(disk, cipher, &temporary, revision)
         .map_err(SnapshotFailure::Error)
         .and_then(|writer| writer.write(cancelled, next_page));
+
     match written {
         Ok(writer) => {
             let end = writer.end;
@@ -86,9 +87,11 @@ impl<'a> Writer<'a> {
     ) -> Result<Self, StoreError> {
         let salt = random_salt(cipher.random())?;
         let header = FileHeader { kind: FileKind::Snapshot, salt, revision }.encode();
+
         let doing = || format!("writing snapshot {}", disk.describe(name));
         let mut file = disk.create(name).map_err(|error| layout::write_error(doing(), error))?;
         file.write_all_at(header.as_ref(), 0).map_err(|error| layout::write_error(doing(), error))?;
+
         let end = SECTOR as u64;
         let block = FrameBuffer::new();
         Ok(Writer { disk, cipher, name, file, salt, end, block, block_number: 0, block_items: 0, items: 0 })
@@ -104,6 +107,7 @@ impl<'a> Writer<'a> {
             if cancelled.load(Ordering::Relaxed) {
                 return Err(SnapshotFailure::Cancelled);
             }
+
             let page = next_page(after.as_deref())?;
             for item in &page.items {
                 record::encode_item(item, self.cipher, self.block.payload())
@@ -113,6 +117,7 @@ impl<'a> Writer<'a> {
                     self.flush()?;
                 }
             }
+
             after = page.next;
             if after.is_none() {
                 break;
@@ -121,6 +126,7 @@ impl<'a> Writer<'a> {
         if self.block_items > 0 {
             self.flush()?;
         }
+
         // The last block holds only the item count. A snapshot without it is invalid.
         let items = self.items;
         self.block.payload().extend_from_slice(&items.to_le_bytes());
@@ -137,6 +143,7 @@ impl<'a> Writer<'a> {
         if end / SYNC_BYTES > self.end / SYNC_BYTES {
             layout::sync(self.disk, &mut *self.file, self.name)?;
         }
+
         self.end = end;
         self.items += u64::from(self.block_items);
         self.block_number += 1;
@@ -151,6 +158,7 @@ pub(crate) fn load(disk: &dyn Disk, cipher: &Cipher, revision: Revision) -> Resu
     let name = layout::snapshot_name(revision);
     let path = disk.describe(&name);
     let file = disk.open(&name).map_err(|error| StoreError::io(format!("reading snapshot {path}"), error))?;
+
     let mut restored = IndexBuilder::default();
     let length = scan(file, &path, cipher, revision, &mut |item| {
         restored.add(item);
@@ -173,6 +181,7 @@ pub(crate) fn scan(
     let header = FileHeader::decode(&sector, FileKind::Snapshot, revision)
         .map_err(|what| StoreError::corrupt(path, 0, what))?;
     reader.at = SECTOR as u64;
+
     let mut items = 0_u64;
     for number in 0.. {
         let at = reader.at;
@@ -185,16 +194,16 @@ pub(crate) fn scan(
             Read::End => return Err(StoreError::corrupt(path, at, "a block is missing")),
             Read::Bad(what) => return Err(StoreError::corrupt(path, at, what)),
         };
+
+        // Only the last block has no items.
         if frame.count == 0 {
             if frame.payload != items.to_le_bytes() {
-                return Err(StoreError::corrupt(
-                    path,
-                    at,
-                    "the snapshot's key count does not match its contents",
-                ));
+                let what = "the snapshot's key count does not match its contents";
+                return Err(StoreError::corrupt(path, at, what));
             }
             return Ok(length);
         }
+
         let mut entries = Reader::new(frame.payload, cipher);
         for _ in 0..frame.count {
             visit(entries.read_item().map_err(|error| decode_error(error, path, at))?)?;
@@ -235,6 +244,8 @@ impl BlockReader<'_> {
     fn read_block(&mut self, salt: u32) -> Result<Vec<u8>, StoreError> {
         let extent = frame::padded_length(&self.peek_sector()?, salt)
             .map_err(|what| StoreError::corrupt(self.path, self.at, what))?;
+
+        // Before the allocation, whose size comes from the file.
         self.check_remaining(extent)?;
         let mut block = vec![0; extent];
         self.read(&mut block)?;

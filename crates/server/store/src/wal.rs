@@ -42,9 +42,13 @@ impl ActiveSegment {
         let doing = || format!("creating WAL segment {}", disk.describe(&name));
         let salt = random_salt(random)?;
         let header = FileHeader { kind: FileKind::Wal, salt, revision: first }.encode();
+
+        // It gets its name only with a durable header, so a crash leaves no segment that recovery would take
+        // for damaged.
         let mut file = disk.create(&temporary).map_err(|error| layout::write_error(doing(), error))?;
         file.write_all_at(header.as_ref(), 0).map_err(|error| layout::write_error(doing(), error))?;
         let file = layout::publish(disk, file, &name)?;
+
         let end = SECTOR as u64;
         Ok(ActiveSegment { name, first, salt, file, end, allocated: end })
     }
@@ -103,9 +107,11 @@ impl Wal {
         first: Revision,
         count: u32,
     ) -> Result<(), StoreError> {
+        // A segment is named after its first revision, so one without a transaction cannot have a successor.
         if self.active.end >= self.rotate_at && self.active.first < first {
             self.rotate(first)?;
         }
+
         let bytes = frame.finish(self.active.salt, first, count);
         self.preallocate(bytes.len() as u64)?;
         let Wal { disk, active, .. } = self;
@@ -120,6 +126,7 @@ impl Wal {
             }
         }
         layout::sync(&**disk, &mut *active.file, &active.name)?;
+
         let begins_segment = active.end == SECTOR as u64;
         active.end += bytes.len() as u64;
         let last = first + u64::from(count) - 1;
@@ -137,6 +144,7 @@ impl Wal {
         if needed <= self.active.allocated {
             return Ok(());
         }
+
         let ample = needed.max(self.active.allocated + self.preallocate_bytes);
         match self.extend(ample) {
             Err(StoreError::DiskFull(_)) => self.extend(needed),
@@ -160,6 +168,7 @@ impl Wal {
             })?;
             at += length as u64;
         }
+
         active.allocated = until;
         Ok(())
     }
@@ -196,6 +205,7 @@ impl Wal {
     fn switch_to(&mut self, active: ActiveSegment) {
         let mut old = std::mem::replace(&mut self.active, active);
         self.rotate_at = self.segment_bytes;
+
         // Not synced: whether the zeros at the end are there or not after a crash makes no difference.
         if let Err(error) = old.file.set_len(old.end) {
             tracing::debug!(%error, segment = old.name, "failed to release preallocated WAL space");
@@ -230,7 +240,11 @@ impl Wal {
     ) -> Result<(), StoreError> {
         let obsolete = self.closed.drain(..self.count_obsolete(revision));
         let mut names: Vec<String> = obsolete.map(|segment| layout::segment_name(segment.first)).collect();
-        names.extend(old_snapshot.filter(|old| *old != revision).map(layout::snapshot_name));
+        if let Some(old) = old_snapshot
+            && old != revision
+        {
+            names.push(layout::snapshot_name(old));
+        }
         layout::remove(&*self.disk, &names)
     }
 

@@ -113,9 +113,11 @@ impl Writer {
     pub(crate) fn set_limits(&mut self, limits: Limits, report: Arc<SpaceReport>) {
         let retention = &mut self.options.retention;
         retention.max_bytes = retention.max_bytes.min(limits.history_bytes);
+
         let disk = self.disk.clone();
         let random = self.options.random.clone();
         self.space = Some(SpaceTracker::new(limits, disk, random, report));
+        // An empty group measures the disk and publishes the first report.
         self.commit(Vec::new());
     }
 
@@ -126,6 +128,7 @@ impl Writer {
     /// Commits a group of transactions, with one result each. Every success is durable.
     pub(crate) fn commit(&mut self, group: Vec<Txn>) -> Vec<Result<Outcome, StoreError>> {
         let Some(mut space) = self.space.take() else { return self.commit_within(group, None, None) };
+
         let admission = self.make_space(&mut space, &group);
         let results = self.commit_within(group, admission, Some(&mut space));
         space.publish(self.size());
@@ -138,11 +141,13 @@ impl Writer {
         if self.stopped.is_some() {
             return None;
         }
+
         let incoming = Usage {
             keys: group.iter().map(|txn| txn.ops.len() as u64).sum(),
             bytes: group.iter().map(|txn| group::txn_bytes(txn) as u64).sum(),
             ..Usage::default()
         };
+
         let now = (self.options.clock)();
         let mut size = self.size();
         let mut is_due = space.begin_compaction(size, incoming.bytes, now);
@@ -151,12 +156,16 @@ impl Writer {
             size = self.size();
             is_due = space.begin_compaction(size, incoming.bytes, now);
         }
+
         if is_due {
-            let compacted =
-                self.checkpoint().inspect_err(|error| tracing::warn!(%error, "failed to compact the WAL"));
+            let compacted = self.checkpoint();
+            if let Err(error) = &compacted {
+                tracing::warn!(%error, "failed to compact the WAL");
+            }
             space.end_compaction(compacted.is_ok(), now);
             size = self.size();
         }
+
         space.refill_reserve(now);
         space.admission(size, incoming)
     }
@@ -167,15 +176,18 @@ impl Writer {
         if let Some(stopped) = &self.stopped {
             return Err(stopped.clone());
         }
+
         let revision = self.shared.read().revision();
         let done = self.wal.close_segment(revision + 1).and_then(|()| {
             let written =
                 write_snapshot(&*self.disk, &self.cipher, &self.shared, revision, &AtomicBool::new(false));
             self.reclaim(revision, written)
         });
-        done.map_err(
-            |error| if matches!(error, StoreError::Stopped(_)) { self.record_failure(error) } else { error },
-        )
+
+        match done {
+            Err(error @ StoreError::Stopped(_)) => Err(self.record_failure(error)),
+            done => done,
+        }
     }
 
     fn commit_within(
@@ -188,13 +200,18 @@ impl Writer {
         if let Some(stopped) = &self.stopped {
             return vec![Err(stopped.clone()); txn_count];
         }
+
+        // Only this writer changes the index, so the comparisons still hold after the lock is released for
+        // the fsync.
         self.frame.clear();
         let index = self.shared.read();
         let first = index.revision() + 1;
         let mut evaluated = Group::new(&index, &self.cipher);
         evaluated.admission = admission;
         let responses = group.into_iter().map(|txn| evaluated.add(txn, self.frame.payload())).collect();
-        if let Some((space, admission)) = space.as_mut().zip(evaluated.admission.as_ref()) {
+        if let Some(space) = &mut space
+            && let Some(admission) = &evaluated.admission
+        {
             space.record_refusals(admission);
         }
         let effects = evaluated.into_effects();
@@ -202,6 +219,7 @@ impl Writer {
         if effects.is_empty() {
             return responses;
         }
+
         let count = u32::try_from(effects.len()).expect("groups are small");
         let is_full = |appended: &Result<(), StoreError>| matches!(appended, Err(StoreError::DiskFull(_)));
         let mut appended = self.wal.append(&mut self.frame, first, count);
@@ -216,21 +234,19 @@ impl Writer {
             }
             space.record_write(bytes, !is_full(&appended));
         }
-        match appended {
-            Ok(()) => {
-                let mut index = self.shared.write();
-                for ops in effects {
-                    index.apply(ops);
-                }
-                drop(index);
-                self.shared.notify_watchers();
-                responses
-            }
-            Err(error) => {
-                let error = self.record_failure(error);
-                vec![Err(error); txn_count]
-            }
+        if let Err(error) = appended {
+            let error = self.record_failure(error);
+            return vec![Err(error); txn_count];
         }
+
+        // Only now may readers see the changes: a crash can no longer take them back.
+        let mut index = self.shared.write();
+        for ops in effects {
+            index.apply(ops);
+        }
+        drop(index);
+        self.shared.notify_watchers();
+        responses
     }
 
     /// Records an error. Any but a full disk stops all writes.
@@ -249,6 +265,7 @@ impl Writer {
         if revision > index.revision() {
             return Err(StoreError::Future { requested: revision, current: index.revision() });
         }
+
         index.compact(revision);
         drop(index);
         self.shared.notify_watchers();
@@ -258,6 +275,7 @@ impl Writer {
     /// Runs after every change: compacts by the retention limits, and starts a snapshot if one is due.
     pub(crate) fn maintain(&mut self) {
         self.poll_snapshot();
+
         let retention = self.options.retention;
         let now = (self.options.clock)();
         let mut index = self.shared.write();
@@ -271,12 +289,14 @@ impl Writer {
         }
         let compacted = index.compacted();
         drop(index);
+
         if self.running_snapshot.is_none() && self.stopped.is_none() && self.snapshot_is_due(compacted) {
             self.begin_snapshot(compacted);
         }
     }
 
     fn snapshot_is_due(&self, compacted: Revision) -> bool {
+        // A snapshot should free at least as much as it writes, or a large store would do little else.
         let threshold = self
             .options
             .snapshot_after_bytes
@@ -296,10 +316,12 @@ impl Writer {
             let cancelled = cancelled.clone();
             move || write_snapshot(&*disk, &cipher, &shared, revision, &cancelled)
         };
+
         let Some(reports) = self.reports.clone() else {
             let result = work();
             return self.end_snapshot(revision, result);
         };
+
         let done = Arc::new(AtomicBool::new(false));
         let finished = done.clone();
         let spawned = std::thread::Builder::new().name("store-snapshot".to_owned()).spawn(move || {
@@ -337,13 +359,14 @@ impl Writer {
         let Some(RunningSnapshot { revision, cancelled, thread, .. }) = self.running_snapshot.take() else {
             return false;
         };
+
         cancelled.store(true, Ordering::Relaxed);
         let result = match join_snapshot(thread) {
             // Treated as a full disk, so that the next snapshot is delayed.
-            Err(SnapshotFailure::Cancelled) => Err(StoreError::DiskFull(
-                "writing a snapshot, which was cancelled to free space for the WAL".to_owned(),
-            )
-            .into()),
+            Err(SnapshotFailure::Cancelled) => {
+                let doing = "writing a snapshot, which was cancelled to free space for the WAL";
+                Err(StoreError::DiskFull(doing.to_owned()).into())
+            }
             result => result,
         };
         self.end_snapshot(revision, result);
@@ -392,12 +415,14 @@ impl Writer {
             cancelled.store(true, Ordering::Relaxed);
             self.end_snapshot(revision, join_snapshot(thread));
         }
+
         if self.stopped.is_none() {
             let revision = self.shared.read().revision();
             if let Err(error) = recovery::write_end_marker(&mut self.wal, revision) {
                 tracing::warn!(%error, "failed to close the store cleanly");
             }
         }
+
         self.shared.close();
     }
 }

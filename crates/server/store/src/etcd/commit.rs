@@ -51,6 +51,7 @@ impl EtcdClient {
         (self.random)(&mut id).map_err(|error| StoreError::io("generating a transaction ID", error))?;
         let fence = format!("/skiff/fence/{}", id[0] % FENCES);
         let id = Bytes::copy_from_slice(&id);
+
         let mut attempts = Attempts::new(&self.cluster, CALL_TIMEOUT);
         while let Some(member) = attempts.next_member().await {
             let (mut request, mark) = self.marked_request(txn, &id, &fence)?;
@@ -62,9 +63,8 @@ impl EtcdClient {
                 }
                 Ok(Attempt::Rejected(response)) => {
                     // Without a conflict only the fence has failed, and the transaction is sent again.
-                    if let Some(conflict) =
-                        txn::find_conflict(txn, self.compared_values(response), &self.codec)
-                    {
+                    let compared = self.compared_values(response);
+                    if let Some(conflict) = txn::find_conflict(txn, compared, &self.codec) {
                         return Ok(conflict);
                     }
                 }
@@ -75,6 +75,7 @@ impl EtcdClient {
                 Err(error) => return Err(error),
             }
         }
+
         Err(StoreError::Unavailable(attempts.message()))
     }
 
@@ -87,12 +88,15 @@ impl EtcdClient {
     ) -> Result<(TxnRequest, CommitMark<'a>), StoreError> {
         let mark = |key, value| CommitMark { key, value, fence, base: self.cluster.revision() };
         // A server that sees only its own keys learns its newest revision from the ID key.
-        if let Some(key) = txn.unique.as_deref().filter(|_| self.sees_all_keys) {
+        if self.sees_all_keys
+            && let Some(key) = txn.unique.as_deref()
+        {
             let request = txn::request_without_id(txn, &self.codec.cipher)?;
             if let Some(value) = txn::written_value(&request, key) {
                 return Ok((request, mark(key, value)));
             }
         }
+
         let request = txn::request_with_id(txn, &self.codec.cipher, id)?;
         Ok((request, mark(txn::TXN_ID_KEY, id.clone())))
     }
@@ -130,6 +134,7 @@ impl EtcdClient {
                 }
             }
         };
+
         match response {
             Ok(response) if response.succeeded => Ok(Attempt::Committed(header_revision(response.header))),
             Ok(response) => Ok(Attempt::Rejected(response)),
@@ -164,6 +169,7 @@ impl EtcdClient {
         mark: &CommitMark<'_>,
         attempts: &Attempts<'_>,
     ) -> Result<Attempt, StoreError> {
+        // The read is in the fence's transaction, so the attempt cannot commit between the two.
         let success =
             vec![Request::Range(txn::get_request(mark.key)).into(), txn::put_op(mark.fence, Bytes::new())];
         let request = self.keyspace.map_txn(TxnRequest { success, ..TxnRequest::default() });
@@ -172,6 +178,7 @@ impl EtcdClient {
             .call_with_failover::<_, TxnResponse>(attempts.time_left(), TXN, request, Cost::Low)
             .await;
         let response = response.map_err(outcome_unknown_error)?;
+
         let fenced_at = header_revision(response.header);
         let last = txn::read_values(response).into_iter().next().flatten();
         let found = self
@@ -200,6 +207,7 @@ impl EtcdClient {
             // The object may have been created and deleted.
             None => watch::Search::All(now),
         };
+
         watch::find_write(self, mark.key, &mark.value, mark.base, search, attempts.deadline()).await
     }
 }

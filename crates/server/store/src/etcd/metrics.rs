@@ -1,6 +1,5 @@
 //! Upstream's metrics of etcd requests, and the periodic check of etcd's size and alarms.
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -13,6 +12,7 @@ use super::EtcdClient;
 use super::cluster::CALL_TIMEOUT;
 use super::keyspace::REGISTRY;
 use super::messages::{StatusRequest, StatusResponse};
+use super::options::ResourceNames;
 use super::transport::STATUS;
 use crate::api::{Compare, Op, Txn};
 
@@ -48,9 +48,6 @@ static SIZE: Gauge<1> = Gauge::new(
     "[STABLE] Size of the storage database file in bytes.",
     &["storage_cluster_id"],
 );
-
-/// The group and the plural name of built-in resources, by the prefix of their keys.
-pub type ResourceNames = BTreeMap<String, (String, String)>;
 
 fn built_in_resource<'a>(names: &'a ResourceNames, key: &str) -> Option<(&'a str, &'a str)> {
     let before = names.range::<str, _>((Bound::Unbounded, Bound::Included(key))).next_back();

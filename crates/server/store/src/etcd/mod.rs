@@ -42,8 +42,8 @@ use self::compaction::Compaction;
 use self::failure::{Failure, NOSPACE_ADVICE};
 use self::keyspace::Keyspace;
 use self::messages::{KeyValue, RangeRequest, RangeResponse, from_etcd_revision, to_etcd_revision};
-use self::metrics::ResourceNames;
 use self::newest::{HealthCheck, RevisionReader};
+use self::options::ResourceNames;
 use self::transport::{RANGE, TXN};
 use self::txn::ValueCodec;
 use crate::api::{Item, ListOptions, Listing, Outcome, Space, Store, Txn, Watch};
@@ -120,6 +120,8 @@ impl EtcdStore {
             "opened etcd at {}",
             options.endpoints.join(", ")
         );
+
+        // The client owns the task, so a strong reference would keep both alive for good.
         let inner = Arc::new(inner);
         let mut polling = JoinSet::new();
         polling.spawn_boxed(metrics::poll_status(Arc::downgrade(&inner)));
@@ -133,6 +135,7 @@ impl EtcdClient {
         let keyspace = Keyspace::new(&options.prefix)?;
         let mut probe = txn::get_request(txn::TXN_ID_KEY);
         keyspace.map_range(&mut probe);
+
         Ok(EtcdClient {
             cluster: Cluster::new(options, probe)?,
             keyspace,
@@ -158,6 +161,7 @@ impl EtcdClient {
     async fn range(&self, mut request: RangeRequest) -> Result<RangeResponse, Failure> {
         let is_single_key = request.limit == 1 || request.range_end.is_empty();
         let cost = if is_single_key { Cost::Low } else { Cost::High };
+
         request.serializable = self.reads_locally;
         self.keyspace.map_range(&mut request);
         if !self.sees_all_keys && request.range_end == [0] {
@@ -165,6 +169,7 @@ impl EtcdClient {
             request.key = first.max(std::mem::take(&mut request.key));
             request.range_end = end;
         }
+
         let mut response: RangeResponse =
             self.cluster.call_with_failover(self.cluster.read_timeout(), RANGE, request, cost).await?;
         response.kvs = response.kvs.into_iter().filter_map(|found| self.with_store_key(found)).collect();
@@ -218,6 +223,7 @@ impl Store for EtcdStore {
         let began = Instant::now();
         let response = self.0.range(txn::get_request(key)).await;
         self.0.record_request("get", key, began, response.is_err());
+
         match response {
             Ok(response) => {
                 Ok(response.kvs.into_iter().next().and_then(|found| txn::decode_item(found, &self.0.codec)))
@@ -248,6 +254,7 @@ impl Store for EtcdStore {
             revision: to_etcd_revision(options.at.unwrap_or(0)),
             ..RangeRequest::default()
         };
+
         let mut at = options.at;
         loop {
             let began = Instant::now();
@@ -257,30 +264,39 @@ impl Store for EtcdStore {
                 Ok(response) => response,
                 Err(failure) => return Err(self.0.to_store_error(failure, at.unwrap_or(0)).await),
             };
+
             let listed_at =
                 *at.get_or_insert(response.header.map_or(0, |header| from_etcd_revision(header.revision)));
             let found = u64::try_from(response.kvs.len()).unwrap_or(u64::MAX);
             let next = response.kvs.last().map(|last| [&last.key[..], &[0]].concat());
             let items: Vec<_> =
                 response.kvs.into_iter().filter_map(|kv| txn::decode_item(kv, &self.0.codec)).collect();
+
             // Callers continue after the last item, so a page of ignored keys is skipped here.
-            let Some(next) = next.filter(|_| items.is_empty() && response.more) else {
-                let remaining = from_etcd_revision(response.count).saturating_sub(found);
-                return Ok(Listing { revision: listed_at, items, more: response.more, remaining });
-            };
-            request.key = next;
-            request.revision = to_etcd_revision(listed_at);
+            if items.is_empty()
+                && response.more
+                && let Some(next) = next
+            {
+                request.key = next;
+                request.revision = to_etcd_revision(listed_at);
+                continue;
+            }
+
+            let remaining = from_etcd_revision(response.count).saturating_sub(found);
+            return Ok(Listing { revision: listed_at, items, more: response.more, remaining });
         }
     }
 
     async fn commit(&self, txn: Txn) -> Result<Outcome, StoreError> {
         group::validate_txn(&txn)?;
+
         let began = Instant::now();
         let (operation, key) = metrics::operation_and_key(&txn);
         let encrypts = txn.ops.iter().any(|op| self.0.codec.cipher.covers(op.key()));
         let _encrypting = if encrypts { Some(self.0.encrypting.read().await) } else { None };
         let outcome = self.0.commit(&txn).await;
         self.0.record_request(operation, key, began, outcome.is_err());
+
         if let Ok(Outcome::Committed { revision }) = outcome {
             self.0.observe_revision(revision);
         }

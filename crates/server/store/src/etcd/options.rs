@@ -1,5 +1,6 @@
 //! Options of the etcd store: endpoints, TLS and the cluster's identity.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,12 +11,14 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::auth::EtcdUser;
 use super::keyspace::REGISTRY;
-use super::metrics::ResourceNames;
 use crate::cipher::{Encryption, Random, system_random};
 use crate::error::StoreError;
 
 /// Converts a value in etcd, which a stock API server may have written, to our format; or says why it is unreadable.
 pub type Translate = Arc<dyn Fn(&str, Bytes) -> Result<Bytes, String> + Send + Sync>;
+
+/// The group and the plural name of built-in resources, by the prefix of their keys.
+pub type ResourceNames = BTreeMap<String, (String, String)>;
 
 /// The options of [`EtcdStore::open`](crate::EtcdStore::open).
 #[derive(Clone)]

@@ -66,6 +66,7 @@ impl ResumingWatch {
                 self.connect().await;
                 continue;
             };
+
             let received = tokio::select! {
                 biased;
                 received = stream.message() => received,
@@ -82,6 +83,7 @@ impl ResumingWatch {
                     continue;
                 }
             };
+
             if let Err(failure) = self.inner.cluster.record_header(&member.clone(), response.header) {
                 self.handle_interruption(&failure.message()).await;
                 continue;
@@ -95,6 +97,7 @@ impl ResumingWatch {
                 self.handle_interruption(&response.cancel_reason).await;
                 continue;
             }
+
             if let Some(batch) = self.take_complete_txns(response.events, response.fragment) {
                 return Ok(batch);
             }
@@ -104,11 +107,13 @@ impl ResumingWatch {
     async fn connect(&mut self) {
         // The new watch delivers the held events again.
         self.incomplete.clear();
+
         let member = self.inner.cluster.preferred().clone();
         let create = everything_after(&self.inner, self.after);
         let begun = tokio::time::timeout(self.start_timeout, member.watch(create)).await;
         let responded = begun.is_ok();
         self.start_timeout = if responded { WATCH_START_TIMEOUT } else { CALL_TIMEOUT };
+
         match begun {
             Ok(Ok(stream)) => {
                 tracing::debug!(member = %member.address, after = self.after, "watching etcd");
@@ -120,6 +125,7 @@ impl ResumingWatch {
             }
             Err(_) => tracing::debug!(member = %member.address, "timed out starting an etcd watch"),
         }
+
         self.inner.cluster.avoid(&member, responded);
         self.backoff.wait().await;
     }
@@ -143,11 +149,13 @@ impl ResumingWatch {
         } else {
             self.incomplete.len()
         };
+
         let reached = revision_of(&self.incomplete[complete_events.checked_sub(1)?]);
         let mut reported = Vec::new();
         for event in self.incomplete.drain(..complete_events) {
             reported.extend(convert_event(event, &self.prefix, &self.inner));
         }
+
         self.after = reached;
         self.inner.observe_revision(reached);
         Some(Batch { events: reported, revision: reached })
@@ -168,6 +176,7 @@ fn convert_event(event: messages::Event, prefix: &str, inner: &EtcdClient) -> Op
     if !kv.key.starts_with(prefix.as_bytes()) || kv.key == txn::TXN_ID_KEY.as_bytes() {
         return None;
     }
+
     let at = from_etcd_revision(kv.mod_revision);
     let key = txn::decode_key(kv.key)?;
     let value = if deleted { None } else { Some(txn::decode_value(&key, kv.value, &inner.codec)) };
@@ -200,6 +209,7 @@ pub(crate) async fn find_write(
     // Without fragments, a response has whole revisions.
     let create =
         WatchCreateRequest { key, range_end, start_revision: to_etcd_revision(base + 1), fragment: false };
+
     let search = async {
         let member = inner.cluster.preferred().clone();
         let request = messages::WatchRequest { create: Some(create) };
@@ -213,6 +223,7 @@ pub(crate) async fn find_write(
                 member.discard_token();
                 return Err(Failure::Unknown(response.cancel_reason));
             }
+
             let changes = || response.events.iter().filter_map(|event| event.kv.as_ref());
             if let Some(found) = changes().find(|kv| kv.key == wanted && kv.value == value) {
                 return Ok(Some(from_etcd_revision(found.mod_revision)));
@@ -222,6 +233,9 @@ pub(crate) async fn find_write(
             }
         }
     };
-    let timed_out = |_| Err(Failure::Unknown("timed out reading etcd's history".to_owned()));
-    tokio::time::timeout_at(deadline, search).await.unwrap_or_else(timed_out)
+
+    match tokio::time::timeout_at(deadline, search).await {
+        Ok(found) => found,
+        Err(_) => Err(Failure::Unknown("timed out reading etcd's history".to_owned())),
+    }
 }

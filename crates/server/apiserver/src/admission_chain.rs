@@ -91,8 +91,9 @@ impl AdmissionChain {
     ) -> Result<bool, ApiError> {
         let started = Instant::now();
         let result = self.run_mutating(admission, object, warnings).await;
-        AdmissionStep { operation: admission.operation, phase: AdmissionPhase::Mutating }
-            .record(result.is_err(), started);
+
+        let step = AdmissionStep { operation: admission.operation, phase: AdmissionPhase::Mutating };
+        step.record(result.is_err(), started);
         result
     }
 
@@ -104,11 +105,12 @@ impl AdmissionChain {
     ) -> Result<bool, ApiError> {
         warnings.extend(self.plugins.admit(&mut admission.request(object.as_deref_mut())).await?);
         let Some(mut mutation) = Mutation::of(&self.dynamic, admission)? else { return Ok(false) };
+
         // Boxed: the future is large, and most writes match no webhook.
         let dynamic_admission = async {
             let changed = mutation.run_first_round(&mut object, warnings).await?;
             if changed {
-                // The plugins have not seen this object.
+                // The plugins have not seen this object. As with upstream's `reinvoker`, there is no third round.
                 warnings.extend(self.plugins.admit(&mut admission.request(object.as_deref_mut())).await?);
                 mutation.reinvoke(&mut object, warnings).await?;
             }
@@ -132,8 +134,9 @@ impl AdmissionChain {
             webhooks::validate(&self.dynamic, admission, object.as_deref(), warnings).await
         };
         let result = validating.await;
-        AdmissionStep { operation: admission.operation, phase: AdmissionPhase::Validating }
-            .record(result.is_err(), started);
+
+        let step = AdmissionStep { operation: admission.operation, phase: AdmissionPhase::Validating };
+        step.record(result.is_err(), started);
         result
     }
 }

@@ -1,4 +1,4 @@
-//! The built-in admission plugins, one file each, in upstream's order.
+//! The built-in admission plugins, one file each. Upstream orders them in `AllOrderedPlugins`.
 //!
 //! Plugins read other objects through `Lookup` and modify only the object being admitted.
 
@@ -99,6 +99,7 @@ impl Admission {
         let lookup = &*self.lookup;
         let settings = &*self.settings;
         let mut timer = PluginTimer::new(request, AdmissionPhase::Mutating);
+
         if settings.runs("NamespaceLifecycle") {
             timer.checked("NamespaceLifecycle", namespace_lifecycle::admit(lookup, request).await)?;
         }
@@ -157,6 +158,7 @@ impl Admission {
             timer.checked("DefaultIngressClass", default_ingress_class::admit(lookup, request).await)?;
         }
         devices::admit(&self.clock, request);
+
         Ok(Vec::new())
     }
 
@@ -164,6 +166,7 @@ impl Admission {
         let lookup = &*self.lookup;
         let settings = &*self.settings;
         let mut timer = PluginTimer::new(request, AdmissionPhase::Validating);
+
         if settings.runs("LimitRanger") {
             timer.checked("LimitRanger", limit_ranger::validate(lookup, request).await)?;
         }
@@ -173,6 +176,7 @@ impl Admission {
         if settings.runs("AlwaysPullImages") {
             timer.checked("AlwaysPullImages", always_pull_images::validate(request))?;
         }
+
         let mut warnings = Vec::new();
         if settings.runs("PodSecurity") {
             warnings = timer.checked(
@@ -219,6 +223,8 @@ impl Admission {
         if settings.runs("PodResizeValidator") {
             timer.checked("PodResizeValidator", pod_resize::validate_capacity(lookup, request).await)?;
         }
+
+        // Skiff's own checks are no plugins, and cannot be disabled.
         helm_charts::validate(lookup, &self.authorizer, request).await?;
         local_path::validate(&self.authorizer, request).await?;
         Ok(warnings)

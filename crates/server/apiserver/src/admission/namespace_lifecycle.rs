@@ -10,23 +10,29 @@ const IMMORTAL_NAMESPACES: [&str; 3] = ["default", "kube-system", "kube-public"]
 
 pub async fn admit(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     if request.resource.group.is_empty() && request.resource.plural == "namespaces" {
-        let deletes_immortal =
-            request.operation == Operation::Delete && IMMORTAL_NAMESPACES.contains(&object_name(request));
-        let why = "this namespace may not be deleted";
-        return if deletes_immortal { Err(forbidden(request, why)) } else { Ok(()) };
+        if request.operation == Operation::Delete && IMMORTAL_NAMESPACES.contains(&object_name(request)) {
+            return Err(forbidden(request, "this namespace may not be deleted"));
+        }
+        return Ok(());
     }
+
     let namespace = request.info.namespace.as_str();
+    // An access review must not reveal whether a namespace exists (upstream's `isAccessReview`).
     let is_review = request.resource.group == "authorization.k8s.io";
     let adds_content = matches!(request.operation, Operation::Create | Operation::Update);
     if namespace.is_empty() || !adds_content || is_review {
         return Ok(());
     }
+
     let Some(found) = lookup.get("", "namespaces", "", namespace).await? else {
         return Err(ApiError::not_found("", "namespaces", namespace));
     };
+    // Updates must go on in a terminating namespace, or no finalizer could be removed.
     if request.operation != Operation::Create || found.str_at("/status/phase") != "Terminating" {
         return Ok(());
     }
+
+    // Controllers recognize the cause, and stop retrying.
     let why = format!("unable to create new content in namespace {namespace} because it is being terminated");
     Err(forbidden(request, why).with_cause(Cause {
         reason: "NamespaceTerminating".to_owned(),

@@ -45,10 +45,12 @@ pub fn websocket_token(headers: &HeaderMap) -> Result<Option<String>, ApiError> 
     if !headers.get(UPGRADE).is_some_and(|upgrade| upgrade.as_bytes().eq_ignore_ascii_case(b"websocket")) {
         return Ok(None);
     }
+
     let lines = headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|line| line.to_str().ok());
     let offered: Vec<&str> = lines.flat_map(|line| line.split(',')).map(str::trim).collect();
     let tokens: Vec<&str> =
         offered.iter().filter_map(|protocol| protocol.strip_prefix(WEBSOCKET_TOKEN)).collect();
+
     match tokens[..] {
         [] => Ok(None),
         // There must be another protocol for the server to select, so that it never echoes the token.
@@ -65,15 +67,14 @@ pub async fn authenticate(
     authenticator: &Authenticator,
     token: &str,
 ) -> Result<(UserInfo, TokenOrigin), ApiError> {
-    verify_token(authenticator, token, authenticator.tokens.audiences()).await.map_err(
-        |failure| match failure {
-            TokenFailure::Rejected { reason } => {
-                tracing::debug!(reason, "rejected a bearer token");
-                ApiError::unauthorized()
-            }
-            TokenFailure::Internal(error) => error,
-        },
-    )
+    match verify_token(authenticator, token, authenticator.tokens.audiences()).await {
+        Ok(authenticated) => Ok(authenticated),
+        Err(TokenFailure::Rejected { reason }) => {
+            tracing::debug!(reason, "rejected a bearer token");
+            Err(ApiError::unauthorized())
+        }
+        Err(TokenFailure::Internal(error)) => Err(error),
+    }
 }
 
 /// Fills in the status of a TokenReview.
@@ -85,6 +86,7 @@ pub async fn review_token(authenticator: &Authenticator, review: &mut Value) -> 
     let server_audiences = authenticator.tokens.audiences();
     let wanted: &[String] = if listed.is_empty() { server_audiences } else { &listed };
     let result = verify_token(authenticator, token, wanted).await;
+
     // As upstream, the fields of the request's status that the result does not have are returned as they were sent.
     let mut status = review["status"].as_object().cloned().unwrap_or_default();
     match result {
@@ -105,6 +107,7 @@ pub async fn review_token(authenticator: &Authenticator, review: &mut Value) -> 
             status.insert("error".to_owned(), reason.into());
         }
     }
+
     review["status"] = status.into();
     Ok(())
 }
@@ -133,27 +136,26 @@ async fn verify_token(
     let server_audiences = authenticator.tokens.audiences();
     let configured = &authenticator.methods.sign_in.authentication;
     let is_for_server = || wanted.iter().any(|audience| server_audiences.contains(audience));
-    // Upstream joins the distinct errors of its token authenticators.
-    let rejected = |reasons: &[String]| {
-        let mut all_reasons = vec![INVALID.to_owned()];
-        all_reasons.extend_from_slice(reasons);
-        TokenFailure::rejected(aggregate(&all_reasons))
-    };
-    if let Some(user) = configured.known_user(token, now).filter(|_| is_for_server()) {
+
+    if let Some(user) = configured.known_user(token, now)
+        && is_for_server()
+    {
         return Ok((user_info(&user), TokenOrigin::Known));
     }
+
     match authenticator.tokens.verify_with_new_keys(token, wanted, now).await {
         Ok(claims) => {
             return match service_account::authenticate(authenticator, token, &claims, now).await {
                 Ok(user) => Ok((user, TokenOrigin::ServiceAccount(claims))),
-                Err(TokenFailure::Rejected { reason }) => Err(rejected(&[reason])),
+                Err(TokenFailure::Rejected { reason }) => Err(invalid_token(&[reason])),
                 Err(internal) => Err(internal),
             };
         }
         // Not signed by this cluster, so another authenticator may know it.
         Err(TokenError::Invalid) => {}
-        Err(error) => return Err(rejected(&[error.to_string()])),
+        Err(error) => return Err(invalid_token(&[error.to_string()])),
     }
+
     if let Some((id, secret)) = bootstrap_token::parse(token)
         && authenticator.methods.bootstrap_tokens
         && is_for_server()
@@ -161,10 +163,19 @@ async fn verify_token(
     {
         return Ok((user, TokenOrigin::Bootstrap));
     }
+
+    // OIDC and the webhook come last, since they may have to call another server.
     match configured.verify(token, server_audiences, wanted, now).await {
         Ok(identity) => Ok((user_info(&identity.user), TokenOrigin::Verified(identity.audiences))),
-        Err(reasons) => Err(rejected(&reasons)),
+        Err(reasons) => Err(invalid_token(&reasons)),
     }
+}
+
+/// Joins the distinct errors of the token authenticators, like upstream's `unionAuthTokenHandler`.
+fn invalid_token(reasons: &[String]) -> TokenFailure {
+    let mut all_reasons = vec![INVALID.to_owned()];
+    all_reasons.extend_from_slice(reasons);
+    TokenFailure::rejected(aggregate(&all_reasons))
 }
 
 fn user_info(user: &auth::User) -> UserInfo {

@@ -65,13 +65,16 @@ impl Methods {
     }
 
     fn allows_anonymous(&self, path: &str) -> bool {
-        self.anonymous
-            && match &self.sign_in.authentication.anonymous {
-                Anonymous::Disabled => false,
-                Anonymous::PublicPaths => ANONYMOUS_PATHS.contains(&path),
-                Anonymous::Paths(paths) => paths.iter().any(|allowed| allowed == path),
-                Anonymous::Everywhere => true,
-            }
+        if !self.anonymous {
+            return false;
+        }
+
+        match &self.sign_in.authentication.anonymous {
+            Anonymous::Disabled => false,
+            Anonymous::PublicPaths => ANONYMOUS_PATHS.contains(&path),
+            Anonymous::Paths(paths) => paths.iter().any(|allowed| allowed == path),
+            Anonymous::Everywhere => true,
+        }
     }
 }
 
@@ -116,32 +119,36 @@ impl Authenticator {
         self.methods.sign_in.authentication.reload();
         let user = self.identify(request).await;
         metrics::record(&user, request.headers.contains_key(AUTHORIZATION), started.elapsed());
+
         impersonate::apply(user?, &request.headers, info, authorizer).await
     }
 
     async fn identify(&self, request: &Parts) -> Result<UserInfo, ApiError> {
+        // A front proxy has a client certificate of its own, so the user in its headers must come first.
         if let Some(proxy) = request.extensions.get::<FrontProxy>()
             && let Some(user) = front_proxy::authenticate(proxy, &request.headers, self.clock.now())?
         {
             return Ok(user);
         }
+
         if let Some(PeerCertificate(certificate)) = request.extensions.get() {
             let user = certificate.user(self.clock.now())?;
             if !user.name.is_empty() {
                 return Ok(user.clone());
             }
         }
+
         let token = match bearer::token_from_header(request.headers.get(AUTHORIZATION)) {
             Some(token) => Some(Cow::Borrowed(token)),
             None => bearer::websocket_token(&request.headers)?.map(Cow::Owned),
         };
         let Some(token) = token else {
-            return if self.methods.allows_anonymous(request.uri.path()) {
-                Ok(UserInfo::new(ANONYMOUS, &[UNAUTHENTICATED]))
-            } else {
-                Err(ApiError::unauthorized())
-            };
+            if !self.methods.allows_anonymous(request.uri.path()) {
+                return Err(ApiError::unauthorized());
+            }
+            return Ok(UserInfo::new(ANONYMOUS, &[UNAUTHENTICATED]));
         };
+
         let (mut user, origin) = bearer::authenticate(self, &token).await?;
         if matches!(origin, TokenOrigin::Bootstrap)
             && request.uri.path().ends_with("/certificatesigningrequests")

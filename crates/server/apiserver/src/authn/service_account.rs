@@ -41,14 +41,17 @@ pub(super) async fn authenticate(
     if bound.pod.is_none() {
         must_exist.extend(bound.node.as_ref().map(|node| ("nodes", "", node)));
     }
+
     for (plural, namespace, reference) in must_exist {
         let found = authenticator.lookup.get("", plural, namespace, &reference.name).await?;
         check_bound_object(found, plural, reference, now)?;
     }
+
     let user = user_of(claims);
     if claims.sub != user.name {
         return Err(TokenFailure::rejected("the subject is not the service account"));
     }
+
     record_staleness(claims, now);
     Ok(user)
 }
@@ -76,6 +79,9 @@ fn check_bound_object(
     if meta::uid(&found) != reference.uid {
         return reject("has a different UID");
     }
+
+    // An object that a finalizer keeps must not keep its tokens valid. Upstream's `validator.Validate` has
+    // the same leeway.
     let horizon = now.checked_sub(SignedDuration::from_secs(LEEWAY_SECONDS)).unwrap_or(now);
     match meta::deletion_timestamp(&found) {
         Some(deadline) if deadline < horizon => reject("has been deleted"),
@@ -86,18 +92,17 @@ fn check_bound_object(
 fn user_of(claims: &Claims) -> UserInfo {
     let bound = &claims.kubernetes;
     let mut user = account_user(&bound.namespace, &bound.serviceaccount.name, &bound.serviceaccount.uid);
-    let mut extra = |key: [&str; 2], value: &str| {
-        if !value.is_empty() {
-            user.extra
-                .insert(["authentication.kubernetes.io/", key[0], key[1]].concat(), vec![value.to_owned()]);
-        }
-    };
+
     for (kind, reference) in [("pod", &bound.pod), ("node", &bound.node)] {
-        if let Some(reference) = reference {
-            extra([kind, "-name"], &reference.name);
-            extra([kind, "-uid"], &reference.uid);
+        let Some(reference) = reference else { continue };
+        for (suffix, value) in [("-name", &reference.name), ("-uid", &reference.uid)] {
+            if !value.is_empty() {
+                let key = ["authentication.kubernetes.io/", kind, suffix].concat();
+                user.extra.insert(key, vec![value.clone()]);
+            }
         }
     }
+
     if !claims.jti.is_empty() {
         user.extra.insert(CREDENTIAL_ID_KEY.to_owned(), vec![["JTI=", &claims.jti].concat()]);
     }

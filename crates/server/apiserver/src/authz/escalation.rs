@@ -24,6 +24,7 @@ pub async fn check(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> R
     if request.user.in_group(MASTERS) || only_collector_fields_changed(object, request.old) {
         return Ok(());
     }
+
     match &*request.resource.plural {
         "roles" | "clusterroles" => check_role(authorizer, request, object).await,
         "rolebindings" | "clusterrolebindings" => check_binding(authorizer, request, object).await,
@@ -31,7 +32,8 @@ pub async fn check(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> R
     }
 }
 
-/// The garbage collector may take away owners and finalizers of what it could not grant.
+/// The garbage collector may take away owners and finalizers of what it could not grant (upstream's
+/// `IsOnlyMutatingGCFields`).
 pub fn only_collector_fields_changed(new: &Value, old: Option<&Value>) -> bool {
     let strip = |object: &Value| {
         let mut object = object.clone();
@@ -51,17 +53,16 @@ async fn check_role(
     if has_permission(authorizer, request, "escalate", &request.resource.plural, &request.info.name).await? {
         return Ok(());
     }
+
     require_rules_held(authorizer, request, role, &Rule::of_role(role)).await?;
+
     // An aggregated role can collect any rule, and its labels can pass those on to other aggregated roles.
     if has_aggregation_rule(role) || request.old.is_some_and(has_aggregation_rule) {
         let held = require_rules_held(authorizer, request, role, &Rule::everything()).await;
-        return held.map_err(|_| {
-            escalation_error(
-                request,
-                role,
-                "must have cluster-admin privileges to use the aggregationRule".to_owned(),
-            )
-        });
+        if held.is_err() {
+            let why = "must have cluster-admin privileges to use the aggregationRule";
+            return Err(escalation_error(request, role, why.to_owned()));
+        }
     }
     Ok(())
 }
@@ -81,6 +82,7 @@ async fn check_binding(
     if has_permission(authorizer, request, "bind", plural, name).await? {
         return Ok(());
     }
+
     match authorizer.rbac().role_rules(kind, name, &request.info.namespace).await? {
         Some(rules) => require_rules_held(authorizer, request, binding, &rules).await,
         None => Err(ApiError::not_found(GROUP, plural, name)),
@@ -107,7 +109,7 @@ async fn has_permission(
     authorizer.allows(request.user, &info).await
 }
 
-/// Passes if the user holds all of `wanted`, or names what is missing.
+/// Passes if the user holds all of `wanted`, or names what is missing, like upstream's `ConfirmNoEscalation`.
 async fn require_rules_held(
     authorizer: &Authorizer,
     request: &AdmissionRequest<'_>,
@@ -130,6 +132,7 @@ async fn require_rules_held(
     if missing.is_empty() {
         return Ok(());
     }
+
     let mut why = format!(
         "user {:?} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}",
         request.user.name,

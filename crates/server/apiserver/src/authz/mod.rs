@@ -81,6 +81,7 @@ impl Authorizer {
         if user.in_group(MASTERS) {
             return Ok(Verdict::Allow(String::new()));
         }
+
         let links = self.chain.links();
         let mut reasons = Vec::new();
         let mut errors = Vec::new();
@@ -94,9 +95,11 @@ impl Authorizer {
                 Mode::Abac(_) => Verdict::NoOpinion("No policy matched.".to_owned()),
                 Mode::Webhook(webhook) => webhook.authorize(attributes(user, info)).await.into(),
             };
+
             match verdict {
                 Verdict::NoOpinion(reason) if reason.is_empty() => {}
                 Verdict::NoOpinion(reason) => reasons.push(reason),
+                // As in upstream's `unionAuthzHandler`, a later authorizer may still allow the request.
                 Verdict::Failed { denied: false, error, .. } => errors.push(error),
                 Verdict::Allow(_) => {
                     link.allowed.inc();
@@ -108,12 +111,12 @@ impl Authorizer {
                 }
             }
         }
+
         let reason = reasons.join("\n");
-        Ok(if errors.is_empty() {
-            Verdict::NoOpinion(reason)
-        } else {
-            Verdict::Failed { denied: false, reason, error: aggregate(&errors) }
-        })
+        if errors.is_empty() {
+            return Ok(Verdict::NoOpinion(reason));
+        }
+        Ok(Verdict::Failed { denied: false, reason, error: aggregate(&errors) })
     }
 
     /// As upstream, a request that is not allowed while a webhook fails is an internal error.
@@ -153,6 +156,7 @@ impl Authorizer {
         let mut rules = Vec::new();
         let mut errors = Vec::new();
         let unresolved = |name: &str| format!("{name} authorizer does not support user rule resolution");
+
         for link in links.iter() {
             match &link.mode {
                 Mode::Node if node::node_name_of(user).is_some() => errors.push(unresolved("node")),

@@ -51,6 +51,7 @@ impl NodeAuthorizer {
         if node.is_empty() {
             return no_opinion(&format!("unknown node for user {:?}", user.name));
         }
+
         if info.is_resource {
             match (info.api_group.as_str(), info.resource.as_str()) {
                 ("", "secrets" | "configmaps") => return self.authorize_read(node, info).await,
@@ -76,13 +77,14 @@ impl NodeAuthorizer {
                 _ => {}
             }
         }
+
         if let Some(other) = info.tunnel_node() {
-            return if other == node {
-                allow()
-            } else {
-                no_opinion(&format!("node '{node}' can only open its own tunnel"))
-            };
+            if other != node {
+                return no_opinion(&format!("node '{node}' can only open its own tunnel"));
+            }
+            return allow();
         }
+
         if self.rules.iter().any(|rule| rule.allows(info)) { allow() } else { no_opinion("") }
     }
 
@@ -120,6 +122,7 @@ impl NodeAuthorizer {
         if (info.verb.as_str(), info.subresource.as_str()) == ("get", "") {
             return self.allow_if_related(node, info).await;
         }
+
         if info.verb != "create" || info.name.is_empty() {
             return no_opinion("can only create tokens for individual service accounts");
         }
@@ -193,6 +196,7 @@ impl NodeAuthorizer {
         if self.is_related(node, info).await? {
             return allow();
         }
+
         // The pod may have been bound a moment ago.
         self.lookup.wait_until_fresh().await?;
         if self.is_related(node, info).await? {
@@ -204,6 +208,7 @@ impl NodeAuthorizer {
     async fn is_related(&self, node: &str, info: &RequestInfo) -> Result<bool, ApiError> {
         let name = info.name.as_str();
         let namespace = info.namespace.as_str();
+
         match info.resource.as_str() {
             "pods" => {
                 let pod = self.lookup.get("", "pods", namespace, name).await?;
@@ -235,6 +240,7 @@ impl NodeAuthorizer {
                 if volume["metadata"]["annotations"][pod_rules::local_path::NODE] == node {
                     return Ok(true);
                 }
+
                 let claim = volume.str_at("/spec/claimRef/name");
                 self.uses_pvc(node, volume.str_at("/spec/claimRef/namespace"), claim).await
             }
@@ -266,6 +272,7 @@ impl NodeAuthorizer {
                 let Some(volume) = self.lookup.get("", "persistentvolumes", "", volume).await? else {
                     continue;
                 };
+
                 let refers = |reference: &Value, namespace: &str, name: &str| {
                     reference["namespace"] == namespace && reference["name"] == name
                 };
@@ -345,6 +352,9 @@ fn authorize_lease(node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> 
             "can only access leases in the {NODE_LEASE_NAMESPACE:?} system namespace"
         ));
     }
+
+    // The name of a new object is only in the body. Like upstream's `authorizeLease`, this leaves it to
+    // NodeRestriction.
     if info.verb != "create" && info.name != node {
         return no_opinion("can only access node lease with the same name as the requesting node");
     }
@@ -358,6 +368,8 @@ fn authorize_csi_node(node: &str, info: &RequestInfo) -> Result<Verdict, ApiErro
     if !info.subresource.is_empty() {
         return no_opinion("cannot authorize CSINode subresources");
     }
+
+    // NodeRestriction checks the name of a new object.
     if info.verb != "create" && info.name != node {
         return no_opinion("can only access CSINode with the same name as the requesting node");
     }

@@ -100,8 +100,7 @@ impl Table {
     }
 
     fn add_binding(&mut self, key: ObjectKey, binding: &Value) {
-        let namespace = &key.0;
-        let name = &key.1;
+        let (namespace, name) = &key;
         let kind = binding.str_at("/roleRef/kind");
         let role = binding.str_at("/roleRef/name");
         let origin = if namespace.is_empty() {
@@ -109,11 +108,13 @@ impl Table {
         } else {
             format!("RoleBinding {}", go_quote(&format!("{name}/{namespace}")))
         };
+
         let mut subjects = Vec::new();
         for subject in binding.array_field("subjects") {
             let Some(subject) = read_subject(subject, namespace) else { continue };
             let reason =
                 format!("RBAC: allowed by {origin} of {kind} {} to {}", go_quote(role), subject.description);
+
             let by_name = &mut self.grants.entry(namespace.clone()).or_default()[subject.kind as usize];
             let grants = by_name.entry(subject.name.clone()).or_insert_with(|| Vec::with_capacity(1));
             let position = grants.partition_point(|grant| grant.binding <= *name);
@@ -123,12 +124,14 @@ impl Table {
             );
             subjects.push((subject.kind, subject.name));
         }
+
         self.bindings.insert(key, subjects);
     }
 
     fn remove_binding(&mut self, key: &ObjectKey) {
         let Some(subjects) = self.bindings.remove(key) else { return };
         let Some(by_kind) = self.grants.get_mut(&key.0) else { return };
+
         for (kind, subject) in subjects {
             let Some(grants) = by_kind[kind as usize].get_mut(&subject) else { continue };
             grants.retain(|grant| grant.binding != key.1);
@@ -136,6 +139,7 @@ impl Table {
                 by_kind[kind as usize].remove(&subject);
             }
         }
+
         if by_kind.iter().all(BTreeMap::is_empty) {
             self.grants.remove(&key.0);
         }
@@ -146,15 +150,26 @@ impl Table {
         // Read before the changes, so that a concurrent one is applied again next time.
         let now = changed_at(lookup);
         let Some(before) = self.revisions else { return false };
-        for index in (0..RESOURCES.len()).filter(|index| before[*index] != now[*index]) {
+
+        for (index, resource) in RESOURCES.into_iter().enumerate() {
+            if before[index] == now[index] {
+                continue;
+            }
+
             // The cache may have been in the middle of that revision.
-            let changes = lookup.changes(GROUP, RESOURCES[index], before[index].saturating_sub(1));
-            let Some(changes) = changes.filter(|_| before[index] < now[index]) else { return false };
+            let Some(changes) = lookup.changes(GROUP, resource, before[index].saturating_sub(1)) else {
+                return false;
+            };
+            if now[index] < before[index] {
+                return false;
+            }
+
             for (key, object) in changes {
                 let (namespace, name) = key.split_once('/').unwrap_or(("", &key));
-                self.set(RESOURCES[index], namespace, name, object.as_deref());
+                self.set(resource, namespace, name, object.as_deref());
             }
         }
+
         self.revisions = Some(now);
         true
     }
@@ -186,14 +201,14 @@ impl Table {
                     return Verdict::Allow(grant.reason.clone());
                 }
                 Ok(_) => {}
+                // Rules only add permissions, so a missing role does not end the search (upstream's
+                // `VisitRulesFor`).
                 Err(error) => errors.push(error),
             }
         }
-        Verdict::NoOpinion(if errors.is_empty() {
-            String::new()
-        } else {
-            format!("RBAC: {}", aggregate(&errors))
-        })
+
+        let reason = if errors.is_empty() { String::new() } else { format!("RBAC: {}", aggregate(&errors)) };
+        Verdict::NoOpinion(reason)
     }
 }
 
@@ -231,14 +246,18 @@ fn read_subject(subject: &Value, namespace: &str) -> Option<BoundSubject> {
             description: format!("Group {}", go_quote(name)),
         }),
         "ServiceAccount" => {
+            // As in upstream's `appliesToUser`, the namespace defaults to the binding's, and a
+            // ClusterRoleBinding has none.
             let own = subject.str_field("namespace");
             let namespace = if own.is_empty() { namespace } else { own };
-            let description = format!("ServiceAccount {}", go_quote(&format!("{name}/{namespace}")));
-            let user = format!("system:serviceaccount:{namespace}:{name}");
-            (!namespace.is_empty()).then_some(BoundSubject {
+            if namespace.is_empty() {
+                return None;
+            }
+
+            Some(BoundSubject {
                 kind: SubjectKind::User,
-                name: user,
-                description,
+                name: format!("system:serviceaccount:{namespace}:{name}"),
+                description: format!("ServiceAccount {}", go_quote(&format!("{name}/{namespace}"))),
             })
         }
         _ => None,
@@ -271,12 +290,15 @@ impl Rbac {
         if write().catch_up(lookup) {
             return Ok(());
         }
+
+        // Built without the lock, which cannot be held while a scan waits.
         let mut rebuilt = Table { revisions, ..Table::default() };
         for resource in RESOURCES {
             for object in lookup.scan(GROUP, resource, None, "").await?.flatten() {
                 rebuilt.set(resource, meta::namespace(&object), meta::name(&object), Some(&object));
             }
         }
+
         let mut table = write();
         *table = rebuilt;
         // Another request may have seen later changes already. If they are not known, the next one rebuilds.
@@ -290,6 +312,8 @@ impl Rbac {
         if matches!(verdict, Verdict::Allow(_)) {
             return Ok(verdict);
         }
+
+        // The permission may have been granted a moment ago.
         self.lookup.wait_until_fresh().await?;
         self.update().await?;
         Ok(self.table().decide(user, info))
@@ -316,6 +340,7 @@ impl Rbac {
     ) -> Result<(Vec<Rule>, Vec<String>), ApiError> {
         self.lookup.wait_until_fresh().await?;
         self.update().await?;
+
         let table = self.table();
         let mut rules = Vec::new();
         let mut errors = Vec::new();

@@ -54,12 +54,17 @@ pub fn body(media: &str, bytes: &[u8]) -> usize {
         let aliases = if bytes.contains(&b'&') && bytes.contains(&b'*') { ALIAS_BYTES } else { 0 };
         return bytes.len() + rough_overhead(bytes) + blocks + aliases;
     }
-    let may_copy = || {
-        bytes
-            .windows(6)
-            .any(|part| part == br#""copy""# || part.starts_with(br"\u006") || part.starts_with(br"\u007"))
-    };
-    json(bytes) + if media.ends_with("json-patch+json") && may_copy() { COPY_BYTES } else { 0 }
+
+    let copies = if media.ends_with("json-patch+json") && may_copy(bytes) { COPY_BYTES } else { 0 };
+    json(bytes) + copies
+}
+
+/// Whether a JSON patch may have a `copy` operation.
+fn may_copy(patch: &[u8]) -> bool {
+    // "copy" may be written with escapes, and its letters are between U+0060 and U+007F.
+    patch
+        .windows(6)
+        .any(|part| part == br#""copy""# || part.starts_with(br"\u006") || part.starts_with(br"\u007"))
 }
 
 /// The estimate for a value that is already decoded.

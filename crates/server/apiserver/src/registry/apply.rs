@@ -33,24 +33,28 @@ pub async fn apply(
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
     let applied = decode_applied(call, &lens, body, options.field_validation, warnings)?;
     let field_manager = FieldManager::new(registry, call, &lens, &options.manager);
+
     let earlier_warnings = warnings.len();
     for _ in 0..MAX_ATTEMPTS {
         warnings.truncate(earlier_warnings);
         let changed =
             apply_to_existing(registry, call, &lens, &field_manager, &applied, &options, warnings).await;
         match changed {
+            // A 404 may be about something else, such as the namespace, so the store has to confirm it.
             Err(error)
                 if error.code() == 404
                     && lens == Lens::Main
                     && read_from_store(&registry.backend, call).await?.is_none() => {}
             changed => return changed,
         }
+
         match apply_to_new(registry, call, &field_manager, &applied, &options, warnings).await {
             // Created concurrently.
             Err(error) if error.reason() == Reason::AlreadyExists => {}
             created => return created,
         }
     }
+
     let (group, plural) = call.group_and_plural();
     Err(ApiError::stale(group, plural, &call.info.name))
 }
@@ -112,15 +116,16 @@ fn decode_applied(
     validation: FieldValidation,
     warnings: &mut Vec<String>,
 ) -> Result<Value, ApiError> {
-    let decoded =
-        match format::yaml(&body.bytes, None).map_err(|error| redact::syntax_error(&call.resource, error)) {
-            Err(format::DecodeError::Malformed(why)) => {
-                return Err(ApiError::bad_request(format!(
-                    "error decoding YAML: error converting YAML to JSON: {why}"
-                )));
-            }
-            other => other?,
-        };
+    let parsed = format::yaml(&body.bytes, None).map_err(|error| redact::syntax_error(&call.resource, error));
+    let decoded = match parsed {
+        Err(format::DecodeError::Malformed(why)) => {
+            return Err(ApiError::bad_request(format!(
+                "error decoding YAML: error converting YAML to JSON: {why}"
+            )));
+        }
+        other => other?,
+    };
+
     if validation == FieldValidation::Strict && !decoded.findings.is_empty() {
         let findings = format::yaml::strict_message(&decoded.findings);
         return Err(ApiError::bad_request(format!(
@@ -129,6 +134,7 @@ fn decode_applied(
     }
     let resource = &*call.resource;
     warnings.extend(validation.evaluate(decoded.findings, &resource.kind, &resource.version)?);
+
     let mut applied = decoded.value;
     decode::must_be_object(&applied)?;
     body.check_size(&applied)?;
@@ -138,6 +144,7 @@ fn decode_applied(
         validate_against_schema(&applied, resource.schema.view(), &resource.api_version())
             .map_err(|error| redact::apply_error(resource, error.into()))?;
     }
+
     meta::set_name(&mut applied, &call.info.name);
     if let Lens::Scale(_) = lens {
         return Ok(lens.to_applied_object(&applied, &call.stored));
@@ -154,6 +161,7 @@ fn check_names(call: &ResourceCall, lens: &Lens, applied: &Value) -> Result<(), 
         let core = if sent.contains('/') { "" } else { "/" };
         return Err(ApiError::bad_request(format!("invalid object type: {core}{sent}, Kind={sent_kind}")));
     }
+
     let name = meta::name(applied);
     let requested = &call.info.name;
     if !name.is_empty() && name != requested {

@@ -54,6 +54,7 @@ pub async fn bind(
         )));
     }
     warnings.extend(owner_references::deduplicate(&mut binding, Stage::Request));
+
     let name = match (call.info.name.as_str(), meta::name(&binding)) {
         ("", name) => name.to_owned(),
         (requested, "") => requested.to_owned(),
@@ -66,11 +67,13 @@ pub async fn bind(
     };
     complete_subresource_body(call, "v1", "Binding", &mut binding)?;
     meta::set_name(&mut binding, &name);
+
     let create_options = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &create_options);
     registry.admission.mutate(&admission, Some(&mut binding), warnings).await?;
     validate(&binding, &name)?;
     registry.admission.validate(&admission, Some(&mut binding), warnings).await?;
+
     let mut pod_call = call.for_object(&call.namespace, &name);
     // The pod's entry, also when the request came through `bindings`.
     pod_call.stored =
@@ -101,6 +104,7 @@ async fn commit_binding(
                 continue;
             }
         };
+
         registry.sections.carry_over(&pod_call.stored, &stored.bytes(), &bytes);
         let txn = storage::replace_txn(&pod_call.store_key(), stored.revision, bytes.clone());
         if let Committed::Done(revision) = registry.backend.commit(txn).await? {
@@ -108,6 +112,7 @@ async fn commit_binding(
             return Ok(());
         }
     }
+
     Err(ApiError::stale("", "pods", &pod_call.info.name))
 }
 
@@ -116,11 +121,13 @@ fn encode_bound_pod(stored: &CachedObject, binding: &Value, now: Timestamp) -> R
     let mut old = partial::read(&stored.bytes(), &BINDING_FIELDS).map_err(ApiError::internal)?;
     meta::set_resource_version(&mut old, stored.revision);
     let mut new = assign_node(old.clone(), binding, now)?;
+
     let mut errors = Errors::new();
     meta::validate_meta_update(&new, &old, &mut errors);
     if !errors.is_empty() {
         return Err(ApiError::invalid("", "Pod", stored.name(), errors));
     }
+
     meta::set_text(&mut new, "resourceVersion", "");
     let bound = partial::write(&stored.bytes(), &new).map_err(ApiError::internal)?;
     if new["status"]["nominatedNodeName"].is_null() { Ok(bound) } else { clear_nomination(&bound) }
@@ -154,9 +161,11 @@ fn validate(binding: &Value, name: &str) -> Result<(), ApiError> {
     if errors.is_empty() { Ok(()) } else { Err(ApiError::invalid("", "Binding", name, errors)) }
 }
 
+/// The checks and changes of upstream's `setPodNodeAndMetadata`.
 fn assign_node(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, ApiError> {
     let name = meta::name(&pod).to_owned();
     let conflict = |why: String| Err(ApiError::conflict("", "pods/binding", &name, why));
+
     for (field, expected, found) in [
         ("UID", meta::uid(binding), meta::uid(&pod)),
         ("ResourceVersion", meta::resource_version(binding), meta::resource_version(&pod)),
@@ -167,6 +176,7 @@ fn assign_node(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value,
             ));
         }
     }
+
     if meta::is_deleting(&pod) {
         return conflict(format!("pod {name} is being deleted, cannot be assigned to a host"));
     }
@@ -174,15 +184,13 @@ fn assign_node(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value,
     if !node.is_empty() {
         return conflict(format!("pod {name} is already assigned to node {node:?}"));
     }
-    if meta::at(&pod, "/spec/schedulingGates")
-        .and_then(Value::as_array)
-        .is_some_and(|gates| !gates.is_empty())
-    {
+    if !pod.array_at("/spec/schedulingGates").is_empty() {
         return conflict(format!("pod {name} has non-empty .spec.schedulingGates"));
     }
+
     pod["spec"]["nodeName"] = target_node(binding).into();
-    for (key, create_options) in meta::annotations(binding).into_iter().flatten() {
-        meta::set_annotation(&mut pod, key, create_options.str_or_empty());
+    for (key, value) in meta::annotations(binding).into_iter().flatten() {
+        meta::set_annotation(&mut pod, key, value.str_or_empty());
     }
     topology_labels::copy_to_pod(binding, &mut pod);
     set_scheduled(&mut pod, now);
@@ -198,6 +206,7 @@ fn set_scheduled(pod: &mut Value, now: Timestamp) {
         *conditions = json!([]);
     }
     let Some(conditions) = conditions.as_array_mut() else { return };
+
     let mut scheduled = json!({
         "type": "PodScheduled", "status": "True", "lastProbeTime": null, "lastTransitionTime": rfc3339(now),
     });

@@ -120,7 +120,8 @@ fn prepare_object(
     warnings.extend(owner_references::deduplicate(&mut object, Stage::Request));
     let had_labels = meta::labels(&object).is_some();
     wipe_and_default(call, &mut object)?;
-    let default_labels = meta::labels(&object).filter(|_| !had_labels).cloned();
+    let default_labels = if had_labels { None } else { meta::labels(&object).cloned() };
+
     // No field manager owns what the kind's strategy or admission sets.
     let managed_fields = managed_fields.unwrap_or_else(|| field_manager.track(None, &object));
     meta::metadata_mut(&mut object).remove("managedFields");
@@ -141,8 +142,10 @@ async fn create_prepared(
         let message = "create not allowed while custom resource definition is terminating";
         return Err(ApiError::new(Reason::MethodNotAllowed, message));
     }
+
     let create_options = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &create_options);
+
     let mut attempts = 0;
     let earlier_warnings = warnings.len();
     loop {
@@ -152,6 +155,7 @@ async fn create_prepared(
         let for_retry = may_retry.then(|| prepared.clone());
         let PreparedObject { mut object, mut empty, mut managed_fields, default_labels, mut has_revision } =
             Arc::unwrap_or_clone(prepared);
+
         if registry.admission.mutate_tracked(&admission, &mut object, &mut managed_fields, warnings).await? {
             // A patch is applied to JSON, which omits them.
             empty = EmptyFields::default();
@@ -160,15 +164,20 @@ async fn create_prepared(
             wipe_and_default(call, &mut object)?;
             decode::apply_defaults(&call.stored, &mut object);
         }
+
         // Upstream defaults labels to the very map of the pod template, so they get what the strategy adds to it.
         if default_labels.is_some() && meta::labels(&object) == default_labels.as_ref() {
             meta::metadata_mut(&mut object).remove("labels");
         }
+
+        // The name is generated only now, as in upstream's `Store.create`, so mutating admission does not see
+        // it.
         let is_generated = meta::name(&object).is_empty() && !meta::generate_name(&object).is_empty();
         assign_identity(registry, &mut object);
         prepare_for_create(call, &mut object);
         warnings.extend((call.stored.rules.derive.on_create)(&mut object));
         empty_fields::restore_for_admission(&call.stored, &empty, &mut object);
+
         let name = meta::name(&object).to_owned();
         let created =
             create_named(registry, &admission, object, &empty, &managed_fields, has_revision, warnings)
@@ -176,6 +185,7 @@ async fn create_prepared(
         if let Some(created) = created {
             return Ok(created);
         }
+
         if !is_generated {
             return Err(ApiError::already_exists(group, plural, &name));
         }
@@ -186,6 +196,9 @@ async fn create_prepared(
 /// Removes the metadata that only the server sets, and applies defaults. The result is the form that managers own.
 pub fn wipe_and_default(call: &ResourceCall, object: &mut Value) -> Result<(), ApiError> {
     set_namespace_from_path(&call.stored, &call.namespace, object)?;
+
+    // Ignored rather than refused, as by upstream's `WipeObjectMetaSystemFields`, so that an exported object
+    // can be created again.
     let metadata = meta::metadata_mut(object);
     for field in [
         "creationTimestamp",
@@ -198,6 +211,7 @@ pub fn wipe_and_default(call: &ResourceCall, object: &mut Value) -> Result<(), A
     ] {
         metadata.remove(field);
     }
+
     normalize::decoded_with_defaults(&call.stored, object);
     Ok(())
 }
@@ -220,6 +234,7 @@ fn assign_identity(registry: &Registry, object: &mut Value) {
         let name = format!("{prefix}{}", registry.entropy.suffix(GENERATED_SUFFIX_LENGTH));
         meta::set_name(object, &name);
     }
+
     meta::set_uid(object, &registry.entropy.uuid());
     let now = registry.clock.now_rfc3339();
     meta::set_text(object, "creationTimestamp", &now);
@@ -235,6 +250,7 @@ pub fn set_namespace_from_path(
         meta::set_namespace(object, "");
         return Ok(());
     }
+
     match meta::namespace(object) {
         "" => meta::set_namespace(object, namespace),
         own if own == namespace => {}
@@ -269,10 +285,12 @@ async fn is_taken(
     let Some(item) = registry.backend.store.get(store_key).await.map_err(storage::store_error)? else {
         return Ok(false);
     };
+
     let existing = CachedObject::new(name, item.value, item.mod_revision);
     if !existing.value().is_some_and(|value| meta::is_deleting(&value)) {
         return Ok(true);
     }
+
     let (group, plural) = call.group_and_plural();
     let taken = ApiError::already_exists(group, plural, name);
     let error = ApiError::new(taken.reason(), format!("object is being deleted: {taken}"));
@@ -305,6 +323,7 @@ async fn create_named(
     type_check::update_status(&registry.cache.catalog(), &call.stored, &mut object, None);
     storable::complete_and_check(call, &mut object, None)?;
     let has_warnings = add_kind_warnings(&call.stored, &object, warnings);
+
     let name = meta::name(&object).to_owned();
     // Kept so that allocations can be redone after a conflict.
     let before_allocation = allocation::applies_to(&call.stored).then(|| object.clone());
@@ -312,7 +331,9 @@ async fn create_named(
     let store_key = call.prefix() + &key;
     let earlier_warnings = warnings.len();
     for _ in 0..MAX_ATTEMPTS {
+        // Admission runs again, and would repeat its warnings.
         warnings.truncate(earlier_warnings);
+
         let allocations = allocation::plan(&registry.allocator, admission, &mut object).await?;
         registry.admission.validate_tracked(admission, &mut object, managed_fields, warnings).await?;
         // Quota comes last, as upstream, so that it counts only what all other admission has accepted.
@@ -320,6 +341,7 @@ async fn create_named(
         if has_revision && !admission.dry_run {
             return Err(ApiError::bad_request("resourceVersion should not be set on objects to be created"));
         }
+
         let bytes = storage::encode_with(
             &*registry.converter.to_storage_version(call, &object, managed_fields).await?,
             managed_fields,
@@ -328,15 +350,17 @@ async fn create_named(
         registry.memory.check_stored(&bytes, &[], false)?;
         // A decoded value is ten times the size of its text, and many writes wait for the disk together.
         drop(object);
+
         // A name that the cache does not have is left to the commit.
-        let is_cached =
+        let may_exist = admission.dry_run
             || registry.cache.resource(&call.stored).is_none_or(|cache| cache.get(&key).is_some());
-        if (admission.dry_run || is_cached()) && is_taken(registry, call, &store_key, &name).await? {
+        if may_exist && is_taken(registry, call, &store_key, &name).await? {
             return Ok(None);
         }
         if admission.dry_run {
             return Ok(Some(CachedObject::new(&key, bytes, 0)));
         }
+
         registry.sections.add(&call.stored, &bytes, || has_warnings);
         let txn = storage::create_txn(&store_key, bytes.clone());
         let commit = |txn| charge.commit(&registry.backend, txn);
@@ -344,6 +368,7 @@ async fn create_named(
             changes::record(registry, call, &store_key, revision, None, Some(&bytes));
             return Ok(Some(CachedObject::new(&key, bytes, revision)));
         }
+
         if is_taken(registry, call, &store_key, &name).await? {
             return Ok(None);
         }
@@ -355,6 +380,7 @@ async fn create_named(
             ),
         };
     }
+
     let (group, plural) = call.group_and_plural();
     Err(ApiError::server_timeout(group, plural, "create", 1))
 }

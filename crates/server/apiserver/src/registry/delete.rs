@@ -37,25 +37,32 @@ pub async fn delete(
 ) -> Result<Reply, ApiError> {
     let options = DeleteOptions::parse(call, body)?;
     warnings.extend(propagation_warning(call, &options));
+
     let Deletion { is_removed, object } = match delete_object(registry, call, &options, warnings).await {
         Err(error) if error.reason() == Reason::StorageReadError => {
             return Box::pin(unreadable::delete(registry, call, &options, error)).await;
         }
         deleted => deleted?,
     };
+
     if is_removed && !call.stored.rules.return_deleted_object {
         let value = partial::read(&object.bytes(), &["/metadata/name", "/metadata/uid"])
             .map_err(ApiError::internal)?;
         return Ok(Reply::value(success_status(call, &value)));
     }
+
+    // Upstream's `DeleteResource` responds with 202 only to `orphanDependents: false`, for the sake of old
+    // clients.
     let accepted = !is_removed && options.cascades;
     let code = if accepted { StatusCode::ACCEPTED } else { StatusCode::OK };
     Ok(Reply::object(object.into()).with_code(code))
 }
 
 pub fn propagation_warning(call: &ResourceCall, options: &DeleteOptions) -> Option<String> {
-    let warning = call.stored.rules.warnings.default_propagation.filter(|_| options.policy.is_none());
-    warning.map(str::to_owned)
+    if options.policy.is_some() {
+        return None;
+    }
+    call.stored.rules.warnings.default_propagation.map(str::to_owned)
 }
 
 fn success_status(call: &ResourceCall, object: &Value) -> Value {
@@ -85,6 +92,7 @@ pub async fn delete_object(
     let built_in_only = options.admitted || !registry.admission.dynamic.may_match(call, Operation::Delete);
     let mut states = StateReader::new(registry, call, built_in_only && !options.dry_run);
     let earlier_warnings = warnings.len();
+
     for _ in 0..MAX_ATTEMPTS {
         warnings.truncate(earlier_warnings);
         let stored = states.read().await?;
@@ -95,6 +103,7 @@ pub async fn delete_object(
             return outcome;
         }
     }
+
     let (group, plural) = call.group_and_plural();
     Err(ApiError::stale(group, plural, &call.info.name))
 }
@@ -111,12 +120,13 @@ async fn try_delete(
     let key = call.key();
     let store_key = call.store_key();
     let outline = Outline::of(&stored.bytes(), call.stored.rules.section);
-    let (old, outline) = match outline.as_ref().and_then(|outline| sections::decode(outline, stored.revision))
-    {
+    let reduced = outline.as_ref().and_then(|outline| sections::decode(outline, stored.revision));
+    let (old, outline) = match reduced {
         Some(reduced) => (Arc::new(reduced), outline),
         None => (stored.value().ok_or_else(|| stored.read_error(&call.stored))?, None),
     };
     options.check_preconditions(call, &old)?;
+
     // Deletion works on the stored version; admission sees the requested one.
     let converted = if built_in_only {
         registry.converter.convert_decoded(call, stored, old.clone()).await?
@@ -137,6 +147,7 @@ async fn try_delete(
         registry.admission.mutate(&admission, None, warnings).await?;
         registry.admission.validate(&admission, None, warnings).await?;
     }
+
     let (new, is_removed) = match step {
         DeletionStep::Nothing => {
             return Ok(Some(Deletion { is_removed: false, object: stored.at_revision(stored.revision) }));
@@ -151,24 +162,28 @@ async fn try_delete(
         }
         None => storage::encode(&new)?,
     };
+
     if options.dry_run {
         return Ok(Some(Deletion { is_removed, object: CachedObject::new(&key, bytes, stored.revision) }));
     }
     if is_removed && meta::is_deleting(&new) && !meta::is_deleting(&old) {
         return mark_and_remove(registry, call, stored, bytes).await;
     }
+
     let (allocations, txn) = if is_removed {
         let released = allocation::plan_removal(&registry.allocator, call, &old).await?;
         (released, storage::delete_txn(&store_key, stored.revision))
     } else {
         (Default::default(), storage::replace_txn(&store_key, stored.revision, bytes.clone()))
     };
+
     // Free the decoded values before waiting for the disk.
     drop((converted, old, new));
     let commit = |txn| registry.backend.commit(txn);
     let Committed::Done(revision) = allocations.commit(&registry.allocator, txn, commit).await? else {
         return Ok(None);
     };
+
     changes::record(registry, call, &store_key, revision, Some(stored), (!is_removed).then_some(&bytes));
     Ok(Some(Deletion { is_removed, object: CachedObject::new(&key, bytes, revision) }))
 }
@@ -224,12 +239,14 @@ enum DeletionStep {
     Remove(Value),
 }
 
+/// Upstream spreads these rules over `BeforeDelete` and `updateForGracefulDeletionAndFinalizers`.
 fn plan_deletion(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestamp) -> DeletionStep {
     let rules = &call.stored.rules;
     let mut new = old.clone();
     set_propagation(&mut new, options.policy, rules.propagation);
     let has_finalizers = !meta::finalizers(&new).is_empty();
     let grace = rules.graceful_delete.map_or(0, |grace| grace(old, options.grace)).max(0);
+
     match meta::deletion_timestamp(old) {
         Some(deadline) => {
             let old_grace = meta::deletion_grace_period_seconds(old).unwrap_or(0);
@@ -238,12 +255,14 @@ fn plan_deletion(call: &ResourceCall, old: &Value, options: &DeleteOptions, now:
             if (old_grace > 0 && !is_shortened) || has_spec_finalizers(old) {
                 return DeletionStep::Nothing;
             }
+
             if is_shortened {
                 let shortened_by = SignedDuration::from_secs(old_grace - grace);
                 // The deadline of a huge grace period was capped, so subtracting can overshoot.
                 let deadline = deadline.checked_sub(shortened_by).ok().filter(timestamp::is_in_range);
                 mark_terminating(&mut new, deadline.unwrap_or(now), grace);
             }
+
             let remaining_grace = if is_shortened { grace } else { old_grace };
             if remaining_grace == 0 && !has_finalizers {
                 DeletionStep::Remove(if is_shortened { new } else { old.clone() })
@@ -292,7 +311,9 @@ fn mark_terminating(object: &mut Value, deadline: Timestamp, grace: i64) {
 /// Adds the finalizer under which the object's contents are deleted first.
 fn add_cleanup_finalizer(object: &mut Value, cleanup: Option<&str>) {
     let mut finalizers: Vec<String> = meta::finalizers(object).into_iter().map(str::to_owned).collect();
-    if let Some(cleanup) = cleanup.filter(|cleanup| !finalizers.iter().any(|known| known == cleanup)) {
+    if let Some(cleanup) = cleanup
+        && !finalizers.iter().any(|known| known == cleanup)
+    {
         finalizers.push(cleanup.to_owned());
         meta::set_finalizers(object, finalizers);
     }
@@ -303,8 +324,11 @@ fn set_propagation(object: &mut Value, requested: Option<PropagationPolicy>, def
     if default == Propagation::Unsupported {
         return;
     }
+
     let mut finalizers: Vec<String> = meta::finalizers(object).into_iter().map(str::to_owned).collect();
     let has = |finalizers: &[String], name: &str| finalizers.iter().any(|finalizer| finalizer == name);
+    // The request outranks an existing finalizer, which outranks the kind's default, as in upstream's
+    // `shouldOrphanDependents`.
     let policy = requested.unwrap_or_else(|| match default {
         _ if has(&finalizers, ORPHAN) => PropagationPolicy::Orphan,
         _ if has(&finalizers, FOREGROUND) => PropagationPolicy::Foreground,
@@ -316,7 +340,8 @@ fn set_propagation(object: &mut Value, requested: Option<PropagationPolicy>, def
         PropagationPolicy::Foreground => Some(FOREGROUND),
         PropagationPolicy::Background => None,
     };
-    let earlier_warnings = finalizers.clone();
+
+    let original = finalizers.clone();
     finalizers.retain(|finalizer| {
         (finalizer != ORPHAN && finalizer != FOREGROUND) || required == Some(finalizer.as_str())
     });
@@ -325,7 +350,8 @@ fn set_propagation(object: &mut Value, requested: Option<PropagationPolicy>, def
     {
         finalizers.push(required.to_owned());
     }
-    if finalizers != earlier_warnings {
+
+    if finalizers != original {
         meta::set_finalizers(object, finalizers);
     }
 }

@@ -46,6 +46,7 @@ pub async fn delete_collection(
             "cannot delete a collection while the store is unavailable",
         ));
     }
+
     let mut claim = memory.open_stream(tenant, objects.len() * ITEM_BYTES)?;
     warnings.extend(propagation_warning(call, &options));
     let keys: Vec<Box<str>> = objects.into_iter().map(|object| object.key.clone()).collect();
@@ -61,6 +62,7 @@ pub async fn delete_collection(
         } else {
             Reservation::default()
         };
+
         let (namespace, name) = key.split_once('/').unwrap_or(("", &*key));
         match delete_object(registry, &call.for_object(namespace, name), &options, warnings).await {
             Ok(Deletion { object, .. }) => {
@@ -74,6 +76,7 @@ pub async fn delete_collection(
             Err(error) if error.reason() == Reason::StorageReadError => read_error = Some(error),
             Err(error) => return Err(error),
         }
+
         warnings.truncate(MAX_COLLECTED_WARNINGS);
         // A dry run waits for nothing.
         tokio::task::coop::consume_budget().await;

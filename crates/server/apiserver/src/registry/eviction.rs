@@ -42,13 +42,17 @@ pub async fn evict(
         return Err(ApiError::bad_request("name in URL does not match name in Eviction object"));
     }
     complete_subresource_body(call, "policy/v1", "Eviction", &mut eviction)?;
+
     let create_options = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &create_options);
     registry.admission.mutate(&admission, Some(&mut eviction), warnings).await?;
     registry.admission.validate(&admission, Some(&mut eviction), warnings).await?;
+
     let mut delete_options = DeleteOptions::from_value(eviction.get("deleteOptions").unwrap_or(&json!({})))?;
     delete_options.dry_run |= options.dry_run;
+    // Admission has seen the Eviction, and does not see the deletion that follows from it.
     delete_options.admitted = true;
+
     for _ in 0..MAX_ATTEMPTS {
         match try_evict(registry, call, &delete_options, warnings).await? {
             EvictionAttempt::Evicted => return Ok(Reply::created()),
@@ -83,6 +87,7 @@ async fn try_evict(
             "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.",
         ));
     }
+
     let mut added_precondition = false;
     match budgets.first() {
         Some(budget) if consumes_budget(&pod, budget) => {
@@ -95,10 +100,12 @@ async fn try_evict(
         }
         Some(_) | None => {}
     }
+
     // Delete the pod that was checked, not a new one of the same name.
     delete_options.uid = delete_options.uid.or_else(|| Some(meta::uid(&pod).to_owned()));
     let mut target = call.for_object(&call.namespace, &call.info.name);
     target.info_mut().subresource.clear();
+
     let deleted = async {
         if !delete_options.dry_run {
             let revision = mark_disrupted(registry, call, &delete_options).await?;
@@ -132,6 +139,7 @@ async fn mark_disrupted(
         admit: false,
         field_manager: &field_manager,
     };
+
     let now = registry.clock.now();
     let marked = |pod: &Value| {
         options.check_preconditions(&target, pod)?;
@@ -151,6 +159,7 @@ fn with_disruption_target(mut pod: Value, now: Timestamp) -> Value {
         "type": "DisruptionTarget", "status": "True", "reason": "EvictionByEvictionAPI",
         "message": "Eviction API: evicting", "lastProbeTime": null, "lastTransitionTime": rfc3339(now),
     });
+
     match conditions.iter_mut().find(|existing| existing["type"] == "DisruptionTarget") {
         Some(existing) => {
             if existing["status"] == "True" {
@@ -160,6 +169,7 @@ fn with_disruption_target(mut pod: Value, now: Timestamp) -> Value {
         }
         None => conditions.push(condition),
     }
+
     if let Some(status) = api_catalog::fill::object_at(&mut pod, &["status"]) {
         status["conditions"] = conditions.into();
     }
@@ -173,6 +183,7 @@ async fn budgets_of(
     pod: &Value,
 ) -> Result<Vec<Arc<Value>>, ApiError> {
     registry.cache.wait_until_fresh().await?;
+
     let mut budgets = Vec::new();
     for budget in registry.cache.scan("policy", "poddisruptionbudgets", Some(&call.namespace), "").await? {
         let budget = budget?;
@@ -188,7 +199,7 @@ fn integer_at(budget: &Value, pointer: &str) -> i64 {
     budget.pointer(pointer).and_then(Value::as_i64).unwrap_or(0)
 }
 
-/// Evicting a pod that has terminated, or never started, disrupts nothing.
+/// Evicting a pod that has terminated, or never started, disrupts nothing (upstream's `canIgnorePDB`).
 fn ignores_budgets(pod: &Value) -> bool {
     meta::is_deleting(pod)
         || matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed" | "Pending"))
@@ -200,11 +211,10 @@ fn consumes_budget(pod: &Value, budget: &Value) -> bool {
     if ignores_budgets(pod) {
         return false;
     }
-    let conditions = pod.pointer("/status/conditions").and_then(Value::as_array);
-    let healthy = conditions
-        .into_iter()
-        .flatten()
-        .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+
+    let conditions = pod.array_at("/status/conditions");
+    let healthy =
+        conditions.iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
     let desired_healthy = integer_at(budget, "/status/desiredHealthy");
     let has_enough_healthy =
         desired_healthy > 0 && integer_at(budget, "/status/currentHealthy") >= desired_healthy;
@@ -231,6 +241,7 @@ async fn consume_disruption(
         admit: false,
         field_manager: &field_manager,
     };
+
     let pod = call.info.name.as_str();
     let now = registry.clock.now();
     let decrement = |budget: &Value| check_and_decrement(budget.clone(), pod, now).map(DesiredObject::from);
@@ -242,7 +253,7 @@ async fn consume_disruption(
     }
 }
 
-/// A budget with one disruption less, for this pod; or why it cannot be.
+/// A budget with one disruption less, for this pod; or why it cannot be. It follows upstream's `checkAndDecrement`.
 fn check_and_decrement(mut budget: Value, pod: &str, now: Timestamp) -> Result<Value, ApiError> {
     let name = meta::name(&budget).to_owned();
     if integer_at(&budget, "/status/observedGeneration") < meta::generation(&budget) {
@@ -251,6 +262,7 @@ fn check_and_decrement(mut budget: Value, pod: &str, now: Timestamp) -> Result<V
             10,
         ));
     }
+
     let allowed = integer_at(&budget, "/status/disruptionsAllowed");
     let forbidden = |why| Err(ApiError::forbidden("policy", "poddisruptionbudget", &name, why));
     if allowed < 0 {
@@ -263,7 +275,9 @@ fn check_and_decrement(mut budget: Value, pod: &str, now: Timestamp) -> Result<V
     if allowed == 0 {
         return Err(budget_violation(exhaustion_cause(&budget), 0));
     }
+
     budget["status"]["disruptionsAllowed"] = (allowed - 1).into();
+    // The entry keeps the disruption controller from counting the pod as healthy before it sees the deletion.
     if !budget["status"]["disruptedPods"].is_object() {
         budget["status"]["disruptedPods"] = json!({});
     }
@@ -277,12 +291,14 @@ fn check_and_decrement(mut budget: Value, pod: &str, now: Timestamp) -> Result<V
 /// Why a budget allows no disruption. After a failed sync its counts are stale, and would mislead.
 fn exhaustion_cause(budget: &Value) -> String {
     let name = meta::name(budget);
-    let conditions = budget.array_at("/status/conditions").iter();
-    let mut denials = conditions
-        .filter(|condition| condition["type"] == "DisruptionAllowed" && condition["status"] == "False");
-    let denial = denials.next().unwrap_or(&Value::Null);
+    let denial = budget
+        .array_at("/status/conditions")
+        .iter()
+        .find(|condition| condition["type"] == "DisruptionAllowed" && condition["status"] == "False")
+        .unwrap_or(&Value::Null);
     let reason = denial.str_field("reason");
     let message = denial.str_field("message");
+
     let desired = integer_at(budget, "/status/desiredHealthy");
     let healthy = integer_at(budget, "/status/currentHealthy");
     let refuses = format!("The disruption budget {name} does not allow evicting pods currently");
@@ -304,6 +320,7 @@ fn set_disruption_disallowed(budget: &mut Value, now: Timestamp) {
         *conditions = json!([]);
     }
     let Some(conditions) = conditions.as_array_mut() else { return };
+
     conditions.retain(|condition| condition["type"] != "DisruptionAllowed");
     conditions.push(json!({
         "type": "DisruptionAllowed", "status": "False", "reason": "InsufficientPods", "message": "",

@@ -69,6 +69,7 @@ impl ContinueToken {
         let invalid = |why: &str| {
             ApiError::bad_request(format!("invalid continue token: continue key is not valid: {why}"))
         };
+
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|error| {
             let offset = match error {
                 base64::DecodeError::InvalidByte(offset, _) => offset,
@@ -78,12 +79,15 @@ impl ContinueToken {
         })?;
         let token: ContinueToken =
             serde_json::from_slice(&bytes).map_err(|_| invalid("not a token of this server"))?;
+
         if token.api_version != "meta.k8s.io/v1" || token.revision == Some(0) || token.start.is_empty() {
             return Err(invalid("not a token of this server"));
         }
         if token.prefix != prefix {
             return Err(invalid("the token belongs to another list"));
         }
+        // The key is appended to the prefix and must not lead out of it; upstream's `DecodeContinue` checks
+        // the same.
         if token.start.split('/').any(|part| matches!(part, "" | "." | "..")) || token.start.contains('\0') {
             return Err(invalid("invalid start key"));
         }
@@ -113,6 +117,7 @@ pub(super) async fn select_page(
     let options = ListOptions::for_list(&call.query)?;
     let selection = call.selection()?;
     let mut list = Lister { registry, call, selection, limit: options.limit };
+
     let mut freshness = Freshness::Newest;
     let mut page = if let Some(token) = &options.continue_token {
         list.resume(ContinueToken::decode(token, &list.prefix())?).await?
@@ -130,11 +135,14 @@ pub(super) async fn select_page(
             (None, _) => {
                 freshness = registry.cache.catch_up_for(&call.user).await?;
                 // Further pages would be read from the store.
-                list.limit = list.limit.filter(|_| freshness == Freshness::Newest);
+                if freshness != Freshness::Newest {
+                    list.limit = None;
+                }
                 list.read_cache().await?
             }
         }
     };
+
     if options.limit.is_some() && limits::is_system(&call.user) && !call.user.in_group(NODES_GROUP) {
         page = list.limit_page_bytes(page);
     }
@@ -169,12 +177,12 @@ impl Lister<'_> {
                 self.registry.backend.store.list(&self.prefix(), options).await.map_err(store_error)?.revision
             }
         };
-        let future_revision_error = |_| {
-            ApiError::bad_request(
+        if self.registry.cache.wait_for_revision(revision).await.is_err() {
+            return Err(ApiError::bad_request(
                 "invalid continue token: continue key is not valid: its revision is in the future",
-            )
-        };
-        self.registry.cache.wait_for_revision(revision).await.map_err(future_revision_error)?;
+            ));
+        }
+
         match self.read_store(revision, Some(&token.start)).await {
             Err(error) if error.reason() == Reason::Expired => {
                 let newest = ContinueToken { revision: None, ..token };
@@ -187,8 +195,9 @@ impl Lister<'_> {
     async fn read_cache(&self) -> Result<Page, ApiError> {
         let caches = &self.registry.cache;
         let limit = self.limit.unwrap_or(usize::MAX);
-        let found =
-            caches.snapshot(&*resource_cache(self.registry, self.call)?, &self.selection, limit).await?;
+        let cache = resource_cache(self.registry, self.call)?;
+        let found = caches.snapshot(&cache, &self.selection, limit).await?;
+
         Ok(match found.remaining {
             0 => Page::whole(found.objects, found.revision),
             remaining => self.page(found.objects, found.revision, remaining as u64),
@@ -210,6 +219,7 @@ impl Lister<'_> {
         if count == page.objects.len() {
             return page;
         }
+
         let remaining = page.remaining.unwrap_or(0) + (page.objects.len() - count) as u64;
         page.objects.truncate(count);
         self.page(page.objects, page.revision, remaining)
@@ -222,32 +232,36 @@ impl Lister<'_> {
         key: &str,
         item: &store::Item,
     ) -> Result<Arc<CachedObject>, ApiError> {
-        let is_same =
-            |cached: &Arc<CachedObject>| cached.revision == item.mod_revision && !cached.is_unreadable();
-        if let Some(cached) = cache.get(key).filter(is_same) {
+        if let Some(cached) = cache.get(key)
+            && cached.revision == item.mod_revision
+            && !cached.is_unreadable()
+        {
             return Ok(cached);
         }
+
         let caches = &self.registry.cache;
         let object = CachedObject::new(key, item.value.clone(), item.mod_revision);
         caches.retention().retire(&object);
         caches.shed_superseded();
         if caches.retention().is_overflowing() {
-            Err(limits::too_many_requests())
-        } else {
-            Ok(Arc::new(object))
+            return Err(limits::too_many_requests());
         }
+        Ok(Arc::new(object))
     }
 
     async fn read_store(&self, revision: u64, after: Option<&str>) -> Result<Page, ApiError> {
         self.registry.cache.wait_for_revision(revision).await?;
+
         let prefix = self.prefix();
         let resource_prefix = self.call.prefix();
         let mut after = after.map(|key| format!("{resource_prefix}{key}"));
+
         let cache = resource_cache(self.registry, self.call)?;
         let mean_bytes = cache.mean_bytes().max(1);
         let page_size = (PAGE_BYTES / mean_bytes).clamp(1, PAGE_SIZE);
         let _memory =
             self.registry.memory.reserve(Tenant::of(&self.call.user), page_size * mean_bytes).await?;
+
         let mut objects = Vec::new();
         loop {
             let wanted = self.limit.map_or(PAGE_SIZE, |limit| limit - objects.len());
@@ -255,6 +269,7 @@ impl Lister<'_> {
             let options = store::ListOptions { at: Some(revision), limit: chunk, after: after.as_deref() };
             let listing = self.registry.backend.store.list(&prefix, options).await.map_err(store_error)?;
             after = listing.items.last().map(|item| item.key.to_string());
+
             for item in listing.items {
                 let key = item.key.strip_prefix(&resource_prefix).unwrap_or(&item.key);
                 let object = self.share_or_retire(&cache, key, &item)?;
@@ -262,6 +277,7 @@ impl Lister<'_> {
                     objects.push(object);
                 }
             }
+
             if !listing.more {
                 return Ok(Page::whole(objects, revision));
             }
@@ -277,6 +293,7 @@ pub async fn watch(registry: &Registry, call: &ResourceCall) -> Result<Reply, Ap
     let selection = call.selection()?;
     let caches = &registry.cache;
     let send_initial_events = options.send_initial_events;
+
     let mut freshness = Freshness::Newest;
     let start = match (options.resource_version, send_initial_events) {
         (Some(revision), None | Some(false)) if revision > 0 => Start::After(revision),
@@ -289,11 +306,13 @@ pub async fn watch(registry: &Registry, call: &ResourceCall) -> Result<Reply, Ap
             watch_start(send_initial_events)
         }
     };
+
     let seconds = match options.timeout_seconds {
         Some(seconds) if seconds > 0 => seconds.min(MAX_WATCH_SECONDS),
         // Spread out, so that watches that began together do not come back together.
         _ => registry.min_watch_seconds + registry.entropy.below(registry.min_watch_seconds),
     };
+
     let plan = WatchPlan {
         cache: resource_cache(registry, call)?,
         selection,

@@ -54,10 +54,12 @@ pub async fn patch(
     if body.media == apply::MEDIA {
         return Box::pin(apply::apply(registry, call, body, warnings)).await;
     }
+
     let options = WriteOptions::parse_patch(&call.query)?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
     let (patch, findings) = Patch::read(call, body)?;
     let parsed = ParsedPatch { patch, findings, validation: options.field_validation };
+
     let field_manager = FieldManager::new(registry, call, &lens, &options.manager);
     let change = Update {
         call,
@@ -84,8 +86,8 @@ struct PatchEdit<'a> {
 
 impl Edit for PatchEdit<'_> {
     fn outline(&self, stored: &Bytes, section: Option<&Section>) -> Option<Outline> {
-        let mut outline =
-            Outline::of(stored, section.filter(|section| !self.parsed.patch.touches(section.path)))?;
+        let untouched = section.filter(|section| !self.parsed.patch.touches(section.path));
+        let mut outline = Outline::of(stored, untouched)?;
         if self.parsed.patch.touches(&["metadata", "managedFields"]) {
             outline.include_managed_fields();
         }
@@ -108,7 +110,6 @@ impl Edit for PatchEdit<'_> {
 
 impl Patch {
     fn read(call: &ResourceCall, body: &Body) -> Result<(Patch, Vec<String>), ApiError> {
-        let object = || decode::patch_object(body);
         match body.media.as_str() {
             JSON => {
                 let (patch, findings) = api_machinery::patch::json::Patch::parse_with_findings(&body.bytes)?;
@@ -119,12 +120,18 @@ impl Patch {
                 }
                 Ok((Patch::Json(patch), findings))
             }
-            MERGE => object().map(|(patch, findings)| (Patch::Merge(patch), findings)),
+            MERGE => {
+                let (patch, findings) = decode::patch_object(body)?;
+                Ok((Patch::Merge(patch), findings))
+            }
             // Custom resources have no patch strategies.
             _ if call.resource.defined.is_some() => {
                 Err(ApiError::unsupported_media_type(&[JSON, MERGE, apply::MEDIA]))
             }
-            STRATEGIC => object().map(|(patch, findings)| (Patch::Strategic(patch), findings)),
+            STRATEGIC => {
+                let (patch, findings) = decode::patch_object(body)?;
+                Ok((Patch::Strategic(patch), findings))
+            }
             _ => Err(ApiError::new(Reason::UnsupportedMediaType, "415: Unsupported Media Type")
                 .with_details(Details::default())),
         }
@@ -161,6 +168,7 @@ impl ParsedPatch {
         if let Lens::Scale(_) = lens {
             return Ok((self.apply_to_scale(call, &view, warnings)?, EmptyFields::default()));
         }
+
         let original = if call.is_view() { Cow::Owned(call.to_view(view.into_owned())) } else { view };
         let schema = &call.resource.schema;
         let patched = self.patch.apply(&original, schema).map_err(|error| match self.patch {
@@ -214,6 +222,7 @@ impl ParsedPatch {
             if *value == original[field] {
                 continue;
             }
+
             let is_unset = value.is_null() || *value == "";
             let is_ignored = match self.patch {
                 Patch::Strategic(_) => is_unset || value.is_string(),
@@ -248,6 +257,7 @@ impl ParsedPatch {
                 Err(error) => return error,
             },
         };
+
         let mut errors = Errors::new();
         errors.invalid(&Path::new("patch"), quoted_value, detail);
         ApiError::invalid("", "", "", errors)

@@ -145,7 +145,9 @@ pub async fn reply(
     if lens.is_whole() {
         return Ok(Reply::object(object.into()));
     }
-    Ok(Reply::value(lens.view(&*registry.converter.decode_as_requested(call, &object).await?).into_owned()))
+
+    let decoded = registry.converter.decode_as_requested(call, &object).await?;
+    Ok(Reply::value(lens.view(&decoded).into_owned()))
 }
 
 /// Creates the missing object of a PUT or an apply, which also requires the `create` permission.
@@ -157,6 +159,8 @@ pub async fn create_instead(
     warnings: &mut Vec<String>,
 ) -> Result<Reply, ApiError> {
     let DesiredObject { mut object, empty, managed_fields } = desired;
+    // A revision or a UID means that the client wants to change an object that is gone, not to create
+    // another.
     if has_resource_version(&object) {
         return Err(call.not_found());
     }
@@ -166,8 +170,10 @@ pub async fn create_instead(
             format!("Precondition failed: UID in precondition: {}, UID in object meta: ", meta::uid(&object));
         return Err(ApiError::conflict(group, plural, &call.info.name, why));
     }
+
     let create = RequestInfo { verb: "create".to_owned(), ..call.info.clone() };
     authz::require(&*registry.gate, &call.user, &create).await?;
+
     meta::set_name(&mut object, &call.info.name);
     let desired = DesiredObject { object, empty, managed_fields };
     let created = create::create_object(registry, call, desired, options, warnings).await?;
@@ -191,7 +197,7 @@ impl Update<'_> {
         self.edit(registry, warnings, &WholeEdit(change)).await
     }
 
-    /// Reads, changes, admits, validates and commits, retrying on conflicts.
+    /// Reads, changes, admits, validates and commits, retrying on conflicts, like upstream's `GuaranteedUpdate`.
     pub async fn edit(
         &self,
         registry: &Registry,
@@ -202,12 +208,14 @@ impl Update<'_> {
         let built_in_only =
             !self.admit || !registry.admission.dynamic.may_match(self.call, Operation::Update);
         let mut states = StateReader::new(registry, self.call, built_in_only && !self.dry_run);
+
         // A conflict may be on another key. A stale `resourceVersion` is detected when the object is read again.
         for _ in 0..MAX_ATTEMPTS {
             let stored = states.read().await?;
             let outline = if built_in_only { self.outline(registry, &stored, edit).await } else { None };
             let mut base =
                 AttemptBase { stored: &stored, outline, built_in_only, warnings: earlier_warnings };
+
             let outcome = loop {
                 warnings.truncate(earlier_warnings);
                 match self.attempt(registry, warnings, edit, &base).await {
@@ -221,12 +229,14 @@ impl Update<'_> {
                     Err(error) => break Some(Err(error)),
                 }
             };
+
             if let Some(outcome) = outcome
                 && states.is_final(&stored, outcome.as_ref().map(Updated::revision)).await?
             {
                 return outcome;
             }
         }
+
         let (group, plural) = self.call.group_and_plural();
         Err(ApiError::stale(group, plural, &self.call.info.name))
     }
@@ -247,10 +257,12 @@ impl Update<'_> {
         if call.is_view() || !Converter::is_current(call, stored) {
             return None;
         }
+
         let mut outline = edit.outline(&stored.bytes(), self.section().map(|(section, _)| section))?;
         if !self.lens.is_whole() {
             outline.include_managed_fields();
         }
+
         let known = outline.section().and_then(|section| registry.sections.get(&call.stored, section));
         let is_withheld = match self.lens {
             Lens::Status => known.is_some(),
@@ -266,9 +278,11 @@ impl Update<'_> {
 
     /// Whether the withheld section, if there is one, is unchanged and not needed to validate the update.
     fn is_independent(&self, base: &AttemptBase<'_>, new: &Value, old: &Value) -> bool {
-        let Some((section, is_independent)) = self.section().filter(|_| base.withholds_section()) else {
+        if !base.withholds_section() {
             return true;
-        };
+        }
+        let Some((section, is_independent)) = self.section() else { return true };
+
         section.of(new).is_some() && section.of(new) == section.of(old) && is_independent(new, old)
     }
 
@@ -282,13 +296,16 @@ impl Update<'_> {
     ) -> Option<Tracked> {
         let compared = empty_fields::for_field_manager(&self.call.stored, empty, new);
         let new = &*compared;
-        let sends_list =
-            || self.call.info.subresource.is_empty() && !new["metadata"]["managedFields"].is_null();
-        match base.outline.as_ref().and_then(Outline::managed_fields) {
-            None => Some(self.field_manager.track(Some(old), new)),
-            Some(_) if sends_list() => None,
-            Some(list) => self.field_manager.track_stored(list, old, new),
+
+        let Some(withheld) = base.outline.as_ref().and_then(Outline::managed_fields) else {
+            return Some(self.field_manager.track(Some(old), new));
+        };
+
+        let sends_list = self.call.info.subresource.is_empty() && !new["metadata"]["managedFields"].is_null();
+        if sends_list {
+            return None;
         }
+        self.field_manager.track_stored(withheld, old, new)
     }
 
     async fn attempt(
@@ -305,26 +322,33 @@ impl Update<'_> {
             },
             None => registry.converter.decode_as_requested(self.call, base.stored).await?,
         };
+
         let DesiredObject { object: mut new, empty, mut managed_fields } =
             edit.apply(&old, base.outline.as_ref(), warnings)?;
         let _defaults = intake::reserve_defaults(registry, self.call, &new).await?;
         let empty = empty_fields::new_since(&empty, &old);
         // A patch applies to what its client has read; everything after that compares normal forms.
         let old = decode::normalize_stored(&self.call.stored, old);
+
         // An apply need not repeat the name.
         if !meta::name(&new).is_empty() && meta::name(&new) != meta::name(&old) {
             return Err(name_mismatch_error(meta::name(&new), meta::name(&old)));
         }
         self.check_uid(&new, &old)?;
+        // If webhooks may match, `mutate` checks the revision after them, as upstream's `Store.Update` does.
         if base.built_in_only {
             self.check_revision(&new, &old)?;
         }
+
+        // The warning differs: upstream's `UpdateResource` finds duplicate owners before admission, and its
+        // `patchResource` only after it.
         let is_patch = self.call.info.verb == "patch";
         if !is_patch {
             warnings.extend(owner_references::deduplicate(&mut new, Stage::Request));
         }
         // Webhooks and policies get the object before the kind's strategy resets or derives any field.
         let as_sent = (!base.built_in_only).then(|| new.clone());
+
         // A manager owns what it sent, not what the kind's strategy makes of it. `/status` and `/approval` own only their part.
         let owns_sent = match self.lens {
             Lens::Main => true,
@@ -339,15 +363,14 @@ impl Update<'_> {
                 return Ok(Attempt::NeedsWhole);
             }
         }
+
         if is_patch {
             warnings.extend(owner_references::deduplicate(&mut new, Stage::Admission));
         }
         self.prepare_for_update(&mut new, &old)?;
-        let Some(managed_fields) =
-            managed_fields.or_else(|| self.track_managed_fields(base, &new, &empty, &old))
-        else {
-            return Ok(Attempt::NeedsWhole);
-        };
+        let managed_fields = managed_fields.or_else(|| self.track_managed_fields(base, &new, &empty, &old));
+        let Some(managed_fields) = managed_fields else { return Ok(Attempt::NeedsWhole) };
+
         if let Some(as_sent) = as_sent {
             new = as_sent;
             create::set_namespace_from_path(&self.call.stored, &self.call.namespace, &mut new)?;
@@ -387,13 +410,14 @@ impl Update<'_> {
             }
             return Ok(());
         }
+
         if meta::resource_version(new) != meta::resource_version(old) {
             return Err(ApiError::stale(group, plural, &call.info.name));
         }
         Ok(())
     }
 
-    /// Restores the fields that this request may not change.
+    /// Restores the fields that this request may not change, like upstream's `BeforeUpdate`.
     fn prepare_for_update(&self, new: &mut Value, old: &Value) -> Result<(), ApiError> {
         let resource = &*self.call.stored;
         create::set_namespace_from_path(resource, &self.call.namespace, new)?;
@@ -450,6 +474,7 @@ impl Update<'_> {
         let resource = &*self.call.stored;
         let OldAndNew { old, new, empty, managed_fields } = objects;
         let old = &**old;
+
         if self.admit {
             let admission = self.admission(base, old);
             if registry.admission.mutate_tracked(&admission, new, managed_fields, warnings).await? {
@@ -468,6 +493,7 @@ impl Update<'_> {
                 decode::apply_defaults(resource, new);
             }
         }
+
         self.update_generation(new, old, empty);
         empty_fields::derive_update(resource, empty, (&mut *new, old), &registry.clock.now_rfc3339());
         allocation::set_ip_families(&registry.allocator, self.call, Some(old), new)
@@ -503,6 +529,7 @@ impl Update<'_> {
         let storable = registry.converter.to_storage_version(self.call, new, managed_fields).await?;
         let bytes =
             sections::encode(resource, &storable, managed_fields.json.as_bytes(), base.outline.as_ref())?;
+
         storable::check_limits(&bytes, &old_bytes)?;
         registry.memory.check_stored(&bytes, &old_bytes, *self.lens == Lens::Status)?;
         if !base.withholds_section() {
@@ -525,10 +552,12 @@ impl Update<'_> {
         let old = &*decoded_old;
         let stored = base.stored;
         let admission = self.admission(base, old);
+
         if !self.is_independent(base, &new, old) {
             return Ok(Attempt::NeedsWhole);
         }
         self.validate(registry, &admission, &mut new, &empty, old, warnings).await?;
+
         let allocations = allocation::plan(&registry.allocator, &admission, &mut new).await?;
         let mut charge = Charge::nothing();
         if self.admit {
@@ -539,10 +568,13 @@ impl Update<'_> {
         if base.withholds_section() && warnings.len() > base.warnings {
             return Ok(Attempt::NeedsWhole);
         }
+
         let key = call.key();
         let store_key = call.store_key();
         let bytes = self.encode(registry, base, &new, &managed_fields).await?;
-        // An object in another storage version is rewritten, which is how storage migration works.
+
+        // An update that changes nothing is not written, so that it wakes no watcher. But an object in another storage
+        // version is rewritten, which is how storage migration works.
         let is_in_storage_version = call.custom.is_none() || bytes == stored.bytes();
         let is_unchanged = !managed_fields.changed && is_same(&new, old) && is_in_storage_version;
         // So is one that is encrypted with an old key.
@@ -552,6 +584,8 @@ impl Update<'_> {
         if self.dry_run {
             return Ok(Attempt::Done(Updated::Stored(CachedObject::new(&key, bytes, stored.revision))));
         }
+
+        // Removing the last finalizer completes a deletion: upstream's `ShouldDeleteDuringUpdate`.
         let is_removed = super::delete::is_ready_for_removal(&new);
         let (allocations, txn) = if is_removed {
             let released = allocation::plan_removal(&registry.allocator, call, old).await?;
@@ -559,14 +593,17 @@ impl Update<'_> {
         } else {
             (allocations, storage::replace_txn(&store_key, stored.revision, bytes.clone()))
         };
+
         let is_recorded =
             changes::is_recorded(registry, call) && (is_removed || changes::is_notable(call, &new, old));
         // A decoded value is ten times the size of its text, and many writes wait for the disk together.
         drop((decoded_old, new));
+
         let commit = |txn| charge.commit(&registry.backend, txn);
         let Committed::Done(revision) = allocations.commit(&registry.allocator, txn, commit).await? else {
             return Ok(Attempt::Conflict);
         };
+
         if is_recorded {
             let after = (!is_removed).then_some(&bytes);
             changes::record(registry, call, &store_key, revision, Some(stored), after);
@@ -581,6 +618,7 @@ fn keep_metadata(new: &mut Value, old: &Value) {
     let stored = |field| meta::metadata(old).and_then(|metadata| metadata.get(field));
     let metadata = meta::metadata_mut(new);
     metadata.remove("selfLink");
+
     // Fixed once set; a different value in the body is found by validation, an absent one is filled in.
     for field in ["name", "uid"] {
         if metadata.get(field).is_none_or(serde_json::Value::is_null)
@@ -589,6 +627,7 @@ fn keep_metadata(new: &mut Value, old: &Value) {
             metadata.insert(field.to_owned(), value.clone());
         }
     }
+
     for field in [
         "creationTimestamp",
         "generation",
@@ -629,6 +668,7 @@ fn spec_changed(resource: &Resource, new: &Value, old: &Value) -> bool {
         (Some(new), Some(old)) => !normalize::is_equivalent(new, old, resource.schema.view().field(key)),
         _ => true,
     };
+
     let removed = old.keys().filter(|key| !new.contains_key(*key));
     new.keys().chain(removed).any(|key| relevant(key) && differs(key))
 }

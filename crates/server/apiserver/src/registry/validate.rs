@@ -35,6 +35,7 @@ pub async fn validate_create(
         (resource.rules.prepare_create)(sent);
     }
     let object = sent.as_ref().unwrap_or(object);
+
     let validate = |object: &Value| errors_of_create(admission.call, object);
     finish_validation(registry, admission, object, validate(object), &validate).await
 }
@@ -54,6 +55,7 @@ pub async fn validate_update(
         lens.prepare(resource, sent, old);
     }
     let new = sent.as_ref().unwrap_or(new);
+
     let (errors, warnings) = findings_of_update(admission.call, lens, new, old);
     let validate = |new: &Value| findings_of_update(admission.call, lens, new, old).0;
     finish_validation(registry, admission, new, errors, &validate).await?;
@@ -77,12 +79,14 @@ async fn finish_validation(
             errors = errors_after_allocation;
         }
     }
+
     let forbidden =
         devices::validate_admin_access(&*registry.cache, &admission.request(None), object).await?;
     let all: Vec<FieldError> = forbidden.into_iter().chain(errors.into_vec()).collect();
     if all.is_empty() {
         return Ok(());
     }
+
     let resource = &admission.call.resource;
     Err(ApiError::invalid(&resource.group, &resource.kind, meta::name(object), all))
 }
@@ -97,6 +101,7 @@ fn errors_of_create(call: &ResourceCall, object: &Value) -> Errors {
             meta::validate_finalizer_domains(object, errors);
         }
     };
+
     if rules.metadata_validation != MetadataValidation::Never {
         validate_metadata(&mut errors);
     }
@@ -106,6 +111,9 @@ fn errors_of_create(call: &ResourceCall, object: &Value) -> Errors {
     if let Some(defined) = &call.resource.defined {
         defined.validate(object, None, &mut errors);
     }
+
+    // What every kind must satisfy is reported only once the kind's own rules pass, as in upstream's
+    // `BeforeCreate`.
     if errors.is_empty() && rules.metadata_validation == MetadataValidation::Never {
         validate_metadata(&mut errors);
     }
@@ -124,6 +132,7 @@ fn validate_addressable_name(object: &Value, errors: &mut Errors) {
     for message in names::path_segment_name(prefix, true) {
         errors.invalid(&metadata.child("generateName"), prefix, message);
     }
+
     let path = metadata.child("name");
     for message in names::is_path_segment(name) {
         errors.invalid(&path, name, message);
@@ -156,6 +165,7 @@ fn findings_of_update(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value
     let rules = &call.stored.rules;
     let mut errors = Errors::new();
     meta::validate_meta_update(new, old, &mut errors);
+
     let stored_finalizers: BTreeSet<_> = meta::finalizers(old).into_iter().collect_btree();
     let adds_finalizer = meta::finalizers(new).iter().any(|name| !stored_finalizers.contains(name));
     if adds_finalizer || meta::generate_name(new) != meta::generate_name(old) {
@@ -165,6 +175,7 @@ fn findings_of_update(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value
             old,
         ));
     }
+
     match lens {
         // A write to a subresource, or an older version, may have stored what the kind's rules reject.
         Lens::Main if only_finalizes(new, old) => {}
@@ -184,9 +195,12 @@ fn findings_of_update(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value
             }
         }
     }
-    let warnings =
-        call.resource.defined.as_ref().map(|defined| defined.validate(new, Some(old), &mut errors));
-    (errors, warnings.unwrap_or_default())
+
+    let warnings = match &call.resource.defined {
+        Some(defined) => defined.validate(new, Some(old), &mut errors),
+        None => Vec::new(),
+    };
+    (errors, warnings)
 }
 
 /// A view has its own rules for creates and updates. They get objects in the stored form.
@@ -207,6 +221,7 @@ fn validate_mutable_names(rules: &Rules, lens: &Lens, object: &Value, errors: &m
         all.into_iter()
             .filter(|error| matches!(&*error.field, "metadata.generateName" | "metadata.finalizers")),
     );
+
     if rules.qualified_finalizers {
         meta::validate_finalizer_domains(object, errors);
     }

@@ -128,8 +128,10 @@ fn attributes<'a>(user: &'a UserInfo, info: &'a RequestInfo) -> Attributes<'a> {
 }
 
 fn has_initial_events(query: &Query) -> bool {
-    let from_any_revision = || matches!(query.get("resourceVersion"), None | Some("" | "0"));
-    query.optional_flag("sendInitialEvents").unwrap_or_else(from_any_revision)
+    match query.optional_flag("sendInitialEvents") {
+        Some(requested) => requested,
+        None => matches!(query.get("resourceVersion"), None | Some("" | "0")),
+    }
 }
 
 /// The watch cache indexes pods by node, so a write reaches only one of the nodes' watches.
@@ -160,6 +162,7 @@ impl FlowStage {
             cache,
             request_timeout,
         });
+
         API_SERVER.add_collector(Arc::downgrade(&stage) as _);
         stage
     }
@@ -173,23 +176,27 @@ impl FlowStage {
         info: &RequestInfo,
         query: &Query,
     ) -> Result<Permit, ApiError> {
-        if let Some(connection) =
-            parts.extensions.get::<ConnectionHandle>().filter(|_| user.name != ANONYMOUS)
+        if let Some(connection) = parts.extensions.get::<ConnectionHandle>()
+            && user.name != ANONYMOUS
         {
             connection.authenticate(&user.name);
         }
+
+        // A stream may stay open for hours, so upstream's `WithPriorityAndFairness` gives it no seats either.
         if limits::is_stream(info) {
             return match &self.inflight {
                 Some(inflight) => inflight.enter_stream(user),
                 None => Ok(Permit::free()),
             };
         }
+
         let is_controller = OTHER_CONTROLLERS.contains(&user.name.as_str());
         let is_system = is_controller || limits::is_system(user);
         state.paced = Some(Pacer::pace(&user.name, is_system));
         if parts.extensions.get::<NestedRequest>().is_some() {
             return Ok(Permit::free());
         }
+
         state.unbounded = is_system && parts.extensions.get::<InProcessUser>().is_some();
         state.is_watch = info.verb == "watch";
         state.feeds_control_loop = is_controller || CONTROL_LOOP_USERS.contains(&user.name.as_str());
@@ -200,6 +207,7 @@ impl FlowStage {
                 state.watch = Some(self.watches.register(&request));
             }
         }
+
         if let Some(waiting) = self.take_seats(state, user, info, query)? {
             state.wait_for_seats(waiting).await?;
         }
@@ -224,14 +232,16 @@ impl FlowStage {
             let Some(inflight) = &self.inflight else { return Ok(None) };
             return Ok(Some(Box::pin(async move { inflight.enter(user, info).await.map(Seats::Inflight) })));
         };
+
         let request = attributes(user, info);
         let (work, watches) = self.estimate_work(&request, query, class.max_seats());
-        let seat =
-            class.enter(&request, Demand { work, watches, unbounded: state.unbounded }).map_err(rejection)?;
+        let demand = Demand { work, watches, unbounded: state.unbounded };
+        let seat = class.enter(&request, demand).map_err(rejection)?;
         if !seat.is_queued() {
             state.seats = Some(Seats::Fair(seat));
             return Ok(None);
         }
+
         // Routing reports an invalid timeout.
         let limit =
             super::timeout::parse(info, query, self.request_timeout).unwrap_or(self.request_timeout) / 4;
@@ -252,6 +262,8 @@ impl FlowStage {
                 let selected = if request.name.is_empty() { page.unwrap_or(count) } else { 1 };
                 (Work::list((count.min(selected) * size) as u64, max_seats), None)
             }
+            // A TokenRequest stores nothing and so wakes no watch; upstream's `mutatingWorkEstimator` exempts
+            // it too.
             "create" | "update" | "patch" | "delete" if request.subresource != "token" => {
                 let watches = self.watches.count_interested(request);
                 (Work::mutation(watches, max_seats), Some(watches))
@@ -271,11 +283,14 @@ impl FlowStage {
         if let Ok(body) = timeout(UPLOAD_GRACE, &mut reading).await {
             return body;
         }
+
         let had_seats = state.seats.take().is_some();
         let _counted =
             if limits::is_system(&call.user) { None } else { Some(self.slow_uploads.acquire(&call.user)?) };
         let body = timeout(self.request_timeout.saturating_sub(UPLOAD_GRACE), reading).await;
         let body = body.map_err(|_| ApiError::timeout("timed out reading the request body", 1))??;
+
+        // It was admitted once, so a full queue must not reject it after its upload.
         state.unbounded = true;
         if had_seats && let Some(waiting) = self.take_seats(state, &call.user, &call.info, &call.query)? {
             state.wait_for_seats(waiting).await?;
@@ -297,6 +312,7 @@ impl FlowStage {
         let pacer = self.pacer.clone();
         let seats = state.seats.take();
         let Some(mut paced) = state.paced.clone() else { return work };
+
         let mut started = false;
         Box::pin(poll_fn(move |context| {
             // Moves the seats into the closure, so that they are held until the write is done.
@@ -314,6 +330,7 @@ impl FlowStage {
         if let Some(class) = &state.class {
             class.add_headers(response.headers_mut());
         }
+
         let Some(paced) = state.paced.take() else { return response };
         if let Some(length) = response.body().size_hint().exact() {
             if length >= BULK_BYTES {
@@ -321,6 +338,7 @@ impl FlowStage {
             }
             return response;
         }
+
         state.release_within(STREAMING_GRACE);
         let mut pacer = BodyPacer {
             pacer: self.pacer.clone(),
@@ -339,6 +357,7 @@ impl FlowStage {
         if !matches!(call.method, Method::GET | Method::HEAD) {
             return Err(ApiError::method_not_allowed());
         }
+
         let name = call.info.path.strip_prefix(DUMP_PATH).unwrap_or_default();
         let details = call.query.get("includeRequestDetails").is_some_and(|value| !value.is_empty());
         let table =
@@ -357,6 +376,7 @@ impl Collector for FlowStage {
             (None, Some(inflight)) => inflight.requests(),
             (None, None) => return,
         };
+
         let families = [
             ("apiserver_current_inflight_requests", "[STABLE] Requests that execute, by kind."),
             ("apiserver_current_inqueue_requests", "[ALPHA] Requests that wait in a queue, by kind."),
@@ -409,10 +429,12 @@ impl BodyPacer {
         } else {
             body.poll_frame(context)
         };
+
         let length = data_length(&polled);
         if length >= BULK_BYTES {
             self.paced.charge_bytes(&self.pacer, length);
         }
+
         let continues = !self.is_watch || length >= BULK_BYTES;
         if polled.is_ready() {
             self.bulk = continues;

@@ -111,21 +111,29 @@ impl RequestHandler {
             upgrade: parts.headers.contains_key(UPGRADE).then(UpgradeSlot::default),
         };
         let account = parts.extensions.get::<Arc<ConnectionAccount>>().cloned();
-        let served = self.serve(parts, body, &mut state).await.and_then(|response| match &account {
-            Some(account) if is_safe => account.admit(state.tenant, response.body()).map(|()| response),
-            _ => Ok(response),
-        });
+
+        let mut served = self.serve(parts, body, &mut state).await;
+        // Only a read may be refused this late: a write has already taken effect.
+        if is_safe && let Some(account) = &account {
+            served =
+                served.and_then(|response| account.admit(state.tenant, response.body()).map(|()| response));
+        }
         let mut response = served.unwrap_or_else(|error| {
             telemetry::record_failure(&error);
             let mut response = encode::error_response(&error, negotiate::error_format(accept.as_ref()));
             encode::add_warnings(&mut response, &state.warnings);
             response
         });
+
         if state.upgrade.is_some() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
             // Bytes that the client sent after a failed upgrade must not be read as the next request.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        let response = if is_head { encode::without_body(response) } else { response };
+
+        if is_head {
+            response = encode::without_body(response);
+        }
+
         state.observation.metrics.exclude(state.flow.queued);
         let mut response = self.flow.finish(state.flow, response);
         if let Some(account) = account {
@@ -141,29 +149,39 @@ impl RequestHandler {
         body: RequestBody,
         state: &mut RequestState,
     ) -> Result<Response<Body>, ApiError> {
-        if let Some(handler) = self.join.as_deref().filter(|_| parts.uri.path().starts_with(JOIN_PATH)) {
+        // A joining server has no certificate yet, so the handler authenticates it by the server token.
+        if let Some(handler) = self.join.as_deref()
+            && parts.uri.path().starts_with(JOIN_PATH)
+        {
             let _permit = self.flow.enter_unauthenticated(&parts)?;
             return Box::pin(join::serve(handler, self.client(crate::loopback::identity()), parts, body))
                 .await;
         }
+
         let query = parse_query(&parts.uri)?;
         let (parsed, remote) = self.parse_path(&mut parts, &query)?;
         state.observation.parsed(&parsed.info);
+
         let user = self.authenticate(&mut parts, &parsed).await;
         // A failed authentication is audited too, so its error is returned only afterwards.
         telemetry::record_authentication(&parts, &parsed.info, user.as_ref().ok()).await?;
         let user = user?;
         state.observation.authenticated(&user, &parsed.info);
         state.tenant = Tenant::of(&user);
+
         let metrics = &mut state.observation.metrics;
         metrics.classify(&self.registry.cache.catalog(), &user, &parsed.info, &query, &parts);
+        // As in upstream's `DefaultBuildHandlerChain`, flow control needs the user, and also limits the work
+        // of authorization.
         let mut permit = self.flow.enter(&mut state.flow, &parts, &user, &parsed.info, &query).await?;
         if let Some(slot) = &state.upgrade {
             permit = Permit::holding((permit, slot.clone()));
         }
+
         // Before routing, so that a client without permission cannot learn which resources exist.
         self.authorize(&user, &parsed).await?;
         state.observation.metrics.authorized();
+
         if parsed.info.tunnel_node().is_some() {
             return Box::pin(connect::accept(&self.tunnels, &user, &parsed.info, parts)).await;
         }
@@ -174,6 +192,7 @@ impl RequestHandler {
             let routes = &self.tunnels.routes;
             return Box::pin(cluster_upgrade::serve(handler, &*self.gate, routes, &user, parts, body)).await;
         }
+
         if let Some(remote) = remote {
             let timeout = timeout::parse(&parsed.info, &query, self.request_timeout)?;
             state.flow.forward();
@@ -182,6 +201,7 @@ impl RequestHandler {
                 aggregation::AggregatedRequest { user, info: parsed.info, request, timeout, permit };
             return Box::pin(aggregation::forward(&self.backends, &remote, forwarded)).await;
         }
+
         registry::unreadable::check_registration(&self.registry.cache, &parsed.info)?;
         match route::find(&self.registry.cache, self.request_timeout, &mut parts, parsed, query, user).await?
         {
@@ -212,6 +232,7 @@ impl RequestHandler {
         if let Some(remote) = self.aggregation.find_for_path(parts.uri.path()) {
             return Ok((path::parse_aggregated(&parts.method, &mut parts.uri, query)?, Some(remote)));
         }
+
         let parsed = path::parse(&parts.method, parts.uri.path(), query)?;
         let remote = self.aggregation.find_for_request(&parsed.info);
         Ok((parsed, remote))
@@ -243,6 +264,7 @@ impl RequestHandler {
         state.warnings.extend(call.deprecation.clone());
         let upgrade = websocket::Upgrade::of(&call, parts)?;
         let reply = self.read(&call).await?;
+
         let response = response::send(&self.responder, &call, reply, permit).await?;
         Ok(match upgrade {
             Some(upgrade) => {
@@ -262,6 +284,7 @@ impl RequestHandler {
         state.warnings.extend(call.deprecation.clone());
         let reading = registry::receive(&self.registry, &call, body, self.max_body);
         let body = self.flow.read_body(&mut state.flow, &call, reading).await?;
+
         let handler = self.clone();
         // A task of the server does the rest, so a client that disconnects cannot leave it half done.
         let work = async move {
@@ -269,10 +292,11 @@ impl RequestHandler {
             let (written, webhook_time) =
                 with_webhook_time(pin!(registry::write(&handler.registry, &call, &body, &mut warnings)))
                     .await;
+
             let outcome = match written {
                 Ok(reply) => {
-                    Ok(response::send(&handler.responder, &call, reply.with_warnings(warnings), permit)
-                        .await?)
+                    let reply = reply.with_warnings(warnings);
+                    Ok(response::send(&handler.responder, &call, reply, permit).await?)
                 }
                 Err(error) => {
                     // The client may have disconnected.
@@ -282,6 +306,7 @@ impl RequestHandler {
             };
             Ok((outcome, webhook_time))
         };
+
         let (outcome, webhook_time) =
             self.detach(self.flow.pace_write(&mut state.flow, Box::pin(work))).await?;
         state.observation.metrics.exclude(webhook_time);
@@ -296,7 +321,9 @@ impl RequestHandler {
         if let Some(in_process) = parts.extensions.get::<InProcessUser>() {
             return Ok(in_process.user().clone());
         }
+
         let user = self.gate.authenticate(parts, &parsed.info).await?;
+        // A client whose certificate was not accepted must learn that, and not go on as anonymous.
         if user.name == ANONYMOUS && parts.extensions.get::<UntrustedCertificate>().is_some() {
             return Err(ApiError::unauthorized());
         }
@@ -311,6 +338,7 @@ impl RequestHandler {
         if let Some(permission) = parsed.further_permission() {
             authz::require(&*self.gate, user, &permission).await?;
         }
+
         authz::require(&*self.gate, user, &parsed.info).await
     }
 
@@ -329,10 +357,9 @@ impl RequestHandler {
         &self,
         work: BoxFuture<'static, Result<T, ApiError>>,
     ) -> BoxFuture<'static, Result<T, ApiError>> {
-        let running = tokio::time::timeout(
-            self.request_timeout,
-            self.lifecycle.tasks.spawn(telemetry::inherit_scope(work)),
-        );
+        let task = self.lifecycle.tasks.spawn(telemetry::inherit_scope(work));
+        let running = tokio::time::timeout(self.request_timeout, task);
+
         Box::pin(async move {
             match running.await {
                 Ok(Ok(result)) => result,
@@ -361,6 +388,7 @@ impl RequestHandler {
             }
             let handler = handler.clone();
             let user = user.clone();
+
             async move {
                 let method = request.method().clone();
                 let started = Instant::now();
@@ -370,6 +398,7 @@ impl RequestHandler {
                 Ok::<_, tower::BoxError>(response)
             }
         });
+
         kube::Client::new(service, "default")
     }
 

@@ -60,7 +60,10 @@ impl Observation {
     /// The response's headers are ready. A response of known length ends the request now.
     pub fn responded(mut self, response: Response<Body>, upgrade: Option<UpgradeSlot>) -> Response<Body> {
         self.status = Some(response.status());
-        if let Some(slot) = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {
+
+        if let Some(slot) = upgrade
+            && response.status() == StatusCode::SWITCHING_PROTOCOLS
+        {
             slot.get_or_init(|| self);
             return response;
         }
@@ -68,6 +71,7 @@ impl Observation {
             self.response_bytes = length;
             return response;
         }
+
         // The request ends when the body does, or is dropped.
         let mut observation = Some(self);
         response.map(|body| {

@@ -48,6 +48,7 @@ impl ParsedPath {
             PathForm::WatchPrefix => "watch",
             PathForm::WatchOnObject => "get",
         };
+
         let permission = RequestInfo {
             verb: verb.to_owned(),
             label_selector: String::new(),
@@ -107,6 +108,7 @@ fn parse_segments(
         path: raw_path.to_owned(),
         ..Default::default()
     };
+
     let mut rest: Vec<String>;
     match segments.first().map(String::as_str) {
         Some("api") if segments.len() >= 3 => {
@@ -161,6 +163,7 @@ fn take_resource_segments(info: &mut RequestInfo, rest: &mut Vec<String>) {
             rest.drain(..2);
         }
     }
+
     let mut parts = std::mem::take(rest).into_iter();
     info.resource = parts.next().unwrap_or_default();
     info.name = parts.next().unwrap_or_default();
@@ -211,6 +214,7 @@ fn proxy_end(raw: &str) -> Option<usize> {
     if !raw.contains("/proxy") {
         return None;
     }
+
     let segments: Vec<&str> = raw.strip_prefix('/')?.split('/').take(8).collect();
     let base = match *segments.first()? {
         "api" => 2,
@@ -222,6 +226,7 @@ fn proxy_end(raw: &str) -> Option<usize> {
         "namespaces" => base + 4,
         _ => base + 2,
     };
+
     let before = segments.get(..proxy_index)?.iter().map(|segment| 1 + segment.len()).sum::<usize>();
     (*segments.get(proxy_index)? == "proxy").then_some(before + "/proxy".len())
 }
@@ -231,6 +236,7 @@ fn split_tail(raw: &str) -> Result<(&str, &str), ApiError> {
     if raw.len() > MAX_PATH_BYTES {
         return Err(uri_too_long());
     }
+
     let (api_path, tail) = raw.split_at(proxy_end(raw).unwrap_or(raw.len()));
     for segment in tail.split_terminator('/') {
         let invalid = |why: &str| ApiError::bad_request(format!("invalid path segment {segment:?}: {why}"));
@@ -251,6 +257,7 @@ fn split_segments(raw: &str) -> Result<Vec<String>, ApiError> {
     if inner.is_empty() {
         return Ok(Vec::new());
     }
+
     let inner = inner.strip_suffix('/').unwrap_or(inner);
     let mut segments = Vec::with_capacity(8);
     for raw in inner.split('/') {
@@ -265,10 +272,12 @@ fn split_segments(raw: &str) -> Result<Vec<String>, ApiError> {
 }
 
 fn decode_segment(raw: &str) -> Result<String, ApiError> {
+    // Nearly all segments need no decoding.
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.');
     if !matches!(raw, "" | "." | "..") && raw.bytes().all(is_plain) {
         return Ok(raw.to_owned());
     }
+
     let invalid = |why: &str| ApiError::bad_request(format!("invalid path segment {raw:?}: {why}"));
     let decoded = percent_decode_str(raw).decode_utf8().map_err(|_| invalid("not valid UTF-8"))?;
     if decoded.is_empty() {

@@ -81,6 +81,7 @@ pub async fn find(
             ResourceCall { call, resource, stored, custom, deprecation, accept: Accept::PLAIN, namespace };
         return Ok(Route::Proxy { call, tail });
     }
+
     // Negotiated first, so that a client that cannot read the response changes nothing.
     let offer = Offer { transforms: resource.storage != Storage::Review, protobuf: custom.is_none() };
     let accept = Accept::negotiate(&call.headers, offer)?;
@@ -99,7 +100,9 @@ fn storage_resource(
             found.ok_or_else(|| ApiError::internal("the resource is a view of one that does not exist"))?;
         return Ok((found.clone(), None));
     }
-    let custom = resource.defined.as_ref().and_then(|_| catalog.crd(&resource.group, &resource.plural));
+
+    let is_custom = resource.defined.is_some();
+    let custom = if is_custom { catalog.crd(&resource.group, &resource.plural) } else { None };
     Ok((resource.clone(), custom.cloned()))
 }
 
@@ -107,6 +110,7 @@ pub(super) fn deprecation_warning(catalog: &Catalog, resource: &Resource) -> Opt
     if resource.defined.is_none() {
         return resource.deprecation.map(str::to_owned);
     }
+
     let custom = catalog.crd(&resource.group, &resource.plural)?;
     let version =
         custom.definition.versions.iter().find(|version| version.resource.version == resource.version);
@@ -118,11 +122,13 @@ async fn find_resource(cache: &Cache, info: &RequestInfo) -> Result<(Arc<Catalog
     let find = |catalog: &Catalog| catalog.find(&info.api_group, &info.api_version, &info.resource).cloned();
     let mut catalog = cache.catalog();
     let mut found = find(&catalog);
+    // No CRD can be in the core group.
     if found.is_none() && !info.api_group.is_empty() {
         cache.catch_up().await?;
         catalog = cache.catalog();
         found = find(&catalog);
     }
+
     found.map(|resource| (catalog, resource)).ok_or_else(ApiError::no_such_path)
 }
 
@@ -130,12 +136,13 @@ async fn find_resource(cache: &Cache, info: &RequestInfo) -> Result<(Arc<Catalog
 fn object_namespace(resource: &Resource, info: &RequestInfo, names_object: bool) -> Result<String, ApiError> {
     if resource.namespaced() {
         // Below a name, a namespaced object needs its namespace.
-        return if names_object && info.namespace.is_empty() {
-            Err(ApiError::no_such_path())
-        } else {
-            Ok(info.namespace.clone())
-        };
+        if names_object && info.namespace.is_empty() {
+            return Err(ApiError::no_such_path());
+        }
+        return Ok(info.namespace.clone());
     }
+
+    // A request for a Namespace has that name as its namespace too, as in upstream's `NewRequestInfo`.
     let is_the_namespace =
         info.resource == "namespaces" && info.api_group.is_empty() && info.namespace == info.name;
     if info.namespace.is_empty() || is_the_namespace {
@@ -151,6 +158,7 @@ fn validate_long_name(resource: &Resource, info: &RequestInfo) -> Result<(), Api
     if is_collection || info.subresource == "proxy" || info.name.len() <= MAX_NAME_LENGTH {
         return Ok(());
     }
+
     let problems = (resource.rules.name)(&info.name, false);
     if problems.is_empty() {
         Ok(())
@@ -184,6 +192,7 @@ fn supports_verb(resource: &Resource, info: &RequestInfo) -> Option<bool> {
         // OPTIONS, which only the backend of a proxy can serve.
         return Some(info.subresource == "proxy" && find_subresource("proxy").is_some());
     }
+
     let Some(verb) = Verb::ALL.into_iter().find(|verb| verb.as_str() == info.verb) else {
         return Some(false);
     };

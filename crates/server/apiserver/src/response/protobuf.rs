@@ -3,15 +3,15 @@
 //! An object keeps its message after its first list, packed against similar ones, so later lists only copy. What cannot
 //! be encoded here goes through a decoded value, which also gives the errors.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 
 use api_machinery::negotiate::Media;
 use api_protobuf::{ENVELOPE_END, Transcoder};
 use bytes::{Bytes, BytesMut};
-use store::{Packed, Packer};
+use store::Packed;
 
-use super::shared::MAX_COPIED_BYTES;
+use super::shared::{KeptMessages, MAX_COPIED_BYTES};
 use super::table::{is_metadata, is_plain, write_metadata};
 use crate::call::ResourceCall;
 use crate::memory::MemoryBudgets;
@@ -21,13 +21,6 @@ use crate::watch::{CachedObject, ProtobufMessage, RetainedBytes};
 const MEMORY_DIVISOR: usize = 16;
 /// The memory of a kept message besides its bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 96;
-
-/// The account of the messages that objects keep.
-#[derive(Default)]
-pub struct KeptMessages {
-    packer: Mutex<Packer>,
-    bytes: Arc<AtomicUsize>,
-}
 
 /// The protobuf encoder of one response.
 pub struct ProtobufEncoder {
@@ -162,7 +155,7 @@ mod tests {
     #[test]
     fn the_messages_of_secrets_share_no_bytes() {
         for (plural, is_shared) in [("configmaps", true), ("secrets", false)] {
-            let mut packer = Packer::default();
+            let mut packer = store::Packer::default();
             let message = Bytes::from("x".repeat(1000));
             let keys = ["n/a-1", "n/a-2"].map(|key| key_prefix(plural) + key);
             let packed = keys.map(|key| packer.pack(&key, message.clone(), None));

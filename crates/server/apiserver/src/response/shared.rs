@@ -1,12 +1,13 @@
 //! Recently encoded watch events and large list items. Clients that get the same bytes share one buffer and the work.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api_machinery::status::ApiError;
 use bytes::{Bytes, BytesMut};
+use store::Packer;
 
-use super::protobuf::KeptMessages;
 use crate::call::ResourceCall;
 use crate::watch::CachedObject;
 
@@ -34,6 +35,13 @@ struct Entries {
     /// Oldest first.
     order: VecDeque<EncodingKey>,
     bytes: usize,
+}
+
+/// The account of the protobuf messages that objects keep.
+#[derive(Default)]
+pub struct KeptMessages {
+    pub(super) packer: Mutex<Packer>,
+    pub(super) bytes: Arc<AtomicUsize>,
 }
 
 /// The encodings that all responses of a server share.

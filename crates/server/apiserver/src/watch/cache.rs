@@ -143,24 +143,20 @@ impl Cache {
             by_plural.push((name.plural.as_str().into(), (name.group.to_string(), cache.clone())));
             built_in.insert(prefix_of(&name.group, &name.plural), cache);
         }
-        let by_plural = NameIndex::from_iter(by_plural);
-        let catalog = RwLock::new(Arc::new(catalog));
-        let custom = RwLock::default();
-        let revision = watch::Sender::new(0);
-        let packer = Mutex::default();
-        let recent = Mutex::default();
+
         let cache = Cache {
             store,
             allows_stale_reads,
             built_in,
-            by_plural,
-            custom,
-            catalog,
-            revision,
-            packer,
-            recent,
+            by_plural: NameIndex::from_iter(by_plural),
+            custom: RwLock::default(),
+            catalog: RwLock::new(Arc::new(catalog)),
+            revision: watch::Sender::new(0),
+            packer: Mutex::default(),
+            recent: Mutex::default(),
             retention,
         };
+
         let (mut listed, revision) = cache.list_store().await?;
         for (prefix, resource) in cache.all() {
             let objects = listed.remove(&prefix).unwrap_or_default();
@@ -180,6 +176,7 @@ impl Cache {
         if !self.retention.is_exceeded() {
             return;
         }
+
         let caches = self.all();
         for step in SHEDDING {
             match step {
@@ -195,6 +192,7 @@ impl Cache {
                 }
                 Shedding::Backlogs(seconds) => self.retention.revoke(Duration::from_secs(seconds)),
             }
+
             if self.retention.is_relieved() {
                 return;
             }
@@ -252,17 +250,20 @@ impl Cache {
         if let Some(cache) = self.built_in(group, plural) {
             return Some(cache.clone());
         }
+
         let prefix = prefix_of(group, plural);
         let built_in = self.built_in.get(&prefix).cloned();
         built_in.or_else(|| self.custom().get(&prefix).cloned())
     }
 
-    /// Waits until the cache has reached `revision`; a revision from the future is an error after a while.
+    /// Waits until the cache has reached `revision`. As in upstream's `waitUntilFreshAndBlock`, a revision from the future
+    /// is an error after a while.
     pub async fn wait_for_revision(&self, revision: u64) -> Result<(), ApiError> {
         let mut reached = self.revision.subscribe();
         if *reached.borrow_and_update() >= revision {
             return Ok(());
         }
+
         match tokio::time::timeout(CATCH_UP_TIMEOUT, reached.wait_for(|now| *now >= revision)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) | Err(_) => Err(too_large_resource_version(revision, self.revision())),
@@ -271,7 +272,8 @@ impl Cache {
 
     /// Waits until the cache holds everything that was committed before the call, by whichever server.
     pub async fn catch_up(&self) -> Result<(), ApiError> {
-        self.wait_for_revision(self.store.newest_revision().await.map_err(store_error)?).await
+        let newest = self.store.newest_revision().await.map_err(store_error)?;
+        self.wait_for_revision(newest).await
     }
 
     /// Like [`Cache::catch_up`], for a read that may be served from the last known state.
@@ -290,6 +292,7 @@ impl Cache {
         store_key: &str,
     ) -> Result<Option<Arc<CachedObject>>, StoreError> {
         let cached = || self.resource(resource)?.get(key).filter(|object| !object.is_unreadable());
+
         // An encrypted object is read with the keys of now.
         if self.store.has_shared_barrier()
             && !self.store.is_encrypted(store_key)
@@ -299,6 +302,7 @@ impl Cache {
         {
             return Ok(Some(object));
         }
+
         let Some(item) = self.store.get(store_key).await? else { return Ok(None) };
         // The cache's buffer is shared, and what etcd sent is a copy.
         if item.value.len() > MAX_COPIED_BYTES
@@ -348,6 +352,7 @@ impl Cache {
 
     /// Lists the store, after applying its CRDs.
     async fn list_store(&self) -> Result<(Listed, u64), StoreError> {
+        // CRDs come first: they decide which of the other keys belong to a resource.
         let mut crds = BTreeMap::new();
         let revision = self
             .visit_items(CRD_PREFIX, None, |item| {
@@ -356,6 +361,7 @@ impl Cache {
             })
             .await?;
         self.apply_all_crds(&crds, revision);
+
         let mut listed = Listed::new();
         self.visit_items(REGISTRY, Some(revision), |item| {
             if let Some(LocatedKey { prefix, key, .. }) = self.locate_key(&item.key) {
@@ -376,12 +382,14 @@ impl Cache {
         revision: u64,
         cache: Option<&ResourceCache>,
     ) -> Arc<CachedObject> {
-        let shared = self.store.packed(store_key, revision).filter(|packed| packed.equals(&value));
-        let packed = shared.unwrap_or_else(|| {
-            let previous = cache.and_then(|cache| cache.get(key));
-            let mut packer = self.packer.lock().unwrap_or_else(PoisonError::into_inner);
-            packer.pack(store_key, value, previous.as_ref().map(|previous| &previous.packed))
-        });
+        let packed = match self.store.packed(store_key, revision) {
+            Some(shared) if shared.equals(&value) => shared,
+            _ => {
+                let previous = cache.and_then(|cache| cache.get(key));
+                let mut packer = self.packer.lock().unwrap_or_else(PoisonError::into_inner);
+                packer.pack(store_key, value, previous.as_ref().map(|previous| &previous.packed))
+            }
+        };
         Arc::new(CachedObject::from_packed(key, packed, revision))
     }
 
@@ -400,6 +408,7 @@ impl Cache {
                 usize::try_from(page.remaining / 128).unwrap_or(usize::MAX).clamp(PAGE_SIZE, MAX_PAGE_SIZE);
             at = Some(page.revision);
             after = page.items.last().map(|item| item.key.clone());
+
             for item in page.items {
                 visit(item);
             }
@@ -426,6 +435,7 @@ impl Cache {
         for custom in catalog.crds().filter(|custom| !crds.contains_key(&*custom.name)) {
             self.apply_crd(&custom.name, None, Vec::new(), revision);
         }
+
         for (name, (bytes, crd_revision)) in crds {
             let change = CrdChange::of(&self.catalog(), name, Some((bytes, *crd_revision)));
             if let Some(change) = change {
@@ -448,6 +458,7 @@ impl Cache {
             tracing::warn!(name, "ignoring a CRD for a built-in resource");
             return;
         }
+
         let known = self.custom().get(&prefix).map(|cache| cache.resource().clone());
         match &custom {
             // The schema is unchanged; only something like a condition changed.
@@ -462,11 +473,15 @@ impl Cache {
             }
             None => {}
         }
+
+        // A cache is added before this and removed after it, so the catalog never lists a resource that has
+        // none.
         let is_deleted = custom.is_none();
         {
             let mut catalog = self.catalog.write().unwrap_or_else(PoisonError::into_inner);
             *catalog = Arc::new(catalog.with_crd(group, plural, custom));
         }
+
         if is_deleted {
             if let Some(removed) = self.custom_mut().remove(&prefix) {
                 removed.close();
@@ -489,6 +504,7 @@ impl Cache {
     ) -> Result<(), StoreError> {
         let change = CrdChange::of(&self.catalog(), name, value.map(|bytes| (bytes, revision)));
         let Some(CrdChange { custom, reload }) = change else { return Ok(()) };
+
         let mut objects = Vec::new();
         if reload && let Some(custom) = &custom {
             let prefix = custom.prefix();
@@ -498,6 +514,7 @@ impl Cache {
             };
             self.visit_items(&prefix, Some(revision), add).await?;
         }
+
         self.apply_crd(name, custom, objects, revision);
         Ok(())
     }
@@ -517,6 +534,7 @@ impl Cache {
             Ok(events) => events,
             Err(error) => return error,
         };
+
         let mut expired_at = Instant::now();
         loop {
             let batch = match events.next_batch().await {
@@ -524,6 +542,7 @@ impl Cache {
                 Some(Err(error)) => return error,
                 None => return StoreError::Stopped("its watch ended".to_owned()),
             };
+
             for event in batch.events {
                 if let Some(name) = event.key.strip_prefix(CRD_PREFIX)
                     && let Err(error) =
@@ -540,6 +559,7 @@ impl Cache {
                     }
                 }
             }
+
             // Only after the whole batch: a reader that sees this revision relies on every resource having reached
             // it.
             self.revision.send_replace(batch.revision);
@@ -566,6 +586,7 @@ impl Cache {
                 }
             }
         };
+
         for (prefix, cache) in self.all() {
             let objects = listed.remove(&prefix).unwrap_or_default();
             let is_created_by_this_relist =
@@ -576,6 +597,7 @@ impl Cache {
                 cache.catch_up_with(objects, revision);
             }
         }
+
         self.revision.send_replace(revision);
     }
 }

@@ -134,9 +134,12 @@ impl ResourceCache {
     /// The keys of the changes after a revision, oldest first; `None` if the history does not reach back to it.
     pub fn changed_keys(&self, after: u64) -> Option<Vec<Box<str>>> {
         let inner = self.lock();
+        if after < inner.oldest {
+            return None;
+        }
+
         let start = inner.history.events.partition_point(|event| event.revision <= after);
-        (after >= inner.oldest)
-            .then(|| inner.history.events.range(start..).map(|event| event.object.key.clone()).collect())
+        Some(inner.history.events.range(start..).map(|event| event.object.key.clone()).collect())
     }
 
     /// How many objects there are.
@@ -191,6 +194,7 @@ impl ResourceCache {
         let max_count = if selection.is_filtered() { usize::MAX } else { limit };
         let (found, omitted) = inner.candidates(&self.resource, selection, max_count);
         drop(inner);
+
         let mut objects = self.filter(selection, found);
         let remaining = omitted + objects.len().saturating_sub(limit);
         objects.truncate(limit);
@@ -213,6 +217,7 @@ impl ResourceCache {
         inner.bytes = objects.iter().map(|object| object.size()).sum();
         // `collect` fills the nodes of the tree, where inserting in order leaves them half empty.
         inner.objects = objects.into_iter().map(Entry).collect();
+
         inner.unreadable =
             inner.objects.iter().filter(|entry| entry.0.is_unreadable()).cloned().collect_btree();
         for entry in &inner.unreadable {
@@ -229,7 +234,9 @@ impl ResourceCache {
             keys.filter(|key| !listed.contains(key)).map(str::to_owned).collect()
         };
         changed.retain(|object| self.get(&object.key).is_none_or(|old| old.revision != object.revision));
+        // Watchers rely on revisions that never decrease.
         changed.stable_sort_by_key(|object| object.revision);
+
         // Deletions share one revision. Whoever saw only some of them would take `changed_at` for unchanged and miss the rest.
         let mut inner = self.lock();
         for object in changed {
@@ -259,6 +266,7 @@ impl ResourceCache {
         if let Some(previous) = &previous {
             self.retention.retire(previous);
         }
+
         let event = inner.next_event(object, previous);
         inner.publish(&self.resource, event);
     }
@@ -271,6 +279,9 @@ impl ResourceCache {
     fn delete_locked(&self, inner: &mut Inner, key: &str, revision: u64) {
         let Some(previous) = inner.objects.take(key).map(|entry| entry.0) else { return };
         self.retention.retire(&previous);
+
+        // A client resumes after the last revision that it saw, so the object must carry that of its
+        // deletion.
         let object = Arc::new(previous.at_revision(revision));
         let event = inner.next_event(object, Some(previous));
         inner.publish(&self.resource, Event { deleted: true, ..event });
@@ -294,6 +305,7 @@ impl ResourceCache {
             }
             None => 0..0,
         };
+
         let mut subscription = self.cursor(&mut inner, interest, missed);
         subscription.changed = from.unwrap_or(subscription.changed);
         Ok(subscription)
@@ -321,6 +333,7 @@ impl ResourceCache {
             lagging_watchers: 0,
         });
         channel.watchers += 1;
+
         let next = channel.ring.next_sequence();
         let wake = channel.wake.subscribe();
         Subscription {
@@ -349,10 +362,13 @@ impl Inner {
         if let Interest::Object(key) = &interest {
             return (Vec::from_iter(self.objects.get(key.as_str()).map(|entry| entry.0.clone())), 0);
         }
+
         let namespace = selection.key_range();
-        let range = namespace.as_ref().map_or((Bound::Unbounded, Bound::Unbounded), |[from, to]| {
-            (Bound::Included(from.as_str()), Bound::Excluded(to.as_str()))
-        });
+        let range = match &namespace {
+            Some([from, to]) => (Bound::Included(from.as_str()), Bound::Excluded(to.as_str())),
+            None => (Bound::Unbounded, Bound::Unbounded),
+        };
+
         let indexed = match &interest {
             Interest::Field { position, value } => {
                 let attribute = Attribute::Field(*position);
@@ -366,11 +382,15 @@ impl Inner {
             Some((attribute, value)) => self.indexes.find(attribute, value),
             None => Some(&self.objects),
         };
+
         // An unreadable object may have any labels and fields.
-        let widened = (indexed.is_some() && !self.unreadable.is_empty()).then(|| {
-            entries.into_iter().flatten().chain(&self.unreadable).cloned().collect_btree::<BTreeSet<_>>()
-        });
+        let widened: Option<BTreeSet<Entry>> = if indexed.is_some() && !self.unreadable.is_empty() {
+            Some(entries.into_iter().flatten().chain(&self.unreadable).cloned().collect_btree())
+        } else {
+            None
+        };
         let Some(entries) = widened.as_ref().or(entries) else { return (Vec::new(), 0) };
+
         let mut found = entries.range::<str, _>(range);
         let first: Vec<_> = found.by_ref().take(max_count).map(|entry| entry.0.clone()).collect();
         let omitted = if namespace.is_none() { entries.len() - first.len() } else { found.count() };
@@ -388,6 +408,7 @@ impl Inner {
         if !has_labels || self.objects.range::<str, _>(range).nth(MAX_SCANNED_OBJECTS).is_none() {
             return None;
         }
+
         let counted = selection.required_labels().filter_map(|(key, value)| {
             let attribute = Attribute::Label(key.into());
             Some((self.indexes.prepare(resource, &self.objects, &attribute, value)?, attribute, value))
@@ -402,6 +423,7 @@ impl Inner {
         if !matches!(without_labels, Interest::All | Interest::Namespace(_)) {
             return without_labels;
         }
+
         let rings =
             selection.required_labels().map(|(key, value)| Interest::label(&selection.namespace, key, value));
         rings
@@ -430,17 +452,21 @@ impl Inner {
     }
 
     fn publish(&mut self, resource: &Resource, event: Event) {
-        let current = (!event.deleted).then_some(&event.object);
+        let current = if event.deleted { None } else { Some(&event.object) };
         self.indexes.update(resource, self.objects.len(), event.previous.as_ref(), current);
         self.changed = event.revision;
         self.bytes += current.map_or(0, |object| object.size());
         self.bytes -= event.previous.as_ref().map_or(0, |previous| previous.size());
+
         let mut fields_unknown = self.unreadable.remove(&*event.object.key);
-        if let Some(object) = current.filter(|object| object.is_unreadable()) {
+        if let Some(object) = current
+            && object.is_unreadable()
+        {
             log_unreadable(resource, object);
             self.unreadable.insert(Entry(object.clone()));
             fields_unknown = true;
         }
+
         let event = Arc::new(event);
         self.history.push(event.clone());
         self.expire_history(event.received);
@@ -453,6 +479,7 @@ impl Inner {
         if resource.namespaced() {
             self.deliver(&Interest::Namespace(event.object.namespace().to_owned()), &event);
         }
+
         // The old or the new state is unreadable, so the event may concern any field or label.
         if fields_unknown {
             let indexes = self
@@ -464,6 +491,7 @@ impl Inner {
             }
             return;
         }
+
         self.deliver_by_label(resource, "", &event);
         if !event.object.namespace().is_empty() {
             self.deliver_by_label(resource, event.object.namespace(), &event);
@@ -489,7 +517,8 @@ impl Inner {
         if !matches!(next, Some((Interest::Label(label), _)) if label.starts_with(&prefix)) {
             return;
         }
-        let current = (!event.deleted).then(|| event.object.selector_index(resource));
+
+        let current = if event.deleted { None } else { Some(event.object.selector_index(resource)) };
         let before = event.previous.iter().flat_map(|previous| previous.selector_index(resource).labels());
         let removed =
             before.filter(|(key, value)| current.is_none_or(|current| current.label(key) != Some(*value)));
@@ -504,6 +533,7 @@ impl Inner {
             |object: &CachedObject| object.selector_index(resource).field(position).map(str::to_owned);
         let current = if event.deleted { None } else { value(&event.object) };
         let before = event.previous.as_deref().and_then(value);
+
         if before != current
             && let Some(before) = before
         {
@@ -516,15 +546,15 @@ impl Inner {
 
     fn deliver(&mut self, interest: &Interest, event: &Arc<Event>) {
         let capacity = self.capacity().for_unread_events();
-        if let Some(channel) = self.channels.get_mut(interest) {
-            channel.ring.push(event.clone());
-            channel.ring.limit(capacity);
-            channel.lagging_watchers = channel.watchers;
-            let sequence = channel.ring.next_sequence();
-            channel.wake.send_replace(sequence);
-            if sequence.is_multiple_of(BATCH_EVENTS) {
-                channel.batch_complete.send_replace(sequence);
-            }
+        let Some(channel) = self.channels.get_mut(interest) else { return };
+        channel.ring.push(event.clone());
+        channel.ring.limit(capacity);
+        channel.lagging_watchers = channel.watchers;
+
+        let sequence = channel.ring.next_sequence();
+        channel.wake.send_replace(sequence);
+        if sequence.is_multiple_of(BATCH_EVENTS) {
+            channel.batch_complete.send_replace(sequence);
         }
     }
 }
@@ -583,6 +613,7 @@ impl Subscription {
             let Some(events) = inner.history.read(self.missed.start, max_count, bytes) else {
                 return NextEvents::Lost(TooOld { requested: self.changed, oldest: inner.oldest });
             };
+
             self.missed.start += events.len() as u64;
             self.changed = events.last().map_or(self.changed, |last| last.revision);
             return NextEvents::Events(events);
@@ -591,6 +622,7 @@ impl Subscription {
         if inner.ended && self.next >= channel.ring.next_sequence() {
             return NextEvents::Ended;
         }
+
         let events =
             channel.ring.read(self.next, max_count, bytes).expect("the cursor was moved into the ring above");
         self.next += events.len() as u64;
@@ -617,6 +649,7 @@ impl Subscription {
             }
             (watchers, channel.batch_complete.subscribe())
         };
+
         let delay = BATCH_DELAY_PER_WATCHER.saturating_mul(watchers).min(MAX_BATCH_DELAY);
         tokio::select! {
             biased;
@@ -630,6 +663,7 @@ impl Subscription {
         if let Some(last_sent) = self.caught_up_at.take() {
             self.wait_for_batch(last_sent).await;
         }
+
         // The sender lives in the channel, and the channel lives as long as this cursor.
         if self.wake.wait_for(|next| *next > self.next).await.is_err() {
             std::future::pending::<()>().await;
@@ -640,14 +674,16 @@ impl Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         let mut inner = self.cache.lock();
-        if let Some(channel) = inner.channels.get_mut(&self.interest) {
-            if self.next < channel.ring.next_sequence() {
-                channel.caught_up();
-            }
-            channel.watchers -= 1;
-            if channel.watchers == 0 {
-                inner.channels.remove(&self.interest);
-            }
+        let Some(channel) = inner.channels.get_mut(&self.interest) else { return };
+
+        // Otherwise the ring would keep events for a reader that is gone.
+        if self.next < channel.ring.next_sequence() {
+            channel.caught_up();
+        }
+
+        channel.watchers -= 1;
+        if channel.watchers == 0 {
+            inner.channels.remove(&self.interest);
         }
     }
 }

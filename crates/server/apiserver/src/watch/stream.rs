@@ -114,6 +114,7 @@ pub(crate) fn watch_body(
         }
     };
     watcher._claim = Some(admit(objects)?);
+
     let stream = futures::stream::unfold(watcher, |mut watcher| async move {
         let mut bytes = watcher.next().await?;
         while bytes.is_empty() {
@@ -177,6 +178,7 @@ impl Watcher {
         let mut initial = None;
         let mut count = 0;
         let mut skip_until = 0;
+
         // Read before the cursor is created, so the cursor's initial state includes this revision.
         let reached = request.caches.revision();
         let (subscription, sent_revision) = match request.plan.start {
@@ -192,6 +194,7 @@ impl Watcher {
                 (request.plan.cache.subscribe(&request.plan.selection, Some(revision))?, revision)
             }
         };
+
         let now = Instant::now();
         let watcher = Watcher {
             _claim: None,
@@ -213,6 +216,8 @@ impl Watcher {
         if self.ended {
             return None;
         }
+
+        // Initial events are always ready, so a long list would keep other tasks from running.
         if self.initial.is_some() {
             tokio::task::yield_now().await;
         }
@@ -226,6 +231,7 @@ impl Watcher {
         if let Some(revision) = self.initial_end.take() {
             return Some(self.bookmark(revision, true));
         }
+
         loop {
             tokio::task::coop::consume_budget().await;
             // A client that reads slowly never gets as far as the timers below.
@@ -240,6 +246,7 @@ impl Watcher {
             if self.ended {
                 return None;
             }
+
             tokio::select! {
                 biased;
                 () = self.subscription.wait() => {}
@@ -258,14 +265,18 @@ impl Watcher {
     fn initial_batch(&mut self) -> Batch {
         let mut batch = Batch::default();
         let Some(backlog) = &mut self.initial else { return batch };
-        let objects = backlog.take(BATCH_BYTES).unwrap_or_else(|revoked| {
-            self.ended = true;
-            batch.error = Some(error_event(&ApiError::expired(revoked.to_string())));
-            Vec::new()
-        });
+
+        let objects = match backlog.take(BATCH_BYTES) {
+            Ok(objects) => objects,
+            Err(revoked) => {
+                self.fail(&mut batch, &ApiError::expired(revoked.to_string()));
+                Vec::new()
+            }
+        };
         if objects.is_empty() {
             self.initial = None;
         }
+
         for object in objects {
             if object.is_unreadable() && !self.request.plan.placeholders {
                 self.fail(&mut batch, &object.read_error(self.request.plan.cache.resource()));
@@ -315,6 +326,7 @@ impl Watcher {
         if objects.is_empty() {
             return error;
         }
+
         // The previous states are converted in the same call, and split off again below.
         objects.extend(previous);
         if let Some(converting) = self.request.render.converted(&objects) {
@@ -332,6 +344,9 @@ impl Watcher {
                 }
             }
         }
+
+        // Some selected fields exist only in the requested version, so an object may turn out to enter or
+        // leave the selection only now.
         let (objects, previous) = objects.split_at(event_types.len());
         let mut previous = previous.iter();
         let WatchPlan { selection, cache, .. } = &self.request.plan;
@@ -348,6 +363,7 @@ impl Watcher {
                 (_, false) => {}
             }
         }
+
         // Events that are not selected do not count: the client needs a bookmark to resume after them.
         if live && let Some((_, last)) = events.last() {
             self.sent_revision = self.sent_revision.max(last.revision);
@@ -361,17 +377,19 @@ impl Watcher {
     }
 
     /// An object that leaves the selection is DELETED, with the last state that was selected at the revision of the
-    /// change; one that enters is ADDED.
+    /// change; one that enters is ADDED. Upstream does this in `convertToWatchEvent`.
     fn push_event(&mut self, batch: &mut Batch, event: &Event) {
         if event.revision <= self.skip_until || batch.error.is_some() {
             return;
         }
+
         let selected = |object: &CachedObject| {
             self.request.plan.selection.matches(self.request.plan.cache.resource(), object)
         };
         let is_selected = !event.deleted && selected(&event.object);
         let was_selected = event.previous.as_deref().is_some_and(selected);
         let is_hidden = |object: &CachedObject| object.is_unreadable() && !self.request.plan.placeholders;
+
         match (was_selected, is_selected, &event.previous) {
             // The client keeps the last state that it saw.
             (_, true, _) if is_hidden(&event.object) => {}
@@ -409,8 +427,12 @@ impl Watcher {
         if let Some(bytes) = self.encode_batch(changes).await {
             return Some(bytes);
         }
+
         // A closed cache lacks the changes that its successor has received.
-        (!self.ended && reached > self.sent_revision).then(|| self.bookmark(reached, false))
+        if self.ended || reached <= self.sent_revision {
+            return None;
+        }
+        Some(self.bookmark(reached, false))
     }
 
     async fn end(&mut self) -> Option<Bytes> {

@@ -10,11 +10,11 @@ use api_machinery::value_ext::ValueExt;
 use cel::policy::Policy;
 use serde_json::Value;
 
-use super::dynamic::DynamicAdmission;
 use super::matching::MatchCriteria;
 use super::params::{self, ConfigurationError, ParamKind};
 use super::subject::Subject;
 use crate::catalog::Catalog;
+use crate::conversion::Converter;
 use crate::types::Lookup;
 use crate::watch::Cache;
 
@@ -76,7 +76,9 @@ impl BoundPolicy {
         let matched_resource = self.matching.matching_resource(cache, subject, object).await;
         let matched_resource = matched_resource.map_err(ConfigurationError::Lookup)?;
         // An unknown `paramKind` is an error of the policy, whatever its bindings match or refer to.
-        if let Some(param_kind) = self.param_kind.as_ref().filter(|_| matched_resource.is_some()) {
+        if matched_resource.is_some()
+            && let Some(param_kind) = &self.param_kind
+        {
             param_kind.resource(&cache.catalog())?;
         }
         Ok(matched_resource)
@@ -91,23 +93,28 @@ impl BoundPolicy {
     /// single `None` if it needs no parameter.
     pub async fn params(
         &self,
-        dynamic: &DynamicAdmission,
+        cache: &Cache,
+        converter: &Converter,
         subject: &Subject<'_>,
         object: Option<&Value>,
         binding: &Binding,
     ) -> Result<Vec<Option<Arc<Value>>>, ConfigurationError> {
         if let Some(matching) = &binding.matching {
-            let matched_resource = matching.matching_resource(&dynamic.cache, subject, object).await;
+            let matched_resource = matching.matching_resource(cache, subject, object).await;
             if matched_resource.map_err(ConfigurationError::Lookup)?.is_none() {
                 return Ok(Vec::new());
             }
         }
-        let Some(param_kind) = self.param_kind.as_ref().filter(|_| binding.param_ref.is_object()) else {
+
+        let Some(param_kind) = &self.param_kind else { return Ok(vec![None]) };
+        if !binding.param_ref.is_object() {
             return Ok(vec![None]);
-        };
-        let resource = param_kind.resource(&dynamic.cache.catalog())?;
+        }
+
+        let resource = param_kind.resource(&cache.catalog())?;
         // Boxed: the future is large, and most policies have no parameters.
-        let params = Box::pin(params::select(dynamic, subject, &resource, &binding.param_ref)).await?;
+        let params =
+            Box::pin(params::select(cache, converter, subject, &resource, &binding.param_ref)).await?;
         Ok(params.into_iter().map(Some).collect())
     }
 

@@ -77,11 +77,13 @@ impl<'a> Mutation<'a> {
         if admission.built_in_only {
             return Ok(None);
         }
+
         let policies = dynamic.mutations.current_unless(matching::is_exempt_from_policies(stored))?;
         let hooks = dynamic.mutating.current_unless(matching::is_exempt_from_webhooks(stored))?;
         if policies.is_none() && hooks.is_none() {
             return Ok(None);
         }
+
         let policies = policies.map(MutatingPolicies::of);
         Ok(Some(Mutation {
             dynamic,
@@ -108,7 +110,8 @@ impl<'a> Mutation<'a> {
         for index in 0..self.hooks.len() {
             changed |= self.invoke_webhook(index, object, warnings).await?;
         }
-        self.output = object.as_deref().filter(|_| changed).cloned();
+
+        self.output = if changed { object.as_deref().cloned() } else { None };
         Ok(changed)
     }
 
@@ -118,11 +121,12 @@ impl<'a> Mutation<'a> {
         object: &mut Option<&mut Value>,
         warnings: &mut Vec<String>,
     ) -> Result<(), ApiError> {
-        if let Some(policies) =
-            self.policies.as_mut().filter(|policies| policies.is_outdated(object.as_deref()))
+        if let Some(policies) = &mut self.policies
+            && policies.is_outdated(object.as_deref())
         {
             policies.run(self.dynamic, self.admission, object, true).await?;
         }
+
         self.round = 1;
         // The built-in plugins or the policies have changed the object since the first round.
         if object.as_deref() != self.output.as_ref() {
@@ -151,6 +155,7 @@ impl<'a> Mutation<'a> {
         else {
             return Ok(false);
         };
+
         let started = Instant::now();
         let phase = AdmissionPhase::Mutating;
         let outcome =
@@ -158,12 +163,16 @@ impl<'a> Mutation<'a> {
                 .await;
         record_call(self.admission.operation, hook, phase, &outcome, started);
         add_webhook_time(started);
+
         let invocation = Invocation { hook, round: self.round, index };
         let changed = match outcome {
             CallOutcome::Allowed(patch) => {
                 let changed =
                     apply_patch(self.dynamic, hook, &subject, &matched_resource, &patch, object).await;
-                changed.inspect(|_| invocation.patched(&patch))
+                if changed.is_ok() {
+                    invocation.patched(&patch);
+                }
+                changed
             }
             CallOutcome::Denied(error) => Err(error),
             CallOutcome::Failed(message) => apply_failure_policy(hook, message).and_then(|()| {
@@ -172,7 +181,10 @@ impl<'a> Mutation<'a> {
             }),
         };
         invocation.mutated(matches!(changed, Ok(true)));
+
         let changed = changed?;
+        // In this order, as in upstream's `mutatingDispatcher`, so that a webhook's own change does not
+        // reinvoke it.
         if changed {
             self.to_reinvoke.append(&mut self.up_to_date);
         }
@@ -196,6 +208,7 @@ async fn apply_patch(
         Some(object) => Some(subject.convert_to(&dynamic.converter, matched_resource, object).await?),
         None => None,
     };
+
     let Some(new) = review::apply_patch(&hook.name, patch, shown.as_deref())? else { return Ok(false) };
     let Some(object) = object.as_deref_mut() else { return Ok(false) };
     // Unknown fields are dropped silently, as upstream does.
@@ -213,11 +226,13 @@ pub async fn validate(
     if admission.built_in_only {
         return Ok(());
     }
+
     let policies = dynamic.policies.current_unless(matching::is_exempt_from_policies(stored))?;
     let hooks = dynamic.validating.current_unless(matching::is_exempt_from_webhooks(stored))?;
     if policies.is_none() && hooks.is_none() {
         return Ok(());
     }
+
     let subject = Subject::new(admission, object);
     // Boxed: the future is large, and most writes match no webhook.
     let validation = async {
@@ -258,6 +273,7 @@ async fn validate_by_webhooks(
     });
     let responses = join_all(validation).await;
     add_webhook_time(started);
+
     for (_, hook_warnings) in &responses {
         for warning in hook_warnings {
             add_warning(warnings, warning);
@@ -277,6 +293,7 @@ async fn validate_by_webhooks(
             },
         }
     }
+
     match first_denial.or(first_failure) {
         Some(error) => Err(error),
         // A client's short `timeout` must not get a write past a webhook whose failures are ignored.
@@ -298,6 +315,7 @@ async fn matching_resource(
     if hook.conditions.is_empty() && hook.condition_error.is_none() {
         return Ok(Some(matched_resource));
     }
+
     let input = CelInput::new(&dynamic.converter, subject, &matched_resource, object).await?;
     let evaluate = |checks: &AuthorizerChecks| hook.conditions.evaluate(&input.variables(checks));
     let verdict = conditions::evaluate(&*dynamic.gate, &input, evaluate).await?;
@@ -333,6 +351,7 @@ async fn call_webhook(
         Ok(endpoint) => endpoint,
         Err(error) => return CallOutcome::Failed(format!("could not get REST client: {error}")),
     };
+
     let uid = dynamic.entropy.uuid();
     let request_fields: Map<String, Value> = subject.request(matched_resource);
     let [new, old] = match subject.convert_new_and_old(&dynamic.converter, matched_resource, object).await {
@@ -344,12 +363,14 @@ async fn call_webhook(
         Ok(body) => body,
         Err(error) => return CallOutcome::Failed(format!("could not create admission objects: {error}")),
     };
+
     let mutating = phase == AdmissionPhase::Mutating;
     let span = telemetry::span(if mutating { "Call mutating webhook" } else { "Call validating webhook" });
     if let Some(span) = &span {
         span.set_text("configuration", &hook.configuration);
         span.set_text("webhook", &hook.name);
     }
+
     let timeout = hook.timeout.min(subject.deadline().saturating_duration_since(Instant::now()));
     let options = dynamic.call_options(phase, endpoint);
     let response = match webhook::post(&dynamic.routes, endpoint, &options, body, timeout).await {
@@ -360,6 +381,7 @@ async fn call_webhook(
         Ok(response) => response,
         Err(error) => return CallOutcome::Failed(error.to_string()),
     };
+
     for (key, value) in &response.audit_annotations {
         annotations::record_provided(&hook.name, key, value);
     }

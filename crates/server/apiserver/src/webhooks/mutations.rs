@@ -182,7 +182,7 @@ async fn plan_invocations<'p>(
                 matched_resource: matched_resource.clone(),
                 params,
             };
-            match bound.params(dynamic, subject, Some(object), binding).await {
+            match bound.params(&dynamic.cache, &dynamic.converter, subject, Some(object), binding).await {
                 Ok(params) => all.extend(params.into_iter().map(invocation_with)),
                 Err(message) => failures.push(failed(bound, Some(&binding.name), &message)),
             }

@@ -9,13 +9,14 @@ use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use super::dynamic::DynamicAdmission;
 use super::subject::Subject;
 use crate::call::ResourceCall;
 use crate::catalog::Catalog;
+use crate::conversion::Converter;
 use crate::memory::estimate;
 use crate::storage_keys;
 use crate::types::Lookup;
+use crate::watch::Cache;
 
 /// The memory of the parameters that one binding selects.
 const MAX_PARAMS_BYTES: usize = 32 << 20;
@@ -68,7 +69,8 @@ impl ParamKind {
 
 /// The objects of `resource` that a `paramRef` selects for a request.
 pub async fn select(
-    dynamic: &DynamicAdmission,
+    cache: &Cache,
+    converter: &Converter,
     subject: &Subject<'_>,
     resource: &Arc<Resource>,
     param_ref: &Value,
@@ -88,14 +90,15 @@ pub async fn select(
         let is_selected = |param: &Result<Arc<Value>, ApiError>| {
             param.as_ref().ok().is_none_or(|param| selector.matches(meta::labels(param)))
         };
-        let candidates = dynamic.cache.scan(&resource.group, &resource.plural, within, "").await;
+        let candidates = cache.scan(&resource.group, &resource.plural, within, "").await;
         candidates.and_then(|candidates| within_limit(candidates.filter(is_selected)))
     } else {
-        let found = dynamic.cache.get(&resource.group, &resource.plural, namespace, name).await;
+        let found = cache.get(&resource.group, &resource.plural, namespace, name).await;
         found.map(|found| found.into_iter().collect())
     };
     let stored = stored.map_err(ConfigurationError::Lookup)?;
-    let params = as_served(dynamic, subject, resource, stored).await.map_err(ConfigurationError::Lookup)?;
+    let params =
+        as_served(cache, converter, subject, resource, stored).await.map_err(ConfigurationError::Lookup)?;
     if params.is_empty() && param_ref["parameterNotFoundAction"] == "Deny" {
         return Err(ConfigurationError::NoParams);
     }
@@ -104,7 +107,8 @@ pub async fn select(
 
 /// Stored objects as a client of `resource` reads them: in its version, and with the current defaults of its CRD.
 async fn as_served(
-    dynamic: &DynamicAdmission,
+    cache: &Cache,
+    converter: &Converter,
     subject: &Subject<'_>,
     resource: &Arc<Resource>,
     mut params: Vec<Arc<Value>>,
@@ -114,7 +118,7 @@ async fn as_served(
             (view.from_stored)(Arc::make_mut(param));
         }
     }
-    let custom = dynamic.cache.catalog().crd(&resource.group, &resource.plural).cloned();
+    let custom = cache.catalog().crd(&resource.group, &resource.plural).cloned();
     if custom.is_none() {
         return Ok(params);
     }
@@ -124,13 +128,13 @@ async fn as_served(
         custom,
         ..subject.call().clone()
     };
-    let cache = dynamic.cache.by_name(&resource.group, &resource.plural);
+    let cache = cache.by_name(&resource.group, &resource.plural);
     let mut served = Vec::new();
     for param in params {
         let key = storage_keys::key(meta::namespace(&param), meta::name(&param));
         // One that was deleted meanwhile is left out.
         if let Some(stored) = cache.as_ref().and_then(|cache| cache.get(&key)) {
-            served.push(dynamic.converter.convert_decoded(&call, &stored, param).await?);
+            served.push(converter.convert_decoded(&call, &stored, param).await?);
         }
     }
     Ok(served)

@@ -74,14 +74,15 @@ impl PolicyEvaluation<'_, '_> {
         // Prepared once a binding applies: until then, a failed conversion or a missing namespace denies nothing.
         let mut prepared = None;
         for binding in &bound.bindings {
-            let params = match bound.params(dynamic, subject, object, binding).await {
-                Ok(params) if params.is_empty() => continue,
-                Ok(params) => params,
-                Err(error) => {
-                    self.misconfigured(Some(binding), &error);
-                    continue;
-                }
-            };
+            let params =
+                match bound.params(&dynamic.cache, &dynamic.converter, subject, object, binding).await {
+                    Ok(params) if params.is_empty() => continue,
+                    Ok(params) => params,
+                    Err(error) => {
+                        self.misconfigured(Some(binding), &error);
+                        continue;
+                    }
+                };
             let mut input = match prepared.take() {
                 Some(input) => input,
                 None => match CelInput::new(&dynamic.converter, subject, &matched_resource, object).await {

@@ -39,6 +39,7 @@ impl Impersonation {
                 .map_err(|_| ApiError::bad_request(format!("{name} is not text")))?;
             let text = text.to_owned();
             parts += 1;
+
             match part {
                 // Of repeated headers the first counts, as with Go's `Header.Get`.
                 "user" | "uid" if headers.get(name) != Some(value) => {}
@@ -52,6 +53,7 @@ impl Impersonation {
                 }
             }
         }
+
         if parts > MAX_PARTS {
             return Err(ApiError::bad_request("too many impersonation headers"));
         }
@@ -83,12 +85,14 @@ impl Impersonation {
             is_resource: true,
             ..RequestInfo::default()
         };
+
         let mut permissions = vec![match self.account() {
             Some((namespace, name)) => {
                 RequestInfo { namespace: namespace.to_owned(), ..permission("", "serviceaccounts", name) }
             }
             None => permission("", "users", &self.user),
         }];
+
         permissions.extend(self.groups.iter().map(|group| permission("", "groups", group)));
         for (key, values) in &self.extra {
             permissions.extend(values.iter().map(|value| RequestInfo {
@@ -103,10 +107,13 @@ impl Impersonation {
     }
 
     fn into_user(self) -> UserInfo {
+        // As in upstream's `WithImpersonation`, a service account has its usual groups only if the request
+        // names none.
         let mut groups = match self.account() {
             Some((namespace, name)) if self.groups.is_empty() => account_user(namespace, name, "").groups,
             _ => self.groups,
         };
+
         add_authenticated_group(&self.user, &mut groups);
         if self.user == ANONYMOUS && !groups.iter().any(|group| group == UNAUTHENTICATED) {
             groups.push(UNAUTHENTICATED.to_owned());

@@ -122,6 +122,7 @@ impl SchedulerCache {
     /// Starts a scheduling cycle: prepares the topology columns and the memos that it reads.
     pub fn begin_cycle(&mut self, pending: &PendingPod) {
         self.prepare_topologies(pending);
+
         let slots = self.slot_count();
         self.node_matches.prepare_for(pending, MatchKey::of(&pending.pod), slots);
         let devices = self.needs_devices(pending).then(|| self.dra.generation());
@@ -152,9 +153,9 @@ impl SchedulerCache {
         part: impl Fn(&NodeMatch) -> R,
     ) -> impl Fn(usize) -> R {
         let known = self.node_matches.view_for(pending);
-        move |slot| {
-            self.node(slot)
-                .map_or_else(R::default, |node| known.read(slot, || NodeMatch::of(node, pending), &part))
+        move |slot| match self.node(slot) {
+            Some(node) => known.read(slot, || NodeMatch::of(node, pending), &part),
+            None => R::default(),
         }
     }
 
@@ -208,10 +209,12 @@ impl SchedulerCache {
         if !pending.profile.has_filter(Plugin::NodeResourcesFit) {
             return None;
         }
+
         let mut freed = leaving;
         freed.pods -= arriving.pods;
         freed.requests.subtract(&arriving.requests);
-        Some(Shortage::of(&self.supply(slot), pending, &freed)).filter(Shortage::any)
+        let shortage = Shortage::of(&self.supply(slot), pending, &freed);
+        if shortage.any() { Some(shortage) } else { None }
     }
 
     /// The pods of a slot.
@@ -239,6 +242,7 @@ impl SchedulerCache {
         if let Some(slot) = self.slots_by_name.get(name) {
             return *slot;
         }
+
         let slot = self.vacant_slots.pop().unwrap_or(self.nodes.len());
         let slots = self.nodes.len().max(slot + 1);
         self.nodes.resize(slots, None);
@@ -247,6 +251,7 @@ impl SchedulerCache {
         self.priorities.resize(slots, PriorityLevels::default());
         self.pods_on.resize(slots, BTreeSet::new());
         self.resources.grow(slots);
+
         name.clone_into(&mut self.names[slot]);
         self.slots_by_name.insert(name.to_owned(), slot);
         slot
@@ -265,13 +270,17 @@ impl SchedulerCache {
     pub fn set_node(&mut self, name: &str, node: Arc<Node>) -> Option<(usize, Option<Arc<Node>>)> {
         let slot = self.slot_for(name);
         self.images.update_node(slot, self.nodes[slot].as_deref(), Some(&node));
-        if let Some(known) = self.nodes[slot].as_mut().filter(|known| same_for_scheduling(known, &node)) {
+        if let Some(known) = &mut self.nodes[slot]
+            && same_for_scheduling(known, &node)
+        {
             *known = node;
             return None;
         }
+
         self.resources.set_node(slot, Some(&node));
         self.pod_index.set_node(slot, Some(&node));
         self.invalidate_memos(slot);
+
         let before = self.nodes[slot].replace(node);
         if before.is_none() {
             self.present += 1;
@@ -279,13 +288,14 @@ impl SchedulerCache {
         Some((slot, before))
     }
 
-    /// Removes a node. Its pods stay until they are removed.
+    /// Removes a node. As in upstream's `RemoveNode`, its pods stay: their deletions arrive through another watch.
     pub fn remove_node(&mut self, name: &str) {
         let Some(slot) = self.slot(name) else { return };
         if let Some(node) = self.nodes[slot].take() {
             self.images.update_node(slot, Some(&node), None);
             self.present -= 1;
         }
+
         self.pod_index.set_node(slot, None);
         self.invalidate_memos(slot);
         self.resources.set_node(slot, None);
@@ -313,11 +323,18 @@ impl SchedulerCache {
                 return None;
             }
         }
+
         let freed_slot = self.remove_pod(key);
         let slot = self.slot_for(node);
         self.pod_index.intern(&mut info.identity, &mut info.constraints);
-        self.count_pod(slot, &info, 1);
+
+        self.fits.invalidate(slot);
+        self.volumes.add_pod(&info.claims);
+        self.pod_index.add_pod(slot, &info.identity, info.constraints.as_ref());
+        self.resources.add_pod(slot, &info);
+        self.priorities[slot].add_pod(&info);
         self.ports[slot].extend(info.ports.iter().cloned());
+
         let key = Arc::new(key.clone());
         self.pods_on[slot].insert(key.clone());
         self.pods.insert(key, Box::new(ScheduledPod { uid: uid.to_owned(), slot, assumed, info }));
@@ -328,24 +345,21 @@ impl SchedulerCache {
     pub fn remove_pod(&mut self, key: &ObjectKey) -> Option<usize> {
         let ScheduledPod { slot, info, .. } = *self.pods.remove(key)?;
         self.pods_on[slot].remove(key);
-        self.count_pod(slot, &info, -1);
+
+        self.fits.invalidate(slot);
+        self.volumes.remove_pod(&info.claims);
+        self.pod_index.remove_pod(slot, &info.identity, info.constraints.as_deref());
+        self.resources.remove_pod(slot, &info);
+        self.priorities[slot].remove_pod(&info);
         for port in &info.ports {
             let ports = &mut self.ports[slot];
             if let Some(at) = ports.iter().position(|taken| taken == port) {
                 ports.swap_remove(at);
             }
         }
+
         self.free_slot_if_unused(slot);
         Some(slot)
-    }
-
-    /// Adds (`sign` 1) or subtracts (-1) a pod.
-    fn count_pod(&mut self, slot: usize, info: &PodInfo, sign: i64) {
-        self.fits.invalidate(slot);
-        self.volumes.count_pod(&info.claims, sign);
-        self.pod_index.count_pod(slot, &info.identity, info.constraints.as_ref(), sign);
-        self.resources.count(slot, info, sign);
-        self.priorities[slot].count(info, sign);
     }
 }
 

@@ -56,9 +56,14 @@ pub fn decide_with(
         nodes.stable_sort_by_key(|(slot, _)| *slot);
         return Decision::Refuse(FitError { nodes });
     }
-    if let Some(own) = nominated.own.filter(|slot| feasible.contains(slot)) {
+
+    // Pods may have been preempted for it there, so upstream's `evaluateNominatedNode` skips scoring too.
+    if let Some(own) = nominated.own
+        && feasible.contains(&own)
+    {
         return Decision::Assign(vec![own]);
     }
+
     before_scoring();
     Decision::Assign(score::best_slots(cache, pending, &inter_pod, &feasible))
 }
@@ -90,16 +95,22 @@ pub fn find_feasible_slots(
         }
         feasible
     };
-    if let Some(names) =
-        pending.node_names.as_ref().filter(|_| pending.profile.has_filter(Plugin::NodeAffinity))
+
+    // A pod that names its nodes, as those of a DaemonSet do, needs no search (upstream's `PreFilterResult`).
+    if let Some(names) = &pending.node_names
+        && pending.profile.has_filter(Plugin::NodeAffinity)
     {
         let slots: BTreeSet<usize> = names.iter().filter_map(|name| cache.slot(name)).collect_btree();
         return feasible_among(&mut slots.into_iter());
     }
+
     let enough = nodes_to_score(cache, pending, inter_pod);
     if enough >= cache.slot_count() {
         return feasible_among(&mut (0..cache.slot_count()));
     }
+
+    // Each cycle starts elsewhere so that all nodes get their turn, as in upstream's
+    // `findNodesThatPassFilters`.
     let mut feasible = feasible_among(&mut nominated.own.into_iter());
     let mut order = scattered(cache.slot_count(), cache.cycle().wrapping_mul(enough));
     while feasible.len() < enough && order.len() > 0 {
@@ -133,6 +144,7 @@ impl FitError {
         if self.nodes.is_empty() {
             return "no nodes available to schedule pods".to_owned();
         }
+
         let filters = match self.nodes.first() {
             // The reason is the same for all nodes.
             Some((_, Reject::PreFilter(reason))) => reason.clone(),
@@ -143,6 +155,9 @@ impl FitError {
         };
         let total = self.nodes.len();
         let mut message = format!("0/{total} nodes are available: {filters}.");
+
+        // Upstream's `FitError` appends the messages of the PostFilter plugins: DynamicResources, then
+        // DefaultPreemption.
         let needs_devices = pending.claims_devices || self.shortfalls().next().is_some();
         let has_claims = needs_devices && !matches!(self.nodes[0], (_, Reject::PreFilter(_)));
         let claims = if has_claims { "still not schedulable" } else { "no new claims to deallocate" };
@@ -166,6 +181,7 @@ fn histogram(texts: impl IntoIterator<Item = String>) -> String {
     for text in texts {
         *counts.entry(text).or_default() += 1;
     }
+
     let mut lines: Vec<String> = counts.into_iter().map(|(text, count)| format!("{count} {text}")).collect();
     lines.stable_sort();
     lines.join(", ")

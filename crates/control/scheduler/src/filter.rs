@@ -36,6 +36,8 @@ pub fn feasible_nodes(
     let mut chain = FilterChain { feasible: Vec::from_iter(slots), on_reject };
     chain.feasible.retain(|slot| cache.node(*slot).is_some());
     let has_filter = |filter| pending.profile.has_filter(filter);
+
+    // What upstream finds in `RunPreFilterPlugins` rejects every node for the same reason.
     if has_filter(Plugin::NodeAffinity) && pending.node_names.as_ref().is_some_and(Vec::is_empty) {
         chain.apply(|_| Some(Reject::PreFilter("pod affinity terms conflict".to_owned())));
     }
@@ -46,6 +48,7 @@ pub fn feasible_nodes(
     if needs_devices && let Some(reason) = cache.dra.unschedulable_reason(&pending.pod) {
         chain.apply(|_| Some(Reject::PreFilter(reason.clone())));
     }
+
     chain.apply(cache.node_match(pending, |node| node.reject.clone()));
     let ports = &pending.info.ports;
     if !ports.is_empty() && has_filter(Plugin::NodePorts) {
@@ -56,6 +59,7 @@ pub fn feasible_nodes(
             cache.fit(pending, |fit| fit.shortage.any().then(|| Reject::Resources(fit.shortage.clone()))),
         );
     }
+
     if !pending.info.disks.is_empty() && has_filter(Plugin::VolumeRestrictions) {
         chain.apply(|slot| {
             let mut in_use = cache.pods_on(slot).flat_map(|(_, pod)| pod.info.disks.iter());
@@ -69,12 +73,14 @@ pub fn feasible_nodes(
             cache.volumes().conflict(pending, cache.node(slot)?, on_node).map(Reject::Volumes)
         });
     }
+
     if inter_pod.has_spread() && has_filter(Plugin::PodTopologySpread) {
         chain.apply(|slot| inter_pod.spread_conflict(slot).map(Reject::Pods));
     }
     if inter_pod.has_affinity() && has_filter(Plugin::InterPodAffinity) {
         chain.apply(|slot| inter_pod.affinity_conflict(slot).map(Reject::Pods));
     }
+
     if needs_devices {
         chain.apply_devices(cache, pending);
     }
@@ -86,6 +92,7 @@ pub fn feasible_nodes(
             });
         }
     }
+
     chain.feasible
 }
 

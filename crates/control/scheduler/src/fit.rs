@@ -98,17 +98,22 @@ impl Shortage {
     pub(crate) fn of(supply: &Supply<'_>, pending: &PendingPod, freed: &PodTotals) -> Shortage {
         let Supply { resources, slot, .. } = *supply;
         let requests = &pending.info.requests;
+
         let mut exceeds_allocatable = false;
         let mut lacks = |column: Option<&Column>, amount: i64, freed: i64| {
             let free = column.map_or(0, |column| column.free(slot));
+            // As in upstream's `fitsRequest`, a pod that requests none of a resource fits a node that has
+            // overcommitted it.
             let is_short = amount > 0 && amount > free.saturating_add(freed);
             exceeds_allocatable |= is_short && amount > column.map_or(0, |column| column.allocatable[slot]);
             is_short
         };
+
         let cpu = lacks(Some(&resources.cpu), requests.milli_cpu, freed.requests.milli_cpu);
         let memory = lacks(Some(&resources.memory), requests.memory, freed.requests.memory);
         let ephemeral =
             lacks(Some(&resources.ephemeral), requests.ephemeral_storage, freed.requests.ephemeral_storage);
+
         let mut extended = Vec::new();
         for (position, (name, amount)) in requests.extended.iter().enumerate() {
             let freed = freed.requests.extended.get(name).copied().unwrap_or(0);
@@ -117,6 +122,7 @@ impl Shortage {
                 extended.push(position);
             }
         }
+
         let pods = resources.pod_count.free(slot).saturating_add(freed.pods) < 1;
         Shortage { pods, cpu, memory, ephemeral, extended, exceeds_allocatable }
     }
@@ -130,6 +136,7 @@ impl Shortage {
             (self.ephemeral, "Insufficient ephemeral-storage"),
         ];
         let fixed = fixed.into_iter().filter(|(short, _)| *short).map(|(_, text)| Cow::Borrowed(text));
+
         let names = pending.info.requests.extended.keys().enumerate();
         let others = names.filter(|(position, _)| self.extended.contains(position));
         fixed.chain(others.map(|(_, name)| Cow::Owned(format!("Insufficient {name}")))).collect()
@@ -153,6 +160,7 @@ impl Evaluation<'_> {
         let Supply { resources, slot, node, devices } = *self.supply;
         let info = &self.pending.info;
         let requests = &info.requests;
+
         let (column, taken, requested) = match resource {
             "cpu" if with_defaults => (&resources.cpu, resources.nonzero_cpu[slot], info.nonzero_cpu),
             "memory" if with_defaults => {
@@ -173,40 +181,43 @@ impl Evaluation<'_> {
                 (column, column.requested[slot], requested)
             }
         };
+
         let allocatable = column.allocatable[slot];
         (allocatable > 0).then(|| (allocatable, taken.saturating_add(requested)))
     }
 
     fn allocation_score(&self) -> i64 {
         let profile = &self.pending.profile;
-        let points = |allocatable: i64, taken: i64| match &profile.strategy {
-            Strategy::LeastAllocated => (MILLION - fraction(taken, allocatable)) * MAX_SCORE / MILLION,
-            Strategy::MostAllocated => fraction(taken, allocatable) * MAX_SCORE / MILLION,
-            Strategy::Ratio(shape) => score_by_shape(shape, taken, allocatable),
-        };
         let is_ratio = matches!(profile.strategy, Strategy::Ratio(_));
+
         let mut sum = 0;
         let mut weights = 0;
         for scored in &profile.resources {
             let Some((allocatable, taken)) = self.allocatable_and_requested(&scored.resource, true) else {
                 continue;
             };
-            let points = points(allocatable, taken);
+            let points = match &profile.strategy {
+                Strategy::LeastAllocated => (MILLION - fraction(taken, allocatable)) * MAX_SCORE / MILLION,
+                Strategy::MostAllocated => fraction(taken, allocatable) * MAX_SCORE / MILLION,
+                Strategy::Ratio(shape) => score_by_shape(shape, taken, allocatable),
+            };
             // RequestedToCapacityRatio alone leaves resources without points out of the mean, and rounds it.
             if points > 0 || !is_ratio {
                 sum += scored.weight * points;
                 weights += scored.weight;
             }
         }
+
         let rounding = if is_ratio { weights / 2 } else { 0 };
         if weights > 0 { (sum + rounding) / weights } else { 0 }
     }
 
+    /// Upstream's `balancedResourceScorer`: the less the resources differ in utilization, the higher the score.
     fn balance_score(&self) -> i64 {
         let balanced = &self.pending.profile.balanced;
         let taken = balanced.iter().filter_map(|resource| self.allocatable_and_requested(resource, false));
-        (MILLION - deviation(taken.map(|(allocatable, taken)| fraction(taken, allocatable)))) * MAX_SCORE
-            / MILLION
+        let utilizations = taken.map(|(allocatable, taken)| fraction(taken, allocatable));
+        (MILLION - deviation(utilizations)) * MAX_SCORE / MILLION
     }
 }
 
@@ -252,6 +263,7 @@ fn deviation(values: impl Iterator<Item = i64>) -> i64 {
         sum += value;
         squares += value * value;
     }
+
     if count < 2 {
         return 0;
     }

@@ -82,11 +82,15 @@ impl<'a> InterPodState<'a> {
     ) -> Self {
         let spread = SpreadState::all_of(cache, pending, pending.hard_spreads());
         let mut inter_pod = Self { spread, ..Self::default() };
+
+        // Anti-affinity works both ways: that of a scheduled pod also keeps out a pod without any
+        // constraints.
         for ExistingTerm { term, slots, .. } in
             existing.iter().filter(|existing| existing.role == TermRole::AntiAffinity)
         {
             inter_pod.existing_anti_affinity.extend(count_by_domain(cache, &term.topology, [(*slots, 1)]));
         }
+
         let Some(constraints) = pending.info.constraints.as_deref() else { return inter_pod };
         for term in &constraints.anti_affinity {
             let pods = matching_pods(cache, term).into_iter().map(|slots| (slots, 1));
@@ -107,6 +111,7 @@ impl<'a> InterPodState<'a> {
         if pending.profile.ignores_preferred && own_terms.is_empty() {
             return;
         }
+
         for &ExistingTerm { term, role, slots } in existing {
             match role {
                 TermRole::AntiAffinity => {}
@@ -154,6 +159,7 @@ impl<'a> InterPodState<'a> {
             let namespace = pod_index.namespace_labels(&pod.namespace);
             affinity_terms.iter().all(|term| term.matches_pod(pod, namespace))
         };
+
         let matching: Vec<_> = pod_index
             .candidates_for(first)
             .into_iter()
@@ -164,6 +170,8 @@ impl<'a> InterPodState<'a> {
             .iter()
             .filter_map(|term| count_by_domain(cache, &term.topology, matching.iter().copied()))
             .collect();
+
+        // Otherwise pods with affinity to each other could never start; see upstream's `satisfyPodAffinity`.
         let no_match =
             self.affinity_terms.iter().all(|domains| domains.counts.iter().all(|count| *count == 0));
         self.is_first_of_group = no_match && wanted(own);
@@ -186,7 +194,7 @@ impl<'a> InterPodState<'a> {
         for domains in &self.spread {
             match domains.pods.topology.domain_of(slot) {
                 None => return Some(PodConflict::SpreadLabel),
-                Some(value) if domains.too_many(value) => return Some(PodConflict::Spread),
+                Some(value) if domains.exceeds_max_skew(value) => return Some(PodConflict::Spread),
                 Some(_) => {}
             }
         }
@@ -200,6 +208,7 @@ impl<'a> InterPodState<'a> {
             domains.at(slot).is_none_or(|count| count == 0 && !self.is_first_of_group)
         };
         let has_match = |domains: &DomainCounts<'_>| domains.at(slot).is_some_and(|count| count > 0);
+
         if self.affinity_terms.iter().any(unmatched) {
             Some(PodConflict::Affinity)
         } else if self.anti_affinity.iter().any(has_match) {
@@ -213,8 +222,10 @@ impl<'a> InterPodState<'a> {
 
     /// The sum of preferred affinity weights for a node; `None` without preferred terms.
     pub fn affinity_score(&self, slot: usize) -> Option<i64> {
-        (!self.preferred_terms.is_empty())
-            .then(|| self.preferred_terms.iter().filter_map(|domains| domains.at(slot)).sum())
+        if self.preferred_terms.is_empty() {
+            return None;
+        }
+        Some(self.preferred_terms.iter().filter_map(|domains| domains.at(slot)).sum())
     }
 
     /// The raw spread score of each feasible node, lower being better, or `None` for a node that lacks a required
@@ -223,11 +234,13 @@ impl<'a> InterPodState<'a> {
         if self.soft_spread.is_empty() {
             return None;
         }
+
         let is_scored = |slot: usize| {
             self.soft_spread.iter().all(|state| state.spread.lenient || state.pods.at(slot).is_some())
         };
         let scored: Vec<usize> = feasible.iter().copied().filter(|slot| is_scored(*slot)).collect();
         let weights: Vec<i64> = self.soft_spread.iter().map(|state| state.pod_weight(&scored)).collect();
+
         let score = |slot: usize| {
             let parts = self.soft_spread.iter().zip(&weights);
             let thousandths: i64 = parts.map(|(state, weight)| state.score(slot, *weight)).sum();
@@ -285,6 +298,7 @@ impl<'a> SpreadState<'a> {
     ) -> Option<Self> {
         let pod_index = cache.pod_index();
         let topology = pod_index.topology(&spread.topology)?;
+
         let other_topologies =
             all.iter().filter(|other| !spread.lenient && other.topology != spread.topology);
         let other_topologies: Vec<&Topology> =
@@ -295,13 +309,17 @@ impl<'a> SpreadState<'a> {
                 && (!restricted
                     || cache.node(slot).is_some_and(|node| is_node_included(spread, pending, node)))
         };
+
         let mut pods = DomainCounts::new(topology);
         let groups = pod_index.candidates_among(peers).into_iter();
         for (slot, count) in groups.filter(|(pod, _)| peers.contains(pod)).flat_map(|(_, slots)| slots) {
-            if let Some(value) = topology.domain_of(*slot).filter(|_| is_eligible(*slot)) {
+            if let Some(value) = topology.domain_of(*slot)
+                && is_eligible(*slot)
+            {
                 pods.counts[value] += count;
             }
         }
+
         let min_count = if spread.is_hard {
             let eligible =
                 topology.domains().filter(|(_, slots)| slots.iter().any(|slot| is_eligible(*slot)));
@@ -313,16 +331,17 @@ impl<'a> SpreadState<'a> {
         Some(Self { spread, pods, min_count, self_match })
     }
 
-    fn too_many(&self, value: usize) -> bool {
+    fn exceeds_max_skew(&self, value: usize) -> bool {
         self.pods.counts[value] + self.self_match - self.min_count > self.spread.max_skew
     }
 
     /// The weight of a pod in thousandths, by the number of domains among the scored nodes: with few (zones) a pod weighs
-    /// less than with many (hosts).
+    /// less than with many (hosts). This is upstream's `topologyNormalizingWeight`.
     fn pod_weight(&self, scored: &[usize]) -> i64 {
         if self.spread.topology == "kubernetes.io/hostname" {
             return ln_thousandths(scored.len() + 2);
         }
+
         let mut domains: Vec<Option<usize>> =
             scored.iter().map(|slot| self.pods.topology.domain_of(*slot)).collect();
         domains.stable_sort();
@@ -330,7 +349,7 @@ impl<'a> SpreadState<'a> {
         ln_thousandths(domains.len() + 2)
     }
 
-    /// In thousandths.
+    /// Upstream's `scoreForCount`, in thousandths.
     fn score(&self, slot: usize, pod_weight: i64) -> i64 {
         let Some(count) = self.pods.at(slot) else { return 0 };
         count.saturating_mul(pod_weight) + (self.spread.max_skew - 1) * 1000
@@ -351,14 +370,20 @@ fn global_minimum(counts: impl Iterator<Item = i64>, min_domains: usize) -> i64 
     if domains < min_domains.max(1) { 0 } else { min_count }
 }
 
-/// Whether a node passes the constraint's inclusion policies.
+/// Whether a node passes the constraint's inclusion policies (upstream's `matchNodeInclusionPolicies`).
 fn is_node_included(spread: &Spread, pending: &PendingPod, node: &Node) -> bool {
-    let allowed = !spread.honors_affinity
-        || !pending.has_node_constraints
-        || affinity::matches_required(&pending.pod, node);
-    let found = || node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
-    let hard = [taints::NO_SCHEDULE, taints::NO_EXECUTE];
-    allowed && (!spread.honors_taints || taints::untolerated(&pending.pod, found(), &hard).is_none())
+    if spread.honors_affinity
+        && pending.has_node_constraints
+        && !affinity::matches_required(&pending.pod, node)
+    {
+        return false;
+    }
+    if !spread.honors_taints {
+        return true;
+    }
+
+    let node_taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
+    taints::untolerated(&pending.pod, node_taints, &[taints::NO_SCHEDULE, taints::NO_EXECUTE]).is_none()
 }
 
 /// The natural logarithm in thousandths. Integer arithmetic gives the same result on every platform.
@@ -366,6 +391,7 @@ fn ln_thousandths(number: usize) -> i64 {
     /// The logarithm of two in millionths.
     const LN_2: i64 = 693_147;
     let whole = number.max(1).ilog2();
+
     // The rest of the binary logarithm in 1024ths, a bit at a time, by squaring.
     let mut rest = (number.max(1) as u128) << (64 - whole);
     let mut part = 0;
@@ -377,6 +403,7 @@ fn ln_thousandths(number: usize) -> i64 {
             part += 1;
         }
     }
+
     (i64::from(whole) * 1024 + part) * LN_2 / 1024 / 1000
 }
 

@@ -94,14 +94,23 @@ pub(crate) fn create_series(profile: &str) {
     PREEMPTION_ATTEMPTS.with([]);
     VOLUME_DURATION.with(["assume"]);
     VOLUME_DURATION.with(["bind"]);
-    set_pending([0; 4]);
+    set_pending(PendingCounts::default());
 }
 
-/// Sets the numbers of active, backing-off, unschedulable and gated pods.
-pub(crate) fn set_pending(counts: [usize; 4]) {
-    for (queue, count) in ["active", "backoff", "unschedulable", "gated"].into_iter().zip(counts) {
-        PENDING_PODS.with([queue]).set(count as f64);
-    }
+/// The pending pods, by the `queue` label of their metric.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct PendingCounts {
+    pub active: usize,
+    pub backoff: usize,
+    pub unschedulable: usize,
+    pub gated: usize,
+}
+
+pub(crate) fn set_pending(counts: PendingCounts) {
+    PENDING_PODS.with(["active"]).set(counts.active as f64);
+    PENDING_PODS.with(["backoff"]).set(counts.backoff as f64);
+    PENDING_PODS.with(["unschedulable"]).set(counts.unschedulable as f64);
+    PENDING_PODS.with(["gated"]).set(counts.gated as f64);
 }
 
 /// Records an extension point that began at `started`, and returns the current time.

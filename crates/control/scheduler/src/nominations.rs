@@ -80,7 +80,7 @@ impl Nominations {
     pub(crate) fn reserved_from(&self, pending: &PendingPod, node: &str) -> PodTotals {
         let mut reserved = PodTotals::default();
         for (_, nominee) in self.ahead_of(pending, node) {
-            reserved.count(&nominee.info, 1);
+            reserved.add_pod(&nominee.info);
         }
         reserved
     }

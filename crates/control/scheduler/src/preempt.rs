@@ -93,7 +93,7 @@ struct Candidate {
     victims: Vec<Victim>,
 }
 
-/// Lower is better. The fields are upstream's criteria for choosing a node, in their order.
+/// Lower is better. The fields are the criteria of upstream's `pickOneNodeForPreemption`, in their order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Cost {
     budget_violations: usize,
@@ -118,17 +118,23 @@ pub fn find_victims(
     if never_preempts(pending) {
         return Preemption::NotEligible("not eligible due to preemptionPolicy=Never.");
     }
+
     let potential: Vec<&(usize, Reject)> =
         rejections.iter().filter(|(_, reject)| reject.depends_on_pods()).collect();
     // A nominated node that was deleted, or that the victims' end cannot make feasible, is not worth waiting for.
-    let nominated = nominations.own_slot(cache, pending);
-    let nominated = nominated.filter(|own| potential.iter().any(|(slot, _)| slot == own));
-    if nominated.is_some_and(|slot| has_terminating_victims(cache, slot, pending)) {
+    // Otherwise the pod waits, as in upstream's `PodEligibleToPreemptOthers`.
+    if let Some(nominated) = nominations.own_slot(cache, pending)
+        && potential.iter().any(|(slot, _)| *slot == nominated)
+        && has_terminating_victims(cache, nominated, pending)
+    {
         return Preemption::NotEligible("not eligible due to a terminating pod on the nominated node.");
     }
+
+    // Dry runs are expensive, so a large cluster is only sampled (upstream's `GetOffsetAndNumCandidates`).
     let profile = &pending.profile;
     let enough = (potential.len() * profile.min_candidate_percentage / 100).max(profile.min_candidates);
     let start = if enough < potential.len() { cache.cycle().wrapping_mul(enough) } else { 0 };
+
     let unhelpful = rejections.len() - potential.len();
     let mut failures = vec!["Preemption is not helpful for scheduling".to_owned(); unhelpful];
     let mut best: Option<Candidate> = None;
@@ -138,6 +144,7 @@ pub fn find_victims(
             failures.push("No preemption victims found for incoming pod".to_owned());
             continue;
         }
+
         let dry_run = DryRun { cache: &mut *cache, slot: *slot, pending, nominations };
         match dry_run.select_victims(reject, budgets) {
             Ok(candidate) => {
@@ -148,11 +155,13 @@ pub fn find_victims(
             }
             Err(reject) => failures.extend(reject.reasons(pending).into_iter().map(Cow::into_owned)),
         }
+
         // Only nodes where preemption works count, and the search goes on until one of them violates no budget.
         if candidates >= enough && best.as_ref().is_some_and(|best| best.cost.budget_violations == 0) {
             break;
         }
     }
+
     match best {
         Some(best) => Preemption::Victims { slot: best.slot, victims: best.victims },
         None => Preemption::Hopeless(failures),
@@ -209,6 +218,7 @@ struct DryRun<'a> {
 
 impl DryRun<'_> {
     /// The minimal victims, or the filter that rejects the node even without any lower-priority pod.
+    /// It follows upstream's `SelectVictimsOnNode`.
     fn select_victims(mut self, reject: &Reject, budgets: &Budgets) -> Result<Candidate, Reject> {
         // The usual failure is found without moving pods, since a hopeless pod tries every node.
         if matches!(reject, Reject::Resources(_))
@@ -216,6 +226,7 @@ impl DryRun<'_> {
         {
             return Err(Reject::Resources(shortage));
         }
+
         let mut lower: Vec<PotentialVictim> = self
             .cache
             .pods_on(self.slot)
@@ -227,6 +238,7 @@ impl DryRun<'_> {
             })
             .collect();
         lower.stable_sort_by_key(PotentialVictim::importance);
+
         let node = self.cache.node_name(self.slot).to_owned();
         for pod in &lower {
             self.cache.remove_pod(&pod.victim.key);
@@ -235,18 +247,22 @@ impl DryRun<'_> {
             Some(reject) => Err(reject),
             None => Ok(self.reprieve(&node, &lower, budgets)),
         };
+
         for pod in &lower {
             pod.restore(self.cache, &node);
         }
         outcome
     }
 
-    /// The node must be feasible both with and without its nominees.
+    /// The node must be feasible both with and without its nominees, since they may never arrive (upstream's
+    /// `RunFilterPluginsWithNominatedPods`).
     fn reject(&mut self) -> Option<Reject> {
-        self.nominations.reject_with_nominees(self.cache, self.slot, self.pending).or_else(|| {
-            let inter_pod = InterPodState::for_filters(self.cache, self.pending);
-            first_reject(self.cache, self.slot, self.pending, &inter_pod)
-        })
+        if let Some(reject) = self.nominations.reject_with_nominees(self.cache, self.slot, self.pending) {
+            return Some(reject);
+        }
+
+        let inter_pod = InterPodState::for_filters(self.cache, self.pending);
+        first_reject(self.cache, self.slot, self.pending, &inter_pod)
     }
 
     /// Restores as many removed pods as leave the node feasible, first those whose eviction would violate a budget.
@@ -254,6 +270,7 @@ impl DryRun<'_> {
         let mut charged = BTreeMap::new();
         let (violating, others): (Vec<&PotentialVictim>, Vec<&PotentialVictim>) =
             lower.iter().partition(|pod| charge_budgets(budgets, &mut charged, pod));
+
         let mut victims: Vec<&PotentialVictim> = Vec::new();
         let mut budget_violations = 0;
         for (position, pod) in violating.iter().chain(&others).enumerate() {
@@ -264,6 +281,7 @@ impl DryRun<'_> {
                 budget_violations += usize::from(position < violating.len());
             }
         }
+
         victims.stable_sort_by_key(|pod| pod.importance());
         let most_important = victims.first();
         let cost = Cost {
@@ -283,6 +301,7 @@ impl DryRun<'_> {
 }
 
 /// Counts a pod's eviction against its budgets in `charged`, and returns whether one is exceeded.
+/// Upstream does this in `filterPodsWithPDBViolation`.
 fn charge_budgets<'a>(
     budgets: &'a Budgets,
     charged: &mut BTreeMap<&'a ObjectKey, i32>,
@@ -292,6 +311,7 @@ fn charge_budgets<'a>(
     let pod_labels = &pod.info.identity.labels;
     let in_namespace =
         budgets.range(ObjectKey::new(namespace, "")..).take_while(|(key, _)| key.namespace == *namespace);
+
     let mut is_exceeded = false;
     for (key, budget) in in_namespace {
         // Unlike for the Eviction API, an empty selector protects no pod, and a pod without labels is never protected.

@@ -90,6 +90,19 @@ impl Backoff {
     }
 }
 
+/// The number of pods in each part of the queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QueueLengths {
+    /// Ready for an attempt.
+    pub active: usize,
+    /// Waiting for their backoff to expire.
+    pub backoff: usize,
+    /// Waiting for a cluster event.
+    pub unschedulable: usize,
+    /// Taken, and being bound or reported.
+    pub in_flight: usize,
+}
+
 /// All pending pods.
 #[derive(Debug, Default)]
 pub struct Queue {
@@ -114,28 +127,30 @@ impl Queue {
 
     /// Adds or updates a pod, and retries it if the update may help.
     pub fn add_or_update(&mut self, key: ObjectKey, pending: Arc<PendingPod>, now: Instant) {
-        let same = |known: &Entry| known.pending.uid() == pending.uid();
-        if !self.pods.get(&key).is_some_and(same) {
+        // A new pod of the same name must not inherit the old one's backoff.
+        if self.pods.get(&key).is_none_or(|known| known.pending.uid() != pending.uid()) {
             self.remove(&key);
             self.insert(key, pending, now);
             return;
         }
+
         let Some(entry) = self.pods.get_mut(&key) else { return };
         let changed = entry.pending.is_changed_by(&pending.pod);
         let priority = Reverse(pending.info.priority);
         entry.pending = pending;
-        if changed {
-            let sub_queue = entry.sub_queue;
-            let old = entry.rank;
-            entry.rank.priority = priority;
-            let rank = entry.rank;
-            if sub_queue == SubQueue::Active {
-                self.active.remove(&old);
-                self.active.insert(rank, key.clone());
-            }
-            self.fitting_in_backoff.remove(&old);
-            self.wake_one(&key, now, QueueingHint::Fits);
+        // Writing the pod's own condition must not cause another attempt (upstream's `isPodUpdated`).
+        if !changed {
+            return;
         }
+
+        let old_rank = entry.rank;
+        entry.rank.priority = priority;
+        if entry.sub_queue == SubQueue::Active {
+            self.active.remove(&old_rank);
+            self.active.insert(entry.rank, key.clone());
+        }
+        self.fitting_in_backoff.remove(&old_rank);
+        self.wake_one(&key, now, QueueingHint::Fits);
     }
 
     fn insert(&mut self, key: ObjectKey, pending: Arc<PendingPod>, now: Instant) {
@@ -145,6 +160,7 @@ impl Queue {
             pending.pod.metadata.creation_timestamp.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
         let rank = Rank { priority: Reverse(pending.info.priority), created, arrival: self.arrivals };
         self.active.insert(rank, key.clone());
+
         let entry = Entry {
             pending,
             rank,
@@ -187,6 +203,7 @@ impl Queue {
 
     fn enter_sub_queue(&mut self, key: &ObjectKey, sub_queue: SubQueue) {
         self.leave_sub_queue(key);
+
         let Some(entry) = self.pods.get_mut(key) else { return };
         entry.sub_queue = sub_queue;
         match sub_queue {
@@ -265,11 +282,14 @@ impl Queue {
         let Some(Entry { sub_queue: SubQueue::InFlight(hint), attempted, .. }) = self.pods.get(key) else {
             return;
         };
+
         match hint {
             QueueingHint::None => {
                 let due = attempted.unwrap_or(now) + self.backoff_policy.unschedulable;
                 self.requeue(key, SubQueue::Unschedulable(due), ATTEMPT_FAILURE);
             }
+            // An event came during the attempt and will not come again. Upstream finds it in
+            // `determineSchedulingHintForInFlightPod`.
             hint => self.back_off(key, now, *hint, ATTEMPT_FAILURE),
         }
     }
@@ -293,6 +313,7 @@ impl Queue {
         if due <= now {
             return self.requeue(key, SubQueue::Active, event);
         }
+
         self.requeue(key, SubQueue::Backoff(due), event);
         if hint == QueueingHint::Fits {
             self.fitting_in_backoff.insert(rank, key.clone());
@@ -305,6 +326,7 @@ impl Queue {
         match &mut entry.sub_queue {
             SubQueue::InFlight(known) => *known = hint.max(*known),
             SubQueue::Unschedulable(_) => self.back_off(key, now, hint, "ClusterEvent"),
+            // After an error the backoff protects the API server, so it is never cut short.
             SubQueue::Backoff(_) if hint == QueueingHint::Fits && !entry.failed => {
                 self.fitting_in_backoff.insert(entry.rank, key.clone());
             }
@@ -316,12 +338,15 @@ impl Queue {
     pub fn requeue_unschedulable(&mut self, now: Instant, hint_for: impl Fn(&PendingPod) -> QueueingHint) {
         let waiting =
             self.unschedulable.iter().chain(&self.backoff).map(|(_, key)| key).chain(&self.in_flight);
-        let helped: Vec<(ObjectKey, QueueingHint)> = waiting
-            .filter_map(|key| {
-                let hint = hint_for(&self.pods.get(key)?.pending);
-                (hint != QueueingHint::None).then(|| (key.clone(), hint))
-            })
-            .collect();
+        let mut helped = Vec::new();
+        for key in waiting {
+            let Some(entry) = self.pods.get(key) else { continue };
+            let hint = hint_for(&entry.pending);
+            if hint != QueueingHint::None {
+                helped.push((key.clone(), hint));
+            }
+        }
+
         for (key, hint) in helped {
             self.wake_one(&key, now, hint);
         }
@@ -334,6 +359,7 @@ impl Queue {
         {
             self.requeue(&key, SubQueue::Active, "BackoffComplete");
         }
+
         while let Some((due, key)) = self.unschedulable.first().cloned()
             && due <= now
         {
@@ -348,11 +374,12 @@ impl Queue {
         [first(&self.backoff), first(&self.unschedulable)].into_iter().flatten().min()
     }
 
-    /// The numbers of active, backing-off, unschedulable and taken pods.
-    pub fn lengths(&self) -> [usize; 4] {
+    /// How many pods wait, and for what.
+    pub fn lengths(&self) -> QueueLengths {
         let active = self.active.len();
         let backoff = self.backoff.len();
         let unschedulable = self.unschedulable.len();
-        [active, backoff, unschedulable, self.pods.len() - active - backoff - unschedulable]
+        let in_flight = self.pods.len() - active - backoff - unschedulable;
+        QueueLengths { active, backoff, unschedulable, in_flight }
     }
 }

@@ -17,16 +17,16 @@ pub struct PodTotals {
 }
 
 impl PodTotals {
-    /// Adds (`sign` 1) or subtracts (-1) a pod.
-    pub(crate) fn count(&mut self, info: &PodInfo, sign: i64) {
-        self.pods += sign;
-        if sign > 0 {
-            self.requests.add(&info.requests);
-        } else {
-            self.requests.subtract(&info.requests);
-            // Users choose the names, which must not pile up.
-            self.requests.extended.retain(|_, amount| *amount != 0);
-        }
+    pub(crate) fn add_pod(&mut self, info: &PodInfo) {
+        self.pods += 1;
+        self.requests.add(&info.requests);
+    }
+
+    fn remove_pod(&mut self, info: &PodInfo) {
+        self.pods -= 1;
+        self.requests.subtract(&info.requests);
+        // Users choose the names, which must not pile up.
+        self.requests.extended.retain(|_, amount| *amount != 0);
     }
 }
 
@@ -35,15 +35,24 @@ impl PodTotals {
 pub(crate) struct PriorityLevels(Vec<(i32, PodTotals)>);
 
 impl PriorityLevels {
-    /// Adds (`sign` 1) or subtracts (-1) a pod.
-    pub fn count(&mut self, info: &PodInfo, sign: i64) {
+    pub fn add_pod(&mut self, info: &PodInfo) {
         let position = self.0.partition_point(|(priority, _)| *priority < info.priority);
         if self.0.get(position).is_none_or(|(priority, _)| *priority != info.priority) {
             self.0.reserve_exact(1);
             self.0.insert(position, (info.priority, PodTotals::default()));
         }
+
         let (_, totals) = &mut self.0[position];
-        totals.count(info, sign);
+        totals.add_pod(info);
+    }
+
+    pub fn remove_pod(&mut self, info: &PodInfo) {
+        let Ok(position) = self.0.binary_search_by_key(&info.priority, |(priority, _)| *priority) else {
+            return;
+        };
+
+        let (_, totals) = &mut self.0[position];
+        totals.remove_pod(info);
         if totals.pods == 0 {
             self.0.remove(position);
         }
@@ -131,21 +140,39 @@ impl NodeResources {
         }
     }
 
-    /// Adds (`sign` 1) or subtracts (-1) a pod's requests.
-    pub(crate) fn count(&mut self, slot: usize, info: &PodInfo, sign: i64) {
-        let add = |total: &mut i64, amount: i64| *total = total.saturating_add(amount.saturating_mul(sign));
-        add(&mut self.pod_count.requested[slot], 1);
-        add(&mut self.cpu.requested[slot], info.requests.milli_cpu);
-        add(&mut self.memory.requested[slot], info.requests.memory);
-        add(&mut self.ephemeral.requested[slot], info.requests.ephemeral_storage);
-        add(&mut self.nonzero_cpu[slot], info.nonzero_cpu);
-        add(&mut self.nonzero_memory[slot], info.nonzero_memory);
-        for (resource, amount) in info.requests.extended.iter().filter(|(_, amount)| **amount != 0) {
-            add(&mut self.extended_column(resource).requested[slot], *amount);
-            if sign < 0 {
-                self.forget_unused(resource, slot);
-            }
+    pub(crate) fn add_pod(&mut self, slot: usize, info: &PodInfo) {
+        for (total, amount) in self.totals_and_requests(slot, info) {
+            *total = total.saturating_add(amount);
         }
+
+        for (resource, amount) in info.requests.extended.iter().filter(|(_, amount)| **amount != 0) {
+            let total = &mut self.extended_column(resource).requested[slot];
+            *total = total.saturating_add(*amount);
+        }
+    }
+
+    pub(crate) fn remove_pod(&mut self, slot: usize, info: &PodInfo) {
+        for (total, amount) in self.totals_and_requests(slot, info) {
+            *total = total.saturating_sub(amount);
+        }
+
+        for (resource, amount) in info.requests.extended.iter().filter(|(_, amount)| **amount != 0) {
+            let total = &mut self.extended_column(resource).requested[slot];
+            *total = total.saturating_sub(*amount);
+            self.forget_unused(resource, slot);
+        }
+    }
+
+    /// The totals that every node has, each with a pod's part of it.
+    fn totals_and_requests(&mut self, slot: usize, info: &PodInfo) -> [(&mut i64, i64); 6] {
+        [
+            (&mut self.pod_count.requested[slot], 1),
+            (&mut self.cpu.requested[slot], info.requests.milli_cpu),
+            (&mut self.memory.requested[slot], info.requests.memory),
+            (&mut self.ephemeral.requested[slot], info.requests.ephemeral_storage),
+            (&mut self.nonzero_cpu[slot], info.nonzero_cpu),
+            (&mut self.nonzero_memory[slot], info.nonzero_memory),
+        ]
     }
 
     fn extended_column(&mut self, resource: &str) -> &mut Column {

@@ -17,7 +17,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
-use serde_json::json;
+use serde_json::{Value, json};
 use small_code::SpawnBoxedInSet;
 use tokio::sync::Notify;
 use tokio::task::{JoinError, JoinSet};
@@ -26,7 +26,7 @@ use tokio::time::{Instant, timeout};
 use crate::announce::Announcement;
 use crate::dra::WriteOutcome;
 use crate::dra::bind::{self as dra, ClaimWriter, ReserveOutcome, Watches};
-use crate::metrics::{self, ALGORITHM_DURATION, Attempt, VOLUME_DURATION};
+use crate::metrics::{self, ALGORITHM_DURATION, Attempt, PendingCounts, VOLUME_DURATION};
 use crate::pod_info::{PREEMPTION_REASON, PendingPod, update_matters};
 use crate::preempt::{Budget, Victim};
 use crate::resource_metrics::PodResources;
@@ -155,11 +155,13 @@ pub async fn run(context: Context, settings: Settings) {
     for profile in settings.profiles.iter() {
         metrics::create_series(&profile.name);
     }
+
     let mut runner = Runner::start(context, settings);
     let resources: Arc<dyn Collector> = Arc::new(PodResources(runner.pods.clone()));
     POD_RESOURCES.add_collector(Arc::downgrade(&resources));
     shutdown.run_until_cancelled(runner.run()).await;
-    metrics::set_pending([0; 4]);
+
+    metrics::set_pending(PendingCounts::default());
     // No binding may land after the next leader has started scheduling.
     runner.requests.join_all().await;
 }
@@ -198,19 +200,26 @@ impl Runner {
         let namespaces: Informer<Namespace> = watch_all(&context);
         let budgets: Informer<PodDisruptionBudget> = watch_packed(&context, Selection::default());
         let services: Informer<Service> = watch_packed(&context, Selection::default());
+
         mark_changed(&dirty, &services, |keys, service| keys.services.insert(service));
         mark_changed(&dirty, &nodes, |keys, node| keys.nodes.insert(node.name));
         mark_changed(&dirty, &namespaces, |keys, namespace| keys.namespaces.insert(namespace.name));
         mark_changed(&dirty, &budgets, |keys, budget| keys.budgets.insert(budget));
+
         let changed = dirty.clone();
         pods.on_change(move |change: Change<'_, PartialPod>| {
-            if change.old.zip(change.new).is_none_or(|(old, new)| update_matters(old, new)) {
-                let key = ObjectKey::of(&**change.latest());
-                changed.mark(|keys| {
-                    keys.pods.insert(key);
-                });
+            if let Some(old) = change.old
+                && let Some(new) = change.new
+                && !update_matters(old, new)
+            {
+                return;
             }
+            let key = ObjectKey::of(&**change.latest());
+            changed.mark(|keys| {
+                keys.pods.insert(key);
+            });
         });
+
         let changed = dirty.clone();
         let storage = Storage::start(&context, move |object| {
             changed.mark(|keys| {
@@ -223,6 +232,7 @@ impl Runner {
                 keys.dra.insert(object);
             });
         });
+
         let recorder = |name: &str| (name.to_owned(), Recorder::new(&context, name, None));
         Runner {
             recorders: settings.profiles.iter().map(|profile| recorder(&profile.name)).collect(),
@@ -244,18 +254,21 @@ impl Runner {
     }
 
     async fn run(&mut self) {
+        // With only some of the pods known, a full node would seem to have capacity.
         self.nodes.synced().await;
         self.namespaces.synced().await;
         self.budgets.synced().await;
         self.services.synced().await;
         self.storage.wait_for_sync().await;
         self.pods.synced().await;
+
         loop {
             self.apply_changes().await;
             while let Some(outcome) = self.requests.try_join_next().or_else(|| self.preparing.try_join_next())
             {
                 self.handle_outcome(outcome);
             }
+
             let now = Instant::now();
             self.scheduler.requeue_pods(now);
             let mut cycles = 0;
@@ -263,20 +276,26 @@ impl Runner {
                 cycles += 1;
             }
             metrics::set_pending(self.scheduler.pending_counts());
-            match cycles {
-                0 => self.wait_for_work().await,
-                _ => tokio::task::yield_now().await,
+
+            if cycles == 0 {
+                self.wait_for_work().await;
+            } else {
+                tokio::task::yield_now().await;
             }
         }
     }
 
     /// Schedules the next pod, if there is one and the request limit allows it.
     fn schedule_next(&mut self, now: Instant) -> bool {
+        if self.requests.len() >= MAX_IN_FLIGHT {
+            return false;
+        }
+
         let entropy = &self.context.entropy;
         let pick = |bound: usize| usize::try_from(entropy.below(bound as u64)).unwrap_or(0);
         let started = Instant::now();
-        let action = if self.requests.len() < MAX_IN_FLIGHT { self.scheduler.next(now, pick) } else { None };
-        let Some(action) = action else { return false };
+        let Some(action) = self.scheduler.next(now, pick) else { return false };
+
         self.record_cycle(&action, started);
         match Announcement::of(&action) {
             Some(announcement) => self.announce(announcement, action),
@@ -315,12 +334,14 @@ impl Runner {
             }
             Err(error) => tracing::info!(pod = %key, %node, %error, "failed to set nominatedNodeName"),
         }
+
         self.start_action(Action::Bind { key, pending, node, volumes, claims });
     }
 
     fn record_cycle(&mut self, action: &Action, started: Instant) {
         let elapsed = started.elapsed();
         ALGORITHM_DURATION.with([]).observe_duration(elapsed);
+
         match action {
             Action::Bind { key, .. } => {
                 let (queued, number) = self.scheduler.queue().history(key).unwrap_or((started, 1));
@@ -356,6 +377,7 @@ impl Runner {
         }
         self.storage.apply_changes(&keys.storage, self.scheduler.volumes_mut());
         self.dra.apply_changes(&keys.dra, self.scheduler.dra_mut());
+
         let now = Instant::now();
         for (done, key) in keys.pods.iter().enumerate() {
             self.scheduler.pod_changed(key, self.pods.get(key), now);
@@ -374,6 +396,7 @@ impl Runner {
                 None => std::future::pending().await,
             }
         };
+
         let finished = tokio::select! {
             biased;
             () = self.dirty.changed.notified() => None,
@@ -381,6 +404,7 @@ impl Runner {
             Some(outcome) = self.preparing.join_next() => Some(outcome),
             () = deadline => None,
         };
+
         if let Some(outcome) = finished {
             self.handle_outcome(outcome);
         }
@@ -409,6 +433,7 @@ impl Runner {
                     pods: self.pods.clone(),
                     nodes: self.nodes.clone(),
                 };
+
                 let binding = self.storage.clone().bind(volumes, target, bind_timeout);
                 self.preparing.spawn_boxed(async move {
                     let started = Instant::now();
@@ -449,6 +474,7 @@ impl Runner {
     /// Records the event, and writes the condition if it changed.
     fn report(&mut self, mut report: Report) {
         self.publish(&report);
+
         if let Some(claim) = report.release.take() {
             let writer = self.claim_writer.clone();
             let pod = report.pending.pod.clone();
@@ -457,6 +483,7 @@ impl Runner {
                 Outcome::Released { claim: ObjectKey::of(&*claim), result }
             });
         }
+
         if report.write.is_some() {
             self.write_and_evict(report, Vec::new());
         }
@@ -490,15 +517,19 @@ impl Runner {
     /// preemptor.
     fn preempt(&mut self, report: Report, victims: Vec<Victim>, node: &str) {
         self.publish(&report);
+
         let note = format!("Preempted by pod {} on node {node}", report.pending.uid());
         let mut victim_pods = Vec::new();
         for victim in victims {
-            let pod = self.pods.get(&victim.key);
-            if let Some(pod) = pod.filter(|pod| pod.metadata.uid.as_deref() == Some(&*victim.uid)) {
+            // Another pod may have taken the victim's name since.
+            if let Some(pod) = self.pods.get(&victim.key)
+                && pod.metadata.uid.as_deref() == Some(&*victim.uid)
+            {
                 self.record_event(&report.pending, &pod, EventType::Normal, "Preempted", &note);
                 victim_pods.push(pod);
             }
         }
+
         self.write_and_evict(report, victim_pods);
     }
 
@@ -507,6 +538,7 @@ impl Runner {
         let written = write.map(|write| (self.condition(&report, &write), write));
         let client = self.context.client.clone();
         let now = Time(self.context.clock.now());
+
         self.requests.spawn_boxed(async move {
             let all = async {
                 let outcome = match written {
@@ -516,11 +548,13 @@ impl Runner {
                         ReportOutcome::Written { condition, version }
                     }
                 };
+
                 for victim in &victims {
                     evict(client.clone(), victim, &report.pending.profile.name, &now).await?;
                 }
                 Ok::<_, kube::Error>(outcome)
             };
+
             let outcome = match timeout(REQUEST_TIMEOUT, all).await {
                 Ok(Ok(outcome)) => outcome,
                 Ok(Err(error)) => {
@@ -534,6 +568,7 @@ impl Runner {
     }
 
     fn condition(&self, report: &Report, write: &ConditionWrite) -> PodCondition {
+        // A new reason or message is no transition, as in upstream's `UpdatePodCondition`.
         let before = write.before.as_ref().filter(|before| before.status == "False");
         let since = before.and_then(|before| before.last_transition_time.clone());
         PodCondition {
@@ -560,6 +595,7 @@ impl Runner {
         for (claim, outcome) in writes {
             self.dra.finish_write(&claim, outcome, self.scheduler.dra_mut());
         }
+
         match result.map_err(BindError::Claims) {
             Ok(()) if unready.is_empty() => {
                 self.start_action(Action::Bind { key, pending, node, volumes, claims: Vec::new() })
@@ -573,6 +609,7 @@ impl Runner {
                     "BindingConditionsPending",
                     &note,
                 );
+
                 let writer = self.claim_writer.clone();
                 self.preparing.spawn_boxed(async move {
                     let result = writer.await_binding_conditions(&pending.pod, unready).await;
@@ -591,6 +628,7 @@ impl Runner {
         {
             attempt.finish(&pending.profile.name, result.is_ok(), now);
         }
+
         match outcome {
             Ok(Outcome::Announced { action, is_required, result }) => {
                 self.continue_after_announcement(*action, is_required, result)
@@ -610,11 +648,12 @@ impl Runner {
                 self.record_event(&pending, &pending.pod, EventType::Normal, "Scheduled", &text);
             }
             Ok(Outcome::Bind { key, pending, node, result: Err(error) }) => {
-                let message = worth_reporting(&error);
+                let message = reportable_message(&error);
                 match message {
                     Some(_) => tracing::warn!(pod = %key, %node, %error, "failed to bind pod; retrying"),
                     None => tracing::info!(pod = %key, %node, %error, "binding conflicted; retrying"),
                 }
+
                 self.scheduler.volumes_mut().forget(&pending.info.claims);
                 let report = self.scheduler.bind_failed(&key, pending.uid(), message, now);
                 if let Some(report) = report {
@@ -639,7 +678,7 @@ fn status_of<E>(result: &Result<(), E>) -> &'static str {
 }
 
 /// Nothing is reported for a pod that was deleted or bound by another scheduler: the informer will show that.
-fn worth_reporting(error: &BindError) -> Option<String> {
+fn reportable_message(error: &BindError) -> Option<String> {
     match error {
         BindError::Api(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => None,
         BindError::Api(kube::Error::Api(status)) => Some(rejection_message(&status.message)),
@@ -674,12 +713,13 @@ async fn bind(client: kube::Client, key: &ObjectKey, pending: &PendingPod, node:
             ..ObjectReference::default()
         },
     };
+
     let parameters = PostParams::default();
     let bound = api.create_subresource::<_, ()>("binding", &key.name, &parameters, &binding).await;
     match bound {
         Ok(()) => Ok(()),
-        Err(error) if !is_unknown(&error) => Err(error),
-        // The binding may have succeeded. Keep the node's capacity reserved until that is known.
+        Err(error) if !may_have_succeeded(&error) => Err(error),
+        // Keep the node's capacity reserved until the outcome is known.
         Err(error) => match api.get_opt(&key.name).await? {
             Some(pod) if pod.metadata.uid == pending.pod.metadata.uid && status::node_name(&pod) == node => {
                 Ok(())
@@ -690,7 +730,7 @@ async fn bind(client: kube::Client, key: &ObjectKey, pending: &PendingPod, node:
 }
 
 /// Whether a request that failed may have been carried out.
-fn is_unknown(error: &kube::Error) -> bool {
+fn may_have_succeeded(error: &kube::Error) -> bool {
     !matches!(error, kube::Error::Api(status) if status.code < 500)
 }
 
@@ -708,8 +748,11 @@ async fn write_condition(
         "status": {"conditions": [condition]},
     });
     if let Some(node) = &write.nominated {
-        patch["status"]["nominatedNodeName"] = Some(node.as_str()).filter(|node| !node.is_empty()).into();
+        // In a patch, null removes the field.
+        patch["status"]["nominatedNodeName"] =
+            if node.is_empty() { Value::Null } else { node.as_str().into() };
     }
+
     let patch = Patch::Strategic(patch);
     let pod = api.patch_status(&report.key.name, &PatchParams::default(), &patch).await?;
     Ok(pod.metadata.resource_version)
@@ -727,6 +770,8 @@ async fn evict(
     let api: Api<PartialPod> = Api::namespaced(client, &key.namespace);
     let is_gone =
         |error: &kube::Error| matches!(error, kube::Error::Api(status) if matches!(status.code, 404 | 409));
+
+    // The condition comes first, so that a Job's failure policy can tell the preemption from a failure.
     let condition = json!({
         "type": "DisruptionTarget", "status": "True", "reason": PREEMPTION_REASON, "lastTransitionTime": now,
         "observedGeneration": victim.metadata.generation,
@@ -738,6 +783,7 @@ async fn evict(
         Err(error) => return Err(error),
         Ok(_) => {}
     }
+
     let preconditions = Preconditions { uid: uid.clone(), resource_version: None };
     match api.delete(&key.name, &DeleteParams::default().preconditions(preconditions)).await {
         Err(error) if is_gone(&error) => Ok(()),

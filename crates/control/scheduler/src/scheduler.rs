@@ -19,12 +19,14 @@ use crate::cache::{Placement, SchedulerCache};
 use crate::decide::{Decision, FitError, decide_with, find_feasible_slots};
 use crate::dra::{self, DynamicResources, Reservation, Shortfall};
 use crate::inter_pod::InterPodState;
-use crate::metrics::{PREEMPTION_ATTEMPTS, PREEMPTION_VICTIMS, VOLUME_DURATION, record_extension_point};
+use crate::metrics::{
+    PREEMPTION_ATTEMPTS, PREEMPTION_VICTIMS, PendingCounts, VOLUME_DURATION, record_extension_point,
+};
 use crate::nominations::{NominatedSlots, Nomination, Nominations};
 use crate::pod_info::{PendingPod, PodInfo};
 use crate::preempt::{self, Budget, Budgets, Preemption, Victim};
 use crate::profile::{Plugin, Profile, Profiles};
-use crate::queue::{Backoff, Queue, QueueingHint};
+use crate::queue::{Backoff, Queue, QueueLengths, QueueingHint};
 use crate::volumes::{Choice, Volumes};
 use crate::wake::ClusterChanges;
 
@@ -154,10 +156,9 @@ impl Scheduler {
         &self.queue
     }
 
-    /// The numbers of active, backing-off, unschedulable and gated pods.
-    pub(crate) fn pending_counts(&self) -> [usize; 4] {
-        let [active, backoff, unschedulable, _] = self.queue.lengths();
-        [active, backoff, unschedulable, self.gated.len()]
+    pub(crate) fn pending_counts(&self) -> PendingCounts {
+        let QueueLengths { active, backoff, unschedulable, .. } = self.queue.lengths();
+        PendingCounts { active, backoff, unschedulable, gated: self.gated.len() }
     }
 
     /// Adds, updates or removes a node.
@@ -171,6 +172,7 @@ impl Scheduler {
             }
             None => self.cache.remove_node(name),
         }
+
         // Even a removal can help: the node may have been the emptiest domain of a spread constraint.
         self.changes.movements.topology_changed();
         // If the node has become unusable, its nominees must preempt elsewhere.
@@ -185,6 +187,7 @@ impl Scheduler {
             self.leave_queue(key);
             return;
         };
+
         let uid = pod.metadata.uid.as_deref().unwrap_or("");
         let node = status::node_name(&pod);
         if !node.is_empty() {
@@ -192,21 +195,23 @@ impl Scheduler {
             self.place_pod(key, uid, node, PodInfo::of(&pod), false);
             return;
         }
+
         match self.cache.placement(key) {
+            // The informer has not yet seen our binding. Upstream skips such a pod in `skipPodSchedule`.
             Some(Placement { uid: known, assumed: true }) if known == uid => return,
             Some(_) => self.leave_node(key),
             None => {}
         }
+
         if let Some(profile) = self.profile_of(&pod).cloned() {
             let pending = Arc::new(PendingPod::of(pod, profile));
             self.follow_nomination(key, &pending);
             self.queue.add_or_update(key.clone(), pending, now);
         } else {
             self.leave_queue(key);
-            let gated =
-                pod.spec.as_ref().filter(|spec| spec.scheduling_gates.iter().flatten().next().is_some());
-            if gated
-                .is_some_and(|spec| self.profiles.get(spec.scheduler_name.as_deref().unwrap_or("")).is_some())
+            if let Some(spec) = &pod.spec
+                && spec.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty())
+                && self.profiles.get(spec.scheduler_name.as_deref().unwrap_or("")).is_some()
             {
                 self.gated.insert(key.clone());
             }
@@ -217,13 +222,16 @@ impl Scheduler {
     fn profile_of(&self, pod: &PartialPod) -> Option<&Arc<Profile>> {
         let spec = pod.spec.as_ref()?;
         let gated = spec.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty());
-        let is_schedulable = !gated && !status::is_deleting(pod);
-        let profile =
-            self.profiles.get(spec.scheduler_name.as_deref().unwrap_or("")).filter(|_| is_schedulable);
+        if gated || status::is_deleting(pod) {
+            return None;
+        }
+
+        let profile = self.profiles.get(spec.scheduler_name.as_deref().unwrap_or(""))?;
         // As with a scheduling gate nothing is reported: the resource claim controller is about to update the pod.
-        profile.filter(|profile| {
-            !(profile.has_filter(Plugin::DynamicResources) && dra::awaits_generated_claim(pod))
-        })
+        if profile.has_filter(Plugin::DynamicResources) && dra::awaits_generated_claim(pod) {
+            return None;
+        }
+        Some(profile)
     }
 
     /// Takes over a pod's `nominatedNodeName` when it changes. Otherwise the nomination in memory is the newer one.
@@ -234,6 +242,7 @@ impl Scheduler {
         } else {
             pending.nominated_node().map(str::to_owned)
         };
+
         match node {
             Some(node) => self.set_nomination(key, &node, pending.clone()),
             None => self.clear_nomination(key),
@@ -274,6 +283,7 @@ impl Scheduler {
                 self.changes.movements.record_arrival(&info);
             }
         }
+
         self.cache.set_pod(key, uid, node, info, assumed);
     }
 
@@ -345,6 +355,7 @@ impl Scheduler {
             self.queue
                 .requeue_unschedulable(now, |pending| changes.hint(&self.cache, &self.nominations, pending));
         }
+
         for key in std::mem::take(&mut self.displaced) {
             self.queue.wake_one(&key, now, QueueingHint::Retry);
         }
@@ -356,6 +367,7 @@ impl Scheduler {
         if let Some(taken) = self.queue.take(now) {
             return Some(taken);
         }
+
         let cache = &mut self.cache;
         let fits = |pending: &PendingPod| {
             cache.begin_cycle(pending);
@@ -370,11 +382,12 @@ impl Scheduler {
         self.queue.next_due()
     }
 
-    /// Runs a scheduling cycle for the next pod. `pick(n)` chooses among `n` equally good nodes.
+    /// Runs upstream's `schedulingCycle` for the next pod. `pick(n)` chooses among `n` equally good nodes.
     pub fn next(&mut self, now: Instant, pick: impl FnOnce(usize) -> usize) -> Option<Action> {
         let (key, pending) = self.take_next_pod(now)?;
         self.cache.begin_cycle(&pending);
         let nominated = self.nominations.slots_for(&mut self.cache, &pending);
+
         match self.filter_and_score(&pending, &nominated) {
             Decision::Assign(best) => {
                 let slot = best[pick(best.len()).min(best.len() - 1)];
@@ -390,6 +403,7 @@ impl Scheduler {
     /// Assumes a pod on its node, with its volumes and devices.
     fn assume(&mut self, key: ObjectKey, pending: Arc<PendingPod>, slot: usize) -> Action {
         let node = self.cache.node_name(slot).to_owned();
+
         let started = (!pending.info.claims.is_empty()).then(Instant::now);
         // The filter made the same choice, and nothing has changed since.
         let chosen = self.cache.node(slot).map(|node| self.cache.volumes().choose(&pending, node));
@@ -398,8 +412,14 @@ impl Scheduler {
         if let Some(started) = started {
             VOLUME_DURATION.with(["assume"]).observe_duration(started.elapsed());
         }
-        let target = if self.cache.needs_devices(&pending) { self.cache.node(slot).cloned() } else { None };
-        let claims = target.map(|node| self.cache.dra.assume(&pending.pod, &node)).unwrap_or_default();
+
+        let mut claims = Vec::new();
+        if self.cache.needs_devices(&pending)
+            && let Some(target) = self.cache.node(slot).cloned()
+        {
+            claims = self.cache.dra.assume(&pending.pod, &target);
+        }
+
         self.place_pod(&key, pending.uid(), &node, pending.info.clone(), true);
         let nomination = self.nominations.remove(&key);
         self.release_reserved(nomination.filter(|nomination| nomination.node != node));
@@ -416,6 +436,7 @@ impl Scheduler {
             started = record_extension_point(point, profile, "Success", started);
             point = "Score";
         });
+
         // As upstream's, the status of Filter is Success even if no node is feasible.
         record_extension_point(point, profile, "Success", started);
         decision
@@ -431,6 +452,7 @@ impl Scheduler {
             &self.budgets,
             &self.nominations,
         );
+
         let status = match &attempt {
             Preemption::Off => return attempt,
             Preemption::Victims { victims, .. } => {
@@ -444,7 +466,8 @@ impl Scheduler {
         attempt
     }
 
-    /// Takes a node from its nominees of lower priority. Their next attempt rewrites their status.
+    /// Takes a node from its nominees of lower priority (upstream's `getLowerPriorityNominatedPods`), which may no longer
+    /// fit there. Their next attempt rewrites their status.
     fn displace_nominees(&mut self, node: &str, priority: i32) {
         let lower = self.nominations.on_node(node).filter(|(_, nominee)| nominee.info.priority < priority);
         let lower: Vec<ObjectKey> = lower.map(|(key, _)| key.clone()).collect();
@@ -469,6 +492,7 @@ impl Scheduler {
             _ => ("Unschedulable", fit_error.message(&pending, &attempt)),
         };
         let mut report = self.build_report(key, pending, reason, message);
+
         match attempt {
             Preemption::Victims { slot, victims } => {
                 let node = self.cache.node_name(slot).to_owned();
@@ -485,6 +509,7 @@ impl Scheduler {
                 self.nominate(&mut report, "");
             }
         }
+
         report.release = fit_error.shortfalls().find_map(|shortfall| match shortfall {
             Shortfall::Unavailable(claim) => self.cache.dra.releasable(&report.pending.pod, claim),
             _ => None,
@@ -492,6 +517,8 @@ impl Scheduler {
         if report.release.is_none() && self.cache.needs_devices(&report.pending) {
             report.release = self.cache.dra.leftover_claim(&report.pending.pod);
         }
+
+        // With a write, the pod stays in flight until `report_finished`.
         if report.write.is_none() {
             self.queue.mark_unschedulable(&report.key, now);
         }
@@ -503,6 +530,7 @@ impl Scheduler {
         if report.pending.nominated_node().unwrap_or("") == node {
             return;
         }
+
         let (version, before) = self.latest_condition(&report.key, &report.pending);
         let write = report.write.get_or_insert(ConditionWrite { version, before, nominated: None });
         write.nominated = Some(node.to_owned());
@@ -517,14 +545,15 @@ impl Scheduler {
         let number =
             |version: &Option<String>| version.as_deref().and_then(|version| version.parse::<u64>().ok());
         let seen = &pending.pod.metadata.resource_version;
-        let newer = self
-            .written
-            .get(key)
-            .filter(|written| written.uid == pending.uid() && number(&written.version) > number(seen));
-        match newer {
-            Some(written) => (written.version.clone(), Some(written.condition.clone())),
-            None => (seen.clone(), status::condition(&pending.pod, "PodScheduled").cloned()),
+
+        // The informer may not have delivered our own last write yet.
+        if let Some(written) = self.written.get(key)
+            && written.uid == pending.uid()
+            && number(&written.version) > number(seen)
+        {
+            return (written.version.clone(), Some(written.condition.clone()));
         }
+        (seen.clone(), status::condition(&pending.pod, "PodScheduled").cloned())
     }
 
     fn build_report(
@@ -540,14 +569,17 @@ impl Scheduler {
                 && before.reason.as_deref() == Some(reason)
                 && before.message.as_deref() == Some(&message)
         });
-        let write = (!same).then_some(ConditionWrite { version, before, nominated: None });
+
+        let write = if same { None } else { Some(ConditionWrite { version, before, nominated: None }) };
         Report { key, pending, reason, message, write, release: None }
     }
 
     /// Records an assumed pod as this scheduler has written it, so that a failed binding can undo its nomination.
     pub(crate) fn pod_announced(&mut self, key: &ObjectKey, pod: Arc<PartialPod>, now: Instant) {
-        let known = self.queue.pending(key).filter(|known| known.pod.metadata.uid == pod.metadata.uid);
-        if let Some(profile) = known.map(|known| known.profile.clone()) {
+        if let Some(known) = self.queue.pending(key)
+            && known.pod.metadata.uid == pod.metadata.uid
+        {
+            let profile = known.profile.clone();
             self.queue.add_or_update(key.clone(), Arc::new(PendingPod::of(pod, profile)), now);
         }
     }
@@ -571,6 +603,7 @@ impl Scheduler {
         if self.cache.placement(key) == Some(Placement { uid, assumed: true }) {
             self.leave_node(key);
         }
+
         let pending = self.queue.pending(key).filter(|pending| pending.uid() == uid)?.clone();
         let mut report =
             message.map(|message| self.build_report(key.clone(), pending, "SchedulerError", message));
@@ -578,6 +611,7 @@ impl Scheduler {
             // The nomination ended when the pod was assumed.
             self.nominate(report, "");
         }
+
         if report.as_ref().is_none_or(|report| report.write.is_none()) {
             self.queue.retry_after_backoff(key, now);
         }
@@ -592,6 +626,7 @@ impl Scheduler {
         if self.queue.pending(key).is_none_or(|pending| pending.uid() != uid) {
             return;
         }
+
         match outcome {
             ReportOutcome::Written { condition, version } => {
                 self.written

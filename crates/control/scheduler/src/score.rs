@@ -40,15 +40,20 @@ pub fn best_slots(
     if feasible.len() < 2 {
         return feasible.to_vec();
     }
+
     let input = ScoreInput { cache, pending, inter_pod, feasible };
     let mut totals = vec![0; feasible.len()];
     for (plugin, score) in PLUGINS {
         let weight = pending.profile.weight(plugin);
-        let points = if weight == 0 { None } else { score(&input) };
-        for (total, points) in totals.iter_mut().zip(points.unwrap_or_default()) {
+        if weight == 0 {
+            continue;
+        }
+        let Some(points) = score(&input) else { continue };
+        for (total, points) in totals.iter_mut().zip(points) {
             *total += weight * points;
         }
     }
+
     let Some(highest) = totals.iter().max() else { return Vec::new() };
     feasible.iter().zip(&totals).filter(|(_, total)| *total == highest).map(|(slot, _)| *slot).collect()
 }
@@ -59,7 +64,7 @@ impl ScoreInput<'_> {
     }
 }
 
-/// Fewer untolerated `PreferNoSchedule` taints score higher.
+/// Fewer untolerated `PreferNoSchedule` taints score higher: upstream's `DefaultNormalizeScore`, reversed.
 fn taint_score(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
     let ScoreInput { cache, pending, .. } = input;
     let soft = input.score_each(cache.node_match(pending, |node| node.soft_taints));
@@ -73,6 +78,7 @@ fn node_affinity_score(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
     if !pending.has_node_preference && pending.profile.added_affinity.is_none() {
         return None;
     }
+
     let preferred = input.score_each(cache.node_match(pending, |node| node.preference));
     let highest = preferred.iter().copied().max().filter(|highest| *highest > 0)?;
     Some(preferred.into_iter().map(|preferred| preferred * MAX_SCORE / highest).collect())
@@ -83,6 +89,7 @@ fn spread_score(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
     let raw_scores = input.inter_pod.spread_scores(input.feasible)?;
     let highest = raw_scores.iter().flatten().copied().max()?;
     let lowest = raw_scores.iter().flatten().copied().min()?;
+
     let points =
         |raw: i64| if highest > 0 { MAX_SCORE * (highest + lowest - raw) / highest } else { MAX_SCORE };
     Some(raw_scores.into_iter().map(|raw| raw.map_or(0, points)).collect())
@@ -102,6 +109,7 @@ fn normalize_scores(raw_scores: &[i64]) -> Option<Vec<i64>> {
     if highest == lowest {
         return None;
     }
+
     Some(raw_scores.iter().map(|raw| (raw - lowest) * MAX_SCORE / (highest - lowest)).collect())
 }
 
@@ -122,8 +130,11 @@ fn balance_score(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
         "ephemeral-storage" => requests.ephemeral_storage != 0,
         other => requests.extended.get(other).is_some_and(|amount| *amount != 0),
     };
-    let has_requests = pending.profile.balanced.iter().any(is_requested);
-    has_requests.then(|| input.score_each(cache.fit(pending, |fit| fit.balance)))
+
+    if !pending.profile.balanced.iter().any(is_requested) {
+        return None;
+    }
+    Some(input.score_each(cache.fit(pending, |fit| fit.balance)))
 }
 
 fn image_locality_score(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
@@ -137,6 +148,7 @@ fn subrequest_score(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
     if !pending.claims_devices {
         return None;
     }
+
     let preferred = input.score_each(|slot| {
         let preference = cache.node(slot).map_or(0, |node| cache.dra.subrequest_score(&pending.pod, node));
         i64::try_from(preference).unwrap_or(0)

@@ -52,9 +52,11 @@ impl Topology {
         if self.slots.len() <= slot {
             self.slots.resize(slot + 1, 0);
         }
+
         let next = self.values.len() + 1;
         let number = value.map_or(0, |value| *self.values.entry(value.clone()).or_insert(next));
         self.members.resize_with(self.values.len() + 1, BTreeSet::new);
+
         let before = std::mem::replace(&mut self.slots[slot], number);
         self.members[before].remove(&slot);
         self.members[number].insert(slot);
@@ -153,14 +155,28 @@ pub struct PodTopologyIndex {
     services_by_selector: Postings<ObjectKey>,
 }
 
-fn adjust_count(slots: &mut PodCounts, slot: usize, sign: i64) {
+fn increment_count(slots: &mut PodCounts, slot: usize) {
     match slots.binary_search_by_key(&slot, |(slot, _)| *slot) {
-        Ok(at) if slots[at].1 + sign == 0 => {
-            slots.remove(at);
-        }
-        Ok(at) => slots[at].1 += sign,
-        Err(at) => slots.insert(at, (slot, sign)),
+        Ok(at) => slots[at].1 += 1,
+        Err(at) => slots.insert(at, (slot, 1)),
     }
+}
+
+fn decrement_count(slots: &mut PodCounts, slot: usize) {
+    let Ok(at) = slots.binary_search_by_key(&slot, |(slot, _)| *slot) else { return };
+    slots[at].1 -= 1;
+    if slots[at].1 == 0 {
+        slots.remove(at);
+    }
+}
+
+/// The terms by which a scheduled pod acts on others.
+fn term_keys(constraints: &PodConstraints) -> impl Iterator<Item = TermKey> {
+    let affinity = constraints.affinity_terms.iter().map(|term| (term, TermRole::Affinity));
+    let anti_affinity = constraints.anti_affinity.iter().map(|term| (term, TermRole::AntiAffinity));
+    let preferred =
+        constraints.preferred_terms.iter().map(|(term, weight)| (term, TermRole::Preferred(*weight)));
+    affinity.chain(anti_affinity).chain(preferred).map(|(term, role)| TermKey { term: term.clone(), role })
 }
 
 fn label_index_value(scope: &str, key: &str, value: &str) -> String {
@@ -193,61 +209,72 @@ fn term_values(term: &AffinityTerm) -> Vec<String> {
 }
 
 impl PodTopologyIndex {
-    /// Adds (`sign` 1) or removes (-1) a pod in a slot.
-    pub fn count_pod(
+    /// Adds a pod to a slot.
+    pub fn add_pod(
         &mut self,
         slot: usize,
         identity: &Arc<PodIdentity>,
         constraints: Option<&Arc<PodConstraints>>,
-        sign: i64,
     ) {
         let id = *self.group_ids.entry(identity.clone()).or_insert_with(|| {
             self.last_group_id += 1;
             self.groups_by_label.insert(group_values(identity), &self.last_group_id);
             self.last_group_id
         });
-        let new =
-            || Group { identity: identity.clone(), constraints: constraints.cloned(), pods: Vec::new() };
-        let group = self.groups.entry(id).or_insert_with(new);
-        adjust_count(&mut group.pods, slot, sign);
+        let group = self.groups.entry(id).or_insert_with(|| Group {
+            identity: identity.clone(),
+            constraints: constraints.cloned(),
+            pods: Vec::new(),
+        });
+        increment_count(&mut group.pods, slot);
+
+        let Some(constraints) = constraints else { return };
+        for key in term_keys(constraints) {
+            self.add_term(&key, slot);
+        }
+    }
+
+    /// Removes a pod that was added with the same arguments.
+    pub fn remove_pod(&mut self, slot: usize, identity: &PodIdentity, constraints: Option<&PodConstraints>) {
+        let Some(&id) = self.group_ids.get(identity) else { return };
+        let Some(group) = self.groups.get_mut(&id) else { return };
+        decrement_count(&mut group.pods, slot);
         if group.pods.is_empty() {
             self.groups.remove(&id);
             self.group_ids.remove(identity);
             self.groups_by_label.remove(group_values(identity), &id);
         }
+
         let Some(constraints) = constraints else { return };
-        for term in &constraints.affinity_terms {
-            self.count_term(term, TermRole::Affinity, slot, sign);
-        }
-        for term in &constraints.anti_affinity {
-            self.count_term(term, TermRole::AntiAffinity, slot, sign);
-        }
-        for (term, weight) in &constraints.preferred_terms {
-            self.count_term(term, TermRole::Preferred(*weight), slot, sign);
+        for key in term_keys(constraints) {
+            self.remove_term(&key, slot);
         }
     }
 
-    fn count_term(&mut self, term: &Arc<AffinityTerm>, role: TermRole, slot: usize, sign: i64) {
-        let key = TermKey { term: term.clone(), role };
+    fn add_term(&mut self, key: &TermKey, slot: usize) {
         match self.terms.entry(key.clone()) {
+            Entry::Occupied(mut known) => increment_count(known.get_mut(), slot),
             Entry::Vacant(entry) => {
-                entry.insert(vec![(slot, sign)]);
-                self.terms_by_selector.insert(term_values(term), &key);
-                *self.term_topologies.entry(term.topology.clone()).or_default() += 1;
+                entry.insert(vec![(slot, 1)]);
+                self.terms_by_selector.insert(term_values(&key.term), key);
+                *self.term_topologies.entry(key.term.topology.clone()).or_default() += 1;
             }
-            Entry::Occupied(mut known) => {
-                adjust_count(known.get_mut(), slot, sign);
-                if !known.get().is_empty() {
-                    return;
-                }
-                known.remove();
-                self.terms_by_selector.remove(term_values(term), &key);
-                match self.term_topologies.get_mut(&term.topology) {
-                    Some(users) if *users > 1 => *users -= 1,
-                    _ => {
-                        self.term_topologies.remove(&term.topology);
-                    }
-                }
+        }
+    }
+
+    fn remove_term(&mut self, key: &TermKey, slot: usize) {
+        let Entry::Occupied(mut known) = self.terms.entry(key.clone()) else { return };
+        decrement_count(known.get_mut(), slot);
+        if !known.get().is_empty() {
+            return;
+        }
+
+        known.remove();
+        self.terms_by_selector.remove(term_values(&key.term), key);
+        match self.term_topologies.get_mut(&key.term.topology) {
+            Some(users) if *users > 1 => *users -= 1,
+            _ => {
+                self.term_topologies.remove(&key.term.topology);
             }
         }
     }
@@ -276,20 +303,25 @@ impl PodTopologyIndex {
         if selector.is_nothing() {
             return Vec::new();
         }
-        let values = |requirement: &Requirement| -> Vec<String> {
-            requirement
-                .values()
-                .iter()
-                .map(|value| label_index_value(scope, requirement.key(), value))
-                .collect()
-        };
-        let named = selector.requirements().iter().filter(|requirement| {
-            matches!(requirement.operator(), Operator::Equals | Operator::DoubleEquals | Operator::In)
-        });
-        let count = |values: &Vec<String>| {
-            values.iter().map(|value| self.groups_by_label.count(value)).sum::<usize>()
-        };
-        named.map(values).min_by_key(count).unwrap_or_else(|| vec![scope.to_owned()])
+
+        let mut rarest = None;
+        let mut fewest_groups = usize::MAX;
+        for requirement in selector.requirements() {
+            // The index has only the values that pods have, so it cannot serve the other operators.
+            if !matches!(requirement.operator(), Operator::Equals | Operator::DoubleEquals | Operator::In) {
+                continue;
+            }
+
+            let key = requirement.key();
+            let values: Vec<String> =
+                requirement.values().iter().map(|value| label_index_value(scope, key, value)).collect();
+            let groups: usize = values.iter().map(|value| self.groups_by_label.count(value)).sum();
+            if groups < fewest_groups {
+                fewest_groups = groups;
+                rarest = Some(values);
+            }
+        }
+        rarest.unwrap_or_else(|| vec![scope.to_owned()])
     }
 
     /// A superset of the groups that a term matches.
@@ -303,14 +335,15 @@ impl PodTopologyIndex {
     }
 
     /// The pods that a constraint counts for a pod. A default constraint counts those that share the pod's controller
-    /// and all of its Services, and does not apply (`None`) to a pod with neither.
+    /// and all of its Services (upstream's `DefaultSelector`), and does not apply (`None`) to a pod with neither.
     pub fn peers<'a>(&self, spread: &'a Spread, own: &'a PodIdentity) -> Option<Peers<'a>> {
         let namespace = own.namespace.as_str();
         if let Some(selector) = &spread.selector {
             return Some(Peers { namespace, selector: Cow::Borrowed(selector), owner: None });
         }
+
         let requirements = self.service_requirements(own);
-        let owner = Some(own.owner.as_str()).filter(|owner| !owner.is_empty());
+        let owner = if own.owner.is_empty() { None } else { Some(own.owner.as_str()) };
         if owner.is_none() && requirements.is_empty() {
             return None;
         }
@@ -321,11 +354,16 @@ impl PodTopologyIndex {
     fn service_requirements(&self, pod: &PodIdentity) -> Vec<Requirement> {
         let exists = |value: &str| self.services_by_selector.count(value) > 0;
         let values = labels::lookup_values(&pod.namespace, Some(&pod.labels), &exists);
-        let selectors = self.services_by_selector.any_of(&values).into_iter();
-        let selectors = selectors.filter_map(|key| self.services.get(key));
-        let selecting = selectors
-            .filter(|selector| selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value)));
-        let required: BTreeMap<&String, &String> = selecting.flatten().collect_btree();
+
+        let mut required = BTreeMap::new();
+        for service in self.services_by_selector.any_of(&values) {
+            if let Some(selector) = self.services.get(service)
+                && selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value))
+            {
+                required.extend(selector);
+            }
+        }
+
         required
             .into_iter()
             .filter_map(|(key, value)| Requirement::new(key, Operator::Equals, [value.clone()]).ok())
@@ -371,6 +409,7 @@ impl PodTopologyIndex {
         if self.services.get(key) == selector {
             return false;
         }
+
         if let Some(previous) = self.services.remove(key) {
             self.services_by_selector.remove(service_values(key, &previous), key);
         }
@@ -392,12 +431,14 @@ impl PodTopologyIndex {
         if all().all(|label| self.topologies.contains_key(label)) {
             return;
         }
+
         let too_many = self.topologies.len() > MAX_TOPOLOGY_KEYS;
         let wanted = all().filter(|label| too_many || !self.topologies.contains_key(*label));
         let wanted: Vec<String> = wanted.map(str::to_owned).collect();
         if too_many {
             self.topologies.clear();
         }
+
         for label in wanted {
             let mut topology = Topology::default();
             for (slot, node) in nodes.iter().enumerate() {

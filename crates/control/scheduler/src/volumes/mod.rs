@@ -152,11 +152,18 @@ impl Volumes {
         std::mem::take(&mut self.has_changed)
     }
 
-    /// Adds (`sign` 1) or removes (-1) a scheduled pod with these PVCs.
-    pub fn count_pod(&mut self, claims: &[PvcReference], sign: i64) {
+    /// Counts a scheduled pod as a user of these PVCs.
+    pub fn add_pod(&mut self, claims: &[PvcReference]) {
         for claim in claims {
-            let users = self.users.entry(claim.key.clone()).or_default();
-            *users += sign;
+            *self.users.entry(claim.key.clone()).or_default() += 1;
+        }
+    }
+
+    /// Undoes [`Volumes::add_pod`].
+    pub fn remove_pod(&mut self, claims: &[PvcReference]) {
+        for claim in claims {
+            let Some(users) = self.users.get_mut(&claim.key) else { continue };
+            *users -= 1;
             if *users == 0 {
                 self.users.remove(&claim.key);
             }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use scheduler::queue::{Backoff, Queue, QueueingHint};
+use scheduler::queue::{Backoff, Queue, QueueLengths, QueueingHint};
 use serde_json::json;
 use tokio::time::{Instant, advance};
 
@@ -34,7 +34,7 @@ async fn priority_then_age_then_arrival() {
     );
     let order: Vec<String> = std::iter::from_fn(|| take(&mut queue)).collect();
     assert_eq!(order, ["urgent", "first", "second", "third", "late"]);
-    assert_eq!(queue.lengths(), [0, 0, 0, 5]);
+    assert_eq!(queue.lengths(), QueueLengths { in_flight: 5, ..QueueLengths::default() });
 }
 
 #[tokio::test(start_paused = true)]
@@ -116,7 +116,7 @@ async fn a_pod_update_requeues_it_but_a_status_update_does_not() {
     offer(&mut queue, "p", &json!({"spec": {"tolerations": [{"operator": "Exists"}]}}));
     assert_eq!(take(&mut queue).as_deref(), Some("p"));
     queue.remove(&key("p"));
-    assert_eq!(queue.lengths(), [0; 4]);
+    assert_eq!(queue.lengths(), QueueLengths::default());
 }
 
 #[tokio::test(start_paused = true)]

@@ -115,7 +115,7 @@ async fn a_pod_that_waits_for_another_is_not_retried_for_unrelated_pods() {
     for (gone, unschedulable) in [("stranger", 1), ("web", 0)] {
         scheduler.pod_changed(&key(gone), None, now);
         scheduler.requeue_pods(now);
-        assert_eq!(scheduler.queue().lengths()[2], unschedulable, "after {gone}");
+        assert_eq!(scheduler.queue().lengths().unschedulable, unschedulable, "after {gone}");
     }
     assert!(matches!(scheduler.next(now, |_| 0), Some(Action::Bind { .. })));
 }

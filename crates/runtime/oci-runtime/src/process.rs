@@ -50,9 +50,10 @@ impl<'a> FinalSteps<'a> {
     }
 
     /// Replaces this process with the command, or reports to `errors` and exits.
+    #[expect(unsafe_code, reason = "only this crate knows that its last steps use no earlier descriptor")]
     pub fn execute(&self, errors: &PipeWriter) -> ! {
         let env = self.prepare();
-        setup::finish_without_descriptors(errors, |closed| {
+        let last_steps = |closed: io::Result<()>| {
             match closed.map_err(anyhow::Error::from).and(env).and_then(|env| self.drop_privileges(env)) {
                 Ok(command) => {
                     let error = setup::execute(&command.program, &command.args, &command.env);
@@ -62,7 +63,11 @@ impl<'a> FinalSteps<'a> {
                 }
                 Err(error) => report(errors, &error),
             }
-        })
+        };
+
+        // SAFETY: this runs in a child of `setup::fork`, which has one thread. Of what `last_steps` captures, only
+        // `errors` holds a descriptor, and that one is kept.
+        unsafe { setup::finish_without_descriptors(errors, last_steps) }
     }
 
     /// The steps that need descriptors. Returns the command's environment.

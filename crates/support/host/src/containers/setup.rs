@@ -38,14 +38,19 @@ fn exit_after(last: impl FnOnce() -> i32) -> ! {
 }
 
 /// Closes all descriptors except the standard streams and `kept`, runs `last`, and exits with the code that it returns.
-/// `last` gets the result of closing, and must use no descriptor that was opened earlier.
+/// `last` gets the result of closing.
 ///
 /// Close-on-exec is too late: the kernel resolves a path such as `/proc/self/fd/7/..` before it applies.
-pub fn finish_without_descriptors(kept: &PipeWriter, last: impl FnOnce(io::Result<()>) -> i32) -> ! {
+///
+/// # Safety
+///
+/// The process must have a single thread, and `last` must neither use nor drop the owner of a descriptor that is closed
+/// here: its number may be that of another file by then.
+pub unsafe fn finish_without_descriptors(kept: &PipeWriter, last: impl FnOnce(io::Result<()>) -> i32) -> ! {
     let kept = kept.as_raw_fd().cast_unsigned();
     let mut ranges = [3..=kept - 1, kept + 1..=u32::MAX].into_iter().filter(|range| !range.is_empty());
     let closed = ranges.try_for_each(|range| {
-        // SAFETY: this function never returns, so the owners of the descriptors are neither used nor dropped.
+        // SAFETY: this function never returns, so only `last` could reach the descriptors' owners, which the caller rules out.
         check(unsafe { libc::syscall(libc::SYS_close_range, *range.start(), *range.end(), 0) }).map(drop)
     });
     exit_after(|| last(closed))

@@ -39,15 +39,6 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// Whether the same call may succeed later.
-    pub fn is_retriable(&self) -> bool {
-        match self {
-            CallError::ConnectionLost { .. } | CallError::Transport { .. } | CallError::Timeout(_) => true,
-            CallError::Status { code, .. } => *code >= 500 || *code == 429,
-            CallError::TooLarge(_) => false,
-        }
-    }
-
     /// Whether the call, or a gateway on its way, timed out.
     pub fn is_timeout(&self) -> bool {
         matches!(self, CallError::Timeout(_) | CallError::Status { code: 504, .. })

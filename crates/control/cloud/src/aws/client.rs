@@ -1,70 +1,20 @@
-//! A client for the query APIs of EC2, ELBv2 and STS: signs requests, and classifies their errors.
+//! A client for the query APIs of EC2, ELBv2 and STS: supplies credentials, retries requests and follows pages.
 //!
 //! A request whose response is lost is repeated, unless it is a creation without an idempotency token.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use http::{HeaderMap, Request, StatusCode, Uri};
-
 use super::credentials::CredentialChain;
+use super::query::send;
 use super::session::Session;
-use super::sign::{Credentials, Scope, amz_date, authorization};
+use super::sign::Credentials;
 use super::xml;
 use crate::environment::SettingError;
 use crate::provider::{ProviderError, ProviderResult};
-use crate::request::{RequestError, classify, escape, printable, retry, throttled};
+use crate::request::{RequestError, retry};
 
-const THROTTLING_CODES: &[&str] = &[
-    "Throttling",
-    "ThrottlingException",
-    "RequestLimitExceeded",
-    "RequestThrottled",
-    "RequestThrottledException",
-    "TooManyRequestsException",
-    "EC2ThrottledException",
-    "SlowDown",
-    "VolumeModificationRateExceeded",
-    "PriorRequestNotComplete",
-];
-/// EC2 reports an expired session token as `RequestExpired`.
-const CREDENTIAL_CODES: &[&str] = &[
-    "AuthFailure",
-    "ExpiredToken",
-    "ExpiredTokenException",
-    "IDPRejectedClaim",
-    "InvalidAccessKeyId",
-    "InvalidClientTokenId",
-    "InvalidIdentityToken",
-    "RequestExpired",
-    "SignatureDoesNotMatch",
-];
-const PERMISSION_CODES: &[&str] = &["AccessDenied", "AccessDeniedException", "UnauthorizedOperation"];
-const TRANSIENT_CODES: &[&str] = &[
-    "InternalError",
-    "InternalFailure",
-    "Unavailable",
-    "ServiceUnavailable",
-    "IDPCommunicationError",
-    "IncorrectState",
-    "IncorrectInstanceState",
-    "VolumeInUse",
-    "ResourceInUse",
-    "DependencyViolation",
-    "IncorrectModificationState",
-    "InsufficientInstanceCapacity",
-];
-
-/// The endpoint of a service.
-#[derive(Clone, Debug)]
-pub struct Endpoint {
-    /// The service's endpoint.
-    pub uri: Uri,
-    /// Its name in signatures.
-    pub service: &'static str,
-    /// The API's version.
-    pub version: &'static str,
-}
+pub use super::query::Parameters;
+pub use super::session::Endpoint;
 
 /// How an API passes the token of a list's next page.
 #[derive(Clone, Copy)]
@@ -84,37 +34,6 @@ impl Pagination<'static> {
 pub struct Client {
     session: Arc<Session>,
     credentials: CredentialChain,
-}
-
-/// Parameters of a request, in order.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Parameters(Vec<(String, String)>);
-
-impl Parameters {
-    /// Adds a parameter.
-    #[must_use]
-    pub fn with(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
-        self.0.push((name.into(), value.into()));
-        self
-    }
-
-    /// Adds an EC2 filter. Numbers start at 1.
-    #[must_use]
-    pub fn filter(self, number: usize, name: &str, values: &[&str]) -> Self {
-        let named = self.with(format!("Filter.{number}.Name"), name);
-        values.iter().enumerate().fold(named, |all, (index, value)| {
-            all.with(format!("Filter.{number}.Value.{}", index + 1), *value)
-        })
-    }
-
-    fn encode(&self, action: &str, version: &str) -> String {
-        let mut body = format!("Action={action}&Version={version}");
-        for (name, value) in &self.0 {
-            // Spaces as botocore writes them, because moto encodes a form again to check its signature.
-            body.push_str(&format!("&{}={}", escape(name), escape(value).replace("%20", "+")));
-        }
-        body
-    }
 }
 
 impl Client {
@@ -202,87 +121,6 @@ impl Client {
     }
 }
 
-/// Sends a request once. Without credentials it is not signed.
-pub(super) async fn send(
-    session: &Session,
-    endpoint: &Endpoint,
-    action: &str,
-    parameters: &Parameters,
-    credentials: Option<&Credentials>,
-) -> Result<String, RequestError> {
-    let request = signed_request(session, endpoint, parameters.encode(action, endpoint.version), credentials)
-        .map_err(|error| ProviderError::Permanent(format!("{action}: {error}")))?;
-    let response = session.http.send(action, request).await?;
-    let text = String::from_utf8_lossy(response.body()).into_owned();
-    match response.status() {
-        StatusCode::OK => Ok(text),
-        status => Err(classify_response(action, status, response.headers(), &text)),
-    }
-}
-
-fn signed_request(
-    session: &Session,
-    endpoint: &Endpoint,
-    body: String,
-    credentials: Option<&Credentials>,
-) -> http::Result<Request<Bytes>> {
-    let host = endpoint.uri.authority().map_or("", |authority| authority.as_str());
-    let date = amz_date(session.environment.clock.now());
-    let kind = "application/x-www-form-urlencoded; charset=utf-8";
-    let mut headers = vec![("content-type", kind), ("host", host), ("x-amz-date", &date)];
-    let mut request = Request::post(endpoint.uri.clone());
-    if let Some(credentials) = credentials {
-        headers.extend(credentials.session_token.as_deref().map(|token| ("x-amz-security-token", token)));
-        let scope = Scope { region: &session.region, service: endpoint.service };
-        let signature =
-            authorization(credentials, &scope, "POST", endpoint.uri.path(), &headers, body.as_bytes(), &date);
-        request = request.header(http::header::AUTHORIZATION, signature);
-    }
-    for (name, value) in headers {
-        request = request.header(name, value);
-    }
-    request.body(body.into())
-}
-
-/// Classifies a response that is not 200.
-fn classify_response(action: &str, status: StatusCode, headers: &HeaderMap, body: &str) -> RequestError {
-    let (code, message) = code_and_message(body);
-    // `SignatureDoesNotMatch` quotes the signed headers, and errors become events.
-    let message = message.split("x-amz-security-token").next().unwrap_or_default();
-    let description = match code.as_str() {
-        "" => format!("{action}: {status}"),
-        code => printable(&format!("{action}: {code}: {message}")),
-    };
-    let error = match code.as_str() {
-        code if THROTTLING_CODES.contains(&code) => throttled(headers, description),
-        code if CREDENTIAL_CODES.contains(&code) => ProviderError::Unauthenticated(description),
-        code if PERMISSION_CODES.contains(&code) => ProviderError::Forbidden(description),
-        code if code.ends_with("LimitExceeded") || code.starts_with("TooMany") => {
-            ProviderError::QuotaExceeded(description)
-        }
-        _ if status.is_server_error() => classify(status, headers, description),
-        // An earlier attempt created the duplicate, and the next lookup finds it.
-        code if TRANSIENT_CODES.contains(&code) || code.starts_with("Duplicate") => {
-            ProviderError::Transient(description)
-        }
-        code if code.ends_with("NotFound") || code.ends_with("NotFoundException") => {
-            ProviderError::NotFound(description)
-        }
-        // AWS reports missing resources by code. This is a wrong endpoint.
-        _ if status == StatusCode::NOT_FOUND => ProviderError::Permanent(description),
-        _ => classify(status, headers, description),
-    };
-    RequestError { status: status.as_u16(), code, error }
-}
-
-/// EC2 and ELB wrap their errors differently.
-fn code_and_message(body: &str) -> (String, String) {
-    let Ok(document) = xml::parse(body) else { return (String::new(), String::new()) };
-    let found = document.descendants().find(|node| node.tag_name().name() == "Error");
-    let field = |name| found.map(|error| xml::text(error, &[name]).to_owned()).unwrap_or_default();
-    (field("Code"), field("Message"))
-}
-
 /// Sends a request whose response is not paginated.
 pub async fn call_and_read<T>(
     client: &Client,
@@ -294,66 +132,4 @@ pub async fn call_and_read<T>(
     let response = client.call(endpoint, action, parameters).await?;
     let document = xml::parse(&response)?;
     Ok(read(document.root_element()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn error_responses_are_classified() {
-        let ec2 = |code: &str| {
-            format!(
-                "<Response><Errors><Error><Code>{code}</Code><Message>m</Message></Error></Errors></Response>"
-            )
-        };
-        let elb = |code: &str| {
-            format!(
-                "<ErrorResponse xmlns='x'><Error><Code>{code}</Code><Message>m</Message></Error></ErrorResponse>"
-            )
-        };
-        let cases = [
-            (400, ec2("InvalidVolume.NotFound"), None, "not found: A: InvalidVolume.NotFound: m"),
-            (400, elb("LoadBalancerNotFound"), None, "not found: A: LoadBalancerNotFound: m"),
-            (
-                503,
-                ec2("RequestLimitExceeded"),
-                Some(7),
-                "throttled, retrying in 7s: A: RequestLimitExceeded: m",
-            ),
-            (400, elb("Throttling"), None, "throttled, retrying in 15s: A: Throttling: m"),
-            (429, String::new(), Some(9999), "throttled, retrying in 300s: A: 429 Too Many Requests"),
-            (503, "<html>".to_owned(), Some(3), "throttled, retrying in 3s: A: 503 Service Unavailable"),
-            (500, "oops".to_owned(), None, "A: 500 Internal Server Error"),
-            (400, ec2("VolumeInUse"), None, "A: VolumeInUse: m"),
-            (403, ec2("UnauthorizedOperation"), None, "permission denied: A: UnauthorizedOperation: m"),
-            (401, ec2("AuthFailure"), None, "invalid or expired credentials: A: AuthFailure: m"),
-            (400, ec2("RequestExpired"), None, "invalid or expired credentials: A: RequestExpired: m"),
-            (403, elb("ExpiredToken"), None, "invalid or expired credentials: A: ExpiredToken: m"),
-            (400, ec2("VolumeLimitExceeded"), None, "quota exceeded: A: VolumeLimitExceeded: m"),
-            (400, elb("TooManyLoadBalancers"), None, "quota exceeded: A: TooManyLoadBalancers: m"),
-            (404, String::new(), None, "A: 404 Not Found"),
-        ];
-        for (status, body, wait, description) in cases {
-            let status = StatusCode::from_u16(status).expect("a status");
-            let header = |seconds: u64| (http::header::RETRY_AFTER, http::HeaderValue::from(seconds));
-            let failure = classify_response("A", status, &wait.map(header).into_iter().collect(), &body);
-            assert_eq!(failure.error.to_string(), description);
-        }
-    }
-
-    #[test]
-    fn a_quoted_session_token_is_left_out() {
-        let body = "<Error><Code>SignatureDoesNotMatch</Code><Message>host:h\nx-amz-security-token:T</Message></Error>";
-        let error = classify_response("A", StatusCode::FORBIDDEN, &HeaderMap::new(), body).error;
-        assert_eq!(error, ProviderError::Unauthenticated("A: SignatureDoesNotMatch: host:h ".to_owned()));
-    }
-
-    #[test]
-    fn parameters_are_encoded_strictly() {
-        let parameters = Parameters::default().filter(1, "tag:a/b", &["x y", "ü"]);
-        let expected =
-            "Action=D&Version=1&Filter.1.Name=tag%3Aa%2Fb&Filter.1.Value.1=x+y&Filter.1.Value.2=%C3%BC";
-        assert_eq!(parameters.encode("D", "1"), expected);
-    }
 }

@@ -7,9 +7,9 @@ use http::Method;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::client::{Parameters, send};
 use super::credential_source::{self, Role, Source};
 use super::profile::Profiles;
+use super::query::{Parameters, send};
 use super::session::Session;
 use super::sign::Credentials;
 use super::xml;

@@ -15,6 +15,7 @@ mod instances;
 mod listeners;
 mod load_balancers;
 pub mod profile;
+mod query;
 mod routes;
 mod security_groups;
 pub mod session;

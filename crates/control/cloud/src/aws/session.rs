@@ -6,10 +6,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Method, Request, StatusCode};
+use http::{Method, Request, StatusCode, Uri};
 
 use super::AwsConfig;
-use super::client::Endpoint;
 use super::profile::Profiles;
 use crate::environment::{Environment, SettingError, validate_endpoint};
 use crate::provider::{ProviderError, ProviderResult};
@@ -17,6 +16,17 @@ use crate::request::{HttpClient, RequestError, classify, retry};
 
 /// The timeout of a request to the instance's or the container's metadata service.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The endpoint of a service.
+#[derive(Clone, Debug)]
+pub struct Endpoint {
+    /// The service's endpoint.
+    pub uri: Uri,
+    /// Its name in signatures.
+    pub service: &'static str,
+    /// The API's version.
+    pub version: &'static str,
+}
 
 /// The settings that all requests share.
 pub struct Session {

@@ -9,17 +9,9 @@ use k8s_openapi::api::autoscaling::v2::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
-use super::plan::ScalingInputs;
+use super::inputs::{Measurement, ScalingInputs};
 use super::replicas::{self, GroupedPods, PodTarget, Readings, Tolerances};
 use crate::go_format;
-
-/// A metric's value.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Measurement {
-    Pods(Readings),
-    /// A single value, in thousandths.
-    Total(i64),
-}
 
 /// The replica count that a metric proposes.
 #[derive(Clone, Debug, PartialEq)]

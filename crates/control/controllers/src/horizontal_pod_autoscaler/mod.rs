@@ -5,6 +5,7 @@
 //!
 //! Recommendations are kept in memory only: as upstream, a restarted controller starts from the current size.
 
+mod inputs;
 mod limits;
 mod metric;
 mod plan;
@@ -36,8 +37,9 @@ use crate::indices::ByLabel;
 use crate::scale::{ScaleError, ScaleTarget};
 use crate::wiring::{self, Cache, Workers};
 use crate::{Informers, Resources, api_errors};
+use inputs::ScalingInputs;
 use limits::History;
-use plan::{Reconciliation, ScalingInputs};
+use plan::Reconciliation;
 use readings::MetricsClient;
 
 /// The settings for all HPAs.

@@ -1,8 +1,5 @@
 //! One HPA reconcile: the new size and the status, with upstream's conditions, events and messages. Pure.
 
-use std::sync::Arc;
-
-use api_client::ObjectKey;
 use api_client::events::EventType;
 use api_machinery::quantity::Quantity;
 use api_machinery::selector::{LabelSelector, SelectorError};
@@ -13,46 +10,13 @@ use k8s_openapi::api::autoscaling::v2::{
     HorizontalPodAutoscalerStatus, MetricSpec, MetricStatus,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use pod_rules::partial::PartialPod;
 
 use super::Settings;
+use super::inputs::{ScalingInputs, replicas_of};
 use super::limits::{Bounds, History};
-use super::metric::{self, Measurement};
+use super::metric;
 use super::replicas::Tolerances;
 use crate::api_errors;
-
-/// The inputs of a decision.
-pub(crate) struct ScalingInputs<'a> {
-    pub autoscaler: &'a HorizontalPodAutoscaler,
-    pub scale: &'a Scale,
-    pub pods: &'a [Arc<PartialPod>],
-    /// The HPAs, including this one, that select any of these pods.
-    pub overlapping: &'a [ObjectKey],
-    /// The value of each metric; empty if none were read.
-    pub measured: &'a [anyhow::Result<Measurement>],
-    pub settings: &'a Settings,
-    pub now: Timestamp,
-}
-
-impl ScalingInputs<'_> {
-    /// The target's `spec.replicas`.
-    pub(crate) fn spec_replicas(&self) -> i32 {
-        replicas_of(self.scale)
-    }
-
-    /// The target's `status.replicas`.
-    pub(crate) fn status_replicas(&self) -> i32 {
-        self.scale.status.as_ref().map_or(0, |status| status.replicas)
-    }
-
-    pub(crate) fn namespace(&self) -> &str {
-        self.autoscaler.metadata.namespace.as_deref().unwrap_or_default()
-    }
-}
-
-fn replicas_of(scale: &Scale) -> i32 {
-    scale.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(0)
-}
 
 /// An event to record.
 #[derive(Clone, Debug, PartialEq, Eq)]

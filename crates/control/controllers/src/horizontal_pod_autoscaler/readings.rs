@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::metric::Measurement;
+use super::inputs::Measurement;
 use super::replicas::{Reading, Readings};
 use crate::scale::{self, ScaleError, ServedResource};
 use crate::{Resources, api_errors};

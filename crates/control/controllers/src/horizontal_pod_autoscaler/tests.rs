@@ -12,9 +12,9 @@ use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 
 use super::Settings;
+use super::inputs::{Measurement, ScalingInputs};
 use super::limits::History;
-use super::metric::Measurement;
-use super::plan::{Reconciliation, ScalingInputs};
+use super::plan::Reconciliation;
 use super::replicas::{self, GroupedPods, PodTarget, Reading, Readings, Tolerances};
 
 const TOLERANCES: Tolerances = Tolerances { down: 0.1, up: 0.1 };

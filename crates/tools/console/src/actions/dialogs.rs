@@ -5,9 +5,11 @@ use maud::{Markup, html};
 use serde_json::Value;
 
 use super::plan::Plan;
-use super::{Action, Form, Step, forecast, secret_text};
+use super::{Action, Form, Step, secret_text};
 use crate::location::Location;
 use crate::{helm, widgets, yaml};
+
+const FORECAST_WAITING: &str = "Waiting to start";
 
 fn frame(form: &Form, content: Markup, buttons: Option<Markup>) -> Markup {
     html! {
@@ -90,7 +92,7 @@ pub fn confirmation(form: &Form, effects: Markup, commands: &[String]) -> Markup
         @if form.step == Step::Confirm {
             p.notice role="alert" { "Something changed in the meantime, so nothing was done. This is the new plan." }
         }
-        (forecast::placeholder(form.action))
+        (forecast_placeholder(form.action))
         (effects)
         h3 { "The same in a terminal" }
         (widgets::commands(commands))
@@ -139,4 +141,18 @@ pub fn secret_values(form: &Form, secret: &Value) -> Markup {
         @if secret["data"].is_null() { p { "This Secret has no values." } }
     };
     frame(form, content, None)
+}
+
+/// The part of a confirmation that the browser fills; nothing if the action has no forecast.
+fn forecast_placeholder(action: Action) -> Markup {
+    html! {
+        @if matches!(action, Action::Drain | Action::Scale | Action::Edit | Action::Delete) {
+            h3 #forecast-title { "Forecast, from a copy of the cluster" }
+            section #forecast aria-labelledby="forecast-title" tabindex="0" { (forecast_step(FORECAST_WAITING)) }
+        }
+    }
+}
+
+pub fn forecast_step(step: &str) -> Markup {
+    html! { p.loading { @if step.is_empty() { (FORECAST_WAITING) } @else { (step) } } }
 }

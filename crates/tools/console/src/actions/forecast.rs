@@ -17,6 +17,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use what_if::{Change, Finding, Forecast, Options, Progress, Target, Verdict};
 
+use super::dialogs::forecast_step;
 use super::plan::Plan;
 use super::{Action, Form, selection};
 use crate::cluster::Cluster;
@@ -27,7 +28,6 @@ const TIMEOUT_MINUTES: u64 = 5;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// Of each list.
 const MAX_ITEMS: usize = 10;
-const WAITING: &str = "Waiting to start";
 
 /// Runs one forecast at a time, since each holds a copy of a cluster and uses all cores.
 pub struct Forecaster {
@@ -64,7 +64,7 @@ impl Forecaster {
             let (markup, running) = match timeout(PROGRESS_INTERVAL, &mut work).await {
                 Ok(Ok(forecast)) => (report(&forecast), None),
                 Ok(Err(error)) => (failure(&error), None),
-                Err(_) => (current_step(&progress.current()), Some((work, progress))),
+                Err(_) => (forecast_step(&progress.current()), Some((work, progress))),
             };
             let frame = json!({"html": markup.0, "done": running.is_none()});
             Some((Bytes::from(format!("{frame}\n")), running))
@@ -117,20 +117,6 @@ fn target_of(object: &ObjectRef) -> Target {
         namespace: object.namespace.clone(),
         name: object.name.clone(),
     }
-}
-
-/// The part of a confirmation that the browser fills; nothing if the action has no forecast.
-pub fn placeholder(action: Action) -> Markup {
-    html! {
-        @if matches!(action, Action::Drain | Action::Scale | Action::Edit | Action::Delete) {
-            h3 #forecast-title { "Forecast, from a copy of the cluster" }
-            section #forecast aria-labelledby="forecast-title" tabindex="0" { (current_step(WAITING)) }
-        }
-    }
-}
-
-fn current_step(step: &str) -> Markup {
-    html! { p.loading { @if step.is_empty() { (WAITING) } @else { (step) } } }
 }
 
 fn failure(error: &anyhow::Error) -> Markup {

@@ -3,6 +3,7 @@
 mod foreign;
 mod k3d;
 mod kind;
+mod translation;
 
 use std::fs::File;
 use std::io::Read;
@@ -152,7 +153,7 @@ impl ConfigFile {
     fn parse(text: &str) -> Result<Self> {
         let document: serde_json::Value = yaml::from_str(text)?;
         if document.get("apiVersion").or(document.get("kind")).is_some() {
-            return foreign::translate(document);
+            return translation::translate(document);
         }
         let settings: Option<Settings> = yaml::from_str(text)?;
         Ok(Self { settings: settings.unwrap_or_default(), ..Self::default() })

@@ -70,6 +70,7 @@ pub fn start(context: &Context, informers: &Informers) {
         Some(Selector::Full(&set.spec.selector))
     });
     enqueue_by_node(&queue, informers);
+
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
@@ -85,6 +86,7 @@ pub fn start(context: &Context, informers: &Informers) {
         queue: queue.clone(),
         events: Recorder::new(context, COMPONENT, None),
     });
+
     let caches: [&dyn Cache; 4] =
         [&informers.daemon_sets, &informers.nodes, &informers.pods, &informers.controller_revisions];
     let workers = Workers { name: "daemonset", queue, count: WORKERS };
@@ -96,22 +98,27 @@ fn enqueue_by_node(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     let keys = queue.clone();
     let sets = informers.daemon_sets.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
-        let same = |old: &Node, new: &Node| {
-            let taints = |node: &Node| node.spec.as_ref().and_then(|spec| spec.taints.clone());
-            old.metadata.labels == new.metadata.labels && taints(old) == taints(new)
-        };
         if let (Some(old), Some(new)) = (change.old, change.new)
-            && same(old, new)
+            && has_same_labels_and_taints(old, new)
         {
             return;
         }
+
         for set in &sets.list() {
             keys.add(ObjectKey::of(&**set));
         }
     });
 }
 
+/// Nothing else about a node decides whether it gets a pod (upstream's `shouldIgnoreNodeUpdate`).
+fn has_same_labels_and_taints(old: &Node, new: &Node) -> bool {
+    let old_taints = old.spec.as_ref().and_then(|spec| spec.taints.as_ref());
+    let new_taints = new.spec.as_ref().and_then(|spec| spec.taints.as_ref());
+    old.metadata.labels == new.metadata.labels && old_taints == new_taints
+}
+
 impl Controller {
+    /// Corresponds to upstream's `syncDaemonSet`.
     async fn reconcile(&self, key: &ObjectKey) -> Result<Next, Error> {
         let Some(set) = self.sets.get(key) else {
             self.control.writes.forget(key);
@@ -120,26 +127,31 @@ impl Controller {
             self.statuses.forget(key);
             return Ok(Next::Done);
         };
+
         let selector = labels::compile(Some(&set.spec.selector))?;
         // A terminating set is left to the garbage collector, which would only have to delete new revisions again.
         if selector.is_empty() || set.metadata.deletion_timestamp.is_some() {
             return Ok(Next::Done);
         }
+
         let api = Api::namespaced(self.client.clone(), &key.namespace);
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         self.control.writes.resolve_unknown_writes(key, &api, &selector.to_string(), uid).await?;
+
         let cache_revision = self.pods.revision();
         let pods = self.pods_by_owner.claimable(&set.metadata, &selector);
         batching::pace(&self.queue, key, pods.len().max(self.nodes.len()));
         if !self.is_fresh(key, cache_revision, &pods) {
             return Ok(AWAIT_CACHE);
         }
+
         let claims = controller_ref::group_by_ownership(&set.metadata, &selector, &pods);
         let wrote = |pod: &PartialPod| self.control.writes.expect_write(key, pod);
         let sets = Api::namespaced(self.client.clone(), &key.namespace);
         let mut owned = controller_ref::adopt_and_release(&sets, &*set, &api, claims, wrote).await?;
         // Pods on an unreadable node are left alone: the plan would delete them as pods of a deleted node.
         owned.retain(|pod| !self.nodes.is_unreadable(&ObjectKey::new("", pod::node_of(pod))));
+
         let Some(history) = self.sync_history(key, &set, &selector, &owned).await? else {
             return Ok(Next::Done);
         };
@@ -148,21 +160,27 @@ impl Controller {
         if self.relabel_pods(key, &owned, &duplicates, hash).await? > 0 {
             return Ok(AWAIT_CACHE);
         }
+
         let nodes = self.nodes.list();
         let now = self.clock.now();
         let snapshot = Snapshot::new(&set, &nodes, &owned, hash, now);
         let plan = snapshot.plan(|node| self.backoffs.ends_at(&set, node, now).is_some());
         let applied = self.apply_plan(key, &set, hash, &plan).await;
+
         let collisions = set.status.as_ref().and_then(|status| status.collision_count).unwrap_or(0);
         let counts = snapshot.status(collisions);
         let delay = self.statuses.remaining_delay(key, applied.is_err() || !plan::can_wait(&set, &counts));
         if delay.is_none() {
             self.write_status(key, &set, counts).await?;
         }
+
         let next =
             self.next_requeue(&set, &owned, &snapshot, now).or_sooner(delay.map_or(Next::Done, Next::After));
         applied.inspect_err(|_| wiring::keep_deadline(&self.queue, key, next))?;
-        if let Some(grace) = history::grace_of_duplicates(&history, now).filter(|_| !duplicates.is_empty()) {
+
+        if !duplicates.is_empty()
+            && let Some(grace) = history::grace_of_duplicates(&history, now)
+        {
             return Ok(next.or_sooner(Next::After(grace)));
         }
         let limit = set.spec.revision_history_limit.unwrap_or(10);
@@ -212,6 +230,7 @@ impl Controller {
     ) -> Result<Option<History>, Error> {
         let reported = set.status.clone().unwrap_or_default();
         let collisions = reported.collision_count.unwrap_or(0);
+
         match self.revisions.sync(key, set, selector, &set.spec.template, pods, collisions).await? {
             SyncOutcome::History(history) => Ok(Some(history)),
             SyncOutcome::NamespaceTerminating => Ok(None),
@@ -243,6 +262,8 @@ impl Controller {
                 self.events.event(&involved_object, EventType::Normal, "SucceededDaemonPod", note);
             }
         }
+
+        // A failed creation does not hold up the deletions, as in upstream's `syncNodes`.
         let new: Vec<Pod> = plan.create.iter().map(|node| pod::new_pod(set, node, hash)).collect();
         let created = self.control.create(key, &involved_object, &new).await;
         let deleted = self.control.delete(key, &involved_object, &plan.delete).await;
@@ -258,6 +279,7 @@ impl Controller {
         if set.status.as_ref() == Some(&status) {
             return Ok(());
         }
+
         let changed = DaemonSet { status: Some(status), ..set.clone() };
         let api: Api<DaemonSet> = Api::namespaced(self.client.clone(), &key.namespace);
         self.set_writes.write_status(key, &api, &changed).await?;
@@ -274,6 +296,7 @@ impl Controller {
     ) -> Next {
         let failed = pods.iter().filter(|pod| status::phase(pod) == "Failed" && !status::is_deleting(pod));
         let backoff_end = failed.filter_map(|pod| self.backoffs.ends_at(set, pod::node_of(pod), now)).min();
+
         let at = [backoff_end, snapshot.next_available()].into_iter().flatten().min();
         let wait = at.and_then(|at| Duration::try_from(at.duration_since(now)).ok());
         wait.map_or(Next::Done, Next::After)

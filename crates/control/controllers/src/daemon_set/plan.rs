@@ -61,6 +61,7 @@ impl<'a> Snapshot<'a> {
             (node.metadata.name.as_deref().unwrap_or_default(), constraints.eligibility(node))
         };
         let nodes = nodes.iter().map(named).collect_btree();
+
         let mut by_node: BTreeMap<&str, Vec<&Arc<PartialPod>>> = BTreeMap::new();
         for pod in pods {
             // A pod that has stopped and only waits for a finalizer must not keep its node without a daemon.
@@ -70,6 +71,9 @@ impl<'a> Snapshot<'a> {
                 by_node.entry(node).or_default().push(pod);
             }
         }
+
+        // The first pod of a node is the one that stays, so bound pods come before those that still wait for the
+        // scheduler.
         for pods in by_node.values_mut() {
             pods.stable_sort_by_key(|pod| {
                 let meta = &pod.metadata;
@@ -77,6 +81,7 @@ impl<'a> Snapshot<'a> {
                 (status::node_name(pod).is_empty(), created, meta.name.clone())
             });
         }
+
         Self { set, nodes, pods: by_node, hash, now }
     }
 
@@ -91,6 +96,7 @@ impl<'a> Snapshot<'a> {
                 self.plan_rolling_update()
             };
         }
+
         plan.create.truncate(BURST);
         plan.delete.truncate(BURST);
         plan
@@ -100,6 +106,7 @@ impl<'a> Snapshot<'a> {
         self.pods.get(node).map(Vec::as_slice).unwrap_or_default()
     }
 
+    /// Gives every node the pods that it should have, of whatever template (upstream's `podsShouldBeOnNode`).
     fn plan_pods(&self, backing_off: impl Fn(&str) -> bool) -> Plan {
         let mut plan = Plan::default();
         for (node, eligibility) in &self.nodes {
@@ -109,6 +116,7 @@ impl<'a> Snapshot<'a> {
                 Eligibility::Wanted | Eligibility::Tolerated => {
                     let mut is_held_back = false;
                     for pod in pods.iter().filter(status::is_terminal) {
+                        // A kubelet that rejects the pod would otherwise be sent new ones in a tight loop.
                         if status::phase(pod) == "Failed" && backing_off(node) {
                             is_held_back = true;
                             continue;
@@ -117,6 +125,7 @@ impl<'a> Snapshot<'a> {
                         plan.delete.push((*pod).clone());
                     }
                     plan.delete.extend(self.surplus_pods(pods).into_iter().cloned());
+
                     // With surge, two pods may share a node, so a new one need not wait for the old one to go.
                     let needs_pod =
                         *eligibility == Eligibility::Wanted && !pods.iter().any(status::is_active);
@@ -129,6 +138,7 @@ impl<'a> Snapshot<'a> {
                 }
             }
         }
+
         // Pod GC deletes pods bound to a deleted node, but not those that still wait for it.
         let of_deleted_nodes = self.pods.iter().filter(|(node, _)| !self.nodes.contains_key(*node));
         let waiting = of_deleted_nodes
@@ -144,6 +154,7 @@ impl<'a> Snapshot<'a> {
         if !self.allows_surge() || running.len() < 2 {
             return running.into_iter().skip(1).collect();
         }
+
         let (new, old): (Vec<_>, Vec<_>) = running.into_iter().partition(|pod| self.is_new(pod));
         let replaced = match (new.first(), old.first()) {
             (Some(new), Some(old)) => !status::is_ready(old) || self.is_available(new),
@@ -172,6 +183,7 @@ impl<'a> Snapshot<'a> {
                 }
             }
         }
+
         available_old.truncate(self.max_unavailable().saturating_sub(unavailable));
         plan.delete.extend(available_old);
         plan
@@ -190,6 +202,7 @@ impl<'a> Snapshot<'a> {
             if let NodePods::New(pod) | NodePods::Old(pod) | NodePods::Both { old: pod, .. } = pods {
                 available += usize::from(self.is_available(pod));
             }
+
             let is_wanted = *eligibility == Eligibility::Wanted;
             match pods {
                 NodePods::None | NodePods::New(_) => {}
@@ -203,10 +216,12 @@ impl<'a> Snapshot<'a> {
                 NodePods::Old(old) => plan.delete.push(old.clone()),
             }
         }
+
         // They go without a successor, as far as more pods are available than wanted.
         let wanted = self.desired_count();
         irreplaceable.truncate(available.saturating_sub(wanted));
         plan.delete.extend(irreplaceable);
+
         nodes_to_surge.truncate(self.max_surge(wanted).saturating_sub(surging));
         plan.create.extend(nodes_to_surge);
         plan
@@ -242,7 +257,10 @@ impl<'a> Snapshot<'a> {
     }
 
     fn rolling_update(&self) -> Option<&RollingUpdateDaemonSet> {
-        self.set.spec.update_strategy.as_ref()?.rolling_update.as_ref().filter(|_| self.is_rolling())
+        if !self.is_rolling() {
+            return None;
+        }
+        self.set.spec.update_strategy.as_ref()?.rolling_update.as_ref()
     }
 
     /// `maxSurge` for this many wanted pods.
@@ -271,6 +289,7 @@ impl<'a> Snapshot<'a> {
                 misscheduled += i32::from(first.is_some());
                 continue;
             }
+
             wanted += 1;
             let Some(pod) = first else { continue };
             scheduled += 1;
@@ -278,6 +297,7 @@ impl<'a> Snapshot<'a> {
             available += i32::from(status::is_ready(pod) && self.is_available(pod));
             updated += i32::from(self.is_new(pod));
         }
+
         let reported = self.set.status.as_ref();
         DaemonSetStatus {
             collision_count: Some(collisions).filter(|count| *count > 0),
@@ -313,6 +333,6 @@ fn resolve_rounding_up(value: &IntOrString, total: usize) -> usize {
 
 /// Whether a status changes only the counts of a set that is still on its way.
 pub(crate) fn can_wait(set: &DaemonSet, new: &DaemonSetStatus) -> bool {
-    let Some(old) = set.status.as_ref().filter(|old| *old != new) else { return false };
-    old.observed_generation == new.observed_generation && new.number_unavailable.is_some()
+    let Some(old) = &set.status else { return false };
+    old != new && old.observed_generation == new.observed_generation && new.number_unavailable.is_some()
 }

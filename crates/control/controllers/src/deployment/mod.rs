@@ -87,6 +87,7 @@ struct Controller {
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
     register_handlers(&queue, informers);
+
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
@@ -99,6 +100,7 @@ pub fn start(context: &Context, informers: &Informers) {
         statuses: Batching::new(MAX_STATUS_DELAY),
         events: Recorder::new(context, "deployment-controller", None),
     });
+
     let caches: [&dyn Cache; 3] = [&informers.deployments, &informers.replica_sets, &informers.pods];
     let workers = Workers { name: "deployment", queue, count: WORKERS };
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
@@ -111,6 +113,7 @@ fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     wiring::enqueue_owners(queue, deployments, sets, |deployment| {
         Some(Selector::Full(&deployment.spec.selector))
     });
+
     let keys = queue.clone();
     let sets = sets.clone();
     let deployments = deployments.clone();
@@ -119,6 +122,7 @@ fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
         if change.new.is_some_and(|pod| !is_terminal(pod)) || change.old.is_none_or(is_terminal) {
             return;
         }
+
         let pod = change.latest();
         let Some(set) =
             controller_ref::controller_of(&pod.metadata).filter(|owner| owner.kind == "ReplicaSet")
@@ -141,6 +145,7 @@ fn deployment_key(set: &ReplicaSet) -> Option<ObjectKey> {
 }
 
 impl Controller {
+    /// Corresponds to upstream's `syncDeployment`.
     async fn reconcile(&self, key: &ObjectKey) -> Result<Next, Error> {
         let Some(deployment) = self.deployments.get(key) else {
             self.set_writes.forget(key);
@@ -148,16 +153,20 @@ impl Controller {
             self.statuses.forget(key);
             return Ok(Next::Done);
         };
+
         let selector = labels::compile(Some(&deployment.spec.selector))?;
         if selector.is_empty() {
             let note = "This deployment is selecting all pods. A non-empty selector is required.";
             self.events.event(&reference(&*deployment), EventType::Warning, "SelectingAll", note);
             return Ok(Next::Done);
         }
+
         let owners = self.deployments_api(key);
         let api = self.sets_api(key);
         let uid = deployment.metadata.uid.as_deref().unwrap_or_default();
         self.set_writes.resolve_unknown_writes(key, &api, &selector.to_string(), uid).await?;
+
+        // The revision is read before the sets, so that they are at least as new as it claims.
         let cache_revision = self.sets.revision();
         let sets = self.sets_by_owner.claimable(&deployment.metadata, &selector);
         let is_alive = |uid: &str| {
@@ -169,9 +178,11 @@ impl Controller {
         if !fresh {
             return Ok(AWAIT_CACHE);
         }
+
         let claims = controller_ref::group_by_ownership(&deployment.metadata, &selector, &sets);
         let wrote = |set: &ReplicaSet| self.set_writes.expect_write(key, set);
         let sets = controller_ref::adopt_and_release(&owners, &*deployment, &api, claims, wrote).await?;
+
         if let Some(rollback) = rollback::requested(&deployment, &sets) {
             self.deployment_writes.expect_written(key, &owners.put(&key.name, &rollback.deployment).await?);
             self.events.event(
@@ -182,6 +193,7 @@ impl Controller {
             );
             return Ok(Next::Done);
         }
+
         let with_pods = self.with_pods(&deployment, &sets);
         let plan = plan::plan(&deployment, &sets, &with_pods, self.clock.now());
         self.apply_plan(key, &deployment, plan).await
@@ -200,6 +212,7 @@ impl Controller {
         if Bounds::of(deployment).rolling {
             return BTreeSet::new();
         }
+
         let namespace = deployment.metadata.namespace.as_deref().unwrap_or_default();
         let uids = sets.iter().filter_map(|set| set.metadata.uid.clone());
         let runs = |pod: &Arc<PartialPod>| !pod_rules::status::is_terminal(pod);
@@ -218,17 +231,18 @@ impl Controller {
                 }
             }
         }
+
         for update in &plan.updates {
             self.update_replica_set(key, deployment, &update.set, update.previous_replicas).await?;
         }
         for set in &plan.delete {
             self.delete_replica_set(key, set).await?;
         }
+
         let next = self.sync_status(key, deployment, plan.status, plan.revision).await?;
-        let wait = plan.requeue_at.map(|wake| wake.duration_since(self.clock.now()));
-        Ok(wait
-            .map_or(Next::Done, |wait| Next::After(Duration::try_from(wait).unwrap_or_default()))
-            .or_sooner(next))
+        let Some(deadline) = plan.requeue_at else { return Ok(next) };
+        let wait = Duration::try_from(deadline.duration_since(self.clock.now())).unwrap_or_default();
+        Ok(Next::After(wait).or_sooner(next))
     }
 
     async fn create_replica_set(
@@ -245,9 +259,13 @@ impl Controller {
             }
             Err(error) => error,
         };
+
         if api_errors::is_namespace_terminating(&error) {
             return Ok(CreateOutcome::NamespaceTerminating);
         }
+
+        // The name comes from the template's hash, so either the cache is behind or two templates collide. Upstream's
+        // `getNewReplicaSet` also tells them apart by owner and template.
         if api_errors::is_already_exists(&error) {
             let name = set.metadata.name.as_deref().unwrap_or_default();
             let uid = deployment.metadata.uid.as_deref().unwrap_or_default();
@@ -262,6 +280,7 @@ impl Controller {
             }
             return Ok(CreateOutcome::NameCollision);
         }
+
         let cause = api_errors::message(&error);
         let involved_object = reference(deployment);
         self.events.event(
@@ -270,6 +289,7 @@ impl Controller {
             status::SET_NOT_CREATED,
             plan::create_failure_message(set, &cause),
         );
+
         let status = plan::status_after_create_failure(deployment, set, &cause, self.clock.now());
         self.write_status(key, deployment, status).await?;
         Err(error.into())
@@ -288,6 +308,7 @@ impl Controller {
             "spec": {"replicas": set.spec.replicas, "minReadySeconds": set.spec.min_ready_seconds},
         });
         self.set_writes.expect_written(key, &self.sets_api(key).merge(name, patch).await?);
+
         self.record_scaling(deployment, set, before);
         Ok(())
     }
@@ -319,6 +340,7 @@ impl Controller {
         if !plan::status_differs(deployment.status.as_ref(), &status) {
             return Ok(());
         }
+
         let changed = Deployment { status: Some(status), ..deployment.clone() };
         self.deployment_writes.write_status(key, &self.deployments_api(key), &changed).await?;
         Ok(())
@@ -336,17 +358,19 @@ impl Controller {
             self.statuses.forget(key);
             return Ok(Next::Done);
         }
-        if let Some(wait) =
-            self.statuses.remaining_delay(key, revision.is_some() || plan::is_urgent(deployment, &status))
-        {
+
+        let is_urgent = revision.is_some() || plan::is_urgent(deployment, &status);
+        if let Some(wait) = self.statuses.remaining_delay(key, is_urgent) {
             return Ok(Next::After(wait));
         }
+
         let mut changed = Deployment { status: Some(status), ..deployment.clone() };
         // Through the main resource, a changed annotation would advance the generation.
         if let Some(revision) = revision {
             let annotations = changed.metadata.annotations.get_or_insert_default();
             annotations.insert(revision::REVISION.to_owned(), revision.to_string());
         }
+
         self.deployment_writes.write_status(key, &self.deployments_api(key), &changed).await?;
         Ok(Next::Done)
     }

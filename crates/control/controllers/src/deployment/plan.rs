@@ -48,45 +48,54 @@ pub(crate) fn plan(
     if deployment.metadata.deletion_timestamp.is_some() {
         return Plan { revision: None, ..build_plan(rollout, false, now) };
     }
+
     let paused = deployment.spec.paused == Some(true);
     set_pause_condition(&mut rollout, paused);
+
+    // A change of `replicas` is spread over the existing sets before the rollout goes on (upstream's `isScalingEvent`).
     if paused || rollout.is_scaling() {
         rollout.sync_newest(false);
         rollout.sync_scale();
         let delete = if paused { beyond_history_limit(&rollout) } else { Vec::new() };
         return Plan { delete, ..build_plan(rollout, false, now) };
     }
+
     let scaled = if rollout.bounds.rolling {
         rolling_update_step(&mut rollout)
     } else {
         recreate_step(&mut rollout, with_pods)
     };
+
     let done = deployment.status.as_ref().is_some_and(|status| status::is_complete(deployment, status));
     let delete = if !scaled && done { beyond_history_limit(&rollout) } else { Vec::new() };
     Plan { delete, ..build_plan(rollout, true, now) }
 }
 
-/// Turns the changes of the working copies into writes, and sets `Progressing` if progress is `tracks_progress`.
+/// Turns the changes of the working copies into writes. Only sets `Progressing` if `tracks_progress`.
 fn build_plan(mut rollout: WorkingSets<'_>, tracks_progress: bool, now: Timestamp) -> Plan {
     let deployment = rollout.deployment;
     let counts = status::replica_counts(deployment, &rollout.sets, rollout.new);
     status::set_available(&mut rollout.conditions, &counts, rollout.bounds);
+
     let mut requeue_at = None;
     if tracks_progress {
         let new = rollout.new.map(|new| &rollout.sets[new]);
         requeue_at = status::set_progressing(&mut rollout.conditions, deployment, &counts, new, now);
         status::copy_replica_failure(&mut rollout.conditions, &rollout.sets, rollout.new);
     }
+
     let revision = rollout.new.map(|new| revision::of(&rollout.sets[new].metadata));
     let mut changed = rollout.sets;
     // A set that must be created is the last one, and has no stored counterpart.
     let create = if changed.len() > rollout.before.len() { changed.pop() } else { None };
+
     let mut updates = Vec::new();
     for (copy, before) in changed.into_iter().zip(&rollout.before) {
         if let Some(set) = with_changes(copy, before) {
             updates.push(Update { set, previous_replicas: spec_replicas(before) });
         }
     }
+
     Plan {
         create,
         updates,
@@ -102,11 +111,13 @@ fn set_pause_condition(rollout: &mut WorkingSets<'_>, paused: bool) {
     if status::progress_deadline(rollout.deployment).is_none() {
         return;
     }
+
     let reason = rollout.conditions.reason(status::PROGRESSING).to_owned();
     let reported = reason == status::PAUSED;
     if reason == status::TIMED_OUT || reported == paused {
         return;
     }
+
     let (reason, message) = if paused {
         (status::PAUSED, "Deployment is paused")
     } else {
@@ -120,6 +131,7 @@ fn rolling_update_step(rollout: &mut WorkingSets<'_>) -> bool {
     let existed = rollout.new.is_some();
     rollout.sync_newest(true);
     let Some(new) = rollout.new else { return false };
+
     let wanted = rollout.bounds.replicas;
     // Scale up or down, never both at once: an increase must be observed before old pods are removed.
     let to = if spec_replicas(&rollout.sets[new]) > wanted { wanted } else { rollout.new_size(new) };
@@ -134,11 +146,15 @@ fn scale_down_old(rollout: &mut WorkingSets<'_>, new: usize) -> bool {
     if rollout.old_total() == 0 {
         return false;
     }
+
     let fewest = rollout.bounds.min_available();
     let new_unavailable = spec_replicas(&rollout.sets[new]) - available_replicas(&rollout.sets[new]);
     // New pods that are not available yet cannot stand in for old ones.
     let mut removable = rollout.total_replicas() - fewest - new_unavailable;
     let mut scaled = false;
+
+    // Removing unavailable pods costs no availability, and a broken old revision would otherwise block the rollout
+    // (upstream's `cleanupUnhealthyReplicas`).
     for index in rollout.old_indices() {
         let unavailable = spec_replicas(&rollout.sets[index]) - available_replicas(&rollout.sets[index]);
         let decrease = unavailable.min(removable);
@@ -147,6 +163,7 @@ fn scale_down_old(rollout: &mut WorkingSets<'_>, new: usize) -> bool {
             scaled |= rollout.scale(index, spec_replicas(&rollout.sets[index]) - decrease);
         }
     }
+
     let all_available: i32 = rollout.sets.iter().map(available_replicas).sum();
     let mut removable = removable.min(all_available - fewest);
     for index in rollout.old_indices() {
@@ -156,12 +173,14 @@ fn scale_down_old(rollout: &mut WorkingSets<'_>, new: usize) -> bool {
             scaled |= rollout.scale(index, spec_replicas(&rollout.sets[index]) - decrease);
         }
     }
+
     scaled
 }
 
 /// One step of the `Recreate` strategy: old pods terminate before new ones start.
 fn recreate_step(rollout: &mut WorkingSets<'_>, with_pods: &BTreeSet<String>) -> bool {
     rollout.sync_newest(false);
+
     let mut scaled = false;
     for index in rollout.old_indices() {
         if spec_replicas(&rollout.sets[index]) > 0 {
@@ -171,6 +190,7 @@ fn recreate_step(rollout: &mut WorkingSets<'_>, with_pods: &BTreeSet<String>) ->
     if scaled || old_pods_run(rollout, with_pods) {
         return scaled;
     }
+
     rollout.sync_newest(true);
     let Some(new) = rollout.new else { return false };
     rollout.scale(new, rollout.bounds.replicas)
@@ -187,18 +207,21 @@ fn old_pods_run(rollout: &WorkingSets<'_>, with_pods: &BTreeSet<String>) -> bool
 fn beyond_history_limit(rollout: &WorkingSets<'_>) -> Vec<Arc<ReplicaSet>> {
     let limit = rollout.deployment.spec.revision_history_limit.filter(|limit| *limit != i32::MAX);
     let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else { return Vec::new() };
+
     let mut old: Vec<&Arc<ReplicaSet>> =
         rollout.old_indices().filter_map(|index| rollout.before.get(index)).collect();
     old.retain(|set| set.metadata.deletion_timestamp.is_none());
     old.stable_sort_by_key(|set| (revision::of(&set.metadata), template_age(set)));
     let surplus = old.len().saturating_sub(limit);
-    let unused = |set: &ReplicaSet| {
-        let status = set.status.as_ref();
-        spec_replicas(set) == 0
-            && status.is_none_or(|status| status.replicas == 0)
-            && set.metadata.generation <= status.and_then(|status| status.observed_generation)
-    };
-    old.into_iter().take(surplus).filter(|set| unused(set)).cloned().collect()
+
+    old.into_iter().take(surplus).filter(|set| is_unused(set)).cloned().collect()
+}
+
+fn is_unused(set: &ReplicaSet) -> bool {
+    let status = set.status.as_ref();
+    spec_replicas(set) == 0
+        && status.is_none_or(|status| status.replicas == 0)
+        && set.metadata.generation <= status.and_then(|status| status.observed_generation)
 }
 
 fn template_age(set: &ReplicaSet) -> (Option<Timestamp>, Option<String>) {
@@ -222,6 +245,7 @@ pub(crate) fn status_after_create_failure(
             create_failure_message(set, cause),
         );
     }
+
     DeploymentStatus {
         conditions: conditions.into_list(),
         observed_generation: deployment.metadata.generation,
@@ -247,6 +271,7 @@ pub(crate) fn status_after_collision(deployment: &Deployment) -> DeploymentStatu
 /// Whether a changed status must be written at once. The counts of a rollout in progress are soon replaced.
 pub(crate) fn is_urgent(deployment: &Deployment, new: &DeploymentStatus) -> bool {
     let Some(old) = &deployment.status else { return true };
+
     let before = old.conditions.as_deref().unwrap_or_default();
     let after = new.conditions.as_deref().unwrap_or_default();
     let is_known = |condition: &DeploymentCondition| {
@@ -256,6 +281,7 @@ pub(crate) fn is_urgent(deployment: &Deployment, new: &DeploymentStatus) -> bool
                     || condition.reason.as_deref() == Some(status::SET_UPDATED))
         })
     };
+
     let ends = !status::is_complete(deployment, old) || new.terminating_replicas.unwrap_or(0) == 0;
     old.observed_generation != new.observed_generation
         || before.len() != after.len()
@@ -276,6 +302,7 @@ pub(crate) fn status_differs(old: Option<&DeploymentStatus>, new: &DeploymentSta
         ]
         .map(Option::unwrap_or_default)
     };
+
     old.is_none_or(|old| {
         numbers(old) != numbers(new)
             || old.observed_generation != new.observed_generation

@@ -24,11 +24,15 @@ pub(crate) fn requested(deployment: &Deployment, sets: &[Arc<ReplicaSet>]) -> Op
     if deployment.spec.paused == Some(true) || deployment.metadata.deletion_timestamp.is_some() {
         return None;
     }
+
+    // A refused request is removed too, or it would block the rollout (upstream's
+    // `updateDeploymentAndClearRollbackTo`).
     let mut changed = deployment.clone();
     changed.metadata.annotations.get_or_insert_default().remove(ROLLBACK_TO);
     let refuse = |reason, message: String| {
         Some(Rollback { deployment: changed.clone(), event_type: EventType::Warning, reason, message })
     };
+
     let Some(set) = find_revision(deployment, sets, wanted) else {
         let message = if wanted == 0 {
             "Unable to find last revision."
@@ -37,6 +41,7 @@ pub(crate) fn requested(deployment: &Deployment, sets: &[Arc<ReplicaSet>]) -> Op
         };
         return refuse("DeploymentRollbackRevisionNotFound", message.to_owned());
     };
+
     let name = deployment.metadata.name.as_deref().unwrap_or_default();
     let mut old_template = set.spec.template.clone().unwrap_or_default();
     if template::are_equivalent(&old_template, &deployment.spec.template) {
@@ -44,15 +49,18 @@ pub(crate) fn requested(deployment: &Deployment, sets: &[Arc<ReplicaSet>]) -> Op
             format!("The rollback revision contains the same template as current deployment {name:?}");
         return refuse("DeploymentRollbackTemplateUnchanged", message);
     }
+
     if let Some(labels) = old_template.metadata.as_mut().and_then(|metadata| metadata.labels.as_mut()) {
         labels.remove(template::HASH_LABEL);
     }
     changed.spec.template = old_template;
+
     // Annotations such as the change cause go back too, or they would overwrite those of the old ReplicaSet.
     let annotations = changed.metadata.annotations.get_or_insert_default();
     annotations.retain(|key, _| NOT_COPIED.contains(&key.as_str()));
     let old_annotations = set.metadata.annotations.clone().unwrap_or_default();
     annotations.extend(old_annotations.into_iter().filter(|(key, _)| !NOT_COPIED.contains(&key.as_str())));
+
     let message = format!("Rolled back deployment {name:?} to revision {}", revision::of(&set.metadata));
     Some(Rollback {
         deployment: changed,

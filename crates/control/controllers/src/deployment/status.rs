@@ -63,6 +63,7 @@ impl Conditions {
     fn renew(&mut self, kind: &str, status: &str, reason: &str, message: String) {
         let before = self.get(kind).filter(|condition| condition.status.as_deref() == Some(status));
         let since = before.and_then(|condition| condition.last_transition_time.clone());
+
         self.remove(kind);
         self.list.push(DeploymentCondition {
             type_: Some(kind.to_owned()),
@@ -80,6 +81,7 @@ impl Conditions {
 }
 
 pub(crate) fn progress_deadline(deployment: &Deployment) -> Option<SignedDuration> {
+    // The largest value means no deadline, as in upstream's `HasProgressDeadline`.
     let seconds = deployment.spec.progress_deadline_seconds.filter(|seconds| *seconds != i32::MAX)?;
     Some(SignedDuration::from_secs(i64::from(seconds)))
 }
@@ -98,6 +100,7 @@ pub(crate) fn replica_counts(
     let available = sum(sets, |status| status.available_replicas.unwrap_or(0));
     let wanted: i32 = sets.iter().map(|set| set.spec.replicas.unwrap_or(0)).sum();
     let updated = new.map_or(0, |new| sum(&sets[new..=new], |status| status.replicas));
+
     DeploymentStatus {
         observed_generation: deployment.metadata.generation,
         replicas: some(sum(sets, |status| status.replicas)),
@@ -162,10 +165,14 @@ pub(crate) fn set_progressing(
         conditions.remove(PROGRESSING);
         return None;
     }
+
+    // A finished rollout stays finished: pods that fail later must not start the deadline again (upstream's
+    // `syncRolloutStatus`).
     let all_new = counts.replicas == counts.updated_replicas;
     if all_new && conditions.reason(PROGRESSING) == SET_AVAILABLE {
         return None;
     }
+
     let nothing = DeploymentStatus::default();
     let before = deployment.status.as_ref().unwrap_or(&nothing);
     if is_complete(deployment, counts) {
@@ -178,6 +185,7 @@ pub(crate) fn set_progressing(
         let message = format!("{} has timed out progressing.", message_subject(deployment, new));
         conditions.set(PROGRESSING, "False", TIMED_OUT, message);
     }
+
     // Just after the end, when it is over for certain.
     progress_expires_at(deployment, conditions)
         .and_then(|end| end.checked_add(SignedDuration::from_secs(1)).ok())
@@ -199,8 +207,8 @@ pub(crate) fn copy_replica_failure(conditions: &mut Conditions, sets: &[ReplicaS
     };
     let found = new.and_then(|new| failure(&sets[new])).or_else(|| sets.iter().find_map(failure));
     let Some(found) = found else { return conditions.remove(REPLICA_FAILURE) };
-    let text = |text: Option<String>| text.unwrap_or_default();
-    let status = text(found.status);
-    let reason = text(found.reason);
-    conditions.set(REPLICA_FAILURE, &status, &reason, text(found.message));
+
+    let status = found.status.unwrap_or_default();
+    let reason = found.reason.unwrap_or_default();
+    conditions.set(REPLICA_FAILURE, &status, &reason, found.message.unwrap_or_default());
 }

@@ -56,10 +56,11 @@ pub(crate) fn with_changes(copy: ReplicaSet, before: &ReplicaSet) -> Option<Repl
     let ReplicaSetSpec { replicas, min_ready_seconds, .. } = copy.spec;
     let same = (replicas, min_ready_seconds) == (before.spec.replicas, before.spec.min_ready_seconds)
         && copy.metadata.annotations == before.metadata.annotations;
-    (!same).then(|| ReplicaSet {
-        spec: ReplicaSetSpec { replicas, min_ready_seconds, ..before.spec.clone() },
-        ..copy
-    })
+    if same {
+        return None;
+    }
+
+    Some(ReplicaSet { spec: ReplicaSetSpec { replicas, min_ready_seconds, ..before.spec.clone() }, ..copy })
 }
 
 impl<'a> WorkingSets<'a> {
@@ -111,17 +112,20 @@ impl<'a> WorkingSets<'a> {
             self.sets.push(template::new_set(self.deployment));
             self.new = Some(self.sets.len() - 1);
         }
+
         let Some(new) = self.new else { return };
         revision::annotate_newest(&mut self.sets[new], self.deployment, newest_other);
         if created {
             let size = self.new_size(new);
             self.scale(new, size);
         }
+
         let set = &mut self.sets[new];
         let wanted = self.deployment.spec.min_ready_seconds;
         if set.spec.min_ready_seconds.unwrap_or(0) != wanted.unwrap_or(0) {
             set.spec.min_ready_seconds = wanted;
         }
+
         self.set_newest_condition(new, created);
     }
 
@@ -130,12 +134,14 @@ impl<'a> WorkingSets<'a> {
         if paused || status::progress_deadline(self.deployment).is_none() {
             return;
         }
+
         let set = &self.sets[new];
         let name = set.metadata.name.clone().unwrap_or_default();
         if created {
             let message = format!("Created new replica set {name:?}");
             return self.conditions.set(status::PROGRESSING, "True", status::SET_CREATED, message);
         }
+
         // A revision that the Deployment does not have yet: this set has just become its newest.
         let known = revision::of(&set.metadata) == revision::of(&self.deployment.metadata);
         let reported = self.conditions.get(status::PROGRESSING);
@@ -157,6 +163,7 @@ impl<'a> WorkingSets<'a> {
         if self.old_indices().any(|index| !is_observed(&self.sets[index])) {
             return current;
         }
+
         let existing_pods: i32 = self.sets.iter().map(expected_pods).sum();
         let headroom = self.bounds.max_pods().saturating_sub(existing_pods).max(0);
         current + headroom.min(self.bounds.replicas - current).max(0)
@@ -175,6 +182,8 @@ impl<'a> WorkingSets<'a> {
             }
             None => self.scale_proportionally(),
         }
+
+        // Sets that keep their size need the new size annotations too, or `is_scaling` would stay true.
         for index in 0..self.sets.len() {
             let size = spec_replicas(&self.sets[index]);
             if size > 0 {
@@ -193,6 +202,7 @@ impl<'a> WorkingSets<'a> {
         if !self.bounds.rolling {
             return;
         }
+
         let grows = self.bounds.max_pods() > self.total_replicas();
         let mut active: Vec<usize> =
             (0..self.sets.len()).filter(|index| spec_replicas(&self.sets[*index]) > 0).collect();
@@ -201,6 +211,7 @@ impl<'a> WorkingSets<'a> {
             active.reverse();
         }
         active.stable_sort_by_key(|index| -spec_replicas(&self.sets[*index]));
+
         let reported = self.deployment.status.as_ref().and_then(|status| status.replicas).unwrap_or(0);
         let share = |index: &usize| {
             let set = &self.sets[*index];
@@ -212,6 +223,7 @@ impl<'a> WorkingSets<'a> {
             }
         };
         let shares: Vec<Share> = active.iter().map(share).collect();
+
         for (index, size) in active.into_iter().zip(proportional_sizes(self.bounds, &shares)) {
             self.scale(index, size);
         }
@@ -227,6 +239,7 @@ impl<'a> WorkingSets<'a> {
         }
     }
 
+    /// Whether the set alone has all the Deployment's pods available (upstream's `IsSaturated`).
     fn is_saturated(&self, index: usize) -> bool {
         let set = &self.sets[index];
         let wanted = self.bounds.replicas;

@@ -53,6 +53,7 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
     services::register_handlers(&queue, informers);
     services::enqueue_by_node(&queue, informers);
     slices::register_handlers(&queue, &informers.endpoint_slices, MANAGER);
+
     let controller = Arc::new(Controller {
         services: informers.services.clone(),
         pods: informers.pods_by_label.clone(),
@@ -64,6 +65,7 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         queue: queue.clone(),
         events: Recorder::new(context, "endpoint-slice-controller", None),
     });
+
     let caches: [&dyn Cache; 4] =
         [&informers.services, &informers.pods, &informers.endpoint_slices, &informers.nodes];
     let workers = Workers { name: "endpointslice", queue, count: WORKERS };
@@ -78,6 +80,7 @@ fn ready_addresses(slices: &[Arc<EndpointSlice>]) -> Vec<&str> {
 }
 
 impl Controller {
+    /// Corresponds to upstream's `syncService`.
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(service) = self.services.get(key) else {
             self.slices.forget(key);
@@ -89,36 +92,38 @@ impl Controller {
             self.updates.forget(key);
             return Ok(Next::Done);
         }
+
         let uid = service.metadata.uid.as_deref().unwrap_or_default();
         let Some(slices) = self.slices.slices_of(key, uid).await? else { return Ok(AWAIT_CACHE) };
         let candidates = services::candidate_pods(&service, &self.pods);
         batching::pace(&self.queue, key, candidates.len());
+
         let published = (!slices.is_empty()).then(|| ready_addresses(&slices));
-        if let Some(wait) =
-            self.updates.remaining_delay(key, services::is_urgent(&service, &candidates, published))
-        {
+        let is_urgent = services::is_urgent(&service, &candidates, published);
+        if let Some(wait) = self.updates.remaining_delay(key, is_urgent) {
             return Ok(Next::After(wait));
         }
+
         let pods = services::pods_of(&service, &candidates);
         let zone_shares = self.hints.zone_shares_for(&service);
         let get_node = |name: &str| self.nodes.get(&ObjectKey::new("", name));
         let nodes = plan::Nodes { get: &get_node, zone_shares: zone_shares.as_deref() };
         let (mut plan, hint_outcomes) = plan::plan(&service, &pods, &slices, &nodes, self.capacity);
         trigger_time::annotate(&mut plan, &service, &pods, &slices);
+
         match self.slices.apply(key, plan).await {
             Err(error) if api_errors::is_namespace_terminating(&error) => Ok(Next::Done),
+            // A conflict only means that the cache was behind, which is no cause for a warning.
+            Err(error) if api_errors::is_conflict(&error) => Err(error),
             Err(error) => {
                 let why = api_errors::message(&error);
                 let note = format!("Error updating Endpoint Slices for Service {key}: {why}");
-                if !api_errors::is_conflict(&error) {
-                    let involved_object = reference(&*service);
-                    self.events.event(
-                        &involved_object,
-                        EventType::Warning,
-                        "FailedToUpdateEndpointSlices",
-                        note,
-                    );
-                }
+                self.events.event(
+                    &reference(&*service),
+                    EventType::Warning,
+                    "FailedToUpdateEndpointSlices",
+                    note,
+                );
                 Err(error)
             }
             Ok(()) => {

@@ -48,6 +48,7 @@ pub(super) fn plan<'a>(
     let families = services::families(service);
     let is_terminating = service.metadata.deletion_timestamp.is_some();
     let mut plan = Plan::default();
+
     let mut usable = Vec::new();
     for slice in slices.iter().filter(|slice| slice.metadata.deletion_timestamp.is_none()) {
         let mut owners = slice.metadata.owner_references.iter().flatten();
@@ -60,6 +61,7 @@ pub(super) fn plan<'a>(
             plan.delete.push(slice.clone());
         }
     }
+
     let mut outcomes = Vec::new();
     for family in families {
         let existing: Vec<_> = usable.iter().filter(|slice| slice.address_type == family).cloned().collect();
@@ -67,6 +69,7 @@ pub(super) fn plan<'a>(
         if nodes.zone_shares.is_some() {
             keep_hints(&mut groups, &existing);
         }
+
         let mut family_plan = FamilyPlanner { service, family, capacity }.plan(groups, &existing);
         if let Some(shares) = nodes.zone_shares {
             outcomes.push(HintOutcome {
@@ -74,6 +77,7 @@ pub(super) fn plan<'a>(
                 result: topology::update_hints(&mut family_plan, &existing, shares),
             });
         }
+
         // A terminating Service still gets traffic, so its slices are kept current. New ones would keep a foreground deletion
         // from ever finishing.
         if !is_terminating {
@@ -109,11 +113,13 @@ fn desired_endpoints(
         if node.is_none() && !services::publishes_not_ready(service) {
             continue;
         }
+
         let zone = node.as_deref().and_then(services::zone).map(str::to_owned);
         if let Some(endpoint) = endpoint(service, pod, family, zone) {
             groups.entry(ports_of(service, pod)).or_default().insert(endpoint_key(&endpoint), endpoint);
         }
     }
+
     if groups.is_empty() {
         // A placeholder slice distinguishes "no endpoints" from "not known yet".
         groups.insert(Ports::new(), Endpoints::new());
@@ -137,10 +143,15 @@ fn endpoint(service: &Service, pod: &PartialPod, family: &str, zone: Option<Stri
     let of_family =
         services::pod_addresses(pod).into_iter().filter(|address| services::family_of(address) == family);
     let addresses: Vec<String> = of_family.map(str::to_owned).collect();
+    if addresses.is_empty() {
+        return None;
+    }
+
+    // `serving` ignores termination, so that proxies can fall back on pods that are draining (upstream's `podToEndpoint`).
     let serving = status::is_ready(pod);
     let terminating = status::is_deleting(pod);
     let ready = services::publishes_not_ready(service) || (serving && !terminating);
-    (!addresses.is_empty()).then(|| Endpoint {
+    Some(Endpoint {
         addresses,
         conditions: Some(EndpointConditions {
             ready: Some(ready),
@@ -163,18 +174,15 @@ fn hints(service: &Service, node: &str, zone: Option<&str>) -> Option<EndpointHi
         "PreferSameZone" | "PreferClose" => false,
         _ => return None,
     };
+
     let for_zones = zone.map(|zone| vec![ForZone { name: zone.to_owned() }]);
     let for_nodes = (same_node && !node.is_empty()).then(|| vec![ForNode { name: node.to_owned() }]);
     (for_zones.is_some() || for_nodes.is_some()).then_some(EndpointHints { for_nodes, for_zones })
 }
 
 fn endpoint_key(endpoint: &Endpoint) -> (String, String) {
-    let target = endpoint.target_ref.as_ref();
-    let text = |text: Option<&String>| text.cloned().unwrap_or_default();
-    (
-        text(target.and_then(|target| target.name.as_ref())),
-        text(target.and_then(|target| target.uid.as_ref())),
-    )
+    let Some(target) = &endpoint.target_ref else { return Default::default() };
+    (target.name.clone().unwrap_or_default(), target.uid.clone().unwrap_or_default())
 }
 
 /// Plans the slices of one address family.
@@ -212,6 +220,7 @@ impl FamilyPlanner<'_> {
         for slice in slices {
             by_ports.entry(comparable_ports(slice.ports.as_ref())).or_default().push(slice.clone());
         }
+
         let mut keep = Vec::new();
         let mut missing = Vec::new();
         let mut spare = Vec::new();
@@ -228,9 +237,12 @@ impl FamilyPlanner<'_> {
             }
         }
         spare.extend(by_ports.into_values().flatten());
+
+        // A Service without endpoints keeps one placeholder slice.
         if keep.is_empty() && missing.is_empty() {
             missing.push((Ports::new(), Vec::new()));
         }
+
         // Reuse spare slices, empty ones first.
         spare.stable_sort_by_key(|slice| {
             slice.endpoints.as_ref().is_some_and(|endpoints| !endpoints.is_empty())
@@ -244,6 +256,7 @@ impl FamilyPlanner<'_> {
             }
         }
         plan.delete = spare.collect();
+
         for (before, ports, endpoints) in keep {
             let wanted = self.slice(before.metadata.clone(), &ports, endpoints);
             if !is_up_to_date(&before, &wanted) {
@@ -261,6 +274,7 @@ impl FamilyPlanner<'_> {
             metadata.generate_name = Some(format!("{name}-"));
             metadata.namespace = service.namespace.clone();
         }
+
         let mut labels = service.labels.clone().unwrap_or_default();
         labels.remove(services::HEADLESS_LABEL);
         if services::is_headless(self.service) {
@@ -270,6 +284,7 @@ impl FamilyPlanner<'_> {
         labels.insert(MANAGER_LABEL.to_owned(), MANAGER.to_owned());
         metadata.labels = Some(labels);
         metadata.owner_references = Some(vec![controller_ref::owner_reference(self.service)]);
+
         let endpoints = (!endpoints.is_empty()).then_some(endpoints);
         EndpointSlice {
             address_type: self.family.to_owned(),
@@ -289,6 +304,7 @@ fn distribute_endpoints(
 ) -> (Vec<Draft>, Vec<Vec<Endpoint>>) {
     let mut drafts: Vec<Draft> = existing.iter().map(|slice| Draft::of(slice, &mut wanted)).collect();
     let mut unassigned: Vec<Endpoint> = wanted.into_values().collect();
+
     // Slices that are written anyway come first, and the fullest of them.
     let mut written: Vec<&mut Draft> = drafts.iter_mut().filter(|draft| draft.changed).collect();
     written.stable_sort_by_key(|draft| draft.free_capacity(capacity));
@@ -296,10 +312,14 @@ fn distribute_endpoints(
         let fits = unassigned.len().min(draft.free_capacity(capacity));
         draft.endpoints.extend(unassigned.drain(..fits));
     }
+
     let mut new = Vec::new();
     while unassigned.len() >= capacity {
         new.push(unassigned.drain(..capacity).collect());
     }
+
+    // The rest is not split over unchanged slices, because every write goes to every node (upstream's
+    // `getSliceToFill`).
     if !unassigned.is_empty() {
         let fitting = drafts
             .iter_mut()

@@ -63,6 +63,7 @@ impl<'a> NodeCapacity<'a> {
         if !is_ready || labels.any(|(name, _)| CONTROL_PLANE_LABELS.contains(&name.as_str())) {
             return None;
         }
+
         let cpu = status.allocatable.as_ref().and_then(|allocatable| allocatable.get("cpu"));
         let cpu_millis = cpu.and_then(|cpu| Quantity::parse(&cpu.0).ok()).map_or(0, Quantity::millis);
         Some(Self { zone: services::zone(node), cpu_millis })
@@ -95,10 +96,12 @@ impl ZoneShares {
                 _ => return Self::default(),
             }
         }
+
         let total: f64 = cpu_by_zone.values().sum();
         Self(cpu_by_zone.into_iter().map(|(zone, cpu)| (zone.to_owned(), cpu / total)).collect_btree())
     }
 
+    /// Corresponds to upstream's `getAllocations`.
     fn allocate(&self, endpoints: usize) -> Result<Allocations<'_>, NoHints> {
         let zones = self.0.len();
         if zones < 2 {
@@ -107,9 +110,11 @@ impl ZoneShares {
         if endpoints < zones {
             return Err(NoHints::TooFewEndpoints { endpoints, zones });
         }
+
         let minimum = |share: f64| (share * endpoints as f64 * (1.0 / (1.0 + MAX_OVERLOAD))).ceil() as usize;
         let required: usize = self.0.values().map(|share| minimum(*share)).sum();
         let spare = endpoints.checked_sub(required).ok_or(NoHints::Overload { endpoints, zones })?;
+
         let allocation = |share: f64| Allocation {
             desired: (share * endpoints as f64).max(minimum(share) as f64),
             maximum: minimum(share) + spare,
@@ -130,6 +135,7 @@ pub(super) fn update_hints(
     };
     let unchanged: Vec<&EndpointSlice> =
         existing.iter().map(|slice| &**slice).filter(|slice| !is_planned(slice)).collect();
+
     let result = assign_hints(plan, &unchanged, shares);
     if result.is_err() {
         for slice in unchanged {
@@ -141,6 +147,7 @@ pub(super) fn update_hints(
             endpoint.hints = None;
         }
     }
+
     plan.update.retain(|slice| !existing.iter().any(|known| **known == *slice));
     result
 }
@@ -148,6 +155,7 @@ pub(super) fn update_hints(
 fn assign_hints(plan: &mut Plan, unchanged: &[&EndpointSlice], shares: &ZoneShares) -> Result<(), NoHints> {
     let slices = plan.create.iter().chain(&plan.update).chain(unchanged.iter().copied());
     let allocations = shares.allocate(slices.flat_map(ready_endpoints).count())?;
+
     // A slice that needs no other write keeps its hints while they are tolerable, so that one pod's change rewrites one slice.
     let mut hinted = ZoneCounts::new();
     for slice in unchanged {
@@ -156,6 +164,7 @@ fn assign_hints(plan: &mut Plan, unchanged: &[&EndpointSlice], shares: &ZoneShar
             None => plan.update.push((*slice).clone()),
         }
     }
+
     for endpoint in written_endpoints(plan) {
         endpoint.hints = None;
         if is_ready(endpoint) {
@@ -164,6 +173,7 @@ fn assign_hints(plan: &mut Plan, unchanged: &[&EndpointSlice], shares: &ZoneShar
             endpoint.hints = Some(hint_for(zone));
         }
     }
+
     let mut transfers = plan_transfers(&hinted, &allocations);
     for endpoint in written_endpoints(plan).filter(|endpoint| is_ready(endpoint)) {
         if let Some(index) =
@@ -207,6 +217,7 @@ fn plan_transfers<'a>(hinted: &ZoneCounts, allocations: &Allocations<'a>) -> Vec
     for (zone, allocation) in allocations {
         surpluses.insert(zone, hinted.get(*zone).copied().unwrap_or(0) as f64 - allocation.desired);
     }
+
     let by_surplus = |a: &(&str, f64), b: &(&str, f64)| a.1.total_cmp(&b.1);
     let mut transfers = Vec::new();
     loop {
@@ -217,6 +228,7 @@ fn plan_transfers<'a>(hinted: &ZoneCounts, allocations: &Allocations<'a>) -> Vec
         if surplus.max(deficit) < 1.0 || surplus.min(deficit) < 0.5 {
             return transfers;
         }
+
         surpluses.insert(from, surplus - 1.0);
         surpluses.insert(to, lowest + 1.0);
         transfers.push(Transfer { from, to });

@@ -17,28 +17,33 @@ use crate::resources::Item;
 
 impl Collector {
     /// Reconciles one object with its owners and dependents.
+    /// Corresponds to upstream's `attemptToDeleteItem`.
     pub(super) async fn reconcile(&self, item: &Item) -> Result<Next, Error> {
         let Some(watched) = self.resources.get(&item.kind) else { return Ok(Next::Done) };
         let Some(cached) = watched.objects.get(&item.key) else { return Ok(Next::Done) };
         if !self.needs_live_read(item, cached.metadata()) {
             return Ok(Next::Done);
         }
+
         let api = watched.kind.metadata_api(&self.client, &item.key.namespace);
         let Some(object) = live::get_metadata(&api, &item.key.name).await? else { return Ok(Next::Done) };
         // The name was reused: the informer will show the new object.
         if object.uid != cached.metadata().uid {
             return Ok(Next::Done);
         }
+
         let mut owners = Vec::new();
         if object.deletion_timestamp.is_none() {
             for reference in plan::owners(&object) {
                 owners.push(self.owner_state(&watched.kind, &object, reference).await?);
             }
         }
+
         let dependents = self.dependents(&item.key.namespace, object.uid.as_deref().unwrap_or_default());
         let states: Vec<Dependent> = dependents.iter().map(|(_, state)| *state).collect();
         let action = plan::decide(&object, &owners, &states);
         self.apply_action(&api, &object, action, &dependents).await?;
+
         // An owner that exists but is not cached is unreadable or not watched, and its deletion would queue nothing.
         let is_owned = !owners.is_empty() && owners.iter().all(|owner| *owner == OwnerState::Present);
         if is_owned && self.needs_live_read(item, &object) {
@@ -52,6 +57,7 @@ impl Collector {
         if object.deletion_timestamp.is_some() {
             return plan::propagation(object).is_some();
         }
+
         plan::owners(object).iter().any(|reference| {
             let owner = self.owner_item(reference, &item.key.namespace);
             !owner.is_some_and(|owner| self.is_cached_as_present(&owner, reference))
@@ -66,16 +72,18 @@ impl Collector {
             items.retain(|item| item.key.namespace == owner_namespace || item.key.namespace.is_empty());
         }
 
-        let with_state = |item: Item| {
-            let watched = self.resources.get(&item.kind)?;
-            match watched.objects.get(&item.key) {
-                Some(object) => Some((item, plan::as_dependent(object.metadata(), owner_uid))),
-                None if watched.objects.has_synced() => None,
+        let mut dependents = Vec::new();
+        for item in items {
+            let Some(watched) = self.resources.get(&item.kind) else { continue };
+            let state = match watched.objects.get(&item.key) {
+                Some(object) => plan::as_dependent(object.metadata(), owner_uid),
+                None if watched.objects.has_synced() => continue,
                 // Its kind has moved to another version, which has not been listed yet. The owner waits for that.
-                None => Some((item, Dependent { blocks: true, deleting: false, waiting: false })),
-            }
-        };
-        items.into_iter().filter_map(with_state).collect()
+                None => Dependent { blocks: true, deleting: false, waiting: false },
+            };
+            dependents.push((item, state));
+        }
+        dependents
     }
 
     async fn apply_action(
@@ -101,6 +109,7 @@ impl Collector {
                     let orphaned = self.orphan(dependent, object.uid.as_deref().unwrap_or_default()).await;
                     result = result.and(orphaned);
                 }
+
                 result?;
                 remove_finalizer(api, object, ORPHAN).await?;
             }
@@ -177,6 +186,7 @@ async fn delete(
         };
         policy.preconditions(Preconditions { uid: object.uid.clone(), resource_version })
     };
+
     // With the version, so that an owner that was added meanwhile is not overlooked.
     let mut result = api.delete(name, &parameters(object.resource_version.clone())).await;
     if result.as_ref().is_err_and(is_conflict) {
@@ -186,6 +196,7 @@ async fn delete(
             result = api.delete(name, &parameters(None)).await;
         }
     }
+
     match result {
         Err(error) if is_object_not_found(&error) => Ok(()),
         result => result,

@@ -82,10 +82,12 @@ pub fn start(context: &Context, resources: &Resources) {
         recorder: Recorder::new(context, "garbage-collector-controller", None),
         absent: Arc::default(),
     };
+
     let listener = collector.clone();
     resources.on_kind_retired(move |stopped, successor| listener.kind_retired(stopped, successor));
     let listener = collector.clone();
     resources.on_kind(move |watched| listener.watch_kind(watched));
+
     let workers = Workers { name: "garbage-collector", queue: collector.queue.clone(), count: WORKERS };
     wiring::run(context, workers, &[&AllKinds(resources.clone())], collector, wiring::call!(reconcile));
 }
@@ -114,6 +116,7 @@ impl Collector {
         if old.zip(new).is_some_and(|(old, new)| same_for_collection(old, new)) {
             return;
         }
+
         let item = Item { kind: kind.clone(), key: change.latest().key() };
         let affected = self.graph().record_change(&item, old, new);
         self.enqueue(item, old, affected);
@@ -124,6 +127,7 @@ impl Collector {
         for object in stopped.objects.list() {
             let item = Item { kind: stopped.name.clone(), key: object.key() };
             let old = object.metadata();
+
             // The successor is read under the lock, so that its handler cannot apply a newer state in between.
             let mut graph = self.graph();
             let affected = match successor {
@@ -134,6 +138,7 @@ impl Collector {
                 None => graph.forget(&item, old),
             };
             drop(graph);
+
             // Its owners may have waited for the successor.
             self.enqueue(item, Some(old), Affected { owners: true, ..affected });
         }

@@ -55,7 +55,8 @@ impl Collector {
             self.report_invalid_namespace(dependent_kind, dependent, reference);
             return Ok(OwnerState::Unresolvable);
         }
-        let namespace = dependent.namespace.as_deref().filter(|_| kind.namespaced).unwrap_or_default();
+
+        let namespace = if kind.namespaced { dependent.namespace.as_deref().unwrap_or_default() } else { "" };
         let owner = Item { kind: kind.name().into(), key: ObjectKey::new(namespace, &reference.name) };
         if self.is_cached_as_present(&owner, reference) {
             return Ok(OwnerState::Present);
@@ -64,11 +65,14 @@ impl Collector {
         if self.absent_owners().contains(&identity) {
             return Ok(OwnerState::Absent);
         }
+
         let api = kind.metadata_api(&self.client, namespace);
         let current = match live::get_metadata(&api, &reference.name).await {
             Err(error) if is_not_found(&error) => return Err(unknown_kind()),
             current => current?,
         };
+
+        // An object of the same name with another UID is not the owner (upstream's `isDangling`).
         match current.filter(|current| current.uid.as_deref() == Some(&reference.uid)) {
             Some(current) if plan::is_waiting(&current) => Ok(OwnerState::Waiting),
             Some(current) => {
@@ -82,6 +86,7 @@ impl Collector {
                 if !saw_deleted && self.exists_in_other_namespace(&owner, &reference.uid) {
                     self.report_invalid_namespace(dependent_kind, dependent, reference);
                 }
+
                 let mut absent = self.absent_owners();
                 if absent.len() >= MAX_ABSENT_OWNERS {
                     absent.clear();
@@ -109,6 +114,7 @@ impl Collector {
     async fn wait_until_cached(&self, owner: &Item, current: &ObjectMeta) -> Result<(), Error> {
         let watched = self.resources.get(&owner.kind);
         let Some(watched) = watched.filter(|watched| watched.objects.has_synced()) else { return Ok(()) };
+
         let revision = current.resource_version.as_deref().and_then(|version| version.parse().ok());
         let reached = watched.objects.reached(revision.unwrap_or(0));
         tokio::time::timeout(OBSERVE_TIMEOUT, reached).await.map_err(|_| Error::NotObserved(owner.clone()))
@@ -135,6 +141,7 @@ impl Collector {
             "ownerRef [{api_version}/{kind}, namespace: {namespace}, name: {name}, uid: {uid}] \
              does not exist in namespace {namespace:?}"
         );
+
         let involved_object = ObjectReference {
             api_version: Some(dependent_kind.api.api_version.clone()),
             kind: Some(dependent_kind.api.kind.clone()),

@@ -90,11 +90,15 @@ pub fn decide(object: &ObjectMeta, owner_states: &[OwnerState], dependents: &[De
     if object.deletion_timestamp.is_some() {
         return decide_deleting(object, dependents);
     }
+
     let refs = owners(object);
     debug_assert_eq!(refs.len(), owner_states.len());
     if refs.is_empty() || owner_states.contains(&OwnerState::Unresolvable) {
         return Action::Nothing;
     }
+
+    // One owner is enough to keep the object. The other references go, or an owner in foreground deletion would wait
+    // forever.
     if owner_states.contains(&OwnerState::Present) {
         let kept: Vec<OwnerReference> = refs
             .iter()
@@ -104,11 +108,14 @@ pub fn decide(object: &ObjectMeta, owner_states: &[OwnerState], dependents: &[De
             .collect();
         return if kept.len() == refs.len() { Action::Nothing } else { Action::KeepOwners(kept) };
     }
+
+    // Foreground deletion is passed down, so that the owner outlives the whole tree.
     if owner_states.contains(&OwnerState::Waiting) && !dependents.is_empty() {
         // A dependent that is itself waiting indicates an ownership cycle.
         let unblock = dependents.iter().any(|dependent| dependent.waiting);
         return Action::Delete { propagation: Some(Propagation::Foreground), unblock };
     }
+
     Action::Delete { propagation: propagation(object), unblock: false }
 }
 

@@ -89,6 +89,7 @@ pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::with_max_backoff(MAX_BACKOFF);
     wiring::enqueue_on_change(&queue, &informers.jobs);
     wiring::enqueue_owners(&queue, &informers.jobs, &informers.pods, |job| selector(job).map(Selector::Full));
+
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
@@ -102,6 +103,7 @@ pub fn start(context: &Context, informers: &Informers) {
         queue: queue.clone(),
         events: Recorder::new(context, COMPONENT, None),
     });
+
     let caches: [&dyn Cache; 2] = [&informers.jobs, &informers.pods];
     let workers = Workers { name: "job", queue, count: WORKERS };
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
@@ -110,11 +112,13 @@ pub fn start(context: &Context, informers: &Informers) {
 
 fn index_tracked_pods(pods: &Informer<PartialPod>) -> Index<PartialPod> {
     pods.index(|pod| {
-        let owner = controller_ref::controller_of(&pod.metadata);
-        let job = owner
-            .filter(|owner| owner.kind == "Job" && owner.api_version == "batch/v1" && pod::is_tracked(pod));
+        let Some(owner) = controller_ref::controller_of(&pod.metadata) else { return Vec::new() };
+        if owner.kind != "Job" || owner.api_version != "batch/v1" || !pod::is_tracked(pod) {
+            return Vec::new();
+        }
+
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
-        job.map(|job| ObjectKey::new(namespace, job.name.clone()).to_string()).into_iter().collect()
+        vec![ObjectKey::new(namespace, owner.name.clone()).to_string()]
     })
 }
 
@@ -123,6 +127,7 @@ impl Controller {
         if self.jobs.is_unreadable(key) {
             return Ok(Next::After(UNREADABLE_RECHECK));
         }
+
         let job = self.jobs.get(key);
         self.release_stale_pods(key, job.as_deref()).await?;
         let Some(job) = job else {
@@ -131,11 +136,13 @@ impl Controller {
             self.backoffs().remove(key);
             return Ok(Next::Done);
         };
+
         // Another controller's Job is left alone entirely: it may use the same finalizer, and other owners for its pods.
         let manager = job.spec.as_ref().and_then(|spec| spec.managed_by.as_deref());
         if manager.is_some_and(|manager| manager != CONTROLLER_NAME) {
             return Ok(Next::Done);
         }
+
         // A finished Job adopts nothing, because the pods would be deleted with it.
         if conditions::finished(&job).is_some() {
             self.backoffs().remove(key);
@@ -144,6 +151,7 @@ impl Controller {
             self.remove_finalizers(key, &pods).await?;
             return Ok(Next::Done);
         }
+
         let started = Instant::now();
         let mut action = metrics::TRACKING;
         let result = self.sync(key, &job, &mut action).await;
@@ -152,15 +160,18 @@ impl Controller {
     }
 
     /// Reconciles an existing Job, and sets `action` to its label in the metrics.
+    /// Corresponds to upstream's `syncJob`.
     async fn sync(&self, key: &ObjectKey, job: &Job, action: &mut &'static str) -> Result<Next, Error> {
         let selector = labels::compile(selector(job))?;
         // A Job with an empty selector would never find its own pods.
         let Some(spec) = job.spec.as_ref().filter(|spec| spec.selector.is_some()) else {
             return Ok(Next::Done);
         };
+
         let api = self.pods_api(key);
         let uid = job.metadata.uid.as_deref().unwrap_or_default();
         self.control.writes.resolve_unknown_writes(key, &api, &selector.to_string(), uid).await?;
+
         let cache_revision = self.pods.revision();
         let pods = self.pods_by_owner.claimable(&job.metadata, &selector);
         batching::pace(&self.queue, key, pods.len());
@@ -173,18 +184,22 @@ impl Controller {
             *action = metrics::RECONCILING;
             return Ok(AWAIT_CACHE);
         }
+
         let claims = controller_ref::group_by_ownership(&job.metadata, &selector, &pods);
         let wrote = |pod: &PartialPod| self.control.writes.expect_write(key, pod);
         let jobs: Api<Job> = Api::namespaced(self.client.clone(), &key.namespace);
         let finalizer = Some(pod::FINALIZER);
         let owned =
             controller_ref::adopt_and_release_with(&jobs, job, &api, claims, finalizer, wrote).await?;
+
         let now = self.clock.now();
         let plan = self.plan_with_backoff(key, job, spec, &owned, now);
         if job.status.as_ref() != Some(&plan.status) {
+            // The write queues the Job again, and that reconcile acts on it.
             self.write_status(key, &jobs, job, plan.status).await?;
             return Ok(Next::Done);
         }
+
         *action = metrics::action_label(&plan);
         let wait = plan.requeue_at.and_then(|at| Duration::try_from(at.duration_since(now)).ok());
         let next = wait.map_or(Next::Done, Next::After);
@@ -228,6 +243,7 @@ impl Controller {
         if stale.is_empty() {
             return Ok(());
         }
+
         // The pods that another controller creates may reach the cache before their Job does.
         let jobs: Api<Job> = Api::namespaced(self.client.clone(), &key.namespace);
         if let Some(live) = jobs.get_opt(&key.name).await? {
@@ -259,10 +275,12 @@ impl Controller {
         let involved_object = reference(job);
         // A pod that cannot lose its finalizer stays uncounted, but keeps no other from starting or stopping.
         let released = self.remove_finalizers(key, &plan.release).await;
+
         // With its finalizer, a discarded pod would count as failed.
         self.remove_finalizers(key, &plan.discard).await?;
         self.control.delete(key, &involved_object, &plan.discard).await?;
         self.control.delete(key, &involved_object, &plan.delete).await?;
+
         let pods: Vec<Pod> = plan.create.iter().map(|new| pod::new_pod(job, *new)).collect();
         self.control.create(key, &involved_object, &pods).await?;
         Ok(released?)
@@ -294,6 +312,7 @@ impl Controller {
                 let note = "Too many succeeded pods running after completion count reached";
                 self.events.event(&reference(after), EventType::Warning, "TooManySucceededPods", note);
             }
+
             let (kind, reason, note) = match (condition.type_.as_str(), condition.status.as_str()) {
                 ("Suspended", "True") => (EventType::Normal, "Suspended", message),
                 ("Suspended", _) => (EventType::Normal, "Resumed", message),

@@ -67,6 +67,7 @@ pub(crate) fn plan(
     let unfinished = pods.iter().filter(|pod| !status::is_terminal(pod)).cloned();
     let (active, terminating) = unfinished.partition(status::is_active);
     let tracked: Vec<_> = pods.iter().filter(|pod| pod::is_tracked(pod)).cloned().collect();
+
     let tally = Tally::of(job, &tracked);
     backoff.observe(&tally.finished);
     Snapshot { job, spec, active, terminating, tracked, tally, backoff_until: backoff.ends_at(), now }.plan()
@@ -76,17 +77,23 @@ impl Snapshot<'_> {
     fn plan(mut self) -> Plan {
         let job = self.job;
         let reported = job.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
+        // An outcome that has been reported stands, whatever the remaining pods do.
         let outcome = Outcome::from_conditions(&reported).or_else(|| self.outcome());
         let last_failures = self.last_failures();
+
         let mut plan = Plan::default();
         if outcome.is_some() {
             plan.delete = self.active.iter().take(BURST).cloned().collect();
         } else if !self.is_deleting() {
             self.scale(&last_failures, &mut plan);
         }
-        if let Some(deadline) = self.deadline().filter(|at| outcome.is_none() && *at > self.now) {
+        if outcome.is_none()
+            && let Some(deadline) = self.deadline()
+            && deadline > self.now
+        {
             plan.requeue_by(deadline);
         }
+
         let releasable = if outcome.is_some() || self.is_deleting() {
             self.tracked.clone()
         } else {
@@ -96,6 +103,7 @@ impl Snapshot<'_> {
         let job_has_failed = outcome.as_ref().is_some_and(|outcome| !outcome.success);
         plan.release =
             self.tally.record(job, releasable, &|pod| job_has_failed || tally::has_failed(job, pod));
+
         plan.status = self.status(reported, outcome);
         plan
     }
@@ -125,15 +133,19 @@ impl Snapshot<'_> {
             let message = "Job was active longer than specified deadline";
             return Some(Outcome::failure("DeadlineExceeded", message));
         }
+
         if let Some(completions) = tally::index_count(self.job)
             && let Some(outcome) = self.outcome_by_index(completions)
         {
             return Some(outcome);
         }
+
         let succeeded = self.tally.succeeded.total;
         let enough = self.spec.completions.map_or(succeeded > 0, |wanted| succeeded >= wanted);
-        let message = "Reached expected number of succeeded pods";
-        (enough && self.active.is_empty()).then(|| Outcome::success("CompletionsReached", message))
+        if !enough || !self.active.is_empty() {
+            return None;
+        }
+        Some(Outcome::success("CompletionsReached", "Reached expected number of succeeded pods"))
     }
 
     fn outcome_by_index(&self, completions: i32) -> Option<Outcome> {
@@ -146,6 +158,7 @@ impl Snapshot<'_> {
         if failed > 0 && failed + saturating_count(completed_indexes.len()) >= completions {
             return Some(Outcome::failure("FailedIndexes", "Job has failed indexes"));
         }
+
         let rule = policy::matching_success_rule(self.job, completed_indexes, completions)?;
         Some(Outcome::success("SuccessPolicy", format!("Matched rules at index {rule}")))
     }
@@ -156,14 +169,21 @@ impl Snapshot<'_> {
         if template.and_then(|spec| spec.restart_policy.as_deref()) != Some("OnFailure") {
             return false;
         }
+
         let unfinished = self.active.iter().chain(&self.terminating);
         let running = unfinished.filter(|pod| matches!(status::phase(pod), "Running" | "Pending"));
         let restarts = running.map(|pod| pod::restarts(pod)).fold(0, i32::saturating_add);
+        // Unlike failed pods, restarts need only reach the limit (upstream's `pastBackoffLimitOnFailure`).
         restarts > 0 && restarts >= self.spec.backoff_limit.unwrap_or(6)
     }
 
     fn deadline(&self) -> Option<Timestamp> {
-        let seconds = self.spec.active_deadline_seconds.filter(|_| !self.is_suspended())?;
+        // Time does not count against a suspended Job (upstream's `pastActiveDeadline`).
+        if self.is_suspended() {
+            return None;
+        }
+
+        let seconds = self.spec.active_deadline_seconds?;
         let started = self.job.status.as_ref()?.start_time.as_ref()?.0;
         Some(started.saturating_add(SignedDuration::from_secs(seconds)).unwrap_or(Timestamp::MAX))
     }
@@ -174,10 +194,12 @@ impl Snapshot<'_> {
         if !self.limits_failures_per_index() {
             return BTreeMap::new();
         }
+
         let running: BTreeSet<i32> = self.active.iter().filter_map(|pod| pod::index(pod)).collect_btree();
         let mut failed: Vec<_> =
             self.tally.finished.iter().filter(|pod| tally::has_failed(self.job, pod)).collect();
         failed.stable_sort_by_key(|pod| (Failures::of(pod).all(), pod::finished_at(pod)));
+
         let by_index = failed.into_iter().filter_map(|pod| Some((pod::index(pod)?, pod.clone())));
         by_index
             .filter(|(index, _)| !running.contains(index) && !self.tally.is_index_finished(*index))
@@ -193,37 +215,46 @@ impl Snapshot<'_> {
         self.tracked.iter().filter(|pod| is_finished(pod) && !is_last_failure(pod)).cloned().collect()
     }
 
-    /// Deletes or creates pods to reach the desired parallelism, never both at once.
+    /// Deletes or creates pods to reach the desired parallelism, never both at once (upstream's `manageJob`).
     fn scale(&self, last_failures: &BTreeMap<i32, Arc<PartialPod>>, plan: &mut Plan) {
         let wanted = self.wanted_active();
         plan.discard = self.surplus_pods(wanted);
         if !plan.discard.is_empty() {
             return;
         }
+
         let awaited =
             if tally::replaces_only_failed_pods(self.job) { self.terminating.as_slice() } else { &[] };
         let missing = wanted.saturating_sub(self.active.len() + awaited.len()).min(BURST);
-        let backoff_until = self.backoff_until.filter(|until| *until > self.now);
-        if let Some(until) = backoff_until.filter(|_| !self.limits_failures_per_index()) {
+
+        // With `backoffLimitPerIndex`, each index has its own backoff instead.
+        if !self.limits_failures_per_index()
+            && let Some(until) = self.backoff_until
+            && until > self.now
+        {
             return plan.requeue_by(until);
         }
+
         let Some(completions) = tally::index_count(self.job) else {
             plan.create = vec![NewPod::default(); missing];
             return;
         };
+
         let taken: BTreeSet<i32> =
             self.active.iter().chain(awaited).filter_map(|pod| pod::index(pod)).collect_btree();
         let pending = self.tally.unfinished_indexes(completions).filter(|index| !taken.contains(index));
         // An index in backoff keeps its place, so higher ones do not overtake it.
         for index in pending.take(missing) {
             let last_failure = last_failures.get(&index);
-            let until = last_failure.map(|last| {
-                end_of_backoff(pod::finished_at(last), Failures::of(last).all().saturating_add(1))
-            });
-            if let Some(until) = until.filter(|until| *until > self.now) {
-                plan.requeue_by(until);
-                continue;
+            if let Some(last) = last_failure {
+                let until =
+                    end_of_backoff(pod::finished_at(last), Failures::of(last).all().saturating_add(1));
+                if until > self.now {
+                    plan.requeue_by(until);
+                    continue;
+                }
             }
+
             let failures = last_failure.map_or_else(Failures::default, |last| self.failures_after(last));
             let failures = self.limits_failures_per_index().then_some(failures);
             plan.create.push(NewPod { index: Some(index), failures });
@@ -239,6 +270,7 @@ impl Snapshot<'_> {
         if self.is_suspended() {
             return 0;
         }
+
         let parallelism = self.spec.parallelism.unwrap_or(1);
         let succeeded = self.tally.succeeded.total;
         let wanted = match self.spec.completions {
@@ -255,6 +287,7 @@ impl Snapshot<'_> {
         let is_indexed = tally::index_count(self.job).is_some();
         let mut ranked = self.active.clone();
         ranked.stable_sort_by_cached_key(|pod| pod::Progress::of(pod));
+
         let mut taken = BTreeSet::new();
         let mut kept = 0;
         let mut surplus = Vec::new();
@@ -266,6 +299,7 @@ impl Snapshot<'_> {
                 kept += 1;
             }
         }
+
         surplus.into_iter().rev().take(BURST).collect()
     }
 
@@ -281,18 +315,27 @@ impl Snapshot<'_> {
     fn status(&self, mut reported: Vec<JobCondition>, outcome: Option<Outcome>) -> JobStatus {
         let before = self.job.status.clone().unwrap_or_default();
         let now = self.now;
-        let mut start_time = before.start_time.or_else(|| (!self.is_suspended()).then_some(Time(now)));
         let mut completion_time = before.completion_time;
+        let mut start_time = before.start_time;
+        if !self.is_suspended() {
+            start_time.get_or_insert(Time(now));
+        }
+
         if let Some(outcome) = &outcome {
             let (interim, terminal) = outcome.condition_types();
             conditions::set(&mut reported, interim, "True", &outcome.reason, &outcome.message, now);
+
+            // The terminal condition promises that every pod has stopped and is counted (upstream's
+            // `enactJobFinished`).
             if self.tracked.is_empty() && self.active.is_empty() && self.terminating.is_empty() {
                 // The API requires a start time of a finished Job, and a suspended one may finish through its last pods.
                 if self.spec.completions != Some(0) {
                     start_time.get_or_insert(Time(now));
                 }
                 conditions::set(&mut reported, terminal, "True", &outcome.reason, &outcome.message, now);
-                completion_time = completion_time.or_else(|| outcome.success.then_some(Time(now)));
+                if outcome.success {
+                    completion_time.get_or_insert(Time(now));
+                }
             }
         } else if self.is_deleting() {
             // Its pods are neither stopped nor started any more, so `Suspended` stays as it is.
@@ -307,6 +350,7 @@ impl Snapshot<'_> {
             conditions::set(&mut reported, "Suspended", "False", "JobResumed", "Job resumed", now);
             start_time = Some(Time(now));
         }
+
         let nonzero = |count: i32| (count > 0).then_some(count);
         let Tally { succeeded, failed, completed_indexes, failed_indexes, .. } = &self.tally;
         JobStatus {

@@ -19,13 +19,14 @@ pub(crate) enum Verdict {
     FailJob(String),
 }
 
-/// The verdict of the first rule that a failed pod matches.
+/// The verdict of the first rule that a failed pod matches (upstream's `matchPodFailurePolicy`).
 pub(crate) fn evaluate(job: &Job, failed: &PartialPod) -> Verdict {
     let policy = job.spec.as_ref().and_then(|spec| spec.pod_failure_policy.as_ref());
     for (number, rule) in policy.into_iter().flat_map(|policy| &policy.rules).enumerate() {
         let codes = rule.on_exit_codes.as_ref().and_then(|codes| match_exit_code(failed, codes));
         let conditions = rule.on_pod_conditions.as_deref().unwrap_or_default();
         let Some(what) = codes.or_else(|| has_condition(failed, conditions)) else { continue };
+
         return match rule.action.as_str() {
             "Ignore" => Verdict::Ignore,
             "FailIndex" => Verdict::FailIndex,
@@ -38,15 +39,26 @@ pub(crate) fn evaluate(job: &Job, failed: &PartialPod) -> Verdict {
 
 /// A container whose exit code matches the rule. Exit code 0 never matches.
 fn match_exit_code(pod: &PartialPod, rule: &PodFailurePolicyOnExitCodesRequirement) -> Option<String> {
-    let wanted = |name: &str| rule.container_name.as_deref().is_none_or(|wanted| wanted == name);
-    let (name, code) =
-        pod::containers(pod).filter(|container| wanted(&container.name)).find_map(|container| {
-            let code = container.state.as_ref()?.terminated.as_ref()?.exit_code;
-            let listed = rule.values.contains(&code);
-            let matches = if rule.operator == "NotIn" { !listed } else { listed };
-            (code != 0 && matches).then_some((&container.name, code))
-        })?;
-    Some(format!("Container {name} for pod {} failed with exit code {code}", ObjectKey::of(pod)))
+    for container in pod::containers(pod) {
+        let name = &container.name;
+        if rule.container_name.as_ref().is_some_and(|wanted| wanted != name) {
+            continue;
+        }
+        let Some(terminated) = container.state.as_ref().and_then(|state| state.terminated.as_ref()) else {
+            continue;
+        };
+
+        let code = terminated.exit_code;
+        let listed = rule.values.contains(&code);
+        let matches = if rule.operator == "NotIn" { !listed } else { listed };
+        if code != 0 && matches {
+            return Some(format!(
+                "Container {name} for pod {} failed with exit code {code}",
+                ObjectKey::of(pod)
+            ));
+        }
+    }
+    None
 }
 
 fn has_condition(pod: &PartialPod, patterns: &[PodFailurePolicyOnPodConditionsPattern]) -> Option<String> {
@@ -70,6 +82,7 @@ fn meets_success_rule(rule: &SuccessPolicyRule, succeeded: &Indexes, completions
         rule.succeeded_count.and_then(|count| usize::try_from(count).ok()).is_some_and(|count| done >= count)
     };
     let Some(listed) = &rule.succeeded_indexes else { return reaches_count(succeeded.len()) };
+
     // A scale-down may have removed some of the listed indexes, or all: then the rule is met by the rest, or never.
     // The intervals are only counted, because one may hold two billion indexes. Validation keeps them from overlapping.
     let mut required = 0;

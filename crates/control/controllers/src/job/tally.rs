@@ -94,6 +94,7 @@ impl Tally {
             failed_indexes: parse(reported.failed_indexes),
             ..Self::default()
         };
+
         for pod in tracked.iter().filter(|pod| !is_out_of_range(job, pod)) {
             if status::phase(pod) == "Succeeded" {
                 tally.add_success(job, pod);
@@ -104,6 +105,8 @@ impl Tally {
             }
             tally.finished.push(pod.clone());
         }
+
+        // Several pods may succeed for one index, which counts once.
         if index_count(job).is_some() {
             tally.succeeded.counted = saturating_count(tally.completed_indexes.len());
             tally.succeeded.total = tally.succeeded.counted;
@@ -126,16 +129,19 @@ impl Tally {
         if verdict == Verdict::Ignore {
             return;
         }
+
         if !self.is_recorded(failed) {
             self.failed.total = self.failed.total.saturating_add(1);
         }
+
         let limit = job.spec.as_ref().and_then(|spec| spec.backoff_limit_per_index);
-        if limit
-            .is_some_and(|limit| verdict == Verdict::FailIndex || pod::Failures::of(failed).counted >= limit)
+        if let Some(limit) = limit
+            && (verdict == Verdict::FailIndex || pod::Failures::of(failed).counted >= limit)
         {
             let index = pod::index(failed).filter(|index| !self.completed_indexes.contains(*index));
             self.failed_indexes.extend(index);
         }
+
         if let Verdict::FailJob(message) = verdict {
             self.fail_job_message.get_or_insert(message);
         }
@@ -180,11 +186,14 @@ impl Tally {
                 None
             } else if status::phase(&pod) == "Succeeded" {
                 index_count(job).is_none().then_some(&mut self.succeeded)
+            } else if has_failed(&pod) && policy::evaluate(job, &pod) != Verdict::Ignore {
+                Some(&mut self.failed)
             } else {
-                (has_failed(&pod) && policy::evaluate(job, &pod) != Verdict::Ignore)
-                    .then_some(&mut self.failed)
+                None
             };
+
             match count {
+                // The pod keeps its finalizer, so a later reconcile records it.
                 Some(_) if is_full => continue,
                 Some(count) => count.uncounted.push(pod::uid(&pod).to_owned()),
                 None => {}

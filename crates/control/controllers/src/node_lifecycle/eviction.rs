@@ -65,6 +65,7 @@ impl Evictor {
             self.pending().remove(key);
             return Ok(Next::Done);
         };
+
         let node = self.nodes.get(&ObjectKey::new("", node_name(&pod)));
         let taints = node.as_deref().map(plan::taints).unwrap_or_default();
         let now = self.context.clock.now();
@@ -72,6 +73,7 @@ impl Evictor {
             self.cancel(key, &pod);
             return Ok(Next::Done);
         };
+
         self.pending()
             .insert(key.clone(), PendingEviction { pod_uid: pod.metadata.uid.clone(), at: deadline });
         if deadline > now {
@@ -102,6 +104,9 @@ impl Evictor {
         if toleration_deadline(pod, live.as_ref().map(plan::taints).unwrap_or_default()).is_none() {
             return Ok(Next::Done);
         }
+
+        // The condition comes first, so that whoever sees the deletion also sees its cause (upstream's
+        // `addConditionAndDeletePod`).
         let now = self.context.clock.now();
         let api: Api<PartialPod> = Api::namespaced(self.context.client.clone(), &key.namespace);
         let body = json!({"metadata": {"uid": pod.metadata.uid}, "status": {"conditions": [{
@@ -114,6 +119,7 @@ impl Evictor {
             Err(error) if is_not_found(&error) || is_conflict(&error) => return Ok(Next::Done),
             Err(error) => return Err(error),
         }
+
         let preconditions = Preconditions { uid: pod.metadata.uid.clone(), resource_version: None };
         match api.delete(&key.name, &DeleteParams::default().preconditions(preconditions)).await {
             Ok(_) => {

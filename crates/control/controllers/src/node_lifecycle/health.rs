@@ -117,6 +117,7 @@ impl Monitor {
         else {
             return;
         };
+
         let now = Instant::now();
         let mut heartbeats = self.heartbeats();
         let known = heartbeats.entry(name.to_owned()).or_insert_with(|| Heartbeat {
@@ -139,6 +140,7 @@ impl Monitor {
             Some(node) => {
                 // Creates the zone's series, so that it is exported before the first eviction.
                 eviction_counter(node).add(0);
+
                 let beat = plan::condition(node, "Ready").and_then(|ready| ready.last_heartbeat_time.clone());
                 let now = Instant::now();
                 let mut heartbeats = self.heartbeats();
@@ -153,6 +155,7 @@ impl Monitor {
                 }
             }
         }
+
         self.observe_zone(name, node);
     }
 
@@ -168,6 +171,7 @@ impl Monitor {
             (_, None) => ("RemovingNode", format!("Removing Node {name} from Controller")),
             _ => return,
         };
+
         self.recorder.event(
             &reference(&**node),
             EventType::Normal,
@@ -210,15 +214,18 @@ impl Monitor {
         if self.api_unreachable.load(Ordering::Relaxed) && !self.read_lease(name).await? {
             return Ok(Next::After(OUTAGE_RETRY_INTERVAL));
         }
+
         let api: Api<Node> = Api::all(self.context.client.clone());
         let now = self.context.clock.now();
         let mut health = plan::health(&node, self.time_since_heartbeat(name), &self.policy, now);
         if matches!(health, Health::Lost(_)) {
+            // The cache alone never condemns a node: the renewal may only be late in the watch.
             if !self.read_lease(name).await? {
                 return Ok(Next::After(OUTAGE_RETRY_INTERVAL));
             }
             health = plan::health(&node, self.time_since_heartbeat(name), &self.policy, now);
         }
+
         let mut next = Next::Done;
         let mut current = node.clone();
         match health {
@@ -238,6 +245,7 @@ impl Monitor {
                 self.observe_zone(name, Some(&*current));
             }
         }
+
         if plan::is_ready(&node) && !plan::is_ready(&current) {
             self.recorder.event(
                 &reference(&*current),
@@ -246,6 +254,7 @@ impl Monitor {
                 format!("Node {name} status is now: NodeNotReady"),
             );
         }
+
         next = next.or_sooner(self.update_taints_and_labels(&api, name, &current).await?);
         Ok(next.or_sooner(self.mark_pods_not_ready(name, &current).await?))
     }
@@ -273,6 +282,7 @@ impl Monitor {
                 false
             }
         };
+
         let was_unreachable = self.api_unreachable.swap(!responded, Ordering::Relaxed);
         if was_unreachable || !responded {
             let now = Instant::now();
@@ -299,11 +309,13 @@ impl Monitor {
                 },
             }
         };
+
         let taints = plan::wanted_taints(node, permission, self.context.clock.now());
         let labels = plan::outdated_beta_labels(node);
         if taints.is_none() && labels.is_empty() {
             return Ok(next);
         }
+
         let mut body = json!({"metadata": {"resourceVersion": node.metadata.resource_version}});
         if let Some(taints) = taints {
             // Without any, a node has no list either.
@@ -312,10 +324,11 @@ impl Monitor {
         if !labels.is_empty() {
             body["metadata"]["labels"] = json!(labels);
         }
+
         match api.patch(name, &PatchParams::default(), &Patch::Merge(body)).await {
             Ok(patched) => {
-                eviction_counter(node)
-                    .add((plan::begins_eviction(node) && !plan::begins_eviction(&patched)).into());
+                let has_begun_eviction = plan::begins_eviction(node) && !plan::begins_eviction(&patched);
+                eviction_counter(node).add(has_begun_eviction.into());
                 self.written.record_write(name.to_owned(), patched.metadata.resource_version.as_deref());
                 Ok(next)
             }
@@ -334,12 +347,15 @@ impl Monitor {
 
         // As upstream, the first pass takes every pod: its times are from the node's clock, which may be ahead.
         let is_first_pass = !self.marked_nodes().contains(name);
-        let needs_marking =
-            |pod: &PartialPod| if is_first_pass { is_ready(pod) } else { plan::is_stale_ready(pod, node) };
-        let keys = self.by_node.get(name).into_iter().map(|pod| ObjectKey::of(&*pod));
-        // Each pod is read from the cache just before its write.
-        let stale = keys.filter_map(|key| self.pods.get(&key).map(|pod| (key, pod)));
-        for (key, pod) in stale.filter(|(_, pod)| needs_marking(pod)) {
+        for indexed in self.by_node.get(name) {
+            // Each pod is read from the cache just before its write.
+            let key = ObjectKey::of(&*indexed);
+            let Some(pod) = self.pods.get(&key) else { continue };
+            let needs_marking = if is_first_pass { is_ready(&pod) } else { plan::is_stale_ready(&pod, node) };
+            if !needs_marking {
+                continue;
+            }
+
             let api: Api<PartialPod> = Api::namespaced(self.context.client.clone(), &key.namespace);
             let body = json!({
                 "metadata": {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version},

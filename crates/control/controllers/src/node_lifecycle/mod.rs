@@ -42,6 +42,7 @@ pub fn start(context: &Context, informers: &Informers, policy: &Policy) {
     let queue: WorkQueue<String> = WorkQueue::with_max_backoff(MAX_BACKOFF);
     let monitor = Monitor::new(context, informers, &queue, policy);
     register_monitor_handlers(informers, &monitor, &queue);
+
     let caches: [&dyn Cache; 3] = [&informers.nodes, &informers.node_leases, &informers.pods];
     let workers = Workers { name: "node-lifecycle", queue, count: WORKERS };
     wiring::run(context, workers, &caches, monitor, wiring::call!(reconcile));
@@ -66,6 +67,7 @@ fn register_monitor_handlers(informers: &Informers, monitor: &Monitor, queue: &W
         observer.report_membership(&change);
         keys.add(name);
     });
+
     let keys = queue.clone();
     let observer = monitor.clone();
     informers.node_leases.on_change(move |change| {
@@ -77,14 +79,18 @@ fn register_monitor_handlers(informers: &Informers, monitor: &Monitor, queue: &W
             keys.add(name);
         }
     });
+
     let keys = queue.clone();
     let nodes = informers.nodes.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
-        // The pod may be Ready on an unreachable node.
-        if let Some(pod) = change.new.filter(|pod| is_ready(pod) && !change.old.is_some_and(is_ready))
-            && nodes
-                .get(&ObjectKey::new("", node_name(pod)))
-                .is_some_and(|node| plan::is_stale_ready(pod, &node))
+        let Some(pod) = change.new else { return };
+        if !is_ready(pod) || change.old.is_some_and(is_ready) {
+            return;
+        }
+
+        // The pod has just become Ready, perhaps on an unreachable node.
+        if let Some(node) = nodes.get(&ObjectKey::new("", node_name(pod)))
+            && plan::is_stale_ready(pod, &node)
         {
             keys.add(node_name(pod).to_owned());
         }
@@ -103,6 +109,7 @@ fn register_evictor_handlers(informers: &Informers, queue: &WorkQueue<ObjectKey>
             }
         }
     });
+
     let keys = queue.clone();
     let nodes = informers.nodes.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
@@ -110,12 +117,14 @@ fn register_evictor_handlers(informers: &Informers, queue: &WorkQueue<ObjectKey>
             let node = Some(node_name(pod)).filter(|node| !node.is_empty())?;
             Some((&pod.metadata.uid, node, is_deleting(pod), tolerations(pod)))
         }
+
         // A later change of the node's taints queues its pods.
         let is_tainted = |pod: &Arc<PartialPod>| {
             nodes
                 .get(&ObjectKey::new("", node_name(pod)))
                 .is_some_and(|node| !plan::no_execute_taints(&node).is_empty())
         };
+
         if change.old.and_then(eviction_inputs) != change.new.and_then(eviction_inputs)
             && [change.old, change.new].into_iter().flatten().any(is_tainted)
         {

@@ -64,12 +64,14 @@ pub enum Health {
 }
 
 /// Evaluates a node by the locally measured time since its last heartbeat.
+/// Corresponds to upstream's `tryUpdateNodeHealth`.
 pub fn health(node: &Node, silence: Duration, policy: &Policy, now: Timestamp) -> Health {
     let has_reported = condition(node, "Ready").is_some();
     let grace = if has_reported { policy.grace } else { policy.startup_grace };
     if silence < grace {
         return Health::Alive(grace - silence);
     }
+
     let before = node.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
     let mut after = before.clone();
     for kind in REPORTED {
@@ -91,6 +93,7 @@ pub fn health(node: &Node, silence: Duration, policy: &Policy, now: Timestamp) -
             }),
         }
     }
+
     if after == before { Health::Silent } else { Health::Lost(after) }
 }
 
@@ -118,6 +121,14 @@ fn is_own(taint: &Taint, effect: &str) -> bool {
     taint.effect == effect && (taint.key == NOT_READY || taint.key == UNREACHABLE)
 }
 
+/// Whether this controller adds and removes the taint.
+fn is_managed(taint: &Taint) -> bool {
+    if taint.effect == NO_SCHEDULE {
+        return taint.key == UNSCHEDULABLE || CONDITION_TAINTS.iter().any(|(_, _, key)| *key == taint.key);
+    }
+    is_own(taint, NO_EXECUTE)
+}
+
 /// Whether evictions from this node would begin, and so need a permission.
 pub fn begins_eviction(node: &Node) -> bool {
     evicting_key(node).is_some() && !taints(node).iter().any(|taint| is_own(taint, NO_EXECUTE))
@@ -127,31 +138,29 @@ pub fn begins_eviction(node: &Node) -> bool {
 pub fn wanted_taints(node: &Node, permission: EvictionPermission, now: Timestamp) -> Option<Vec<Taint>> {
     let mut wanted: Vec<(&str, &str)> =
         scheduling_keys(node).into_iter().map(|key| (key, NO_SCHEDULE)).collect();
-    let evicting = evicting_key(node).filter(|_| match permission {
+    let may_evict = match permission {
         EvictionPermission::Granted => true,
         EvictionPermission::Withheld => !begins_eviction(node),
         EvictionPermission::Revoked => false,
-    });
-    wanted.extend(evicting.map(|key| (key, NO_EXECUTE)));
+    };
+    if may_evict && let Some(key) = evicting_key(node) {
+        wanted.push((key, NO_EXECUTE));
+    }
+
     // A node that was not ready and now is silent has been in trouble since it was not ready.
     let since = taints(node)
         .iter()
         .filter(|taint| is_own(taint, NO_EXECUTE))
         .find_map(|taint| taint.time_added.clone());
-    let managed = |taint: &Taint| match taint.effect.as_str() {
-        NO_SCHEDULE => {
-            taint.key == UNSCHEDULABLE || CONDITION_TAINTS.iter().any(|(_, _, key)| *key == taint.key)
-        }
-        _ => is_own(taint, NO_EXECUTE),
-    };
+
     let mut after: Vec<Taint> = taints(node)
         .iter()
-        .filter(|taint| !managed(taint) || wanted.contains(&(taint.key.as_str(), taint.effect.as_str())))
+        .filter(|taint| !is_managed(taint) || wanted.contains(&(taint.key.as_str(), taint.effect.as_str())))
         .cloned()
         .collect();
     for (key, effect) in wanted {
         if !after.iter().any(|taint| taint.key == key && taint.effect == effect) {
-            let carried = since.clone().filter(|_| effect == NO_EXECUTE);
+            let carried = if effect == NO_EXECUTE { since.clone() } else { None };
             after.push(Taint {
                 key: key.to_owned(),
                 effect: effect.to_owned(),
@@ -160,18 +169,19 @@ pub fn wanted_taints(node: &Node, permission: EvictionPermission, now: Timestamp
             });
         }
     }
+
     (after != taints(node)).then_some(after)
 }
 
 /// The keys of the node's `NoSchedule` taints. A node without conditions is not ready.
 fn scheduling_keys(node: &Node) -> Vec<&'static str> {
-    let mut keys: Vec<&str> = CONDITION_TAINTS
-        .iter()
-        .filter(|(kind, status, _)| {
-            condition(node, kind).is_some_and(|condition| condition.status == *status)
-        })
-        .map(|(_, _, key)| *key)
-        .collect();
+    let mut keys = Vec::new();
+    for &(kind, status, key) in CONDITION_TAINTS {
+        if condition(node, kind).is_some_and(|condition| condition.status == status) {
+            keys.push(key);
+        }
+    }
+
     if condition(node, "Ready").is_none() {
         keys.push(NOT_READY);
     }
@@ -203,6 +213,7 @@ pub fn is_stale_ready(pod: &PartialPod, node: &Node) -> bool {
     if !pod_is_ready(pod) {
         return false;
     }
+
     let pod_since = pod_condition(pod, "Ready").and_then(|condition| condition.last_transition_time.as_ref());
     match (pod_since, &unreachable.last_transition_time) {
         (Some(pod), Some(node)) => pod.0 <= node.0,
@@ -222,9 +233,11 @@ pub fn eviction_time(
     if toleration_deadline(pod, taints)? == 0 {
         return Some(now);
     }
+
     let bound =
         pod_condition(pod, "PodScheduled").and_then(|condition| condition.last_transition_time.as_ref());
     let arrived = bound.or(pod.metadata.creation_timestamp.as_ref()).map_or(Timestamp::MIN, |time| time.0);
+
     let deadline = |taint: &Taint| {
         let allowed = toleration_deadline(pod, std::slice::from_ref(taint))?;
         let added = taint.time_added.as_ref().map_or(now, |time| time.0.max(arrived));

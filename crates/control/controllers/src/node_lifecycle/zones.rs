@@ -104,15 +104,18 @@ impl Zones {
         if member.as_ref() == self.nodes.get(name) {
             return false;
         }
+
         let before = self.replace_member(name, member);
         let modes = self.evaluate(&BTreeSet::new());
         let changed = modes != self.modes;
         self.next.retain(|zone, _| modes.contains_key(zone));
+
         if before.is_some_and(|before| !before.is_ready) && node.is_some_and(is_ready) {
             let halted = |zone: &String| self.modes.get(zone).is_some_and(|mode| !mode.evicts());
             let resumed = modes.iter().filter(|(zone, mode)| mode.evicts() && halted(zone));
             self.next.extend(resumed.map(|(zone, _)| (zone.clone(), now + self.policy.grace)));
         }
+
         self.modes = modes;
         changed
     }
@@ -127,6 +130,7 @@ impl Zones {
             counts.counted -= usize::from(before.is_counted);
             counts.failed -= usize::from(before.is_counted && !before.is_ready);
         }
+
         if let Some(member) = member {
             let counts = self.counts.entry(member.zone.clone()).or_default();
             counts.members += 1;
@@ -134,6 +138,7 @@ impl Zones {
             counts.failed += usize::from(member.is_counted && !member.is_ready);
             self.nodes.insert(name.to_owned(), member);
         }
+
         self.counts.retain(|_, counts| counts.members > 0);
         before
     }
@@ -145,6 +150,7 @@ impl Zones {
                 counts.failed += usize::from(member.is_counted && member.is_ready);
             }
         }
+
         let all_failed = zones.values().all(|counts| counts.counted == counts.failed);
         let mode = |Counts { counted, failed, .. }| {
             if counted == 0 {
@@ -157,12 +163,16 @@ impl Zones {
             if counted == failed {
                 return Mode::Normal;
             }
+
+            // One or two failed nodes are no sign of a partition, however small the zone (upstream's
+            // `ComputeZoneState`).
             let is_unhealthy = failed > 2 && failed as f64 / counted as f64 >= self.policy.unhealthy_zone;
             if !is_unhealthy {
                 return Mode::Normal;
             }
             if counted > self.policy.large_zone { Mode::Slow } else { Mode::Halted }
         };
+
         zones.into_iter().map(|(zone, counts)| (zone, mode(counts))).collect_btree()
     }
 
@@ -189,6 +199,7 @@ impl Zones {
             Mode::Halted | Mode::Lifted => return Err((mode != self.mode(name)).then_some(RENEW_INTERVAL)),
         };
         let interval = interval.ok_or(None)?;
+
         match self.next.get(&zone) {
             Some(next) if *next > now => Err(Some(*next - now)),
             _ => {

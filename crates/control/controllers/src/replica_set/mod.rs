@@ -74,6 +74,7 @@ fn start_kind<K: Set>(
     let queue = WorkQueue::new();
     wiring::enqueue_on_change(&queue, sets);
     wiring::enqueue_owners_if(&queue, sets, &informers.pods, K::selector, plan::pod_change_matters);
+
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
@@ -86,12 +87,14 @@ fn start_kind<K: Set>(
         statuses: Batching::new(MAX_STATUS_DELAY),
         queue: queue.clone(),
     });
+
     let caches: [&dyn Cache; 2] = [sets, &informers.pods];
     let workers = Workers { name: K::CONTROLLER_NAME, queue, count: WORKERS };
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
 impl<K: Set> Controller<K> {
+    /// Corresponds to upstream's `syncReplicaSet`.
     async fn reconcile(&self, key: &ObjectKey) -> Result<Next, Error> {
         let Some(stored) = self.sets.get(key) else {
             self.control.writes.forget(key);
@@ -99,11 +102,14 @@ impl<K: Set> Controller<K> {
             self.statuses.forget(key);
             return Ok(Next::Done);
         };
+
         let set = stored.view();
         let selector = labels::compile(Some(&set.spec.selector))?;
         let pods_api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         self.control.writes.resolve_unknown_writes(key, &pods_api, &selector.to_string(), uid).await?;
+
+        // The revision is read before the pods, so that they are at least as new as it claims.
         let cache_revision = self.pods.revision();
         let pods = self.pods_by_owner.claimable(&set.metadata, &selector);
         batching::pace(&self.queue, key, pods.len());
@@ -116,12 +122,16 @@ impl<K: Set> Controller<K> {
         {
             return Ok(AWAIT_CACHE);
         }
+
         let claims = plan::group_pods(&set, &selector, &pods);
         let sets = Api::namespaced(self.client.clone(), &key.namespace);
         let wrote = |pod: &PartialPod| self.control.writes.expect_write(key, pod);
         let owned = controller_ref::adopt_and_release(&sets, &*stored, &pods_api, claims, wrote).await?;
+
+        // A failure is returned only after the status has reported it as `ReplicaFailure`.
         let scale = plan::scale(&set, owned.clone(), || self.related_pods(&set), self.clock.now());
         let scaled = self.scale(key, &stored, scale).await;
+
         let terminating = plan::count_terminating(&set, &selector, &pods);
         let now = self.clock.now();
         let mut status = plan::status_of(&set, &owned, terminating, scaled.as_ref().err(), now);
@@ -129,6 +139,7 @@ impl<K: Set> Controller<K> {
             status.terminating_replicas = None;
         }
         let next = self.write_status(key, &stored, status, scaled.is_err()).await?;
+
         let wait = plan::until_available(&set, &owned, now).and_then(|wait| Duration::try_from(wait).ok());
         let next = wait.map_or(Next::Done, Next::After).or_sooner(next);
         scaled.inspect_err(|_| wiring::keep_deadline(&self.queue, key, next))?;
@@ -173,6 +184,7 @@ impl<K: Set> Controller<K> {
         if let Some(wait) = self.statuses.remaining_delay(key, failed || plan::is_urgent(&view, &status)) {
             return Ok(Next::After(wait));
         }
+
         let api: Api<K> = Api::namespaced(self.client.clone(), &key.namespace);
         self.set_writes.write_status(key, &api, &set.with_status(status)).await?;
         Ok(Next::Done)

@@ -63,6 +63,7 @@ pub(crate) fn scale(
     if set.metadata.deletion_timestamp.is_some() {
         return Scale::Nothing;
     }
+
     let wanted = usize::try_from(replicas(set)).unwrap_or(0);
     match owned.len().cmp(&wanted) {
         Ordering::Equal => Scale::Nothing,
@@ -74,6 +75,7 @@ pub(crate) fn scale(
             for pod in related.iter().filter(status::is_active) {
                 *pods_per_node.entry(status::node_name(pod)).or_default() += 1;
             }
+
             let mut victims = deletion_order(owned, &pods_per_node, now);
             victims.truncate(surplus.min(BURST));
             Scale::Delete(victims)
@@ -96,6 +98,7 @@ fn deletion_order(
 }
 
 /// The lower, the sooner a pod is deleted. Fields are in the order of their weight.
+/// Upstream's order is that of `ActivePodsWithRanks`.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct DeletionRank {
     assigned: bool,
@@ -118,6 +121,7 @@ impl DeletionRank {
         let node = status::node_name(pod);
         let cost = pod.metadata.annotations.as_ref().and_then(|annotations| annotations.get(DELETION_COST));
         let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
+
         Self {
             assigned: !node.is_empty(),
             phase: phase_rank(pod),
@@ -178,6 +182,7 @@ pub(crate) fn new_pod(set: &ReplicaSet, owner: OwnerReference) -> Pod {
     let name = set.metadata.name.as_deref().unwrap_or_default();
     // The ReplicaSet of a Deployment with a long name has no room for the hyphen. The server shortens the prefix anyway.
     let prefix = if name.len() < MAX_NAME_LENGTH { format!("{name}-") } else { name.to_owned() };
+
     Pod {
         metadata: ObjectMeta {
             generate_name: Some(prefix),
@@ -208,21 +213,23 @@ pub(crate) fn status_of(
         labels.into_iter().flatten().all(|(key, value)| own.and_then(|own| own.get(key)) == Some(value))
     };
     let count = |test: &dyn Fn(&Arc<PartialPod>) -> bool| {
-        status_count(owned.iter().filter(|pod| test(pod)).count()).filter(|n| *n > 0)
+        let matching = status_count(owned.iter().filter(|pod| test(pod)).count());
+        (matching > 0).then_some(matching)
     };
+
     ReplicaSetStatus {
-        replicas: status_count(owned.len()).unwrap_or(0),
+        replicas: status_count(owned.len()),
         fully_labeled_replicas: count(&labeled),
         ready_replicas: count(&|pod| status::is_ready(pod)),
         available_replicas: count(&|pod| status::is_available(pod, wait, now)),
-        terminating_replicas: status_count(terminating),
+        terminating_replicas: Some(status_count(terminating)),
         observed_generation: set.metadata.generation,
         conditions: conditions(set, failure, now),
     }
 }
 
-fn status_count(count: usize) -> Option<i32> {
-    Some(i32::try_from(count).unwrap_or(i32::MAX))
+fn status_count(count: usize) -> i32 {
+    i32::try_from(count).unwrap_or(i32::MAX)
 }
 
 fn min_ready_seconds(set: &ReplicaSet) -> i32 {
@@ -262,6 +269,7 @@ pub(crate) fn status_differs(old: Option<&ReplicaSetStatus>, new: &ReplicaSetSta
             status.terminating_replicas.unwrap_or(-1),
         ]
     };
+
     old.is_none_or(|old| {
         numbers(old) != numbers(new)
             || old.observed_generation != new.observed_generation
@@ -282,6 +290,7 @@ pub(crate) fn is_urgent(set: &ReplicaSet, new: &ReplicaSetStatus) -> bool {
             && status.observed_generation == set.metadata.generation
     };
     let is_empty = wanted == 0 && new.terminating_replicas.unwrap_or(0) == 0;
+
     old.conditions.as_deref().unwrap_or_default() != new.conditions.as_deref().unwrap_or_default()
         || available(new) < available(old)
         || (is_settled(new) && (!is_settled(old) || is_empty))

@@ -87,6 +87,7 @@ pub fn start(context: &Context, informers: &Informers) {
         Some(Selector::Full(&set.spec.selector))
     });
     enqueue_by_pvc(queue.clone(), informers);
+
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
@@ -102,6 +103,7 @@ pub fn start(context: &Context, informers: &Informers) {
         queue: queue.clone(),
         events: Recorder::new(context, "statefulset-controller", None),
     });
+
     let caches: [&dyn Cache; 4] = [
         &informers.stateful_sets,
         &informers.pods,
@@ -120,6 +122,7 @@ fn enqueue_by_pvc(queue: WorkQueue<ObjectKey>, informers: &Informers) {
         if change.new.is_some_and(|new| new.metadata.owner_references == old.metadata.owner_references) {
             return;
         }
+
         let pvc = ObjectKey::of(&**old);
         for name in identity::possible_sets(&pvc.name) {
             let key = ObjectKey::new(&pvc.namespace, name);
@@ -131,29 +134,33 @@ fn enqueue_by_pvc(queue: WorkQueue<ObjectKey>, informers: &Informers) {
 }
 
 impl Controller {
+    /// Corresponds to upstream's `UpdateStatefulSet`.
     async fn reconcile(&self, key: &ObjectKey) -> Result<Next, Error> {
         let Some(set) = self.sets.get(key) else {
-            let all = [&self.pod_writes, &self.set_writes, &self.claim_writes];
-            for writes in all {
-                writes.forget(key);
-            }
+            self.pod_writes.forget(key);
+            self.set_writes.forget(key);
+            self.claim_writes.forget(key);
             self.revisions.forget(key);
             self.statuses.forget(key);
             return Ok(Next::Done);
         };
+
         let selector = labels::compile(Some(&set.spec.selector))?;
         if selector.is_empty() {
             return Ok(Next::Done);
         }
+
         let api = Api::namespaced(self.client.clone(), &key.namespace);
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         self.pod_writes.resolve_unknown_writes(key, &api, &selector.to_string(), uid).await?;
+
         let cache_revision = self.pods.revision();
         let pods = self.pods_by_owner.claimable(&set.metadata, &selector);
         batching::pace(&self.queue, key, pods.len());
         if !self.is_fresh(key, cache_revision, &pods) {
             return Ok(AWAIT_CACHE);
         }
+
         let claims = plan::group_pods(&set, &selector, &pods);
         let wrote = |pod: &PartialPod| self.pod_writes.expect_write(key, pod);
         let owned =
@@ -161,20 +168,24 @@ impl Controller {
         if set.metadata.deletion_timestamp.is_some() {
             return self.report_terminating(key, &set, &owned).await;
         }
+
         let Some((history, names)) = self.sync_history(key, &set, &selector, &owned).await? else {
             return Ok(Next::Done);
         };
         let plan = plan::plan(&set, &names, &owned, self.clock.now());
         let done = self.act_in_order(key, &set, &history, plan.actions).await;
+
         let delay = self.statuses.remaining_delay(key, done.is_err() || !plan::can_wait(&set, &plan.status));
         if delay.is_none() {
             self.write_status(key, &set, plan.status).await?;
         }
+
         // A pod may have become available during the writes above.
         let wait = plan
             .requeue_at
             .map(|at| Duration::try_from(at.duration_since(self.clock.now())).unwrap_or_default());
         let next = wait.into_iter().chain(delay).min().map_or(Next::Done, Next::After);
+
         let mut used: BTreeSet<String> =
             owned.iter().map(|pod| identity::revision(pod).to_owned()).collect_btree();
         used.extend([names.current, names.update]);
@@ -182,6 +193,7 @@ impl Controller {
         // Also after a failure: a set that is stuck, and edited again and again, must keep to its limit.
         let truncated =
             self.revisions.delete(key, &revisions::beyond_history_limit(&history.all, &used, limit)).await;
+
         done.inspect_err(|_| wiring::keep_deadline(&self.queue, key, next))?;
         truncated?;
         Ok(next)
@@ -202,6 +214,7 @@ impl Controller {
             if result.is_err() && (batch.is_none() || batch != failed_batch) {
                 break;
             }
+
             if let Err(error) = self.apply_action(key, set, history, action).await {
                 result = Err(error);
                 failed_batch = batch;
@@ -221,6 +234,7 @@ impl Controller {
         let (Some(current), Some(update)) = (reported.current_revision, reported.update_revision) else {
             return Ok(Next::Done);
         };
+
         let names = Revisions { current, update, collisions: reported.collision_count.unwrap_or(0) };
         self.write_status(key, set, plan::plan(set, &names, pods, self.clock.now()).status).await?;
         Ok(Next::Done)
@@ -260,10 +274,15 @@ impl Controller {
                     return Ok(None);
                 }
             };
+
         let update = revisions::name(&history.newest).to_owned();
-        let known =
-            |current: &String| history.all.iter().any(|revision| revisions::name(revision) == current);
-        let current = reported.current_revision.filter(known).unwrap_or_else(|| update.clone());
+        let current = match reported.current_revision {
+            Some(current) if history.all.iter().any(|revision| revisions::name(revision) == current) => {
+                current
+            }
+            // A new set has no current revision yet (upstream's `getStatefulSetRevisions`).
+            _ => update.clone(),
+        };
         Ok(Some((history, Revisions { current, update, collisions })))
     }
 
@@ -309,6 +328,7 @@ impl Controller {
         if existing_pvcs.iter().any(|pvc| replica.is_scaled_away(pvc)) {
             return Ok(());
         }
+
         let pod_name = identity::pod_name(set, ordinal);
         let pvcs_ready = match existing_pvcs.iter().find(|pvc| pvc.metadata.deletion_timestamp.is_some()) {
             Some(pvc) => Err(Error::PvcTerminating(pvc.metadata.name.clone().unwrap_or_default())),
@@ -326,6 +346,7 @@ impl Controller {
         };
         let template = template.ok_or_else(|| Error::Revision(revision.to_owned()))?;
         let pod = identity::new_pod(set, &template, revision, ordinal);
+
         let api: Api<Pod> = Api::namespaced(self.client.clone(), &key.namespace);
         match self.pod_writes.create(key, &api, &pod).await {
             Err(error) if api_errors::is_namespace_terminating(&error) => Ok(()),
@@ -359,6 +380,7 @@ impl Controller {
         let name = identity::pod_name(set, ordinal);
         let labels = json!({identity::POD_NAME: name, identity::POD_INDEX: ordinal.to_string()});
         let patch = json!({"metadata": {"uid": pod.metadata.uid, "labels": labels}});
+
         let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
         let patched =
             api.merge(&name, patch).await.map(|written| self.pod_writes.expect_written(key, &written));
@@ -379,9 +401,11 @@ impl Controller {
             if self.claims.get(&pvc_key).is_some() {
                 continue;
             }
+
             if let Some(owners) = replica.desired_owners(&pvc) {
                 pvc.metadata.owner_references = Some(owners);
             }
+
             let name = pvc_key.name;
             let pod = format!("Pod {} in StatefulSet {}", identity::pod_name(set, ordinal), key.name);
             match api.create(&PostParams::default(), &pvc).await {
@@ -416,6 +440,7 @@ impl Controller {
                 );
                 self.events.event(&reference(replica.set), EventType::Warning, "ConflictingController", note);
             }
+
             if let Some(owners) = replica.desired_owners(&pvc) {
                 let mut changed = (*pvc).clone();
                 changed.metadata.owner_references = Some(owners);
@@ -436,6 +461,7 @@ impl Controller {
     ) -> Result<(), Error> {
         let involved_object = reference(set);
         let what = format!("{} Pod {pod} in StatefulSet {}", verb.to_ascii_lowercase(), identity::name(set));
+
         match &result {
             Ok(()) => {
                 self.events.event(
@@ -462,6 +488,7 @@ impl Controller {
         if !plan::status_differs(set.status.as_ref(), &status) {
             return Ok(());
         }
+
         let changed = StatefulSet { status: Some(status), ..set.clone() };
         self.set_writes.write_status(key, &self.sets_api(key), &changed).await?;
         Ok(())

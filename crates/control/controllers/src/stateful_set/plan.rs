@@ -85,6 +85,7 @@ pub(crate) fn group_pods(
     let is_member = |pod: &Arc<PartialPod>| identity::ordinal_of(set, pod).is_some();
     let mut claims = controller_ref::group_by_ownership(&set.metadata, selector, pods);
     claims.adopt.retain(is_member);
+
     let misnamed: Vec<_> = claims.owned.extract_if(.., |pod| !is_member(pod)).collect();
     if set.metadata.deletion_timestamp.is_none() {
         claims.release.extend(misnamed);
@@ -130,9 +131,10 @@ pub(crate) fn batch_of(set: &StatefulSet, action: &Action) -> Option<u32> {
         Action::DeletePod(pod) if status::is_terminal(pod) => identity::ordinal_of(set, pod)?,
         Action::DeletePod(_) | Action::CondemnClaims { .. } => return None,
     };
+
     let index = ordinal - identity::first_ordinal(set);
     let is_replica = (0..replicas(set)).contains(&index);
-    (is_replica && is_parallel(set)).then(|| (index + 1).ilog2())
+    if is_replica && is_parallel(set) { Some((index + 1).ilog2()) } else { None }
 }
 
 fn is_parallel(set: &StatefulSet) -> bool {
@@ -152,6 +154,7 @@ impl Snapshot<'_> {
         {
             return actions;
         }
+
         for pod in self.pods_to_update() {
             let delete = Action::DeletePod(pod.clone());
             if !actions.contains(&delete) {
@@ -183,10 +186,12 @@ impl Snapshot<'_> {
         self.slots.values().flatten().chain(self.condemned.values())
     }
 
+    /// Brings each desired ordinal to a running pod, from the lowest up (upstream's `processReplica`).
     fn fill_slots(&self, actions: &mut Vec<Action>) -> Stage {
         // Counted from the pods, because the stored status can be one reconcile behind.
         let not_yet_updated = self.partition().unwrap_or_else(|| self.count_live_at(&self.revisions.current));
         let first_updated = identity::first_ordinal(self.set).saturating_add(not_yet_updated);
+
         for (&ordinal, slot) in &self.slots {
             match slot {
                 None => {
@@ -195,6 +200,7 @@ impl Snapshot<'_> {
                         if self.is_rolling() && ordinal < first_updated { current } else { update };
                     actions.push(Action::CreatePod { ordinal, revision: revision.clone() });
                 }
+                // A terminal pod never runs again, and its replacement needs its name.
                 Some(pod) if status::is_terminal(pod) => {
                     if !status::is_deleting(pod) {
                         actions.push(Action::DeletePod(pod.clone()));
@@ -208,6 +214,7 @@ impl Snapshot<'_> {
                     }
                 }
             }
+
             if self.is_ordered() && !self.has_healthy_pod(slot.as_ref()) {
                 return Stage::MustWait;
             }
@@ -218,11 +225,12 @@ impl Snapshot<'_> {
         if empty_slots < MAX_EMPTY_SLOTS { Stage::Done } else { Stage::MustWait }
     }
 
-    /// From the highest ordinal down.
+    /// Deletes surplus pods from the highest ordinal down (upstream's `processCondemned`).
     fn scale_down(&self, actions: &mut Vec<Action>) -> Stage {
         for (&ordinal, pod) in &self.condemned {
             actions.push(Action::CondemnClaims { ordinal, pod: pod.clone() });
         }
+
         let first_unhealthy = self.condemned.iter().find(|(_, pod)| !self.is_healthy(pod)).map(|(at, _)| at);
         for (ordinal, pod) in self.condemned.iter().rev() {
             // An ordered set deletes an unhealthy pod only when all pods before it are healthy.
@@ -243,17 +251,20 @@ impl Snapshot<'_> {
         if !self.is_rolling() {
             return Vec::new();
         }
+
         let lowest = identity::first_ordinal(self.set).saturating_add(self.partition().unwrap_or(0));
         let mut slots = self.slots.range(lowest..).rev().map(|(_, slot)| slot.as_ref());
         let is_outdated = |pod: &&Arc<PartialPod>| {
             !status::is_deleting(pod) && identity::revision(pod) != self.revisions.update
         };
+
         let Some(max_unavailable) = self.max_unavailable() else {
             // One at a time: a pod waits for those above it only, so an update can replace a broken revision.
             let next =
                 slots.find(|slot| slot.as_ref().is_some_and(is_outdated) || !self.has_healthy_pod(*slot));
             return next.flatten().filter(is_outdated).into_iter().collect();
         };
+
         let unavailable = self.slots.values().filter(|slot| !self.has_healthy_pod(slot.as_ref())).count();
         slots.flatten().filter(is_outdated).take(max_unavailable.saturating_sub(unavailable)).collect()
     }
@@ -299,10 +310,12 @@ impl Snapshot<'_> {
         let existing = self.count(&|_| true);
         let ready = self.count(&is_running_and_ready);
         let updated = self.count_live_at(update);
+
         // Compared with the spec, not with the pods that exist: while a pod below the partition is being recreated, only
         // updated ones may be left, and it must still get the current revision.
         let is_complete = self.is_rolling() && [existing, ready, updated] == [replicas(self.set); 3];
         let current = if is_complete { update } else { current };
+
         StatefulSetStatus {
             replicas: existing,
             ready_replicas: Some(ready),
@@ -340,6 +353,7 @@ pub(crate) fn status_differs(old: Option<&StatefulSetStatus>, new: &StatefulSetS
         ];
         (status.replicas, parts.map(|part| part.unwrap_or(0)))
     };
+
     old.is_none_or(|old| {
         numbers(old) != numbers(new)
             || old.observed_generation != new.observed_generation
@@ -350,7 +364,11 @@ pub(crate) fn status_differs(old: Option<&StatefulSetStatus>, new: &StatefulSetS
 
 /// Whether a status changes only the counts of a set that is still on its way.
 pub(crate) fn can_wait(set: &StatefulSet, new: &StatefulSetStatus) -> bool {
-    let Some(old) = set.status.as_ref().filter(|old| status_differs(Some(old), new)) else { return false };
+    let Some(old) = &set.status else { return false };
+    if !status_differs(Some(old), new) {
+        return false;
+    }
+
     let wanted = set.spec.replicas.unwrap_or(1);
     (old.observed_generation, &old.current_revision, &old.update_revision)
         == (new.observed_generation, &new.current_revision, &new.update_revision)

@@ -33,12 +33,18 @@ impl Replica<'_> {
         if current.iter().any(|owner| self.is_stale(owner)) {
             return None;
         }
+
         let (ours, mut wanted): (Vec<_>, Vec<_>) =
             current.iter().cloned().partition(|owner| self.names_set(owner) || self.names_pod(owner));
-        let owner = self.policy_owner().filter(|_| !self.has_foreign_controller(pvc));
+        // An object has at most one controller, so the policy gives way (upstream's `hasUnexpectedController`).
+        let owner = match self.policy_owner() {
+            Some(_) if self.has_foreign_controller(pvc) => None,
+            owner => owner,
+        };
         if ours == owner.as_slice() {
             return None;
         }
+
         wanted.extend(owner);
         Some(wanted)
     }
@@ -65,11 +71,13 @@ impl Replica<'_> {
     }
 
     fn policy(&self) -> Policy {
-        let policy = self.set.spec.persistent_volume_claim_retention_policy.as_ref();
-        policy.map_or_else(Policy::default, |policy| Policy {
+        let Some(policy) = &self.set.spec.persistent_volume_claim_retention_policy else {
+            return Policy::default();
+        };
+        Policy {
             deletes_with_set: policy.when_deleted.as_deref() == Some("Delete"),
             deletes_when_scaled: policy.when_scaled.as_deref() == Some("Delete"),
-        })
+        }
     }
 
     fn names_set(&self, owner: &OwnerReference) -> bool {

@@ -33,8 +33,8 @@ pub(crate) struct ExternalRuntimeManager {
     pub events: EventRecorder,
     pub workers: WorkerRegistry,
     pub names: ImportedNames,
-    /// The node's pod CIDR, once it is known.
-    pub pod_cidr: watch::Receiver<Option<String>>,
+    /// The node's pod CIDRs; empty until they are known.
+    pub pod_cidrs: watch::Receiver<Vec<String>>,
     /// Set when the first imports are done and pods can run.
     pub ready: watch::Sender<bool>,
 }
@@ -108,13 +108,12 @@ impl ExternalRuntimeManager {
 
     /// Keeps the CNI configuration up to date. `directory` is where the runtime is expected to read it.
     async fn sync_cni_config(&self, directory: &Path) {
-        let mut pod_cidr = self.pod_cidr.clone();
+        let mut pod_cidrs = self.pod_cidrs.clone();
         let mut backoff = RETRY;
         let mut reported = None;
         loop {
-            let cidr = pod_cidr.borrow_and_update().clone();
-            let problem =
-                self.write_cni_config(cidr.as_deref(), directory).err().map(|error| error.to_string());
+            let cidrs = pod_cidrs.borrow_and_update().clone();
+            let problem = self.write_cni_config(&cidrs, directory).err().map(|error| error.to_string());
             match &problem {
                 None => self.workers.raise_all(Signal::RuntimeRecovered),
                 Some(note) if problem != reported => {
@@ -125,23 +124,26 @@ impl ExternalRuntimeManager {
             }
             reported = problem;
             tokio::select! {
-                Ok(()) = pod_cidr.changed() => {}
+                Ok(()) = pod_cidrs.changed() => {}
                 () = backoff.wait(), if reported.is_some() => {}
                 else => return,
             }
         }
     }
 
-    fn write_cni_config(&self, cidr: Option<&str>, directory: &Path) -> anyhow::Result<()> {
+    fn write_cni_config(&self, cidrs: &[String], directory: &Path) -> anyhow::Result<()> {
         let config = &self.config;
         let own = Layout::under(&config.configured_data_dir).cni_config;
         if config.external_cni {
             return network::uninstall(&own, directory).map_err(|error| update_error(directory, &error));
         }
-        let Some(cidr) = cidr else { return Ok(()) };
+        if cidrs.is_empty() {
+            return Ok(());
+        }
+
         let addresses = config.paths().ipam_dir();
         let write = |directory: &Path| {
-            network::write(directory, cidr, config.pod_mtu, &addresses)
+            network::write(directory, cidrs, config.pod_mtu, &addresses)
                 .map_err(|error| update_error(directory, &error))
         };
         write(&own)?;
@@ -198,14 +200,14 @@ mod tests {
         }
         let runtime = Arc::new(FakeRuntime::new(context.clock.clone(), context.tasks.clone()));
         runtime.set_info("cniconfig", json!({"PluginConfDir": directory}).to_string());
-        let (cidr, pod_cidr) = watch::channel(Some("10.42.0.0/24".to_owned()));
+        let (cidr, pod_cidrs) = watch::channel(vec!["10.42.0.0/24".to_owned()]);
         let (ready, mut imported) = watch::channel(false);
         let events = EventRecorder::new(&context, "node-1", None);
         let workers = WorkerRegistry::default();
         let socket = PathBuf::from("/r.sock");
         let names = ImportedNames::new(["image:1", "elsewhere:1"].map(String::from).into());
         let manager =
-            ExternalRuntimeManager { config, socket, runtime, events, workers, names, pod_cidr, ready };
+            ExternalRuntimeManager { config, socket, runtime, events, workers, names, pod_cidrs, ready };
         context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(manager.run()));
         imported.wait_for(|done| *done).await.expect("the first imports end");
         tokio::time::sleep(Duration::from_secs(5)).await;
@@ -220,7 +222,7 @@ mod tests {
         std::fs::remove_file(directory.join("20-calico.conflist")).expect("removed");
         tokio::time::sleep(Duration::from_secs(20)).await;
         assert!(installed().contains("10.42.0.0/24"));
-        cidr.send_replace(Some("10.42.1.0/24".to_owned()));
+        cidr.send_replace(vec!["10.42.1.0/24".to_owned()]);
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert!(installed().contains("10.42.1.0/24"));
 

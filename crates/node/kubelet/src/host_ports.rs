@@ -114,8 +114,8 @@ pub(crate) struct HostPortRestorer {
     pub plugins: PathBuf,
     /// The IPAM plugin's allocations.
     pub addresses: PathBuf,
-    /// The node's pod CIDRs, separated by commas.
-    pub pod_cidr: watch::Receiver<Option<String>>,
+    /// The node's pod CIDRs.
+    pub pod_cidrs: watch::Receiver<Vec<String>>,
 }
 
 impl HostPortRestorer {
@@ -224,12 +224,14 @@ impl HostPortRestorer {
     }
 
     async fn run_portmap(&self, verb: &str, id: &str, ports: &HostPorts) -> Result<(), Error> {
-        let cidrs = self.pod_cidr.borrow().clone().unwrap_or_default();
+        let cidrs = self.pod_cidrs.borrow().clone();
         let entry = |address: &IpAddr| {
             let (version, host_prefix) = IpFamily::of(*address).select(("4", 32), ("6", 128));
             // The plugin masquerades clients in the pod's own subnet.
-            let subnet =
-                cidrs.split(',').filter_map(host::network::parse_cidr).find(|net| net.contains(address));
+            let subnet = cidrs
+                .iter()
+                .filter_map(|cidr| host::network::parse_cidr(cidr))
+                .find(|net| net.contains(address));
             let length = subnet.map_or(host_prefix, |subnet| subnet.prefix_len());
             json!({"version": version, "address": format!("{address}/{length}")})
         };

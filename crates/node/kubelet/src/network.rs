@@ -28,18 +28,26 @@ pub(crate) const FILE: &str = "10-skiff.conflist";
 /// Parts of the names of files that come with container tools, and are not meant for a cluster.
 const PACKAGED: [&str; 4] = ["crio", "podman", "nerdctl", "loopback"];
 
-/// Keeps `pod_cidr` equal to the Node's `spec.podCIDRs`, separated by commas. It is never unset.
-pub(crate) fn watch_pod_cidr(own_node: &Informer<Node>, pod_cidr: watch::Sender<Option<String>>) {
+/// The CIDRs in the setting `podCIDR`, which separates them by commas.
+pub(crate) fn configured_pod_cidrs(setting: Option<&str>) -> Vec<String> {
+    let Some(list) = setting else { return Vec::new() };
+    list.split(',').map(str::to_owned).collect()
+}
+
+/// Keeps `pod_cidrs` equal to the Node's `spec.podCIDRs`. It is never emptied.
+pub(crate) fn watch_pod_cidrs(own_node: &Informer<Node>, pod_cidrs: watch::Sender<Vec<String>>) {
     own_node.on_change(move |change: Change<'_, Node>| {
-        let spec = change.new.and_then(|node| node.spec.as_ref());
-        let assigned = spec.and_then(|spec| {
-            let all = spec.pod_cidrs.as_ref().filter(|all| !all.is_empty());
-            all.map(|all| all.join(",")).or(spec.pod_cidr.clone()).filter(|assigned| !assigned.is_empty())
-        });
-        pod_cidr.send_if_modified(|current| {
-            let has_changed = assigned.is_some() && *current != assigned;
+        let Some(spec) = change.new.and_then(|node| node.spec.as_ref()) else { return };
+        let assigned = match (&spec.pod_cidrs, &spec.pod_cidr) {
+            (Some(all), _) if !all.is_empty() => all.as_slice(),
+            (_, Some(only)) if !only.is_empty() => std::slice::from_ref(only),
+            _ => return,
+        };
+
+        pod_cidrs.send_if_modified(|current| {
+            let has_changed = current.as_slice() != assigned;
             if has_changed {
-                current.clone_from(&assigned);
+                assigned.clone_into(current);
             }
             has_changed
         });
@@ -58,11 +66,11 @@ pub(crate) fn order_pod_ips(sandbox: &[String], node: &[String]) -> Vec<String> 
         .collect()
 }
 
-/// The CNI configuration. `pod_cidr` has one CIDR per family, separated by a comma; `addresses` is the IPAM data
+/// The CNI configuration. `pod_cidrs` has one CIDR per family; `addresses` is the IPAM data
 /// directory; without `mtu` the kernel's default applies.
 #[must_use]
-pub fn render_cni_config(pod_cidr: &str, mtu: Option<u32>, addresses: &Path) -> String {
-    let cidrs = || pod_cidr.split(',').map(str::trim);
+pub fn render_cni_config(pod_cidrs: &[String], mtu: Option<u32>, addresses: &Path) -> String {
+    let cidrs = || pod_cidrs.iter().map(|cidr| cidr.trim());
     let ranges: Vec<_> = cidrs().map(|cidr| json!([{"subnet": cidr}])).collect();
     let default = |cidr: &str| if cidr.contains(':') { "::/0" } else { "0.0.0.0/0" };
     let routes: Vec<_> = cidrs().map(|cidr| json!({"dst": default(cidr)})).collect();
@@ -95,11 +103,11 @@ pub fn render_cni_config(pod_cidr: &str, mtu: Option<u32>, addresses: &Path) -> 
 
 /// Writes the configuration into the runtime's directory, unless it is unchanged. Plugins that were appended to it stay: without
 /// a service mesh's plugin, new pods would bypass the mesh.
-pub fn write(directory: &Path, pod_cidr: &str, mtu: Option<u32>, addresses: &Path) -> io::Result<()> {
+pub fn write(directory: &Path, pod_cidrs: &[String], mtu: Option<u32>, addresses: &Path) -> io::Result<()> {
     let path = directory.join(FILE);
     let present = read(directory);
 
-    let mut config: Value = serde_json::from_str(&render_cni_config(pod_cidr, mtu, addresses))?;
+    let mut config: Value = serde_json::from_str(&render_cni_config(pod_cidrs, mtu, addresses))?;
     let mut plugins = config.array_field("plugins").to_vec();
     plugins.extend(appended_plugins(&present).cloned());
     config["plugins"] = plugins.into();
@@ -174,7 +182,8 @@ mod tests {
 
     #[test]
     fn a_dual_stack_pod_gets_an_address_and_a_default_route_in_each_family() {
-        let text = render_cni_config("fd42::/64,10.42.7.0/24", None, Path::new("/addresses"));
+        let text =
+            render_cni_config(&["fd42::/64".into(), "10.42.7.0/24".into()], None, Path::new("/addresses"));
         let ipam = &serde_json::from_str::<serde_json::Value>(&text).expect("JSON")["plugins"][0]["ipam"];
         assert_eq!(ipam["ranges"], json!([[{"subnet": "fd42::/64"}], [{"subnet": "10.42.7.0/24"}]]));
         assert_eq!(ipam["routes"], json!([{"dst": "::/0"}, {"dst": "0.0.0.0/0"}]));
@@ -191,16 +200,16 @@ mod tests {
         std::fs::write(root.join(NAME).join("10.42.1.2"), "sandbox").expect("an allocation");
         let is_outdated = |ip: &str| has_outdated_address(&[ip.to_owned()], root, root);
         assert!(!is_outdated("10.42.1.2"), "there is no configuration");
-        write(root, "fd42::/64,10.42.1.0/24", None, root).expect("written");
+        write(root, &["fd42::/64".into(), "10.42.1.0/24".into()], None, root).expect("written");
         assert!(!is_outdated("10.42.1.2"));
-        write(root, "10.42.2.0/24", None, root).expect("written");
+        write(root, &["10.42.2.0/24".into()], None, root).expect("written");
         assert!(is_outdated("10.42.1.2") && !is_outdated("192.168.0.2"));
     }
 
     #[test]
     fn the_bridge_has_the_mtu_of_the_pod_network() {
         for (mtu, expected) in [(Some(1450), json!(1450)), (None, json!(null))] {
-            let text = render_cni_config("10.42.7.0/24", mtu, Path::new("/addresses"));
+            let text = render_cni_config(&["10.42.7.0/24".into()], mtu, Path::new("/addresses"));
             let read: serde_json::Value = serde_json::from_str(&text).expect("JSON");
             assert_eq!(read["plugins"][0]["mtu"], expected);
             assert_eq!(read["plugins"][0]["ipam"]["ranges"][0][0]["subnet"], "10.42.7.0/24");

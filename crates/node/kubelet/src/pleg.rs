@@ -49,6 +49,7 @@ pub(crate) async fn run(context: Context, runtime: Arc<dyn Runtime>, output: Ple
             Ok(_) => relist_until_error(&context, runtime.as_ref(), &output, &mut known).await,
             Err(error) => error,
         };
+
         let error = describe_runtime_error(&error);
         if output.health.send_replace(RuntimeHealth::Down(error.clone())) == RuntimeHealth::Up {
             tracing::warn!(error, "the container runtime is not responding");
@@ -57,6 +58,7 @@ pub(crate) async fn run(context: Context, runtime: Arc<dyn Runtime>, output: Ple
             tracing::error!(error, "the container runtime is down, so the node is not ready");
             report_at = Instant::now() + OUTAGE_REPORT_INTERVAL;
         }
+
         backoff.wait().await;
     }
 }
@@ -104,12 +106,14 @@ async fn relist_until_error(
 ) -> cri::Error {
     let stop = context.shutdown.child_token();
     let _unsubscribe_on_return = stop.clone().drop_guard();
+
     let mut events = None;
     let mut pending_exits = PendingExits::default();
     let mut resubscribe = RESUBSCRIBE_BACKOFF;
     let mut subscribe_at = Instant::now();
     let mut poll_until = Instant::now();
     let mut last_relist = None;
+
     loop {
         if events.is_none() && Instant::now() >= subscribe_at {
             match runtime.changes(&context.tasks, stop.clone()).await {
@@ -122,6 +126,7 @@ async fn relist_until_error(
             // A container that exited just before the subscription has no event, and the lists may not show it yet.
             poll_until = Instant::now() + EXIT_TIMEOUT;
         }
+
         let started = Instant::now();
         if let Some(last) = last_relist.replace(started) {
             PLEG_RELIST_INTERVAL.with([]).observe_duration(started - last);
@@ -131,11 +136,13 @@ async fn relist_until_error(
         if let Err(error) = relisted {
             return error;
         }
+
         PLEG_LAST_SEEN.with([]).set(context.clock.now().as_second() as f64);
         if *output.health.borrow() != RuntimeHealth::Up {
             output.health.send_replace(RuntimeHealth::Up);
             output.workers.raise_all(Signal::RuntimeRecovered);
         }
+
         pending_exits.remove_confirmed(known);
         let interval = if events.is_some() && Instant::now() > poll_until {
             EVENTED_RELIST_INTERVAL
@@ -154,6 +161,7 @@ async fn relist_until_error(
             },
             () = tokio::time::sleep(next) => {}
         }
+
         // One relist serves all events that have arrived.
         while let Some(changed) = events.as_mut().and_then(|events| events.try_recv().ok()) {
             if let RuntimeEvent::Exited(id) = changed {
@@ -215,6 +223,7 @@ async fn relist(runtime: &dyn Runtime, output: &PlegOutput, known: &mut States) 
             );
         }
     }
+
     let mut changed_pods = BTreeSet::new();
     for (id, listed) in &current {
         if known.get(id) != Some(listed) {
@@ -223,6 +232,7 @@ async fn relist(runtime: &dyn Runtime, output: &PlegOutput, known: &mut States) 
     }
     let gone = known.iter().filter(|(id, _)| !current.contains_key(*id));
     changed_pods.extend(gone.map(|(_, listed)| listed.pod_uid.clone()));
+
     *known = current;
     for uid in &changed_pods {
         output.workers.raise(uid, Signal::Runtime);

@@ -73,6 +73,7 @@ impl PodStatusWriter {
             return;
         }
         self.retry_at = None;
+
         let Some(patch) = self.pending_patch(pod) else { return };
         let desired = self.desired.clone().unwrap_or_default();
         let manager = manager.clone();
@@ -86,6 +87,7 @@ impl PodStatusWriter {
         let desired = self.desired.as_ref()?;
         // A static pod has no UID until its mirror pod exists.
         pod.metadata.uid.as_ref()?;
+
         // A value that the server normalizes would otherwise be written forever.
         let same_as_written = self.written.as_ref().is_some_and(|written| {
             written.status == *desired && written.resource_version == pod.metadata.resource_version
@@ -99,6 +101,7 @@ impl PodStatusWriter {
         let from_known_status = self.pending_patch(pod);
         let in_flight = self.in_flight.take();
         let desired = self.desired.clone();
+
         async move {
             let Some(in_flight) = in_flight else { return from_known_status };
             match in_flight.response.await {
@@ -123,6 +126,7 @@ impl PodStatusWriter {
         let Some(in_flight) = &mut self.in_flight else { return std::future::pending().await };
         // The future stays in `self`, so the write continues after the worker's `select!` has dropped this call.
         let response = in_flight.response.as_mut().await;
+
         let status = self.in_flight.take().map(|write| write.status).unwrap_or_default();
         if let WriteResult::Written(pod) = &response {
             self.written =
@@ -164,6 +168,7 @@ impl StatusManager {
         else {
             return;
         };
+
         let kind = match reason.as_str() {
             "DeadlineExceeded" => EventType::Normal,
             SYSCTL_FORBIDDEN => EventType::Warning,
@@ -195,19 +200,25 @@ fn status_patch(pod: &Pod, desired: &PodStatus) -> Option<Value> {
     };
     let old = pod.status.as_ref().map(object).unwrap_or_default();
     let new = object(desired);
+
     let mut changes = Map::new();
     for (field, value) in &new {
         let before = old.get(field);
         if before == Some(value) {
             continue;
         }
-        let merged = MERGE_KEYS.iter().find(|(list, _)| list == field);
-        let change = merged.map_or_else(|| value.clone(), |(_, key)| merged_list_patch(before, value, key));
+
+        let change = match MERGE_KEYS.iter().find(|(list, _)| list == field) {
+            Some((_, key)) => merged_list_patch(before, value, key),
+            None => value.clone(),
+        };
         changes.insert(field.clone(), change);
     }
     for field in old.keys().filter(|field| !new.contains_key(*field)) {
         changes.insert(field.clone(), Value::Null);
     }
+
+    // The UID keeps the patch from reaching a new pod of the same name.
     (!changes.is_empty()).then(|| json!({"metadata": {"uid": pod.metadata.uid}, "status": changes}))
 }
 
@@ -226,6 +237,7 @@ fn merged_list_patch(old: Option<&Value>, new: &Value, key: &str) -> Value {
         fields.extend(item.as_object().cloned().unwrap_or_default());
         patch.push(Value::Object(fields));
     }
+
     for item in old {
         if !new.iter().any(|other| other.get(key) == item.get(key)) {
             patch.push(json!({"$patch": "delete", key: item.get(key)}));

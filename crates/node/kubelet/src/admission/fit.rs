@@ -4,21 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
-use pod_rules::resource_claims::provides_resource;
-use pod_rules::resources::{Resources, allocatable, allowed_pods, is_extended, spec_requests};
 use pod_rules::{affinity, ports, taints};
 
 use super::preempt;
+use super::resources::{AdmittedPod, Shortage, insufficient_resources};
 use crate::pod::{is_critical, is_mirror, spec};
 
 pub(crate) const OS_NOT_SUPPORTED: (&str, &str) =
     ("PodOSNotSupported", "Failed to admit pod as the OS field doesn't match node OS");
-
-/// A pod that holds resources and host ports on this node.
-pub(crate) struct AdmittedPod {
-    pub pod: Arc<Pod>,
-    pub requests: Resources,
-}
 
 #[derive(Debug, PartialEq)]
 pub(crate) enum AdmissionVerdict {
@@ -29,29 +22,6 @@ pub(crate) enum AdmissionVerdict {
         reason: String,
         message: String,
     },
-}
-
-pub(super) struct Shortage {
-    pub resource: String,
-    requested: i64,
-    used: i64,
-    capacity: i64,
-}
-
-impl Shortage {
-    pub fn missing(&self) -> i64 {
-        self.requested.saturating_sub(self.capacity.saturating_sub(self.used))
-    }
-}
-
-pub(super) fn resource_amount(requests: &Resources, resource: &str) -> i64 {
-    match resource {
-        "pods" => 1,
-        "cpu" => requests.milli_cpu,
-        "memory" => requests.memory,
-        "ephemeral-storage" => requests.ephemeral_storage,
-        other => requests.extended.get(other).copied().unwrap_or(0),
-    }
 }
 
 /// Decides about a new pod. `devices` are the resources of device plugins, which the device manager admits.
@@ -92,37 +62,6 @@ pub(crate) fn evaluate(
         let message = format!("Unexpected error while attempting to recover from admission failure: {error}");
         reject("UnexpectedAdmissionError", &message)
     })
-}
-
-fn insufficient_resources(
-    pod: &Pod,
-    node: &Node,
-    others: &[AdmittedPod],
-    devices: &BTreeSet<String>,
-) -> Vec<Shortage> {
-    let requests = spec_requests(spec(pod));
-    let allocatable = allocatable(node);
-    // An extended resource that the node does not list is a cluster-level one.
-    let extended = requests.extended.keys().filter(|name| {
-        !is_extended(name) || (allocatable.extended.contains_key(*name) && !devices.contains(*name))
-    });
-    let extended = extended.filter(|name| !provides_resource(pod, name));
-    let resources =
-        ["pods", "cpu", "memory", "ephemeral-storage"].into_iter().chain(extended.map(String::as_str));
-    let all = resources.map(|resource| Shortage {
-        resource: resource.to_owned(),
-        requested: resource_amount(&requests, resource),
-        used: others
-            .iter()
-            .map(|other| resource_amount(&other.requests, resource))
-            .fold(0, i64::saturating_add),
-        capacity: if resource == "pods" {
-            allowed_pods(node)
-        } else {
-            resource_amount(&allocatable, resource)
-        },
-    });
-    all.filter(|shortage| shortage.requested > 0 && shortage.missing() > 0).collect()
 }
 
 fn failed_predicate(pod: &Pod, node: &Node, others: &[AdmittedPod]) -> Option<(&'static str, &'static str)> {

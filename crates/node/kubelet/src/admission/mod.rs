@@ -5,6 +5,7 @@
 
 mod fit;
 mod preempt;
+mod resources;
 #[cfg(test)]
 mod tests;
 
@@ -24,7 +25,8 @@ use transport::retry::Backoff;
 use crate::pod::{is_terminal, uid};
 use crate::runtime::Runtime;
 
-pub(crate) use self::fit::{AdmissionVerdict, AdmittedPod, OS_NOT_SUPPORTED, evaluate};
+pub(crate) use self::fit::{AdmissionVerdict, OS_NOT_SUPPORTED, evaluate};
+pub(crate) use self::resources::AdmittedPod;
 
 const RECHECK_BACKOFF: Backoff = Backoff::from_millis(200, 5_000);
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,7 +6,7 @@ use anyhow::bail;
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::qos::{QosClass, class};
 
-use super::fit::{AdmittedPod, Shortage, resource_amount};
+use super::resources::{AdmittedPod, Shortage, resource_amount};
 use crate::pod::{is_critical, spec};
 
 /// The victims, or upstream's error if terminating every candidate would not be enough.

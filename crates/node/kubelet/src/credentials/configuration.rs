@@ -9,8 +9,14 @@ use serde::Deserialize;
 use serde_json::json;
 use small_code::CollectBTree;
 
-use super::provider::VERSIONS;
 use crate::lifecycle::go_duration;
+
+/// The supported API versions. They are identical, except that only the first has service account fields.
+pub(super) const VERSIONS: [&str; 3] = [
+    "credentialprovider.kubelet.k8s.io/v1",
+    "credentialprovider.kubelet.k8s.io/v1alpha1",
+    "credentialprovider.kubelet.k8s.io/v1beta1",
+];
 
 /// An item of `providers`.
 #[derive(Clone, Debug, Default, Deserialize)]

@@ -26,12 +26,6 @@ use super::{Credentials, keyring};
 use crate::tokens::TokenManager;
 
 const EXEC_TIMEOUT: Duration = Duration::from_secs(60);
-/// The supported API versions. They are identical, except that only the first has service account fields.
-pub(super) const VERSIONS: [&str; 3] = [
-    "credentialprovider.kubelet.k8s.io/v1",
-    "credentialprovider.kubelet.k8s.io/v1alpha1",
-    "credentialprovider.kubelet.k8s.io/v1beta1",
-];
 
 /// A credential provider plugin.
 #[derive(Clone, Debug)]
@@ -293,6 +287,7 @@ mod tests {
 
     use super::super::testing::{context, make_account, pod};
     use super::*;
+    use crate::credentials::configuration::VERSIONS;
     use crate::fake_api::FakeApi;
 
     /// A fake plugin that returns a set response and records its requests.

@@ -3,7 +3,6 @@
 //! The progress is in the PVC, so an expansion continues after a kubelet restart. A current resizer hands over with
 //! `allocatedResourceStatuses`; an older one only raises the PersistentVolume's capacity above the PVC's.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{anyhow, bail};
@@ -12,7 +11,6 @@ use api_client::events::{EventType, reference};
 use api_machinery::quantity::Quantity;
 use grpc::Error;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityText;
 use kube::api::{Patch, PatchParams};
 use pod_rules::volumes;
 use serde_json::{Value, json};
@@ -21,7 +19,7 @@ use super::CsiManager;
 use super::calls::is_final;
 use super::messages::{CapacityRange, EXPAND_VOLUME, NodeExpandVolumeRequest, NodeExpandVolumeResponse};
 use super::records::PodVolume;
-use super::source::CsiVolume;
+use super::source::{CsiVolume, reported_capacity, storage_quantity};
 use crate::api::with_request_timeout;
 
 const PENDING: &str = "NodeResizePending";
@@ -32,15 +30,6 @@ const RESIZE_CONDITIONS: [&str; 4] =
     ["Resizing", "FileSystemResizePending", "ControllerResizeError", ERROR_CONDITION];
 /// Set on a PVC by the resizer if the driver needs no call on the nodes.
 const NOT_REQUIRED_ANNOTATION: &str = "volume.kubernetes.io/node-expansion-not-required";
-
-fn storage_quantity(amounts: Option<&BTreeMap<String, QuantityText>>) -> Option<Quantity> {
-    Quantity::parse(&amounts?.get("storage")?.0).ok()
-}
-
-/// The PVC's `status.capacity`.
-pub(super) fn reported_capacity(claim: &PersistentVolumeClaim) -> Option<Quantity> {
-    storage_quantity(claim.status.as_ref()?.capacity.as_ref())
-}
 
 fn allocated_storage(claim: &PersistentVolumeClaim) -> Option<Quantity> {
     storage_quantity(claim.status.as_ref()?.allocated_resources.as_ref())

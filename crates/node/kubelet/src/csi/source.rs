@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use api_machinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityText;
 use pod_rules::attachments;
 
 use super::Driver;
-use super::expansion::reported_capacity;
 use super::messages::*;
 use super::records::VolumeRecord;
 use crate::pod::{namespace, spec, uid};
@@ -158,6 +158,15 @@ impl CsiVolume {
 
 fn pod_fs_group(pod: &Pod) -> Option<i64> {
     spec(pod).security_context.as_ref()?.fs_group
+}
+
+/// The PVC's `status.capacity`.
+pub(super) fn reported_capacity(claim: &PersistentVolumeClaim) -> Option<Quantity> {
+    storage_quantity(claim.status.as_ref()?.capacity.as_ref())
+}
+
+pub(super) fn storage_quantity(amounts: Option<&BTreeMap<String, QuantityText>>) -> Option<Quantity> {
+    Quantity::parse(&amounts?.get("storage")?.0).ok()
 }
 
 #[cfg(test)]

@@ -138,10 +138,11 @@ impl Kubelet {
         let Self { context, config, runtime, workers, .. } = &self;
         crate::metrics::create_series();
         let addresses = node_addresses(config);
-        let (pod_cidr, pod_cidr_updates) = watch::channel(config.pod_cidr.clone());
+        let (pod_cidrs, pod_cidr_updates) =
+            watch::channel(network::configured_pod_cidrs(config.pod_cidr.as_deref()));
         let own_node = node::informer(context, &config.node_name);
         if config.pod_cidr.is_none() {
-            network::watch_pod_cidr(&own_node, pod_cidr.clone());
+            network::watch_pod_cidrs(&own_node, pod_cidrs.clone());
         }
         self.start_local_path_volumes(&own_node);
         let pods = pod_workers::informer(context, &config.node_name);
@@ -178,7 +179,7 @@ impl Kubelet {
             shutting_down: shutting_down.clone(),
             devices: self.devices.amounts(),
             volumes: self.csi.subscribe(),
-            pod_cidr,
+            pod_cidrs,
             own_node: own_node.clone(),
             status_computed_at,
             written: Freshness::default(),
@@ -231,7 +232,7 @@ impl Kubelet {
     fn start_managed_runtime(
         &self,
         runtime: ManagedRuntime,
-        pod_cidr: watch::Receiver<Option<String>>,
+        pod_cidrs: watch::Receiver<Vec<String>>,
     ) -> watch::Receiver<bool> {
         let (ready, imported) = watch::channel(false);
         // The built-in runtime restores its hostPort rules itself.
@@ -242,7 +243,7 @@ impl Kubelet {
                 runtime: self.runtime.clone(),
                 plugins: self.config.cni_plugins.clone(),
                 addresses: containerd.layout().ipam_dir(),
-                pod_cidr: pod_cidr.clone(),
+                pod_cidrs: pod_cidrs.clone(),
             };
             let mut imported = imported.clone();
             let tasks = self.context.tasks.clone();
@@ -259,7 +260,7 @@ impl Kubelet {
             pod_mtu: self.config.pod_mtu,
             external_cni: self.config.external_cni,
             workers: self.workers.clone(),
-            pod_cidr,
+            pod_cidrs,
             ready,
         };
         self.spawn(manager.run(self.context.shutdown.clone()));
@@ -267,7 +268,7 @@ impl Kubelet {
     }
 
     /// Serves the runtime of `--container-runtime-endpoint`. Returns whether its images are imported.
-    fn start_external_runtime(&self, pod_cidr: watch::Receiver<Option<String>>) -> watch::Receiver<bool> {
+    fn start_external_runtime(&self, pod_cidrs: watch::Receiver<Vec<String>>) -> watch::Receiver<bool> {
         let (ready, imported) = watch::channel(false);
         let manager = ExternalRuntimeManager {
             config: self.config.clone(),
@@ -276,7 +277,7 @@ impl Kubelet {
             events: self.events.clone(),
             workers: self.workers.clone(),
             names: self.imported_images.clone(),
-            pod_cidr,
+            pod_cidrs,
             ready,
         };
         self.spawn(manager.run());

@@ -6,21 +6,20 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 
 use super::admit::sysctl_rejection;
-use super::backoff::CRASH_BACKOFF_MAX;
+use super::backoff::{backoff_start, crash_backoff};
 use super::lost::{UNKNOWN_EXIT_CODE, last_termination, next_restart_count};
-use super::resize::{ResizeMethod, propose_resize, required_resize};
-use super::restart::{RestartPolicy, restarts, restarts_after_kill, should_restart_init};
+use super::resize::{ResizeMethod, required_resize, resize_action};
+use super::restart::{RestartPolicy, is_outdated, restarts, restarts_after_kill, should_restart_init};
 use super::restart_all::{Interruption, awaits_restart, current_round, interruption};
 use super::status::{active_deadline, phase_of};
 use super::{
-    Action, Backoff, Decision, EVICTED, Inputs, Operation, ProbeKind, RuntimeContainer, RuntimePod, Sandbox,
-    State, running_container_names,
+    Action, Decision, EVICTED, Inputs, Operation, ProbeKind, RuntimeContainer, RuntimePod, Sandbox, State,
+    running_container_names,
 };
 use crate::pod::{
     as_container, clamped_seconds, ephemeral_containers, grace_period, init_containers, is_deleted,
     is_host_network, is_sidecar, is_terminal, spec,
 };
-use crate::podspec::container_hash;
 
 /// The minimum grace period, even when hooks have used up the rest.
 const MIN_GRACE: Duration = Duration::from_secs(2);
@@ -33,6 +32,7 @@ pub fn decide(inputs: &Inputs<'_>) -> Decision {
         terminate_pod(inputs, is_being_removed, &mut decision);
         return decision;
     }
+
     if let Some(deadline) = active_deadline(inputs) {
         decision.wake_at(deadline);
     }
@@ -56,6 +56,7 @@ fn start_one_at_a_time(inputs: &Inputs<'_>, decision: &mut Decision) {
     let is_busy =
         inputs.worker_state.in_flight.keys().any(|op| matches!(op, Operation::Start(_) | Operation::Kill(_)))
             || decision.actions.iter().any(|action| matches!(action, Action::Kill { .. }));
+
     let mut may_start = !is_busy;
     decision.actions.retain(|action| match action {
         Action::Start { .. } => std::mem::replace(&mut may_start, false),
@@ -71,9 +72,12 @@ fn terminate_pod(inputs: &Inputs<'_>, is_being_removed: bool, decision: &mut Dec
             decision.actions.push(Action::Cancel(op.clone()));
         }
     }
+
     let kill_deadline =
         inputs.worker_state.terminating_since.unwrap_or(inputs.now) + grace_period(inputs.pod);
     kill_all(inputs, kill_deadline, StopCause::PodTerminating, decision);
+
+    // An operation in flight may still create something that the later steps would miss.
     let is_blocking = |op: &Operation| {
         matches!(
             op,
@@ -89,10 +93,12 @@ fn terminate_pod(inputs: &Inputs<'_>, is_being_removed: bool, decision: &mut Dec
     {
         return;
     }
+
     let ids = unstopped_sandboxes(inputs);
     if !ids.is_empty() {
         return propose(inputs, Action::StopSandboxes { ids }, decision);
     }
+
     // Does not wait for the teardown, which a CSI driver can hold up.
     if !is_being_removed && must_free_disk(inputs) && !inputs.runtime.containers.is_empty() {
         propose(inputs, remove_all_action(inputs.runtime), decision);
@@ -100,12 +106,14 @@ fn terminate_pod(inputs: &Inputs<'_>, is_being_removed: bool, decision: &mut Dec
     if !inputs.worker_state.torn_down {
         return propose(inputs, Action::Teardown, decision);
     }
+
     if !is_being_removed {
         return;
     }
     if !inputs.worker_state.deleted && !inputs.gone {
         return propose(inputs, Action::Delete, decision);
     }
+
     if inputs.runtime.containers.is_empty() && inputs.runtime.sandboxes.is_empty() {
         decision.actions.push(Action::Finish);
     } else {
@@ -147,6 +155,7 @@ fn kill_all(inputs: &Inputs<'_>, kill_deadline: Timestamp, cause: StopCause, dec
     let sidecars: Vec<_> =
         init_containers(inputs.pod).iter().filter(|container| is_sidecar(container)).collect();
     let is_sidecar_name = |name: &str| sidecars.iter().any(|sidecar| sidecar.name == name);
+
     let is_overdue = kill_deadline <= inputs.now;
     let mut stopping: Vec<_> =
         running.iter().copied().filter(|name| is_overdue || !is_sidecar_name(name)).collect();
@@ -160,6 +169,7 @@ fn kill_all(inputs: &Inputs<'_>, kill_deadline: Timestamp, cause: StopCause, dec
     if stopping.len() < running.len() {
         decision.wake_at(kill_deadline);
     }
+
     for name in &stopping {
         for container in
             inputs.runtime.instances_of(name).filter(|container| container.state == State::Running)
@@ -176,6 +186,7 @@ fn kill_all(inputs: &Inputs<'_>, kill_deadline: Timestamp, cause: StopCause, dec
             kill_container(inputs, container, kill_deadline, reason, decision);
         }
     }
+
     for sidecar in sidecars.iter().filter(|sidecar| !stopping.contains(&sidecar.name.as_str())) {
         run_pre_stop_hook_early(inputs, sidecar, kill_deadline, decision);
     }
@@ -197,12 +208,17 @@ fn run_pre_stop_hook_early(
     decision: &mut Decision,
 ) {
     let has_hook = sidecar.lifecycle.as_ref().is_some_and(|lifecycle| lifecycle.pre_stop.is_some());
-    let running =
-        inputs.runtime.newest_instance(&sidecar.name).filter(|instance| instance.state == State::Running);
-    let Some(instance) = running.filter(|_| has_hook) else { return };
+    if !has_hook {
+        return;
+    }
+    let Some(instance) = inputs.runtime.newest_instance(&sidecar.name) else { return };
+    if instance.state != State::Running {
+        return;
+    }
     if inputs.worker_state.container_record(&sidecar.name).pre_stopped_id.as_ref() == Some(&instance.id) {
         return;
     }
+
     let grace = Duration::try_from(kill_deadline.duration_since(inputs.now)).unwrap_or(Duration::ZERO);
     propose(inputs, Action::PreStop { name: sidecar.name.clone(), id: instance.id.clone(), grace }, decision);
 }
@@ -229,6 +245,7 @@ fn kill_container(
     {
         return;
     }
+
     let grace_left = Duration::try_from(kill_deadline.duration_since(inputs.now)).unwrap_or(Duration::ZERO);
     let name = container.name.clone();
     let id = container.id.clone();
@@ -241,11 +258,12 @@ fn kill_container(
 }
 
 /// Adds an action unless it is under way or has just failed.
-pub(super) fn propose(inputs: &Inputs<'_>, action: Action, decision: &mut Decision) {
+fn propose(inputs: &Inputs<'_>, action: Action, decision: &mut Decision) {
     let Some(op) = action.op() else { return decision.actions.push(action) };
     if inputs.worker_state.in_flight.contains_key(&op) {
         return;
     }
+
     match inputs.worker_state.retry_at.get(&op) {
         Some(time) if *time > inputs.now => decision.wake_at(*time),
         _ => decision.actions.push(action),
@@ -260,26 +278,38 @@ fn sync_pod(inputs: &Inputs<'_>, decision: &mut Decision) {
     if !inputs.worker_state.volumes_ready {
         propose(inputs, Action::PrepareVolumes, decision);
     }
-    let is_reachable = |sandbox: &Sandbox| {
-        !sandbox.ips.is_empty() && inputs.worker_state.unreachable_sandbox.as_ref() != Some(&sandbox.id)
-    };
-    let usable = |sandbox: &&Sandbox| is_host_network(inputs.pod) || is_reachable(sandbox);
-    // Earlier versions ran pods with `hostUsers: false` as the host's users.
-    let isolated = |sandbox: &&Sandbox| !sandbox.host_users || spec(inputs.pod).host_users != Some(false);
-    let Some(active) = inputs.runtime.ready_sandbox().filter(usable).filter(isolated) else {
+
+    let Some(active) = inputs.runtime.ready_sandbox().filter(|sandbox| is_usable(inputs, sandbox)) else {
         return recreate_sandbox(inputs, decision);
     };
+
     kill_containers_of_old_sandboxes(inputs, active, decision);
     sync_ephemeral_containers(inputs, active, decision);
     if let Some(interruption) = interruption(inputs) {
         return stop_for_restart(inputs, &interruption, decision);
     }
+
     if sync_init_containers(inputs, active, decision) {
         for container in &spec(inputs.pod).containers {
             sync_container(inputs, active, container, restarts, decision);
         }
     }
-    propose_resize(inputs, decision);
+    if let Some(resize) = resize_action(inputs) {
+        propose(inputs, resize, decision);
+    }
+}
+
+/// Whether the pod can stay in a ready sandbox. Upstream decides that in `PodSandboxChanged`.
+fn is_usable(inputs: &Inputs<'_>, sandbox: &Sandbox) -> bool {
+    // Earlier versions ran pods with `hostUsers: false` as the host's users.
+    if sandbox.host_users && spec(inputs.pod).host_users == Some(false) {
+        return false;
+    }
+    if is_host_network(inputs.pod) {
+        return true;
+    }
+
+    !sandbox.ips.is_empty() && inputs.worker_state.unreachable_sandbox.as_ref() != Some(&sandbox.id)
 }
 
 /// As upstream, `RestartAllContainers` stops all containers at once and gives them only the minimum grace period.
@@ -301,6 +331,7 @@ fn recreate_sandbox(inputs: &Inputs<'_>, decision: &mut Decision) {
     if inputs.worker_state.in_flight.contains_key(&Operation::Sandbox) {
         return;
     }
+
     if !running_container_names(inputs.runtime).is_empty() {
         let kill_deadline = inputs.now + grace_period(inputs.pod);
         return kill_all(inputs, kill_deadline, StopCause::SandboxDied, decision);
@@ -309,10 +340,12 @@ fn recreate_sandbox(inputs: &Inputs<'_>, decision: &mut Decision) {
     if inputs.worker_state.in_flight.keys().any(is_blocking) {
         return;
     }
+
     let ids = unstopped_sandboxes(inputs);
     if !ids.is_empty() {
         return propose(inputs, Action::StopSandboxes { ids }, decision);
     }
+
     // A pod that waits for its volumes holds no IP address and no host port.
     if inputs.worker_state.volumes_ready && needs_sandbox(inputs) {
         let attempt = inputs.runtime.sandboxes.first().map_or(0, |newest| newest.attempt + 1);
@@ -348,11 +381,11 @@ fn would_start(inputs: &Inputs<'_>, container: &ContainerSpec) -> bool {
 /// Containers of earlier sandboxes may not run beside the present one.
 fn kill_containers_of_old_sandboxes(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) {
     let kill_deadline = inputs.now + grace_period(inputs.pod);
-    let stray =
-        |container: &&RuntimeContainer| container.sandbox != active.id && container.state == State::Running;
-    for container in inputs.runtime.containers.iter().filter(stray) {
-        let reason = KillReason { message: SANDBOX_CHANGED.to_owned(), replace: false };
-        kill_container(inputs, container, kill_deadline, reason, decision);
+    for container in &inputs.runtime.containers {
+        if container.sandbox != active.id && container.state == State::Running {
+            let reason = KillReason { message: SANDBOX_CHANGED.to_owned(), replace: false };
+            kill_container(inputs, container, kill_deadline, reason, decision);
+        }
     }
 }
 
@@ -371,7 +404,7 @@ fn sync_ephemeral_containers(inputs: &Inputs<'_>, active: &Sandbox, decision: &m
     }
 }
 
-/// Advances the init containers. Returns whether the regular ones may run.
+/// Advances the init containers (upstream's `computeInitContainerActions`). Returns whether the regular ones may run.
 fn sync_init_containers(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) -> bool {
     let round = current_round(inputs);
     let is_current = |instance: &RuntimeContainer| instance.sandbox == active.id && instance.round == round;
@@ -379,11 +412,13 @@ fn sync_init_containers(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut De
         .containers
         .iter()
         .any(|container| inputs.runtime.instances_of(&container.name).any(is_current));
+
     let in_sandbox = |container: &ContainerSpec| {
         inputs.runtime.newest_instance(&container.name).filter(|instance| is_current(instance))
     };
     // Those before it have completed, even if the runtime no longer has them.
     let furthest = init_containers(inputs.pod).iter().rposition(|container| in_sandbox(container).is_some());
+
     for (position, container) in init_containers(inputs.pod).iter().enumerate() {
         let current = in_sandbox(container);
         if is_sidecar(container) {
@@ -393,6 +428,7 @@ fn sync_init_containers(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut De
             }
             continue;
         }
+
         if regular_began || Some(position) < furthest {
             continue;
         }
@@ -431,11 +467,12 @@ fn sync_container(
     if busy.iter().any(|op| inputs.worker_state.in_flight.contains_key(op)) {
         return;
     }
+
     let newest = inputs.runtime.newest_instance(name);
     let exited = newest.filter(|instance| instance.state == State::Exited);
     match newest {
         Some(instance) if instance.state == State::Running => {
-            // `stop_strays` handles a container of an old sandbox; its successor waits until it has exited.
+            // `kill_containers_of_old_sandboxes` stops one of an old sandbox; its successor waits until it has exited.
             if instance.sandbox == active.id {
                 kill_if_outdated_or_unhealthy(inputs, container, instance, decision);
             }
@@ -466,6 +503,7 @@ fn sync_container(
         None if has_finished_for_good(inputs.pod, container, restarts) => return,
         None => {}
     }
+
     start_container(inputs, active, container, exited, decision);
 }
 
@@ -496,65 +534,21 @@ fn start_container(
     if !inputs.worker_state.volumes_ready {
         return;
     }
+
     let restart_count = match exited {
         Some(instance) => instance.restart_count + 1,
         None => next_restart_count(inputs.pod, &container.name),
+    };
+    let next_backoff = match finished {
+        Some(finished) => restart_backoff.next(finished, inputs.now),
+        None => restart_backoff,
     };
     decision.actions.push(Action::Start {
         name: container.name.clone(),
         restart_count,
         sandbox: active.id.clone(),
-        restart_backoff: finished
-            .map_or(restart_backoff, |finished| restart_backoff.next(finished, inputs.now))
-            .capped(inputs.node.max_restart_delay),
+        restart_backoff: next_backoff.capped(inputs.node.max_restart_delay),
     });
-}
-
-/// The exit from which the backoff before the successor of `ended` counts; `None` if this restart neither waits nor raises it.
-pub(super) fn backoff_start(
-    inputs: &Inputs<'_>,
-    backoff: Backoff,
-    ended: &RuntimeContainer,
-) -> Option<Timestamp> {
-    if awaits_restart(inputs, &ended.name) {
-        return None;
-    }
-
-    let finished = ended.finished_at?;
-    // The clock was set back since, and the container must not stay down until it has caught up.
-    if finished > inputs.now + CRASH_BACKOFF_MAX {
-        return None;
-    }
-    if !inputs.worker_state.is_replaced(ended) {
-        return Some(finished);
-    }
-
-    // Upstream kills and restarts in one sync, so its `doBackOff` still sees the exit before this one. If that holds the
-    // restart back, the next sync sees the new exit.
-    let mut earlier_instances = inputs.runtime.instances_of(&ended.name).filter(|other| other.id != ended.id);
-    let earlier_exit = earlier_instances.find_map(|instance| instance.finished_at)?;
-    let was_held_back = backoff.until(earlier_exit).is_some_and(|until| until > finished);
-    Some(if was_held_back { finished } else { earlier_exit })
-}
-
-/// A container's restart backoff, which starts over when its image or resources change.
-pub(super) fn crash_backoff(
-    inputs: &Inputs<'_>,
-    container: &ContainerSpec,
-    ended: Option<&RuntimeContainer>,
-) -> Backoff {
-    let has_changed = ended.is_some_and(|ended| {
-        is_outdated(container, ended) || required_resize(inputs.worker_state, container, ended).is_some()
-    });
-    if has_changed {
-        Backoff::default()
-    } else {
-        inputs.worker_state.container_record(&container.name).restart_backoff
-    }
-}
-
-fn is_outdated(container: &ContainerSpec, instance: &RuntimeContainer) -> bool {
-    !instance.hash.is_empty() && instance.hash != container_hash(container)
 }
 
 /// Stops a container that must be replaced, or that has failed its probes.
@@ -566,28 +560,20 @@ fn kill_if_outdated_or_unhealthy(
 ) {
     let name = &container.name;
     let kill_deadline = inputs.now + grace_period(inputs.pod);
+
     // As upstream, an init container runs to its end, and only a later instance gets the new image.
     let runs_to_completion = !is_sidecar(container) && init_containers(inputs.pod).contains(container);
     if is_outdated(container, instance) && !runs_to_completion {
         let message = format!("Container {name} definition changed, will be restarted");
-        return kill_container(
-            inputs,
-            instance,
-            kill_deadline,
-            KillReason { message, replace: true },
-            decision,
-        );
+        let reason = KillReason { message, replace: true };
+        return kill_container(inputs, instance, kill_deadline, reason, decision);
     }
     if required_resize(inputs.worker_state, container, instance) == Some(ResizeMethod::Restart) {
         let message = format!("Container {name} resize requires restart");
-        return kill_container(
-            inputs,
-            instance,
-            kill_deadline,
-            KillReason { message, replace: true },
-            decision,
-        );
+        let reason = KillReason { message, replace: true };
+        return kill_container(inputs, instance, kill_deadline, reason, decision);
     }
+
     let Some(failed) = inputs.worker_state.probe_results(instance).and_then(|results| results.failed) else {
         return;
     };
@@ -596,6 +582,7 @@ fn kill_if_outdated_or_unhealthy(
         ProbeKind::Startup => ("startup", &container.startup_probe),
         ProbeKind::Readiness => return,
     };
+
     let probe_grace = probe.as_ref().and_then(|probe| probe.termination_grace_period_seconds);
     let kill_deadline =
         probe_grace.map_or(kill_deadline, |probe_grace| inputs.now + clamped_seconds(probe_grace));
@@ -610,6 +597,7 @@ fn remove_superseded(inputs: &Inputs<'_>, decision: &mut Decision) {
     if decision.actions.iter().any(|action| matches!(action, Action::RemoveDead { .. })) {
         return;
     }
+
     let runtime: &RuntimePod = inputs.runtime;
     let superseded = |container: &&RuntimeContainer| {
         container.state != State::Running
@@ -617,11 +605,13 @@ fn remove_superseded(inputs: &Inputs<'_>, decision: &mut Decision) {
     };
     let containers: Vec<_> =
         runtime.containers.iter().filter(superseded).map(|container| container.id.clone()).collect();
+
     let empty = |sandbox: &&Sandbox| {
         !sandbox.ready && !runtime.containers.iter().any(|container| container.sandbox == sandbox.id)
     };
     let sandboxes: Vec<_> =
         runtime.sandboxes.iter().skip(1).filter(empty).map(|sandbox| sandbox.id.clone()).collect();
+
     if !containers.is_empty() || !sandboxes.is_empty() {
         propose(inputs, Action::RemoveDead { containers, sandboxes }, decision);
     }

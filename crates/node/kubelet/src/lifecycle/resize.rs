@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, ResourceRequir
 use serde::Serialize;
 use small_code::CollectBTree;
 
-use super::{Action, Decision, Inputs, Operation, RuntimeContainer, RuntimePod, State, WorkerState};
+use super::{Action, Inputs, Operation, RuntimeContainer, RuntimePod, State, WorkerState};
 use crate::pod::{all_containers, init_containers, spec};
 use crate::podspec::{pod_limits, quantity};
 
@@ -143,24 +143,27 @@ pub fn is_resize_in_progress(inputs: &Inputs<'_>) -> bool {
         || required_resizes(inputs).next().is_some()
 }
 
-/// Proposes the actions of a resize. Restarts come first, because they may free resources.
-pub(super) fn propose_resize(inputs: &Inputs<'_>, decision: &mut Decision) {
+/// The in-place resize that is due, if any. Restarts come first, because they may free resources.
+pub(super) fn resize_action(inputs: &Inputs<'_>) -> Option<Action> {
     let mut ids = Vec::new();
     for (instance, change) in required_resizes(inputs) {
         match change {
             ResizeMethod::InPlace => ids.push(instance.id.clone()),
-            ResizeMethod::Restart => return,
+            ResizeMethod::Restart => return None,
         }
     }
-    let Some(before) = inputs.worker_state.limits else { return };
+
+    let before = inputs.worker_state.limits?;
     if before != pod_limits(inputs.pod) && spec(inputs.pod).resources.is_some() {
         // Containers without limits of their own have the pod's.
         let running = inputs.runtime.containers.iter().filter(|instance| instance.state == State::Running);
         ids = running.map(|instance| instance.id.clone()).collect();
     }
-    if !ids.is_empty() || before != pod_limits(inputs.pod) {
-        super::decide::propose(inputs, Action::Resize { ids, before }, decision);
+
+    if ids.is_empty() && before == pod_limits(inputs.pod) {
+        return None;
     }
+    Some(Action::Resize { ids, before })
 }
 
 /// The limits of the pod's cgroup during a resize: wide enough for both the old and the new.

@@ -2,7 +2,9 @@
 
 use k8s_openapi::api::core::v1::{Container, Pod};
 
+use super::RuntimeContainer;
 use crate::pod::{is_sidecar, spec};
+use crate::podspec::container_hash;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RestartPolicy {
@@ -61,4 +63,9 @@ pub(super) fn restarts_after_kill(pod: &Pod, container: &Container) -> bool {
 /// Whether an init container that exited with `exit_code` is restarted. Only a sidecar is after it succeeded.
 pub(super) fn should_restart_init(pod: &Pod, container: &Container, exit_code: i32) -> bool {
     is_sidecar(container) || (exit_code != 0 && restarts(pod, container, exit_code))
+}
+
+/// Whether the spec has changed so that the instance must be replaced.
+pub(super) fn is_outdated(container: &Container, instance: &RuntimeContainer) -> bool {
+    !instance.hash.is_empty() && instance.hash != container_hash(container)
 }

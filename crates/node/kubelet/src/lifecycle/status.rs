@@ -12,7 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use small_code::StableSort;
 
 use super::admit::{REJECTED, SYSCTL_FORBIDDEN, sysctl_rejection};
-use super::decide::{backoff_start, crash_backoff};
+use super::backoff::{backoff_start, crash_backoff};
 use super::lost::{UNKNOWN_EXIT_CODE, last_termination, reported_status, unknown_termination};
 use super::resize::actual_resources;
 use super::restart::{restarts, should_restart_init};
@@ -37,16 +37,18 @@ fn start_time(inputs: &Inputs<'_>) -> Timestamp {
     known.or(inputs.worker_state.started_at).unwrap_or(inputs.now)
 }
 
+/// Corresponds to upstream's `generateAPIPodStatus`.
 pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
     let old = inputs.pod.status.clone().unwrap_or_default();
     if is_terminal(inputs.pod) && inputs.runtime.containers.is_empty() {
         // The status written at termination is the best that is known.
         return PodStatus { observed_generation: inputs.pod.metadata.generation, ..old };
     }
+
     let statuses = container_statuses(inputs);
     let mut phase = phase_from_statuses(inputs, &statuses);
     let mut reason = old.reason.clone();
-    let mut message = old.message.clone().filter(|_| reason.is_some());
+    let mut message = if reason.is_some() { old.message.clone() } else { None };
     if is_terminal(inputs.pod) {
         phase = old.phase.as_deref().map_or(phase, as_terminal_phase);
     } else if active_deadline(inputs).is_some_and(|time| time <= inputs.now) && !is_deleted(inputs.pod) {
@@ -65,6 +67,7 @@ pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
         let has_run = old.phase.as_deref() == Some("Running") || inputs.runtime.has_running_containers();
         phase = if has_run && statuses.has_regular_begun() { "Running" } else { "Pending" };
     }
+
     let conditions = pod_conditions(inputs, &statuses, phase, old.conditions.as_deref().unwrap_or_default());
     let ips = pod_ips(inputs, &old);
     let Statuses { init, mut regular, ephemeral } = statuses;
@@ -97,10 +100,12 @@ pub(crate) fn delay_terminal_phase(reported: &Pod, status: &mut PodStatus) {
     if is_terminal(reported) || !matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
         return;
     }
+
     let old = reported.status.clone().unwrap_or_default();
     status.phase = old.phase;
     status.reason = old.reason;
     status.message = old.message;
+
     // A Job's podFailurePolicy reads the condition together with the phase.
     let is_disruption = |condition: &PodCondition| condition.type_ == "DisruptionTarget";
     let conditions = status.conditions.get_or_insert_default();
@@ -128,11 +133,13 @@ fn pod_ips(inputs: &Inputs<'_>, old: &PodStatus) -> Vec<String> {
     if is_host_network(inputs.pod) {
         return inputs.node.addresses.clone();
     }
+
     let current = inputs
         .runtime
         .ready_sandbox()
         .map(|sandbox| crate::network::order_pod_ips(&sandbox.ips, &inputs.node.addresses))
         .unwrap_or_default();
+
     let terminating =
         inputs.worker_state.terminating_since.is_some() || is_deleted(inputs.pod) || is_terminal(inputs.pod);
     let newest = inputs.runtime.sandboxes.first();
@@ -202,11 +209,13 @@ fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Contai
     let newest = instances.next();
     let previous = instances.find(|earlier| earlier.state == State::Exited);
     let Some(newest) = newest else { return missing_container_status(inputs, container, kind) };
+
     let mut state = runtime_state(inputs, newest);
     let mut last_state = previous.map(|earlier| runtime_state(inputs, earlier)).unwrap_or_default();
     if previous.is_some_and(|earlier| earlier.round < newest.round) {
         mark_as_restarted_with_all(&mut last_state);
     }
+
     let is_restarting = awaits_restart(inputs, &container.name);
     if is_restarting {
         // Until the others have stopped, the status shows the exit that caused the restart.
@@ -221,6 +230,7 @@ fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Contai
     {
         last_state = std::mem::replace(&mut state, waiting);
     }
+
     let running = newest.state == State::Running && !inputs.worker_state.is_starting(&container.name);
     let results = inputs.worker_state.probe_results(newest);
     let is_long_running =
@@ -232,8 +242,9 @@ fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Contai
     } else {
         kind == ContainerKind::Init && newest.state == State::Exited && newest.exit_code == 0
     };
+
     let is_resizable = kind != ContainerKind::Ephemeral;
-    let granted = container.resources.as_ref().filter(|_| is_resizable);
+    let granted = if is_resizable { container.resources.as_ref() } else { None };
     ContainerStatus {
         name: container.name.clone(),
         image: newest.image.clone(),
@@ -293,8 +304,12 @@ fn reported_resources(
     container: &ContainerSpec,
     instance: &RuntimeContainer,
 ) -> ResourceRequirements {
-    let actual = actual_resources(inputs.worker_state, instance).filter(|_| instance.state == State::Running);
-    actual.or(container.resources.as_ref()).cloned().unwrap_or_default()
+    if instance.state == State::Running
+        && let Some(actual) = actual_resources(inputs.worker_state, instance)
+    {
+        return actual.clone();
+    }
+    container.resources.clone().unwrap_or_default()
 }
 
 /// The runtime has nothing under this name.
@@ -310,11 +325,13 @@ fn missing_container_status(
         || is_torn_down(inputs)
         || (kind == ContainerKind::Ephemeral && has_begun)
         || lost.as_ref().is_some_and(|lost| !kind.restarts(inputs.pod, container, lost.exit_code));
-    if let Some(old) =
-        old.filter(|old| is_finished && old.state.as_ref().is_some_and(|state| state.terminated.is_some()))
+    if is_finished
+        && let Some(old) = old
+        && old.state.as_ref().is_some_and(|state| state.terminated.is_some())
     {
         return old.clone();
     }
+
     let state = if is_finished && (lost.is_some() || !was_never_reached(inputs, container)) {
         unknown_state()
     } else {
@@ -328,7 +345,7 @@ fn missing_container_status(
         name: container.name.clone(),
         image: container.image.clone().unwrap_or_default(),
         // With these two, the status goes on saying that the container has run.
-        container_id: old.filter(|_| lost.is_some()).and_then(|old| old.container_id.clone()),
+        container_id: if lost.is_some() { old.and_then(|old| old.container_id.clone()) } else { None },
         last_state: Some(ContainerState { terminated: lost, ..ContainerState::default() }),
         restart_count: old.map_or(0, |old| old.restart_count),
         ready: false,
@@ -351,6 +368,7 @@ fn was_never_reached(inputs: &Inputs<'_>, container: &ContainerSpec) -> bool {
     if let Some(position) = init.iter().position(|other| other.name == container.name) {
         return position > 0 && !init[position..].iter().any(has_run);
     }
+
     let exit_code = match inputs.runtime.newest_instance(&last_init.name) {
         Some(instance) => (instance.state == State::Exited).then_some(instance.exit_code),
         None => last_termination(inputs.pod, &last_init.name).map(|ended| ended.exit_code),
@@ -374,11 +392,13 @@ fn restart_waiting_state(
     {
         return None;
     }
+
     let is_replaced = kind != ContainerKind::Ephemeral && inputs.worker_state.is_replaced(newest);
     let restarts_by_policy = kind.restarts(inputs.pod, container, newest.exit_code);
     if !restarts_by_policy && !is_replaced {
         return None;
     }
+
     let record = inputs.worker_state.container_record(&container.name);
     let restart_backoff = crash_backoff(inputs, container, Some(newest));
     let counted_exit = backoff_start(inputs, restart_backoff, newest);
@@ -396,9 +416,13 @@ fn restart_waiting_state(
         );
         return Some(waiting_state("CrashLoopBackOff", &message));
     }
-    let failure = record.waiting.map(|waiting| waiting_state(&waiting.reason, &waiting.message));
+
+    if let Some(failure) = record.waiting {
+        return Some(waiting_state(&failure.reason, &failure.message));
+    }
+
     // Once the API has a container as terminated for good, it refuses every status in which that runs again.
-    failure.or_else(|| (!restarts_by_policy).then(|| creating_state(inputs.pod)))
+    if restarts_by_policy { None } else { Some(creating_state(inputs.pod)) }
 }
 
 fn creating_state(pod: &Pod) -> ContainerState {
@@ -429,10 +453,13 @@ fn runtime_state(inputs: &Inputs<'_>, instance: &RuntimeContainer) -> ContainerS
             let lost = instance.state == State::Unknown;
             let fallback = if instance.exit_code == 0 && !lost { "Completed" } else { "Error" };
             let reason = if instance.reason.is_empty() { fallback } else { &instance.reason };
+
+            // Each container gets an equal share of the limit, as in upstream's `normalizeStatus`.
             let containers =
                 crate::pod::all_containers(inputs.pod).count() + ephemeral_containers(inputs.pod).len();
             let message = &instance.message
                 [..instance.message.floor_char_boundary(MAX_MESSAGES_BYTES / containers.max(1))];
+
             let terminated = ContainerStateTerminated {
                 container_id: Some(api_container_id(inputs, &instance.id)),
                 exit_code: if lost { UNKNOWN_EXIT_CODE } else { instance.exit_code },
@@ -458,6 +485,7 @@ pub(crate) fn go_duration(duration: Duration) -> String {
     if seconds == 0 && millis > 0 {
         return format!("{millis}ms");
     }
+
     let fraction = format!(".{millis:03}");
     let fraction = fraction.trim_end_matches('0').trim_end_matches('.');
     match (seconds / 3600, seconds / 60 % 60, seconds % 60) {
@@ -477,6 +505,7 @@ fn phase_from_statuses(inputs: &Inputs<'_>, statuses: &Statuses) -> &'static str
     if let Some(verdict) = init_phase(inputs, statuses) {
         return verdict;
     }
+
     let mut running = 0;
     let mut stopped = 0;
     let mut succeeded = 0;
@@ -500,6 +529,7 @@ fn phase_from_statuses(inputs: &Inputs<'_>, statuses: &Statuses) -> &'static str
             waiting += 1;
         }
     }
+
     let sidecars_run = init_containers(pod)
         .iter()
         .zip(&statuses.init)
@@ -508,11 +538,13 @@ fn phase_from_statuses(inputs: &Inputs<'_>, statuses: &Statuses) -> &'static str
     if waiting > 0 || running + stopped == 0 {
         return "Pending";
     }
+
     // Nothing restarts in a pod that is being deleted, so only its sidecars can keep it running.
     let continues = if terminating { sidecars_run } else { restartable };
     if running > 0 || continues {
         return "Running";
     }
+
     // The exit codes of sidecars do not affect the phase.
     terminal_phase(stopped == succeeded)
 }
@@ -599,6 +631,7 @@ fn pod_conditions(
     ];
     let verdicts = verdicts.into_iter().chain(resize_conditions(&inputs.worker_state.resizing));
     let verdicts = verdicts.chain(restarting_condition(inputs, phase));
+
     let mut all: Vec<_> = verdicts.map(|verdict| to_pod_condition(inputs, verdict, old)).collect();
     all.extend(
         old.iter().filter(|condition| !KUBELET_CONDITIONS.contains(&condition.type_.as_str())).cloned(),
@@ -669,6 +702,7 @@ fn initialized_condition(inputs: &Inputs<'_>, statuses: &Statuses, phase: &str) 
     if phase == "Succeeded" {
         return ConditionState { kind, is_true: true, reason: "PodCompleted", message: String::new() };
     }
+
     let has_regular_begun = statuses.has_regular_begun();
     let incomplete: Vec<_> = init_containers(inputs.pod)
         .iter()
@@ -697,6 +731,7 @@ fn containers_ready_condition(
         "Failed" => return ConditionState::unmet(kind, "PodFailed", String::new()),
         _ => {}
     }
+
     let sidecars = init_containers(inputs.pod).iter().zip(&statuses.init);
     let sidecars = sidecars.filter(|(container, _)| is_sidecar(container)).map(|(_, status)| status);
     let unready: Vec<_> = sidecars
@@ -722,23 +757,20 @@ fn ready_condition<'a>(
     if !containers.is_true {
         return ConditionState::unmet("Ready", containers.reason, containers.message.clone());
     }
-    let gates = spec(inputs.pod).readiness_gates.iter().flatten();
-    let unmet_gates: Vec<_> = gates
-        .filter_map(|gate| {
-            let condition = old.iter().find(|condition| condition.type_ == gate.condition_type);
-            match condition {
-                None => Some(format!(
-                    "corresponding condition of pod readiness gate {:?} does not exist.",
-                    gate.condition_type
-                )),
-                Some(condition) if condition.status != "True" => Some(format!(
-                    "the status of pod readiness gate {:?} is not \"True\", but {}",
-                    gate.condition_type, condition.status
-                )),
-                Some(_) => None,
+
+    let mut unmet_gates = Vec::new();
+    for gate in spec(inputs.pod).readiness_gates.iter().flatten() {
+        let kind = &gate.condition_type;
+        let message = match old.iter().find(|condition| condition.type_ == *kind) {
+            Some(condition) if condition.status == "True" => continue,
+            Some(PodCondition { status, .. }) => {
+                format!("the status of pod readiness gate {kind:?} is not \"True\", but {status}")
             }
-        })
-        .collect();
+            None => format!("corresponding condition of pod readiness gate {kind:?} does not exist."),
+        };
+        unmet_gates.push(message);
+    }
+
     if unmet_gates.is_empty() {
         return ConditionState::met("Ready");
     }

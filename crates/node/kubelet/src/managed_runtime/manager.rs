@@ -24,8 +24,8 @@ pub(crate) struct RuntimeSupervisor {
     /// Another pod network writes the CNI configuration.
     pub external_cni: bool,
     pub workers: WorkerRegistry,
-    /// The node's pod CIDR, once it is known.
-    pub pod_cidr: watch::Receiver<Option<String>>,
+    /// The node's pod CIDRs; empty until they are known.
+    pub pod_cidrs: watch::Receiver<Vec<String>>,
     /// Set when the first imports are done and pods can run.
     pub ready: watch::Sender<bool>,
 }
@@ -65,18 +65,22 @@ impl RuntimeSupervisor {
 
     /// Keeps the CNI configuration up to date.
     async fn sync_cni_config(&self) {
-        let mut pod_cidr = self.pod_cidr.clone();
-        while pod_cidr.changed().await.is_ok() {
+        let mut pod_cidrs = self.pod_cidrs.clone();
+        while pod_cidrs.changed().await.is_ok() {
             self.write_cni_config();
             self.workers.raise_all(Signal::RuntimeRecovered);
         }
     }
 
     fn write_cni_config(&self) {
-        let Some(pod_cidr) = self.pod_cidr.borrow().clone().filter(|_| !self.external_cni) else { return };
+        let pod_cidrs = self.pod_cidrs.borrow().clone();
+        if self.external_cni || pod_cidrs.is_empty() {
+            return;
+        }
+
         let addresses = self.paths.ipam_dir();
         let directory = cni_config_dir_in(&self.paths.data_dir);
-        if let Err(error) = network::write(&directory, &pod_cidr, self.pod_mtu, &addresses) {
+        if let Err(error) = network::write(&directory, &pod_cidrs, self.pod_mtu, &addresses) {
             tracing::error!(%error, "failed to write the CNI configuration");
         }
     }

@@ -84,8 +84,8 @@ pub(crate) struct NodeStatusManager {
     pub devices: watch::Receiver<Amounts>,
     /// The CSI drivers without attachments. Also notified when the volumes in use change.
     pub volumes: watch::Receiver<BTreeSet<String>>,
-    /// The node's pod CIDR, once it has one.
-    pub pod_cidr: watch::Sender<Option<String>>,
+    /// The node's pod CIDRs; empty until it has any.
+    pub pod_cidrs: watch::Sender<Vec<String>>,
     /// Watches this Node. The node lifecycle controller also writes its status after missed heartbeats.
     pub own_node: Informer<Node>,
     /// The time of the last status computation, for `/healthz`.
@@ -108,7 +108,7 @@ impl NodeStatusManager {
     pub async fn run(mut self) {
         let mut images = Vec::new();
         let timing = self.config.timing;
-        let mut pod_cidr = self.pod_cidr.subscribe();
+        let mut pod_cidrs = self.pod_cidrs.subscribe();
         let node = self.register(&mut images).await;
         self.events.node_event(EventType::Normal, "Starting", "Starting kubelet.");
         let node_uid = watch::Sender::new(node.metadata.uid.clone());
@@ -154,7 +154,7 @@ impl NodeStatusManager {
                     return;
                 },
                 // The senders are our own.
-                _ = pod_cidr.changed() => {}
+                _ = pod_cidrs.changed() => {}
                 _ = status_changes.changed() => {}
                 // Without graceful node shutdown there is no sender.
                 Ok(()) = self.shutting_down.changed() => {}

@@ -123,17 +123,20 @@ impl PodWorker {
         let (observed, observed_receiver) = watch::channel(Arc::default());
         let (eviction_sender, eviction) = watch::channel(None);
         let (torn_down_sender, torn_down) = watch::channel(false);
+
         let started_at = Some(deps.clock.now());
         let awaits_devices = !update.gone
             && (devices::are_requested(&update.pod) || deps.topology.allocates_cpus_of(&update.pod));
         let mut worker_state =
             WorkerState { started_at, deleted: update.gone, awaits_devices, ..WorkerState::default() };
         resize::restore_actual_resources(&mut worker_state, update.pod.status.as_ref());
+
         let probers = PodProbers::new(deps.probes.clone(), signals.clone());
         deps.objects.register_pod(uid(&update.pod), &update.pod);
         let device_updates = awaits_devices.then(|| deps.devices.updates());
         let claim_updates =
             spec(&update.pod).resource_claims.is_some().then(|| deps.dra.plugins.health_updates());
+
         let worker = Self {
             deps,
             pod: update.pod.clone(),
@@ -173,12 +176,14 @@ impl PodWorker {
     }
 
     /// Runs until the pod is cleaned up. Dropping the future touches no container.
+    /// Corresponds to upstream's `podWorkerLoop`.
     async fn run(mut self) {
         loop {
             self.drain_updates();
             if self.is_runtime_stale {
                 self.observe_runtime().await;
             }
+
             let mut wake = None;
             // A decision on an outdated view of the runtime could start a container twice.
             if !self.is_runtime_stale {
@@ -187,11 +192,13 @@ impl PodWorker {
                     Step::Wait(time) => wake = time,
                 }
             }
+
             let wake = wake.into_iter().chain(self.observe_at).chain(self.status_writer.retry_at()).min();
             if !self.wait_for_wakeup(wake).await {
                 return;
             }
         }
+
         self.clean_up();
     }
 
@@ -218,16 +225,18 @@ impl PodWorker {
     }
 
     fn unreachable_sandbox(&self, runtime: &RuntimePod) -> Option<String> {
+        let sandbox = runtime.ready_sandbox()?;
         let paths = &self.deps.setup.paths;
         let config_dir = crate::paths::cni_config_dir_in(&paths.data_dir);
-        let is_outdated = |ips| crate::network::has_outdated_address(ips, &config_dir, &paths.ipam_dir());
-        runtime.ready_sandbox().filter(|sandbox| is_outdated(&sandbox.ips)).map(|sandbox| sandbox.id.clone())
+        let is_outdated = crate::network::has_outdated_address(&sandbox.ips, &config_dir, &paths.ipam_dir());
+        is_outdated.then(|| sandbox.id.clone())
     }
 
     /// Decides once, and starts the actions.
     fn sync_once(&mut self) -> Step {
         let Some(runtime) = self.runtime.clone() else { return Step::Wait(None) };
         let now = self.now();
+
         let eviction_in_force = self.rejection.clone().or_else(|| self.eviction.borrow().clone());
         let is_being_removed = self.gone || self.pod.metadata.deletion_timestamp.is_some();
         let terminating = is_being_removed
@@ -236,11 +245,13 @@ impl PodWorker {
         if terminating && self.worker_state.terminating_since.is_none() {
             self.worker_state.terminating_since = Some(now);
         }
+
         self.update_grants(&runtime, terminating);
         let pod = match &eviction_in_force {
             Some(eviction) => Arc::new(eviction.apply_to(&self.granted_pod, now)),
             None => self.granted_pod.clone(),
         };
+
         let deps = self.deps.clone();
         let pod_ips = deps.node.pod_ips(&pod, &runtime);
         self.probers.sync_probers(&mut self.worker_state, &pod, &runtime, &pod_ips, terminating, now);
@@ -248,20 +259,24 @@ impl PodWorker {
         {
             self.complete_resize();
         }
+
         let decision = decide(&self.inputs(&pod, &runtime, now));
         let status = self.status_to_report(&pod, &runtime, &decision, now);
         self.report_crash_loops(&status);
         self.timings.record_phase(&self.pod, status.phase.as_deref(), now);
-        let quiet_until = self.quiet_replacement_deadline(&runtime, now).filter(|_| !terminating);
+
+        let quiet_until = if terminating { None } else { self.quiet_replacement_deadline(&runtime, now) };
         if !self.gone && !self.worker_state.deleted && quiet_until.is_none() {
             self.status_writer.set_desired(&deps.status, &self.pod, status, now);
         }
         if is_terminal(&self.pod) && self.status_writer.pending_patch(&self.pod).is_none() {
             self.final_status = None;
         }
+
         if !decision.actions.is_empty() && Hold::is_taken(&deps.setup.paths.data_dir) {
             return Step::Wait(Some(now + OBSERVE_RETRY_INTERVAL));
         }
+
         self.operations.span = self.sample_sync(&decision);
         for action in decision.actions {
             if action == Action::Finish {
@@ -271,6 +286,7 @@ impl PodWorker {
             self.start_action(action, &runtime, now);
         }
         self.operations.span = None;
+
         let refresh = if terminating { None } else { self.refresh_volumes_if_due(&runtime, now) };
         self.timings.record_operations(!self.worker_state.in_flight.is_empty(), terminating);
         Step::Wait(decision.wake.into_iter().chain(refresh).chain(quiet_until).min())
@@ -307,7 +323,9 @@ impl PodWorker {
         });
         let exited_at =
             awaiting_successor.filter_map(|container| container.finished_at).filter(|at| *at <= now).max()?;
-        Some(exited_at + QUIET_REPLACEMENT_TIME).filter(|deadline| *deadline > now)
+
+        let deadline = exited_at + QUIET_REPLACEMENT_TIME;
+        (deadline > now).then_some(deadline)
     }
 
     /// The status to report. `pod` has its granted resources and its eviction.
@@ -327,12 +345,14 @@ impl PodWorker {
             // Disk space is freed even while the API server is down, and the exit codes go with the containers.
             self.final_status = Some(status.clone());
         }
+
         if self.device_updates.is_some() {
             self.deps.devices.set_health_status(uid(pod), &mut status);
         }
         if self.claim_updates.is_some() {
             self.deps.dra.set_health_status(pod, &mut status);
         }
+
         if may_run {
             delay_terminal_phase(&self.pod, &mut status);
         }
@@ -359,10 +379,11 @@ impl PodWorker {
         for container in init.chain(status.container_statuses.iter().flatten()) {
             let waiting = container.state.as_ref().and_then(|state| state.waiting.as_ref());
             let reason = waiting.and_then(|waiting| waiting.reason.as_deref());
-            let Some(id) = container.container_id.as_ref().filter(|_| reason == Some("CrashLoopBackOff"))
-            else {
+            if reason != Some("CrashLoopBackOff") {
                 continue;
-            };
+            }
+            let Some(id) = &container.container_id else { continue };
+
             backing_off.insert(id.clone());
             if !self.reported_backoffs.contains(id) {
                 let pod = full_name(&self.pod);
@@ -376,6 +397,7 @@ impl PodWorker {
                 );
             }
         }
+
         self.reported_backoffs = backing_off;
     }
 
@@ -391,6 +413,7 @@ impl PodWorker {
                 None => std::future::pending().await,
             }
         };
+
         tokio::select! {
             changed = self.updates.changed() => if changed.is_err() {
                 return false;
@@ -418,6 +441,7 @@ impl PodWorker {
             self.gone = true;
             self.worker_state.deleted = true;
         }
+
         for signal in self.signals.take() {
             match signal {
                 Signal::Runtime => self.is_runtime_stale = true,
@@ -434,6 +458,7 @@ impl PodWorker {
                 Signal::Probes | Signal::Allocation | Signal::Evicted => {}
             }
         }
+
         self.probers.apply_results(&mut self.worker_state, &self.pod);
     }
 
@@ -443,6 +468,7 @@ impl PodWorker {
             return;
         }
         let pod = if is_mirror(&pod) { Arc::new(with_mirror(&self.pod, &pod)) } else { pod };
+
         if pod.metadata.generation != self.pod.metadata.generation {
             self.reset_backoff();
         }
@@ -457,6 +483,7 @@ impl PodWorker {
             self.has_new_volumes = true;
             self.worker_state.volumes_ready = false;
         }
+
         self.pod = pod;
         self.deps.objects.register_pod(uid(&self.pod), &self.pod);
     }

@@ -131,6 +131,7 @@ fn start_request(
     let target = ephemeral.and_then(|ephemeral| ephemeral.target_container_name.clone());
     let target =
         target.filter(|name| !name.is_empty()).map(|name| TargetContainer { id: id_of(&name), name });
+
     let sandbox_attempt = runtime.ready_sandbox().map_or(0, |active| active.attempt);
     StartRequest {
         previous: id_of(&name),
@@ -213,6 +214,7 @@ impl PodWorker {
             }
             Action::Cancel(_) | Action::Finish => {}
         }
+
         self.worker_state.in_flight.insert(op, kill_deadline);
     }
 
@@ -234,6 +236,7 @@ impl PodWorker {
         let deps = self.deps.clone();
         let pod = self.granted_pod.clone();
         self.worker_state.containers.entry(name.clone()).or_default().pre_stopped_id = Some(id.clone());
+
         let op = Operation::Kill(name.clone());
         let kill = KillRequest {
             message: format!("Stopping container {name}"),
@@ -261,15 +264,19 @@ impl PodWorker {
     fn cancel_operation(&mut self, op: &Operation) {
         // The result of a start that has finished is still to be handled.
         let has_finished = self.operations.running.get(op).is_some_and(AbortHandle::is_finished);
-        let may_abort =
-            self.operations.start_guards.get(op).is_none_or(|guard| guard.cancel() && !has_finished);
-        if may_abort {
-            self.operations.abort(op);
-            self.worker_state.in_flight.remove(op);
-            // An aborted task reports no outcome, and may have changed the runtime already.
-            self.is_runtime_stale = true;
-            self.signals.raise(Signal::Runtime);
+        if let Some(guard) = self.operations.start_guards.get(op) {
+            let may_abort = guard.cancel();
+            if !may_abort || has_finished {
+                return;
+            }
         }
+
+        self.operations.abort(op);
+        self.worker_state.in_flight.remove(op);
+
+        // An aborted task reports no outcome, and may have changed the runtime already.
+        self.is_runtime_stale = true;
+        self.signals.raise(Signal::Runtime);
     }
 
     fn start_plain_operation(
@@ -300,12 +307,14 @@ impl PodWorker {
         let pod = self.granted_pod.clone();
         self.refresh_volumes_at = None;
         self.has_new_volumes = false;
+
         // Only a resize changes the limits of a running pod, in the right order.
         let limits = *self.worker_state.limits.get_or_insert_with(|| pod_limits(&pod));
         // A refresh, which every resize causes, would race with it and could restore the old limits.
         let sets_up_cgroup =
             !self.worker_state.volumes_ready && !self.worker_state.in_flight.contains_key(&Operation::Resize);
         let limits = sets_up_cgroup.then_some(limits);
+
         self.operations.start(Operation::Volumes, async move {
             Outcome::Volumes(deps.setup.prepare(&pod, &ips, limits).await)
         });
@@ -336,12 +345,15 @@ impl PodWorker {
     }
 
     pub(super) fn handle_outcome(&mut self, done: JoinedOperation) {
+        // A task that panicked counts as a failed operation.
         let (id, outcome) = done.unwrap_or_else(|error| (error.id(), Outcome::Plain(Err(error.into()))));
         let Some(op) = self.operations.take_finished(id) else { return };
         tracing::debug!(pod = crate::pod::full_name(&self.pod), %op, "pod operation finished");
+
         self.worker_state.in_flight.remove(&op);
         // Setting up and refreshing volumes changes nothing in the runtime.
         self.is_runtime_stale |= op != Operation::Volumes;
+
         let now = self.now();
         match outcome {
             Outcome::DevicesAllocated(result) => self.handle_device_allocation(result),
@@ -389,6 +401,7 @@ impl PodWorker {
     fn handle_success(&mut self, op: &Operation) {
         self.operations.failures.remove(op);
         self.worker_state.retry_at.remove(op);
+
         match op {
             Operation::Teardown => {
                 self.worker_state.torn_down = true;
@@ -418,6 +431,7 @@ impl PodWorker {
                 tracing::warn!(%error, pod = crate::pod::full_name(pod), "failed to {op}; retrying")
             }
         }
+
         self.schedule_retry(op, now);
     }
 
@@ -432,6 +446,7 @@ impl PodWorker {
         self.deps.events.pod_event(&self.pod, EventType::Warning, "FailedMount", error.to_string());
         let delay = self.operations.next_retry_delay(&Operation::Volumes);
         self.worker_state.retry_at.insert(Operation::Volumes, now + delay);
+
         // `lifecycle` retries only the first set-up, so a failed refresh is scheduled here.
         if self.worker_state.volumes_ready {
             self.refresh_volumes_at = Some(now + delay);
@@ -453,6 +468,7 @@ impl PodWorker {
         let container = crate::pod::find_container(&self.pod, name);
         let image = container.and_then(|container| container.image.clone()).unwrap_or_default();
         let record = self.worker_state.containers.entry(name.to_owned()).or_default();
+
         match result {
             Ok(()) => {
                 record.waiting = None;
@@ -463,6 +479,7 @@ impl PodWorker {
                 if record.waiting.is_none() {
                     self.deps.runtime_manager.user_namespaced.count_error(&self.pod);
                 }
+
                 let retry_at = match waiting.reason.as_str() {
                     "ErrImagePull" => now + ERR_IMAGE_PULL_DURATION,
                     "ImagePullBackOff" => self

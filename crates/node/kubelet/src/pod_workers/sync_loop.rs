@@ -29,7 +29,7 @@ use crate::pod::{grace_period, is_mirror, is_terminal, name, uid};
 use crate::podspec::add_recorded_container;
 use crate::runtime::{POD_NAME, POD_NAMESPACE, POD_UID};
 use crate::static_pods::{self, DesiredPods, MirrorPodWriter, Step};
-use crate::worker_registry::{Eviction, PodUpdate, WorkerHandle, WorkerRegistry};
+use crate::worker_registry::{Eviction, PodUpdate, WorkerRegistry};
 
 /// How long beyond its grace period a preempted pod holds up the critical pod.
 const PREEMPTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,9 +55,9 @@ impl Inbox {
 
     fn record_change(&self, change: &Change<'_, Pod>) {
         // After a relist, a pod that was deleted and created again arrives as one change with two UIDs.
-        let replaced =
-            change.old.filter(|old| change.new.is_none_or(|new| new.metadata.uid != old.metadata.uid));
-        if let Some(old) = replaced {
+        if let Some(old) = change.old
+            && change.new.is_none_or(|new| new.metadata.uid != old.metadata.uid)
+        {
             self.put(PodUpdate { pod: old.clone(), gone: true });
         }
         if let Some(new) = change.new {
@@ -106,6 +106,7 @@ impl SyncLoop {
         let inbox = Arc::<Inbox>::default();
         let informer_inbox = inbox.clone();
         informer.on_change(move |change| informer_inbox.record_change(&change));
+
         let admission =
             AdmissionQueue::new(context.client.clone(), &config.node_name, nodes, deps.runtime.clone());
         Self {
@@ -129,11 +130,13 @@ impl SyncLoop {
         let shutdown = self.shutdown.clone();
         let mut backoff = CLEANUP_RETRY;
         let mut cleanup_at = Some(tokio::time::Instant::now());
+
         let informer = self.informer.clone();
         let synced = informer.synced();
         tokio::pin!(synced);
         let mut has_synced = false;
         let mut recheck = None;
+
         loop {
             for update in self.inbox.take().into_values() {
                 self.dispatch_update(update);
@@ -144,10 +147,11 @@ impl SyncLoop {
             if has_synced {
                 self.admit_queued(recheck.take());
             }
+
             let cleanup_due = async {
-                match cleanup_at.filter(|_| has_synced) {
-                    Some(at) => tokio::time::sleep_until(at).await,
-                    None => std::future::pending().await,
+                match cleanup_at {
+                    Some(at) if has_synced => tokio::time::sleep_until(at).await,
+                    _ => std::future::pending().await,
                 }
             };
             tokio::select! {
@@ -186,6 +190,7 @@ impl SyncLoop {
             {
                 continue;
             }
+
             let key = ObjectKey::of(pod.as_ref());
             if is_mirror(&pod) || self.static_by_name.contains_key(&key) {
                 pods.insert(key, pod);
@@ -202,21 +207,26 @@ impl SyncLoop {
                 self.mirrors.start_write(Step::DeleteMirror(mirror.clone()));
             }
         }
+
         for step in static_pods::plan(desired, &self.static_by_name, api_pods.as_ref()) {
             match step {
                 Step::Start(pod) => {
                     let key = ObjectKey::of(pod.as_ref());
                     let api_pod = api_pods.as_ref().and_then(|api_pods| api_pods.get(&key)).cloned();
                     self.static_by_name.insert(key, pod.clone());
+
                     // A static pod may be what serves the API, so it never waits for it. Those that are there when the
                     // kubelet starts may be running, and are not checked.
-                    let node = self.admission.cached_node().filter(|_| has_synced);
-                    let verdict =
-                        node.map_or(AdmissionVerdict::Admit, |node| self.evaluate_admission(&pod, &node));
+                    let verdict = if has_synced && let Some(node) = self.admission.cached_node() {
+                        self.evaluate_admission(&pod, &node)
+                    } else {
+                        AdmissionVerdict::Admit
+                    };
                     self.conclude_admission(pod, verdict);
                     if let Some(pod) = api_pod {
                         self.dispatch_update(PodUpdate { pod, gone: false });
                     }
+
                     // The next pass creates its mirror pod; on a quiet node nothing else would trigger one.
                     self.inbox.wake.notify_one();
                 }
@@ -236,8 +246,15 @@ impl SyncLoop {
         let reason = mirror.status.as_ref().and_then(|status| status.reason.as_deref());
         let was_ended =
             is_mirror(mirror) && is_terminal(mirror) && reason.is_some_and(|reason| !reason.is_empty());
-        let has_no_mirror_yet = |handle: &WorkerHandle| handle.updates.borrow().pod.metadata.uid.is_none();
-        was_ended && self.workers.lock().get(uid(mirror)).is_some_and(has_no_mirror_yet)
+        if !was_ended {
+            return false;
+        }
+
+        // A static pod has no UID until its worker has been given a mirror pod.
+        self.workers
+            .lock()
+            .get(uid(mirror))
+            .is_some_and(|handle| handle.updates.borrow().pod.metadata.uid.is_none())
     }
 
     fn dispatch_update(&mut self, update: PodUpdate) {
@@ -245,28 +262,15 @@ impl SyncLoop {
             return;
         }
         if is_mirror(&update.pod) {
-            // Creating or deleting a mirror pod never starts or stops a pod.
-            let static_pod = self.static_by_name.get(&ObjectKey::of(update.pod.as_ref()));
-            let mirrors_current_pod =
-                static_pod.is_some_and(|static_pod| uid(static_pod) == uid(&update.pod));
-            if let Some(handle) =
-                self.workers.lock().get(uid(&update.pod)).filter(|_| mirrors_current_pod && !update.gone)
-            {
-                handle.updates.send_if_modified(|current| {
-                    if current.gone {
-                        return false;
-                    }
-                    current.pod = update.pod;
-                    true
-                });
-            }
-            return;
+            return self.dispatch_mirror_update(update);
         }
+
         let uid = uid(&update.pod).to_owned();
         if let Some(handle) = self.workers.lock().get(&uid) {
             handle.updates.send_replace(update);
             return;
         }
+
         let was_queued = self.admission.remove(&uid);
         if !update.gone && admission::is_new(&update.pod) {
             self.admission.insert(update.pod);
@@ -275,11 +279,30 @@ impl SyncLoop {
         }
     }
 
+    /// Creating or deleting a mirror pod never starts or stops a pod.
+    fn dispatch_mirror_update(&self, update: PodUpdate) {
+        let Some(static_pod) = self.static_by_name.get(&ObjectKey::of(update.pod.as_ref())) else { return };
+        if update.gone || uid(static_pod) != uid(&update.pod) {
+            return;
+        }
+
+        if let Some(handle) = self.workers.lock().get(uid(&update.pod)) {
+            handle.updates.send_if_modified(|current| {
+                if current.gone {
+                    return false;
+                }
+                current.pod = update.pod;
+                true
+            });
+        }
+    }
+
     /// Starts the queued pods that fit. The others are decided once a recheck covers them.
     fn admit_queued(&mut self, recheck: Option<Recheck>) {
         if !self.admission.is_empty() {
             self.release_inactive_pods();
         }
+
         let cached_node = self.admission.cached_node();
         for pod in self.admission.pods_oldest_first() {
             let has_sandbox = recheck.as_ref().and_then(|recheck| recheck.has_sandbox.get(uid(&pod)));
@@ -290,27 +313,30 @@ impl SyncLoop {
                 } else {
                     self.evaluate_admission(&pod, &recheck.node)
                 }
-            } else if cached_node
-                .as_ref()
-                .is_some_and(|node| self.evaluate_admission(&pod, node) == AdmissionVerdict::Admit)
+            } else if let Some(node) = &cached_node
+                && self.evaluate_admission(&pod, node) == AdmissionVerdict::Admit
             {
                 AdmissionVerdict::Admit
             } else {
                 // Younger pods wait too: they must not take what this one may turn out to be entitled to.
                 break;
             };
+
             self.admission.remove(uid(&pod));
             self.conclude_admission(pod, verdict);
         }
+
         self.admission.start_recheck();
     }
 
     /// Releases the CPUs and devices of pods that have finished or are gone. The scheduler already counts those as free, and
     /// the next pod must not be rejected because a teardown is slow.
     fn release_inactive_pods(&self) {
+        // An unreadable pod may be running, and its UID is unknown.
         if !self.informer.unreadable().is_empty() {
             return;
         }
+
         let pods = self.workers.active_pods().into_iter().chain(self.admission.pods_oldest_first());
         let active: BTreeSet<String> = pods.map(|pod| uid(&pod).to_owned()).collect_btree();
         self.deps.cpus.retain(&|uid| active.contains(uid));
@@ -328,16 +354,18 @@ impl SyncLoop {
         pods.retain(|pod| {
             self.workers.lock().get(uid(pod)).is_some_and(|handle| handle.eviction.borrow().is_none())
         });
-        let admitted = pods.into_iter().filter_map(|pod| {
+
+        let mut admitted = Vec::with_capacity(pods.len());
+        for pod in pods {
             // Until a worker has seen the runtime, the allocation is the spec's requests even if a resize to them is
             // infeasible.
-            let mut requests = self.deps.allocations.granted(uid(&pod))?;
+            let Some(mut requests) = self.deps.allocations.granted(uid(&pod)) else { continue };
             let reported = pod_rules::resources::requests(&pod);
             requests.milli_cpu = requests.milli_cpu.min(reported.milli_cpu);
             requests.memory = requests.memory.min(reported.memory);
-            Some(AdmittedPod { pod, requests })
-        });
-        admitted.collect()
+            admitted.push(AdmittedPod { pod, requests });
+        }
+        admitted
     }
 
     fn conclude_admission(&mut self, pod: Arc<Pod>, verdict: AdmissionVerdict) {
@@ -361,10 +389,12 @@ impl SyncLoop {
         if is_terminal(pod) || self.deps.topology.allocates_cpus_of(pod) {
             return None;
         }
+
         let error = self.deps.cpus.admit(pod).err()?;
         if admission::is_new(pod) {
             return Some(Eviction::rejection(error.reason(), &error.to_string()));
         }
+
         // It ran before the policy was enabled, and a kubelet restart stops no pod.
         let note = format!("The pod keeps running on the shared CPUs: {error}");
         self.deps.events.pod_event(pod, EventType::Warning, "FailedExclusiveCPUs", note);
@@ -375,6 +405,7 @@ impl SyncLoop {
         let reason = "Preempting".to_owned();
         let message = "Preempted in order to admit critical pod".to_owned();
         self.deps.events.pod_event(victim, EventType::Warning, &reason, &message);
+
         self.deps.cpus.release(uid(victim));
         self.workers.evict(
             uid(victim),
@@ -408,10 +439,12 @@ impl SyncLoop {
             let note = message.strip_prefix(REJECTED).unwrap_or(message);
             self.deps.events.pod_event(&update.pod, EventType::Warning, reason, note);
         }
+
         self.deps.allocations.record(&uid, pod_requests(&update.pod));
         let (worker, handle) = PodWorker::new(self.deps.clone(), update);
         handle.eviction.send_replace(rejection);
         self.workers.lock().insert(uid.clone(), handle);
+
         let workers = self.workers.clone();
         let task = self.tasks.spawn(async move {
             for victim in victims {
@@ -433,6 +466,7 @@ impl SyncLoop {
         };
         let Some(uid) = self.pod_uid_by_task.remove(&id) else { return };
         let Some(handle) = self.workers.lock().remove(&uid) else { return };
+
         let update = handle.updates.borrow().clone();
         let key = ObjectKey::of(update.pod.as_ref());
         let static_pod =
@@ -448,6 +482,7 @@ impl SyncLoop {
     }
 
     /// Terminates the pods that the API server does not have, and removes their files. The informer must have synced.
+    /// Corresponds to upstream's `HandlePodCleanups`.
     async fn clean_up_orphans(&mut self) -> anyhow::Result<()> {
         let unreadable = self.informer.unreadable();
         // Mirror pods do not count: static pods are known by their workers.
@@ -455,6 +490,7 @@ impl SyncLoop {
         let pods = pods.iter().filter(|pod| !is_mirror(pod));
         let mut known: BTreeSet<String> = pods.map(|pod| uid(pod).to_owned()).collect_btree();
         known.extend(self.workers.lock().keys().cloned());
+
         let runtime = &self.deps.runtime;
         let mut orphans: BTreeMap<String, Pod> = BTreeMap::new();
         for sandbox in runtime.sandboxes(None).await? {
@@ -466,15 +502,18 @@ impl SyncLoop {
             }
         }
         known.extend(orphans.keys().cloned());
+
         orphans.retain(|_, pod| !unreadable.contains(&ObjectKey::of(pod)));
         for (uid, pod) in orphans {
             tracing::info!(uid, pod = %ObjectKey::of(&pod), "terminating an orphaned pod that the API server does not have");
             self.start_worker(PodUpdate { pod: Arc::new(pod), gone: true }, None);
         }
+
         if let Some(pod) = unreadable.first() {
             // Its UID is unknown, so any pod directory may be its.
             bail!("pod {pod} is unreadable");
         }
+
         // Workers tear these down: they retry, and do not hold up this loop.
         for uid in self.deps.setup.with_remote_volumes()? {
             if known.insert(uid.clone()) {
@@ -483,6 +522,7 @@ impl SyncLoop {
                 self.start_worker(PodUpdate { pod: Arc::new(pod), gone: true }, None);
             }
         }
+
         self.deps.setup.remove_orphans(&known).await;
         Ok(())
     }

@@ -34,6 +34,7 @@ impl HookError {
             full_name(pod),
             self.cause
         );
+
         if let Some(exec) = &hook.exec {
             let command = exec.command.as_deref().unwrap_or_default().join(" ");
             return format!("Exec lifecycle hook ([{command}]) {failure}, message: {:?}", self.output);
@@ -54,6 +55,7 @@ pub(crate) async fn run(
 ) -> Result<Option<String>, HookError> {
     if let Some(exec) = &hook.exec {
         let cmd = exec.command.clone().unwrap_or_default();
+        // The CRI takes zero as no timeout, so a short one must not be rounded down to it.
         let timeout_seconds = if timeout == NO_TIMEOUT {
             0
         } else {
@@ -64,21 +66,25 @@ pub(crate) async fn run(
             cmd: cmd.clone(),
             timeout: timeout_seconds,
         };
+
         let response = runtime.exec(request).await.map_err(HookError::without_output)?;
         if response.exit_code == 0 {
             return Ok(None);
         }
+
         let stderr = String::from_utf8_lossy(&response.stderr);
         return Err(HookError {
             cause: anyhow!("command '{}' exited with {}: {stderr}", cmd.join(" "), response.exit_code),
             output: format!("{}{stderr}", String::from_utf8_lossy(&response.stdout)),
         });
     }
+
     if let Some(get) = &hook.http_get {
         let port = port_number(container, &get.port).map_err(HookError::without_output)?;
         let target = HttpTarget::of(get, pod_ip, port, "kube-lifecycle");
         return send_hook_request(&target, timeout).await.map_err(HookError::without_output);
     }
+
     if let Some(sleep_action) = &hook.sleep {
         let duration = Duration::from_secs(u64::try_from(sleep_action.seconds).unwrap_or(0));
         tokio::time::sleep(duration.min(timeout)).await;

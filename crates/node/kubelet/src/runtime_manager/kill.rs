@@ -13,6 +13,7 @@ use crate::runtime::Runtime;
 
 /// The minimum grace period after the preStop hook, in seconds.
 const MIN_STOP_SECONDS: i64 = 2;
+
 pub(crate) struct KillRequest {
     pub name: String,
     pub id: String,
@@ -33,6 +34,8 @@ impl RuntimeManager {
         if !is_already_stopping {
             self.begin_termination(pod, kill, pod_ip).await;
         }
+
+        // The hook's time counts against the grace period, as in upstream's `killContainer`.
         let grace_left = grace.saturating_sub(started_at.elapsed());
         let signal = find_container(pod, name).and_then(|container| stop_signal::of(&container));
         Ok(stop_with_signal(self.runtime.as_ref(), id, signal, grace_left).await?)
@@ -50,6 +53,7 @@ impl RuntimeManager {
         else {
             return;
         };
+
         let run = hooks::run(self.runtime.as_ref(), &container, &kill.id, pod_ip, hook, kill.grace);
         match tokio::time::timeout(kill.grace, run).await {
             Ok(Ok(None)) => {}

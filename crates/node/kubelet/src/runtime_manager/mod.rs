@@ -81,10 +81,12 @@ impl RuntimeManager {
     pub async fn create_sandbox(&self, pod: &Pod, attempt: u32) -> Result<(), IsolationError> {
         self.user_namespaced.count_start(pod);
         STARTED_PODS.with([]).inc();
+
         let result = match self.isolation.resolve(pod, None).await {
             Ok(isolation) => self.run_sandbox(pod, attempt, &isolation).await.map_err(IsolationError::Failed),
             Err(error) => Err(error),
         };
+
         STARTED_PODS_ERRORS.with([]).add(result.is_err().into());
         result.inspect_err(|_| self.user_namespaced.count_error(pod))
     }
@@ -95,6 +97,7 @@ impl RuntimeManager {
         let log_dir = self.paths.log_dir(pod);
         let mut config =
             sandbox_config(pod, attempt, &self.node.cluster, &resolver, &log_dir.to_string_lossy());
+
         // Runtimes with a virtual machine per pod size it by these.
         let linux = config.linux.get_or_insert_default();
         linux.resources = Some(sandbox_resources(pod, &self.node.resources));
@@ -107,6 +110,7 @@ impl RuntimeManager {
             let note = "The kubelet has no clusterDNS, so the pod gets the DNS policy Default instead of ClusterFirst";
             self.events.pod_event(pod, EventType::Warning, "MissingClusterDNS", note);
         }
+
         let warnings = match resolver::load(&self.resolv_conf) {
             Ok(resolver) => dns_warnings(pod, &self.node.cluster, &resolver),
             Err(error) => vec![format!("Failed to read {}: {error}", self.resolv_conf.display())],
@@ -116,21 +120,25 @@ impl RuntimeManager {
         }
     }
 
+    /// Corresponds to upstream's `createPodSandbox`.
     async fn run_sandbox(&self, pod: &Pod, attempt: u32, isolation: &PodIsolation) -> anyhow::Result<()> {
         if attempt > 0 {
             let note = "Pod sandbox changed, it will be killed and re-created.";
             self.events.pod_event(pod, EventType::Normal, "SandboxChanged", note);
         }
+
         host::files::create_dir(&self.paths.log_dir(pod), 0o755)?;
         self.cgroups.apply(pod, pod_limits(pod)).await?;
         self.cni
             .update_links()
             .map_err(|error| anyhow::anyhow!("failed to link the CNI plugins: {error}"))?;
+
         self.warn_about_dns(pod);
         let mut config = self.sandbox_config(pod, attempt);
         check_hostname_length(&config)?;
         isolation.apply_to_sandbox(&mut config);
         self.add_volume_groups_to_sandbox(pod, &mut config)?;
+
         let runtime_handler = self.classes.handler(pod).await?;
         let request = RunPodSandboxRequest { config: Some(config), runtime_handler };
         self.runtime.run_sandbox(request).await?;
@@ -185,7 +193,10 @@ impl RuntimeManager {
             files::remove_file(&message_file).map_err(|error| file_error(&message_file, error))?;
         }
         self.paths.remove_dead_links();
+
         for id in sandboxes {
+            // Stopping is idempotent, and releases the network of a sandbox that died by itself (upstream's
+            // `removeSandbox`).
             self.runtime.stop_sandbox(id).await?;
             self.runtime.remove_sandbox(id).await?;
         }

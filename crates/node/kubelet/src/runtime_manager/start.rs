@@ -47,10 +47,12 @@ impl TargetContainer {
 }
 
 impl RuntimeManager {
+    /// Corresponds to upstream's `startContainer`. The error becomes the container's waiting state.
     pub async fn start_container(&self, pod: &Pod, start: &StartRequest) -> Result<(), Waiting> {
         let Some(container) = find_container(pod, &start.name) else { return Ok(()) };
         let result = self.try_start(pod, &container, start).await;
         super::metrics::count_container_start(pod, &start.name, &result);
+
         // The image manager has recorded events for its own failures.
         if let Err(waiting) = &result
             && !matches!(
@@ -70,6 +72,7 @@ impl RuntimeManager {
                 .await
                 .map_err(|message| Waiting::new("NetworkNotReady", message))?;
         }
+
         let log_dir = self.paths.log_dir(pod);
         let mut sandbox = self.sandbox_config(pod, start.sandbox_attempt);
         let config_error = |error: ConfigError| Waiting::new("CreateContainerConfigError", error.0);
@@ -81,6 +84,7 @@ impl RuntimeManager {
             return Err(Waiting::new("CreateContainerError", message));
         }
         let image = self.images.ensure_image(pod, &ImageRequest::of(container), &sandbox).await?;
+
         let isolation = self.isolation.resolve(pod, Some(container)).await;
         let isolation = isolation.map_err(|error| config_error(ConfigError::caused_by(error)))?;
         isolation.apply_to_sandbox(&mut sandbox);
@@ -110,10 +114,12 @@ impl RuntimeManager {
             .map_err(config_error)?;
         run_options.add_to(&mut config);
         record_round(&mut config, start.round);
+
         let resources = config.linux.get_or_insert_default().resources.get_or_insert_default();
         self.cpus.pin(crate::pod::uid(pod), &container.name, resources);
         config.devices.extend(self.volumes.container_devices(pod, container).map_err(config_error)?);
         self.add_claimed_devices(pod, container, &mut config).await.map_err(config_error)?;
+
         isolation.apply_to_container(&mut config);
         apply_image_user(&mut config, &image);
         mask_machine_paths(&mut config).map_err(config_error)?;
@@ -150,16 +156,19 @@ impl RuntimeManager {
         };
         event("Created", "Container created");
         self.warn_if_stop_signal_ignored(pod, container, &id).await;
+
         let Some(started) = start.guard.protect(self.runtime.start_container(&id)).await else {
             return Ok(());
         };
         started.map_err(|error| Waiting::new("RunContainerError", error.message()))?;
         event("Started", "Container started");
+
         if let Some(links) = self.paths.links_dir()
             && let Err(error) = log_links::link(&links, pod, &container.name, &id, log)
         {
             tracing::warn!(%error, log = %log.display(), "failed to create the container log link");
         }
+
         if start.guard.is_cancelled() {
             return Ok(());
         }
@@ -191,12 +200,14 @@ impl RuntimeManager {
         else {
             return Ok(());
         };
+
         let pod_ip = start.pod_ips.first().map(String::as_str).unwrap_or_default();
         let result = hooks::run(self.runtime.as_ref(), container, id, pod_ip, hook, hooks::NO_TIMEOUT).await;
         if let Ok(Some(note)) = &result {
             self.events.pod_event(pod, EventType::Warning, "LifecycleHTTPFallback", note);
         }
         let Err(error) = result else { return Ok(()) };
+
         // The hook's output may hold secrets, so it appears only in the container's status.
         let note = "PostStartHook failed";
         self.events.container_event(pod, &container.name, EventType::Warning, "FailedPostStartHook", note);
@@ -216,11 +227,11 @@ impl RuntimeManager {
 
     /// Tells the user if the signal of a new container depends on the runtime, and the runtime does not confirm it.
     async fn warn_if_stop_signal_ignored(&self, pod: &Pod, container: &Container, id: &str) {
-        let Some(signal) =
-            stop_signal::of(container).filter(|_| self.node.facts.runtime_name != "containerd")
-        else {
+        let Some(signal) = stop_signal::of(container) else { return };
+        if self.node.facts.runtime_name == "containerd" {
             return;
-        };
+        }
+
         let note = match self.runtime.container(id, false).await.map(|response| response.status) {
             Ok(Some(status)) if status.stop_signal == signal.cri => return,
             Ok(_) => {
@@ -253,6 +264,7 @@ fn mask_machine_paths(config: &mut ContainerConfig) -> Result<(), ConfigError> {
     if context.masked_paths.is_empty() {
         return Ok(());
     }
+
     let directory = masked_paths::CPU_DIRECTORY;
     let paths = masked_paths::thermal_throttle_paths(Path::new(directory))
         .map_err(|error| ConfigError::new(format!("failed to list {directory}: {error}")))?;

@@ -26,7 +26,7 @@ impl Node {
             shutting_down: self.shutting_down.subscribe(),
             devices: devices.subscribe(),
             volumes: volumes.subscribe(),
-            pod_cidr: watch::Sender::default(),
+            pod_cidrs: watch::Sender::default(),
             own_node: crate::node::informer(&self.context, "node-1"),
             status_computed_at: watch::Sender::new(self.begun),
             written: Freshness::default(),

@@ -22,9 +22,12 @@ fn image_volumes_are_read_only() {
             let script = format!(
                 "cat /whole/bin/busybox | busybox cmp - /bin/busybox && busybox cmp /part/busybox /bin/busybox || exit 3
                  touch /whole/new 2>/dev/null && exit 4; touch /part/new 2>/dev/null && exit 5
-                 /whole/bin/busybox true || exit 6; {FOREVER}"
+                 /whole/bin/busybox true || exit 6; touch /dev/shm/checked || exit 7; {FOREVER}"
             );
             let mut container = shell(&script);
+            // Without a probe, the pod would be ready before its checks have run.
+            container["readinessProbe"] =
+                json!({"exec": {"command": ["test", "-e", "/dev/shm/checked"]}, "periodSeconds": 1});
             container["volumeMounts"] = json!([
                 {"name": "image", "mountPath": "/whole"}, {"name": "image", "mountPath": "/part", "subPath": "bin"},
             ]);
@@ -143,9 +146,9 @@ const SWAPS: u32 = 10_000;
 const MOUNTS: u32 = 500;
 const PODS: u32 = 4;
 
-/// A volume with the directory `part`, and secret files beside the volume; all files have the same names.
+/// A volume with the directories `part` and `steady`, and secret files beside the volume; all files have the same names.
 fn guarded_volume(data: &Path) -> std::path::PathBuf {
-    for (directory, word) in [("volume/part", "inside"), ("outside", "secret")] {
+    for (directory, word) in [("volume/part", "inside"), ("volume/steady", "inside"), ("outside", "secret")] {
         let directory = data.join(directory);
         std::fs::create_dir_all(&directory).expect("a folder");
         std::fs::write(directory.join("file"), word).expect("a file");
@@ -238,8 +241,11 @@ fn starting_pods_resist_symlink_races() {
         let volume = guarded_volume(&data);
         // The number of swaps while a few pods start depends on the machine.
         while_swapping(&volume, Duration::from_micros(20), |swaps| {
-            while swaps.load(Ordering::Relaxed) < SWAPS {
+            loop {
                 block_on(pods_read(&data, &volume));
+                if swaps.load(Ordering::Relaxed) >= SWAPS {
+                    break;
+                }
             }
         });
     });
@@ -255,6 +261,16 @@ async fn pods_read(data: &Path, volume: &Path) {
         "volumes": [{"name": "volume", "hostPath": {"path": volume, "type": "Directory"}}]});
     let pods: Vec<_> =
         (0..PODS).map(|number| machine.pod(&format!("reader-{number}"), spec.clone())).collect();
+
+    // Each of those may lose its race. One whose subPath is never swapped shows that nothing else gets them refused.
+    let mut steady_spec = spec;
+    steady_spec["containers"][0]["volumeMounts"][0]["subPath"] = json!("steady");
+    let steady = machine.pod("steady-reader", steady_spec);
+    let status = machine.status(&steady, "succeeded", |status| status["phase"] == "Succeeded").await;
+    assert_eq!(status["containerStatuses"][0]["state"]["terminated"]["message"], "inside", "{status:#}");
+    machine.api.delete_pod(&steady, 1);
+    machine.gone(&steady).await;
+
     for path in &pods {
         let state = |status: &serde_json::Value, path: &str| {
             status.pointer(&format!("/containerStatuses/0/state/{path}")).cloned()

@@ -24,22 +24,26 @@ pub async fn recover(runtime: &Arc<Runtime>) -> Result<()> {
     for (directory, record) in read_all(&runtime.layout.sandboxes())? {
         recover_sandbox(runtime, record, directory).await;
     }
+
     let mut awaited = Vec::new();
     for (directory, record) in read_all::<ContainerRecord>(&runtime.layout.containers())? {
         let container = Arc::new(Container::new(record, directory, &runtime.images));
         runtime.containers.insert(container.id(), container.record.name(), container.clone());
+
         // In this order: a monitor that exits in between has saved its status.
         let connection = Connection::open(&container.directory).await?;
         let saved = monitor::saved_status(&container.directory)?;
         if connection.is_none() && saved.is_none() {
             continue;
         }
+
         // The kubelet would replace a container that is listed as created, so even a slow one must not be.
         container.status.send_replace(saved.unwrap_or_default());
         let operation = container.operation.clone().lock_owned().await;
         runtime.watchers.spawn_boxed(adopt(runtime.clone(), container.clone(), connection, operation));
         awaited.push(container);
     }
+
     let deadline = tokio::time::Instant::now() + REPORT_TIMEOUT;
     for container in awaited {
         if tokio::time::timeout_at(deadline, container.operation.lock()).await.is_err() {
@@ -60,6 +64,7 @@ fn read_all<R: prost::Message + Default>(parent: &Path) -> Result<Vec<(PathBuf, 
                 directory.display()
             )
         })?;
+
         if let Some(record) = record {
             found.push((directory, record));
         } else if let Err(error) = records::remove_directory(&directory) {
@@ -75,6 +80,7 @@ fn read_all<R: prost::Message + Default>(parent: &Path) -> Result<Vec<(PathBuf, 
 async fn recover_sandbox(runtime: &Arc<Runtime>, record: SandboxRecord, directory: PathBuf) {
     let pause =
         record.pause().filter(|pause| record.instance.boot_id == runtime.node.boot_id && pause.is_alive());
+
     let netns = directory.join(NETWORK_NAMESPACE);
     let is_mounted = named_netns::is_mounted(&netns);
     // The sandboxes of earlier releases have no name yet.
@@ -87,6 +93,7 @@ async fn recover_sandbox(runtime: &Arc<Runtime>, record: SandboxRecord, director
     {
         tracing::warn!(id = record.instance.id, %error, "failed to restore a sandbox's host ports");
     }
+
     let sandbox = Arc::new(Sandbox::new(record, directory));
     sandbox.has_addresses.store(is_mounted || pause.is_some(), Ordering::Relaxed);
     sandboxes::register(runtime, &sandbox, pause);
@@ -103,6 +110,7 @@ async fn adopt(
         Some(connection) => connection.reader.next_status().await,
         None => Ok(None),
     };
+
     match current {
         Ok(Some(status)) if status.has_finished() => containers::finish(&runtime, &container, status).await,
         Ok(Some(status)) => {

@@ -33,10 +33,12 @@ pub async fn run(runtime: Arc<Runtime>, request: RunPodSandboxRequest) -> Result
         handler.features.user_namespaces || record.user_namespace().is_none(),
         "user namespaces need the built-in OCI runtime"
     );
+
     record.instance = runtime.new_instance(handler.program.clone(), record.cgroup_parent())?;
     let id = record.instance.id.clone();
     let directory = runtime.layout.sandboxes().join(&id);
     let spec = spec::sandbox::build(&runtime.node, &record, &directory, runtime.layout.pause_root())?;
+    // A repeated request must not create a second sandbox while this one is under way.
     runtime.sandboxes.reserve(&id, record.name())?;
 
     let created = create(&runtime, &mut record, &directory, spec).await;
@@ -49,6 +51,7 @@ pub async fn run(runtime: Arc<Runtime>, request: RunPodSandboxRequest) -> Result
         }
         return Err(error);
     }
+
     sandbox.has_addresses.store(true, Ordering::Relaxed);
     register(&runtime, &sandbox, sandbox.record.pause());
     runtime.publish(&id, &id, ContainerEventType::ContainerCreatedEvent);
@@ -71,9 +74,11 @@ async fn create(
         create_shared_files(record, directory)
     })
     .await?;
+
     if record.user_namespace().is_some() {
         runtime.handlers.run(&record.instance, directory, &["create-namespaces".as_ref()], &[]).await?;
     }
+
     // Before the pause process, whose sysctls may name the interface, and from which gVisor copies its addresses.
     if record.has_own_network() {
         named_netns::add(&id, directory);
@@ -82,6 +87,7 @@ async fn create(
         let ips = attached.with_context(|| format!("failed to setup network for sandbox {id:?}"))?;
         record.ips = ips.iter().map(ToString::to_string).collect();
     }
+
     let (status, _) = runtime.handlers.start(&record.instance, directory, Start::Sandbox).await?;
     ensure!(status.error.is_empty(), "failed to start sandbox {id:?}: {}", status.error);
     record.process = Identity::of(status.pid).context("the sandbox's process exited at once")?.to_string();
@@ -104,21 +110,17 @@ pub fn attachment<'a>(record: &'a SandboxRecord, directory: &'a Path, netns: &'a
 
 /// Creates what the containers of a pod share.
 fn create_shared_files(record: &SandboxRecord, directory: &Path) -> Result<()> {
-    let of_host = |path: &str| match std::fs::read(path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-        content => content,
-    };
     let resolv_conf = match &record.config.dns_config {
         Some(dns) => render_resolv_conf(dns).into_bytes(),
-        None => of_host("/etc/resolv.conf")?,
+        None => read_host_file("/etc/resolv.conf")?,
     };
     let hostname = format!("{}\n", spec::hostname(record)).into_bytes();
-    for (name, content) in
-        [("hostname", hostname), ("hosts", of_host("/etc/hosts")?), ("resolv.conf", resolv_conf)]
-    {
+    let hosts = read_host_file("/etc/hosts")?;
+    for (name, content) in [("hostname", hostname), ("hosts", hosts), ("resolv.conf", resolv_conf)] {
         std::fs::write(directory.join(name), content)?;
         host::files::set_mode(&directory.join(name), 0o644)?;
     }
+
     if record.namespaces().ipc() != NamespaceMode::Node {
         let path = directory.join(SHARED_MEMORY);
         std::fs::create_dir(&path)?;
@@ -126,10 +128,20 @@ fn create_shared_files(record: &SandboxRecord, directory: &Path) -> Result<()> {
         rustix::mount::mount("shm", &path, "tmpfs", flags, c"mode=1777,size=64m")
             .context("failed to mount /dev/shm")?;
     }
+
+    // A user namespace must own the pod's network namespace, so `create-namespaces` creates those two together.
     if record.has_own_network() && record.user_namespace().is_none() {
         oci_runtime::namespaces::create_network(&directory.join(NETWORK_NAMESPACE))?;
     }
     Ok(())
+}
+
+/// A file that the host lacks counts as empty.
+fn read_host_file(path: &str) -> std::io::Result<Vec<u8>> {
+    match std::fs::read(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+        content => content,
+    }
 }
 
 fn render_resolv_conf(dns: &DnsConfig) -> String {
@@ -183,11 +195,16 @@ async fn tear_down(runtime: &Runtime, sandbox: &Sandbox) -> Result<()> {
     if sandbox.is_torn_down.load(Ordering::Relaxed) {
         return Ok(());
     }
+
     let Sandbox { record, directory, .. } = sandbox;
     for container in runtime.containers_of(sandbox.id()) {
         containers::terminate(runtime, &container, Duration::ZERO).await?;
     }
-    if let Some(pause) = record.pause().filter(|_| record.instance.boot_id == runtime.node.boot_id) {
+
+    // After a reboot, the recorded identity may be that of another process.
+    if record.instance.boot_id == runtime.node.boot_id
+        && let Some(pause) = record.pause()
+    {
         pause.kill()?;
         tokio::time::timeout(KILL_TIMEOUT, pause.exited())
             .await
@@ -195,12 +212,14 @@ async fn tear_down(runtime: &Runtime, sandbox: &Sandbox) -> Result<()> {
     }
     mark_not_ready(runtime, sandbox);
     containers::release_process_resources(runtime, &record.instance, directory).await?;
+
     if record.has_own_network() {
         let netns = named_netns::path(sandbox.id(), directory);
         let detached = runtime.network.detach(&attachment(record, directory, &netns)).await;
         detached.with_context(|| format!("failed to destroy network for sandbox {:?}", sandbox.id()))?;
     }
     sandbox.has_addresses.store(false, Ordering::Relaxed);
+
     let mounts = [NETWORK_NAMESPACE, USER_NAMESPACE, SHARED_MEMORY].map(|name| directory.join(name));
     let id = sandbox.id().to_owned();
     blocking(move || {
@@ -208,6 +227,7 @@ async fn tear_down(runtime: &Runtime, sandbox: &Sandbox) -> Result<()> {
         mounts.iter().try_for_each(|path| rootfs::unmount(path))
     })
     .await?;
+
     sandbox.is_torn_down.store(true, Ordering::Relaxed);
     Ok(())
 }
@@ -217,6 +237,7 @@ async fn tear_down_and_remove(runtime: &Runtime, sandbox: &Sandbox) -> Result<()
     for container in runtime.containers_of(sandbox.id()) {
         containers::delete(runtime, &container).await?;
     }
+
     let directory = sandbox.directory.clone();
     blocking(move || records::remove_directory(&directory)).await?;
     runtime.sandboxes.remove(sandbox.id());

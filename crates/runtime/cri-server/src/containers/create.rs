@@ -12,6 +12,7 @@ use crate::error::blocking;
 use crate::records::{self, ContainerRecord, USER_NAMESPACE};
 use crate::rootfs::Mounter;
 use crate::runtime::Runtime;
+use crate::spec::inputs::Inputs;
 use crate::state::{Container, Sandbox};
 use crate::{signals, spec};
 
@@ -23,12 +24,15 @@ pub async fn create(
     let mut config = config.context("container config must include metadata")?;
     let sandbox = runtime.sandboxes.get(&request.pod_sandbox_id)?;
     let _operation = sandbox.operation.read().await;
+
     let log_directory = &request.sandbox_config.as_ref().unwrap_or(&sandbox.record.config).log_directory;
-    config.log_path = match log_directory.is_empty() || config.log_path.is_empty() {
-        true => String::new(),
-        false => format!("{}/{}", log_directory.trim_end_matches('/'), config.log_path),
+    config.log_path = if log_directory.is_empty() || config.log_path.is_empty() {
+        String::new()
+    } else {
+        format!("{}/{}", log_directory.trim_end_matches('/'), config.log_path)
     };
     let app_armor_profile = spec::app_armor::prepare(&runtime.node, &spec::security_context(&config)).await?;
+
     let instance =
         runtime.new_instance(sandbox.record.instance.program.clone(), sandbox.record.cgroup_parent())?;
     let id = instance.id.clone();
@@ -43,6 +47,7 @@ pub async fn create(
     let bundle = Bundle { runtime: runtime.clone(), sandbox: sandbox.clone(), app_armor_profile };
     let created = blocking(move || bundle.create_or_remove(record)).await;
     let container = created.inspect_err(|_| runtime.containers.remove(&id))?;
+
     runtime.containers.insert(&id, container.record.name(), Arc::new(container));
     runtime.publish(sandbox.id(), &id, ContainerEventType::ContainerCreatedEvent);
     Ok(CreateContainerResponse { container_id: id })
@@ -80,14 +85,15 @@ impl Bundle {
         let Self { runtime, sandbox, .. } = self;
         let pause = sandbox.running_pause()?;
         let image = self.acquire(record.config.image.as_ref().map_or("", |image| &image.image))?;
-        let user_namespace =
-            sandbox.record.user_namespace().map(|_| File::open(sandbox.directory.join(USER_NAMESPACE)));
-        let mounter = Mounter {
-            directory,
-            layers_directory: runtime.images.layers_directory(),
-            user_namespace: user_namespace.transpose()?,
+
+        let user_namespace = match sandbox.record.user_namespace() {
+            Some(_) => Some(File::open(sandbox.directory.join(USER_NAMESPACE))?),
+            None => None,
         };
+        let mounter =
+            Mounter { directory, layers_directory: runtime.images.layers_directory(), user_namespace };
         let root = mounter.mount_root(&image.layers)?;
+
         let mut mounts = record.config.mounts.clone();
         let volume_images = self.mount_image_volumes(&mounter, &mut mounts)?;
         add_declared_volumes(&mounter, &image, &mut mounts)?;
@@ -98,7 +104,8 @@ impl Bundle {
                 "RROUnsupported: the OCI runtime has no recursive read-only mounts"
             );
         }
-        let spec = spec::container::build(&spec::container::Inputs {
+
+        let spec = spec::container::build(&Inputs {
             node: &runtime.node,
             sandbox: &sandbox.record,
             sandbox_directory: &sandbox.directory,
@@ -122,6 +129,8 @@ impl Bundle {
         record.image_id = image.id;
         record.image_name = image.name;
         record.image_reference = image.reference;
+
+        // The record comes last: after a crash, recovery removes a directory that has none.
         records::write(directory, &record)?;
         Ok(Container::new(record, directory.to_owned(), &runtime.images))
     }
@@ -140,6 +149,7 @@ impl Bundle {
                 "the mount {:?} has both an image and a host path",
                 mount.container_path
             );
+
             let image = self.acquire(&name.image)?;
             let source = mounter.mount_image_volume(images.len(), &image.layers, &mount.image_sub_path)?;
             mount.host_path = spec::path_text(&source)?;

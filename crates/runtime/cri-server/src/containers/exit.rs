@@ -23,15 +23,22 @@ pub async fn watch(runtime: Arc<Runtime>, container: Arc<Container>, connection:
         Some(mut connection) => connection.reader.next_status().await,
         None => Ok(None),
     };
-    let last = reported.transpose().or_else(|| monitor::saved_status(&container.directory).transpose());
-    let mut status = last.transpose().map(Option::unwrap_or_default).unwrap_or_else(|error| {
-        tracing::error!(
-            id = container.id(),
-            error = format!("{error:#}"),
-            "failed to read a container's status"
-        );
-        container.status.borrow().clone()
-    });
+    let last = match reported {
+        Ok(None) => monitor::saved_status(&container.directory),
+        reported => reported,
+    };
+    let mut status = match last {
+        Ok(status) => status.unwrap_or_default(),
+        Err(error) => {
+            tracing::error!(
+                id = container.id(),
+                error = format!("{error:#}"),
+                "failed to read a container's status"
+            );
+            container.status.borrow().clone()
+        }
+    };
+
     if !status.has_finished() {
         status.finished_at = runtime.now();
         status.exit_code = UNKNOWN_EXIT_CODE;
@@ -40,6 +47,7 @@ pub async fn watch(runtime: Arc<Runtime>, container: Arc<Container>, connection:
             if has_rebooted { "the node restarted" } else { "the container's monitor was killed" }.to_owned();
         save_status(&container, &status).await;
     }
+
     finish(&runtime, &container, status).await;
 }
 
@@ -57,10 +65,12 @@ pub async fn save_status(container: &Container, status: &Status) {
 pub async fn finish(runtime: &Runtime, container: &Container, status: Status) {
     // Before the status, so that no process of this container is left beside its successor.
     let released = release_process_resources(runtime, &container.record.instance, &container.directory).await;
+
     // Taken before the status is visible, so that a removal does not unmount at the same time. A start holds it already.
     let _operation = container.operation.try_lock();
     container.status.send_replace(status);
     runtime.publish(&container.record.sandbox_id, container.id(), ContainerEventType::ContainerStoppedEvent);
+
     // After the status, because unmounting an overlay syncs the whole file system below it.
     let root = container.directory.join(rootfs::ROOTFS);
     if let Err(error) = released.and(blocking(move || rootfs::unmount(&root)).await) {
@@ -84,5 +94,6 @@ pub async fn release_process_resources(runtime: &Runtime, instance: &Instance, b
             "the OCI runtime failed to delete a container"
         );
     }
+
     runtime.node.remove_cgroup(instance).await
 }

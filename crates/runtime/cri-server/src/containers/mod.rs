@@ -38,6 +38,7 @@ pub async fn start(runtime: Arc<Runtime>, request: StartContainerRequest) -> Res
         "container {:?} was already started",
         container.id()
     );
+
     match launch(&runtime, &sandbox, &container).await {
         Ok((status, connection)) => {
             container.status.send_replace(status);
@@ -64,11 +65,13 @@ async fn launch(runtime: &Runtime, sandbox: &Sandbox, container: &Container) -> 
     // The spec names the namespaces of these processes by PID.
     sandbox.running_pause()?;
     create::target_pid(runtime, &container.record)?;
+
     let config = &container.record.config;
     let instance = &container.record.instance;
     if let Some(directory) = std::path::Path::new(&config.log_path).parent() {
         tokio::fs::create_dir_all(directory).await.context("failed to create the log's directory")?;
     }
+
     let start = Start::Container {
         log: &config.log_path,
         oom_events: runtime.node.oom_events_file(instance),
@@ -94,6 +97,7 @@ pub async fn terminate(runtime: &Runtime, container: &Container, grace: Duration
     if container.state() != ContainerState::ContainerRunning {
         return Ok(());
     }
+
     if !grace.is_zero() {
         // Once only, as in containerd: many programs abandon their graceful shutdown at a second signal.
         let signal = signals::number(container.record.config.stop_signal)?;
@@ -102,6 +106,7 @@ pub async fn terminate(runtime: &Runtime, container: &Container, grace: Duration
             return Ok(());
         }
     }
+
     send_signal(runtime, container, signals::KILL).await?;
     let exited = timeout(KILL_TIMEOUT, container.exited()).await;
     exited.with_context(|| format!("container {:?} did not exit after SIGKILL", container.id()))
@@ -115,6 +120,7 @@ async fn send_signal(runtime: &Runtime, container: &Container, signal: u8) -> Re
             .run(instance, &container.directory, &["kill".as_ref()], &[&signal.to_string()])
             .await;
     }
+
     // Only the parent knows that the PID is still the container's.
     monitor::request(&container.directory, kind::SIGNAL, &[signal]).await.map(drop)
 }
@@ -126,15 +132,18 @@ pub async fn remove(runtime: Arc<Runtime>, request: RemoveContainerRequest) -> R
 
 pub async fn delete(runtime: &Runtime, container: &Container) -> Result<()> {
     terminate(runtime, container, Duration::ZERO).await?;
+
     let _operation = container.operation.lock().await;
     ensure!(
         container.state() != ContainerState::ContainerRunning,
         "container {:?} has just started",
         container.id()
     );
+
     release_process_resources(runtime, &container.record.instance, &container.directory).await?;
     let directory = container.directory.clone();
     blocking(move || records::remove_directory(&directory)).await?;
+
     runtime.containers.remove(container.id());
     runtime.publish(&container.record.sandbox_id, container.id(), ContainerEventType::ContainerDeletedEvent);
     Ok(())
@@ -152,6 +161,7 @@ pub async fn update_resources(runtime: Arc<Runtime>, request: UpdateContainerRes
     let _operation = container.operation.lock().await;
     let resources = spec::resources::merge(&lock(&container.resources), &request.linux.unwrap_or_default());
     let mut limits = spec::resources::build(&runtime.node, &resources)?;
+
     let mut record = container.record.clone();
     let directory = container.directory.clone();
     if container.state() == ContainerState::ContainerRunning && record.instance.cgroup.is_some() {
@@ -160,6 +170,9 @@ pub async fn update_resources(runtime: Arc<Runtime>, request: UpdateContainerRes
         let args = ["update".as_ref(), "--resources".as_ref(), file.as_os_str()];
         runtime.handlers.run(&record.instance, &directory, &args, &[]).await?;
     }
+
+    // A container that has not started takes its limits from the spec, and a restarted runtime reads them from the
+    // record.
     record.config.linux.get_or_insert_default().resources = Some(resources.clone());
     blocking(move || {
         let mut spec = spec::read(&directory)?;
@@ -170,6 +183,7 @@ pub async fn update_resources(runtime: Arc<Runtime>, request: UpdateContainerRes
         records::write(&directory, &record)
     })
     .await?;
+
     *lock(&container.resources) = resources;
     Ok(())
 }

@@ -1,36 +1,18 @@
 //! The spec of a container.
 
-use std::path::Path;
-
 use anyhow::{Context, Result, ensure};
-use cri::messages::{ContainerConfig, LinuxContainerSecurityContext, Mount, NamespaceMode};
+use cri::messages::{ContainerConfig, LinuxContainerSecurityContext, NamespaceMode};
 use image_store::manifest::ContainerDefaults;
 use oci_runtime::namespaces::path_of_process;
 use oci_spec::runtime::{LinuxNamespaceType, Process, Spec};
 
+use super::inputs::Inputs;
 use super::{
     add_namespace, capabilities, cdi, devices, linux_mut, mounts, process_mut, resources, seccomp,
     set_variables, users,
 };
-use crate::node::Node;
-use crate::records::{ContainerRecord, SandboxRecord};
 
 const TERMINAL_VARIABLE: &str = "TERM=xterm";
-
-pub struct Inputs<'a> {
-    pub node: &'a Node,
-    pub sandbox: &'a SandboxRecord,
-    pub sandbox_directory: &'a Path,
-    pub pause_pid: i32,
-    pub target_pid: Option<i32>,
-    pub container: &'a ContainerRecord,
-    pub image: &'a ContainerDefaults,
-    /// Already mounted.
-    pub root: &'a Path,
-    /// Those of the configuration and the image, all with a host path.
-    pub mounts: &'a [Mount],
-    pub app_armor_profile: Option<&'a str>,
-}
 
 pub fn build(inputs: &Inputs<'_>) -> Result<Spec> {
     let Inputs { node, sandbox, container, .. } = inputs;

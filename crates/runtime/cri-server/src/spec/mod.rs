@@ -5,6 +5,7 @@ mod capabilities;
 mod cdi;
 pub mod container;
 mod devices;
+pub mod inputs;
 mod mounts;
 pub mod resources;
 pub mod sandbox;

@@ -7,7 +7,7 @@ use cri::messages::{LinuxContainerSecurityContext, Mount as Volume, MountPropaga
 use oci_spec::runtime::{Mount, Spec};
 use small_code::StableSort;
 
-use super::container::Inputs;
+use super::inputs::Inputs;
 use super::{container_path, id_mappings, linux_mut, path_text};
 use crate::records::SHARED_MEMORY;
 

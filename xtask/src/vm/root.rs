@@ -78,7 +78,9 @@ impl Root {
         {
             self.copy(&entry?.path())?;
         }
-        Ok(())
+
+        // This one needs libm, which iptables itself does not.
+        self.libraries(&directory.join("libxt_statistic.so"))
     }
 
     /// Copies a binary, without its debug information, to a path in the VM.

@@ -238,6 +238,20 @@ const ALLOWED: &[(&str, &[&str])] = &[
 const SHARED: [&str; 6] =
     ["field-support", "instrumentation", "printing", "small-code", "transport", "trust"];
 
+/// The directories of `crates/` from the top down, as ARCHITECTURE.md draws them. A crate depends only on its own
+/// directory and on those of later rows.
+const LAYERS: [&[&str]; 9] = [
+    &["testing", "xtask"],
+    &["skiff"],
+    &["tools"],
+    &["cluster"],
+    &["control", "server", "node"],
+    &["runtime"],
+    &["support"],
+    &["api"],
+    &["base"],
+];
+
 /// The crates of the workspace, as cargo describes them.
 pub fn packages(repository: &Path) -> Result<Vec<Value>> {
     let metadata = crate::system::run(
@@ -266,9 +280,33 @@ pub fn check(packages: &[Value]) -> Result<Vec<String>> {
             if !SHARED.contains(&arrow) && !allowed.contains(&"*") && !allowed.contains(&arrow) {
                 findings.push(format!("{name} -> {arrow}: not allowed by the dependency table"));
             }
+
+            let from = directory_of(packages, name)?;
+            let to = directory_of(packages, arrow)?;
+            if from != to && layer_of(from)? >= layer_of(to)? {
+                findings.push(format!("{name} -> {arrow}: {to}/ is not below {from}/"));
+            }
         }
     }
     Ok(findings)
+}
+
+/// The directory of `crates/` that a package is in, or `xtask`.
+fn directory_of<'a>(packages: &'a [Value], name: &str) -> Result<&'a str> {
+    let package = packages.iter().find(|package| package["name"] == name);
+    let manifest = package.and_then(|package| package["manifest_path"].as_str());
+    let manifest = manifest.with_context(|| format!("cargo metadata has no manifest of {name}"))?;
+
+    match manifest.rsplit('/').collect::<Vec<_>>()[..] {
+        [_, own @ ("skiff" | "xtask"), ..] => Ok(own),
+        [_, _, group, ..] => Ok(group),
+        _ => bail!("{manifest} is not in a directory of crates/"),
+    }
+}
+
+fn layer_of(directory: &str) -> Result<usize> {
+    let layer = LAYERS.iter().position(|row| row.contains(&directory));
+    layer.with_context(|| format!("crates/{directory} is in no layer of xtask/src/tidy/dependencies.rs"))
 }
 
 /// The workspace crates that a package depends on, dev-dependencies apart.
@@ -292,5 +330,24 @@ mod tests {
             {"name": "store", "kind": null}, {"name": "host", "kind": "dev"}, {"name": "serde", "kind": null},
         ]});
         assert_eq!(arrows(&package, &["store", "host"]), ["store"]);
+    }
+
+    #[test]
+    fn an_allowed_dependency_must_also_point_down() {
+        let findings = |directory_of_cri: &str| {
+            let packages = [
+                serde_json::json!({
+                    "name": "image-store",
+                    "manifest_path": "/src/crates/runtime/image-store/Cargo.toml",
+                    "dependencies": [{"name": "cri", "kind": null}],
+                }),
+                serde_json::json!({"name": "cri", "manifest_path": format!("/src/crates/{directory_of_cri}/cri/Cargo.toml")}),
+            ];
+            check(&packages).expect("known directories")
+        };
+
+        assert_eq!(findings("node"), ["image-store -> cri: node/ is not below runtime/"]);
+        assert!(findings("runtime").is_empty());
+        assert!(findings("support").is_empty());
     }
 }

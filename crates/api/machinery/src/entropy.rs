@@ -4,8 +4,9 @@
 //! from `from_os`.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use ring::rand::{SecureRandom, SystemRandom};
 
 /// The alphabet of `generateName` suffixes. It has no vowels, so that suffixes spell no words.
@@ -78,11 +79,11 @@ impl Entropy {
     pub fn fill(&self, buffer: &mut [u8]) {
         match &*self.0 {
             Source::Os(random, drawn) if buffer.len() <= 64 => {
-                drawn.lock().unwrap_or_else(PoisonError::into_inner).take(buffer, random);
+                drawn.lock().take(buffer, random);
             }
             Source::Os(random, _) => fill_from_os(random, buffer),
             Source::Seeded(state) => {
-                let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut state = state.lock();
                 for chunk in buffer.chunks_mut(8) {
                     let bytes = state.next().to_le_bytes();
                     chunk.copy_from_slice(&bytes[..chunk.len()]);

@@ -6,12 +6,12 @@
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context as _, Result, ensure};
 use api_client::failover::ServerCheck;
 use bytes::Bytes;
 use http::{Response, StatusCode};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -90,7 +90,7 @@ impl LastRestore {
 
     /// Fails if a server is behind the last restore, or does not show whether it is. Records a newer restore.
     fn compare(&self, found: Option<Position>) -> Result<()> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if found.is_none() && state.known.is_none() {
             return Ok(());
         }

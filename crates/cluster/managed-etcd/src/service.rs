@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
@@ -16,6 +16,7 @@ use join::authority::AUTHORITIES;
 use join::server_token::{Prover, TokenKey};
 use join::session::{AGENT_TOKEN, CLUSTER_INFO};
 use k8s_openapi::api::core::v1::Node;
+use parking_lot::RwLock;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use store::EtcdMember;
@@ -99,7 +100,7 @@ impl JoinHandler for JoinService {
 
 impl JoinService {
     fn trust(&self) -> Arc<Trust> {
-        self.trust.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.trust.read().clone()
     }
 
     fn authenticate(&self, body: &[u8]) -> Result<(TokenKey, Request), ApiError> {
@@ -237,7 +238,7 @@ mod tests {
         let right = key("right");
         assert!(!accepts(&right.prove(Prover::Client, "n")), "a server without a token accepts nothing");
         let trust = Trust { bundle: "CA".to_owned(), keys: vec![right.clone()] };
-        *service.trust.write().expect("not poisoned") = Arc::new(trust);
+        *service.trust.write() = Arc::new(trust);
         assert!(accepts(&right.prove(Prover::Client, "n")));
         for proof in ["", "right", &right.agent_token(), &key("wrong").prove(Prover::Client, "n")] {
             assert!(!accepts(proof), "{proof}");

@@ -1,6 +1,6 @@
 //! Accepts the server token. Its key is derived from the CA, so it is derived again at each stage of a CA rotation.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use api_machinery::entropy::Entropy;
@@ -40,8 +40,7 @@ impl TokenAcceptor {
             keys.extend(single.filter(|single| *single != bundle).map(|single| token.derive_key(&single)));
             keys.push(token.derive_key(&bundle));
         }
-        *self.service.trust.write().unwrap_or_else(PoisonError::into_inner) =
-            Arc::new(Trust { bundle, keys });
+        *self.service.trust.write() = Arc::new(Trust { bundle, keys });
         Ok(())
     }
 

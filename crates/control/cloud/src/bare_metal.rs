@@ -7,10 +7,10 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
 use ipnet::Ipv4Net;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 use small_code::StableSort;
 
@@ -195,7 +195,7 @@ impl BareMetal {
     }
 
     fn pools(&self) -> MutexGuard<'_, Pools> {
-        self.pools.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pools.lock()
     }
 }
 

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use api_client::api::Object;
 use api_client::controller::Next;
 use api_client::{Api, Context};
 use kube::api::{Patch, PatchParams};
+use parking_lot::Mutex;
 use serde_json::Value;
 use small_code::SpawnBoxed;
 
@@ -84,7 +84,7 @@ impl ProviderBackoff {
 
     /// Converts a reconciler's result to the workqueue's next step.
     pub(crate) fn next_step(&self, key: &str, result: Result<Next, ReconcileError>) -> kube::Result<Next> {
-        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failures = self.failures.lock();
         match result {
             Ok(next) => {
                 failures.remove(key);

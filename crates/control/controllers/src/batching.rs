@@ -1,11 +1,11 @@
 //! Bounds the work of a burst of changes: the writes of intermediate states, and the reconciles of large objects.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api_client::ObjectKey;
 use api_client::workqueue::WorkQueue;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The delay of an intermediate state while few objects change.
@@ -35,14 +35,10 @@ impl Batching {
         Self { max_delay, due: Mutex::default() }
     }
 
-    fn deadlines(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, Instant>> {
-        self.due.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// How long the key's write must still wait; `None` if it is due. The wait starts with the first call, so further
     /// changes do not prolong it. The caller requeues the key.
     pub(crate) fn remaining_delay(&self, key: &ObjectKey, urgent: bool) -> Option<Duration> {
-        let mut all = self.deadlines();
+        let mut all = self.due.lock();
         let now = Instant::now();
         match all.get(key).copied() {
             Some(due) if !urgent && due > now => Some(due - now),
@@ -60,7 +56,7 @@ impl Batching {
 
     /// Forgets a key that has nothing to write.
     pub(crate) fn forget(&self, key: &ObjectKey) {
-        self.deadlines().remove(key);
+        self.due.lock().remove(key);
     }
 }
 
@@ -98,7 +94,7 @@ mod tests {
         assert_eq!(batching.remaining_delay(&key(0), false), None);
         assert_eq!(batching.remaining_delay(&key(0), false), Some(MIN_DELAY));
         assert_eq!(batching.remaining_delay(&key(0), true), None);
-        assert!(batching.deadlines().is_empty());
+        assert!(batching.due.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]

@@ -9,7 +9,6 @@
 //! Expectations are in memory only: a restarted controller lists first, and so sees its predecessor's writes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api_client::api::{Object, Written};
@@ -17,6 +16,7 @@ use api_client::controller::Next;
 use api_client::freshness::Freshness;
 use api_client::{Api, ObjectKey};
 use kube::api::{DeleteParams, ListParams, PostParams};
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::{api_errors, controller_ref};
@@ -47,14 +47,6 @@ struct UnknownWrites {
 }
 
 impl Expectations {
-    fn pending_deletions(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, BTreeSet<String>>> {
-        self.deleted.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn unknown_writes(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, UnknownWrites>> {
-        self.unknown.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Creates an object for the key. If the response is lost, [`Expectations::resolve_unknown_writes`] looks it up before the next
     /// reconcile.
     pub(crate) async fn create<K>(&self, key: &ObjectKey, api: &Api<K>, object: &K) -> kube::Result<K>
@@ -82,7 +74,7 @@ impl Expectations {
         match version {
             Ok(version) => self.written.record_write(key.clone(), version.as_deref()),
             Err(error) if api_errors::outcome_is_unknown(error) => {
-                self.unknown_writes().entry(key.clone()).or_default().created = true;
+                self.unknown.lock().entry(key.clone()).or_default().created = true;
             }
             Err(_) => {}
         }
@@ -107,11 +99,7 @@ impl Expectations {
             Err(error) if api_errors::is_not_found(&error) => {}
             Err(error) => {
                 if api_errors::outcome_is_unknown(&error) {
-                    self.unknown_writes()
-                        .entry(key.clone())
-                        .or_default()
-                        .deleted
-                        .insert(name.to_owned(), uid);
+                    self.unknown.lock().entry(key.clone()).or_default().deleted.insert(name.to_owned(), uid);
                 }
                 return Err(error);
             }
@@ -158,7 +146,7 @@ impl Expectations {
     where
         K: Object,
     {
-        let Some(writes) = self.unknown_writes().get(key).cloned() else { return Ok(()) };
+        let Some(writes) = self.unknown.lock().get(key).cloned() else { return Ok(()) };
         // Neither read names a resourceVersion, so both show all that was written before them.
         for (name, uid) in writes.deleted {
             match crate::live::get(api, &name).await? {
@@ -174,7 +162,7 @@ impl Expectations {
                 self.expect_write(key, object);
             }
         }
-        self.unknown_writes().remove(key);
+        self.unknown.lock().remove(key);
         Ok(())
     }
 
@@ -190,13 +178,13 @@ impl Expectations {
 
     /// Records the deletion of the object with this UID.
     pub(crate) fn expect_deletion(&self, key: &ObjectKey, uid: impl Into<String>) {
-        self.pending_deletions().entry(key.clone()).or_default().insert(uid.into());
+        self.deleted.lock().entry(key.clone()).or_default().insert(uid.into());
     }
 
     /// Whether a cache at `revision` shows all writes. `alive` tells whether the cache still has a UID as not deleted;
     /// it must use objects that were read after `revision`.
     pub(crate) fn are_satisfied(&self, key: &ObjectKey, revision: u64, alive: impl Fn(&str) -> bool) -> bool {
-        let mut deleted = self.pending_deletions();
+        let mut deleted = self.deleted.lock();
         let deletions_observed = deleted.get_mut(key).is_none_or(|uids| {
             uids.retain(|uid| alive(uid));
             uids.is_empty()
@@ -216,8 +204,8 @@ impl Expectations {
     /// Forgets a deleted key.
     pub(crate) fn forget(&self, key: &ObjectKey) {
         self.written.forget(key);
-        self.pending_deletions().remove(key);
-        self.unknown_writes().remove(key);
+        self.deleted.lock().remove(key);
+        self.unknown.lock().remove(key);
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::iter::once;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::informer::{Informer, Selection};
@@ -16,6 +16,7 @@ use api_client::metadata_api::MetadataApi;
 use api_client::{Context, ObjectKey};
 use kube::core::ApiResource;
 use kube::core::discovery::v2::{APIGroupDiscovery, APIResourceDiscovery};
+use parking_lot::RwLock;
 use small_code::{CollectBTree, SpawnBoxed, StableSort};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -260,19 +261,11 @@ impl Resources {
         }
     }
 
-    fn state(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn state_mut(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts informers for new kinds, and stops those of removed or changed kinds.
     fn update_informers(&self, found: Discovery) {
         // A version whose discovery failed is taken to be unchanged.
         let is_stale = |kind: &DiscoveredKind| found.missing.contains(&kind.api.api_version);
-        let mut state = self.state_mut();
+        let mut state = self.state.write();
         let mut retired = Vec::new();
         state.kinds.retain(|_, watched| {
             let stays = found.still_serves(&watched.kind) || is_stale(&watched.kind);
@@ -333,7 +326,7 @@ impl Resources {
                 return;
             }
         };
-        let listeners = self.state().retirement_listeners.clone();
+        let listeners = self.state.read().retirement_listeners.clone();
         for listener in listeners {
             listener(&stopped, successor.as_deref());
         }
@@ -343,7 +336,7 @@ impl Resources {
     pub fn on_kind(&self, listener: impl Fn(&Arc<WatchedKind>) + Send + Sync + 'static) {
         let listener: Listener = Arc::new(listener);
         let known: Vec<Arc<WatchedKind>> = {
-            let mut state = self.state_mut();
+            let mut state = self.state.write();
             state.listeners.push(listener.clone());
             state.kinds.values().cloned().collect()
         };
@@ -358,22 +351,22 @@ impl Resources {
         &self,
         listener: impl Fn(&WatchedKind, Option<&WatchedKind>) + Send + Sync + 'static,
     ) {
-        self.state_mut().retirement_listeners.push(Arc::new(listener));
+        self.state.write().retirement_listeners.push(Arc::new(listener));
     }
 
     /// Looks up a watched kind by name.
     pub fn get(&self, name: &str) -> Option<Arc<WatchedKind>> {
-        self.state().kinds.get(name).cloned()
+        self.state.read().kinds.get(name).cloned()
     }
 
     /// The watched kind that a reference names, in any version.
     pub fn of_kind(&self, api_version: &str, kind: &str) -> Option<Arc<WatchedKind>> {
-        self.state().kinds.values().find(|watched| watched.kind.is_named(api_version, kind)).cloned()
+        self.state.read().kinds.values().find(|watched| watched.kind.is_named(api_version, kind)).cloned()
     }
 
     /// Like [`Resources::of_kind`], but also finds kinds that are not watched.
     pub fn served_kind(&self, api_version: &str, kind: &str) -> Option<Arc<DiscoveredKind>> {
-        self.state().served.iter().find(|served| served.is_named(api_version, kind)).cloned()
+        self.state.read().served.iter().find(|served| served.is_named(api_version, kind)).cloned()
     }
 
     /// Waits until discovery has succeeded once.
@@ -388,7 +381,7 @@ impl Resources {
     pub async fn wait_for_sync(&self, timeout: Duration) -> Vec<Arc<str>> {
         self.wait_for_discovery().await;
         let deadline = tokio::time::Instant::now() + timeout;
-        let kinds: Vec<Arc<WatchedKind>> = self.state().kinds.values().cloned().collect();
+        let kinds: Vec<Arc<WatchedKind>> = self.state.read().kinds.values().cloned().collect();
         let mut unsynced = Vec::new();
         for watched in kinds {
             let synced = watched.stop.run_until_cancelled(watched.objects.synced());

@@ -2,7 +2,7 @@
 //! API.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::api::{Object, Pack};
@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{Binding, Namespace, Node, ObjectReference, PodC
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
+use parking_lot::Mutex;
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 use serde_json::{Value, json};
@@ -115,12 +116,12 @@ struct Keys {
 
 impl DirtyKeys {
     fn mark(&self, add: impl FnOnce(&mut Keys)) {
-        add(&mut self.keys.lock().unwrap_or_else(PoisonError::into_inner));
+        add(&mut self.keys.lock());
         self.changed.notify_one();
     }
 
     fn take(&self) -> Keys {
-        std::mem::take(&mut *self.keys.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.keys.lock())
     }
 }
 

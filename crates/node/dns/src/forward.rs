@@ -7,12 +7,13 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
 use host::resolv_conf::{DEFAULT_PATH, MAX_NAME_SERVERS, ResolvConf};
+use parking_lot::Mutex;
 use small_code::SpawnBoxed;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
@@ -102,11 +103,11 @@ impl Forwarder {
 
     /// Replaces the stub domains.
     pub fn set_stub_domains(&self, domains: StubDomains) {
-        *lock(&self.stub_domains) = Arc::new(domains);
+        *self.stub_domains.lock() = Arc::new(domains);
     }
 
     pub(crate) fn stub_domains(&self) -> Arc<StubDomains> {
-        lock(&self.stub_domains).clone()
+        self.stub_domains.lock().clone()
     }
 
     /// The first response that is no server error, or else the last one. Servers that are down are checked on `tasks`.
@@ -129,13 +130,13 @@ impl Forwarder {
     ) -> Option<Vec<u8>> {
         let (client_id, rest) = query.split_first_chunk::<2>()?;
         let sent = [&self.fresh_id()[..], rest].concat();
-        let stub = lock(&self.stub_domains).servers_for(&queried_name(original)?).map(<[_]>::to_vec);
+        let stub = self.stub_domains.lock().servers_for(&queried_name(original)?).map(<[_]>::to_vec);
         let servers = stub
             .unwrap_or_else(|| self.upstreams.current_servers())
             .into_iter()
             .map(|server| (server, transport));
         let (down, up): (Vec<Upstream>, Vec<Upstream>) =
-            servers.partition(|upstream| lock(&self.down).contains_key(upstream));
+            servers.partition(|upstream| self.down.lock().contains_key(upstream));
         for upstream in &down {
             self.recheck_down_server(*upstream, &sent, tasks);
         }
@@ -184,7 +185,7 @@ impl Forwarder {
         };
         match timeout(limit, attempt).await? {
             Ok(response) => {
-                if lock(&self.down).remove(&upstream).is_some() {
+                if self.down.lock().remove(&upstream).is_some() {
                     tracing::info!(%server, "an upstream name server responds again");
                 }
                 Ok(Some(response))
@@ -210,7 +211,7 @@ impl Forwarder {
             never = probe => never,
         };
         if outcome.is_err() && !is_alive.load(Ordering::Relaxed) {
-            let mut down = lock(&self.down);
+            let mut down = self.down.lock();
             if !down.contains_key(&upstream) {
                 tracing::warn!(server = %upstream.0, "an upstream name server does not respond");
                 if down.len() == MAX_DOWN {
@@ -224,7 +225,7 @@ impl Forwarder {
 
     /// Sends a server that is down a copy of the query, unless an earlier copy is still in flight.
     fn recheck_down_server(self: &Arc<Self>, upstream: Upstream, query: &[u8], tasks: &TaskTracker) {
-        match lock(&self.down).get_mut(&upstream) {
+        match self.down.lock().get_mut(&upstream) {
             Some(is_checked) if !*is_checked => *is_checked = true,
             _ => return,
         }
@@ -234,7 +235,7 @@ impl Forwarder {
             if this.exchange(upstream, &query, UPSTREAM_TIMEOUT).await.is_err() {
                 tracing::debug!(server = %upstream.0, "an upstream name server is still down");
             }
-            if let Some(is_checked) = lock(&this.down).get_mut(&upstream) {
+            if let Some(is_checked) = this.down.lock().get_mut(&upstream) {
                 *is_checked = false;
             }
         });
@@ -246,7 +247,7 @@ impl Forwarder {
         let over_tcp = (server, Transport::Tcp);
         if transport == Transport::Tcp
             || !wire::is_truncated_and_empty(&response)
-            || lock(&self.down).contains_key(&over_tcp)
+            || self.down.lock().contains_key(&over_tcp)
         {
             return response;
         }
@@ -254,10 +255,6 @@ impl Forwarder {
             self.exchange_and_probe(over_tcp, query).await.filter(|whole| !wire::is_server_error(whole));
         whole.unwrap_or(response)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 async fn exchange_udp(upstream: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::api::Object;
@@ -12,6 +12,7 @@ use api_client::{Api, Context, ObjectKey};
 use host::nft::{Nft, NftError, NftProgram};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use parking_lot::RwLock;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc, watch};
 use transport::retry::Backoff;
@@ -202,7 +203,7 @@ async fn follow_services(
 ) {
     let serve = |objects: &ZoneObjects| {
         let new = Arc::new(objects.zone(&config.domain, &config.addresses));
-        *zone.write().unwrap_or_else(PoisonError::into_inner) = new;
+        *zone.write() = new;
     };
 
     let services: Informer<Service> = start_informer(context, changed);

@@ -182,7 +182,7 @@ async fn serve_connection(
 
 impl QueryHandler {
     fn zone(&self) -> Arc<Zone> {
-        self.zone.read().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
+        self.zone.read().clone()
     }
 
     /// The rotation is random: with a counter, clients that send A and AAAA queries in pairs would never see a change.

@@ -7,10 +7,11 @@ mod reverse;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock, RwLock};
+use std::sync::{Arc, OnceLock};
 
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use parking_lot::RwLock;
 
 /// The current zone. It is read for each query and replaced as a whole.
 pub type SharedZone = Arc<RwLock<Arc<Zone>>>;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::Api;
@@ -14,6 +14,7 @@ use api_client::{Context, ObjectKey};
 use api_machinery::duration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use parking_lot::Mutex;
 use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -117,7 +118,7 @@ impl HollowNode {
 
     /// Makes a pod ready or not.
     pub fn set_ready(&self, pod: &ObjectKey, ready: bool) {
-        let mut faults = lock(&self.faults);
+        let mut faults = self.faults.lock();
         if ready {
             faults.unready.remove(pod);
         } else {
@@ -128,7 +129,7 @@ impl HollowNode {
 
     /// Crashes a pod's container once; it runs again at once, with its restart count one higher.
     pub fn crash(&self, pod: &ObjectKey) {
-        *lock(&self.faults).crashes.entry(pod.clone()).or_default() += 1;
+        *self.faults.lock().crashes.entry(pod.clone()).or_default() += 1;
         self.queue.add(pod.clone());
     }
 }
@@ -137,10 +138,6 @@ impl Drop for HollowNode {
     fn drop(&mut self) {
         self.alive.cancel();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Kubelet {
@@ -157,7 +154,7 @@ impl Kubelet {
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         let now = tokio::time::Instant::now();
         let seen = {
-            let mut all = lock(&self.seen);
+            let mut all = self.seen.lock();
             let seen = all.entry(uid.clone()).or_default();
             seen.bound.get_or_insert(now);
             if pod.metadata.deletion_timestamp.is_some() {
@@ -225,7 +222,7 @@ impl Kubelet {
 
     async fn report(&self, key: &ObjectKey, pod: &PartialPod) -> Outcome {
         let running = {
-            let faults = lock(&self.faults);
+            let faults = self.faults.lock();
             Running {
                 is_ready: !faults.unready.contains_key(key),
                 restarts: faults.crashes.get(key).copied().unwrap_or(0),
@@ -252,7 +249,7 @@ impl Kubelet {
     fn free_address(&self) -> String {
         let first = u32::from(Ipv4Addr::new(10, 0, 0, 0))
             + u32::from(self.script.number) * u32::from(POD_ADDRESSES_PER_NODE);
-        let mut faults = lock(&self.faults);
+        let mut faults = self.faults.lock();
 
         let mut address = String::new();
         for _ in 0..POD_ADDRESSES_PER_NODE {

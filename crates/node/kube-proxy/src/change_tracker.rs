@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use api_client::informer::{Change, Informer};
 use host::ip_family::IpFamily;
@@ -13,6 +13,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::metrics::{self, ENDPOINT_CHANGES, SERVICE_CHANGES};
@@ -77,7 +78,7 @@ impl ChangeTracker {
         own_node.on_change(move |change| {
             let zone =
                 change.new.and_then(|node| node.metadata.labels.as_ref()?.get("topology.kubernetes.io/zone"));
-            let known = &mut *this.known();
+            let known = &mut *this.known.lock();
             if known.zone.as_ref() != zone {
                 known.zone = zone.cloned();
                 known.changed.extend(known.services.keys().cloned());
@@ -91,7 +92,7 @@ impl ChangeTracker {
         let this = self.clone();
         own_node.on_change(move |change| {
             let addresses = change.new.map(|node| OwnAddresses::of(node, mode)).unwrap_or_default();
-            let known = &mut *this.known();
+            let known = &mut *this.known.lock();
             if known.addresses != addresses {
                 known.addresses = addresses;
                 known.is_protection_changed = true;
@@ -108,7 +109,7 @@ impl ChangeTracker {
         nodes.on_change(move |change| {
             let name = change.latest().metadata.name.clone().unwrap_or_default();
             let addresses = change.new.map(|node| listed_addresses(node));
-            let mut known = this.known();
+            let mut known = this.known.lock();
             if known.protected.nodes.get(&name) == addresses.as_ref() {
                 return;
             }
@@ -123,12 +124,12 @@ impl ChangeTracker {
 
     /// Call it before the first sync.
     pub(crate) fn set_optional_ports(&self, ports: OptionalPorts) {
-        self.known().protected_mut().optional = ports;
+        self.known.lock().protected_mut().optional = ports;
     }
 
     /// Sets the listeners of Skiff's processes on this machine.
     pub(crate) fn set_listeners(&self, listeners: BTreeSet<SocketAddr>) {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         if known.protected.listeners != listeners {
             known.protected_mut().listeners = listeners;
             self.changed.notify_one();
@@ -137,7 +138,7 @@ impl ChangeTracker {
 
     /// The ports that no Service gets. Read them after [`Self::take`], like the zone.
     pub(crate) fn protected_ports(&self) -> Arc<ProtectedPorts> {
-        self.known().protected.clone()
+        self.known.lock().protected.clone()
     }
 
     /// Follows the ServiceCIDRs. One that is being deleted counts, since it stays while Services have its addresses.
@@ -145,7 +146,7 @@ impl ChangeTracker {
         let this = self.clone();
         service_cidrs.on_change(move |change| {
             let name = change.latest().metadata.name.clone().unwrap_or_default();
-            let mut known = this.known();
+            let mut known = this.known.lock();
             match change.new.and_then(|new| new.spec.as_ref()?.cidrs.as_ref()) {
                 Some(cidrs) => known
                     .service_cidrs
@@ -158,17 +159,17 @@ impl ChangeTracker {
 
     /// The CIDRs of all ServiceCIDRs.
     pub fn service_cidrs(&self) -> Vec<IpNet> {
-        self.known().service_cidrs.values().flatten().copied().collect()
+        self.known.lock().service_cidrs.values().flatten().copied().collect()
     }
 
     /// The node's addresses. Read them after [`Self::take`], like the zone.
     pub fn addresses(&self) -> OwnAddresses {
-        self.known().addresses.clone()
+        self.known.lock().addresses.clone()
     }
 
     /// The node's zone. Read it after [`Self::take`], so that it is at least as new as the changes.
     pub fn zone(&self) -> Option<String> {
-        self.known().zone.clone()
+        self.known.lock().zone.clone()
     }
 
     /// Returns when something may have changed.
@@ -178,7 +179,7 @@ impl ChangeTracker {
 
     /// All Services that changed since the last call.
     pub fn take(&self) -> Vec<ChangedService> {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         let mut names = std::mem::take(&mut known.changed);
         if std::mem::take(&mut known.is_protection_changed) {
             let exposed = known.services.iter().filter(|(_, service)| is_exposed(service));
@@ -198,11 +199,7 @@ impl ChangeTracker {
 
     /// When the changes of EndpointSlices since the last call were triggered. Read them before [`Self::take`].
     pub(crate) fn take_triggers(&self) -> Vec<(IpFamily, Timestamp)> {
-        std::mem::take(&mut self.known().triggers)
-    }
-
-    fn known(&self) -> MutexGuard<'_, TrackedState> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        std::mem::take(&mut self.known.lock().triggers)
     }
 
     fn on_service_change(&self, change: &Change<'_, Service>) {
@@ -210,7 +207,7 @@ impl ChangeTracker {
         let metadata = &change.latest().metadata;
         let (Some(namespace), Some(name)) = (&metadata.namespace, &metadata.name) else { return };
         let name = (namespace.clone(), name.clone());
-        let mut known = self.known();
+        let mut known = self.known.lock();
         if is_of_api_server(metadata) {
             let cluster_ip = change.latest().spec.as_ref().and_then(|spec| spec.cluster_ip.as_ref());
             known.protected_mut().api_cluster_ip = cluster_ip.and_then(|text| text.parse().ok());
@@ -225,7 +222,7 @@ impl ChangeTracker {
 
     fn on_slice_change(&self, change: &Change<'_, EndpointSlice>) {
         ENDPOINT_CHANGES.with([]).inc();
-        let mut known = self.known();
+        let mut known = self.known.lock();
         if let Some(new) = change.new.filter(|_| known.triggers.len() < MAX_TRIGGERS) {
             known.triggers.extend(metrics::trigger(change.old.map(|old| &**old), new));
         }

@@ -1,7 +1,7 @@
 //! kube-proxy's own health (`/healthz`, `/livez`), `/metrics` and `/proxyMode`. Responses match upstream's.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::Context;
@@ -10,6 +10,7 @@ use hyper::StatusCode;
 use instrumentation::Component;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
@@ -38,7 +39,7 @@ struct State {
 
 impl ProxyHealth {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn sync_started(&self) {

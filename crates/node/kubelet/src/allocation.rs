@@ -3,8 +3,8 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use pod_rules::qos::QosClass;
 use pod_rules::resources::Resources;
 use small_code::StableSort;
@@ -124,7 +124,7 @@ impl AllocationManager {
     }
 
     fn lock(&self) -> MutexGuard<'_, Allocations> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Starts granting resizes, once all pods of the node are recorded.
@@ -193,10 +193,9 @@ mod tests {
     fn released_resources_go_to_deferred_resizes() {
         let reported = Arc::new(Mutex::new(Vec::new()));
         let notes = reported.clone();
-        let ledger = AllocationManager::new(1000, 1 << 30, move |uid: &str| {
-            notes.lock().expect("fine").push(uid.to_owned())
-        });
-        let reported = || std::mem::take(&mut *reported.lock().expect("fine"));
+        let ledger =
+            AllocationManager::new(1000, 1 << 30, move |uid: &str| notes.lock().push(uid.to_owned()));
+        let reported = || std::mem::take(&mut *reported.lock());
         for (uid, requests) in [("a", 400), ("b", 100), ("c", 100), ("d", 300)] {
             ledger.record(uid, cpu(requests));
         }

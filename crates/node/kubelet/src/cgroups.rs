@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use host::cgroup::{Groups, Limits};
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::cpu_manager::CpuManager;
@@ -45,7 +46,7 @@ impl CgroupManager {
             "Burstable" => pod_rules::resources::spec_requests(spec(pod)).milli_cpu,
             _ => 0,
         };
-        let is_new = self.lock_known_pods().insert(uid(pod).to_owned(), burstable_millis).is_none();
+        let is_new = self.known.lock().insert(uid(pod).to_owned(), burstable_millis).is_none();
         let started = Instant::now();
         let result = cgroups.apply(&self.names.pod_cgroup(pod), &limits).await;
         CGROUP_DURATION.with([if is_new { "create" } else { "update" }]).observe_duration(started.elapsed());
@@ -54,16 +55,12 @@ impl CgroupManager {
         Ok(())
     }
 
-    fn lock_known_pods(&self) -> MutexGuard<'_, BTreeMap<String, i64>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The kernel shares CPU time between siblings, so a pod's weight counts only within its class. The Burstable class
     /// therefore gets the sum of its requests, and BestEffort the minimum. A failure does not keep a pod from running, and the
     /// next change tries again.
     async fn update_class_weights(&self, cgroups: &Groups) {
         let mut written = self.burstable_shares.lock().await;
-        let requested = self.lock_known_pods().values().copied().fold(0, i64::saturating_add);
+        let requested = self.known.lock().values().copied().fold(0, i64::saturating_add);
         let burstable = cpu_shares(requested);
         if *written == Some(burstable) {
             return;
@@ -96,7 +93,7 @@ impl CgroupManager {
             }
         }
         CGROUP_DURATION.with(["destroy"]).observe_duration(started.elapsed());
-        let was_known = self.lock_known_pods().remove(uid).is_some();
+        let was_known = self.known.lock().remove(uid).is_some();
         if was_known {
             self.update_class_weights(cgroups).await;
         }

@@ -1,8 +1,9 @@
 //! An async lock per key.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
 /// Serializes the operations on each volume, image or claim. Only the locks in use are kept.
@@ -12,7 +13,7 @@ pub(crate) struct KeyedLock<K>(Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>)
 impl<K: Ord> KeyedLock<K> {
     pub async fn lock(&self, key: K) -> OwnedMutexGuard<()> {
         let lock = {
-            let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut locks = self.0.lock();
             locks.retain(|_, lock| lock.strong_count() > 0);
             let lock = locks.get(&key).and_then(Weak::upgrade).unwrap_or_default();
             locks.insert(key, Arc::downgrade(&lock));

@@ -2,7 +2,7 @@
 //! Node authorizer allows no more.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::api::Object;
@@ -13,6 +13,7 @@ use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::{ClusterTrustBundleProjection, ConfigMap, Pod, Secret};
 use kube::Client;
 use kube::core::NamespaceResourceScope;
+use parking_lot::Mutex;
 use small_code::CollectBTree;
 use tokio_util::sync::CancellationToken;
 
@@ -128,9 +129,9 @@ impl ObjectCache {
         needed: &BTreeSet<WatchKey>,
         api: fn(Client, &str) -> Api<K>,
     ) {
-        let mut table = table.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = table.lock();
         table.retain(|key, watch| {
-            let mut pods = watch.pods.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut pods = watch.pods.lock();
             if !needed.contains(key) {
                 pods.remove(uid);
             }
@@ -142,7 +143,7 @@ impl ObjectCache {
         for key in needed {
             let start = || self.start_watch(api(self.context.client.clone(), &key.namespace), key);
             let watch = table.entry(key.clone()).or_insert_with(start);
-            watch.pods.lock().unwrap_or_else(PoisonError::into_inner).insert(uid.to_owned());
+            watch.pods.lock().insert(uid.to_owned());
         }
     }
 
@@ -158,7 +159,7 @@ impl ObjectCache {
         let referencing_pods = pods.clone();
         let workers = self.workers.clone();
         informer.on_change(move |_| {
-            let pods = referencing_pods.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let pods = referencing_pods.lock().clone();
             for uid in &pods {
                 workers.raise(uid, Signal::ObjectChanged);
             }
@@ -177,7 +178,7 @@ where
 /// The informer of a watch, once it has synced.
 async fn synced_informer<K: Object>(table: &Table<K>, key: &WatchKey) -> Option<Informer<K>> {
     let informer = {
-        let table = table.lock().unwrap_or_else(PoisonError::into_inner);
+        let table = table.lock();
         table.get(key)?.informer.clone()
     };
     tokio::time::timeout(CACHE_SYNC_TIMEOUT, informer.synced()).await.ok()?;

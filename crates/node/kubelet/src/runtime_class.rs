@@ -1,13 +1,13 @@
 //! RuntimeClass lookup.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use anyhow::bail;
 use api_client::Api;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use kube::Client;
+use parking_lot::Mutex;
 
 use crate::api::with_request_timeout;
 use crate::pod::spec;
@@ -24,7 +24,7 @@ impl RuntimeClassManager {
         let Some(class) = spec(pod).runtime_class_name.as_deref().filter(|class| !class.is_empty()) else {
             return Ok(String::new());
         };
-        let known = || self.handlers.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = || self.handlers.lock();
         if let Some(handler) = known().get(class).cloned() {
             return Ok(handler);
         }

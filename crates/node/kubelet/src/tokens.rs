@@ -2,7 +2,6 @@
 //! their lifetime, or after a day. If renewal fails, a token is used until it expires.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
@@ -12,6 +11,7 @@ use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, T
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
+use parking_lot::Mutex;
 
 use crate::api;
 use crate::clock_steps::MIN_STEP;
@@ -80,13 +80,13 @@ impl TokenManager {
             lifetime: token_spec.lifetime.unwrap_or(DEFAULT_EXPIRATION_SECONDS),
         };
         let now = context.clock.now();
-        let cached = self.cache.lock().unwrap_or_else(PoisonError::into_inner).get(&key).cloned();
+        let cached = self.cache.lock().get(&key).cloned();
         if let Some(token) = cached.as_ref().filter(|token| !token.is_due(now)) {
             return Ok(token.clone());
         }
         match request_token(context, pod, &key).await {
             Ok(token) => {
-                let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut cache = self.cache.lock();
                 cache.insert(key, token.clone());
                 Ok(token)
             }
@@ -101,7 +101,7 @@ impl TokenManager {
     }
 
     pub fn forget(&self, uid: &str) {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner).retain(|key, _| key.pod != uid);
+        self.cache.lock().retain(|key, _| key.pod != uid);
     }
 }
 

@@ -6,9 +6,9 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 use cri::messages::IdMapping;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::containerd::Layout;
@@ -47,7 +47,7 @@ pub(crate) fn release(pod_dir: &Path) -> io::Result<()> {
 }
 
 fn allocate(pods_dir: &Path, uid: &str, subordinate: &str) -> io::Result<u32> {
-    let _allocating = ALLOCATING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _allocating = ALLOCATING.lock();
     let pod_dir = pods_dir.join(uid);
     if let Some(host_id) = recorded_host_id(&pod_dir)? {
         return Ok(host_id);

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, bail, ensure};
 use cri::messages::{
@@ -13,16 +13,13 @@ use cri::messages::{
 };
 use host::containers::protocol::Status;
 use host::process::Identity;
+use parking_lot::Mutex;
 use tokio::sync::{RwLock, watch};
 
 use crate::records::{ContainerRecord, SandboxRecord};
 
 /// Each keeps a monitor running, which the container's limits do not cover.
 const MAX_BACKGROUND_EXECS: usize = 32;
-
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 pub fn has_labels(labels: &StringMap, selector: &StringMap) -> bool {
     selector.iter().all(|(key, value)| labels.get(key) == Some(value))
@@ -47,7 +44,7 @@ impl<T> Table<T> {
 
     /// A client that repeats a slow request must not get a second one with the same name.
     pub fn reserve(&self, id: &str, name: String) -> Result<()> {
-        let mut by_id = lock(&self.by_id);
+        let mut by_id = self.by_id.lock();
         if let Some((holder, _)) = by_id.iter().find(|(_, entry)| entry.name == name) {
             bail!("failed to reserve {} name {name:?}: name {name:?} is reserved for {holder:?}", self.kind);
         }
@@ -56,17 +53,17 @@ impl<T> Table<T> {
     }
 
     pub fn insert(&self, id: &str, name: String, value: Arc<T>) {
-        lock(&self.by_id).insert(id.to_owned(), Entry { name, value: Some(value) });
+        self.by_id.lock().insert(id.to_owned(), Entry { name, value: Some(value) });
     }
 
     pub fn remove(&self, id: &str) {
-        lock(&self.by_id).remove(id);
+        self.by_id.lock().remove(id);
     }
 
     /// Finds an ID by its start, as crictl prints it.
     pub fn find(&self, prefix: &str) -> Result<Option<Arc<T>>> {
         ensure!(!prefix.is_empty(), grpc::Status::invalid_argument(format!("the {} ID is empty", self.kind)));
-        let by_id = lock(&self.by_id);
+        let by_id = self.by_id.lock();
         let mut matching = by_id.range(prefix.to_owned()..).take_while(|(id, _)| id.starts_with(prefix));
         let first = matching.next();
         ensure!(first.is_none() || matching.next().is_none(), "the {} ID {prefix:?} is ambiguous", self.kind);
@@ -80,7 +77,8 @@ impl<T> Table<T> {
     }
 
     pub fn filter(&self, matches: impl Fn(&T) -> bool) -> Vec<Arc<T>> {
-        lock(&self.by_id)
+        self.by_id
+            .lock()
             .values()
             .filter_map(|entry| entry.value.clone())
             .filter(|value| matches(value))
@@ -238,7 +236,7 @@ impl Container {
             annotations: config.annotations.clone(),
             mounts: config.mounts.clone(),
             log_path: config.log_path.clone(),
-            resources: Some(ContainerResources { linux: Some(lock(&self.resources).clone()) }),
+            resources: Some(ContainerResources { linux: Some(self.resources.lock().clone()) }),
             user: Some(ContainerUser { linux: record.user.clone() }),
             stop_signal: config.stop_signal,
         }

@@ -1,6 +1,6 @@
 //! The resource usage of containers and sandboxes. It is measured when it is requested.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use anyhow::Result;
 use cri::messages::{
@@ -11,11 +11,12 @@ use cri::messages::{
     PodSandboxStatsResponse, ProcessUsage, UInt64Value,
 };
 use host::cgroup::Usage;
+use parking_lot::Mutex;
 
 use crate::error::blocking;
 use crate::rootfs;
 use crate::runtime::Runtime;
-use crate::state::{Container, Samples, Sandbox, has_labels, lock};
+use crate::state::{Container, Samples, Sandbox, has_labels};
 
 const SECOND: i64 = 1_000_000_000;
 /// Walking a writable layer is costly, so its size may be this old.
@@ -141,7 +142,7 @@ fn measure_sandbox(runtime: &Runtime, sandbox: &Sandbox) -> Result<PodSandboxSta
 
 /// The rate is that since the previous request.
 fn cpu(usage: &Usage, samples: &Mutex<Samples>, timestamp: i64) -> CpuUsage {
-    let mut samples = lock(samples);
+    let mut samples = samples.lock();
     let rate = samples.cpu.and_then(|previous| {
         let used = usage.cpu.total.checked_sub(previous.usage_core_nano_seconds?.value)?;
         let rate =
@@ -169,7 +170,7 @@ fn memory(usage: &Usage, timestamp: i64) -> MemoryUsage {
 }
 
 fn writable_layer(runtime: &Runtime, container: &Container, timestamp: i64) -> Result<FilesystemUsage> {
-    let known = lock(&container.samples).writable_layer.clone();
+    let known = container.samples.lock().writable_layer.clone();
     if let Some(recent) =
         known.filter(|known| (0..WRITABLE_LAYER_MAX_AGE).contains(&(timestamp - known.timestamp)))
     {
@@ -182,6 +183,6 @@ fn writable_layer(runtime: &Runtime, container: &Container, timestamp: i64) -> R
         used_bytes: count(taken.bytes),
         inodes_used: count(taken.inodes),
     };
-    lock(&container.samples).writable_layer = Some(usage.clone());
+    container.samples.lock().writable_layer = Some(usage.clone());
     Ok(usage)
 }

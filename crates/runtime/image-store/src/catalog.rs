@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use host::disk_usage::DiskUsage;
+use parking_lot::Mutex;
 use small_code::{CollectBTree, StableSort};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -16,7 +17,6 @@ use crate::error::{AtPath, Error, Result, check_limit};
 use crate::manifest::ImageConfig;
 use crate::records::{self, ImageRecord, LayerRecord, Layout};
 use crate::reference::Reference;
-use crate::sharing::lock;
 
 /// How long the layers and downloads of an unfinished pull wait for its next attempt.
 pub const RESUME_PERIOD: Duration = Duration::from_secs(3600);
@@ -150,11 +150,11 @@ impl Catalog {
     }
 
     pub fn find_image(&self, name_or_id: &str) -> Result<Arc<ImageRecord>> {
-        lock(&self.state).find_image(name_or_id)
+        self.state.lock().find_image(name_or_id)
     }
 
     pub fn list_images(&self) -> Vec<Arc<ImageRecord>> {
-        lock(&self.state).images.values().cloned().collect()
+        self.state.lock().images.values().cloned().collect()
     }
 
     pub fn read_config(&self, id: &Digest) -> Result<ImageConfig> {
@@ -170,7 +170,7 @@ impl Catalog {
 
     pub fn disk_usage(&self) -> DiskUsage {
         let usage = |layer: &Layer| DiskUsage { bytes: layer.record.bytes, inodes: layer.record.inodes };
-        lock(&self.state).layers.values().map(usage).sum()
+        self.state.lock().layers.values().map(usage).sum()
     }
 
     /// A number that no file of the store has as its name.
@@ -179,7 +179,7 @@ impl Catalog {
     }
 
     pub fn hold_layer(self: &Arc<Self>, chain_id: &Digest) -> Option<Arc<HeldLayer>> {
-        lock(&self.state).layers.get_mut(chain_id).map(|layer| self.add_user(layer))
+        self.state.lock().layers.get_mut(chain_id).map(|layer| self.add_user(layer))
     }
 
     fn add_user(self: &Arc<Self>, layer: &mut Layer) -> Arc<HeldLayer> {
@@ -196,13 +196,13 @@ impl Catalog {
         records::write_record(&self.layout.layer_directory(record.number), &record)?;
         let mut layer = Layer { record, user_count: 0, keep_until: Some(Instant::now() + RESUME_PERIOD) };
         let held = self.add_user(&mut layer);
-        lock(&self.state).layers.insert(held.chain_id.clone(), layer);
+        self.state.lock().layers.insert(held.chain_id.clone(), layer);
         Ok(held)
     }
 
     /// Records an image, or adds names to it if it exists.
     pub fn add_image(&self, config: &ImageConfig, layers: &Layers, names: &[Reference]) -> Result<()> {
-        let _writing = lock(&self.writing);
+        let _writing = self.writing.lock();
         if let Ok(existing) = self.find_image(config.id.hex()) {
             return self.save_new_names(&existing, names);
         }
@@ -222,7 +222,7 @@ impl Catalog {
 
     /// Gives `name` to the image called `known_name`, if there is one. Returns its ID.
     pub fn add_name(&self, known_name: &Reference, name: Reference) -> Result<Option<Digest>> {
-        let _writing = lock(&self.writing);
+        let _writing = self.writing.lock();
         let Ok(image) = self.find_image(&known_name.to_string()) else { return Ok(None) };
         self.save_new_names(&image, &[name])?;
         Ok(Some(image.id.clone()))
@@ -240,22 +240,22 @@ impl Catalog {
         image.names.extend(names.iter().map(Reference::to_string).filter(|name| seen.insert(name.clone())));
         check_limit("the number of an image's names", image.names.len() as u64, MAX_NAMES)?;
         image.generation =
-            lock(&self.state).images.values().map(|other| other.generation).max().unwrap_or(0) + 1;
+            self.state.lock().images.values().map(|other| other.generation).max().unwrap_or(0) + 1;
         records::write_record(&self.layout.image_config(&image.id), &image)?;
-        let renamed = lock(&self.state).insert_image(image);
+        let renamed = self.state.lock().insert_image(image);
         save_renamed_images(&self.layout, renamed);
         Ok(())
     }
 
     /// Removes an image with all its names. Its layers stay until the next sweep.
     pub fn remove_image(&self, name_or_id: &str) -> Result<()> {
-        let _writing = lock(&self.writing);
+        let _writing = self.writing.lock();
         let image = match self.find_image(name_or_id) {
             Err(Error::ImageNotFound(_)) => return Ok(()),
             found => found?,
         };
         records::remove_with_record(&self.layout.image_config(&image.id))?;
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.images.remove(&image.id);
         for chain_id in &image.layers {
             if let Some(layer) = state.layers.get_mut(chain_id) {
@@ -267,14 +267,14 @@ impl Catalog {
 
     /// Stops keeping layers for pulls that might be resumed.
     pub fn expire_unfinished_pulls(&self) {
-        for layer in lock(&self.state).layers.values_mut() {
+        for layer in self.state.lock().layers.values_mut() {
             layer.keep_until = None;
         }
     }
 
     /// Deletes the layers that nothing uses.
     pub fn sweep_layers(&self) -> Result<()> {
-        let _sweeping = lock(&self.sweeping);
+        let _sweeping = self.sweeping.lock();
         while let Some(layer) = self.take_unused_layer() {
             records::remove_with_record(&self.layout.layer_directory(layer.record.number))?;
         }
@@ -285,7 +285,7 @@ impl Catalog {
         let now = Instant::now();
         let is_unused =
             |layer: &&Layer| layer.user_count == 0 && layer.keep_until.is_none_or(|until| until <= now);
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let chain_id = state.layers.values().find(is_unused)?.record.chain_id.clone();
         state.layers.remove(&chain_id)
     }
@@ -309,7 +309,7 @@ pub struct HeldLayer {
 
 impl HeldLayer {
     fn with_layer<T>(&self, access: impl FnOnce(&mut Layer) -> T) -> T {
-        let mut state = lock(&self.catalog.state);
+        let mut state = self.catalog.state.lock();
         access(state.layers.get_mut(&self.chain_id).expect("a held layer is not swept"))
     }
 
@@ -327,7 +327,7 @@ impl HeldLayer {
     }
 
     pub fn add_source(&self, source: String) -> Result<()> {
-        let _writing = lock(&self.catalog.writing);
+        let _writing = self.catalog.writing.lock();
         let record = self.with_layer(|layer| {
             layer.record.sources.insert(0, source);
             layer.record.sources.truncate(MAX_SOURCES);

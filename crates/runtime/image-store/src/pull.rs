@@ -1,10 +1,11 @@
 //! Pulls an image: resolves its name, downloads its layers in parallel, and unpacks them in order meanwhile.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use cri::messages::PullProgressResponse;
 use futures::StreamExt;
 use futures::stream::FuturesOrdered;
+use parking_lot::Mutex;
 use small_code::spawn_blocking;
 use tokio::sync::{Semaphore, mpsc};
 
@@ -19,7 +20,6 @@ use crate::manifest::{
 };
 use crate::reference::{Reference, Version};
 use crate::registry_client::Repository;
-use crate::sharing::lock;
 
 /// For each pull, so that a slow registry does not hold up the others.
 const MAX_CONCURRENT_DOWNLOADS: usize = 4;
@@ -35,7 +35,7 @@ struct LayerProgress {
 
 impl Progress {
     pub fn report(&self) -> PullProgressResponse {
-        let layers = lock(&self.0);
+        let layers = self.0.lock();
         PullProgressResponse {
             downloaded_bytes: layers.iter().map(|layer| (layer.received_bytes)()).sum(),
             total_bytes: layers.iter().map(|layer| layer.total_bytes).sum(),
@@ -122,7 +122,7 @@ impl Pull<'_> {
             });
             fetches.push_back(self.fetch_layer(id, download, &slots));
         }
-        *lock(&self.progress.0) = progress;
+        *self.progress.0.lock() = progress;
         // The channel keeps the downloads going while a layer is unpacked. It holds at most the image's layers.
         let (sender, receiver) = mpsc::unbounded_channel();
         let fetching = async move {

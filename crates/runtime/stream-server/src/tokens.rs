@@ -2,13 +2,13 @@
 //! it is random, short-lived and works once.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use cri::messages::{AttachRequest, ExecRequest, PortForwardRequest};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 const TOKEN_LIFETIME: Duration = Duration::from_secs(60);
@@ -104,7 +104,7 @@ impl Tokens {
     pub fn issue(&self, session: Session) -> Result<String, Error> {
         session.validate()?;
         let now = Instant::now();
-        let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = self.pending.lock();
         pending.retain(|_, entry| entry.expires > now);
         if pending.len() >= MAX_PENDING {
             return Err(Error::TooManyPending);
@@ -117,7 +117,7 @@ impl Tokens {
     }
 
     pub fn redeem(&self, path: &str) -> Option<Session> {
-        let entry = self.pending.lock().unwrap_or_else(PoisonError::into_inner).remove(path)?;
+        let entry = self.pending.lock().remove(path)?;
         (entry.expires > Instant::now()).then_some(entry.session)
     }
 }
@@ -142,7 +142,7 @@ mod tests {
         tokio::time::advance(TOKEN_LIFETIME).await;
         assert_eq!(tokens.redeem(&paths[1]), None);
         tokens.issue(session).unwrap();
-        assert_eq!(tokens.pending.lock().unwrap().len(), 1);
+        assert_eq!(tokens.pending.lock().len(), 1);
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! The `clientConfig` of a webhook or an APIService, parsed once, with its TLS configuration.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls_pki_types::CertificateDer;
 use serde_json::Value;

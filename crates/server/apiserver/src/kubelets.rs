@@ -4,12 +4,13 @@
 //! node: nodes write their own addresses, so one could otherwise name another's and obtain its logs. Verification is
 //! off only where no kubelet CA is configured, as with kubeadm's self-signed certificates. Redirects are not followed.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::subject::Subject;
 use async_trait::async_trait;
 use http::Request;
+use parking_lot::RwLock;
 use rustls::ClientConfig;
 use rustls::client::{ResolvesClientCert, Resumption};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -41,7 +42,7 @@ impl TlsKubelets {
         pods: ClientConfig,
     ) -> Result<TlsKubelets, TlsError> {
         let mut kubelets = TlsKubelets::anonymous(authorities, pods)?;
-        let config = Arc::make_mut(kubelets.tls.get_mut().unwrap_or_else(PoisonError::into_inner));
+        let config = Arc::make_mut(kubelets.tls.get_mut());
         config.client_auth_cert_resolver = trust::single_certificate(chain, key)?;
         Ok(kubelets)
     }
@@ -72,7 +73,7 @@ impl TlsKubelets {
     /// Verifies kubelets against other CAs from now on.
     pub fn trust(&self, authorities: &[CertificateDer<'static>]) -> Result<(), TlsError> {
         let verifier = Arc::new(trust::Roots::new(authorities)?);
-        let mut tls = self.tls.write().unwrap_or_else(PoisonError::into_inner);
+        let mut tls = self.tls.write();
         Arc::make_mut(&mut tls).dangerous().set_certificate_verifier(verifier);
         Ok(())
     }
@@ -80,7 +81,7 @@ impl TlsKubelets {
     /// Takes the client certificate from `resolver` for every connection.
     #[must_use]
     pub fn with_certificate_resolver(mut self, resolver: Arc<dyn ResolvesClientCert>) -> TlsKubelets {
-        let config = Arc::make_mut(self.tls.get_mut().unwrap_or_else(PoisonError::into_inner));
+        let config = Arc::make_mut(self.tls.get_mut());
         config.client_auth_cert_resolver = resolver;
         // A resumed session keeps the certificates of its first handshake.
         config.resumption = Resumption::disabled();
@@ -106,7 +107,7 @@ impl Kubelets for TlsKubelets {
         let name = ServerName::try_from(kubelet.node.clone()).map_err(|error| failed(&error))?;
         let to = Destination::Kubelet { node: kubelet.node.clone(), address: kubelet.socket() };
         let stream = egress.dial(&to).await.map_err(|error| failed(&error))?;
-        let tls = self.tls.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let tls = self.tls.read().clone();
         let stream = handshake(stream, tls, name).await.map_err(|error| failed(&error))?;
         // A node may have obtained this DNS name before the node of that name joined.
         let subject = stream.get_ref().1.peer_certificates().and_then(|chain| subject_node(chain.first()?));

@@ -4,10 +4,11 @@
 //! Nodes and control plane components have limits of their own, so user load cannot keep a Lease from being renewed.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::status::ApiError;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
@@ -49,7 +50,7 @@ impl UserLimit {
 
     /// Takes a permit, or fails with 429.
     pub fn acquire(&self, user: &UserInfo) -> Result<Permit, ApiError> {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.lock();
         let held = counts.by_user.get(&user.name).copied().unwrap_or(0);
         let reserve = if held < RESERVE_PER_USER { self.max / 10 } else { 0 };
         if counts.total >= self.max + reserve {
@@ -63,7 +64,7 @@ impl UserLimit {
 
 impl Drop for UserPermit {
     fn drop(&mut self) {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.lock();
         counts.total -= 1;
         if let Some((user, held)) = counts.by_user.remove_entry(&self.user).filter(|(_, held)| *held > 1) {
             counts.by_user.insert(user, held - 1);

@@ -4,7 +4,7 @@
 //! and tracing off there is no scope, and these functions do nothing.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
@@ -15,6 +15,7 @@ use http::header::{HOST, USER_AGENT};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request, Response};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde_json::Value;
 use traces::{Service, Span, SpanKind, TraceContext, Tracer, TracingConfig};
 
@@ -262,7 +263,7 @@ fn audit_user(user: &UserInfo) -> audit::User {
 /// The authorizers allow something for `reason`, which [`record_authorization`] records if it was the request itself.
 pub fn allowed_because(reason: String) {
     if let Some(scope) = current_scope() {
-        *scope.allow_reason.lock().unwrap_or_else(PoisonError::into_inner) = reason;
+        *scope.allow_reason.lock() = reason;
     }
 }
 
@@ -270,8 +271,7 @@ pub fn allowed_because(reason: String) {
 pub fn record_authorization(result: &Result<Decision, ApiError>) {
     let Some(scope) = current_scope() else { return };
     let Some(record) = scope.record.as_ref().filter(|record| record.wants(Level::Metadata)) else { return };
-    let allow_reason =
-        std::mem::take(&mut *scope.allow_reason.lock().unwrap_or_else(PoisonError::into_inner));
+    let allow_reason = std::mem::take(&mut *scope.allow_reason.lock());
     let (decision, reason) = match result {
         Ok(Decision::Allow) => (Some("allow"), allow_reason),
         Ok(Decision::Deny(reason)) => (Some("forbid"), reason.clone()),

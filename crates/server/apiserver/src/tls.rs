@@ -4,9 +4,10 @@
 //! user is.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use http::Extensions;
+use parking_lot::Mutex;
 use pki::Pki;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -117,7 +118,7 @@ impl Tls {
         if tls.authorities == previous.authorities && proxy_cas(&tls) == proxy_cas(previous) {
             return tls;
         }
-        let connections = tls.connections().clone();
+        let connections = tls.connections.lock().clone();
         for connection in connections {
             if let Some(certificate) = connection.certificate.upgrade()
                 && !connection.is_accepted_by(&*tls.clients)
@@ -132,7 +133,7 @@ impl Tls {
     /// The `relevant` users with an open connection that needs another client CA than the first.
     pub fn users_of_other_cas(&self, relevant: &dyn Fn(&str) -> bool) -> Result<BTreeSet<String>, TlsError> {
         let first = client_verifier(&self.authorities[..1])?;
-        let connections = self.connections().clone();
+        let connections = self.connections.lock().clone();
         let user = |connection: &VerifiedConnection| {
             let name = connection.certificate.upgrade()?.name().to_owned();
             (relevant(&name)
@@ -143,12 +144,8 @@ impl Tls {
         Ok(connections.iter().filter_map(user).collect_btree())
     }
 
-    fn connections(&self) -> MutexGuard<'_, Vec<VerifiedConnection>> {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn remember(&self, connection: VerifiedConnection) {
-        let mut connections = self.connections();
+        let mut connections = self.connections.lock();
         if connections.len() == connections.capacity() {
             connections.retain(|known| known.certificate.strong_count() > 0);
         }

@@ -1,10 +1,10 @@
 //! Upstream's audit metrics, and the reporting of lost events.
 
 use std::fmt::Display;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use instrumentation::{API_SERVER, Counter};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The minimum time between two log records about one backend's lost events.
@@ -50,7 +50,7 @@ impl LossReporter {
     /// Reports that upstream's `plugin` would have lost `events`.
     pub(crate) fn report(&self, plugin: &str, events: usize, error: &dyn Display) {
         ERRORS.with([plugin]).add(events as u64);
-        let mut last_logged = self.last_logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_logged = self.last_logged.lock();
         if last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             *last_logged = Some(Instant::now());
             let backend = self.backend;

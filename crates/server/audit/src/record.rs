@@ -1,14 +1,15 @@
 //! What is known about one request, and its events.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api_machinery::clock::rfc3339_micro;
 use api_machinery::value_ext::ValueExt;
 use http::HeaderMap;
 use http::header::USER_AGENT;
 use http::request::Parts;
+use parking_lot::Mutex;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
@@ -70,13 +71,9 @@ impl Record {
         Record { auditor, state: Mutex::new(State { event, ..State::default() }) }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Applies the policy. `user` is the authenticated one, before impersonation; `None` if authentication failed.
     pub fn apply_policy(&self, user: Option<User>, request: &Attributes<'_>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_unauthenticated = user.is_none();
         state.is_long_running = request.verb == "watch"
             || matches!(request.subresource, "attach" | "exec" | "log" | "portforward" | "proxy");
@@ -114,7 +111,7 @@ impl Record {
 
     /// Whether details of this level are recorded. Before the policy is applied, metadata is.
     pub fn wants(&self, level: Level) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         !state.is_finished && state.selection.map_or(Level::Metadata, |selection| selection.level) >= level
     }
 
@@ -123,24 +120,25 @@ impl Record {
         let is_stored = self.emit_and_wait(Stage::RequestReceived).await;
         if !is_stored {
             REJECTED.with([]).inc();
-            self.state().is_finished = true;
+            self.state.lock().is_finished = true;
         }
         is_stored
     }
 
     /// Records the user that the request acts as.
     pub fn set_impersonated_user(&self, user: User) {
-        self.state().event.impersonated_user = Some(user);
+        self.state.lock().event.impersonated_user = Some(user);
     }
 
     /// Records the verb that allowed a constrained impersonation.
     pub fn set_impersonation_constraint(&self, verb: &str) {
-        self.state().event.authentication_metadata = serde_json::json!({"impersonationConstraint": verb});
+        self.state.lock().event.authentication_metadata =
+            serde_json::json!({"impersonationConstraint": verb});
     }
 
     /// Adds an annotation. As upstream, the first value of a key stays.
     pub fn annotate(&self, key: &str, value: String) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let bytes = key.len() + value.len();
         if state.event.annotations.contains_key(key) {
             return;
@@ -154,12 +152,12 @@ impl Record {
 
     /// Notes that something is left out because of its size.
     pub fn mark_truncated(&self) {
-        self.state().mark_truncated();
+        self.state.lock().mark_truncated();
     }
 
     /// Completes `objectRef` from the request's object, such as with the name of one that is created.
     pub fn identify_object(&self, object: &Value) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let Some(ObjectReference { namespace, name, uid, resource_version, .. }) =
             &mut state.event.object_ref
         else {
@@ -176,12 +174,12 @@ impl Record {
 
     /// Records the request's object or patch. The caller has checked the level.
     pub fn set_request_object(&self, object: Value) {
-        self.state().event.request_object = self.within_size_limit(self.encode(object));
+        self.state.lock().event.request_object = self.within_size_limit(self.encode(object));
     }
 
     /// Records the response's object. The caller has checked the level.
     pub fn set_response_object(&self, object: Value) {
-        self.state().event.response_object = self.within_size_limit(self.encode(object));
+        self.state.lock().event.response_object = self.within_size_limit(self.encode(object));
     }
 
     /// Records a list or table: `head` with `items` in its `field`. The caller has checked the level.
@@ -203,14 +201,14 @@ impl Record {
             return self.mark_truncated();
         }
         let list = self.within_size_limit(list);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.list_bytes += bytes;
         state.event.response_object = list;
     }
 
     /// The JSON of an object or of a table's row.
     fn encode(&self, mut object: Value) -> String {
-        if self.state().selection.is_some_and(|selection| selection.omit_managed_fields) {
+        if self.state.lock().selection.is_some_and(|selection| selection.omit_managed_fields) {
             for pointer in ["/metadata", "/object/metadata"] {
                 if let Some(Value::Object(metadata)) = object.pointer_mut(pointer) {
                     metadata.remove("managedFields");
@@ -239,7 +237,7 @@ impl Record {
                 value => bounded[key] = value.clone(),
             }
         }
-        self.state().event.response_status = bounded;
+        self.state.lock().event.response_status = bounded;
         if self.wants(Level::RequestResponse) {
             self.set_response_object(status.clone());
         }
@@ -247,21 +245,21 @@ impl Record {
 
     /// Records the response's status code.
     pub fn set_code(&self, code: u16) {
-        let status = &mut self.state().event.response_status;
+        let status = &mut self.state.lock().event.response_status;
         status["metadata"] = json!({});
         status["code"] = code.into();
     }
 
     /// Notes that serving the request panicked.
     pub fn set_panicked(&self) {
-        self.state().has_panicked = true;
+        self.state.lock().has_panicked = true;
     }
 
     /// The response's headers are ready. Only a long-running request has a further event, when the record is dropped.
     pub async fn emit_response(&self, code: u16) {
         self.set_code(code);
         let stage = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             self.select_by_default(&mut state);
             if state.is_long_running || state.is_unauthenticated {
                 Stage::ResponseStarted
@@ -275,13 +273,13 @@ impl Record {
     /// Generates an event and waits for the blocking backends. False if a strict one lost it.
     async fn emit_and_wait(&self, stage: Stage) -> bool {
         let backends = &self.auditor.backends;
-        let is_included = self.state().includes(stage);
+        let is_included = self.state.lock().includes(stage);
         if is_included {
             for backend in backends {
                 backend.wait_for_capacity().await;
             }
         }
-        let receipts = self.emit(&mut self.state(), stage, true);
+        let receipts = self.emit(&mut self.state.lock(), stage, true);
         let mut is_stored = true;
         for (backend, receipt) in backends.iter().zip(receipts) {
             if backend.mode() != Mode::Batch && receipt.await.is_err() {
@@ -317,7 +315,7 @@ impl Record {
 
 impl Drop for Record {
     fn drop(&mut self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.is_finished {
             self.select_by_default(&mut state);
             state.has_panicked |= std::thread::panicking();

@@ -1,6 +1,6 @@
 //! Delivers a batch of encoded events to the log or to the webhook.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -8,6 +8,7 @@ use api_machinery::clock::Clock;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_client::Webhook;
+use parking_lot::Mutex;
 use small_code::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
@@ -49,7 +50,7 @@ impl LogSink {
         let backups = self.backups.clone();
         let now = self.clock.now();
         drop(spawn_blocking(move || {
-            let backups = backups.lock().unwrap_or_else(PoisonError::into_inner);
+            let backups = backups.lock();
             if let Err(error) = backups.clean_up(now) {
                 tracing::error!(%error, path = %backups.path.display(), "failed to prune or compress rotated audit logs");
             }
@@ -63,7 +64,7 @@ impl Sink for LogSink {
         let now = self.clock.now();
         let append = move || {
             let lines = events.join("\n") + "\n";
-            file.lock().unwrap_or_else(PoisonError::into_inner).append(lines.as_bytes(), now)
+            file.lock().append(lines.as_bytes(), now)
         };
         Box::pin(async move {
             let appended = spawn_blocking(append).await?;

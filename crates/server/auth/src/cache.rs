@@ -1,9 +1,9 @@
 //! A cache with a time to live for each entry and a limit in bytes.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A cache holds two generations of at most this size.
@@ -37,7 +37,7 @@ impl<V> Default for Cache<V> {
 
 impl<V: Clone> Cache<V> {
     pub fn get(&self, key: &Digest) -> Option<V> {
-        let generations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let generations = self.0.lock();
         let (value, expiry) = generations.young.get(key).or_else(|| generations.old.get(key))?;
         (Instant::now() < *expiry).then(|| value.clone())
     }
@@ -48,7 +48,7 @@ impl<V: Clone> Cache<V> {
         if ttl.is_zero() || bytes > GENERATION_BYTES / 8 {
             return;
         }
-        let mut generations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut generations = self.0.lock();
         if generations.young_bytes + bytes + ENTRY_BYTES > GENERATION_BYTES {
             generations.old = std::mem::take(&mut generations.young);
             generations.young_bytes = 0;

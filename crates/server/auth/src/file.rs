@@ -2,7 +2,7 @@
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -10,6 +10,7 @@ use api_machinery::clock::Clock;
 use api_machinery::decode::yaml;
 use api_machinery::field::{Errors, FieldError, aggregate};
 use instrumentation::{Counter, Gauge};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -110,7 +111,7 @@ impl<T> Reloading<T> {
 
     /// The current value.
     pub fn get(&self) -> Arc<T> {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         let State { value, source } = &mut *state;
         if let Some((source, build)) = source {
             source.reload_if_changed(&mut |text| {

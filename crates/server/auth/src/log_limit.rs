@@ -1,8 +1,8 @@
 //! Limits log records that clients can cause.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 const WINDOW: Duration = Duration::from_secs(60);
@@ -15,7 +15,7 @@ pub struct LogLimit(Mutex<Option<(Instant, u32)>>);
 impl LogLimit {
     /// Whether another record may be written.
     pub fn allows(&self) -> bool {
-        let mut window = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut window = self.0.lock();
         let (start, count) =
             window.filter(|(start, _)| start.elapsed() < WINDOW).unwrap_or((Instant::now(), 0));
         *window = Some((start, count.saturating_add(1)));

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use http_client::{CallError, Webhook};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::Instant;
@@ -79,7 +80,7 @@ impl ReviewClient {
     }
 
     fn shared_call(&self, key: Digest) -> Option<Arc<OnceCell<Outcome>>> {
-        let mut in_flight = self.in_flight.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut in_flight = self.in_flight.lock();
         if let Some(call) = in_flight.get(&key).and_then(Weak::upgrade).filter(|call| !call.initialized()) {
             return Some(call);
         }

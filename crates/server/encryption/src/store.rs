@@ -6,13 +6,14 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream;
+use parking_lot::Mutex;
 use small_code::SpawnBoxedInSet;
 use store::{
     Compare, DATA_KEYS_PREFIX, EncryptionKey, Item, ListOptions, Listing, Op, Outcome, PROVIDER_PREFIX,
@@ -139,11 +140,7 @@ impl EncryptedStore {
 
 impl Shared {
     fn providers(&self) -> Arc<Providers> {
-        self.providers.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn undecrypted(&self) -> MutexGuard<'_, BTreeSet<Arc<str>>> {
-        self.undecrypted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.providers.lock().clone()
     }
 
     fn chain<'a>(&self, providers: &'a Providers, key: &str) -> Option<&'a Chain> {
@@ -163,7 +160,7 @@ impl Shared {
             Ok(decrypted) => decrypted.value,
             Err(error) => {
                 if self.is_dynamic {
-                    self.undecrypted().insert(key.clone());
+                    self.undecrypted.lock().insert(key.clone());
                 }
                 unreadable::marker(&format!("{error:#}"))
             }
@@ -219,8 +216,9 @@ impl Shared {
             let healthy_plugins = |providers: &Providers| {
                 providers.plugins.iter().filter(|plugin| plugin.failure().is_none()).count()
             };
-            let is_idle =
-                !file.reload && self.providers().failure_message().is_none() && self.undecrypted().is_empty();
+            let is_idle = !file.reload
+                && self.providers().failure_message().is_none()
+                && self.undecrypted.lock().is_empty();
             tokio::select! {
                 () = tokio::time::sleep(if is_idle { PROBE_INTERVAL } else { CHECK_INTERVAL }) => {}
                 () = self.wake.notified() => {}
@@ -250,7 +248,7 @@ impl Shared {
             if has_changed || providers.key_ids() != key_ids {
                 self.refresh_data_keys(&providers).await;
             }
-            if has_changed || healthy_plugins(&providers) > before || self.undecrypted().is_empty() {
+            if has_changed || healthy_plugins(&providers) > before || self.undecrypted.lock().is_empty() {
                 backoff.reset();
             } else if Instant::now() < next_recovery {
                 continue;
@@ -276,7 +274,7 @@ impl Shared {
                 }
             }
         }
-        *self.providers.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(providers);
+        *self.providers.lock() = Arc::new(providers);
         tracing::info!(file = %file.path.display(), "reloaded the encryption configuration");
         metrics::record_reload(true);
         Ok(true)
@@ -309,18 +307,18 @@ impl Shared {
 
     /// Stores the values again that were unreadable and now decrypt.
     async fn recover_unreadable(&self, providers: &Providers) {
-        let mut keys = std::mem::take(&mut *self.undecrypted()).into_iter();
+        let mut keys = std::mem::take(&mut *self.undecrypted.lock()).into_iter();
         for key in keys.by_ref() {
             let outcome = self.republish(providers, &key).await;
             if outcome != Ok(true) {
-                self.undecrypted().insert(key);
+                self.undecrypted.lock().insert(key);
             }
             if let Err(error) = outcome {
                 tracing::warn!(%error, "failed to recover unreadable objects; retrying");
                 break;
             }
         }
-        self.undecrypted().extend(keys);
+        self.undecrypted.lock().extend(keys);
     }
 
     /// Returns false if the value is still unreadable.

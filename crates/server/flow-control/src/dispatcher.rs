@@ -1,11 +1,12 @@
 //! Applies the stored configuration, classifies requests, and periodically moves seats between the priority levels.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::meta;
 use http::HeaderValue;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use serde_json::Value;
 use small_code::StableSort;
 use tokio::sync::Notify;
@@ -87,7 +88,7 @@ impl Dispatcher {
     }
 
     pub(crate) fn levels(&self) -> MutexGuard<'_, Levels> {
-        self.levels.lock().unwrap_or_else(PoisonError::into_inner)
+        self.levels.lock()
     }
 
     /// Applies all FlowSchemas and PriorityLevelConfigurations. Requests that have arrived stay in their level.
@@ -128,7 +129,7 @@ impl Dispatcher {
                 }
             });
         }
-        *self.classes.write().unwrap_or_else(PoisonError::into_inner) = classes;
+        *self.classes.write() = classes;
     }
 
     fn configure_levels(&self, levels: &mut Levels, configurations: &BTreeMap<&str, &Value>) {
@@ -152,7 +153,7 @@ impl Dispatcher {
     /// The first FlowSchema that matches. With `is_controller`, a request that only a FlowSchema for all users matches is
     /// classified as one of kube-controller-manager.
     pub fn classify(&self, request: &Attributes<'_>, is_controller: bool) -> Arc<Class> {
-        let classes = self.classes.read().unwrap_or_else(PoisonError::into_inner);
+        let classes = self.classes.read();
         let first = |request: &Attributes<'_>| classes.iter().find(|class| class.spec.matches(request));
         let mut class = first(request);
         if is_controller && class.is_none_or(|class| class.name == GLOBAL_DEFAULT || class.name == CATCH_ALL)

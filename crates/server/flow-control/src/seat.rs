@@ -1,10 +1,11 @@
 //! Gives concurrent requests access to a priority level: a request takes a [`Seat`] through its [`Class`].
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -45,7 +46,7 @@ impl SharedLevel {
     /// Operates on the level at the current time.
     pub fn with<T>(&self, operation: impl FnOnce(&mut Level) -> T) -> T {
         let now = self.timer.now();
-        let mut level = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut level = self.state.lock();
         level.advance(now);
         let result = operation(&mut level);
         if level.needs_timer() {

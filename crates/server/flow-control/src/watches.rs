@@ -1,7 +1,9 @@
 //! Counts the open watches that a write will notify, for its work estimate.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::attributes::{Attributes, hash};
 
@@ -26,7 +28,7 @@ fn scope_keys(request: &Attributes<'_>) -> [u64; 3] {
 
 impl WatchTracker {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, u32>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Counts a watch.

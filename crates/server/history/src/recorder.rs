@@ -5,7 +5,7 @@
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use api_machinery::clock::{Clock, rfc3339};
@@ -14,6 +14,7 @@ use api_machinery::{meta, partial};
 use apiserver::history::{CurrentNamespace, History, HistoryQuery, HistoryScope, ObjectChange, Visibility};
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use serde_json::json;
 use small_code::StableSort;
 use store::{DataKey, Store};
@@ -66,10 +67,6 @@ struct Queue {
     dropped: usize,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl std::fmt::Debug for Recorder {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(formatter, "Recorder({})", self.state.directory.display())
@@ -101,7 +98,7 @@ impl Recorder {
 
     /// Writes the queue, and deletes expired files.
     async fn flush(&self, close: bool) -> io::Result<()> {
-        let is_empty = lock(&self.state.queue).changes.is_empty();
+        let is_empty = self.state.queue.lock().changes.is_empty();
         let key = if is_empty { None } else { Some(self.key().await?) };
         let state = self.state.clone();
         small_code::spawn_blocking(move || state.flush(key.as_deref(), close)).await?
@@ -126,7 +123,7 @@ impl Recorder {
                         tracing::warn!(%error, %directory, "failed to write the history; changes may be missing");
                     }
                     sleep(RETRY_INTERVAL).await;
-                    if !lock(&self.state.queue).changes.is_empty() {
+                    if !self.state.queue.lock().changes.is_empty() {
                         self.queued.notify_one();
                     }
                 }
@@ -152,7 +149,7 @@ impl History for Recorder {
     fn record(&self, change: ObjectChange) {
         let states = change.before.iter().map(|(_, bytes)| bytes).chain(&change.after);
         let size = size_of::<ObjectChange>() + change.user.len() + states.map(Bytes::len).sum::<usize>();
-        let mut queue = lock(&self.state.queue);
+        let mut queue = self.state.queue.lock();
         let before = queue.bytes;
         if before > MAX_QUEUE_BYTES {
             queue.dropped += 1;
@@ -191,11 +188,11 @@ impl History for Recorder {
 
 impl State {
     fn flush(&self, key: Option<&DataKey>, close: bool) -> io::Result<()> {
-        let mut writer = lock(&self.writer);
+        let mut writer = self.writer.lock();
         let now = self.clock.now().as_second();
         let mut outcome = Ok(());
         if let Some(key) = key {
-            let Queue { changes, dropped, .. } = std::mem::take(&mut *lock(&self.queue));
+            let Queue { changes, dropped, .. } = std::mem::take(&mut *self.queue.lock());
             if dropped > 0 {
                 tracing::warn!(
                     dropped,

@@ -4,8 +4,9 @@
 
 use std::fmt;
 use std::io;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
 use crate::error::StoreError;
@@ -84,12 +85,8 @@ impl Cipher {
                 .map_err(|_| StoreError::InvalidOptions(format!("encryption key {id} is invalid")))?;
             keys.push((*id, LessSafeKey::new(key)));
         }
-        *self.keys.write().unwrap_or_else(PoisonError::into_inner) = keys;
+        *self.keys.write() = keys;
         Ok(())
-    }
-
-    fn keys(&self) -> RwLockReadGuard<'_, Vec<(u32, LessSafeKey)>> {
-        self.keys.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn prefixes(&self) -> &[String] {
@@ -98,12 +95,12 @@ impl Cipher {
 
     /// Whether there are keys that only decrypt.
     pub(crate) fn has_old_keys(&self) -> bool {
-        self.keys().len() > 1
+        self.keys.read().len() > 1
     }
 
     /// Whether an encrypted value names a key that only decrypts.
     pub(crate) fn is_stale(&self, sealed: &[u8]) -> bool {
-        self.keys().iter().skip(1).any(|(id, _)| sealed.starts_with(&id.to_le_bytes()))
+        self.keys.read().iter().skip(1).any(|(id, _)| sealed.starts_with(&id.to_le_bytes()))
     }
 
     pub(crate) fn random(&self) -> &Random {
@@ -130,7 +127,7 @@ impl Cipher {
         value: &[u8],
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
-        let keys = self.keys();
+        let keys = self.keys.read();
         let (id, cipher) = keys.first().ok_or_else(|| io::Error::other("no encryption key"))?;
         out.reserve(size_of_val(id) + NONCE_LEN + value.len() + cipher.algorithm().tag_len());
         out.extend_from_slice(&id.to_le_bytes());
@@ -153,7 +150,7 @@ impl Cipher {
         let (id, rest) = sealed.split_first_chunk::<4>().ok_or(OpenError::Damaged)?;
         let (nonce, ciphertext) = rest.split_first_chunk::<NONCE_LEN>().ok_or(OpenError::Damaged)?;
         let id = u32::from_le_bytes(*id);
-        let keys = self.keys();
+        let keys = self.keys.read();
         let (_, cipher) = keys.iter().find(|(known, _)| *known == id).ok_or(OpenError::UnknownKey(id))?;
         let mut value = ciphertext.to_vec();
         let nonce = Nonce::assume_unique_for_key(*nonce);

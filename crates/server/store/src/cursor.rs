@@ -5,9 +5,10 @@
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::sync::{Arc, Weak};
 
 use futures::stream;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::Notify;
 
 use crate::api::{Batch, Watch};
@@ -39,7 +40,7 @@ impl SharedIndex {
 
     /// The revision up to which no watch needs the history.
     pub(crate) fn slowest_watch_revision(&self) -> Revision {
-        let mut positions = self.positions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut positions = self.positions.lock();
         positions.retain(|position| position.strong_count() > 0);
         let revisions =
             positions.iter().filter_map(|position| Some(position.upgrade()?.load(Ordering::Relaxed)));
@@ -47,11 +48,11 @@ impl SharedIndex {
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Index> {
-        self.index.read().expect("a panic during a change leaves the index unusable")
+        self.index.read()
     }
 
     pub(crate) fn write(&self) -> RwLockWriteGuard<'_, Index> {
-        self.index.write().expect("a panic during a change leaves the index unusable")
+        self.index.write()
     }
 
     pub(crate) fn notify_watchers(&self) {
@@ -76,7 +77,7 @@ struct Cursor {
 /// A watch of everything under the prefix after a revision.
 pub(crate) fn watch(shared: &Arc<SharedIndex>, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
     let position = Arc::new(AtomicU64::new(after));
-    shared.positions.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(&position));
+    shared.positions.lock().push(Arc::downgrade(&position));
     shared.read().check_readable(after)?;
     let cursor = Cursor { shared: Arc::clone(shared), prefix: prefix.into(), after, position };
     Ok(Watch::new(stream::unfold(cursor, |mut cursor| async move {

@@ -3,11 +3,12 @@
 //! Reads are served from memory, which holds exactly the durable state.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 
 use crate::api::{Item, ListOptions, Listing, Outcome, Space, Store, Txn, Watch};
 use crate::cipher::{Cipher, EncryptionKey};
@@ -142,7 +143,7 @@ impl EmbeddedStore {
                 }
             }
             WriterHandle::Inline(writer) => {
-                if let Some(writer) = writer.lock().unwrap_or_else(PoisonError::into_inner).take() {
+                if let Some(writer) = writer.lock().take() {
                     writer.close();
                 }
                 Ok(())
@@ -154,7 +155,7 @@ impl EmbeddedStore {
         writer: &Mutex<Option<Writer>>,
         change: impl FnOnce(&mut Writer) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let mut writer = writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut writer = writer.lock();
         let writer = writer.as_mut().ok_or_else(|| StoreError::stopped("it is closed"))?;
         let result = change(writer);
         writer.maintain();
@@ -226,7 +227,7 @@ impl EmbeddedStore {
     }
 
     fn remember_position(&self, position: ListPosition) {
-        let mut positions = self.list_positions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut positions = self.list_positions.lock();
         if positions.len() == MAX_LIST_POSITIONS {
             positions.pop_front();
         }
@@ -235,7 +236,7 @@ impl EmbeddedStore {
 
     /// How many items follow this key, if a page has ended there.
     fn take_position(&self, prefix: &str, revision: Revision, after: &str) -> Option<u64> {
-        let mut positions = self.list_positions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut positions = self.list_positions.lock();
         let at = positions.iter().rposition(|known| {
             known.revision == revision && &*known.prefix == prefix && &*known.last == after
         })?;
@@ -332,7 +333,7 @@ impl Drop for EmbeddedStore {
                 }
             }
             WriterHandle::Inline(writer) => {
-                if let Some(writer) = writer.get_mut().unwrap_or_else(PoisonError::into_inner).take() {
+                if let Some(writer) = writer.get_mut().take() {
                     writer.close();
                 }
             }

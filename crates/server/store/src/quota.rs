@@ -4,11 +4,12 @@
 //! The size is learned from the watch of all keys that the server has anyway, so it lags by the writes in flight.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream;
+use parking_lot::Mutex;
 
 use crate::api::{Batch, Compare, Item, ListOptions, Listing, Outcome, Space, Store, Txn, Watch};
 use crate::cipher::EncryptionKey;
@@ -96,10 +97,6 @@ impl State {
     }
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl QuotaStore {
     /// Wraps a store. See [`Limits`](crate::Limits) for `is_terminating`.
     pub fn new(store: Arc<dyn Store>, is_terminating: fn(&[u8]) -> bool) -> QuotaStore {
@@ -108,7 +105,7 @@ impl QuotaStore {
 
     /// Enforces a quota from now on. The data may already exceed it.
     pub fn enforce(&self, quota_bytes: u64, counting: Counting) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.quota = Some(Quota::new(quota_bytes, counting));
         state.publish();
     }
@@ -116,7 +113,7 @@ impl QuotaStore {
     /// The admission for a transaction, or `None` if it certainly fits.
     fn admission(&self, txn: &Txn) -> Option<Admission> {
         let max_charge = limits::charge(txn.ops.len() as u64, group::txn_bytes(txn) as u64);
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         // The size is unknown until the watch has started.
         if state.revision == 0 {
             return None;
@@ -141,7 +138,7 @@ impl QuotaStore {
         if conflicts || txn.ops.iter().all(|op| !is_cluster_key(op.key())) {
             return Ok(());
         }
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let admitted = admission.admit(&txn.ops, &current, &|key| state.shares_base(key));
         if let Some(quota) = &mut state.quota {
             quota.record_refusal(&admission);
@@ -158,7 +155,7 @@ impl QuotaStore {
                 measured.set(&item.key, Some(&item.value));
             }
         }
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if revision > state.revision {
             state.sizes = measured.sizes;
             state.usage = measured.usage;
@@ -195,7 +192,7 @@ impl Store for QuotaStore {
         if prefix != "/" {
             return self.store.watch(prefix, after).await;
         }
-        let known = lock(&self.state).revision;
+        let known = self.state.lock().revision;
         if after > known {
             self.measure(after).await?;
         }
@@ -203,7 +200,7 @@ impl Store for QuotaStore {
         Ok(Watch::new(stream::unfold(following, |(mut watch, state)| async move {
             let next = watch.next_batch().await?;
             if let Ok(batch) = &next {
-                lock(&state).apply(batch);
+                state.lock().apply(batch);
             }
             Some((next, (watch, state)))
         })))
@@ -255,7 +252,7 @@ impl Store for QuotaStore {
 
     fn space(&self) -> Space {
         match self.store.space() {
-            Space::Ample => lock(&self.state).report.space(),
+            Space::Ample => self.state.lock().report.space(),
             other => other,
         }
     }

@@ -6,7 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::cipher::Random;
 use crate::disk::{Disk, DiskFile, DiskLock, LockError};
@@ -90,13 +92,13 @@ impl SimDisk {
 
     /// The files as a program sees them now.
     pub fn files(&self) -> BTreeMap<String, Vec<u8>> {
-        let state = self.state();
+        let state = self.state.lock();
         state.names.iter().map(|(name, id)| (name.clone(), state.files[id].current.clone())).collect()
     }
 
     /// Cuts the power, so that this handle fails from now on. Returns the disk after the reboot.
     pub fn lose_power(&self) -> SimDisk {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_powered_off = true;
         let mut names = state.durable_names.clone();
         for change in std::mem::take(&mut state.pending) {
@@ -114,7 +116,7 @@ impl SimDisk {
 
     /// Simulates a process crash: this handle fails from now on, and the page cache survives.
     pub fn kill(&self) -> SimDisk {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_powered_off = true;
         let mut next = State::empty(SplitMix64(state.rng.next()));
         next.files = state.files.clone();
@@ -128,31 +130,27 @@ impl SimDisk {
 
     /// Cuts the power during the write that follows this many more. [`lose_power`](SimDisk::lose_power) then reboots.
     pub fn cut_power_after(&self, operations: u64) {
-        self.state().operations_left = Some(operations);
+        self.state.lock().operations_left = Some(operations);
     }
 
     /// The number of write operations so far.
     pub fn operations(&self) -> u64 {
-        self.state().operations
+        self.state.lock().operations
     }
 
     /// Sets the capacity in bytes.
     pub fn set_capacity(&self, bytes: Option<u64>) {
-        self.state().capacity = bytes;
+        self.state.lock().capacity = bytes;
     }
 
     /// How many bytes the files hold.
     pub fn used(&self) -> u64 {
-        self.state().used()
+        self.state.lock().used()
     }
 
     /// Fails the next operation of this kind. A failing write is partly applied.
     pub fn fail_next(&self, operation: Operation, kind: io::ErrorKind) {
-        self.state().faults.push((operation, kind));
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().faults.push((operation, kind));
     }
 }
 
@@ -160,7 +158,7 @@ impl SimDisk {
 pub fn seeded_random(seed: u64) -> Random {
     let rng = Mutex::new(SplitMix64(seed ^ 0x5eed));
     Arc::new(move |buffer: &mut [u8]| {
-        let mut rng = rng.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rng = rng.lock();
         rng.fill(buffer);
         Ok(())
     })
@@ -187,7 +185,7 @@ impl State {
     /// The disk after a restart, with these files and no unsynced writes.
     fn successor(&mut self, files: BTreeMap<String, Vec<u8>>) -> State {
         let disk = SimDisk::holding(self.rng.next(), files);
-        let mut state = disk.state();
+        let mut state = disk.state.lock();
         state.capacity = self.capacity;
         std::mem::replace(&mut *state, State::empty(SplitMix64(0)))
     }
@@ -350,7 +348,7 @@ impl Disk for SimDisk {
     }
 
     fn lock(&self) -> Result<Box<dyn DiskLock>, LockError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.check_power().map_err(LockError::Io)?;
         if std::mem::replace(&mut state.locked, true) {
             return Err(LockError::Held(String::new()));
@@ -359,19 +357,19 @@ impl Disk for SimDisk {
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
-        let state = self.state();
+        let state = self.state.lock();
         state.check_power()?;
         Ok(state.names.keys().cloned().collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        let state = self.state();
+        let state = self.state.lock();
         state.check_power()?;
         Ok(Box::new(SimFile { disk: self.clone(), id: state.file(name)? }))
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.begin_operation(Operation::Create)?;
         let id = match state.names.get(name) {
             Some(id) => *id,
@@ -386,7 +384,7 @@ impl Disk for SimDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.begin_operation(Operation::Rename)?;
         let file = state.file(from)?;
         state.change_name(NameChange::Move { from: from.to_owned(), to: to.to_owned(), file });
@@ -394,7 +392,7 @@ impl Disk for SimDisk {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.begin_operation(Operation::Remove)?;
         state.file(name)?;
         state.change_name(NameChange::Remove(name.to_owned()));
@@ -402,7 +400,7 @@ impl Disk for SimDisk {
     }
 
     fn sync_directory(&self) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.begin_operation(Operation::SyncDirectory)?;
         state.durable_names = state.names.clone();
         state.pending.clear();
@@ -422,7 +420,7 @@ impl DiskLock for SimLock {}
 
 impl Drop for SimLock {
     fn drop(&mut self) {
-        self.disk.state().locked = false;
+        self.disk.state.lock().locked = false;
     }
 }
 
@@ -433,13 +431,13 @@ struct SimFile {
 
 impl DiskFile for SimFile {
     fn len(&self) -> io::Result<u64> {
-        let mut state = self.disk.state();
+        let mut state = self.disk.state.lock();
         state.check_power()?;
         Ok(state.contents(self.id).current.len() as u64)
     }
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let mut state = self.disk.state();
+        let mut state = self.disk.state.lock();
         state.check_power()?;
         let begin = usize::try_from(offset).map_err(io::Error::other)?;
         let bytes = state
@@ -453,19 +451,19 @@ impl DiskFile for SimFile {
 
     fn write_all_at(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
-        self.disk.state().write(self.id, bytes, offset)
+        self.disk.state.lock().write(self.id, bytes, offset)
     }
 
     fn set_len(&mut self, length: u64) -> io::Result<()> {
         let length = usize::try_from(length).map_err(io::Error::other)?;
-        let mut state = self.disk.state();
+        let mut state = self.disk.state.lock();
         state.begin_operation(Operation::SetLength)?;
         state.contents(self.id).resize(length);
         Ok(())
     }
 
     fn sync(&mut self) -> io::Result<()> {
-        let mut state = self.disk.state();
+        let mut state = self.disk.state.lock();
         let stepped = state.begin_operation(Operation::Sync);
         let contents = state.contents(self.id);
         if stepped.is_ok() {

@@ -3,11 +3,12 @@
 //! Compaction writes a second copy of the data before it deletes the first. So data may only grow while the disk has the
 //! space for that copy, and the WAL is compacted before it takes that space.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use instrumentation::{API_SERVER, Gauge};
+use parking_lot::Mutex;
 
 use crate::api::{Op, Space};
 use crate::cipher::Random;
@@ -76,12 +77,12 @@ impl SpaceReport {
         if !self.has_problem.load(Ordering::Relaxed) {
             return Space::Ample;
         }
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).0.clone()
+        self.state.lock().0.clone()
     }
 
     /// Fails while the disk is full.
     pub(crate) fn check(&self) -> Result<(), StoreError> {
-        match &*self.state.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.state.lock() {
             (Space::Exhausted(why), true) => Err(StoreError::DiskFull(why.clone())),
             _ => Ok(()),
         }
@@ -91,7 +92,7 @@ impl SpaceReport {
         if space == Space::Ample && !self.has_problem.load(Ordering::Relaxed) {
             return;
         }
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if std::mem::discriminant(&state.0) != std::mem::discriminant(&space) {
             match &space {
                 Space::Ample => tracing::info!("the store has enough space again"),

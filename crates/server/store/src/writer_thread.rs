@@ -3,9 +3,9 @@
 //! Group commit needs no timer: while one group is synced, the next accumulates in the queue. At low load a group is
 //! one transaction, with no added delay.
 
-use std::sync::{Mutex, PoisonError};
 use std::thread::JoinHandle;
 
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::api::{Outcome, Txn};
@@ -53,7 +53,7 @@ impl WriterThread {
         message: impl FnOnce(oneshot::Sender<Result<T, StoreError>>) -> WriterRequest,
     ) -> Result<T, StoreError> {
         let ended = || StoreError::stopped("it is closed");
-        let queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner).clone().ok_or_else(ended)?;
+        let queue = self.queue.lock().clone().ok_or_else(ended)?;
         let (reply, replied) = oneshot::channel();
         queue.send(message(reply)).await.map_err(|_| ended())?;
         drop(queue);
@@ -62,8 +62,8 @@ impl WriterThread {
 
     /// Closes the queue and returns the thread, which exits after the pending requests.
     pub(crate) fn close(&self) -> Option<JoinHandle<()>> {
-        drop(self.queue.lock().unwrap_or_else(PoisonError::into_inner).take());
-        self.thread.lock().unwrap_or_else(PoisonError::into_inner).take()
+        drop(self.queue.lock().take());
+        self.thread.lock().take()
     }
 }
 

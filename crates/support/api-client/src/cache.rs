@@ -2,8 +2,9 @@
 //! visible in every index. The informer does the locking and calls the handlers.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use small_code::StableSort;
 
 use crate::ObjectKey;
@@ -15,7 +16,7 @@ struct Slot(Mutex<Arc<Stored>>);
 
 impl Slot {
     fn current(&self) -> MutexGuard<'_, Arc<Stored>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

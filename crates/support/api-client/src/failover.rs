@@ -4,8 +4,9 @@
 //! at short intervals; the first to complete its handshake becomes the current one.
 
 use std::net::{Shutdown, SocketAddr, TcpStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::{Mutex, MutexGuard};
 use tower::BoxError;
 
 /// The name that a server must have when it is reached by address. Every API server has it, and no node can get it, so a
@@ -70,7 +71,7 @@ impl State {
 
 impl Failover {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Replaces the other servers, which are tried in this order.

@@ -2,7 +2,8 @@
 //! cache has caught up. If it has not, return [`crate::controller::Next::Done`]: the awaited change requeues the key.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 /// The last writes of a reconciler.
 #[derive(Debug)]
@@ -17,21 +18,17 @@ impl<T> Default for Freshness<T> {
 }
 
 impl<T: Ord> Freshness<T> {
-    fn written(&self) -> MutexGuard<'_, BTreeMap<T, u64>> {
-        self.written.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records the resourceVersion in the response to a write.
     pub fn record_write(&self, key: T, version: Option<&str>) {
         let Some(revision) = version.and_then(|version| version.parse::<u64>().ok()) else { return };
-        let mut written = self.written();
+        let mut written = self.written.lock();
         let last = written.entry(key).or_default();
         *last = revision.max(*last);
     }
 
     /// Whether a cache that has seen `revision` shows all writes for the key.
     pub fn has_caught_up(&self, key: &T, revision: u64) -> bool {
-        let mut written = self.written();
+        let mut written = self.written.lock();
         match written.get(key) {
             Some(last) if *last > revision => false,
             Some(_) => {
@@ -44,7 +41,7 @@ impl<T: Ord> Freshness<T> {
 
     /// Forgets a deleted key.
     pub fn forget(&self, key: &T) {
-        self.written().remove(key);
+        self.written.lock().remove(key);
     }
 }
 

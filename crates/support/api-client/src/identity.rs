@@ -2,8 +2,9 @@
 //! from the next connection. Renewal is up to the caller.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustls::client::ResolvesClientCert;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -79,13 +80,13 @@ impl Identity {
 
     /// Makes the clients with this identity verify the API server against another CA bundle, on new connections.
     pub fn replace_authority(&self, bundle: &[u8]) {
-        *self.authority.lock().unwrap_or_else(PoisonError::into_inner) = Some(bundle.into());
+        *self.authority.lock() = Some(bundle.into());
         self.current.send_modify(|current| current.version += 1);
     }
 
     /// The bundle of [`Identity::replace_authority`], if it was called.
     pub(crate) fn authority(&self) -> Option<Arc<[u8]>> {
-        self.authority.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.authority.lock().clone()
     }
 
     /// How often the certificate was replaced.

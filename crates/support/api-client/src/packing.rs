@@ -5,10 +5,11 @@
 //! have in common is stored once. Readers notice no difference except in time.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use lz4_flex::block::{compress_prepend_size_with_dict, decompress_size_prepended_with_dict};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -72,12 +73,8 @@ impl Stored {
 
     /// Returns the object without keeping it decoded.
     pub(crate) fn get(&self) -> Arc<dyn Untyped> {
-        lock(&self.0).object()
+        self.0.lock().object()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Decides which objects of one cache are packed.
@@ -103,7 +100,7 @@ impl Packer {
     /// Notes a decoded object, to pack it when it is idle or the oldest of too many.
     pub(crate) fn track(&self, stored: &Arc<Stored>) {
         let Some(packing) = &self.packing else { return };
-        let mut decoded = lock(&self.decoded);
+        let mut decoded = self.decoded.lock();
         if decoded.is_empty() {
             self.sweep_needed.notify_one();
         }
@@ -120,7 +117,7 @@ impl Packer {
         if !self.packs() {
             return stored.get();
         }
-        let mut forms = lock(&stored.0);
+        let mut forms = stored.0.lock();
         let object = forms.object();
         forms.used = Instant::now();
         if forms.decoded.is_none() {
@@ -132,7 +129,7 @@ impl Packer {
     }
 
     fn pack(&self, stored: &Stored) {
-        let mut forms = lock(&stored.0);
+        let mut forms = stored.0.lock();
         if forms.packed.is_none() {
             forms.packed = forms.decoded.as_deref().and_then(|object| self.compress(object));
         }
@@ -145,7 +142,7 @@ impl Packer {
     fn compress(&self, object: &dyn Untyped) -> Option<Packed> {
         let packing = self.packing.as_ref()?;
         let text = (packing.encode)(object).ok()?;
-        let dictionary = match &mut *lock(&self.dictionary) {
+        let dictionary = match &mut *self.dictionary.lock() {
             Some((dictionary, served)) if *served < OBJECTS_PER_DICTIONARY => {
                 *served += 1;
                 dictionary.clone()
@@ -165,10 +162,10 @@ impl Packer {
         loop {
             self.sweep_needed.notified().await;
             tokio::time::sleep(IDLE_TIMEOUT).await;
-            let tracked = std::mem::take(&mut *lock(&self.decoded));
+            let tracked = std::mem::take(&mut *self.decoded.lock());
             for stored in tracked {
                 let Some(stored) = stored.upgrade() else { continue };
-                let used = lock(&stored.0).used;
+                let used = stored.0.lock().used;
                 if used.elapsed() >= IDLE_TIMEOUT {
                     self.pack(&stored);
                 } else {
@@ -211,7 +208,7 @@ mod tests {
     }
 
     fn is_decoded(stored: &Stored) -> bool {
-        lock(&stored.0).decoded.is_some()
+        stored.0.lock().decoded.is_some()
     }
 
     #[tokio::test(start_paused = true)]
@@ -244,7 +241,7 @@ mod tests {
         let packer = packer(0);
         for number in 0..2 * OBJECTS_PER_DICTIONARY {
             let stored = tracked(&packer, &replica(number));
-            let size = lock(&stored.0).packed.as_ref().expect("packed").bytes.len();
+            let size = stored.0.lock().packed.as_ref().expect("packed").bytes.len();
             assert!(size * 5 < replica(number).to_string().len(), "{size} bytes");
         }
     }

@@ -1,8 +1,8 @@
 //! A token bucket, for settings that come as a rate and a burst, such as `eventRecordQPS` and `eventBurst`.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A sustained rate, and how many operations may exceed it at once.
@@ -33,7 +33,7 @@ impl RateLimiter {
         let Some(rate) = self.rate else { return };
         let interval = Duration::from_secs(1) / rate.per_second.max(1);
         let debt = {
-            let mut full_at = self.full_at.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut full_at = self.full_at.lock();
             let now = Instant::now();
             *full_at = (*full_at).max(now) + interval;
             *full_at - now

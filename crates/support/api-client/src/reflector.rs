@@ -1,13 +1,14 @@
 //! The part of an informer that is the same for every kind: it lists and watches, keeps the cache and calls the handlers.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt;
 use futures::stream::BoxStream;
 use kube::api::{ListParams, WatchParams};
 use kube::core::WatchEvent;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use small_code::SpawnBoxed;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -100,15 +101,7 @@ pub(crate) fn start(
 
 impl SharedCache {
     pub(crate) fn cache(&self) -> RwLockReadGuard<'_, Cache> {
-        self.cache.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn cache_mut(&self) -> RwLockWriteGuard<'_, Cache> {
-        self.cache.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn handlers(&self) -> MutexGuard<'_, Vec<Handler>> {
-        self.handlers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.read()
     }
 
     // Objects are unpacked after the cache's lock is released.
@@ -140,12 +133,12 @@ impl SharedCache {
 
     /// Adds an index and returns its number.
     pub(crate) fn add_index(&self, values: IndexFunction) -> usize {
-        self.cache_mut().add_index(values)
+        self.cache.write().add_index(values)
     }
 
     /// Calls `handler` for every cached object, as new, and then for every change.
     pub(crate) fn add_handler(&self, handler: Handler) {
-        let mut handlers = self.handlers();
+        let mut handlers = self.handlers.lock();
         for stored in self.all() {
             handler(None, Some(&stored.get()));
         }
@@ -154,8 +147,8 @@ impl SharedCache {
 
     /// Inserts or removes an object, and returns its old and its new state.
     fn store(&self, key: &ObjectKey, new: Option<Arc<Stored>>) -> [Option<Arc<dyn Untyped>>; 2] {
-        let Some(stored) = new else { return [self.cache_mut().remove(key), None] };
-        let old = self.cache_mut().insert(key, stored.clone());
+        let Some(stored) = new else { return [self.cache.write().remove(key), None] };
+        let old = self.cache.write().insert(key, stored.clone());
         let new = stored.get();
         self.packer.track(&stored);
         [old, Some(new)]
@@ -163,7 +156,7 @@ impl SharedCache {
 
     /// Stores one change, notes its revision, then delivers it.
     fn apply(&self, key: &ObjectKey, new: Option<Arc<Stored>>, revision: u64) {
-        let handlers = self.handlers();
+        let handlers = self.handlers.lock();
         let [old, new] = self.store(key, new);
         self.unreadable.send_if_modified(|keys| keys.remove(key));
         self.advance_revision(revision);
@@ -213,7 +206,7 @@ impl SharedCache {
 
     /// Replaces the cache with a list, and delivers the additions, updates and deletions.
     fn replace(&self, Listing { seen, undecodable, changed }: Listing, revision: u64) {
-        let handlers = self.handlers();
+        let handlers = self.handlers.lock();
         let deleted: Vec<ObjectKey> =
             self.cache().keys().filter(|key| !seen.contains(*key)).cloned().collect();
         let changed = changed.into_iter().map(|(key, stored)| (key, Some(stored)));

@@ -5,9 +5,10 @@
 
 use std::fmt::{self, Display};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The minimum time between two checks of the files.
@@ -81,19 +82,15 @@ impl<T: Clone> Reloading<T> {
 
     /// The current value.
     pub fn get(&self) -> T {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.refresh();
         state.value.clone()
     }
 
     /// The new value, if this call reloaded it.
     pub(crate) fn poll(&self) -> Option<T> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.refresh().then(|| state.value.clone())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

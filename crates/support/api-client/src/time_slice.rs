@@ -5,9 +5,9 @@
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 const LENGTH: Duration = Duration::from_millis(5);
@@ -22,15 +22,11 @@ impl TimeSlice {
         Self { began: Mutex::new(Instant::now()) }
     }
 
-    fn began(&self) -> MutexGuard<'_, Instant> {
-        self.began.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs a task's loop, and begins a new slice whenever it has waited.
     pub(crate) async fn run(&self, work: impl Future<Output = ()>) {
         let mut work = pin!(work);
         poll_fn(|context| {
-            *self.began() = Instant::now();
+            *self.began.lock() = Instant::now();
             work.as_mut().poll(context)
         })
         .await;
@@ -38,7 +34,7 @@ impl TimeSlice {
 
     /// The loop calls this after each step.
     pub(crate) async fn yield_if_used_up(&self) {
-        let is_used_up = self.began().elapsed() >= LENGTH;
+        let is_used_up = self.began.lock().elapsed() >= LENGTH;
         if is_used_up {
             tokio::task::yield_now().await;
         }

@@ -2,10 +2,11 @@
 //! one worker at a time; a key added during processing is queued again afterwards. Failed keys back off exponentially.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use instrumentation::{Backlog, Component, Queue, QueueMetrics};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -50,7 +51,7 @@ struct State<T> {
 
 impl<T: Send> Queue for Shared<T> {
     fn backlog(&self) -> Backlog {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock();
         if state.closed {
             return Backlog::default();
         }
@@ -100,18 +101,14 @@ impl<T: Ord + Clone> WorkQueue<T> {
     {
         let shared: Arc<dyn Queue> = self.shared.clone();
         let metrics = component.register_queue(name, Arc::downgrade(&shared));
-        let mut state = self.state();
+        let mut state = self.shared.state.lock();
         metrics.adds.add(state.queued.len() as u64);
         state.metrics = Some(metrics);
     }
 
-    fn state(&self) -> MutexGuard<'_, State<T>> {
-        self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues a key now.
     pub fn add(&self, key: T) {
-        let wake = self.state().add(key);
+        let wake = self.shared.state.lock().add(key);
         if wake {
             self.shared.changed.notify_one();
         }
@@ -119,7 +116,7 @@ impl<T: Ord + Clone> WorkQueue<T> {
 
     /// Holds a key back for a time: if it is added meanwhile, it is queued when the time is over.
     pub fn hold_back(&self, key: &T, time: Duration) {
-        let mut state = self.state();
+        let mut state = self.shared.state.lock();
         let now = Instant::now();
         state.held_back.retain(|_, until| *until > now);
         state.held_back.insert(key.clone(), now + time);
@@ -130,7 +127,7 @@ impl<T: Ord + Clone> WorkQueue<T> {
         if delay.is_zero() {
             return self.add(key);
         }
-        let wake = self.state().delay(key, Instant::now() + delay);
+        let wake = self.shared.state.lock().delay(key, Instant::now() + delay);
         if wake {
             self.shared.changed.notify_one();
         }
@@ -139,7 +136,7 @@ impl<T: Ord + Clone> WorkQueue<T> {
     /// Queues a failed key, with a backoff that grows with its consecutive failures.
     pub fn add_rate_limited(&self, key: T) {
         let delay = {
-            let mut state = self.state();
+            let mut state = self.shared.state.lock();
             if let Some(metrics) = state.metrics {
                 metrics.retries.inc();
             }
@@ -154,17 +151,17 @@ impl<T: Ord + Clone> WorkQueue<T> {
 
     /// Whether the key has failed since its backoff was last reset.
     pub(crate) fn is_retry(&self, key: &T) -> bool {
-        self.state().failures.contains_key(key)
+        self.shared.state.lock().failures.contains_key(key)
     }
 
     /// Resets a key's backoff.
     pub fn forget(&self, key: &T) {
-        self.state().failures.remove(key);
+        self.shared.state.lock().failures.remove(key);
     }
 
     /// How many keys are ready.
     pub fn len(&self) -> usize {
-        self.state().ready.len()
+        self.shared.state.lock().ready.len()
     }
 
     /// Whether no key is ready.
@@ -177,7 +174,7 @@ impl<T: Ord + Clone> WorkQueue<T> {
         loop {
             let changed = self.shared.changed.notified();
             let next_due = {
-                let mut state = self.state();
+                let mut state = self.shared.state.lock();
                 state.queue_due_keys(Instant::now());
                 if state.closed {
                     return None;
@@ -204,7 +201,7 @@ impl<T: Ord + Clone> WorkQueue<T> {
 
     /// Finishes processing a key, and requeues it if it was added meanwhile.
     pub fn done(&self, key: &T) {
-        let mut state = self.state();
+        let mut state = self.shared.state.lock();
         let started = state.processing.remove(key);
         if let Some(started) = started
             && let Some(metrics) = state.metrics
@@ -220,7 +217,7 @@ impl<T: Ord + Clone> WorkQueue<T> {
 
     /// Shuts the queue down: every [`WorkQueue::get`] returns `None`.
     pub fn close(&self) {
-        self.state().closed = true;
+        self.shared.state.lock().closed = true;
         self.shared.changed.notify_waiters();
         self.shared.changed.notify_one();
     }
@@ -350,7 +347,7 @@ mod tests {
         queue.add_after("late", Duration::from_secs(30));
         assert_eq!(queue.get().await, Some("late"));
         assert_eq!(start.elapsed().as_secs(), 10);
-        assert!(queue.state().delayed.is_empty(), "only once");
+        assert!(queue.shared.state.lock().delayed.is_empty(), "only once");
     }
 
     #[tokio::test(start_paused = true)]
@@ -363,7 +360,7 @@ mod tests {
         assert_eq!((queue.get().await, start.elapsed().as_secs()), (Some("small"), 0));
         assert_eq!((queue.get().await, start.elapsed().as_secs()), (Some("large"), 2));
         queue.done(&"large");
-        assert!(queue.is_empty() && queue.state().delayed.is_empty(), "only once");
+        assert!(queue.is_empty() && queue.shared.state.lock().delayed.is_empty(), "only once");
     }
 
     #[tokio::test(start_paused = true)]

@@ -5,9 +5,10 @@ pub mod conntrack;
 pub mod netlink;
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use serde_json::Value;
 use small_code::{CollectBTree, SpawnBoxed};
 use tokio::io::AsyncWriteExt;
@@ -90,7 +91,7 @@ impl NftProgram {
     }
 
     fn connection(&self) -> Result<Arc<Connection>, NftError> {
-        let mut connection = lock(&self.connection);
+        let mut connection = self.connection.lock();
         if let Some(connection) = &*connection {
             return Ok(connection.clone());
         }
@@ -111,15 +112,11 @@ fn nft_command(arguments: &[&str]) -> tokio::process::Command {
 const MAX_OWN_PIDS: usize = 64;
 
 fn remember_pid(own_pids: &Mutex<VecDeque<u32>>, process: Option<u32>) {
-    let mut own_pids = lock(own_pids);
+    let mut own_pids = own_pids.lock();
     own_pids.extend(process);
     while own_pids.len() > MAX_OWN_PIDS {
         own_pids.pop_front();
     }
-}
-
-fn lock<T>(what: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    what.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
 #[async_trait]
@@ -178,7 +175,7 @@ impl Nft for NftProgram {
                         Ok(Some(events)) => events.iter().any(|event| {
                             tables.contains(&event.table)
                                 && event.by != port
-                                && !lock(&own_pids).contains(&event.by)
+                                && !own_pids.lock().contains(&event.by)
                         }),
                         Err(error) => {
                             tracing::warn!(%error, "failed to monitor nftables changes");

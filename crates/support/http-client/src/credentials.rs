@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use api_machinery::value_ext::ValueExt;
 use http::header::{AUTHORIZATION, HeaderMap, HeaderName};
+use parking_lot::Mutex;
 use rustls::client::ResolvesClientCert;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -49,7 +50,7 @@ impl CredentialsFile {
 
     /// The credentials for a server. An IPv6 address is given without brackets.
     pub fn select(&self, host: &str, port: u16) -> Credentials {
-        let mut guard = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut guard = self.loaded.lock();
         let (users, checked) = &mut *guard;
         if checked.elapsed() >= RELOAD_INTERVAL {
             *checked = Instant::now();

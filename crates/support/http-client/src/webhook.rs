@@ -1,7 +1,7 @@
 //! The client of a webhook that a kubeconfig describes, as for audit, authentication and authorization.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, Response};
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::time::Instant;
 
@@ -85,7 +86,7 @@ impl Webhook {
     }
 
     fn current(&self) -> Arc<Loaded> {
-        let mut guard = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut guard = self.loaded.lock();
         let (loaded, checked) = &mut *guard;
         if checked.elapsed() >= RELOAD_INTERVAL {
             *checked = Instant::now();

@@ -1,10 +1,12 @@
 //! One registry per component, so that components that share a process each serve only their own metrics.
 
-use std::sync::{Mutex, Weak};
+use std::sync::Weak;
+
+use parking_lot::Mutex;
 
 use crate::page::Page;
 use crate::process;
-use crate::series::{Family, lock};
+use crate::series::Family;
 
 /// The metrics of the API server and its store.
 pub static API_SERVER: Registry = Registry::new();
@@ -41,21 +43,21 @@ impl Registry {
     }
 
     pub(crate) fn add_family(&self, family: &'static Family) {
-        let mut families = lock(&self.families);
+        let mut families = self.families.lock();
         let index = families.partition_point(|other| other.name < family.name);
         families.insert(index, family);
     }
 
     /// Calls a collector at each scrape, until it is dropped.
     pub fn add_collector(&self, collector: Weak<dyn Collector>) {
-        let mut collectors = lock(&self.collectors);
+        let mut collectors = self.collectors.lock();
         collectors.retain(|collector| collector.strong_count() > 0);
         collectors.push(collector);
     }
 
     /// Removes the series with [`Lifetime::OfResource`](crate::Lifetime) whose group and resource no longer exist.
     pub fn retain_resources(&self, exists: &dyn Fn(&str, &str) -> bool) {
-        for family in lock(&self.families).iter() {
+        for family in self.families.lock().iter() {
             family.retain_resources(exists);
         }
     }
@@ -70,7 +72,7 @@ impl Registry {
     /// The current values, for an endpoint that is scraped in addition to `/metrics`.
     pub fn page_without_process(&self) -> Page {
         let mut page = Page::default();
-        let families = lock(&self.families).clone();
+        let families = self.families.lock().clone();
         for chunk in families.into_iter().flat_map(Family::chunks) {
             page.append(chunk);
         }
@@ -80,7 +82,7 @@ impl Registry {
 
     /// Like [`Registry::page`], in chunks that are written as they are read, so that a slow client holds little memory.
     pub fn chunks(&'static self) -> impl Iterator<Item = Page> + Send {
-        let families = lock(&self.families).clone();
+        let families = self.families.lock().clone();
         families.into_iter().flat_map(Family::chunks).chain(std::iter::once_with(move || {
             let mut page = Page::default();
             self.collect(&mut page);
@@ -90,7 +92,7 @@ impl Registry {
     }
 
     fn collect(&self, page: &mut Page) {
-        let collectors = lock(&self.collectors).clone();
+        let collectors = self.collectors.lock().clone();
         for collector in collectors.iter().filter_map(Weak::upgrade) {
             collector.collect(page);
         }

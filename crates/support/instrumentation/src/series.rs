@@ -4,9 +4,10 @@
 //! `prometheus-client`'s `Family` cannot be looked up by borrowed label values, takes a lock, and has no limit on its series.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
@@ -96,7 +97,7 @@ impl Family {
     /// Like [`Self::value`], for a series that [`Self::retain_resources`] may remove.
     pub fn removable_value(&self, values: &[&str]) -> Value {
         let key = series_key(values);
-        let mut removable = lock(&self.removable);
+        let mut removable = self.removable.lock();
         if let Some(value) = removable.get(&key) {
             return value.clone();
         }
@@ -108,7 +109,7 @@ impl Family {
 
     /// Removes the removable series whose labels `group` and `resource` fail the test.
     pub fn retain_resources(&self, exists: &dyn Fn(&str, &str) -> bool) {
-        lock(&self.removable).retain(|key, _| {
+        self.removable.lock().retain(|key, _| {
             let labels = self.label_pairs(key);
             let label =
                 |wanted| labels.iter().find(|(name, _)| *name == wanted).map_or("", |(_, value)| *value);
@@ -169,7 +170,7 @@ impl Family {
     /// The keys and values of all series.
     fn sorted(&self) -> Vec<(Box<[u8]>, Value)> {
         let mut all: Vec<_> =
-            lock(&self.removable).iter().map(|(key, value)| (key.clone(), value.clone())).collect();
+            self.removable.lock().iter().map(|(key, value)| (key.clone(), value.clone())).collect();
         let mut slots = vec![&self.root, &self.overflow];
         while let Some(slot) = slots.pop() {
             if let Some(series) = slot.get() {
@@ -197,10 +198,6 @@ impl Family {
             Value::Histogram(histogram) => page.add_recorded(&labels, histogram),
         };
     }
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn series_key(values: &[&str]) -> Box<[u8]> {

@@ -1,8 +1,10 @@
 //! The `workqueue_*` metrics.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError, Weak};
+use std::sync::Weak;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::family::{Counter, CounterSeries, Histogram, HistogramSeries, exponential_buckets};
 use crate::page::{Kind, Page};
@@ -79,7 +81,7 @@ impl QueueFamilies {
     }
 
     pub fn register(&'static self, name: &str, queue: Weak<dyn Queue>) -> QueueMetrics {
-        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.queues.lock();
         queues.retain(|(_, queue)| queue.strong_count() > 0);
         queues.push((name.to_owned(), queue));
         QueueMetrics {
@@ -92,7 +94,7 @@ impl QueueFamilies {
 
     /// Writes the gauges. Queues with the same name are summed.
     pub fn write_backlogs(&self, page: &mut Page) {
-        let queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let queues = self.queues.lock().clone();
         let mut backlogs: BTreeMap<String, Backlog> = BTreeMap::new();
         for (name, queue) in queues {
             let Some(backlog) = queue.upgrade().map(|queue| queue.backlog()) else { continue };

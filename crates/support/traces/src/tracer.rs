@@ -1,11 +1,12 @@
 //! Decides which requests are sampled, and records their spans.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use small_code::SpawnBoxedInSet;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -125,7 +126,7 @@ impl Tracer {
     /// Exports the queued spans of a server that stops.
     pub async fn flush(&self) {
         self.closing.cancel();
-        let mut exporter = std::mem::take(&mut *self.exporter.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut exporter = std::mem::take(&mut *self.exporter.lock());
         if tokio::time::timeout(FLUSH_TIMEOUT, exporter.join_next()).await.is_err() {
             tracing::warn!("spans were lost: the collector did not take them at shutdown");
         }
@@ -151,7 +152,7 @@ struct OpenSpan {
 
 impl Span {
     fn update(&self, change: impl FnOnce(&mut SpanData)) {
-        change(&mut self.0.data.lock().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.0.data.lock());
     }
 
     /// The context to send to a server that this operation calls.
@@ -194,7 +195,7 @@ impl Span {
 
 impl Drop for OpenSpan {
     fn drop(&mut self) {
-        let mut data = std::mem::take(self.data.get_mut().unwrap_or_else(PoisonError::into_inner));
+        let mut data = std::mem::take(self.data.get_mut());
         data.end_time_unix_nano = nanoseconds(self.tracer.clock.now()).max(data.start_time_unix_nano);
         if self.tracer.queue.try_send(data).is_err() {
             self.tracer.service.span_counts().with(["dropped"]).inc();

@@ -6,9 +6,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::Notify;
 
@@ -126,7 +127,7 @@ struct Shared {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -216,7 +217,7 @@ impl ConnectionHandle {
             return;
         }
         let mut state = self.0.limit.lock();
-        let mut owner = self.0.owner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut owner = self.0.owner.lock();
         if let Some(evicted) = state.unauthenticated.remove(&owner, self.0.id) {
             owner.user = Some(user.into());
             state.authenticated.insert(owner.clone(), self.0.id, evicted);
@@ -258,7 +259,7 @@ impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let entry = &*self.handle.0;
         let mut state = entry.limit.lock();
-        let owner = entry.owner.lock().unwrap_or_else(PoisonError::into_inner);
+        let owner = entry.owner.lock();
         if state.pool(&owner).remove(&owner, entry.id).is_none() {
             state.closing -= 1;
         }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context as Wakers, Poll};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use http::{Method, Request, Response};
 use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt, StreamBody};
 use kube::client::Body;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 use tokio_util::sync::CancellationToken;
@@ -89,33 +90,29 @@ impl Network {
         Self { state: Arc::new(Mutex::new(state)), entropy, dead }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Replaces the server, and returns the previous one.
     pub fn set_server(&self, server: Option<Arc<ApiServer>>) -> Option<Arc<ApiServer>> {
-        std::mem::replace(&mut self.state().server, server)
+        std::mem::replace(&mut self.state.lock().server, server)
     }
 
     /// Sets the random faults.
     pub fn set_faults(&self, faults: Faults) {
-        self.state().faults = faults;
+        self.state.lock().faults = faults;
     }
 
     /// Injects a bug into the components' requests.
     pub fn sabotage(&self, sabotage: Sabotage) {
-        self.state().sabotage = Some(sabotage);
+        self.state.lock().sabotage = Some(sabotage);
     }
 
     /// Replaces the interceptor of the components' requests.
     pub fn intercept(&self, interceptor: Option<Interceptor>) {
-        self.state().interceptor = interceptor;
+        self.state.lock().interceptor = interceptor;
     }
 
     /// Cuts a machine off: nothing reaches it and nothing leaves it, streams included.
     pub fn cut(&self, node: &str) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.cut.insert(node.to_owned());
         if let Some(streams) = state.streams.remove(node) {
             streams.cancel();
@@ -124,7 +121,7 @@ impl Network {
 
     /// Undoes [`Network::cut`].
     pub fn heal(&self, node: &str) {
-        self.state().cut.remove(node);
+        self.state.lock().cut.remove(node);
     }
 
     /// A client that acts as `user` until `alive` is cancelled, through whichever server runs at the time.
@@ -188,11 +185,11 @@ impl Network {
         user: UserInfo,
         request: Request<Body>,
     ) -> Response<ReplyBody> {
-        let sabotage = self.state().sabotage.clone();
+        let sabotage = self.state.lock().sabotage.clone();
         if let Some(sabotage) = sabotage {
             return sabotage.call(server, user, request).await;
         }
-        let interceptor = self.state().interceptor.clone();
+        let interceptor = self.state.lock().interceptor.clone();
         let Some(interceptor) = interceptor else { return server.call(user, request).await };
         let (head, body) = request.into_parts();
         let body = body.collect().await.expect("a body in memory has no errors").to_bytes();
@@ -213,7 +210,7 @@ impl Network {
 
     /// The server, the faults and the token that signals a partition; `None` if the server is unreachable.
     fn route(&self, caller: &Caller) -> Option<(Arc<ApiServer>, Faults, CancellationToken)> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let streams = match caller {
             Caller::Node(name) if state.cut.contains(name) => return None,
             Caller::Node(name) => state.streams.entry(name.clone()).or_default().clone(),
@@ -232,7 +229,7 @@ impl Network {
     }
 
     fn lag(&self) -> Duration {
-        let most = self.state().faults.delay;
+        let most = self.state.lock().faults.delay;
         match u64::try_from(most.as_millis()) {
             Ok(0) | Err(_) => Duration::ZERO,
             Ok(most) => Duration::from_millis(self.entropy.below(most)),

@@ -2,7 +2,7 @@
 //! stats summaries.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use api_client::informer::Informer;
 use api_machinery::clock::{Clock, rfc3339};
@@ -13,6 +13,7 @@ use apiserver::types::RequestBody;
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
+use parking_lot::Mutex;
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
 use serde_json::{Value, json};
@@ -39,25 +40,21 @@ impl Loads {
         Self { clock, state: Arc::default() }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sets the total CPU usage, in millicores, of the pods with these labels.
     pub(crate) fn set(&self, labels: BTreeMap<String, String>, millis: u64) {
-        self.state().loads.extend(labels.into_iter().map(|label| (label, millis)));
+        self.state.lock().loads.extend(labels.into_iter().map(|label| (label, millis)));
     }
 
     /// A machine is switched on, or off.
     pub(crate) fn node(&self, name: &str, pods: Option<Informer<PartialPod>>) {
         match pods {
-            Some(pods) => self.state().nodes.insert(name.to_owned(), pods),
-            None => self.state().nodes.remove(name),
+            Some(pods) => self.state.lock().nodes.insert(name.to_owned(), pods),
+            None => self.state.lock().nodes.remove(name),
         };
     }
 
     fn summary(&self, node: &str) -> Option<Value> {
-        let state = self.state();
+        let state = self.state.lock();
         let own = state.nodes.get(node)?.list();
         let all: Vec<Arc<PartialPod>> = state.nodes.values().flat_map(Informer::list).collect();
         let time = rfc3339(self.clock.now());

@@ -3,7 +3,7 @@
 
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use http::{Request, Response};
 use http_body::Frame;
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
@@ -101,11 +102,7 @@ impl Api {
         let is_services = request.uri().path().ends_with("/services");
         if parameter("watch") == Some("true") {
             // Services do not change, and one watch of endpoints is enough.
-            let receiver = if is_services {
-                None
-            } else {
-                self.receiver.lock().unwrap_or_else(PoisonError::into_inner).take()
-            };
+            let receiver = if is_services { None } else { self.receiver.lock().take() };
             return watch_body(receiver);
         }
         let objects = if is_services { &self.services } else { &self.slices };

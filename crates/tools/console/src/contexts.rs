@@ -5,14 +5,15 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use why::KubeconfigFlags;
 
 use crate::actions::Forecaster;
-use crate::cluster::{Cluster, Sampling, lock};
+use crate::cluster::{Cluster, Sampling};
 
 const MAX_CONTEXTS: usize = 32;
 
@@ -49,7 +50,7 @@ impl Contexts {
             return Ok(self.initial.clone());
         }
 
-        let mut others = lock(&self.others);
+        let mut others = self.others.lock();
         if let Some(cluster) = others.get(name) {
             return Ok(cluster.clone());
         }

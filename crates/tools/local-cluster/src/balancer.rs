@@ -4,11 +4,12 @@
 //! It does not terminate TLS: clients verify the server themselves.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use small_code::{SpawnBoxedInSet, StableSort};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -45,12 +46,8 @@ struct ServerState {
 }
 
 impl Server {
-    fn state(&self) -> MutexGuard<'_, ServerState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn set_health(&self, new: Health) {
-        let mut known = self.state();
+        let mut known = self.state.lock();
         if known.health == new {
             return;
         }
@@ -113,7 +110,7 @@ impl Balancer {
     async fn proxy_connection(self: Arc<Self>, mut client: TcpStream) -> std::io::Result<()> {
         let mut last_error = std::io::Error::other("no API servers are configured");
         for server in self.servers_by_health() {
-            let disconnect = server.state().disconnect.clone();
+            let disconnect = server.state.lock().disconnect.clone();
             match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(server.address)).await {
                 Ok(Ok(mut backend)) => {
                     let copying = tokio::io::copy_bidirectional(&mut client, &mut backend);
@@ -131,7 +128,7 @@ impl Balancer {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed) % self.servers.len().max(1);
         let (later, first) = self.servers.split_at(turn);
         let mut order: Vec<Arc<Server>> = first.iter().chain(later).cloned().collect();
-        order.stable_sort_by_key(|server| std::cmp::Reverse(server.state().health));
+        order.stable_sort_by_key(|server| std::cmp::Reverse(server.state.lock().health));
         order
     }
 }

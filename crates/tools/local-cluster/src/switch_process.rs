@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use api_machinery::entropy::Entropy;
@@ -13,6 +13,7 @@ use dns::zone::Zone;
 use futures::FutureExt;
 use host::links::{self, Change};
 use ipnet::IpNet;
+use parking_lot::RwLock;
 use small_code::SpawnBoxedInSet;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;

@@ -4,12 +4,13 @@
 //! then reads all that is needed and evaluates the rules again, until they need nothing more.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::path::{escape, segment};
 use futures::StreamExt as _;
 use kube::Client;
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -112,13 +113,9 @@ pub(crate) struct Gaps {
 }
 
 impl Evidence {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The response, or JSON's null if the object does not exist. `None` if that is not known.
     pub(crate) fn get(&self, request: Request) -> Option<Arc<Value>> {
-        let state = &mut *self.lock();
+        let state = &mut *self.0.lock();
         match state.responses.get(&request) {
             Some(Ok(response)) => return Some(response.clone()),
             Some(Err(unseen)) => state.gaps.unseen.extend(unseen.clone()),
@@ -131,23 +128,23 @@ impl Evidence {
 
     /// The gaps since the last call.
     pub(crate) fn take_gaps(&self) -> Gaps {
-        std::mem::take(&mut self.lock().gaps)
+        std::mem::take(&mut self.0.lock().gaps)
     }
 
     /// Makes the requests in their order, as far as the limits allow.
     pub(crate) async fn gather(&self, client: &Client, wanted: Vec<Request>) {
         let started = Instant::now();
-        let deadline = started + TOTAL_TIMEOUT.saturating_sub(self.lock().time_spent);
+        let deadline = started + TOTAL_TIMEOUT.saturating_sub(self.0.lock().time_spent);
         let requests = futures::stream::iter(wanted);
         requests
             .for_each_concurrent(MAX_CONCURRENT_REQUESTS, |request| self.read(client, request, deadline))
             .await;
-        self.lock().time_spent += started.elapsed();
+        self.0.lock().time_spent += started.elapsed();
     }
 
     async fn read(&self, client: &Client, request: Request, deadline: Instant) {
         {
-            let responses = &mut self.lock().responses;
+            let responses = &mut self.0.lock().responses;
             if responses.contains_key(&request) {
                 return;
             }
@@ -171,6 +168,6 @@ impl Evidence {
             Ok(Err(error)) => Err(Some(format!("{what} ({error})"))),
             Err(_) => Err(Some(format!("{what} (the request timed out)"))),
         };
-        self.lock().responses.insert(request, response);
+        self.0.lock().responses.insert(request, response);
     }
 }

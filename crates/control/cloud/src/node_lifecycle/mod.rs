@@ -9,7 +9,7 @@ mod plan;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::Api;
@@ -20,6 +20,7 @@ use api_client::workqueue::WorkQueue;
 use api_client::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::config::Config;
@@ -85,10 +86,6 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
 }
 
 impl Controller {
-    fn missing_since(&self) -> MutexGuard<'_, BTreeMap<String, Instant>> {
-        self.missing_since.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn reconcile(&self, name: &str) -> Result<Next, ReconcileError> {
         let Some(node) = self.nodes.get(&ObjectKey::new("", name)) else { return Ok(Next::Done) };
         let uid = node.metadata.uid.clone().unwrap_or_default();
@@ -99,11 +96,11 @@ impl Controller {
         })?;
         let was_missing = match instance {
             Some(InstanceState::Gone) => {
-                let since = *self.missing_since().entry(uid.clone()).or_insert_with(Instant::now);
+                let since = *self.missing_since.lock().entry(uid.clone()).or_insert_with(Instant::now);
                 since.elapsed() >= self.period
             }
             _ => {
-                self.missing_since().remove(&uid);
+                self.missing_since.lock().remove(&uid);
                 false
             }
         };
@@ -112,7 +109,7 @@ impl Controller {
             Action::Recheck => Ok(Next::After(self.period)),
             Action::Delete => {
                 self.delete_node(&node, name).await?;
-                self.missing_since().remove(&uid);
+                self.missing_since.lock().remove(&uid);
                 Ok(Next::Done)
             }
             Action::Taint(change) => {

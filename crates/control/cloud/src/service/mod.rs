@@ -9,7 +9,7 @@ mod plan;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use api_client::Api;
 use api_client::controller::{self, Next};
@@ -19,6 +19,7 @@ use api_client::informer::{Change, Informer};
 use api_client::workqueue::WorkQueue;
 use api_client::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, Service};
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::config::Config;
@@ -121,10 +122,6 @@ fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
 }
 
 impl Controller {
-    fn applied(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, LoadBalancerSpec>> {
-        self.applied.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn balancers(&self) -> ProviderResult<&dyn LoadBalancers> {
         let unsupported = || ProviderError::Permanent("the provider has no load balancers".to_owned());
         self.provider.load_balancers().ok_or_else(unsupported)
@@ -135,13 +132,13 @@ impl Controller {
             return Ok(Next::Done);
         }
         let service = self.services.get(key);
-        let applied = self.applied().get(key).cloned();
+        let applied = self.applied.lock().get(key).cloned();
         // The finalizer was removed or the Service recreated: delete the old load balancer first.
         if let Some(applied) = applied.as_ref().filter(|applied| {
             service.as_ref().is_none_or(|current| plan::service_id(current) != applied.service)
         }) {
             self.balancers()?.delete(&applied.service).await?;
-            self.applied().remove(key);
+            self.applied.lock().remove(key);
         }
         let Some(service) = service else {
             self.written.forget(key);
@@ -173,7 +170,7 @@ impl Controller {
             self.record_event(service, EventType::Warning, "SyncLoadBalancerFailed", note);
             return Err(error.into());
         }
-        self.applied().remove(key);
+        self.applied.lock().remove(key);
         let mut current = service.clone();
         if let Some(status) = plan::status_change(service, &[]) {
             let Some(written) = self.patch_service(key, &status, PatchTarget::Status).await? else {
@@ -222,7 +219,7 @@ impl Controller {
             Ok(ingress) => ingress,
             Err(error) => {
                 // The load balancer's state is now unknown.
-                self.applied().remove(key);
+                self.applied.lock().remove(key);
                 let note = format!("Error syncing load balancer: failed to ensure load balancer: {error}");
                 self.record_event(service, EventType::Warning, "SyncLoadBalancerFailed", note);
                 return Err(error.into());
@@ -231,7 +228,7 @@ impl Controller {
         if let Some(status) = plan::status_change(service, &ingress) {
             self.patch_service(key, &status, PatchTarget::Status).await?;
         }
-        self.applied().insert(key.clone(), spec);
+        self.applied.lock().insert(key.clone(), spec);
         self.record_event(
             service,
             EventType::Normal,
@@ -252,13 +249,13 @@ impl Controller {
             self.record_event(service, EventType::Warning, "UnAvailableLoadBalancer", note);
         }
         if let Err(error) = self.balancers()?.update(&spec).await {
-            self.applied().remove(key);
+            self.applied.lock().remove(key);
             let names: Vec<&str> = spec.nodes.iter().map(|node| node.name.as_str()).collect();
             let note = format!("Error updating load balancer with new hosts {names:?}: {error}");
             self.record_event(service, EventType::Warning, "UpdateLoadBalancerFailed", note);
             return Err(error.into());
         }
-        self.applied().insert(key.clone(), spec);
+        self.applied.lock().insert(key.clone(), spec);
         let note = "Updated load balancer with new hosts".to_owned();
         self.record_event(service, EventType::Normal, "UpdatedLoadBalancer", note);
         Ok(())

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use api_client::ObjectKey;
 use async_trait::async_trait;
@@ -18,6 +18,7 @@ use cloud::provider::{
     VolumeSpec,
 };
 use http::{Request, Response};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 
 use crate::contract::{Faults, TestCloud};
@@ -34,7 +35,7 @@ struct Program(Arc<Mutex<Process>>);
 
 impl Program {
     fn lock(&self) -> MutexGuard<'_, Process> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// It blocks, so that a client that crashes cannot interrupt it.
@@ -108,7 +109,7 @@ impl Fake {
         let stray_requests = Arc::new(Mutex::new(Vec::new()));
         let seen = stray_requests.clone();
         let elsewhere = Server::start(move |request: Request<Bytes>| {
-            seen.lock().expect("not poisoned").push(request.uri().to_string());
+            seen.lock().push(request.uri().to_string());
             std::future::ready(response(500, ""))
         })
         .await;
@@ -194,11 +195,7 @@ impl Drop for Fake {
         if !std::thread::panicking() {
             assert!(status.success(), "the fake failed");
             assert_eq!(self.take_violations(), [""; 0], "the API's description was violated");
-            assert_eq!(
-                *self.stray_requests.lock().expect("not poisoned"),
-                [""; 0],
-                "a link's host was contacted"
-            );
+            assert_eq!(*self.stray_requests.lock(), [""; 0], "a link's host was contacted");
         }
     }
 }

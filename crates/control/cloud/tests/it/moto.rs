@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use cloud::aws::{Aws, AwsConfig};
 use cloud::environment::Environment;
 use cloud::request::HttpClient;
 use http::{Request, Response};
+use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
@@ -134,33 +135,29 @@ impl Moto {
         Aws::new(config, "test", &environment()).await.expect("a provider")
     }
 
-    fn orders(&self) -> MutexGuard<'_, Orders> {
-        self.orders.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues faults for the next requests of this action.
     pub fn fail(&self, action: &str, faults: impl IntoIterator<Item = Fault>) {
-        self.orders().faults.entry(action.to_owned()).or_default().extend(faults);
+        self.orders.lock().faults.entry(action.to_owned()).or_default().extend(faults);
     }
 
     /// Clears all faults.
     pub fn calm(&self) {
-        self.orders().faults.clear();
+        self.orders.lock().faults.clear();
     }
 
     /// Whether all queued faults were used.
     pub fn is_calm(&self) -> bool {
-        self.orders().faults.values().all(Vec::is_empty)
+        self.orders.lock().faults.values().all(Vec::is_empty)
     }
 
     /// The number of requests for an action so far.
     pub fn count(&self, action: &str) -> usize {
-        self.orders().seen.iter().filter(|(seen, _)| seen == action).count()
+        self.orders.lock().seen.iter().filter(|(seen, _)| seen == action).count()
     }
 
     /// The body of the last request for an action.
     pub fn last(&self, action: &str) -> String {
-        self.orders().seen.iter().rfind(|(seen, _)| seen == action).expect("a request").1.clone()
+        self.orders.lock().seen.iter().rfind(|(seen, _)| seen == action).expect("a request").1.clone()
     }
 
     fn endpoint(&self, elb: bool) -> Endpoint {
@@ -301,7 +298,7 @@ async fn pass(
     let action = field("Action").unwrap_or_default();
     let token = field("ClientToken");
     let fault = {
-        let mut orders = orders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut orders = orders.lock();
         orders.seen.push((action.clone(), text.clone()));
         orders.faults.get_mut(&action).filter(|faults| !faults.is_empty()).map(|faults| faults.remove(0))
     };
@@ -326,7 +323,7 @@ async fn pass(
     let status = forwarded.status();
     let body = forwarded.into_body();
     if let Some(token) = token.filter(|_| status.is_success()) {
-        orders.lock().unwrap_or_else(PoisonError::into_inner).made.insert(token, body.clone());
+        orders.lock().made.insert(token, body.clone());
     }
     if matches!(fault, Some(Fault::LoseReply)) {
         return response(500, "lost");
@@ -336,7 +333,7 @@ async fn pass(
 
 /// The earlier response for this idempotency token.
 fn made(orders: &Mutex<Orders>, token: &str) -> Option<Bytes> {
-    orders.lock().unwrap_or_else(PoisonError::into_inner).made.get(token).cloned()
+    orders.lock().made.get(token).cloned()
 }
 
 /// Polls an operation until it is done, without delay: moto advances only when it is polled.

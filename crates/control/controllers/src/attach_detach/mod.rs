@@ -11,7 +11,7 @@ mod orphans;
 mod plan;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::controller::Next;
@@ -28,6 +28,7 @@ use k8s_openapi::api::storage::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, PostParams};
+use parking_lot::Mutex;
 use pod_rules::partial::PartialPod;
 use pod_rules::{attachments, status, volumes};
 use small_code::CollectBTree;
@@ -348,7 +349,7 @@ impl Controller {
     }
 
     fn forget_attachment(&self, deleted: &VolumeAttachment) {
-        self.unneeded_since().remove(deleted.metadata.name.as_deref().unwrap_or_default());
+        self.unneeded_since.lock().remove(deleted.metadata.name.as_deref().unwrap_or_default());
         if self.attachments_by_node.count(&deleted.spec.node_name) == 0 {
             self.deleted_nodes.forget(&deleted.spec.node_name);
         }
@@ -392,24 +393,20 @@ impl Controller {
         pods
     }
 
-    fn unneeded_since(&self) -> MutexGuard<'_, BTreeMap<String, Timestamp>> {
-        self.unneeded_since.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts or cancels an attachment's force-detach timeout.
     fn track_need(&self, attachment: &VolumeAttachment, needing_nodes: &BTreeSet<String>) {
         let name = attachment.metadata.name.clone().unwrap_or_default();
         if needing_nodes.contains(&attachment.spec.node_name) {
-            self.unneeded_since().remove(&name);
+            self.unneeded_since.lock().remove(&name);
         } else {
-            self.unneeded_since().entry(name).or_insert_with(|| self.clock.now());
+            self.unneeded_since.lock().entry(name).or_insert_with(|| self.clock.now());
         }
     }
 
     /// When the node's `volumesInUse` stops blocking the deletion of an attachment.
     fn force_detach_at(&self, node: &Node, attachment: &VolumeAttachment) -> Option<Timestamp> {
         let name = attachment.metadata.name.as_deref().unwrap_or_default();
-        let unneeded_since = self.unneeded_since().get(name).copied();
+        let unneeded_since = self.unneeded_since.lock().get(name).copied();
         NodeHealth::of(node).force_detach_at(unneeded_since.filter(|_| self.force_detach))
     }
 

@@ -2,10 +2,10 @@
 //! loop.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::DaemonSet;
+use parking_lot::Mutex;
 
 const INITIAL_BACKOFF: SignedDuration = SignedDuration::from_secs(1);
 const MAX_BACKOFF: SignedDuration = SignedDuration::from_mins(15);
@@ -35,20 +35,16 @@ struct NodeBackoff {
 pub(crate) struct FailedPodBackoff(Mutex<BTreeMap<BackoffKey, NodeBackoff>>);
 
 impl FailedPodBackoff {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<BackoffKey, NodeBackoff>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// When a node's backoff ends; `None` if it has none.
     pub(crate) fn ends_at(&self, set: &DaemonSet, node: &str, now: Timestamp) -> Option<Timestamp> {
-        let backoffs = self.lock();
+        let backoffs = self.0.lock();
         let backoff = backoffs.get(&BackoffKey::new(set, node))?;
         Some(backoff.since + backoff.time).filter(|until| *until > now)
     }
 
     /// Records the replacement of a failed pod, doubling the backoff. It resets after a long time without failures.
     pub(crate) fn record_failure(&self, set: &DaemonSet, node: &str, now: Timestamp) {
-        let mut backoffs = self.lock();
+        let mut backoffs = self.0.lock();
         backoffs.retain(|_, backoff| now.duration_since(backoff.since) <= MAX_BACKOFF * 2);
         let key = BackoffKey::new(set, node);
         let time = backoffs.get(&key).map_or(INITIAL_BACKOFF, |backoff| (backoff.time * 2).min(MAX_BACKOFF));

@@ -1,13 +1,14 @@
 //! What topology aware routing keeps between reconciles: the zones' shares of CPU, and which Services have hints, for events.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use api_client::ObjectKey;
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::Informer;
 use api_client::workqueue::WorkQueue;
 use k8s_openapi::api::core::v1::{Node, Service};
+use parking_lot::Mutex;
 
 use super::plan::HintOutcome;
 use super::topology::{self, NodeCapacity, ZoneShares};
@@ -33,7 +34,7 @@ impl HintState {
             let old = change.old.and_then(|node| NodeCapacity::of(node));
             let new = change.new.and_then(|node| NodeCapacity::of(node));
             // Without computed shares, no Service depends on them that is not queued already.
-            if old != new && shares.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() {
+            if old != new && shares.lock().take().is_some() {
                 for service in &enabled.get("") {
                     keys.add(ObjectKey::of(&**service));
                 }
@@ -47,13 +48,13 @@ impl HintState {
         if !topology::is_enabled(service) {
             return None;
         }
-        let mut shares = self.zone_shares.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shares = self.zone_shares.lock();
         Some(shares.get_or_insert_with(|| Arc::new(ZoneShares::of(&self.nodes.list()))).clone())
     }
 
     /// Forgets a Service, and returns whether it had hints.
     pub(super) fn forget(&self, service: &ObjectKey) -> bool {
-        self.hinted_services.lock().unwrap_or_else(PoisonError::into_inner).remove(service)
+        self.hinted_services.lock().remove(service)
     }
 
     /// Records events: when a Service gets hints, when it no longer asks for them, and whenever it cannot have them.
@@ -87,7 +88,7 @@ impl HintState {
             }
         }
         if outcomes.iter().any(|outcome| outcome.result.is_ok()) {
-            self.hinted_services.lock().unwrap_or_else(PoisonError::into_inner).insert(key);
+            self.hinted_services.lock().insert(key);
         }
     }
 }

@@ -12,7 +12,7 @@ mod plan;
 mod tests;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::events::Recorder;
@@ -21,6 +21,7 @@ use api_client::workqueue::WorkQueue;
 use api_client::{Context, ObjectKey};
 use futures::future::{BoxFuture, FutureExt};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::any_kind::AnyObject;
 use crate::resources::{Item, Resources, WatchedKind};
@@ -100,7 +101,7 @@ fn same_for_collection(old: &ObjectMeta, new: &ObjectMeta) -> bool {
 
 impl Collector {
     fn graph(&self) -> MutexGuard<'_, Graph> {
-        self.graph.lock().unwrap_or_else(PoisonError::into_inner)
+        self.graph.lock()
     }
 
     fn watch_kind(&self, watched: &WatchedKind) {

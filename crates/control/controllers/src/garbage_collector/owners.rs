@@ -1,8 +1,6 @@
 //! Finds out whether the owners of an object exist. Only the API server's word that an object is missing, or its observed
 //! deletion, makes an owner absent: an unknown kind or a version that is not served does not.
 
-use std::collections::BTreeSet;
-use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api_client::ObjectKey;
@@ -62,7 +60,7 @@ impl Collector {
             return Ok(OwnerState::Present);
         }
         let identity = (owner.clone(), reference.uid.clone());
-        if self.absent_owners().contains(&identity) {
+        if self.absent.lock().contains(&identity) {
             return Ok(OwnerState::Absent);
         }
 
@@ -87,7 +85,7 @@ impl Collector {
                     self.report_invalid_namespace(dependent_kind, dependent, reference);
                 }
 
-                let mut absent = self.absent_owners();
+                let mut absent = self.absent.lock();
                 if absent.len() >= MAX_ABSENT_OWNERS {
                     absent.clear();
                 }
@@ -95,10 +93,6 @@ impl Collector {
                 Ok(OwnerState::Absent)
             }
         }
-    }
-
-    fn absent_owners(&self) -> MutexGuard<'_, BTreeSet<(Item, String)>> {
-        self.absent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether the cache has the owner and it is not in foreground deletion. A change of that requeues its dependents.

@@ -15,7 +15,7 @@ mod replicas;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::controller::Next;
@@ -29,6 +29,7 @@ use futures::future::join_all;
 use jiff::SignedDuration;
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
+use parking_lot::Mutex;
 use pod_rules::labels::{self, Labels};
 use pod_rules::partial::PartialPod;
 
@@ -120,13 +121,9 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources, se
 }
 
 impl Controller {
-    fn states(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, HpaState>> {
-        self.states.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(autoscaler) = self.autoscalers.get(key) else {
-            self.states().remove(key);
+            self.states.lock().remove(key);
             self.writes.forget(key);
             return Ok(Next::Done);
         };
@@ -202,12 +199,12 @@ impl Controller {
             now: self.clock.now(),
         };
         // The workqueue gives this key to no other worker meanwhile.
-        let mut history = self.states().entry(key.clone()).or_default().history.clone();
+        let mut history = self.states.lock().entry(key.clone()).or_default().history.clone();
         if let Some(resize) = pass.decide(&view, &mut history) {
             let result = target.resize(scale.clone(), resize.to).await;
             pass.record_resize(&resize, result, &mut history);
         }
-        self.states().entry(key.clone()).or_default().history = history;
+        self.states.lock().entry(key.clone()).or_default().history = history;
     }
 
     fn pods_of(&self, namespace: &str, selector: &LabelSelector) -> Vec<Arc<PartialPod>> {
@@ -224,7 +221,7 @@ impl Controller {
         selector: Option<&LabelSelector>,
         pods: &[Arc<PartialPod>],
     ) -> Vec<ObjectKey> {
-        let mut states = self.states();
+        let mut states = self.states.lock();
         if let Some(selector) = selector {
             states.entry(key.clone()).or_default().selector = Some(selector.clone());
         }

@@ -19,7 +19,7 @@ mod tally;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::controller::Next;
@@ -34,6 +34,7 @@ use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::api::{Patch, PatchParams};
+use parking_lot::Mutex;
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 use serde_json::json;
@@ -133,7 +134,7 @@ impl Controller {
         let Some(job) = job else {
             self.control.writes.forget(key);
             self.job_writes.forget(key);
-            self.backoffs().remove(key);
+            self.backoffs.lock().remove(key);
             return Ok(Next::Done);
         };
 
@@ -145,7 +146,7 @@ impl Controller {
 
         // A finished Job adopts nothing, because the pods would be deleted with it.
         if conditions::finished(&job).is_some() {
-            self.backoffs().remove(key);
+            self.backoffs.lock().remove(key);
             let uid = job.metadata.uid.as_deref().unwrap_or_default();
             let pods = self.pods_by_owner.controlled_by(&key.namespace, uid);
             self.remove_finalizers(key, &pods).await?;
@@ -209,10 +210,6 @@ impl Controller {
         Ok(next)
     }
 
-    fn backoffs(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, JobBackoff>> {
-        self.backoffs.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn plan_with_backoff(
         &self,
         key: &ObjectKey,
@@ -222,10 +219,10 @@ impl Controller {
         now: Timestamp,
     ) -> Plan {
         // The workqueue gives this key to no other worker meanwhile.
-        let known = self.backoffs().remove(key).filter(|known| known.job_uid == job.metadata.uid);
+        let known = self.backoffs.lock().remove(key).filter(|known| known.job_uid == job.metadata.uid);
         let mut backoff = known.unwrap_or_default().backoff;
         let plan = plan::plan(job, spec, pods, &mut backoff, now);
-        self.backoffs().insert(key.clone(), JobBackoff { job_uid: job.metadata.uid.clone(), backoff });
+        self.backoffs.lock().insert(key.clone(), JobBackoff { job_uid: job.metadata.uid.clone(), backoff });
         plan
     }
 

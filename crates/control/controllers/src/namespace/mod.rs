@@ -9,7 +9,7 @@ mod plan;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::controller::Next;
@@ -20,6 +20,7 @@ use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
 use kube::api::{DeleteParams, ListParams, PostParams, Preconditions};
 use kube::core::ObjectMeta;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::api_errors::{is_method_not_allowed, is_not_found, message};
@@ -91,7 +92,7 @@ impl Controller {
     async fn reconcile(&self, name: &str) -> kube::Result<Next> {
         let cached = self.namespaces.get(&ObjectKey::new("", name));
         let Some(cached) = cached.filter(|cached| plan::is_ours(cached)) else {
-            self.seen.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
+            self.seen.lock().remove(name);
             return Ok(Next::Done);
         };
         let api: Api<Namespace> = Api::all(self.context.client.clone());
@@ -130,7 +131,7 @@ impl Controller {
     }
 
     fn first_seen(&self, name: &str, uid: &Option<String>) -> Instant {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.seen.lock();
         match seen.get(name) {
             Some(deletion) if deletion.uid == *uid => deletion.at,
             _ => {

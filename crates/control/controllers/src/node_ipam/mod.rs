@@ -8,7 +8,7 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::controller::Next;
@@ -19,6 +19,7 @@ use api_client::{Api, Context, ObjectKey};
 use api_machinery::range::Range;
 use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use kube::api::{Patch, PatchParams};
+use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::Informers;
@@ -64,22 +65,18 @@ pub fn start(context: &Context, informers: &Informers, allocations: Allocations)
 }
 
 impl Allocator {
-    fn allocations(&self) -> MutexGuard<'_, Allocations> {
-        self.allocations.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn node_changed(&self, change: &Change<'_, Node>, queue: &WorkQueue<String>) {
         let name = ObjectKey::of(&**change.latest()).name;
         match change.new {
             Some(node) => {
-                self.allocations().observe_node(&name, node);
+                self.allocations.lock().observe_node(&name, node);
                 let before = change.old.map(|node| pod_cidrs(node));
                 if before.is_none_or(|before| before.is_empty() || before != pod_cidrs(node)) {
                     queue.add(name);
                 }
             }
             None => {
-                self.allocations().release(&name);
+                self.allocations.lock().release(&name);
                 // Another node may be waiting for the released CIDR.
                 for node in self.waiting.get("") {
                     queue.add(ObjectKey::of(&*node).name);
@@ -96,7 +93,7 @@ impl Allocator {
             self.warn(&node, "CIDRAssignmentFailed", note);
             return Ok(Next::After(UNREADABLE_RECHECK));
         }
-        let decision = self.allocations().decide(name, &node);
+        let decision = self.allocations.lock().decide(name, &node);
         match decision {
             Decision::Settled => Ok(Next::Done),
             Decision::Overlap(other) => {

@@ -2,7 +2,7 @@
 //! `tolerationSeconds` expire. Removing the taint in time cancels the eviction.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use api_client::controller::Next;
 use api_client::events::{EventType, Recorder, reference};
@@ -12,6 +12,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use parking_lot::Mutex;
 use pod_rules::partial::PartialPod;
 use pod_rules::status::{condition, is_deleting, node_name};
 use pod_rules::taints::toleration_deadline;
@@ -49,10 +50,6 @@ impl Evictor {
         }
     }
 
-    fn pending(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, PendingEviction>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Evicts a pod if it is due, or requeues it for its deadline.
     pub async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         // A pod that was deleted for another reason still gets the condition: a Job's failure policy may depend on it.
@@ -62,7 +59,7 @@ impl Evictor {
         };
         let Some(pod) = self.pods.get(key).filter(|pod| !is_evicted(pod) && !node_name(pod).is_empty())
         else {
-            self.pending().remove(key);
+            self.pending.lock().remove(key);
             return Ok(Next::Done);
         };
 
@@ -74,7 +71,8 @@ impl Evictor {
             return Ok(Next::Done);
         };
 
-        self.pending()
+        self.pending
+            .lock()
             .insert(key.clone(), PendingEviction { pod_uid: pod.metadata.uid.clone(), at: deadline });
         if deadline > now {
             return Ok(Next::After(deadline.duration_since(now).unsigned_abs()));
@@ -83,14 +81,15 @@ impl Evictor {
     }
 
     fn scheduled_time(&self, key: &ObjectKey, pod: &PartialPod) -> Option<Timestamp> {
-        self.pending()
+        self.pending
+            .lock()
             .get(key)
             .filter(|pending| pending.pod_uid == pod.metadata.uid)
             .map(|pending| pending.at)
     }
 
     fn cancel(&self, key: &ObjectKey, pod: &PartialPod) {
-        let pending = self.pending().remove(key);
+        let pending = self.pending.lock().remove(key);
         if pending.is_some_and(|pending| pending.pod_uid == pod.metadata.uid) {
             let note = format!("Cancelling deletion of Pod {key}");
             self.recorder.event(&reference(pod), EventType::Normal, "TaintManagerEviction", note);

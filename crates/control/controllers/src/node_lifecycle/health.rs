@@ -4,8 +4,8 @@
 //! unreachable no heartbeat can arrive, so no node is considered lost.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api_client::controller::Next;
@@ -19,6 +19,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
 use kube::api::{Patch, PatchParams};
+use parking_lot::Mutex;
 use pod_rules::partial::PartialPod;
 use pod_rules::status::is_ready;
 use serde_json::json;
@@ -98,18 +99,6 @@ impl Monitor {
         }
     }
 
-    fn heartbeats(&self) -> MutexGuard<'_, BTreeMap<String, Heartbeat>> {
-        self.heartbeats.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn zones(&self) -> MutexGuard<'_, Zones> {
-        self.zones.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn marked_nodes(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.marked_nodes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a node's Lease.
     pub fn observe_lease(&self, name: &str, lease: Option<&Lease>) {
         let Some(renewed) =
@@ -119,7 +108,7 @@ impl Monitor {
         };
 
         let now = Instant::now();
-        let mut heartbeats = self.heartbeats();
+        let mut heartbeats = self.heartbeats.lock();
         let known = heartbeats.entry(name.to_owned()).or_insert_with(|| Heartbeat {
             lease: None,
             status: None,
@@ -135,7 +124,7 @@ impl Monitor {
     pub fn observe_node(&self, name: &str, node: Option<&Node>) {
         match node {
             None => {
-                self.heartbeats().remove(name);
+                self.heartbeats.lock().remove(name);
             }
             Some(node) => {
                 // Creates the zone's series, so that it is exported before the first eviction.
@@ -143,7 +132,7 @@ impl Monitor {
 
                 let beat = plan::condition(node, "Ready").and_then(|ready| ready.last_heartbeat_time.clone());
                 let now = Instant::now();
-                let mut heartbeats = self.heartbeats();
+                let mut heartbeats = self.heartbeats.lock();
                 let known = heartbeats.entry(name.to_owned()).or_insert_with(|| Heartbeat {
                     lease: None,
                     status: None,
@@ -182,7 +171,7 @@ impl Monitor {
 
     /// Eviction from a node depends on all other nodes: when a zone's mode changes, all are requeued.
     fn observe_zone(&self, name: &str, node: Option<&Node>) {
-        if self.zones().observe_node(name, node, Instant::now()) {
+        if self.zones.lock().observe_node(name, node, Instant::now()) {
             for node in self.nodes.list() {
                 self.queue.add(ObjectKey::of(&*node).name);
             }
@@ -191,12 +180,12 @@ impl Monitor {
 
     fn time_since_heartbeat(&self, name: &str) -> Duration {
         let now = Instant::now();
-        self.heartbeats().get(name).map_or(Duration::ZERO, |beat| now - beat.observed_at)
+        self.heartbeats.lock().get(name).map_or(Duration::ZERO, |beat| now - beat.observed_at)
     }
 
     fn silent_nodes(&self) -> BTreeSet<String> {
         let now = Instant::now();
-        let heartbeats = self.heartbeats();
+        let heartbeats = self.heartbeats.lock();
         let silent = heartbeats.iter().filter(|(_, beat)| now - beat.observed_at >= MISSED_AFTER);
         silent.map(|(name, _)| name.clone()).collect_btree()
     }
@@ -205,7 +194,7 @@ impl Monitor {
     pub async fn reconcile(&self, name: &str) -> kube::Result<Next> {
         let Some(node) = self.nodes.get(&ObjectKey::new("", name)) else {
             self.written.forget(&name.to_owned());
-            self.marked_nodes().remove(name);
+            self.marked_nodes.lock().remove(name);
             return Ok(Next::Done);
         };
         if !self.written.has_caught_up(&name.to_owned(), self.nodes.revision()) {
@@ -269,7 +258,7 @@ impl Monitor {
             }
             // An unreadable Lease says nothing about its node, and nothing about the API server or other nodes.
             Err(kube::Error::Api(status)) if status.reason == "StorageReadError" => {
-                if let Some(heartbeat) = self.heartbeats().get_mut(name) {
+                if let Some(heartbeat) = self.heartbeats.lock().get_mut(name) {
                     heartbeat.observed_at = Instant::now();
                 }
                 true
@@ -286,7 +275,7 @@ impl Monitor {
         let was_unreachable = self.api_unreachable.swap(!responded, Ordering::Relaxed);
         if was_unreachable || !responded {
             let now = Instant::now();
-            for heartbeat in self.heartbeats().values_mut() {
+            for heartbeat in self.heartbeats.lock().values_mut() {
                 heartbeat.observed_at = now;
             }
         }
@@ -296,7 +285,7 @@ impl Monitor {
     async fn update_taints_and_labels(&self, api: &Api<Node>, name: &str, node: &Node) -> kube::Result<Next> {
         let mut next = Next::Done;
         let permission = {
-            let mut zones = self.zones();
+            let mut zones = self.zones.lock();
             match zones.mode(name) {
                 Mode::Lifted => EvictionPermission::Revoked,
                 _ if !plan::begins_eviction(node) => EvictionPermission::Granted,
@@ -341,12 +330,12 @@ impl Monitor {
     async fn mark_pods_not_ready(&self, name: &str, node: &Node) -> kube::Result<Next> {
         let mut result = Ok(Next::Done);
         if plan::unreachable_condition(node).is_none() {
-            self.marked_nodes().remove(name);
+            self.marked_nodes.lock().remove(name);
             return result;
         }
 
         // As upstream, the first pass takes every pod: its times are from the node's clock, which may be ahead.
-        let is_first_pass = !self.marked_nodes().contains(name);
+        let is_first_pass = !self.marked_nodes.lock().contains(name);
         for indexed in self.by_node.get(name) {
             // Each pod is read from the cache just before its write.
             let key = ObjectKey::of(&*indexed);
@@ -378,7 +367,7 @@ impl Monitor {
         }
 
         if matches!(result, Ok(Next::Done)) {
-            self.marked_nodes().insert(name.to_owned());
+            self.marked_nodes.lock().insert(name.to_owned());
         }
         result
     }

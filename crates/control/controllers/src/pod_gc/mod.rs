@@ -9,7 +9,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::controller::Next;
@@ -19,6 +19,7 @@ use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use parking_lot::Mutex;
 use pod_rules::partial::PartialPod;
 use pod_rules::status::{is_deleting, is_terminal, node_name};
 use serde_json::json;
@@ -95,7 +96,7 @@ impl Collector {
         let before = change.old.and_then(|pod| plan::as_terminal(pod));
         let after = change.new.and_then(|pod| plan::as_terminal(pod));
         if before != after {
-            let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut ended = self.ended.lock();
             if let Some(before) = before {
                 ended.remove(&before);
             }
@@ -144,7 +145,7 @@ impl Collector {
     /// Deletes the terminal pods beyond the threshold.
     async fn delete_excess_terminal_pods(&self) -> kube::Result<Next> {
         let too_many = {
-            let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
+            let ended = self.ended.lock();
             plan::beyond_threshold(&ended, self.threshold)
         };
         // A pod whose deletion is refused must not keep the others.
@@ -162,12 +163,12 @@ impl Collector {
     async fn delete_orphaned_pods(&self, name: &str) -> kube::Result<Next> {
         let pods = self.by_node.get(name);
         if self.nodes.get(&ObjectKey::new("", name)).is_some() || pods.is_empty() {
-            self.missing_since.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
+            self.missing_since.lock().remove(name);
             return Ok(Next::Done);
         }
         let now = Instant::now();
         let since = {
-            let mut missing_since = self.missing_since.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut missing_since = self.missing_since.lock();
             *missing_since.entry(name.to_owned()).or_insert(now)
         };
         if now < since + QUARANTINE {
@@ -186,7 +187,7 @@ impl Collector {
             }
         }
         result?;
-        self.missing_since.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
+        self.missing_since.lock().remove(name);
         Ok(Next::Done)
     }
 

@@ -11,7 +11,7 @@ mod signer;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use api_client::controller::Next;
 use api_client::informer::Informer;
@@ -20,6 +20,7 @@ use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use kube::api::{DeleteParams, PostParams, Preconditions};
+use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::Informers;
@@ -61,10 +62,7 @@ pub fn start(context: &Context, informers: &Informers, authority: &str, signer: 
     secrets.on_change(move |change| {
         let key = ObjectKey::of(&**change.latest());
         if change.new.is_none() {
-            deleted
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .insert(key.clone(), change.latest().clone());
+            deleted.lock().insert(key.clone(), change.latest().clone());
         }
         keys.add(key);
     });
@@ -84,13 +82,9 @@ pub fn start(context: &Context, informers: &Informers, authority: &str, signer: 
 }
 
 impl Issuer {
-    fn deleted(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, Arc<Secret>>> {
-        self.deleted.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Removes a deleted token from the `secrets` of its ServiceAccount.
     async fn remove_reference(&self, key: &ObjectKey) -> kube::Result<Next> {
-        let Some(secret) = self.deleted().get(key).cloned() else { return Ok(Next::Done) };
+        let Some(secret) = self.deleted.lock().get(key).cloned() else { return Ok(Next::Done) };
         let account_key = ObjectKey::new(&*key.namespace, plan::account_name(&secret).unwrap_or_default());
         if let Some(account) = self.accounts.get(&account_key)
             && let Some(remaining) = plan::references_without(&account, &secret)
@@ -99,7 +93,7 @@ impl Issuer {
             let patch = json!({"metadata": {"resourceVersion": account.metadata.resource_version}, "secrets": remaining});
             api.merge(&account_key.name, patch).await?;
         }
-        self.deleted().remove(key);
+        self.deleted.lock().remove(key);
         Ok(Next::Done)
     }
 

@@ -18,13 +18,14 @@ mod search;
 mod selector;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use api_client::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, PodExtendedResourceClaimStatus};
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice,
 };
+use parking_lot::Mutex;
 use pod_rules::partial::PartialPod;
 use pod_rules::resource_claims::{self, ClaimReference, MAX_CONSUMERS};
 use pod_rules::{affinity, resources};
@@ -381,7 +382,7 @@ impl DynamicResources {
         pod: &Arc<PartialPod>,
         read: impl FnOnce(&mut PodClaims) -> T,
     ) -> Result<T, ClaimError> {
-        let mut last_evaluated = self.last_evaluated.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_evaluated = self.last_evaluated.lock();
         last_evaluated.take_if(|(known, _)| !Arc::ptr_eq(known, pod));
         let (_, claims) = last_evaluated.get_or_insert_with(|| (pod.clone(), self.resolve_claims(pod)));
         claims.as_mut().map(read).map_err(|error| error.clone())

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use api_client::lease::Attempt;
 use host::arp::MacAddress;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -38,24 +39,20 @@ struct Entry {
 }
 
 impl AnnouncementTable {
-    fn entries(&self) -> MutexGuard<'_, BTreeMap<Ipv4Addr, Entry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers an election. The result is notified when the election should retry early.
     pub fn register_election(&self, address: Ipv4Addr) -> Arc<Notify> {
-        self.entries().entry(address).or_default().wake.clone()
+        self.entries.lock().entry(address).or_default().wake.clone()
     }
 
     /// Removes an election, which stops ARP replies for the address.
     pub fn remove_election(&self, address: Ipv4Addr) {
-        self.entries().remove(&address);
+        self.entries.lock().remove(&address);
     }
 
     /// Whether this node announces the address.
     #[must_use]
     pub fn announces(&self, address: Ipv4Addr) -> bool {
-        self.entries().get(&address).is_some_and(|entry| entry.held_until.is_some())
+        self.entries.lock().get(&address).is_some_and(|entry| entry.held_until.is_some())
     }
 
     /// Records the result of an attempt by the election that owns `wake`. Times count from the attempt's start.
@@ -69,7 +66,7 @@ impl AnnouncementTable {
         attempt: Attempt,
         good_until: Instant,
     ) -> Change {
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(&address).filter(|entry| Arc::ptr_eq(&entry.wake, wake)) else {
             return Change::None;
         };
@@ -89,7 +86,7 @@ impl AnnouncementTable {
     /// Handles another host's claim to an address. If it may have been elected, this node stops at once; otherwise it
     /// is an address conflict, and this node continues.
     pub fn record_conflict(&self, address: Ipv4Addr, by: MacAddress, now: Instant) {
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(&address) else { return };
         if entry.held_until.is_some_and(|until| until < now) {
             tracing::info!(%address, %by, "another node took over the load balancer address");
@@ -103,7 +100,7 @@ impl AnnouncementTable {
     /// The host that claimed the address since the last call.
     #[must_use]
     pub fn take_conflict(&self, address: Ipv4Addr) -> Option<MacAddress> {
-        self.entries().get_mut(&address)?.contested.take()
+        self.entries.lock().get_mut(&address)?.contested.take()
     }
 }
 

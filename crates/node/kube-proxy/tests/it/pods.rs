@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
@@ -12,6 +12,7 @@ use dns::forward::Upstreams;
 use host::{network, process};
 use k8s_openapi::api::core::v1::Service;
 use kube_proxy::plan::{Backend, Frontend, Plan, PortPlan, Protocol};
+use parking_lot::RwLock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{mpsc, oneshot};

@@ -13,11 +13,12 @@ pub(crate) mod topology;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use cri::messages::LinuxContainerResources;
 use k8s_openapi::api::core::v1::{Container, Pod};
+use parking_lot::{Mutex, MutexGuard};
 use pod_rules::qos::{QosClass, class};
 use tokio::sync::Notify;
 
@@ -99,7 +100,7 @@ impl CpuManager {
     }
 
     fn lock(&self) -> MutexGuard<'_, Assignments> {
-        self.assignments.lock().unwrap_or_else(PoisonError::into_inner)
+        self.assignments.lock()
     }
 
     /// Allocates the pod's exclusive CPUs. A container that has some keeps them.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
@@ -15,6 +15,7 @@ use cri::messages::AuthConfig;
 use host::process::{Command, Runner};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -250,7 +251,7 @@ impl CredentialProviders {
                     None => provider.config.default_cache_duration.unwrap_or_default(),
                 };
                 let expires_at = now.checked_add(cache_duration).unwrap_or(Timestamp::MAX).min(latest_expiry);
-                let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut cache = cache.lock();
                 cache.retain(|_, entry| entry.expires_at > now);
                 if expires_at > now {
                     let key = CacheKey { scope: response.cache_key_type.key(repository), account: holder };
@@ -272,7 +273,7 @@ impl CredentialProviders {
 }
 
 fn cached_logins(cache: &Mutex<Cache>, repository: &str, holder: &str, now: Timestamp) -> Option<Logins> {
-    let cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
+    let cache = cache.lock();
     let kinds = [CacheKeyType::Image, CacheKeyType::Registry, CacheKeyType::Global];
     let keys = kinds.iter().map(|kind| CacheKey { scope: kind.key(repository), account: holder.to_owned() });
     let entry = keys.filter_map(|key| cache.get(&key)).find(|entry| entry.expires_at > now)?;
@@ -304,7 +305,7 @@ mod tests {
             let request: Value = serde_json::from_slice(&command.stdin).expect("JSON");
             // `TOKEN` in the response stands for the request's token.
             let token = request["serviceAccountToken"].as_str().unwrap_or_default().to_owned();
-            self.requested.lock().expect("no panic").push(request);
+            self.requested.lock().push(request);
             let stdout = self.reply.to_string().replace("TOKEN", &token).into_bytes();
             Ok(Output { status: 0, stdout, stderr: Vec::new() })
         }
@@ -345,7 +346,7 @@ mod tests {
 
         /// This field of every request.
         fn requested(&self, field: &str) -> Vec<String> {
-            let requested = self.programs.requested.lock().expect("no panic");
+            let requested = self.programs.requested.lock();
             requested.iter().map(|request| request[field].as_str().unwrap_or("-").to_owned()).collect()
         }
     }
@@ -432,7 +433,7 @@ mod tests {
             let again = node.credentials(&pod("p", Some("sa")), "a.example/x").await;
             assert_eq!(again.into_iter().map(|found| found.auth.password).collect::<String>(), shown);
             assert_eq!(node.requested("serviceAccountToken"), expected, "{kind} {password}");
-            let request = node.programs.requested.lock().expect("no panic")[0].clone();
+            let request = node.programs.requested.lock()[0].clone();
             assert_eq!(request["serviceAccountAnnotations"], json!({"a": "1"}));
             let [sa, other] = ["serviceaccount n/sa/u1", "serviceaccount n/other/u2"];
             assert_eq!(holders, if shown.is_empty() { vec![""] } else { vec![sa, sa, other, ""] });

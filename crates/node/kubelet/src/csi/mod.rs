@@ -19,13 +19,14 @@ mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::Context;
 use grpc::{Connection, Error};
 use host::mount::Mounts;
 use k8s_openapi::api::storage::v1::CSIDriverSpec;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -164,7 +165,7 @@ impl CsiManager {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn driver(&self, name: &str) -> Result<Driver, UnregisteredDriver> {

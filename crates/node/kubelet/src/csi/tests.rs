@@ -31,8 +31,7 @@ impl FakeDriver {
                 ready(Ok(NodeGetInfoResponse { max_volumes_per_node, ..Default::default() }))
             })
             .unary("/csi.v1.Node/NodePublishVolume", move |request: NodePublishVolumeRequest| {
-                *self.mount_flags.lock().unwrap() =
-                    request.volume_capability.unwrap().mount.unwrap().mount_flags;
+                *self.mount_flags.lock() = request.volume_capability.unwrap().mount.unwrap().mount_flags;
                 ready(Ok(Empty {}))
             })
     }
@@ -85,7 +84,7 @@ impl TestNode {
         );
         let source = persistent_source(&volume.unwrap(), &Default::default(), "data", false).unwrap();
         self.csi.publish(&pod.unwrap(), &source).await?;
-        Ok(self.driver.mount_flags.lock().unwrap().join(" "))
+        Ok(self.driver.mount_flags.lock().join(" "))
     }
 
     async fn wait_for_limit(&self, count: i64) {

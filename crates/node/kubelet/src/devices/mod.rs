@@ -14,12 +14,13 @@ mod registration;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::Context;
 use cri::messages::PodSandboxState;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
+use parking_lot::{Mutex, MutexGuard};
 use pod_rules::resource_claims::provides_resource;
 use pod_rules::resources::{Resources, is_extended};
 use small_code::SpawnBoxed;
@@ -111,7 +112,7 @@ impl DeviceManager {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn update_and_notify(&self, change: impl FnOnce(&mut DeviceAllocations)) {

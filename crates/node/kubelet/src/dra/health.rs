@@ -1,10 +1,10 @@
 //! The health of devices, as one plugin streams it. A report counts until it times out or the stream ends.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use grpc::Connection;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -70,13 +70,9 @@ impl HealthMonitor {
         Self { method: service.map(|(_, method)| method), reports: Mutex::default(), changes }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Reports> {
-        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn health_of(&self, device: &Device) -> Option<Health> {
         let key = (device.pool_name.clone(), device.device_name.clone());
-        self.lock().get(&key).map(|report| report.health.clone())
+        self.reports.lock().get(&key).map(|report| report.health.clone())
     }
 
     /// Follows the plugin's reports. Returns only if it has none.
@@ -108,7 +104,7 @@ impl HealthMonitor {
     }
 
     fn record(&self, devices: Vec<DeviceHealth>) {
-        let mut reports = self.lock();
+        let mut reports = self.reports.lock();
         for DeviceHealth { device, health, health_check_timeout_seconds: seconds, message } in devices {
             let Some(device) = device else { continue };
             let key = (device.pool_name, device.device_name);
@@ -126,14 +122,14 @@ impl HealthMonitor {
     }
 
     async fn expire_next(&self) {
-        let next = self.lock().values().map(|report| report.expires).min();
+        let next = self.reports.lock().values().map(|report| report.expires).min();
         let Some(next) = next else { return std::future::pending().await };
         tokio::time::sleep_until(next).await;
         self.forget(|report| report.expires <= Instant::now());
     }
 
     fn forget(&self, is_stale: fn(&Report) -> bool) {
-        self.lock().retain(|_, report| !is_stale(report));
+        self.reports.lock().retain(|_, report| !is_stale(report));
         self.changes.send_replace(());
     }
 }

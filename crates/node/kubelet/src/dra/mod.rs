@@ -12,13 +12,14 @@ mod status;
 mod tests;
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use api_client::{Api, Context};
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use k8s_openapi::api::resource::v1::ResourceClaim;
+use parking_lot::Mutex;
 use pod_rules::resource_claims::{self, ClaimReference, covers_request};
 use pod_rules::status::is_terminal;
 use pod_rules::view::PodView;
@@ -70,16 +71,12 @@ impl DraManager {
         }));
     }
 
-    fn checkpoint(&self) -> MutexGuard<'_, Checkpoint> {
-        self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn claim_state(&self, key: &ClaimKey) -> Option<ClaimState> {
-        self.checkpoint().get(key).cloned()
+        self.checkpoint.lock().get(key).cloned()
     }
 
     fn claim_keys(&self, include: impl Fn(&ClaimState) -> bool) -> Vec<ClaimKey> {
-        self.checkpoint().iter().filter(|claim| include(claim)).map(ClaimState::key).collect()
+        self.checkpoint.lock().iter().filter(|claim| include(claim)).map(ClaimState::key).collect()
     }
 
     /// Prepares all of the pod's claims, whether or not a container uses them.
@@ -110,7 +107,7 @@ impl DraManager {
             }
             state.has_devices = true;
             state.is_prepared = true;
-            self.checkpoint().save(&state)?;
+            self.checkpoint.lock().save(&state)?;
         }
         Ok(())
     }
@@ -166,7 +163,7 @@ impl DraManager {
             }
             Some(mut old) => {
                 old.pods.insert(uid(pod).to_owned());
-                self.checkpoint().save(&old)?;
+                self.checkpoint.lock().save(&old)?;
                 return Ok(old);
             }
             None => {}
@@ -176,7 +173,7 @@ impl DraManager {
             self.plugins.require(driver)?;
         }
         new.pods.insert(uid(pod).to_owned());
-        self.checkpoint().add(&new)?;
+        self.checkpoint.lock().add(&new)?;
         Ok(new)
     }
 
@@ -190,7 +187,7 @@ impl DraManager {
             };
             if state.pods.len() > 1 {
                 state.pods.remove(pod_uid);
-                result = result.and(self.checkpoint().save(&state));
+                result = result.and(self.checkpoint.lock().save(&state));
             } else {
                 result = result.and(self.unprepare_claim(state).await);
             }
@@ -202,14 +199,14 @@ impl DraManager {
     async fn unprepare_claim(&self, mut state: ClaimState) -> anyhow::Result<()> {
         if !state.is_released {
             state.is_released = true;
-            self.checkpoint().save(&state)?;
+            self.checkpoint.lock().save(&state)?;
         }
         let mut result = Ok(());
         for (driver, _) in state.drivers.iter().filter(|(_, driver_state)| !driver_state.skips_unprepare) {
             result = result.and(self.plugins.unprepare(driver, &state.to_grpc_claim()).await);
         }
         result?;
-        self.checkpoint().remove(&state)
+        self.checkpoint.lock().remove(&state)
     }
 
     /// Retries released claims. A pod that disappeared while the kubelet was down has no worker that would.
@@ -239,7 +236,7 @@ impl DraManager {
     pub fn delay_terminal_phase(&self, pod: &Pod, status: &mut PodStatus) {
         let becomes_terminal =
             matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) && !is_terminal(pod);
-        if becomes_terminal && self.checkpoint().iter().any(|claim| claim.pods.contains(uid(pod))) {
+        if becomes_terminal && self.checkpoint.lock().iter().any(|claim| claim.pods.contains(uid(pod))) {
             let old = pod.status.clone().unwrap_or_default();
             status.phase = old.phase;
             status.reason = old.reason;

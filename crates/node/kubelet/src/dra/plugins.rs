@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use grpc::Connection;
+use parking_lot::{Mutex, MutexGuard};
 use small_code::CollectBTree;
 use tokio::sync::watch;
 
@@ -69,7 +70,7 @@ fn not_registered(driver: &str) -> anyhow::Error {
 
 impl Plugins {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Weak<Plugin>>>> {
-        let mut drivers = self.drivers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut drivers = self.drivers.lock();
         for plugins in drivers.values_mut() {
             plugins.retain(|plugin| plugin.strong_count() > 0);
         }

@@ -35,7 +35,7 @@ impl Driver {
     /// Records a call, and returns the claim's UID and the error for it.
     fn called(&self, method: &str, request: &ClaimsRequest) -> (String, String) {
         let uid = request.claims[0].uid.clone();
-        self.calls.lock().unwrap().push(format!("{method} {uid}"));
+        self.calls.lock().push(format!("{method} {uid}"));
         (uid, if self.fails.load(Ordering::SeqCst) { "broken".to_owned() } else { String::new() })
     }
 }
@@ -105,7 +105,7 @@ impl TestNode {
     }
 
     fn calls(&self) -> String {
-        std::mem::take(&mut *self.driver.calls.lock().unwrap()).join(", ")
+        std::mem::take(&mut *self.driver.calls.lock()).join(", ")
     }
 
     fn set_failing(&self, fails: bool) {
@@ -302,7 +302,7 @@ async fn a_drivers_health_reports_reach_the_status_until_its_stream_ends() {
     let stream = Mutex::new(Some(stream));
     let service = grpc::Service::default()
         .stream("/v1.DRAResourceHealth/NodeWatchResources", move |(): ()| {
-            stream.lock().unwrap().take().expect("one call")
+            stream.lock().take().expect("one call")
         });
     let socket = node.directory.path().join("health");
     let plugin = manager

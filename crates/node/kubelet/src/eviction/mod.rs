@@ -11,7 +11,7 @@ mod thresholds;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::events::EventType;
@@ -21,6 +21,7 @@ use futures::future::join_all;
 use host::disk_usage::DiskUsage;
 use host::system::Disk;
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::limits::{exceeded_limit, has_limits};
@@ -50,13 +51,13 @@ pub(crate) struct EvictionCounts(Arc<Mutex<BTreeMap<&'static str, u64>>>);
 
 impl EvictionCounts {
     fn count(&self, signal: &'static str) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(signal).or_default() += 1;
+        *self.0.lock().entry(signal).or_default() += 1;
     }
 
     pub fn write(&self, page: &mut Page) {
         let help = "[ALPHA] Cumulative number of pod evictions by eviction signal";
         let family = page.family("kubelet_evictions", Kind::Counter, help);
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         // Without an earlier zero, `rate` would miss the first eviction.
         for signal in Signal::ALL {
             counts.entry(signal.name()).or_default();

@@ -6,7 +6,7 @@ mod pull_secrets;
 mod rewritten_pulls;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
@@ -17,6 +17,7 @@ use cri::messages::{Image, ImageSpec, PodSandboxConfig, PullImageRequest};
 use host::process::LinuxRunner;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -191,17 +192,17 @@ impl ImageManager {
     }
 
     fn backoff_error(&self, key: &BackoffKey, now: Timestamp) -> Option<String> {
-        let backoffs = self.backoffs.lock().unwrap_or_else(PoisonError::into_inner);
+        let backoffs = self.backoffs.lock();
         let backoff = backoffs.get(key)?;
         (backoff.until()? > now).then(|| backoff.error.clone())
     }
 
     pub fn backoff_until(&self, pod: &Pod, image: &str) -> Option<Timestamp> {
-        self.backoffs.lock().unwrap_or_else(PoisonError::into_inner).get(&backoff_key(pod, image))?.until()
+        self.backoffs.lock().get(&backoff_key(pod, image))?.until()
     }
 
     fn record_pull_failure(&self, key: BackoffKey, error: String, now: Timestamp) {
-        let mut table = self.backoffs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.backoffs.lock();
         // Expire the entries of deleted pods.
         table.retain(|_, backoff| {
             backoff.failed_at.is_some_and(|failed_at| now.duration_since(failed_at) < BACKOFF_EXPIRY)
@@ -213,7 +214,7 @@ impl ImageManager {
     }
 
     fn clear_backoff(&self, key: &BackoffKey) {
-        self.backoffs.lock().unwrap_or_else(PoisonError::into_inner).remove(key);
+        self.backoffs.lock().remove(key);
     }
 
     /// Pulls the image if its pull policy requires that, and returns the runtime's record of it.

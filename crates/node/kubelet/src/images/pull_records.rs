@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use cri::messages::Image;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use small_code::CollectBTree;
 
@@ -47,17 +47,13 @@ impl PullRecords {
         Ok(Self { file, records: Mutex::new(records) })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Records> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn write(&self, records: &Records) -> io::Result<()> {
         host::files::write_atomic(&self.file, &serde_json::to_vec(records)?, 0o600)
     }
 
     /// Which pods may use a present image under this name.
     pub fn access(&self, name: &str, image: &str) -> Access {
-        let records = self.lock();
+        let records = self.records.lock();
         match records.pulled.get(image) {
             Some(known) => {
                 known.get(&repository_of(name)).cloned().unwrap_or(Access::Holders(BTreeSet::new()))
@@ -71,7 +67,7 @@ impl PullRecords {
     /// Records the intent to pull with a pod's credentials. The pull must not start if this fails. `present` is the image
     /// that has this name now.
     pub fn record_intent(&self, name: &str, present: Option<&Image>) -> io::Result<()> {
-        let mut records = self.lock();
+        let mut records = self.records.lock();
         // A preloaded image stays open to all while its name is pulled.
         if let Some(image) = present.filter(|_| records.pulling.is_empty()) {
             let names = image.repo_tags.iter().map(String::as_str).chain([name]);
@@ -84,7 +80,7 @@ impl PullRecords {
 
     /// Drops the intent of a failed pull.
     pub fn record_failure(&self, name: &str) -> io::Result<()> {
-        let mut records = self.lock();
+        let mut records = self.records.lock();
         if records.pulling.remove(name) { self.write(&records) } else { Ok(()) }
     }
 
@@ -97,7 +93,7 @@ impl PullRecords {
         holder: Option<String>,
         present: &[Image],
     ) -> io::Result<()> {
-        let mut records = self.lock();
+        let mut records = self.records.lock();
         records.pulling.remove(name);
         records.pulled.retain(|id, _| present.iter().any(|image| image.id == *id));
         let own = repository_of(name);

@@ -1,11 +1,12 @@
 //! Constructs the managers, and gives each its dependencies. Nothing is started here but the Service informer.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use api_client::informer::{Informer, Selection};
 use api_client::{Api, Context};
 use host::cgroup::Groups;
 use host::mount::Mounts;
+use parking_lot::Mutex;
 use traces::{Service, Tracer};
 
 use crate::allocation::AllocationManager;

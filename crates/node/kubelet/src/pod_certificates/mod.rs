@@ -4,7 +4,6 @@
 mod keys;
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
@@ -17,6 +16,7 @@ use k8s_openapi::api::certificates::v1::{PodCertificateRequest, PodCertificateRe
 use k8s_openapi::api::core::v1::{Node, Pod, PodCertificateProjection, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, OwnerReference};
 use kube::api::{PostParams, WatchEvent};
+use parking_lot::Mutex;
 use pem::{EncodeConfig, LineEnding, Pem};
 
 use crate::api::REQUEST_TIMEOUT;
@@ -53,10 +53,6 @@ pub(crate) struct PodCertificateManager {
 }
 
 impl PodCertificateManager {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Entry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// A certificate that is not due for renewal, requested if needed.
     pub async fn get(
         &self,
@@ -68,21 +64,21 @@ impl PodCertificateManager {
         let projection_json = serde_json::to_string(projection)?;
         let key = (uid(pod).to_owned(), projection_json);
         let now = context.clock.now();
-        let Entry { issued, pending } = self.lock().get(&key).cloned().unwrap_or_default();
+        let Entry { issued, pending } = self.entries.lock().get(&key).cloned().unwrap_or_default();
         if let Some(issued) = issued.as_ref().filter(|issued| issued.renew_at > now) {
             return Ok(issued.clone());
         }
         let requester = Requester { context, node, pod, projection };
         let fresh = match requester.get_or_create_request(pending).await {
             Ok((pending, request)) => {
-                self.lock().entry(key.clone()).or_default().pending = Some(pending.clone());
+                self.entries.lock().entry(key.clone()).or_default().pending = Some(pending.clone());
                 requester.wait_for_certificate(pending, request).await
             }
             Err(error) => Err(error),
         };
         match fresh {
             Ok(fresh) => {
-                self.lock().insert(key, Entry { issued: Some(fresh.clone()), pending: None });
+                self.entries.lock().insert(key, Entry { issued: Some(fresh.clone()), pending: None });
                 Ok(fresh)
             }
             Err(error) => match issued.filter(|issued| issued.expires > now) {
@@ -96,7 +92,7 @@ impl PodCertificateManager {
     }
 
     pub fn forget(&self, uid: &str) {
-        self.lock().retain(|(pod, _), _| pod != uid);
+        self.entries.lock().retain(|(pod, _), _| pod != uid);
     }
 }
 

@@ -2,7 +2,7 @@
 //! kubelet. Nothing counts as an orphan before the pod informer has synced.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
@@ -12,6 +12,7 @@ use api_client::selector;
 use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use parking_lot::Mutex;
 use small_code::CollectBTree;
 use tokio::sync::{Notify, watch};
 use tokio::task::{Id, JoinSet};
@@ -45,12 +46,12 @@ struct Inbox {
 impl Inbox {
     fn put(&self, update: PodUpdate) {
         let uid = update.pod.metadata.uid.clone().unwrap_or_default();
-        self.updates.lock().unwrap_or_else(PoisonError::into_inner).insert(uid, update);
+        self.updates.lock().insert(uid, update);
         self.wake.notify_one();
     }
 
     fn take(&self) -> BTreeMap<String, PodUpdate> {
-        std::mem::take(&mut *self.updates.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.updates.lock())
     }
 
     fn record_change(&self, change: &Change<'_, Pod>) {

@@ -1,13 +1,14 @@
 //! The probe manager: starts and stops the probers of a pod's containers, and passes their results to its worker.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::events::EventType;
 use api_machinery::entropy::Entropy;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, Probe as ProbeSpec};
+use parking_lot::Mutex;
 use small_code::SpawnBoxedInSet;
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -151,7 +152,7 @@ impl PodProbers {
         let prober_key = key.clone();
         let runtime = self.manager.runtime.clone();
         let report = move |_, verdict: Option<Verdict>, outcome: Option<Outcome>| {
-            let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut pending = pending.lock();
             let update = pending.entry(prober_key.clone()).or_default();
             update.verdict = verdict.or(update.verdict);
             update.outcome = outcome.or(update.outcome.take());
@@ -167,7 +168,7 @@ impl PodProbers {
 
     /// Applies the probers' results, and records events for failures.
     pub fn apply_results(&mut self, worker_state: &mut WorkerState, pod: &Pod) {
-        let updates = std::mem::take(&mut *self.pending.lock().unwrap_or_else(PoisonError::into_inner));
+        let updates = std::mem::take(&mut *self.pending.lock());
         for (ProberKey { container_name: name, kind, container_id }, update) in updates {
             let Some(results) =
                 worker_state.containers.get_mut(&name).and_then(|record| record.probe_results.as_mut())

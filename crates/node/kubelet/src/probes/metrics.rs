@@ -1,9 +1,10 @@
 //! Probe result counters, for `/metrics/probes`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 
 use super::Outcome;
 use crate::metrics::{Kind, Page};
@@ -43,7 +44,7 @@ impl ProbeCounts {
             Outcome::Failure(_) => 1,
             Outcome::Unknown(_) => 2,
         };
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         match counts.get_mut(subject) {
             Some(known) => known[at] += 1,
             None => counts.entry(subject.clone()).or_default()[at] += 1,
@@ -51,14 +52,14 @@ impl ProbeCounts {
     }
 
     pub fn forget(&self, uid: &str) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|subject, _| subject.uid != uid);
+        self.0.lock().retain(|subject, _| subject.uid != uid);
     }
 
     pub fn write(&self, page: &mut Page) {
         let help =
             "[BETA] Cumulative number of a liveness, readiness or startup probe for a container by result.";
         let family = page.family("prober_probe_total", Kind::Counter, help);
-        for (subject, counts) in &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+        for (subject, counts) in &*self.0.lock() {
             for (result, count) in RESULTS.into_iter().zip(counts).filter(|(_, count)| **count > 0) {
                 let labels = [
                     ("container", subject.container.as_str()),

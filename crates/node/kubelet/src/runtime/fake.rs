@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use async_trait::async_trait;
 use cri::Error;
 use cri::messages::*;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -80,12 +81,12 @@ impl FakeRuntime {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Applies to containers that are started from now on.
     pub fn set_script(&self, script: Script) {
-        *self.script.lock().unwrap_or_else(PoisonError::into_inner) = script;
+        *self.script.lock() = script;
     }
 
     pub fn set_exec_code(&self, code: i32) {
@@ -209,7 +210,7 @@ impl FakeRuntime {
 }
 
 fn end(state: &Mutex<State>, clock: &Clock, changes: &broadcast::Sender<RuntimeEvent>, id: &str, code: i32) {
-    let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut state = state.lock();
     let Some((status, _)) = state.containers.get_mut(id) else { return };
     if status.state() != ContainerState::ContainerRunning {
         return;
@@ -334,7 +335,7 @@ impl Runtime for FakeRuntime {
             status.set_state(ContainerState::ContainerRunning);
             status.started_at = nanos(&self.clock);
         }
-        let script = *self.script.lock().unwrap_or_else(PoisonError::into_inner);
+        let script = *self.script.lock();
         if let Some((life, code)) = script.life {
             self.end_after(id, life, code);
         }
@@ -344,7 +345,7 @@ impl Runtime for FakeRuntime {
     async fn stop_container(&self, id: &str, seconds: i64) -> Result<(), Error> {
         drop(self.call(format!("stop {seconds}"))?);
         let grace = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-        let wanted = self.script.lock().unwrap_or_else(PoisonError::into_inner).stop;
+        let wanted = self.script.lock().stop;
         tokio::time::sleep(wanted.min(grace)).await;
         let code = if wanted > grace { 137 } else { 0 };
         end(&self.state, &self.clock, &self.changes, id, code);
@@ -483,7 +484,7 @@ impl Runtime for FakeRuntime {
         tasks.spawn(async move {
             let follow = async {
                 while let Ok(changed) = changes.recv().await {
-                    let away = state.lock().unwrap_or_else(PoisonError::into_inner).away;
+                    let away = state.lock().away;
                     if away || sender.send(changed).await.is_err() {
                         return;
                     }

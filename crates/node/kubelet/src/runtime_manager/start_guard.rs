@@ -1,7 +1,9 @@
 //! Keeps a container start from being aborted inside CreateContainer or StartContainer. The runtime would go on with the
 //! call, and leave a container that cannot be removed yet, that is untracked, or that failed with "context canceled".
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 #[derive(Default)]
 struct State {
@@ -14,20 +16,16 @@ struct State {
 pub(crate) struct StartGuard(Arc<Mutex<State>>);
 
 impl StartGuard {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Cancels the start. Returns whether its task may be aborted; if not, the task returns after its current call.
     pub fn cancel(&self) -> bool {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         // A task that survived an earlier cancellation is about to report its result.
         let was_cancelled = std::mem::replace(&mut state.cancelled, true);
         !state.in_runtime && !was_cancelled
     }
 
     pub fn is_cancelled(&self) -> bool {
-        self.lock().cancelled
+        self.0.lock().cancelled
     }
 
     /// Runs a runtime call to its end, unless the start is cancelled already. A cancellation during the call must not hide
@@ -43,7 +41,7 @@ impl StartGuard {
 
     /// Returns whether the start continues.
     fn set_in_runtime(&self, in_runtime: bool) -> bool {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.in_runtime = in_runtime;
         !state.cancelled
     }

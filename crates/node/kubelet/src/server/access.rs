@@ -5,13 +5,13 @@
 //! everything, because the API server has already authorized the request.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use api_client::reviews::{self, RequestAttributes};
 use http::{HeaderMap, Method, StatusCode};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::authorization::v1::ResourceAttributes;
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
@@ -37,12 +37,12 @@ struct TtlCache<T>(Mutex<BTreeMap<String, (Instant, T)>>);
 
 impl<T: Clone> TtlCache<T> {
     fn get(&self, key: &str) -> Option<T> {
-        let cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = self.0.lock();
         cached.get(key).filter(|(until, _)| *until > Instant::now()).map(|(_, response)| response.clone())
     }
 
     fn put(&self, key: String, response: T, ttl: Duration) {
-        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.0.lock();
         if cached.len() >= MAX_CACHE_ENTRIES {
             cached.retain(|_, (until, _)| *until > Instant::now());
         }
@@ -207,6 +207,6 @@ mod tests {
         for number in 0..3 * MAX_CACHE_ENTRIES {
             cached.put(number.to_string(), true, ALLOWED_TTL);
         }
-        assert!(cached.0.lock().expect("no panic").len() <= MAX_CACHE_ENTRIES);
+        assert!(cached.0.lock().len() <= MAX_CACHE_ENTRIES);
     }
 }

@@ -3,10 +3,10 @@
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Result, anyhow, ensure};
 use host::bind_mounts::is_same_file;
+use parking_lot::Mutex;
 
 use crate::config::{Config, RuntimeKind};
 use crate::files;
@@ -82,7 +82,7 @@ impl CniDirectories {
     /// container.
     fn install_plugins(&self) -> io::Result<()> {
         static COPYING: Mutex<()> = Mutex::new(());
-        let _one_pod_at_a_time = COPYING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_pod_at_a_time = COPYING.lock();
 
         let directory = Path::new(STANDARD_PLUGINS_DIR);
         for plugin in files::list(&self.packaged_plugins)? {

@@ -1,9 +1,9 @@
 //! Which volumes pods need and which are mounted, for `volume_manager_total_volumes` and `storage_operation_*`.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use instrumentation::GaugeGuard;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::metrics::{STORAGE_DURATION, STORAGE_ERRORS, VOLUMES};
@@ -28,7 +28,7 @@ impl VolumeStates {
         started: Instant,
         succeeded: bool,
     ) {
-        let mut pods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pods = self.0.lock();
         let state =
             pods.entry(uid.to_owned()).or_default().entry(volume.to_owned()).or_insert_with(|| VolumeState {
                 plugin: plugin.to_owned(),
@@ -46,13 +46,13 @@ impl VolumeStates {
 
     /// Whether this process has set a volume up.
     pub(super) fn is_mounted(&self, uid: &str, volume: &str) -> bool {
-        let pods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let pods = self.0.lock();
         pods.get(uid).and_then(|volumes| volumes.get(volume)).is_some_and(|state| state.mounted.is_some())
     }
 
     /// Records an attempt to unmount all volumes of a pod.
     pub(super) fn record_teardown(&self, uid: &str, started: Instant, succeeded: bool) {
-        let mut pods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pods = self.0.lock();
         for state in
             pods.get(uid).into_iter().flat_map(BTreeMap::values).filter(|state| state.mounted.is_some())
         {

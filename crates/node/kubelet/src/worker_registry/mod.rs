@@ -6,12 +6,13 @@ mod signals;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::ObjectKey;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::lifecycle::{RuntimePod, State};
@@ -48,7 +49,7 @@ pub(crate) struct WorkerRegistry(Arc<Mutex<BTreeMap<String, WorkerHandle>>>);
 
 impl WorkerRegistry {
     pub fn lock(&self) -> MutexGuard<'_, BTreeMap<String, WorkerHandle>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub fn raise(&self, uid: &str, signal: Signal) {

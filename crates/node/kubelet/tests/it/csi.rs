@@ -4,12 +4,13 @@
 use std::future::ready;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use grpc::{Service, Status};
 use host::mount::{LinuxMounts, Mounts};
 use kubelet::csi::messages::*;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::net::UnixListener;
 use tokio::task::JoinSet;
@@ -38,11 +39,11 @@ impl Driver {
     }
 
     fn note(&self, call: String) {
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner).push(call);
+        self.calls.lock().push(call);
     }
 
     fn calls(&self) -> String {
-        std::mem::take(&mut *self.calls.lock().unwrap_or_else(PoisonError::into_inner)).join("\n")
+        std::mem::take(&mut *self.calls.lock()).join("\n")
     }
 
     fn mount(&self, source: &Path, at: &Path) -> Result<Empty, Status> {

@@ -1,11 +1,12 @@
 //! A device plugin that speaks gRPC over a real socket. Its devices are `/dev/zero` under another name.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, stream};
 use grpc::{Connection, Service, Status};
+use parking_lot::Mutex;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -25,7 +26,7 @@ pub struct FakePlugin {
 }
 
 fn note(calls: &Calls, call: &str, ids: &[String]) {
-    calls.lock().unwrap_or_else(PoisonError::into_inner).push(format!("{call} {}", ids.join(" ")));
+    calls.lock().push(format!("{call} {}", ids.join(" ")));
 }
 
 /// Devices by ID; `!` marks an unhealthy one, and `@` its NUMA node.
@@ -137,6 +138,6 @@ impl FakePlugin {
 
     /// The calls received since the last use of this method.
     pub fn calls(&self) -> Vec<String> {
-        std::mem::take(&mut *self.calls.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.calls.lock())
     }
 }

@@ -22,7 +22,7 @@ use crate::error::blocking;
 use crate::handlers::{self, Start};
 use crate::monitor::{self, Connection, Delivery};
 use crate::runtime::Runtime;
-use crate::state::{Container, Sandbox, lock};
+use crate::state::{Container, Sandbox};
 use crate::{records, signals, spec};
 
 /// A process can survive SIGKILL for as long as it waits for a dead disk.
@@ -159,7 +159,7 @@ pub async fn reopen_log(runtime: Arc<Runtime>, request: ReopenContainerLogReques
 pub async fn update_resources(runtime: Arc<Runtime>, request: UpdateContainerResourcesRequest) -> Result<()> {
     let container = runtime.containers.get(&request.container_id)?;
     let _operation = container.operation.lock().await;
-    let resources = spec::resources::merge(&lock(&container.resources), &request.linux.unwrap_or_default());
+    let resources = spec::resources::merge(&container.resources.lock(), &request.linux.unwrap_or_default());
     let mut limits = spec::resources::build(&runtime.node, &resources)?;
 
     let mut record = container.record.clone();
@@ -184,6 +184,6 @@ pub async fn update_resources(runtime: Arc<Runtime>, request: UpdateContainerRes
     })
     .await?;
 
-    *lock(&container.resources) = resources;
+    *container.resources.lock() = resources;
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -13,6 +13,7 @@ use http_body_util::BodyExt;
 use http_client::exchange::Body;
 use http_client::retry::{Failure, Retries, is_repeatable};
 use http_client::{CallError, Client, ClientOptions, Proxies};
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -22,7 +23,6 @@ use super::endpoints::Location;
 use super::gzip::GzipDecoder;
 use crate::error::{Error, Result, check_limit};
 use crate::registries::{Host, Registries, Tls, read_text};
-use crate::sharing::lock;
 
 const MAX_REDIRECTS: usize = 10;
 const MAX_ERROR_BYTES: u64 = 16 << 10;
@@ -111,7 +111,7 @@ impl<'a> Transport<'a> {
 
     fn client_for(&self, url: &Uri) -> Result<Arc<Client>> {
         let security = self.security_for(url);
-        let mut clients = lock(&self.clients);
+        let mut clients = self.clients.lock();
         if let Some(client) = clients.get(&security) {
             return Ok(client.clone());
         }

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::num::{NonZeroU16, NonZeroU32};
-use std::sync::{Mutex, PoisonError};
 
 use api_machinery::status::{ApiError, Reason};
 use api_machinery::value_ext::ValueExt;
 use jiff::{SignedDuration, Timestamp};
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use crate::types::{AdmissionRequest, Operation};
@@ -54,7 +54,7 @@ impl EventLimit {
             i64::from(self.burst.get()) * (1_000_000_000 / i64::from(self.qps.get())),
         );
         let key = ring::digest::digest(&ring::digest::SHA256, key.as_bytes()).as_ref().to_vec();
-        let mut buckets = self.full_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buckets = self.full_at.lock();
         let debt = buckets.get(&key).map_or(SignedDuration::ZERO, |full| full.duration_since(now));
         // The upper bound matters if the clock is set back.
         let debt = debt.clamp(SignedDuration::ZERO, window);
@@ -135,6 +135,6 @@ mod tests {
         );
         assert!(["b", "c", "d"].iter().all(|key| take(key, 500)));
         assert!(!take("a", 500), "the emptiest bucket is kept");
-        assert_eq!(limit.full_at.lock().expect("not poisoned").len(), 2);
+        assert_eq!(limit.full_at.lock().len(), 2);
     }
 }

@@ -1,9 +1,10 @@
 //! The APIServices that aggregated API servers serve, indexed by group and version.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use small_code::CollectBTree;
 
 use super::discovery;
@@ -55,12 +56,12 @@ impl ApiServiceIndex {
 
     fn current(&self) -> Snapshot {
         let Some(cache) = &self.cache else { return Snapshot::default() };
-        let snapshot = self.snapshot.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let snapshot = self.snapshot.read().clone();
         if snapshot.changed_at == cache.changed_at() {
             return snapshot;
         }
         // Serialized: otherwise two readers could create separate discovery state for one new backend.
-        let mut snapshot = self.snapshot.write().unwrap_or_else(PoisonError::into_inner);
+        let mut snapshot = self.snapshot.write();
         // Read before the list, so that a concurrent change causes another read.
         let changed_at = cache.changed_at();
         if snapshot.changed_at == changed_at {
@@ -124,7 +125,7 @@ impl ApiServiceIndex {
         if snapshot.remotes.is_empty() {
             return catalog.root_discovery().clone();
         }
-        let merged = self.merged.read().unwrap_or_else(PoisonError::into_inner);
+        let merged = self.merged.read();
         let is_current = |known: &&MergedDiscovery| {
             Arc::ptr_eq(&known.catalog, catalog)
                 && known.changed_at == snapshot.changed_at
@@ -138,7 +139,7 @@ impl ApiServiceIndex {
         let catalog = catalog.clone();
         let changed_at = snapshot.changed_at;
         let entry = MergedDiscovery { catalog, changed_at, discovery_generation, root: root.clone() };
-        *self.merged.write().unwrap_or_else(PoisonError::into_inner) = Some(entry);
+        *self.merged.write() = Some(entry);
         root
     }
 

@@ -1,6 +1,6 @@
 //! One APIService of an aggregated API server: its backend, requests to it, and its last discovery response.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
@@ -9,6 +9,7 @@ use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use http::Request;
 use http::header::{ACCEPT, HOST, HeaderMap, HeaderValue};
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::client::BackendClient;
@@ -88,16 +89,14 @@ impl RemoteApiService {
     }
 
     pub fn discovery_state(&self) -> BackendDiscovery {
-        let discovery_state = |backend: &Arc<Backend>| {
-            backend.discovery_state.lock().unwrap_or_else(PoisonError::into_inner).clone()
-        };
+        let discovery_state = |backend: &Arc<Backend>| backend.discovery_state.lock().clone();
         self.backend.as_ref().map(discovery_state).unwrap_or_default()
     }
 
     /// Records what the backend published. Returns whether that changed.
     pub fn set_discovery_state(&self, new_state: BackendDiscovery) -> bool {
         let Ok(backend) = &self.backend else { return false };
-        let mut discovery_state = backend.discovery_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut discovery_state = backend.discovery_state.lock();
         let is_new = *discovery_state != new_state;
         *discovery_state = new_state;
         is_new

@@ -2,13 +2,13 @@
 //! valid while its Secret holds it. The day of its last use is recorded on the Secret.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::{SignedDuration, Timestamp};
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::Notify;
 
@@ -71,12 +71,8 @@ pub struct UsedSecrets {
 }
 
 impl UsedSecrets {
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeSet<(String, String)>> {
-        self.secrets.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn add(&self, namespace: &str, name: &str) {
-        let mut secrets = self.lock();
+        let mut secrets = self.secrets.lock();
         if secrets.len() < MAX_QUEUED_SECRETS {
             secrets.insert((namespace.to_owned(), name.to_owned()));
             self.added.notify_one();
@@ -85,7 +81,7 @@ impl UsedSecrets {
 
     pub async fn next(&self) -> (String, String) {
         loop {
-            let first = self.lock().pop_first();
+            let first = self.secrets.lock().pop_first();
             match first {
                 Some(first) => return first,
                 None => self.added.notified().await,

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 
 use api_machinery::field::{aggregate, go_quote};
 use api_machinery::meta;
 use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
+use parking_lot::{RwLock, RwLockReadGuard};
 use serde_json::Value;
 
 use super::Verdict;
@@ -276,13 +277,13 @@ impl Rbac {
     }
 
     fn table(&self) -> RwLockReadGuard<'_, Table> {
-        self.table.read().unwrap_or_else(PoisonError::into_inner)
+        self.table.read()
     }
 
     /// Brings the table up to date with the cache.
     async fn update(&self) -> Result<(), ApiError> {
         let lookup = &*self.lookup;
-        let write = || self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let write = || self.table.write();
         let revisions = Some(changed_at(lookup));
         if self.table().revisions == revisions {
             return Ok(());

@@ -3,7 +3,7 @@
 //! A node that does not respond is omitted. That is cached too, so that requests do not keep waiting for it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
@@ -12,6 +12,7 @@ use futures::future::{BoxFuture, FutureExt};
 use futures::{StreamExt, stream};
 use http::Request;
 use http::header::{ACCEPT, HOST};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use small_code::CollectBTree;
 use tokio::sync::OnceCell;
@@ -88,7 +89,7 @@ pub(crate) struct SummaryCache(Mutex<BTreeMap<String, (Instant, CachedSummary)>>
 impl SummaryCache {
     fn entry_of(&self, node: &str) -> CachedSummary {
         let now = Instant::now();
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         known.retain(|_, (fetched_at, _)| now.duration_since(*fetched_at) < CACHE_TTL);
         known.entry(node.to_owned()).or_insert_with(|| (now, CachedSummary::default())).1.clone()
     }

@@ -4,10 +4,11 @@
 //! A result is valid for one revision of the object and of the CRD, as in upstream's caches. Failures are not cached.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use api_machinery::status::ApiError;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::watch::CachedObject;
@@ -76,7 +77,7 @@ impl Drop for ConversionGuard<'_> {
 
 impl ConversionCache {
     fn lock(&self) -> MutexGuard<'_, Slots> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+        self.slots.lock()
     }
 
     /// Converts objects, in order, calling `send_request` for those not cached. It waits once for conversions that another
@@ -230,7 +231,7 @@ mod tests {
         let objects: Vec<_> = names.iter().map(|name| object(name, 7)).collect();
         let webhook = async |objects: Vec<Arc<CachedObject>>| {
             let names: Vec<&str> = objects.iter().map(|object| &*object.key).collect();
-            requested.lock().expect("no panic").push(names.join("+"));
+            requested.lock().push(names.join("+"));
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
             if names.contains(&"bad") {
                 return Err(ApiError::internal("no"));
@@ -247,7 +248,7 @@ mod tests {
     async fn concurrent_conversions_are_shared() {
         let cache = ConversionCache::default();
         let requested = Mutex::default();
-        let seen = || std::mem::take(&mut *requested.lock().expect("no panic"));
+        let seen = || std::mem::take(&mut *requested.lock());
         let send_request = |crd_revision, names| send_request(&cache, &requested, crd_revision, names);
         let all = tokio::join!(
             send_request(1, &["a", "b"]),
@@ -287,7 +288,7 @@ mod tests {
         for names in [["a"], ["b"], ["b"], ["c"], ["a"], ["c"]] {
             send_request(&cache, &requested, 1, &names).await;
         }
-        assert_eq!(*requested.lock().expect("no panic"), ["a", "b", "c", "a"]);
+        assert_eq!(*requested.lock(), ["a", "b", "c", "a"]);
         let slots = cache.lock();
         assert_eq!((slots.all.len(), slots.known.len(), slots.bytes), (2, 2, 4));
     }

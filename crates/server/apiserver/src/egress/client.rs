@@ -1,6 +1,6 @@
 //! The pooled HTTP client of a webhook or an aggregated API server, which dials through [`Routes`].
 
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use anyhow::{Context as _, Result, anyhow};
 use api_machinery::field::go_quote;
@@ -38,7 +38,7 @@ pub async fn client_for(
         }
     }
 
-    let mut clients = endpoint.clients.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut clients = endpoint.clients.lock();
     if clients.key != key {
         *clients = Clients { key, ..Clients::default() };
     }

@@ -11,8 +11,8 @@ pub(crate) mod webhook;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use api_machinery::range::Range;
@@ -22,6 +22,7 @@ use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::Response;
+use parking_lot::Mutex;
 use serde_json::Value;
 use streaming::Stream;
 
@@ -264,8 +265,8 @@ fn pod_ranges(node: &Value) -> impl Iterator<Item = Range> + '_ {
 struct Tunnels(Mutex<BTreeMap<String, Vec<Arc<Tunnel>>>>);
 
 impl Tunnels {
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Vec<Arc<Tunnel>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, Vec<Arc<Tunnel>>>> {
+        self.0.lock()
     }
 
     /// Adds a tunnel, and closes the node's oldest if there are too many.

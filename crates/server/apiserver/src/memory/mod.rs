@@ -12,9 +12,10 @@ mod resident;
 mod tenant;
 mod upload;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use api_machinery::status::ApiError;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedSemaphorePermit;
 
 pub use self::outbox::{ConnectionAccount, Outbox};
@@ -107,7 +108,7 @@ impl MemoryBudgets {
     pub fn lock_large_decode(&self, json: &store::Packed) -> Option<MutexGuard<'_, ()>> {
         let limit = self.share(64);
         (estimate::may_exceed(json.size(), limit) && estimate::exceeds(&json.bytes(), limit))
-            .then(|| self.decoding.lock().unwrap_or_else(PoisonError::into_inner))
+            .then(|| self.decoding.lock())
     }
 
     /// Refuses to store an object that later requests could not decode, or that the process has no memory to keep. `old`

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Poll, ready};
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use http_body::Body as _;
 use http_body_util::BodyExt;
+use parking_lot::Mutex;
 use small_code::StableSort;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -59,10 +60,6 @@ pub struct ConnectionAccount {
     pub evicted: CancellationToken,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Outbox {
     pub fn new(limit: usize) -> Arc<Outbox> {
         Arc::new(Outbox {
@@ -85,7 +82,7 @@ impl Outbox {
             drained: Notify::new(),
             evicted: CancellationToken::new(),
         });
-        let mut connections = lock(&self.connections);
+        let mut connections = self.connections.lock();
         if connections.len() == connections.capacity() {
             connections.retain(|known| known.strong_count() > 0);
         }
@@ -117,7 +114,7 @@ impl Outbox {
             while self.total() <= self.limit {
                 self.over_limit.notified().await;
             }
-            let open = lock(&self.connections).iter().filter_map(Weak::upgrade).collect::<Vec<_>>();
+            let open = self.connections.lock().iter().filter_map(Weak::upgrade).collect::<Vec<_>>();
             let mut open: Vec<_> =
                 open.into_iter().map(|account| (account.queued.load(Relaxed), account)).collect();
             let overflow = async {
@@ -138,7 +135,7 @@ impl Outbox {
 
     /// There is no time to find out which connections are stalled.
     fn evict_largest(&self) {
-        let mut open: Vec<_> = lock(&self.connections).iter().filter_map(Weak::upgrade).collect();
+        let mut open: Vec<_> = self.connections.lock().iter().filter_map(Weak::upgrade).collect();
         open.stable_sort_by_cached_key(|account| std::cmp::Reverse(account.unsent()));
         let mut excess = self.total().saturating_sub(2 * self.limit) as u64;
         evict(open.iter().map(|account| &**account).take_while(|account| {
@@ -225,7 +222,7 @@ impl ConnectionAccount {
         self.queued.fetch_add(size as u64, Relaxed);
         outbox.by_user[tenant.stripe()].fetch_add(size, Relaxed);
         let is_new = size < MIN_LARGE_BYTES || {
-            let mut frames = lock(&outbox.large_frames);
+            let mut frames = outbox.large_frames.lock();
             let holders = frames.entry((data.as_ptr().addr(), size)).or_default();
             *holders += 1;
             *holders == 1
@@ -262,7 +259,7 @@ impl Drop for UnsentFrame {
         let size = self.data.len();
         let outbox = &account.outbox;
         let was_last = size < MIN_LARGE_BYTES || {
-            let mut frames = lock(&outbox.large_frames);
+            let mut frames = outbox.large_frames.lock();
             let key = (self.data.as_ptr().addr(), size);
             let others = frames.remove(&key).map_or(0, |holders| holders - 1);
             if others > 0 {
@@ -306,7 +303,7 @@ mod tests {
         let bodies: Vec<Body> = (0..100).map(respond).collect();
         assert_eq!((outbox.total(), bodies[0].size_hint().exact()), (MIB, Some(MIB as u64)));
         drop(bodies);
-        assert_eq!((outbox.total(), lock(&outbox.large_frames).len()), (0, 0));
+        assert_eq!((outbox.total(), outbox.large_frames.lock().len()), (0, 0));
     }
 
     #[tokio::test(start_paused = true)]

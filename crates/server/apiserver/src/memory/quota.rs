@@ -1,7 +1,9 @@
 //! A limit with a smaller one for each user, for what is held as long as a client likes. Nothing waits for it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::tenant::Tenant;
 
@@ -32,7 +34,7 @@ impl Quota {
     }
 
     fn lock(&self) -> MutexGuard<'_, Usage> {
-        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.usage.lock()
     }
 
     /// An empty claim.

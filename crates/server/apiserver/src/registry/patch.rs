@@ -3,7 +3,6 @@
 //! Server-side apply has a module of its own.
 
 use std::borrow::Cow;
-use std::sync::{Mutex, PoisonError};
 
 use api_machinery::decode::Format;
 use api_machinery::empty_fields::EmptyFields;
@@ -13,6 +12,7 @@ use api_machinery::schema::SchemaRef;
 use api_machinery::status::{ApiError, Details, Reason};
 use api_machinery::structural::FieldValidation;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::apply;
@@ -71,7 +71,7 @@ pub async fn patch(
     };
     let patching = PatchEdit { call, lens: &lens, parsed, unknown_fields: Mutex::default() };
     let changed = change.edit(registry, warnings, &patching).await;
-    warnings.extend(patching.unknown_fields.into_inner().unwrap_or_else(PoisonError::into_inner));
+    warnings.extend(patching.unknown_fields.into_inner());
     reply(registry, call, &lens, changed?.into_object()).await
 }
 
@@ -103,7 +103,7 @@ impl Edit for PatchEdit<'_> {
         let mut found = Vec::new();
         let (view, empty) =
             self.parsed.apply_to_view(self.call, self.lens, self.lens.view(old), &mut found)?;
-        *self.unknown_fields.lock().unwrap_or_else(PoisonError::into_inner) = found;
+        *self.unknown_fields.lock() = found;
         Ok(DesiredObject::new(self.lens.write_back(view, old)?, empty))
     }
 }

@@ -2,12 +2,13 @@
 //! management. Admission and validation run for each of them.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use api_machinery::apply::Tracked;
 use api_machinery::empty_fields::EmptyFields;
 use api_machinery::resource::Resource;
 use api_machinery::structural::FieldValidation;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Map, Value};
 
 use crate::memory::estimate;
@@ -59,7 +60,7 @@ pub struct RecentCreates(Mutex<VecDeque<Entry>>);
 
 impl RecentCreates {
     fn entries(&self) -> MutexGuard<'_, VecDeque<Entry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub fn get(&self, request: CreateRequest<'_>) -> Option<Arc<PreparedObject>> {

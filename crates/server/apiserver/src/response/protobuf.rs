@@ -3,8 +3,8 @@
 //! An object keeps its message after its first list, packed against similar ones, so later lists only copy. What cannot
 //! be encoded here goes through a decoded value, which also gives the errors.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 
 use api_machinery::negotiate::Media;
 use api_protobuf::{ENVELOPE_END, Transcoder};
@@ -127,8 +127,7 @@ impl ProtobufEncoder {
         }
         let key = [self.prefix.as_str(), &*object.key].concat();
         let message = Bytes::copy_from_slice(message);
-        let packed =
-            self.kept.packer.lock().unwrap_or_else(PoisonError::into_inner).pack(&key, message, None);
+        let packed = self.kept.packer.lock().pack(&key, message, None);
         let counted = RetainedBytes::new(&self.kept.bytes, packed.footprint() + MESSAGE_OVERHEAD_BYTES);
         Some((packed, counted))
     }

@@ -1,11 +1,12 @@
 //! Recently encoded watch events and large list items. Clients that get the same bytes share one buffer and the work.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api_machinery::status::ApiError;
 use bytes::{Bytes, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
 use store::Packer;
 
 use crate::call::ResourceCall;
@@ -59,7 +60,7 @@ pub struct Sharing {
 
 impl SharedEncodings {
     fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 
     pub fn for_call(self: &Arc<Self>, call: &ResourceCall) -> Sharing {

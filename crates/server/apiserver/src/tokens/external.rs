@@ -3,13 +3,14 @@
 //! Source: the service `v1.ExternalJWTSigner` of k8s.io/externaljwt.
 
 use std::path::Path;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use grpc::Connection;
+use parking_lot::RwLock;
 use serde::Deserialize;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -216,6 +217,6 @@ async fn fetch_keys(connection: &Connection) -> Result<(Arc<KeySet>, Duration)> 
         verifiers.push(verifier);
     }
 
-    let keys = KeySet { key: None, verifiers, signed: std::sync::Mutex::default() };
+    let keys = KeySet { key: None, verifiers, signed: parking_lot::Mutex::default() };
     Ok((Arc::new(keys), Duration::from_secs(refresh_hint_seconds.unsigned_abs())))
 }

@@ -51,11 +51,11 @@ impl Signer {
         let service = grpc::Service::default()
             .unary(METADATA, |()| ready(Ok(MetadataResponse { max_token_expiration_seconds: 7200 })))
             .unary(FETCH_KEYS, move |()| {
-                let keys = for_keys.lock().expect("a lock").listed.iter().copied().map(public_key).collect();
+                let keys = for_keys.lock().listed.iter().copied().map(public_key).collect();
                 ready(Ok(KeysResponse { keys, refresh_hint_seconds: 1 }))
             })
             .unary(SIGN, move |SignRequest { claims }| {
-                let script = for_signing.lock().expect("a lock");
+                let script = for_signing.lock();
                 let header = URL_SAFE_NO_PAD.encode(script.header.to_string());
                 let signature: Signature =
                     private_key(script.signing).sign(format!("{header}.{claims}").as_bytes());
@@ -69,7 +69,7 @@ impl Signer {
     }
 
     fn set(&self, listed: &[u8], signing: u8, header: Value) {
-        *self.script.lock().expect("a lock") = Script { listed: listed.to_vec(), signing, header };
+        *self.script.lock() = Script { listed: listed.to_vec(), signing, header };
     }
 
     async fn connect(&self, max_seconds: Option<i64>) -> anyhow::Result<Tokens> {

@@ -7,12 +7,13 @@ mod external_tests;
 mod keys;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 
 use api_machinery::entropy::Entropy;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jiff::Timestamp;
+use parking_lot::{Mutex, RwLock};
 use pki::jwt::JwtSigner;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
@@ -166,7 +167,7 @@ impl TokenKeys {
     }
 
     fn set(&self, keys: Arc<KeySet>) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = keys;
+        *self.0.write() = keys;
     }
 
     /// Whether a token was signed with the second key, going by its header.
@@ -177,7 +178,7 @@ impl TokenKeys {
     }
 
     fn get(&self) -> Arc<KeySet> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.read().clone()
     }
 }
 
@@ -412,7 +413,7 @@ impl Tokens {
         let digest = ring::digest::digest(&ring::digest::SHA256, token.as_bytes());
         let digest = <[u8; 32]>::try_from(digest.as_ref()).ok()?;
         let keys = self.keys.get();
-        let signed = || keys.signed.lock().unwrap_or_else(PoisonError::into_inner);
+        let signed = || keys.signed.lock();
         if let Some(claims) = signed().find(&digest) {
             return Some(claims);
         }
@@ -551,7 +552,7 @@ mod tests {
         assert_eq!(new.jwks()["keys"][0]["kid"], new.keys.get().verifiers[0].kid, "our own comes first");
         // A known key ID alone does not make a signature valid.
         let forged = Tokens::ephemeral(ISSUER, Entropy::seeded(3)).expect("a key");
-        let mut keys = forged.keys.0.write().expect("not poisoned");
+        let mut keys = forged.keys.0.write();
         Arc::get_mut(&mut keys).expect("not shared").verifiers[0]
             .kid
             .clone_from(&old.keys.get().verifiers[0].kid);

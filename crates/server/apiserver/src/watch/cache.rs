@@ -7,12 +7,13 @@
 //! watchers may miss intermediate states, never the last one.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Cause};
 use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
 use serde_json::Value;
 use store::{ListOptions, Packer, Store, StoreError};
 use tokio::sync::watch;
@@ -201,19 +202,11 @@ impl Cache {
 
     /// The current catalog.
     pub fn catalog(&self) -> Arc<Catalog> {
-        self.catalog.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn custom(&self) -> RwLockReadGuard<'_, Resources> {
-        self.custom.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn custom_mut(&self) -> RwLockWriteGuard<'_, Resources> {
-        self.custom.write().unwrap_or_else(PoisonError::into_inner)
+        self.catalog.read().clone()
     }
 
     fn all(&self) -> Vec<(String, Arc<ResourceCache>)> {
-        let custom = self.custom();
+        let custom = self.custom.read();
         self.built_in
             .iter()
             .chain(custom.iter())
@@ -253,7 +246,7 @@ impl Cache {
 
         let prefix = prefix_of(group, plural);
         let built_in = self.built_in.get(&prefix).cloned();
-        built_in.or_else(|| self.custom().get(&prefix).cloned())
+        built_in.or_else(|| self.custom.read().get(&prefix).cloned())
     }
 
     /// Waits until the cache has reached `revision`. As in upstream's `waitUntilFreshAndBlock`, a revision from the future
@@ -386,7 +379,7 @@ impl Cache {
             Some(shared) if shared.equals(&value) => shared,
             _ => {
                 let previous = cache.and_then(|cache| cache.get(key));
-                let mut packer = self.packer.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut packer = self.packer.lock();
                 packer.pack(store_key, value, previous.as_ref().map(|previous| &previous.packed))
             }
         };
@@ -426,7 +419,7 @@ impl Cache {
                 Some(LocatedKey { cache, prefix, key })
             })
         };
-        find_in(&self.built_in).or_else(|| find_in(&self.custom()))
+        find_in(&self.built_in).or_else(|| find_in(&self.custom.read()))
     }
 
     /// Applies all CRDs at once. New resources get empty caches, which the caller fills.
@@ -459,14 +452,14 @@ impl Cache {
             return;
         }
 
-        let known = self.custom().get(&prefix).map(|cache| cache.resource().clone());
+        let known = self.custom.read().get(&prefix).map(|cache| cache.resource().clone());
         match &custom {
             // The schema is unchanged; only something like a condition changed.
             Some(custom) if known.is_some_and(|known| Arc::ptr_eq(&known, &custom.cached)) => {}
             Some(custom) => {
                 let cache = Arc::new(ResourceCache::new(custom.cached.clone(), self.retention.clone()));
                 cache.fill(objects, revision);
-                let replaced = self.custom_mut().insert(prefix.clone(), cache);
+                let replaced = self.custom.write().insert(prefix.clone(), cache);
                 if let Some(replaced) = replaced {
                     replaced.close();
                 }
@@ -478,12 +471,12 @@ impl Cache {
         // none.
         let is_deleted = custom.is_none();
         {
-            let mut catalog = self.catalog.write().unwrap_or_else(PoisonError::into_inner);
+            let mut catalog = self.catalog.write();
             *catalog = Arc::new(catalog.with_crd(group, plural, custom));
         }
 
         if is_deleted {
-            if let Some(removed) = self.custom_mut().remove(&prefix) {
+            if let Some(removed) = self.custom.write().remove(&prefix) {
                 removed.close();
             }
             self.remove_stale_metrics();

@@ -1,7 +1,7 @@
 //! Decoded objects from the watch cache, for admission and authorization.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
@@ -54,7 +54,7 @@ impl Cache {
     fn decode_recent(&self, object: &CachedObject) -> Option<Arc<Value>> {
         let value = object.shared_value()?;
         if object.size() <= MAX_RECENT_OBJECT_BYTES {
-            let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut recent = self.recent.lock();
             if !recent.iter().any(|known| Arc::ptr_eq(known, &value)) {
                 recent.truncate(MAX_RECENT_OBJECTS - 1);
                 recent.push_front(value.clone());

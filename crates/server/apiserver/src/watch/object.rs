@@ -5,12 +5,13 @@ use std::cmp::Ordering;
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Details, Reason};
 use api_machinery::{encode, meta, partial, unreadable};
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use serde_json::Value;
 use store::Packed;
 
@@ -214,7 +215,7 @@ impl CachedObject {
 
     /// The value without `managedFields`, shared while any reader holds it. Not for updates or responses.
     pub fn shared_value(&self) -> Option<Arc<Value>> {
-        let mut shared = self.content.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shared = self.content.lock();
         if let Some(value) = shared.upgrade() {
             return Some(value);
         }

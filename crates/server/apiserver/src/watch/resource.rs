@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::resource::Resource;
+use parking_lot::{Mutex, MutexGuard};
 use small_code::{CollectBTree, StableSort};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -110,7 +111,7 @@ impl ResourceCache {
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         // Only a map's own code can panic under this lock, so the data stays usable.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// The current state of an object.

@@ -3,11 +3,12 @@
 //! The store's quota covers only current objects. Without this, a client could pin one copy of the cluster after another.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::object::{CachedObject, RetainedBytes};
@@ -47,10 +48,6 @@ pub struct Backlog {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the client read too slowly while the objects changed")]
 pub struct Revoked;
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 impl Default for Retention {
     fn default() -> Retention {
@@ -102,18 +99,18 @@ impl Retention {
     pub fn backlog(self: &Arc<Self>, objects: Vec<Arc<CachedObject>>) -> Backlog {
         let unread = Arc::new(Mutex::new(Unread { objects: Some(objects.into()), read_at: Instant::now() }));
         let id = self.next_id.fetch_add(1, Relaxed);
-        lock(&self.backlogs).insert(id, unread.clone());
+        self.backlogs.lock().insert(id, unread.clone());
         Backlog { retention: self.clone(), id, unread }
     }
 
     /// Revokes backlogs that hold superseded objects and were not read for `idle`, oldest first, until that is enough.
     pub(super) fn revoke(&self, idle: Duration) {
-        let backlogs: Vec<_> = lock(&self.backlogs).values().cloned().collect();
+        let backlogs: Vec<_> = self.backlogs.lock().values().cloned().collect();
         for backlog in backlogs {
             if self.is_relieved() {
                 return;
             }
-            let mut unread = lock(&backlog);
+            let mut unread = backlog.lock();
             let is_retired = |object: &Arc<CachedObject>| object.retained.get().is_some();
             if unread.read_at.elapsed() >= idle && unread.objects.iter().flatten().any(is_retired) {
                 unread.objects = None;
@@ -125,7 +122,7 @@ impl Retention {
 impl Backlog {
     /// The next objects of at most `bytes` together, or one that is larger. Empty at the end.
     pub fn take(&mut self, bytes: usize) -> Result<Vec<Arc<CachedObject>>, Revoked> {
-        let mut unread = lock(&self.unread);
+        let mut unread = self.unread.lock();
         unread.read_at = Instant::now();
         let objects = unread.objects.as_mut().ok_or(Revoked)?;
         let count = batch_length(objects.iter().take(MAX_BATCH_OBJECTS).map(|object| object.size()), bytes);
@@ -135,7 +132,7 @@ impl Backlog {
 
 impl Drop for Backlog {
     fn drop(&mut self) {
-        lock(&self.retention.backlogs).remove(&self.id);
+        self.retention.backlogs.lock().remove(&self.id);
     }
 }
 

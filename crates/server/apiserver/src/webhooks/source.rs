@@ -1,10 +1,11 @@
 //! Reads webhook and policy configurations from the watch cache.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use api_machinery::field::Errors;
 use api_machinery::status::ApiError;
 use api_machinery::structural::{self, Checks};
+use parking_lot::RwLock;
 use serde_json::Value;
 
 use crate::watch::{Cache, ResourceCache, Selection};
@@ -43,14 +44,14 @@ impl<T, const N: usize> Compiled<T, N> {
         // Read before the lists, so that a concurrent change causes another compilation.
         let revisions =
             self.caches.each_ref().map(|cache| cache.as_ref().map_or(0, |cache| cache.changed_at()));
-        let (compiled_at, mut result) = self.result.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let (compiled_at, mut result) = self.result.read().clone();
         if compiled_at != revisions {
             let mut objects: [Vec<Arc<Value>>; N] = std::array::from_fn(|_| Vec::new());
             for (list, cache) in objects.iter_mut().zip(&self.caches) {
                 *list = cache.as_deref().map_or(Ok(Vec::new()), configurations)?;
             }
             result = (self.compile)(objects).into();
-            *self.result.write().unwrap_or_else(PoisonError::into_inner) = (revisions, result.clone());
+            *self.result.write() = (revisions, result.clone());
         }
         Ok((!result.is_empty()).then_some(result))
     }

@@ -1,6 +1,6 @@
 //! The OIDC issuers of one configuration, and the verification of their tokens.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -9,6 +9,7 @@ use api_machinery::field::{Errors, Path};
 use api_machinery::value_ext::ValueExt;
 use instrumentation::{API_SERVER, Histogram};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde_json::Value;
 use small_code::StableSort;
 use tokio::time::Instant;
@@ -240,7 +241,7 @@ impl Issuer {
     }
 
     fn claim_provider(&self, issuer: &str) -> Result<Arc<Provider>> {
-        let mut others = self.claim_providers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut others = self.claim_providers.lock();
         if let Some(known) =
             others.iter().chain([&self.provider]).find(|known| known.location().issuer == issuer)
         {

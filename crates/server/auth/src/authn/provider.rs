@@ -3,7 +3,7 @@
 //! Keys are fetched when a token needs them and they are old, or when none of them verifies it. A fetch runs in a task, so a
 //! client cannot cancel it. While the provider is down the last keys stay in use, as upstream's do.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -12,6 +12,7 @@ use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, LOCATION};
 use http::{Request, Uri};
 use http_client::Client;
+use parking_lot::Mutex;
 use serde_json::Value;
 use small_code::SpawnBoxedInSet;
 use tokio::sync::watch;
@@ -83,13 +84,13 @@ impl Provider {
 
     /// A number that changes when the keys do.
     pub fn generation(&self) -> u64 {
-        self.shared.state().generation
+        self.shared.state.lock().generation
     }
 
     /// Verifies a signature, and returns the generation of the keys that did.
     pub async fn verify(&self, token: &Jwt<'_>) -> Result<u64> {
         let (is_old, is_healthy) = {
-            let state = self.shared.state();
+            let state = self.shared.state.lock();
             (state.checked.is_none_or(|checked| checked.elapsed() >= MAX_KEY_AGE), state.error.is_none())
         };
         // No token with a known key waits for a provider that is known to be down.
@@ -107,7 +108,7 @@ impl Provider {
     }
 
     fn verify_with_current_keys(&self, token: &Jwt<'_>) -> Result<u64> {
-        let state = self.shared.state();
+        let state = self.shared.state.lock();
         let keys = state.keys.clone();
         let generation = state.generation;
         let error = state.error.clone();
@@ -123,7 +124,7 @@ impl Provider {
 
     /// Starts a fetch or joins the running one. `None` if there have been too many.
     pub fn start_fetch(&self) -> Option<watch::Receiver<()>> {
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         if !state.is_fetching {
             let now = Instant::now();
             let replenished = state.replenished.map_or(now, |time| time.max(now)) + FETCH_INTERVAL;
@@ -132,7 +133,7 @@ impl Provider {
             }
             state.replenished = Some(replenished);
             state.is_fetching = true;
-            let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut tasks = self.tasks.lock();
             while tasks.try_join_next().is_some() {}
             tasks.spawn_boxed(self.shared.clone().refresh());
         }
@@ -155,15 +156,11 @@ async fn wait_for_fetch(fetch: Option<watch::Receiver<()>>) -> bool {
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn refresh(self: Arc<Self>) {
         // After a failure the provider is discovered again.
-        let known = self.state().jwks_uri.take();
+        let known = self.state.lock().jwks_uri.take();
         let result = self.fetch_keys(known).await;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let issuer = self.location.issuer.as_str();
         let last_error = state.error.take();
         match result {

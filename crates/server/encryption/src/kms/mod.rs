@@ -6,12 +6,13 @@
 pub mod messages;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use api_machinery::entropy::Entropy;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prost::Message as _;
 use ring::hkdf;
 use store::Random;
@@ -98,28 +99,26 @@ impl Plugin {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Why the plugin is unhealthy, if it is.
     pub fn failure(&self) -> Option<String> {
-        self.state().failure.clone()
+        self.state.lock().failure.clone()
     }
 
     /// The key of new values.
     pub fn key_id(&self) -> Option<String> {
-        self.state().writer.as_ref().map(|writer| writer.encrypted.key_id.clone())
+        self.state.lock().writer.as_ref().map(|writer| writer.encrypted.key_id.clone())
     }
 
     /// Checks the plugin unless it was healthy within `interval`, and follows a change of its key.
     pub async fn probe(&self, interval: Duration, random: &Random) {
-        if self.failure().is_none() && self.state().probed.is_some_and(|probed| probed.elapsed() < interval) {
+        if self.failure().is_none()
+            && self.state.lock().probed.is_some_and(|probed| probed.elapsed() < interval)
+        {
             return;
         }
         let name = &self.config.name;
         let failure = self.confirm_key(random).await.err().map(|error| format!("{error:#}"));
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match (&failure, &state.failure) {
             (Some(error), None) => tracing::error!(name, error, "the KMS plugin is unhealthy"),
             (None, Some(_)) => {
@@ -142,7 +141,7 @@ impl Plugin {
         }
         let expires = Instant::now() + WRITE_TTL;
         if let Some(writer) =
-            self.state().writer.as_mut().filter(|writer| writer.encrypted.key_id == status.key_id)
+            self.state.lock().writer.as_mut().filter(|writer| writer.encrypted.key_id == status.key_id)
         {
             writer.expires = expires;
             return Ok(());
@@ -156,7 +155,7 @@ impl Plugin {
             bail!("Encrypt returned another key ID than Status");
         }
         let seed = Seed::from(seed);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.cache_seed(encrypted.clone(), Ok(seed.clone()));
         state.writer = Some(WriteSeed { seed, encrypted, expires });
         Ok(())
@@ -170,14 +169,14 @@ impl Plugin {
         let began = Instant::now();
         let response = self.connection.unary(method, request, self.config.timeout).await;
         metrics::record_kms_call(&self.config.name, method, response.as_ref().err(), began.elapsed());
-        self.state().is_unreachable =
+        self.state.lock().is_unreachable =
             matches!(response, Err(grpc::Error::Unavailable(_) | grpc::Error::Deadline(_)));
         response.map_err(|error| CallError::Failed(sanitize_message(&error.to_string())))
     }
 
     /// Encrypts a value with the current seed.
     pub fn encrypt(&self, context: &str, value: &[u8], random: &Random) -> Result<Vec<u8>> {
-        let writer = self.state().writer.clone().filter(|writer| Instant::now() < writer.expires);
+        let writer = self.state.lock().writer.clone().filter(|writer| Instant::now() < writer.expires);
         let WriteSeed { seed, encrypted, .. } = writer.ok_or_else(|| {
             self.provider_error(&self.failure().unwrap_or_else(|| "no response".to_owned()))
         })?;
@@ -203,8 +202,12 @@ impl Plugin {
             }),
             other => bail!("unknown encryptedDEKSourceType: {other}"),
         };
-        let is_current =
-            self.state().writer.as_ref().is_some_and(|writer| writer.encrypted.key_id == encrypted.key_id);
+        let is_current = self
+            .state
+            .lock()
+            .writer
+            .as_ref()
+            .is_some_and(|writer| writer.encrypted.key_id == encrypted.key_id);
         let value = value.context("it does not decrypt")?.into();
         Ok(Decrypted { value, is_stale: !is_current || source_type != SOURCE_IS_SEED })
     }
@@ -221,7 +224,7 @@ impl Plugin {
         let request = DecryptRequest { ciphertext, uid: self.entropy.uuid(), key_id, annotations };
         let seed =
             self.call(DECRYPT, request).await.map(|found: DecryptResponse| Seed::from(found.plaintext));
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.is_unreachable
             && let Err(error) = &seed
         {
@@ -234,7 +237,7 @@ impl Plugin {
 
     /// The outcome of decrypting a seed, if it needs no call.
     fn cached_seed(&self, encrypted: &EncryptResponse) -> Option<Result<Seed, CallError>> {
-        let state = self.state();
+        let state = self.state.lock();
         if let Some(writer) = state.writer.as_ref().filter(|writer| writer.encrypted == *encrypted) {
             return Some(Ok(writer.seed.clone()));
         }

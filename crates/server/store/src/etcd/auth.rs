@@ -2,9 +2,9 @@
 
 use std::io::Read as _;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::metadata::AsciiMetadataValue;
@@ -87,12 +87,12 @@ impl Session {
     }
 
     pub(crate) fn token(&self) -> Option<Token> {
-        self.token.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.token.lock().clone()
     }
 
     /// Discards a token that etcd no longer accepts, unless it has been replaced already.
     pub(crate) fn discard(&self, used: &Token) {
-        self.token.lock().unwrap_or_else(PoisonError::into_inner).take_if(|token| token == used);
+        self.token.lock().take_if(|token| token == used);
     }
 
     /// Obtains a token through `send`, once for all concurrent callers.
@@ -136,7 +136,7 @@ impl Session {
             // The call that needs the token has not been sent.
             Err(status) => return Err(Failure::Refused(classify(&status).message())),
         };
-        *self.token.lock().unwrap_or_else(PoisonError::into_inner) = Some(token.clone());
+        *self.token.lock() = Some(token.clone());
         Ok(token)
     }
 }

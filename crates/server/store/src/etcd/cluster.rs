@@ -4,11 +4,12 @@
 //! and the first response counts.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
 use small_code::SpawnBoxedInSet;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -119,7 +120,7 @@ impl Cluster {
     /// responded.
     pub(crate) fn avoid(&self, member: &Member, responded: bool) {
         let Some(at) = self.position(member) else { return };
-        let mut unresponsive_since = self.unresponsive_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unresponsive_since = self.unresponsive_since.lock();
         let now = Instant::now();
         unresponsive_since[at] = (!responded).then_some(now);
         if !responded {
@@ -141,7 +142,7 @@ impl Cluster {
         loop {
             self.became_unresponsive.notified().await;
             tokio::time::sleep(MAX_OVERDUE_AFTER).await;
-            let unresponsive_since = self.unresponsive_since.lock().unwrap_or_else(PoisonError::into_inner);
+            let unresponsive_since = self.unresponsive_since.lock();
             if self.preferred().address != member.address
                 && self.position(member).is_some_and(|at| unresponsive_since[at].is_some())
             {
@@ -157,7 +158,7 @@ impl Cluster {
     /// Makes the next call start at this member, which has just responded.
     fn prefer(&self, member: &Member) {
         let Some(at) = self.position(member) else { return };
-        let mut unresponsive_since = self.unresponsive_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unresponsive_since = self.unresponsive_since.lock();
         unresponsive_since[at] = None;
         self.preferred.store(at, Ordering::Relaxed);
     }
@@ -167,7 +168,7 @@ impl Cluster {
         if !self.down.load(Ordering::Acquire) {
             return CALL_TIMEOUT;
         }
-        let mut probes = self.probes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut probes = self.probes.lock();
         while probes.try_join_next().is_some() {}
         if probes.is_empty() {
             for member in &self.members {

@@ -1,7 +1,7 @@
 //! One HTTP connection to an API server, with a count of its free streams.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use hyper::client::conn::{TrySendError, http1, http2};
 use hyper::rt::Executor;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use kube::client::Body;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tower::BoxError;
@@ -90,12 +91,8 @@ impl Connection {
         Arc::new(Self { max_streams, state: Mutex::new(State { sender, open_streams: 0, last_used: None }) })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn is_http1(&self) -> bool {
-        matches!(self.state().sender, Sender::Http1(_))
+        matches!(self.state.lock().sender, Sender::Http1(_))
     }
 
     /// Whether it is closed, or has been idle for this long.
@@ -103,7 +100,7 @@ impl Connection {
     /// Every connection gets one request, even if it is closed. So a server that closes all connections at once causes errors,
     /// not endless dialling.
     pub(super) fn has_expired(&self, idle_timeout: Duration) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         let Some(last_used) = state.last_used else { return false };
 
         let is_closed = match &state.sender {
@@ -143,7 +140,7 @@ impl Connection {
         &self,
         request: Request<Body>,
     ) -> BoxFuture<'static, Result<Response<Incoming>, TrySendError<Request<Body>>>> {
-        match &mut self.state().sender {
+        match &mut self.state.lock().sender {
             Sender::Http1(sender) => sender.try_send_request(request).boxed(),
             Sender::Http2(sender) => sender.try_send_request(request).boxed(),
         }
@@ -151,7 +148,7 @@ impl Connection {
 
     /// Reserves a stream, if one is free.
     pub(super) fn reserve(self: &Arc<Self>, is_long_running: bool) -> Option<StreamSlot> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
 
         // Watches leave a tenth free, so that heartbeats go on while the server accepts no further connection.
         let kept_free = if is_long_running { self.max_streams / 10 } else { 0 };
@@ -207,7 +204,7 @@ impl StreamSlot {
 
 impl Drop for StreamSlot {
     fn drop(&mut self) {
-        let mut state = self.connection.state();
+        let mut state = self.connection.state.lock();
         state.open_streams -= 1;
         state.last_used = Some(Instant::now());
     }

@@ -5,7 +5,7 @@
 
 use std::error::Error;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _, Shared, WeakShared};
@@ -13,6 +13,7 @@ use http::{Request, Response, Uri};
 use hyper::rt::Executor as _;
 use hyper_util::rt::TokioExecutor;
 use kube::client::Body;
+use parking_lot::Mutex;
 use tower::BoxError;
 
 use super::connection::{Connection, Driver, ResponseBody, StreamSlot};
@@ -71,10 +72,6 @@ impl Transport {
         Arc::new(Self { connector, server, state: Mutex::default() })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sends a request to the server, whichever host its URL names.
     pub(super) async fn send(
         self: &Arc<Self>,
@@ -102,7 +99,7 @@ impl Transport {
     async fn reserve(self: &Arc<Self>, is_long_running: bool) -> Result<StreamSlot, DialError> {
         loop {
             let dial = {
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 state.remove_unusable();
                 let slot =
                     state.connections.iter().find_map(|connection| connection.reserve(is_long_running));
@@ -131,7 +128,7 @@ impl Transport {
     async fn dial(self: Arc<Self>) -> Result<(), DialError> {
         let opened = server_choice::connect(&self.connector, &self.server).await;
 
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.dial = None;
         let (connection, driver) = opened.map_err(|error| DialError(error.into()))?;
         state.is_http1 = connection.is_http1();
@@ -150,7 +147,7 @@ async fn drive(mut driver: Driver, transport: Weak<Transport>) {
             Ok(Err(error)) => return tracing::debug!(%error, "a connection to the API server failed"),
             Err(_elapsed) => {
                 if let Some(transport) = transport.upgrade() {
-                    transport.state().remove_unusable();
+                    transport.state.lock().remove_unusable();
                 }
             }
         }

@@ -10,7 +10,7 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures::future::{BoxFuture, FutureExt as _};
 use http::header::{AUTHORIZATION, HeaderValue};
@@ -19,6 +19,7 @@ use http::{Request, Response, StatusCode, Uri};
 use instrumentation::Component;
 use kube::client::middleware::AuthLayer;
 use kube::client::{AuthError, Body, ConfigExt as _};
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -276,7 +277,7 @@ pub fn endpoint_with_identity(
     // A connection keeps the certificate of its handshake, so a new certificate needs new connections.
     let current = Mutex::new((identity.version(), connect()?));
     Ok(client_from_fn(move |request| {
-        let mut current = current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = current.lock();
         let version = identity.version();
         if current.0 != version
             && let Ok(pool) = connect()

@@ -6,10 +6,10 @@
 //! address: the node resolves no names.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{PoisonError, RwLock};
 
 use api_machinery::range::Range;
 use api_machinery::tunnel::is_dialable;
+use parking_lot::RwLock;
 
 /// Why a target is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -41,12 +41,12 @@ impl Targets {
 
     /// Sets the node's pod CIDRs.
     pub fn set_pods(&self, ranges: Vec<Range>) {
-        *self.pods.write().unwrap_or_else(PoisonError::into_inner) = ranges;
+        *self.pods.write() = ranges;
     }
 
     /// The address of the node's hostNetwork pods from now on; `None` while it has none.
     pub fn set_host_network(&self, address: Option<IpAddr>) {
-        *self.host_network.write().unwrap_or_else(PoisonError::into_inner) = address;
+        *self.host_network.write() = address;
     }
 
     /// The address of a target such as `10.42.1.7:80` that may be reached.
@@ -60,11 +60,11 @@ impl Targets {
     }
 
     fn on_host_network(&self, address: &SocketAddr) -> bool {
-        *self.host_network.read().unwrap_or_else(PoisonError::into_inner) == Some(address.ip())
+        *self.host_network.read() == Some(address.ip())
     }
 
     fn in_ranges(&self, address: IpAddr) -> bool {
-        let pods = self.pods.read().unwrap_or_else(PoisonError::into_inner);
+        let pods = self.pods.read();
         pods.iter().chain(&self.services).any(|block| block.contains(address))
     }
 }

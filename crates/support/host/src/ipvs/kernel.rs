@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use ipnet::IpNet;
+use parking_lot::Mutex;
 use rustix::net::{RecvFlags, SocketFlags, netlink::GENERIC};
 use small_code::{CollectBTree, SpawnBoxed};
 use tokio::io::Interest;
@@ -49,10 +50,6 @@ pub struct Kernel {
 struct IpvsSocket {
     socket: Socket,
     family: u16,
-}
-
-fn lock<T>(what: &Mutex<T>) -> MutexGuard<'_, T> {
-    what.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 async fn run_blocking<T: Send + 'static>(
@@ -167,7 +164,7 @@ impl Kernel {
 
     /// Opens the socket in the calling thread's network namespace, loading the module if needed.
     async fn ipvs_socket(&self) -> Result<Arc<Mutex<IpvsSocket>>, IpvsError> {
-        if let Some(server) = &*lock(&self.virtual_server) {
+        if let Some(server) = &*self.virtual_server.lock() {
             return Ok(server.clone());
         }
         let mut opened = IpvsSocket::open().map_err(IpvsError::Connection)?;
@@ -179,11 +176,11 @@ impl Kernel {
             opened = IpvsSocket::open().map_err(IpvsError::Connection)?;
         }
         let server = opened.ok_or_else(|| IpvsError::Absent { release: kernel_release(), reason })?;
-        Ok(lock(&self.virtual_server).insert(Arc::new(Mutex::new(server))).clone())
+        Ok(self.virtual_server.lock().insert(Arc::new(Mutex::new(server))).clone())
     }
 
     fn route_socket(&self) -> Result<Arc<Mutex<RouteSocket>>, IpvsError> {
-        let mut routes = lock(&self.routes);
+        let mut routes = self.routes.lock();
         if let Some(routes) = &*routes {
             return Ok(routes.clone());
         }
@@ -212,7 +209,7 @@ impl Ipvs for Kernel {
 
     async fn services(&self) -> Result<Services, IpvsError> {
         let server = self.ipvs_socket().await?;
-        run_blocking(move || lock(&server).services().map_err(IpvsError::Connection)).await
+        run_blocking(move || server.lock().services().map_err(IpvsError::Connection)).await
     }
 
     async fn destinations(
@@ -221,7 +218,7 @@ impl Ipvs for Kernel {
     ) -> Result<BTreeMap<VirtualService, BTreeMap<Destination, Load>>, IpvsError> {
         let server = self.ipvs_socket().await?;
         run_blocking(move || {
-            let server = lock(&server);
+            let server = server.lock();
             let found = of.into_iter().map(|service| Ok((service, server.destinations(service)?)));
             found.try_collect_btree().map_err(IpvsError::Connection)
         })
@@ -230,12 +227,12 @@ impl Ipvs for Kernel {
 
     async fn change(&self, changes: Vec<Change>) -> Result<(), IpvsError> {
         let server = self.ipvs_socket().await?;
-        run_blocking(move || lock(&server).change(&changes)).await
+        run_blocking(move || server.lock().change(&changes)).await
     }
 
     async fn addresses(&self) -> Result<Addresses, IpvsError> {
         let routes = self.route_socket()?;
-        run_blocking(move || list_addresses(&lock(&routes))).await
+        run_blocking(move || list_addresses(&routes.lock())).await
     }
 
     async fn hold(&self, add: Vec<Ipv4Addr>, remove: Vec<Ipv4Addr>) -> Result<(), IpvsError> {
@@ -249,11 +246,11 @@ impl Ipvs for Kernel {
             return Ok(());
         }
         let routes = self.route_socket()?;
-        run_blocking(move || Ok(lock(&routes).apply(&changes)?)).await
+        run_blocking(move || Ok(routes.lock().apply(&changes)?)).await
     }
 
     fn monitor(&self) -> Result<mpsc::Receiver<()>, IpvsError> {
-        let own = lock(&*self.route_socket()?).0.port();
+        let own = self.route_socket()?.lock().0.port();
         let open =
             || process::register_readable(netlink::open_bound(None, ADDRESS_CHANGES, SocketFlags::NONBLOCK)?);
         let socket = open().map_err(IpvsError::Connection)?;

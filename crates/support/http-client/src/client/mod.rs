@@ -4,8 +4,8 @@
 mod tests;
 
 use std::error::Error;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use api_machinery::field::go_quote;
@@ -17,6 +17,7 @@ use http_body_util::BodyExt;
 use hyper::body::Body as _;
 use hyper_util::client::legacy;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use parking_lot::Mutex;
 
 use crate::connector::{ClientOptions, Connector, HasResponded};
 use crate::error::CallError;
@@ -177,7 +178,7 @@ impl Client {
             request.headers_mut().remove(HOST);
             new_pool(&self.connector.with_http2()).request(request)
         } else {
-            self.pool.lock().unwrap_or_else(PoisonError::into_inner).request(request)
+            self.pool.lock().request(request)
         };
         let mut response = sending.await?;
 
@@ -199,7 +200,7 @@ impl Client {
     }
 
     fn close_idle_connections(&self) {
-        *self.pool.lock().unwrap_or_else(PoisonError::into_inner) = new_pool(&self.connector);
+        *self.pool.lock() = new_pool(&self.connector);
     }
 }
 

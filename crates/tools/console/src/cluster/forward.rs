@@ -2,12 +2,13 @@
 
 use std::net::Ipv4Addr;
 use std::num::NonZeroU16;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use api_client::path::escape;
 use api_machinery::value_ext::ValueExt;
 use kube::Client;
+use parking_lot::Mutex;
 use serde_json::Value;
 use small_code::SpawnBoxedInSet;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -17,10 +18,10 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use transport::accept::ConnectionLimit;
 
+use super::Cluster;
 use super::discovery::ObjectRef;
 use super::entry::{pod_selector, pod_state};
 use super::sessions::Activity;
-use super::{Cluster, lock};
 use crate::{api, tunnel};
 
 const DATA: u32 = 3;
@@ -84,7 +85,7 @@ impl Forward {
             connections.spawn_isolated(async move {
                 let _permit = permit;
                 let outcome = forward.relay(stream).await;
-                *lock(&forward.failure) = outcome.err().map(|error| format!("{error:#}"));
+                *forward.failure.lock() = outcome.err().map(|error| format!("{error:#}"));
             });
         }
     }

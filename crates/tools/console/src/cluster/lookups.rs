@@ -2,16 +2,16 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::background::Background;
-use super::lock;
 use crate::api::{REQUEST_TIMEOUT, Unavailable};
 
 const MAX_LOOKUPS: usize = 1024;
@@ -75,7 +75,7 @@ impl Lookups {
 
     fn get_untyped(&self, key: &str, freshness: Freshness, read: BoxFuture<'static, Untyped>) -> Untyped {
         let now = Instant::now();
-        let mut slots = lock(&self.slots);
+        let mut slots = self.slots.lock();
         if slots.len() >= MAX_LOOKUPS && !slots.contains_key(key) {
             let oldest = slots.values().map(|slot| slot.last_used).min();
             slots.retain(|_, slot| Some(slot.last_used) != oldest);
@@ -102,7 +102,7 @@ impl Lookups {
         let _permit = self.permits.acquire().await;
         let started = Instant::now();
         let result = timeout(REQUEST_TIMEOUT, read).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        let mut slots = lock(&self.slots);
+        let mut slots = self.slots.lock();
         let Some(slot) = slots.get_mut(&key) else { return };
         let is_definite =
             result.as_ref().err().is_none_or(|error| error.has_code(403) || error.has_code(404));
@@ -117,7 +117,7 @@ impl Lookups {
     }
 
     pub fn evict_idle(&self) {
-        lock(&self.slots).retain(|_, slot| slot.last_used.elapsed() < IDLE_TIMEOUT);
+        self.slots.lock().retain(|_, slot| slot.last_used.elapsed() < IDLE_TIMEOUT);
     }
 }
 

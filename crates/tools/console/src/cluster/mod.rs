@@ -14,11 +14,12 @@ pub mod shell;
 pub mod usage;
 pub mod watches;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use api_machinery::shell::ShellCommand;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use why::Session;
@@ -87,7 +88,7 @@ impl Cluster {
     async fn maintain(self: Arc<Self>, sampling: Sampling) {
         loop {
             let is_active =
-                sampling == Sampling::Always || lock(&self.last_viewed).elapsed() < UNVIEWED_TIMEOUT;
+                sampling == Sampling::Always || self.last_viewed.lock().elapsed() < UNVIEWED_TIMEOUT;
 
             // Pods take longest to list, so they are loaded while the browser starts, and stay.
             if is_active && self.list("pods", "").problem == Some(Unavailable::Loading) {
@@ -105,7 +106,7 @@ impl Cluster {
     }
 
     pub fn note_viewed(&self) {
-        *lock(&self.last_viewed) = Instant::now();
+        *self.last_viewed.lock() = Instant::now();
     }
 
     /// The context's name, or the server's address in a pod, which has no contexts.
@@ -146,9 +147,4 @@ impl Cluster {
         listing.entries.retain(|entry| entry.namespace == namespace);
         listing
     }
-}
-
-/// A panic in one page must not break all others, and leaves a cache at worst stale.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,7 +1,6 @@
 //! Recent responses to the rules of `skiff why`, which run again whenever a watched object changes.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,9 +8,9 @@ use http::header::ACCEPT;
 use http::{Request, Response};
 use kube::Client;
 use kube::client::Body;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::lock;
 use crate::api;
 
 const MAX_RESPONSES: usize = 4096;
@@ -35,7 +34,7 @@ impl Responses {
         version: u64,
     ) -> Result<Response<Body>, kube::Error> {
         let key = format!("{} {:?} {version}", request.uri(), request.headers().get(ACCEPT));
-        if let Some(cached) = lock(&self.0).get(&key).filter(|cached| Instant::now() < cached.expires) {
+        if let Some(cached) = self.0.lock().get(&key).filter(|cached| Instant::now() < cached.expires) {
             return Ok(cached.response.clone().map(Body::from));
         }
 
@@ -44,7 +43,7 @@ impl Responses {
         let response = Response::from_parts(head, Bytes::from(body));
 
         self.evict_expired();
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         let bytes: usize = all.values().map(|cached| cached.response.body().len()).sum();
         if all.len() < MAX_RESPONSES && bytes + response.body().len() <= MAX_BYTES {
             all.insert(key, Cached { response: response.clone(), expires: Instant::now() + max_age });
@@ -54,7 +53,7 @@ impl Responses {
 
     pub fn evict_expired(&self) {
         let now = Instant::now();
-        lock(&self.0).retain(|_, cached| now < cached.expires);
+        self.0.lock().retain(|_, cached| now < cached.expires);
     }
 }
 

@@ -1,16 +1,16 @@
 //! The shells and port forwards of a context. They outlive the page that started them, but not the console.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use api_machinery::entropy::Entropy;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::background::Background;
 use super::discovery::ObjectRef;
 use super::forward::Forward;
-use super::lock;
 use super::shell::Shell;
 
 const MAX_SESSIONS: usize = 16;
@@ -40,7 +40,7 @@ impl Sessions {
         activity: Activity,
         task: BoxFuture<'static, ()>,
     ) -> Result<String> {
-        let mut sessions = lock(&self.0);
+        let mut sessions = self.0.lock();
         sessions.retain(|session| !session.task.is_finished());
         ensure!(
             sessions.len() < MAX_SESSIONS,
@@ -54,14 +54,14 @@ impl Sessions {
     }
 
     pub fn list(&self) -> Vec<Arc<Session>> {
-        lock(&self.0).clone()
+        self.0.lock().clone()
     }
 
     pub fn find(&self, id: &str) -> Option<Arc<Session>> {
-        lock(&self.0).iter().find(|session| session.id == id).cloned()
+        self.0.lock().iter().find(|session| session.id == id).cloned()
     }
 
     pub fn stop(&self, id: &str) {
-        lock(&self.0).retain(|session| session.id != id);
+        self.0.lock().retain(|session| session.id != id);
     }
 }

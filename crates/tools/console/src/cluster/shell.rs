@@ -1,7 +1,7 @@
 //! A shell in a container. Its screen is kept here, so a page can be left or reloaded.
 
 use std::num::NonZeroU16;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -10,14 +10,15 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use kube::Client;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::Cluster;
 use super::discovery::ObjectRef;
 use super::sessions::Activity;
-use super::{Cluster, lock};
 use crate::terminal::{self, Emulator};
 use crate::{api, tunnel};
 
@@ -120,7 +121,7 @@ impl Shell {
     }
 
     fn display(&self, bytes: &[u8]) {
-        let mut emulator = lock(&self.emulator);
+        let mut emulator = self.emulator.lock();
         emulator.process(bytes);
         self.changes.send_replace(());
 
@@ -157,7 +158,7 @@ impl Shell {
 
     /// Returns what the container has to be told.
     fn apply_to_screen(&self, input: Input) -> Result<Option<Message>> {
-        let mut emulator = lock(&self.emulator);
+        let mut emulator = self.emulator.lock();
         self.changes.send_replace(());
         match input {
             Input::Text(text) => {
@@ -204,7 +205,7 @@ impl Shell {
     }
 
     fn render(&self) -> Bytes {
-        let emulator = lock(&self.emulator);
+        let emulator = self.emulator.lock();
         let screen = emulator.screen();
         let frame = json!({
             "rows": terminal::render(screen),

@@ -1,16 +1,15 @@
 //! The CPU and memory of pods since the console started, sampled from the metrics API.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
 use api_client::path::escape;
 use api_machinery::value_ext::ValueExt;
 use kube::Client;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::entry::{Compute, Entry};
-use super::lock;
 use crate::api::{self, Unavailable};
 
 pub const METRICS_API: &str = "/apis/metrics.k8s.io/v1beta1";
@@ -63,7 +62,7 @@ impl UsageHistory {
 
     /// Oldest first.
     pub fn of_pod(&self, namespace: &str, name: &str) -> Result<Vec<Sample>, Unavailable> {
-        let mut recorded = lock(&self.0);
+        let mut recorded = self.0.lock();
         recorded.note_viewed(namespace);
         if let Some(samples) = recorded.by_pod.get(&format!("{namespace}/{name}")) {
             return Ok(samples.clone());
@@ -73,7 +72,7 @@ impl UsageHistory {
     }
 
     pub fn current(&self, pod: &Entry, now: i64) -> Option<Compute> {
-        let mut recorded = lock(&self.0);
+        let mut recorded = self.0.lock();
         recorded.note_viewed(&pod.namespace);
         let last = recorded.by_pod.get(&format!("{}/{}", pod.namespace, pod.name))?.last()?;
         (now - last.time < CURRENT_SECONDS).then_some(last.used)
@@ -84,7 +83,7 @@ impl UsageHistory {
         match self.record(client, &format!("{METRICS_API}/pods"), now).await {
             Ok(()) => {}
             Err(problem) if problem.has_code(403) => {
-                let namespaces = lock(&self.0).namespaces.clone();
+                let namespaces = self.0.lock().namespaces.clone();
                 for namespace in namespaces {
                     let path = format!("{METRICS_API}/namespaces/{}/pods", escape(&namespace));
                     if let Err(problem) = self.record(client, &path, now).await {
@@ -96,7 +95,7 @@ impl UsageHistory {
                 problems.insert(String::new(), problem);
             }
         }
-        let mut recorded = lock(&self.0);
+        let mut recorded = self.0.lock();
         recorded.problems = problems;
         recorded
             .by_pod
@@ -110,7 +109,7 @@ impl UsageHistory {
             let containers = pod.array_field("containers").iter().map(|one| Compute::parse(&one["usage"]));
             let used = containers.fold(Compute::default(), Compute::plus);
             let key = format!("{}/{}", pod.str_at("/metadata/namespace"), pod.str_at("/metadata/name"));
-            let by_pod = &mut lock(&self.0).by_pod;
+            let by_pod = &mut self.0.lock().by_pod;
             if by_pod.len() < MAX_PODS || by_pod.contains_key(&key) {
                 append(by_pod.entry(key).or_default(), Sample { time: now, used });
             }

@@ -3,13 +3,14 @@
 //! `api_client`'s informers do not fit: they are typed, unbounded, and have no table columns.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api_client::path::escape;
 use api_machinery::value_ext::ValueExt;
 use kube::Client;
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -18,7 +19,6 @@ use transport::retry::Backoff;
 use super::background::Background;
 use super::discovery::Resource;
 use super::entry::{self, Entry};
-use super::lock;
 use crate::api::{self, Unavailable};
 
 const TABLE: &str = "application/json;as=Table;g=meta.k8s.io;v=v1,application/json";
@@ -154,14 +154,14 @@ impl Watches {
     /// The objects of a watch on exactly this namespace, or on all if it is empty.
     pub fn list(&self, resource: &Arc<Resource>, namespace: &str) -> Listing {
         let path = resource.collection_path(namespace);
-        let mut watches = lock(&self.by_path);
+        let mut watches = self.by_path.lock();
         if watches.len() >= MAX_WATCHES && !watches.contains_key(&path) {
             let oldest = watches.values().map(|watch| watch.last_used).min();
             watches.retain(|_, watch| Some(watch.last_used) != oldest);
         }
         let watch = watches.entry(path).or_insert_with_key(|path| self.start(resource, path));
         watch.last_used = Instant::now();
-        let collection = lock(&watch.collection);
+        let collection = watch.collection.lock();
         Listing {
             columns: collection.columns.clone(),
             entries: collection.entries.values().map(|stored| stored.entry.clone()).collect(),
@@ -189,7 +189,7 @@ impl Watches {
     }
 
     pub fn evict_idle(&self) {
-        lock(&self.by_path).retain(|_, watch| watch.last_used.elapsed() < IDLE_TIMEOUT);
+        self.by_path.lock().retain(|_, watch| watch.last_used.elapsed() < IDLE_TIMEOUT);
     }
 }
 
@@ -227,7 +227,7 @@ impl Reflector {
     }
 
     fn record_failed_list(&self, problem: Unavailable) {
-        let mut collection = lock(&self.collection);
+        let mut collection = self.collection.lock();
         if matches!(problem, Unavailable::Refused { code: 401..=404, .. }) {
             collection.finish_list();
         }
@@ -237,7 +237,7 @@ impl Reflector {
 
     /// Returns the `resourceVersion` of the list.
     async fn list(&self) -> Result<String, Unavailable> {
-        lock(&self.collection).list_number += 1;
+        self.collection.lock().list_number += 1;
         let mut token = String::new();
         loop {
             let url = format!("{}&limit={PAGE_SIZE}&continue={token}", self.url);
@@ -248,7 +248,7 @@ impl Reflector {
                 name: column.str_field("name").to_owned(),
                 is_wide: column["priority"].as_i64() > Some(0),
             });
-            let mut collection = lock(&self.collection);
+            let mut collection = self.collection.lock();
             collection.columns = columns.collect();
             for entry in entries {
                 collection.insert(entry);
@@ -290,7 +290,7 @@ impl Reflector {
         } else {
             vec![Entry::new(&self.resource, object, &[])]
         };
-        let mut collection = lock(&self.collection);
+        let mut collection = self.collection.lock();
         for entry in entries {
             match event.str_field("type") {
                 "ADDED" | "MODIFIED" => collection.insert(entry),

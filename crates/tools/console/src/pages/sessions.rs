@@ -4,7 +4,6 @@ use maud::{Markup, html};
 
 use super::Page;
 use crate::cluster::entry::{Health, State};
-use crate::cluster::lock;
 use crate::cluster::sessions::{Activity, Session};
 use crate::location::Location;
 use crate::view::View;
@@ -48,7 +47,9 @@ fn row(view: &View<'_>, session: &Session) -> Markup {
             };
             (
                 link,
-                lock(&forward.failure)
+                forward
+                    .failure
+                    .lock()
                     .as_ref()
                     .map(|failure| format!("The last connection failed: {failure}")),
             )

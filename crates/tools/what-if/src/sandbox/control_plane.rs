@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -20,6 +20,7 @@ use apiserver::{ApiServer, Dependencies};
 use hollow_node::{HollowNode, MAX_NODE_NUMBER, NodeScript};
 use http::{Method, Request};
 use import::copy::Objects;
+use parking_lot::Mutex;
 use small_code::SpawnBoxed;
 use store::{EmbeddedStore, Store, Txn, Watch, Writer};
 use tokio_util::sync::CancellationToken;
@@ -167,10 +168,7 @@ impl ControlPlane {
                 if is_write {
                     let warnings = response.headers().get_all(http::header::WARNING).iter();
                     let called = warnings.filter_map(|warning| webhooks::named_in(warning.to_str().ok()?));
-                    called_webhooks
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .extend(called.map(str::to_owned));
+                    called_webhooks.lock().extend(called.map(str::to_owned));
                 }
                 Ok::<_, Infallible>(response)
             }
@@ -180,7 +178,7 @@ impl ControlPlane {
 
     /// The webhooks that the real cluster would have called since this was last asked.
     pub fn take_called_webhooks(&self) -> BTreeSet<String> {
-        std::mem::take(&mut self.called_webhooks.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.called_webhooks.lock())
     }
 
     fn context(&self, client: kube::Client) -> Context {

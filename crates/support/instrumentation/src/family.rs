@@ -9,7 +9,7 @@ use prometheus_client::metrics::{counter, gauge, histogram};
 
 use crate::page::Kind;
 use crate::registry::Registry;
-use crate::series::{Family, Value};
+use crate::series::{Family, Lifetime, Value};
 
 /// The default buckets of Prometheus clients, in seconds.
 pub const DEFAULT_BUCKETS: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
@@ -25,16 +25,6 @@ pub const fn exponential_buckets<const N: usize>(start: f64, factor: f64) -> [f6
     bounds
 }
 
-/// How long a series exists. A series must always be given the same lifetime.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Lifetime {
-    /// As long as the process.
-    #[default]
-    Process,
-    /// As long as the custom resource that its labels `group` and `resource` name. Recording takes a lock.
-    OfResource,
-}
-
 /// A family that joins its registry on first use.
 struct Registered {
     family: Family,
@@ -48,16 +38,15 @@ impl Registered {
     }
 
     fn value(&'static self, values: &[&str]) -> &'static Value {
-        self.once.call_once(|| self.registry.add_family(&self.family));
-        self.family.value(values)
+        match self.value_for(Lifetime::Process, values) {
+            Cow::Borrowed(value) => value,
+            Cow::Owned(_) => unreachable!("the value lasts as long as the process"),
+        }
     }
 
     fn value_for(&'static self, lifetime: Lifetime, values: &[&str]) -> Cow<'static, Value> {
-        if lifetime == Lifetime::Process {
-            return Cow::Borrowed(self.value(values));
-        }
         self.once.call_once(|| self.registry.add_family(&self.family));
-        Cow::Owned(self.family.removable_value(values))
+        self.family.value(lifetime, values)
     }
 }
 
@@ -261,7 +250,8 @@ mod tests {
     fn the_series_of_a_deleted_resource_are_removed_and_free_their_capacity() {
         static REGISTRY: Registry = Registry::new();
         static COUNTER: Counter<2> = Counter::new(&REGISTRY, "a", "A.", &["group", "resource"]);
-        COUNTER.inc(Lifetime::Process, ["", "pods"]);
+        COUNTER.inc(Lifetime::OfResource, ["", "pods"]);
+        COUNTER.with(["", "pods"]).inc();
         for number in 0..=MAX_SERIES {
             COUNTER.inc(Lifetime::OfResource, ["example.com", "kept"]);
             COUNTER.inc(Lifetime::OfResource, ["example.com", &number.to_string()]);
@@ -271,7 +261,7 @@ mod tests {
         let series: Vec<&str> = text.lines().filter(|line| line.starts_with("a{")).collect();
         assert_eq!(
             series,
-            [r#"a{group="example.com",resource="kept"} 4097"#, r#"a{group="",resource="pods"} 1"#]
+            [r#"a{group="example.com",resource="kept"} 4097"#, r#"a{group="",resource="pods"} 2"#]
         );
     }
 
@@ -291,7 +281,7 @@ mod tests {
         let text = REGISTRY.page().text();
         let values = text.lines().filter(|line| line.starts_with("a{"));
         let values: Vec<usize> = values.filter_map(|line| line.rsplit(' ').next()?.parse().ok()).collect();
-        assert!((MAX_SERIES..MAX_SERIES + THREADS).contains(&values.len()), "{}", values.len());
+        assert_eq!(values.len(), MAX_SERIES);
         assert_eq!(values.iter().sum::<usize>(), 2 * MAX_SERIES * THREADS + 2);
         assert_eq!((text.matches("other").count(), text.contains("long")), (1, false));
     }

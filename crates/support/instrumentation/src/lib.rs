@@ -11,7 +11,7 @@
 //! assert!(API_SERVER.page().text().contains("reloads_total{status=\"success\"} 1\n"));
 //! ```
 //!
-//! A series exists from the first call of `with`. After that, recording allocates nothing. Metrics are write-only
+//! A series exists from the first call of `with`. Metrics are write-only
 //! for the code that records them, so they cannot affect a simulation. Values that are cheaper to read at each scrape, or whose
 //! series come and go, are written to a [`Page`] by a [`Collector`].
 
@@ -27,12 +27,12 @@ mod workqueue;
 pub use component::{Component, write_build_info};
 pub use family::{
     Counter, CounterSeries, DEFAULT_BUCKETS, Gauge, GaugeGuard, GaugeSeries, Histogram, HistogramSeries,
-    Lifetime, exponential_buckets,
+    exponential_buckets,
 };
 pub use page::{CONTENT_TYPE, Kind, Page};
 pub use registry::{
     API_SERVER, CLOUD_CONTROLLER_MANAGER, CONTROLLER_MANAGER, Collector, KUBE_PROXY, KUBELET, POD_RESOURCES,
     Registry, SCHEDULER,
 };
-pub use series::MAX_SERIES;
+pub use series::{Lifetime, MAX_SERIES};
 pub use workqueue::{Backlog, Queue, QueueMetrics};

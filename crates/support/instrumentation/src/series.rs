@@ -1,13 +1,12 @@
-//! The series of one metric family, in a hash trie that only grows: lookups take no lock, and an unused family takes no memory.
-//! Series that can be removed again are in a map beside it.
+//! The series of one metric family, by their label values.
 //!
-//! `prometheus-client`'s `Family` cannot be looked up by borrowed label values, takes a lock, and has no limit on its series.
+//! `prometheus-client`'s `Family` cannot be looked up by borrowed label values, and has no limit on its series.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::AtomicU64;
 
-use parking_lot::Mutex;
+use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
@@ -24,13 +23,14 @@ const SERIES_PER_CHUNK: usize = 8;
 /// Ends each label value in a key. It cannot occur in UTF-8.
 const TERMINATOR: u8 = 0xff;
 
-type Slot = OnceLock<Box<Series>>;
-
-struct Series {
-    hash: u64,
-    key: Box<[u8]>,
-    value: Value,
-    children: [Slot; 4],
+/// How long a series exists. One that is given both lifetimes has the longer one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Lifetime {
+    /// As long as the process.
+    #[default]
+    Process,
+    /// As long as the custom resource that its labels `group` and `resource` name.
+    OfResource,
 }
 
 /// The value of a series, of its family's kind. Clones share it.
@@ -48,10 +48,8 @@ pub(crate) struct Family {
     kind: Kind,
     labels: &'static [&'static str],
     buckets: &'static [f64],
-    root: Slot,
-    overflow: Slot,
-    len: AtomicUsize,
-    removable: Mutex<BTreeMap<Box<[u8]>, Value>>,
+    /// By [`series_key`]. A value that lasts as long as the process is borrowed, so that callers can keep it.
+    series: RwLock<BTreeMap<Box<[u8]>, Cow<'static, Value>>>,
 }
 
 impl Family {
@@ -62,89 +60,57 @@ impl Family {
         labels: &'static [&'static str],
         buckets: &'static [f64],
     ) -> Self {
-        Self {
-            name,
-            help,
-            kind,
-            labels,
-            buckets,
-            root: OnceLock::new(),
-            overflow: OnceLock::new(),
-            len: AtomicUsize::new(0),
-            removable: Mutex::new(BTreeMap::new()),
-        }
+        Self { name, help, kind, labels, buckets, series: RwLock::new(BTreeMap::new()) }
     }
 
-    /// The value of the series with these label values, which is created if necessary.
-    pub fn value(&self, values: &[&str]) -> &Value {
-        let hash = hash_labels(values);
-        let mut slot = &self.root;
-        let mut path = hash;
-        loop {
-            let series = match slot.get() {
-                Some(series) => series,
-                None if self.has_capacity_for(values) => slot.get_or_init(|| self.new_series(hash, values)),
-                None => return self.overflow(),
-            };
-            if series.hash == hash && series.has_labels(values) {
-                return &series.value;
-            }
-            slot = &series.children[(path >> 62) as usize];
-            path = path.rotate_left(2);
-        }
-    }
-
-    /// Like [`Self::value`], for a series that [`Self::retain_resources`] may remove.
-    pub fn removable_value(&self, values: &[&str]) -> Value {
+    /// The value of the series with these label values, which is created if necessary. It is always borrowed for
+    /// [`Lifetime::Process`].
+    pub fn value(&self, lifetime: Lifetime, values: &[&str]) -> Cow<'static, Value> {
         let key = series_key(values);
-        let mut removable = self.removable.lock();
-        if let Some(value) = removable.get(&key) {
-            return value.clone();
+        let found = self.series.read().get(&*key).cloned();
+
+        match (found, lifetime) {
+            (None, _) | (Some(Cow::Owned(_)), Lifetime::Process) => self.add_series(lifetime, values),
+            (Some(value), _) => value,
         }
-        if !self.has_capacity_for(values) {
-            return self.overflow().clone();
-        }
-        removable.entry(key).or_insert(self.new_value()).clone()
     }
 
-    /// Removes the removable series whose labels `group` and `resource` fail the test.
+    #[cold]
+    fn add_series(&self, mut lifetime: Lifetime, values: &[&str]) -> Cow<'static, Value> {
+        let mut series = self.series.write();
+        let mut key = series_key(values);
+
+        // Another thread may have added it since the lookup.
+        let is_full = series.len() >= MAX_SERIES && !series.contains_key(&*key);
+        let is_too_long = values.iter().any(|value| value.len() > MAX_LABEL_BYTES);
+        let overflow_key = series_key(&vec!["other"; values.len()]);
+        if is_full || is_too_long || key == overflow_key {
+            key = overflow_key;
+            lifetime = Lifetime::Process;
+        }
+
+        let value = series.entry(key.into()).or_insert_with(|| Cow::Owned(self.new_value()));
+        if let (Cow::Owned(owned), Lifetime::Process) = (&*value, lifetime) {
+            *value = Cow::Borrowed(Box::leak(Box::new(owned.clone())));
+        }
+        value.clone()
+    }
+
+    /// Removes the series of [`Lifetime::OfResource`] whose labels `group` and `resource` fail the test.
     pub fn retain_resources(&self, exists: &dyn Fn(&str, &str) -> bool) {
-        self.removable.lock().retain(|key, _| {
+        self.series.write().retain(|key, value| {
+            if let Cow::Borrowed(_) = value {
+                return true;
+            }
+
             let labels = self.label_pairs(key);
             let label =
                 |wanted| labels.iter().find(|(name, _)| *name == wanted).map_or("", |(_, value)| *value);
-            let is_kept = exists(label("group"), label("resource"));
-            if !is_kept {
-                self.len.fetch_sub(1, Ordering::Relaxed);
-            }
-            is_kept
+            exists(label("group"), label("resource"))
         });
     }
 
-    fn has_capacity_for(&self, values: &[&str]) -> bool {
-        self.len.load(Ordering::Relaxed) < MAX_SERIES
-            && values.iter().all(|value| value.len() <= MAX_LABEL_BYTES)
-            && (values.is_empty() || values.iter().any(|value| *value != "other"))
-    }
-
-    #[cold]
-    fn overflow(&self) -> &Value {
-        &self.overflow.get_or_init(|| self.new_series(0, &vec!["other"; self.labels.len()])).value
-    }
-
-    #[cold]
-    fn new_series(&self, hash: u64, values: &[&str]) -> Box<Series> {
-        Box::new(Series {
-            hash,
-            key: series_key(values),
-            value: self.new_value(),
-            children: Default::default(),
-        })
-    }
-
-    /// The value of a series that is being added.
     fn new_value(&self) -> Value {
-        self.len.fetch_add(1, Ordering::Relaxed);
         match self.kind {
             Kind::Counter => Value::Counter(Counter::default()),
             Kind::Gauge => Value::Gauge(Gauge::default()),
@@ -154,7 +120,7 @@ impl Family {
 
     /// The family as text, a few series at a time.
     pub fn chunks(&'static self) -> impl Iterator<Item = Page> + Send {
-        let all = self.sorted();
+        let all: Vec<_> = self.series.read().clone().into_iter().collect();
         (0..all.len()).step_by(SERIES_PER_CHUNK).map(move |start| {
             let mut page = Page::continuing(self.name, self.kind);
             if start == 0 {
@@ -165,21 +131,6 @@ impl Family {
             }
             page
         })
-    }
-
-    /// The keys and values of all series.
-    fn sorted(&self) -> Vec<(Box<[u8]>, Value)> {
-        let mut all: Vec<_> =
-            self.removable.lock().iter().map(|(key, value)| (key.clone(), value.clone())).collect();
-        let mut slots = vec![&self.root, &self.overflow];
-        while let Some(slot) = slots.pop() {
-            if let Some(series) = slot.get() {
-                all.push((series.key.clone(), series.value.clone()));
-                slots.extend(&series.children);
-            }
-        }
-        all.stable_sort_by(|a, b| a.0.cmp(&b.0));
-        all
     }
 
     fn label_pairs<'a>(&self, key: &'a [u8]) -> Vec<(&'a str, &'a str)> {
@@ -200,33 +151,11 @@ impl Family {
     }
 }
 
-fn series_key(values: &[&str]) -> Box<[u8]> {
-    values.iter().flat_map(|value| value.bytes().chain([TERMINATOR])).collect()
-}
-
-impl Series {
-    fn has_labels(&self, values: &[&str]) -> bool {
-        let mut rest = &*self.key;
-        values.iter().all(|value| match rest.split_at_checked(value.len()) {
-            // `memcmp` is slow on the dangling pointer of an empty string.
-            Some((own, [TERMINATOR, tail @ ..])) if value.is_empty() || own == value.as_bytes() => {
-                rest = tail;
-                true
-            }
-            _ => false,
-        })
-    }
-}
-
-/// Mixes in eight bytes at a time. The trie branches on the high bits.
-fn hash_labels(values: &[&str]) -> u64 {
-    let step = |hash: u64, word: u64| (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
-    let mut hash = 0xcbf2_9ce4_8422_2325;
+fn series_key(values: &[&str]) -> Vec<u8> {
+    let mut key = Vec::with_capacity(values.iter().map(|value| value.len() + 1).sum());
     for value in values {
-        let (words, rest) = value.as_bytes().as_chunks::<8>();
-        hash = words.iter().fold(hash, |hash, word| step(hash, u64::from_le_bytes(*word)));
-        hash =
-            step(hash, rest.iter().fold(u64::from(TERMINATOR), |word, byte| (word << 8) | u64::from(*byte)));
+        key.extend_from_slice(value.as_bytes());
+        key.push(TERMINATOR);
     }
-    hash.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    key
 }

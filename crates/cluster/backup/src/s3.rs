@@ -14,7 +14,7 @@ use api_machinery::entropy::Entropy;
 use bytes::Bytes;
 use cloud::aws::credentials::CredentialChain;
 use cloud::aws::session::Session;
-use cloud::aws::sign::{self, Credentials, Scope};
+use cloud::aws::sign::{Credentials, Scope, sign};
 use cloud::aws::{AwsConfig, checksum, profile, xml};
 use cloud::environment::Environment;
 use http::{Method, Request, Response, Uri, header};
@@ -215,7 +215,7 @@ impl Bucket {
         bail!("{} is too large", self.location(name))
     }
 
-    /// Sends a request about an object, or about the bucket if `name` is empty. `query` is sorted by name.
+    /// Sends a request about an object, or about the bucket if `name` is empty.
     fn send(
         &self,
         method: Method,
@@ -271,32 +271,26 @@ impl Bucket {
                 block_on(chain.get()).context("cannot get credentials for S3")?
             }
         };
-        let date = sign::amz_date(Clock::system().now());
-        let hash = sign::hexadecimal(ring::digest::digest(&ring::digest::SHA256, body).as_ref());
-        let token = credentials.session_token.as_deref().unwrap_or_default();
+
+        let uri = format!("{}://{}{target}", self.scheme, self.host);
+        let mut request = Request::builder().method(method).uri(uri).header(header::HOST, &self.host);
+        if !range.is_empty() {
+            request = request.header(header::RANGE, range);
+        }
         // A bucket with Object Lock refuses uploads without a checksum. Of those it takes, other servers know only MD5.
-        let md5 = if body.is_empty() { String::new() } else { checksum::content_md5(body) };
-        let mut headers = vec![
-            ("content-md5", &*md5),
-            ("host", &*self.host),
-            ("range", range),
-            ("x-amz-content-sha256", &hash),
-            ("x-amz-date", &date),
-            ("x-amz-security-token", token),
-        ];
-        headers.retain(|(_, value)| !value.is_empty());
+        if !body.is_empty() {
+            request = request.header("content-md5", checksum::content_md5(body));
+        }
+        let mut request = request.body(body.clone()).context("invalid S3 settings")?;
+
         let scope = Scope { region: &self.region, service: "s3" };
-        let signature =
-            sign::authorization(&credentials, &scope, method.as_str(), target, &headers, body, &date);
-        let mut request =
-            Request::builder().method(method).uri(format!("{}://{}{target}", self.scheme, self.host));
+        sign(&mut request, &credentials, &scope, Clock::system().now()).context("invalid S3 settings")?;
+
+        // It is not signed, since a proxy may drop a length of zero.
         if [Method::PUT, Method::POST].contains(method) {
-            request = request.header(header::CONTENT_LENGTH, body.len());
+            request.headers_mut().insert(header::CONTENT_LENGTH, body.len().into());
         }
-        for (name, value) in headers.into_iter().chain([("authorization", &*signature)]) {
-            request = request.header(name, value);
-        }
-        request.body(body.clone()).context("invalid S3 settings")
+        Ok(request)
     }
 }
 

@@ -17,7 +17,6 @@ use super::annotations::Settings;
 use super::attributes::with_pairs;
 use super::client::{Pagination, Parameters};
 use super::exposure::{self, allowed_ranges, scheme};
-use super::sign::hexadecimal;
 use super::subnets::{Placement, read_placement, with_subnets};
 use super::targets::target_group_name;
 use super::xml::{items, text};
@@ -59,7 +58,7 @@ fn read_balancer(node: Node<'_, '_>) -> Balancer {
 
 /// The name of a Service's load balancer, and what the names of its target groups begin with.
 pub(super) fn base_name(cluster: &str, service: &ServiceId) -> String {
-    let digest = hexadecimal(&Sha256::digest(format!("{cluster}/{}", service.uid)));
+    let digest = format!("{:x}", Sha256::digest(format!("{cluster}/{}", service.uid)));
     format!("k8s-{}", &digest[..20])
 }
 

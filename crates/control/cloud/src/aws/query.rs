@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Request, StatusCode};
 
 use super::session::{Endpoint, Session};
-use super::sign::{Credentials, Scope, amz_date, authorization};
+use super::sign::{Credentials, Scope, sign};
 use super::xml;
 use crate::provider::ProviderError;
 use crate::request::{RequestError, classify, escape, printable, throttled};
@@ -103,23 +103,18 @@ fn signed_request(
     endpoint: &Endpoint,
     body: String,
     credentials: Option<&Credentials>,
-) -> http::Result<Request<Bytes>> {
+) -> anyhow::Result<Request<Bytes>> {
     let host = endpoint.uri.authority().map_or("", |authority| authority.as_str());
-    let date = amz_date(session.environment.clock.now());
-    let kind = "application/x-www-form-urlencoded; charset=utf-8";
-    let mut headers = vec![("content-type", kind), ("host", host), ("x-amz-date", &date)];
-    let mut request = Request::post(endpoint.uri.clone());
+    let mut request = Request::post(endpoint.uri.clone())
+        .header(http::header::CONTENT_TYPE, "application/x-www-form-urlencoded; charset=utf-8")
+        .header(http::header::HOST, host)
+        .body(body.into())?;
+
     if let Some(credentials) = credentials {
-        headers.extend(credentials.session_token.as_deref().map(|token| ("x-amz-security-token", token)));
         let scope = Scope { region: &session.region, service: endpoint.service };
-        let signature =
-            authorization(credentials, &scope, "POST", endpoint.uri.path(), &headers, body.as_bytes(), &date);
-        request = request.header(http::header::AUTHORIZATION, signature);
+        sign(&mut request, credentials, &scope, session.environment.clock.now())?;
     }
-    for (name, value) in headers {
-        request = request.header(name, value);
-    }
-    request.body(body.into())
+    Ok(request)
 }
 
 /// Classifies a response that is not 200.

@@ -1,11 +1,15 @@
-//! AWS Signature Version 4.
-//!
-//! Presigned URLs and chunked bodies are not supported.
+//! Signs requests with AWS Signature Version 4.
 
-use std::fmt::Write;
-
+use anyhow::Result;
+use aws_sigv4::http_request::{
+    PayloadChecksumKind, PercentEncodingMode, SignableBody, SignableRequest, SigningSettings,
+    UriPathNormalizationMode,
+};
+use aws_sigv4::sign::v4::SigningParams;
+use bytes::Bytes;
+use http::Request;
 use jiff::Timestamp;
-use ring::{digest, hmac};
+use sha2::{Digest as _, Sha256};
 
 /// AWS credentials.
 #[derive(Clone, PartialEq, Eq)]
@@ -32,104 +36,108 @@ pub struct Scope<'a> {
     pub service: &'a str,
 }
 
-/// `20260301T120000Z`.
-pub fn amz_date(now: Timestamp) -> String {
-    let text: String =
-        api_machinery::clock::rfc3339(now).chars().filter(|c| !matches!(c, '-' | ':')).collect();
-    text
-}
-
-/// The `authorization` header of a request. `headers` are those to sign, lower case and sorted by name; the host and
-/// `x-amz-date` must be among them. A query after `path` must be encoded and sorted by name.
-pub fn authorization(
+/// Signs a request with all the headers that it has, and adds those of the signature.
+pub fn sign(
+    request: &mut Request<Bytes>,
     credentials: &Credentials,
     scope: &Scope<'_>,
-    method: &str,
-    path: &str,
-    headers: &[(&str, &str)],
-    body: &[u8],
-    date: &str,
-) -> String {
-    let names: Vec<&str> = headers.iter().map(|(name, _)| *name).collect();
-    let signed_headers = names.join(";");
-    let (path, query) = path.split_once('?').unwrap_or((path, ""));
-    let mut canonical = format!("{method}\n{path}\n{query}\n");
-    for (name, value) in headers {
-        canonical.push_str(&format!("{name}:{}\n", value.trim()));
+    now: Timestamp,
+) -> Result<()> {
+    let mut settings = SigningSettings::default();
+    if scope.service == "s3" {
+        // S3 takes a key as it is, and wants the body's hash as a header.
+        settings.percent_encoding_mode = PercentEncodingMode::Single;
+        settings.uri_path_normalization_mode = UriPathNormalizationMode::Disabled;
+        settings.payload_checksum_kind = PayloadChecksumKind::XAmzSha256;
     }
-    canonical.push_str(&format!("\n{signed_headers}\n{}", hexadecimal(sha256(body).as_ref())));
-    let day = &date[..8];
-    let credential_scope = format!("{day}/{}/{}/aws4_request", scope.region, scope.service);
-    let hashed = hexadecimal(sha256(canonical.as_bytes()).as_ref());
-    let to_sign = format!("AWS4-HMAC-SHA256\n{date}\n{credential_scope}\n{hashed}");
-    let mut key = format!("AWS4{}", credentials.secret_key).into_bytes();
-    for part in [day, scope.region, scope.service, "aws4_request"] {
-        key = hmac_sha256(&key, part);
+
+    let Credentials { access_key, secret_key, session_token } = credentials.clone();
+    let identity =
+        aws_credential_types::Credentials::new(access_key, secret_key, session_token, None, "skiff").into();
+    let parameters = SigningParams::builder()
+        .identity(&identity)
+        .region(scope.region)
+        .name(scope.service)
+        .time(now.into())
+        .settings(settings)
+        .build()?;
+
+    let mut headers = Vec::new();
+    for (name, value) in request.headers() {
+        headers.push((name.as_str(), value.to_str()?));
     }
-    let signature = hexadecimal(&hmac_sha256(&key, &to_sign));
-    let access_key = &credentials.access_key;
-    format!(
-        "AWS4-HMAC-SHA256 Credential={access_key}/{credential_scope}, SignedHeaders={signed_headers}, Signature={signature}"
-    )
-}
+    // The signer logs its input at the level `trace`, and a body may hold a token.
+    let body = SignableBody::Precomputed(format!("{:x}", Sha256::digest(request.body())));
+    let signable = SignableRequest::new(
+        request.method().as_str(),
+        request.uri().to_string(),
+        headers.into_iter(),
+        body,
+    )?;
 
-fn sha256(bytes: &[u8]) -> digest::Digest {
-    digest::digest(&digest::SHA256, bytes)
-}
-
-fn hmac_sha256(key: &[u8], text: &str) -> Vec<u8> {
-    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes()).as_ref().to_vec()
-}
-
-/// Lower-case hexadecimal digits.
-pub fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-        if write!(text, "{byte:02x}").is_err() {
-            unreachable!("writing into a String cannot fail");
-        }
-        text
-    })
+    // Applying the signature would panic at a key or token that no header can hold.
+    let (signature, _) = aws_sigv4::http_request::sign(signable, &parameters.into())?.into_parts();
+    for (name, value) in signature.headers() {
+        request.headers_mut().insert(name.parse::<http::HeaderName>()?, value.parse()?);
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Two of the requests that AWS publishes with their signatures.
-    #[test]
-    fn published_requests_have_the_published_signatures() {
-        let credentials = Credentials {
+    fn example_credentials(secret_key: &str) -> Credentials {
+        Credentials {
             access_key: "AKIDEXAMPLE".to_owned(),
-            secret_key: "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY".to_owned(),
+            secret_key: secret_key.to_owned(),
             session_token: None,
-        };
-        let scope = Scope { region: "us-east-1", service: "service" };
-        let date = "20150830T123600Z";
-        let plain = [("host", "example.amazonaws.com"), ("x-amz-date", date)];
-        let form = [
-            ("content-type", "application/x-www-form-urlencoded"),
-            ("host", "example.amazonaws.com"),
-            ("x-amz-date", date),
-        ];
-        type Case<'a> = (&'a str, &'a [(&'a str, &'a str)], &'a [u8], &'a str);
-        let cases: [Case<'_>; 3] = [
-            ("GET", &plain, b"", "5fa00fa31553b73ebf1942676e86291e8372ff2a2260956d9b8aae1d763fbf31"),
-            ("POST", &plain, b"", "5da7c1a2acd57cee7505fc6676e4e544621c30862966e37dddb68e92efbe5d6b"),
-            (
-                "POST",
-                &form,
-                b"Param1=value1",
-                "ff11897932ad3f4e8b18135d722051e5ac45fc38421b1da7b9d196a0fe09473a",
-            ),
-        ];
-        for (method, headers, body, signature) in cases {
-            let header = authorization(&credentials, &scope, method, "/", headers, body, date);
-            assert!(header.ends_with(&format!("Signature={signature}")), "{header}");
         }
     }
 
+    fn signature(mut request: Request<Bytes>, secret_key: &str, service: &str, time: &str) -> String {
+        let scope = Scope { region: "us-east-1", service };
+        sign(&mut request, &example_credentials(secret_key), &scope, time.parse().unwrap()).unwrap();
+
+        let authorization = request.headers()["authorization"].to_str().unwrap();
+        authorization.rsplit_once("Signature=").unwrap().1.to_owned()
+    }
+
+    /// The requests and signatures are examples that AWS publishes.
     #[test]
-    fn the_date_is_compact() {
-        assert_eq!(amz_date("2026-03-01T12:00:05.25Z".parse().expect("a literal")), "20260301T120005Z");
+    fn a_form_has_the_published_signature() {
+        let request = Request::post("https://example.amazonaws.com/")
+            .header("content-type", "application/x-www-form-urlencoded")
+            .body("Param1=value1".into())
+            .unwrap();
+
+        assert_eq!(
+            signature(request, "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY", "service", "2015-08-30T12:36:00Z"),
+            "ff11897932ad3f4e8b18135d722051e5ac45fc38421b1da7b9d196a0fe09473a"
+        );
+    }
+
+    #[test]
+    fn an_upload_with_an_escaped_key_has_the_published_signature() {
+        let request = Request::put("https://examplebucket.s3.amazonaws.com/test%24file.text")
+            .header("date", "Fri, 24 May 2013 00:00:00 GMT")
+            .header("x-amz-storage-class", "REDUCED_REDUNDANCY")
+            .body("Welcome to Amazon S3.".into())
+            .unwrap();
+
+        assert_eq!(
+            signature(request, "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY", "s3", "2013-05-24T00:00:00Z"),
+            "98ad721746da40c64f1a55b78f14c238d841ea1380cd77a1b5971af0ece108bd"
+        );
+    }
+
+    #[test]
+    fn a_token_with_a_line_break_is_an_error() {
+        let credentials =
+            Credentials { session_token: Some("a\nb".to_owned()), ..example_credentials("secret") };
+        let mut request = Request::get("https://example.amazonaws.com/").body(Bytes::new()).unwrap();
+        let scope = Scope { region: "us-east-1", service: "ec2" };
+
+        assert!(sign(&mut request, &credentials, &scope, Timestamp::UNIX_EPOCH).is_err());
     }
 }

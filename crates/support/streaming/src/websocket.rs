@@ -1,9 +1,10 @@
 //! The server side of WebSocket (RFC 6455): the handshake, and frames in both directions.
 //!
-//! Messages are streamed instead of reassembled, so they need no size limit. Text is treated as bytes, and no extension
+//! tungstenite reads and writes the frames' headers. Its connection is not used: it holds each message whole, and rejects
+//! text that is not UTF-8, which upstream passes on. Here messages are streamed, so they need no size limit. No extension
 //! is negotiated.
 
-use std::io;
+use std::io::{self, Cursor};
 use std::time::Duration;
 
 use api_machinery::status::ApiError;
@@ -18,6 +19,8 @@ use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::watch;
 use tokio_util::codec::{Decoder, FramedRead};
 use transport::stream::Stream;
+use tungstenite::protocol::frame::FrameHeader;
+use tungstenite::protocol::frame::coding::{CloseCode, Control, Data, OpCode};
 
 use crate::error::FrameError;
 
@@ -25,19 +28,8 @@ use crate::error::FrameError;
 const ACCEPT_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// How long a client may take to disconnect after the close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-
-const CONTINUATION: u8 = 0;
-const TEXT: u8 = 1;
-const BINARY: u8 = 2;
-const CLOSE: u8 = 8;
-const PING: u8 = 9;
-const PONG: u8 = 10;
 /// The payload limit of control frames.
 const MAX_CONTROL_BYTES: u64 = 125;
-
-/// Close codes.
-const NORMAL: u16 = 1000;
-const PROTOCOL_ERROR: u16 = 1002;
 
 /// The `Sec-WebSocket-Accept` value for a request. Fails if it is not a valid handshake.
 pub fn accept(method: &Method, headers: &HeaderMap) -> Result<HeaderValue, ApiError> {
@@ -84,43 +76,36 @@ pub struct Frames {
     unfinished: bool,
 }
 
-/// A frame header.
-struct FrameHeader {
-    last: bool,
-    code: u8,
-    length: u64,
+/// The valid header of a client's frame.
+struct ClientHeader {
+    is_final: bool,
+    opcode: OpCode,
     mask: [u8; 4],
-    /// The length of the header.
-    bytes: usize,
+    header_bytes: usize,
+    payload_bytes: u64,
 }
 
-impl FrameHeader {
-    /// `None` if the header is incomplete.
-    fn read(source: &[u8]) -> Result<Option<FrameHeader>, FrameError> {
-        let [first, second, rest @ ..] = source else { return Ok(None) };
-        let last = first & 0x80 != 0;
-        let code = first & 0x0f;
-        if first & 0x70 != 0 {
-            return Err(FrameError::Broken("frame uses an extension that was not negotiated"));
-        }
-        if second & 0x80 == 0 {
-            return Err(FrameError::Broken("client frame is not masked"));
-        }
-        let lengths = match second & 0x7f {
-            126 => rest.split_first_chunk().map(|(bytes, rest)| (u16::from_be_bytes(*bytes).into(), rest)),
-            127 => rest.split_first_chunk().map(|(bytes, rest)| (u64::from_be_bytes(*bytes), rest)),
-            short => Some((short.into(), rest)),
-        };
-        let Some((length, rest)) = lengths else { return Ok(None) };
-        if length > i64::MAX as u64 {
-            return Err(FrameError::Broken("invalid frame length"));
-        }
-        if code >= CLOSE && (!last || length > MAX_CONTROL_BYTES) {
-            return Err(FrameError::Broken("control frame is too long or fragmented"));
-        }
-        let Some((mask, rest)) = rest.split_first_chunk() else { return Ok(None) };
-        Ok(Some(FrameHeader { last, code, length, mask: *mask, bytes: source.len() - rest.len() }))
+/// `None` if the header is incomplete.
+fn read_header(source: &[u8]) -> Result<Option<ClientHeader>, FrameError> {
+    let mut cursor = Cursor::new(source);
+    // Reading from memory fails for nothing else.
+    let parsed = FrameHeader::parse(&mut cursor).map_err(|_| FrameError::Broken("unknown opcode"))?;
+    let Some((FrameHeader { is_final, rsv1, rsv2, rsv3, opcode, mask }, payload_bytes)) = parsed else {
+        return Ok(None);
+    };
+
+    if rsv1 || rsv2 || rsv3 {
+        return Err(FrameError::Broken("frame uses an extension that was not negotiated"));
     }
+    let mask = mask.ok_or(FrameError::Broken("client frame is not masked"))?;
+    if payload_bytes > i64::MAX as u64 {
+        return Err(FrameError::Broken("invalid frame length"));
+    }
+    if matches!(opcode, OpCode::Control(_)) && (!is_final || payload_bytes > MAX_CONTROL_BYTES) {
+        return Err(FrameError::Broken("control frame is too long or fragmented"));
+    }
+
+    Ok(Some(ClientHeader { is_final, opcode, mask, header_bytes: cursor.position() as usize, payload_bytes }))
 }
 
 fn unmask(bytes: &mut [u8], mask: [u8; 4]) {
@@ -143,18 +128,16 @@ impl Frames {
         Some(Received::Part { first: std::mem::take(&mut self.first), bytes })
     }
 
-    fn begin(&mut self, head: &FrameHeader) -> Result<(), FrameError> {
-        match (head.code, self.unfinished) {
-            (CONTINUATION, true) => {}
-            (TEXT | BINARY, false) => self.first = true,
-            (CONTINUATION | TEXT | BINARY, _) => {
-                return Err(FrameError::Broken("invalid sequence of message fragments"));
-            }
-            _ => return Err(FrameError::Broken("unknown opcode")),
+    fn begin_data_frame(&mut self, header: &ClientHeader) -> Result<(), FrameError> {
+        let is_continuation = header.opcode == OpCode::Data(Data::Continue);
+        if is_continuation != self.unfinished {
+            return Err(FrameError::Broken("invalid sequence of message fragments"));
         }
-        self.rest = head.length;
-        self.mask = head.mask;
-        self.unfinished = !head.last;
+
+        self.first |= !is_continuation;
+        self.rest = header.payload_bytes;
+        self.mask = header.mask;
+        self.unfinished = !header.is_final;
         Ok(())
     }
 }
@@ -168,46 +151,40 @@ impl Decoder for Frames {
             if self.rest > 0 {
                 return Ok(self.take_payload(source));
             }
-            let Some(head) = FrameHeader::read(source)? else { return Ok(None) };
-            if !matches!(head.code, CLOSE | PING | PONG) {
-                self.begin(&head)?;
-                source.advance(head.bytes);
+
+            let Some(header) = read_header(source)? else { return Ok(None) };
+            let OpCode::Control(control) = header.opcode else {
+                self.begin_data_frame(&header)?;
+                source.advance(header.header_bytes);
                 continue;
-            }
-            let length = head.length as usize;
-            if source.len() < head.bytes + length {
+            };
+
+            let length = header.payload_bytes as usize;
+            if source.len() < header.header_bytes + length {
                 return Ok(None);
             }
-            source.advance(head.bytes);
+            source.advance(header.header_bytes);
             let mut payload = source.split_to(length);
-            unmask(&mut payload, head.mask);
-            match head.code {
-                CLOSE => return Ok(Some(Received::Close)),
-                PING => return Ok(Some(Received::Ping(payload.freeze()))),
-                _ => {}
+            unmask(&mut payload, header.mask);
+            match control {
+                Control::Close => return Ok(Some(Received::Close)),
+                Control::Ping => return Ok(Some(Received::Ping(payload.freeze()))),
+                Control::Pong | Control::Reserved(_) => {}
             }
         }
     }
 }
 
-fn put_frame(code: u8, payload: &[&[u8]], into: &mut BytesMut) {
+fn put_frame(opcode: OpCode, payload: &[&[u8]], into: &mut BytesMut) -> io::Result<()> {
     let length = payload.iter().map(|piece| piece.len()).sum::<usize>();
-    into.reserve(length + 10);
-    into.put_u8(0x80 | code);
-    match length {
-        0..126 => into.put_u8(length as u8),
-        126..0x1_0000 => {
-            into.put_u8(126);
-            into.put_u16(length as u16);
-        }
-        _ => {
-            into.put_u8(127);
-            into.put_u64(length as u64);
-        }
-    }
+    let header = FrameHeader { opcode, ..FrameHeader::default() };
+    into.reserve(header.len(length as u64) + length);
+
+    header.format(length as u64, &mut into.writer()).map_err(io::Error::other)?;
     for piece in payload {
         into.put_slice(piece);
     }
+    Ok(())
 }
 
 /// The receiving half of a WebSocket.
@@ -248,20 +225,20 @@ impl Receiver {
 }
 
 impl Sender {
-    async fn send_frame(&mut self, code: u8, payload: &[&[u8]]) -> io::Result<()> {
-        put_frame(code, payload, &mut self.unsent);
+    async fn send_frame(&mut self, opcode: OpCode, payload: &[&[u8]]) -> io::Result<()> {
+        put_frame(opcode, payload, &mut self.unsent)?;
         self.to.write_all_buf(&mut self.unsent).await?;
         self.to.flush().await
     }
 
     /// Sends a message that consists of these pieces.
     pub async fn send(&mut self, pieces: &[&[u8]]) -> io::Result<()> {
-        self.send_frame(BINARY, pieces).await
+        self.send_frame(OpCode::Data(Data::Binary), pieces).await
     }
 
     /// Sends a text message, which must be UTF-8.
     pub async fn send_text(&mut self, text: &[u8]) -> io::Result<()> {
-        self.send_frame(TEXT, &[text]).await
+        self.send_frame(OpCode::Data(Data::Text), &[text]).await
     }
 
     /// Waits for a ping, which needs a pong.
@@ -274,7 +251,7 @@ impl Sender {
 
     /// Sends a pong.
     pub async fn pong(&mut self, ping: &[u8]) -> io::Result<()> {
-        self.send_frame(PONG, &[ping]).await
+        self.send_frame(OpCode::Control(Control::Pong), &[ping]).await
     }
 }
 
@@ -282,12 +259,13 @@ impl Sender {
 pub async fn close(from: Receiver, mut to: Sender, ended: Result<(), FrameError>) {
     tracing::debug!(?ended, "WebSocket closed");
     let (code, why) = match ended {
-        Ok(()) => (NORMAL, ""),
-        Err(FrameError::Broken(why)) => (PROTOCOL_ERROR, why),
+        Ok(()) => (CloseCode::Normal, ""),
+        Err(FrameError::Broken(why)) => (CloseCode::Protocol, why),
         Err(FrameError::Io(_)) => return,
     };
     let closing = async {
-        to.send_frame(CLOSE, &[&code.to_be_bytes(), why.as_bytes()]).await?;
+        to.send_frame(OpCode::Control(Control::Close), &[&u16::from(code).to_be_bytes(), why.as_bytes()])
+            .await?;
         to.to.shutdown().await?;
         // With bytes unread the connection would be reset, and the client might lose what it has not read itself.
         tokio::io::copy(&mut from.frames.into_inner(), &mut tokio::io::sink()).await
@@ -359,8 +337,8 @@ mod tests {
             (frame(0x83, b"a"), "<unknown opcode>".into()),
             (frame(0x8b, b"a"), "<unknown opcode>".into()),
             (frame(0x09, b"a"), format!("<{control}>")),
-            (vec![0x89, 0xfe, 0, 126], format!("<{control}>")),
-            (vec![0x82, 0xff, 0x80, 0, 0, 0, 0, 0, 0, 0], "<invalid frame length>".into()),
+            (vec![0x89, 0xfe, 0, 126, 1, 2, 3, 4], format!("<{control}>")),
+            (vec![0x82, 0xff, 0x80, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3, 4], "<invalid frame length>".into()),
         ];
         for (bytes, wanted) in table {
             assert_eq!(read(&bytes), wanted, "{bytes:x?}");
@@ -374,7 +352,7 @@ mod tests {
             [(0xffff, &[0x82, 126, 0xff, 0xff][..]), (0x1_0000, &[0x82, 127, 0, 0, 0, 0, 0, 1, 0, 0])];
         for (length, head) in table.into_iter().chain(longer) {
             let mut frame = BytesMut::new();
-            put_frame(BINARY, &[&vec![7; length]], &mut frame);
+            put_frame(OpCode::Data(Data::Binary), &[&vec![7; length]], &mut frame).unwrap();
             assert_eq!((&frame[..head.len()], frame.len()), (head, head.len() + length));
         }
     }

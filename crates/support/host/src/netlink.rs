@@ -1,31 +1,20 @@
-//! A blocking netlink socket, message framing and attributes, independent of the netlink family.
+//! The one blocking netlink socket, for every netlink family. The framing of messages and attributes is that of
+//! `netlink-packet-core`, on borrowed bytes.
 
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
+use rtnetlink::packet_core::{
+    Emitable as _, NLA_HEADER_SIZE, NLM_F_DUMP_INTR, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkHeader,
+    NlaBuffer, NlasIterator,
+};
+pub(crate) use rtnetlink::packet_core::{NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST};
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, sockopt};
 
-/// `NLMSG_ERROR`: an error or an acknowledgement.
-pub(crate) const ERROR: u16 = 2;
-/// `NLMSG_DONE`.
-const DONE: u16 = 3;
-/// `NLM_F_REQUEST`.
-pub(crate) const REQUEST: u16 = 1;
-/// `NLM_F_ACK`.
-pub(crate) const ACK: u16 = 4;
-/// `NLM_F_DUMP`.
-pub(crate) const DUMP: u16 = 0x300;
-/// `NLM_F_CREATE`.
-pub(crate) const CREATE: u16 = 0x400;
-/// `NLA_F_NESTED`.
-pub(crate) const NESTED: u16 = 0x8000;
-/// `NLM_F_DUMP_INTR`: the table changed during the dump, which may have skipped or repeated entries.
-const DUMP_INTERRUPTED: u16 = 0x10;
 /// How often an inconsistent dump is tried before it is an error.
 pub(crate) const MAX_DUMP_ATTEMPTS: usize = 10;
-const HEADER_BYTES: usize = 16;
 /// Fits into any send buffer. Enlarging the buffer needs `CAP_NET_ADMIN`.
 const SMALL_REQUEST_BYTES: usize = 2048;
 /// Receive buffer size, for bursts of notifications and acknowledgements.
@@ -106,7 +95,7 @@ impl Socket {
         let mut outcome = Ok(());
         let mut complete = false;
         self.receive(|message| {
-            if message.kind == ERROR {
+            if message.kind == NLMSG_ERROR {
                 let code = message.code();
                 complete |= message.sequence == last || code != 0;
                 if code != 0 && outcome.is_ok() {
@@ -143,7 +132,7 @@ impl Socket {
     /// The ID of a generic netlink family, whose module the kernel loads if necessary. `None` if it has no such family.
     pub(crate) fn generic_family(&self, name: &str) -> io::Result<Option<u16>> {
         let mut request = Vec::new();
-        put_generic_message(&mut request, CONTROL, REQUEST | ACK, 0, GET_FAMILY, |out| {
+        put_generic_message(&mut request, CONTROL, NLM_F_REQUEST | NLM_F_ACK, 0, GET_FAMILY, |out| {
             put_attribute(out, FAMILY_NAME, |out| put_string(out, name));
         });
 
@@ -188,9 +177,9 @@ fn collect_dump<T>(
         let mut code = None;
         let mut interrupted = false;
         exchange(&mut |message| {
-            interrupted |= message.flags & DUMP_INTERRUPTED != 0;
+            interrupted |= message.flags & NLM_F_DUMP_INTR != 0;
             match message.kind {
-                ERROR | DONE => code = Some(message.code()),
+                NLMSG_ERROR | NLMSG_DONE => code = Some(message.code()),
                 _ => found.extend(parse(message)),
             }
             code.is_none()
@@ -218,14 +207,15 @@ pub(crate) fn put_message(
     body: impl FnOnce(&mut Vec<u8>),
 ) {
     let start = out.len();
-    out.extend([0; 4]);
-    out.extend(kind.to_ne_bytes());
-    out.extend(flags.to_ne_bytes());
-    out.extend(sequence.to_ne_bytes());
-    out.extend([0; 4]);
+    let mut header = NetlinkHeader::default();
+    out.resize(start + header.buffer_len(), 0);
     body(out);
-    let length = u32::try_from(out.len() - start).expect("a message is at most some 64 KiB");
-    out[start..start + 4].copy_from_slice(&length.to_ne_bytes());
+
+    header.length = u32::try_from(out.len() - start).expect("a message is at most some 64 KiB");
+    header.message_type = kind;
+    header.flags = flags;
+    header.sequence_number = sequence;
+    header.emit(&mut out[start..]);
 }
 
 /// Writes a message of version 1 of a generic netlink family.
@@ -245,11 +235,16 @@ pub(crate) fn put_generic_message(
 
 pub(crate) fn put_attribute(out: &mut Vec<u8>, kind: u16, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
-    out.extend([0; 2]);
-    out.extend(kind.to_ne_bytes());
+    out.resize(start + NLA_HEADER_SIZE, 0);
     body(out);
+
     let length = u16::try_from(out.len() - start).expect("so many elements fit into an attribute");
-    out[start..start + 2].copy_from_slice(&length.to_ne_bytes());
+    let mut header = NlaBuffer::new(&mut out[start..]);
+    header.set_length(length);
+    header.set_kind(kind);
+    if kind & NLA_F_NESTED != 0 {
+        header.set_nested_flag();
+    }
     out.resize(out.len().next_multiple_of(4), 0);
 }
 
@@ -275,31 +270,29 @@ impl Message<'_> {
     }
 }
 
-/// Splits a datagram into messages. A truncated one ends where the datagram does.
+/// Splits a datagram into messages. A truncated one is omitted.
 pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
-        let header: &[u8; HEADER_BYTES] = bytes.first_chunk()?;
-        let word =
-            |at: usize| u32::from_ne_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
-        let length = usize::try_from(word(0)).ok().filter(|length| *length >= HEADER_BYTES)?;
-        let kind = u16::from_ne_bytes([header[4], header[5]]);
-        let sequence = word(8);
-        let port = word(12);
-        let end = length.min(bytes.len());
-        let body = &bytes[HEADER_BYTES..end];
-        bytes = &bytes[length.next_multiple_of(4).min(bytes.len())..];
-        Some(Message { kind, flags: u16::from_ne_bytes([header[6], header[7]]), sequence, port, body })
+        let message = NetlinkBuffer::new_checked(bytes).ok()?;
+        let padded_length = (message.length() as usize).next_multiple_of(4);
+        bytes = bytes.get(padded_length..).unwrap_or_default();
+
+        Some(Message {
+            kind: message.message_type(),
+            flags: message.flags(),
+            sequence: message.sequence_number(),
+            port: message.port_number(),
+            body: message.payload(),
+        })
     })
 }
 
 /// Splits attributes into types, without flags, and values. A truncated one is omitted.
-pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    std::iter::from_fn(move || {
-        let [length_low, length_high, kind_low, kind_high] = *bytes.first_chunk::<4>()?;
-        let length = usize::from(u16::from_ne_bytes([length_low, length_high]));
-        let value = bytes.get(4..length)?;
-        bytes = &bytes[length.next_multiple_of(4).min(bytes.len())..];
-        Some((u16::from_ne_bytes([kind_low, kind_high]) & 0x3fff, value))
+pub(crate) fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    NlasIterator::new(bytes).map_while(Result::ok).map(|attribute| {
+        let kind = attribute.kind();
+        let end = usize::from(attribute.length());
+        (kind, &attribute.into_inner()[NLA_HEADER_SIZE..end])
     })
 }
 
@@ -324,8 +317,8 @@ mod tests {
         let parse = |message: &Message<'_>| Some(usize::from_ne_bytes(*message.body.first_chunk()?));
         collect_dump(parse, |each| {
             let mut bytes = Vec::new();
-            for (kind, value) in [(20, attempt), (DONE, 0)] {
-                let flags = if attempt < interrupted && kind == marked { DUMP_INTERRUPTED } else { 0 };
+            for (kind, value) in [(20, attempt), (NLMSG_DONE, 0)] {
+                let flags = if attempt < interrupted && kind == marked { NLM_F_DUMP_INTR } else { 0 };
                 put_message(&mut bytes, kind, flags, 0, |out| out.extend(usize::to_ne_bytes(value)));
             }
             attempt += 1;
@@ -336,7 +329,7 @@ mod tests {
 
     #[test]
     fn interrupted_dumps_are_discarded_and_repeated_up_to_a_limit() {
-        for marked in [20, DONE] {
+        for marked in [20, NLMSG_DONE] {
             assert_eq!(dump(0, marked).unwrap(), [0]);
             assert_eq!(dump(3, marked).unwrap(), [3]);
             assert!(dump(MAX_DUMP_ATTEMPTS, marked).is_err());

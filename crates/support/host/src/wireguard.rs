@@ -10,8 +10,8 @@ use rustix::net::AddressFamily;
 use rustix::net::netlink::GENERIC;
 
 use crate::netlink::{
-    ACK, DUMP, NESTED, REQUEST, Socket, attributes, decode_ip, find_attribute, put_attribute,
-    put_generic_message, put_string,
+    NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, Socket, attributes, decode_ip, find_attribute,
+    put_attribute, put_generic_message, put_string,
 };
 
 const GET_DEVICE: u8 = 0;
@@ -100,7 +100,7 @@ pub enum Change {
 pub async fn read(name: &'static str) -> Result<Option<Device>, WireGuardError> {
     run_blocking(move |socket, family| {
         let mut request = Vec::new();
-        put_generic_message(&mut request, family, REQUEST | DUMP, 0, GET_DEVICE, |out| {
+        put_generic_message(&mut request, family, NLM_F_REQUEST | NLM_F_DUMP, 0, GET_DEVICE, |out| {
             put_attribute(out, DEVICE_NAME, |out| put_string(out, name));
         });
 
@@ -140,7 +140,7 @@ async fn run_blocking<T: Send + 'static>(
 fn send_change(socket: &Socket, family: u16, name: &str, change: &Change) -> io::Result<()> {
     let encoded = encode_change(change)?;
     let mut request = Vec::new();
-    put_generic_message(&mut request, family, REQUEST | ACK, 0, SET_DEVICE, |out| {
+    put_generic_message(&mut request, family, NLM_F_REQUEST | NLM_F_ACK, 0, SET_DEVICE, |out| {
         put_attribute(out, DEVICE_NAME, |out| put_string(out, name));
         out.extend(encoded);
     });
@@ -166,7 +166,7 @@ fn encode_change(change: &Change) -> io::Result<Vec<u8>> {
         }
         Change::SetAllowedIps(key, all) => {
             let list: Vec<u8> = all.iter().flat_map(encode_allowed_ip).collect();
-            encode_peer(key, FLAG_REPLACE_ALLOWED_IPS, attribute(PEER_ALLOWED_IPS | NESTED, &list))
+            encode_peer(key, FLAG_REPLACE_ALLOWED_IPS, attribute(PEER_ALLOWED_IPS | NLA_F_NESTED, &list))
         }
         Change::SetKeepalive(key, seconds) => {
             encode_peer(key, 0, attribute(PEER_KEEPALIVE, &seconds.to_ne_bytes()))
@@ -183,7 +183,7 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 
 fn encode_peer(key: &PublicKey, flags: u32, property: Vec<u8>) -> Vec<u8> {
     let peer = [attribute(PEER_KEY, key), attribute(PEER_FLAGS, &flags.to_ne_bytes()), property];
-    attribute(DEVICE_PEERS | NESTED, &attribute(NESTED, &peer.concat()))
+    attribute(DEVICE_PEERS | NLA_F_NESTED, &attribute(NLA_F_NESTED, &peer.concat()))
 }
 
 fn encode_family(address: IpAddr) -> [u8; 2] {
@@ -197,7 +197,7 @@ fn encode_allowed_ip(net: &IpNet) -> Vec<u8> {
         IpAddr::V6(address) => attribute(ALLOWED_ADDRESS, &address.octets()),
     };
     let family = attribute(ALLOWED_FAMILY, &encode_family(net.addr()));
-    attribute(NESTED, &[family, address, attribute(ALLOWED_PREFIX, &[net.prefix_len()])].concat())
+    attribute(NLA_F_NESTED, &[family, address, attribute(ALLOWED_PREFIX, &[net.prefix_len()])].concat())
 }
 
 /// A `sockaddr_in` or `sockaddr_in6`.

@@ -4,7 +4,8 @@ use std::net::Ipv4Addr;
 
 use super::{Change, Destination, Load, Scheduling, VirtualService};
 use crate::netlink::{
-    ACK, DUMP, NESTED, REQUEST, attributes, put_attribute, put_generic_message, put_string,
+    NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, attributes, put_attribute, put_generic_message,
+    put_string,
 };
 
 /// The generic netlink family's name; the kernel assigns its ID.
@@ -64,14 +65,16 @@ pub(super) fn put_change(out: &mut Vec<u8>, family: u16, sequence: u32, change: 
         Change::SetDestination(service, ..) => (SET_DESTINATION, service, None),
         Change::RemoveDestination(service, _) => (DELETE_DESTINATION, service, None),
     };
-    put_generic_message(out, family, REQUEST | ACK, sequence, command, |out| {
-        put_attribute(out, SERVICE | NESTED, |out| service_body(out, *service, scheduling));
+    put_generic_message(out, family, NLM_F_REQUEST | NLM_F_ACK, sequence, command, |out| {
+        put_attribute(out, SERVICE | NLA_F_NESTED, |out| service_body(out, *service, scheduling));
         match change {
             Change::AddDestination(_, to, weight) | Change::SetDestination(_, to, weight) => {
-                put_attribute(out, DESTINATION | NESTED, |out| destination_body(out, *to, Some(*weight)));
+                put_attribute(out, DESTINATION | NLA_F_NESTED, |out| {
+                    destination_body(out, *to, Some(*weight))
+                });
             }
             Change::RemoveDestination(_, to) => {
-                put_attribute(out, DESTINATION | NESTED, |out| destination_body(out, *to, None));
+                put_attribute(out, DESTINATION | NLA_F_NESTED, |out| destination_body(out, *to, None));
             }
             _ => {}
         }
@@ -80,21 +83,21 @@ pub(super) fn put_change(out: &mut Vec<u8>, family: u16, sequence: u32, change: 
 
 pub(super) fn services_request(family: u16) -> Vec<u8> {
     let mut out = Vec::new();
-    put_generic_message(&mut out, family, REQUEST | DUMP, 0, GET_SERVICE, |_| {});
+    put_generic_message(&mut out, family, NLM_F_REQUEST | NLM_F_DUMP, 0, GET_SERVICE, |_| {});
     out
 }
 
 pub(super) fn destinations_request(family: u16, of: VirtualService) -> Vec<u8> {
     let mut out = Vec::new();
-    put_generic_message(&mut out, family, REQUEST | DUMP, 0, GET_DESTINATION, |out| {
-        put_attribute(out, SERVICE | NESTED, |out| service_body(out, of, None));
+    put_generic_message(&mut out, family, NLM_F_REQUEST | NLM_F_DUMP, 0, GET_DESTINATION, |out| {
+        put_attribute(out, SERVICE | NLA_F_NESTED, |out| service_body(out, of, None));
     });
     out
 }
 
 pub(super) fn flush_request(family: u16) -> Vec<u8> {
     let mut out = Vec::new();
-    put_generic_message(&mut out, family, REQUEST | ACK, 0, FLUSH, |_| {});
+    put_generic_message(&mut out, family, NLM_F_REQUEST | NLM_F_ACK, 0, FLUSH, |_| {});
     out
 }
 
@@ -264,7 +267,7 @@ mod tests {
         }
         let to = (Ipv4Addr::new(10, 42, 0, 1), 8080);
         let mut body = vec![0; 4];
-        put_attribute(&mut body, DESTINATION | NESTED, |out| {
+        put_attribute(&mut body, DESTINATION | NLA_F_NESTED, |out| {
             destination_body(out, to, Some(1));
             put_attribute(out, destination::ACTIVE, |out| out.extend(3_u32.to_ne_bytes()));
             put_attribute(out, destination::INACTIVE, |out| out.extend(4_u32.to_ne_bytes()));
@@ -276,13 +279,13 @@ mod tests {
     #[test]
     fn services_that_are_not_ours_to_read_are_passed_over() {
         let mut six = vec![0; 4];
-        put_attribute(&mut six, SERVICE | NESTED, |out| {
+        put_attribute(&mut six, SERVICE | NLA_F_NESTED, |out| {
             put_attribute(out, service::FAMILY, |out| out.extend(10_u16.to_ne_bytes()));
             put_attribute(out, service::PROTOCOL, |out| out.extend(6_u16.to_ne_bytes()));
         });
         assert_eq!(decode_service(&six), None);
         let mut marked = vec![0; 4];
-        put_attribute(&mut marked, SERVICE | NESTED, |out| {
+        put_attribute(&mut marked, SERVICE | NLA_F_NESTED, |out| {
             put_attribute(out, service::FAMILY, |out| out.extend(IPV4.to_ne_bytes()));
             put_attribute(out, 5, |out| out.extend(77_u32.to_ne_bytes()));
         });

@@ -25,7 +25,7 @@ use rustix::net::netdevice;
 use super::change::FLOATING_LABEL;
 use super::{Change, LinkError, Neighbour, Route};
 use crate::arp::MacAddress;
-use crate::netlink::{self, ACK, DUMP, REQUEST, Socket};
+use crate::netlink::{self, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, Socket};
 
 const IP_FAMILIES: [AddressFamily; 2] = [AddressFamily::Inet, AddressFamily::Inet6];
 /// Size of `struct ifinfomsg`.
@@ -90,7 +90,7 @@ impl RouteSocket {
     pub fn apply(&self, changes: &[Change]) -> Result<(), LinkError> {
         let execute = |change: &Change| {
             let (message, flags) = change.request(|name| Ok(netdevice::name_to_index(&self.0, name)?))?;
-            self.0.send(&encode(&message, flags | ACK))?;
+            self.0.send(&encode(&message, flags | NLM_F_ACK))?;
             self.0.read_acknowledgements(0).map_err(|refused| refused.source)
         };
         let mut outcome = Ok(());
@@ -112,7 +112,7 @@ impl RouteSocket {
         families: &[AddressFamily],
         decode: impl Fn(&[u8]) -> Result<T, DecodeError>,
     ) -> Result<Vec<T>, LinkError> {
-        let found = self.0.dump(&encode(request, DUMP), |message| {
+        let found = self.0.dump(&encode(request, NLM_F_DUMP), |message| {
             families.contains(&(*message.body.first()?).into()).then(|| decode(message.body))
         });
         let decoded = |all: Vec<_>| Result::<_, DecodeError>::from_iter(all).map_err(io::Error::other);
@@ -130,7 +130,7 @@ impl RouteSocket {
     pub fn is_running(&self, name: &str) -> Result<bool, LinkError> {
         let mut request = LinkMessage::default();
         request.attributes.push(LinkAttribute::IfName(name.to_owned()));
-        let request = encode(&Message::GetLink(request), ACK);
+        let request = encode(&Message::GetLink(request), NLM_F_ACK);
         let headers = self.0.dump(&request, |message| LinkHeader::parse(message.body).ok());
         let headers = headers.map_err(LinkError::during("read the state of a link"))?;
         Ok(headers.iter().any(|header| header.flags.contains(LinkFlags::Running)))
@@ -219,7 +219,9 @@ fn encode(message: &Message, flags: u16) -> Vec<u8> {
     let mut body = vec![0; message.buffer_len()];
     let mut bytes = Vec::new();
     message.serialize(&mut body);
-    netlink::put_message(&mut bytes, message.message_type(), REQUEST | flags, 0, |out| out.extend(body));
+    netlink::put_message(&mut bytes, message.message_type(), NLM_F_REQUEST | flags, 0, |out| {
+        out.extend(body)
+    });
     bytes
 }
 

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use rustix::net::netlink::NETFILTER;
 
 use crate::ip_family::IpFamily;
-use crate::netlink::{self, ACK, DUMP, NESTED, REQUEST, Socket};
+use crate::netlink::{self, NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, Socket, find_attribute};
 
 // From linux/netfilter/nfnetlink_conntrack.h. The high byte of a message type is the subsystem.
 const IPCTNL_MSG_CT_GET: u16 = 0x101;
@@ -86,24 +86,22 @@ fn family_header(family: IpFamily) -> [u8; HEADER_BYTES] {
 fn encode_listing(family: IpFamily) -> Vec<u8> {
     let mut request = Vec::new();
     let header = family_header(family);
-    netlink::put_message(&mut request, IPCTNL_MSG_CT_GET, REQUEST | DUMP, 0, |out| out.extend(header));
+    netlink::put_message(&mut request, IPCTNL_MSG_CT_GET, NLM_F_REQUEST | NLM_F_DUMP, 0, |out| {
+        out.extend(header)
+    });
     request
 }
 
 fn encode_deletion(family: IpFamily, original: &[u8], zone: Option<&[u8]>) -> Vec<u8> {
     let mut request = Vec::new();
-    netlink::put_message(&mut request, IPCTNL_MSG_CT_DELETE, REQUEST | ACK, 0, |out| {
+    netlink::put_message(&mut request, IPCTNL_MSG_CT_DELETE, NLM_F_REQUEST | NLM_F_ACK, 0, |out| {
         out.extend(family_header(family));
-        netlink::put_attribute(out, CTA_TUPLE_ORIG | NESTED, |out| out.extend(original));
+        netlink::put_attribute(out, CTA_TUPLE_ORIG | NLA_F_NESTED, |out| out.extend(original));
         if let Some(zone) = zone {
             netlink::put_attribute(out, CTA_ZONE, |out| out.extend(zone));
         }
     });
     request
-}
-
-fn find_attribute(attributes: &[u8], wanted: u16) -> Option<&[u8]> {
-    netlink::attributes(attributes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value)
 }
 
 fn decode_flow(family: IpFamily, entry: &[u8]) -> Option<Flow> {

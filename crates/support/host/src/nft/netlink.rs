@@ -11,7 +11,8 @@ use tokio::io::unix::AsyncFd;
 
 use crate::ip_family::IpFamily;
 use crate::netlink::{
-    self, ACK, CREATE, Message, NESTED, REQUEST, Socket, attributes, messages, put_attribute, put_string,
+    self, Message, NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, Socket, attributes, messages,
+    put_attribute, put_string,
 };
 
 /// A change to an element of a map or set.
@@ -104,45 +105,45 @@ impl Connection {
 fn encode_batch(family: IpFamily, table: &str, changes: &[ElementChange]) -> (Vec<u8>, u32) {
     let mut batch = Vec::with_capacity(changes.len() * 96 + 64);
     let mut sequence = 0;
-    put_nft_message(&mut batch, BATCH_BEGIN, REQUEST, sequence, 0, SUBSYSTEM, |_| {});
+    put_nft_message(&mut batch, BATCH_BEGIN, NLM_F_REQUEST, sequence, 0, SUBSYSTEM, |_| {});
     let alike = |one: &ElementChange, other: &ElementChange| {
         one.map == other.map && (one.change == Change::Delete) == (other.change == Change::Delete)
     };
     for group in changes.chunk_by(alike).flat_map(|group| group.chunks(MAX_ELEMENTS_PER_MESSAGE)) {
         let (kind, flags) = match group[0].change {
-            Change::Delete => (DELETE_ELEMENTS, REQUEST | ACK),
-            _ => (NEW_ELEMENTS, REQUEST | ACK | CREATE),
+            Change::Delete => (DELETE_ELEMENTS, NLM_F_REQUEST | NLM_F_ACK),
+            _ => (NEW_ELEMENTS, NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE),
         };
         sequence += 1;
         put_nft_message(&mut batch, kind, flags, sequence, family.select(IPV4, IPV6), 0, |out| {
             put_attribute(out, NFTA_SET_ELEM_LIST_TABLE, |out| put_string(out, table));
             put_attribute(out, NFTA_SET_ELEM_LIST_SET, |out| put_string(out, &group[0].map));
-            put_attribute(out, NFTA_SET_ELEM_LIST_ELEMENTS | NESTED, |out| {
+            put_attribute(out, NFTA_SET_ELEM_LIST_ELEMENTS | NLA_F_NESTED, |out| {
                 for change in group {
                     put_element(out, change);
                 }
             });
         });
     }
-    put_nft_message(&mut batch, BATCH_END, REQUEST, sequence + 1, 0, SUBSYSTEM, |_| {});
+    put_nft_message(&mut batch, BATCH_END, NLM_F_REQUEST, sequence + 1, 0, SUBSYSTEM, |_| {});
     (batch, sequence)
 }
 
 fn put_element(out: &mut Vec<u8>, ElementChange { key, change, .. }: &ElementChange) {
-    put_attribute(out, NFTA_LIST_ELEM | NESTED, |out| {
-        put_attribute(out, NFTA_SET_ELEM_KEY | NESTED, |out| {
+    put_attribute(out, NFTA_LIST_ELEM | NLA_F_NESTED, |out| {
+        put_attribute(out, NFTA_SET_ELEM_KEY | NLA_F_NESTED, |out| {
             put_attribute(out, NFTA_DATA_VALUE, |out| out.extend_from_slice(key))
         });
         match change {
             Change::Delete | Change::Member => {}
             Change::Data(data) => {
-                put_attribute(out, NFTA_SET_ELEM_DATA | NESTED, |out| {
+                put_attribute(out, NFTA_SET_ELEM_DATA | NLA_F_NESTED, |out| {
                     put_attribute(out, NFTA_DATA_VALUE, |out| out.extend_from_slice(data))
                 });
             }
             Change::Verdict(verdict) => {
-                put_attribute(out, NFTA_SET_ELEM_DATA | NESTED, |out| {
-                    put_attribute(out, NFTA_DATA_VERDICT | NESTED, |out| verdict_body(out, verdict))
+                put_attribute(out, NFTA_SET_ELEM_DATA | NLA_F_NESTED, |out| {
+                    put_attribute(out, NFTA_DATA_VERDICT | NLA_F_NESTED, |out| verdict_body(out, verdict))
                 });
             }
         }

@@ -4,7 +4,9 @@ Requests are therefore decoded with upstream's field names and numbers, not with
 """
 
 import mmap
+import re
 import zlib
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -23,28 +25,30 @@ GZIP_HEADER = b"\x1f\x8b\x08\x00\x00\x00\x00\x00"
 MAX_COMPRESSED_BYTES = 1 << 16
 
 
-def _name_field(file: bytes) -> bytes:
-    return bytes([0x0A, len(file)]) + file + b"\x12"
+def read_descriptors(program: Path, files: bytes) -> list[bytes]:
+    """The serialized descriptors in a Go program of the .proto files whose names match the regular expression `files`."""
+    # A descriptor starts with the fields `name` and `package`.
+    first_fields = re.compile(b"\x0a.(?:" + files + b")\x12", re.DOTALL)
+
+    with program.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as binary:
+        starts = [match.start() for match in first_fields.finditer(binary)]
+        raw = [binary[start : binary.find(LAST_FIELD, start) + len(LAST_FIELD)] for start in starts]
+        # Older code generators compress them.
+        compressed = [content for content in _decompress_all(binary) if first_fields.match(content)]
+
+    if not raw and not compressed:
+        raise LookupError(f"{program} has no descriptor of {files.decode()}")
+    return raw + compressed
 
 
-def _raw_descriptor(binary: mmap.mmap, file: bytes) -> bytes:
-    start = binary.find(_name_field(file), 0)
-    if start < 0:
-        raise LookupError(f"the stock kubelet has no descriptor of {file.decode()}")
-    return binary[start : binary.find(LAST_FIELD, start) + len(LAST_FIELD)]
-
-
-def _compressed_descriptor(binary: mmap.mmap, file: bytes) -> bytes:
+def _decompress_all(binary: mmap.mmap) -> Iterator[bytes]:
     start = -1
     while (start := binary.find(GZIP_HEADER, start + 1)) >= 0:
         try:
-            content = zlib.decompressobj(wbits=31).decompress(binary[start : start + MAX_COMPRESSED_BYTES])
+            yield zlib.decompressobj(wbits=31).decompress(binary[start : start + MAX_COMPRESSED_BYTES])
         except zlib.error:
             # These bytes only look like a header.
             continue
-        if content.startswith(_name_field(file)):
-            return content
-    raise LookupError(f"the stock kubelet has no descriptor of {file.decode()}")
 
 
 class Protos:
@@ -52,10 +56,8 @@ class Protos:
         self._pool = descriptor_pool.DescriptorPool()
         for imported in (descriptor_pb2, timestamp_pb2, wrappers_pb2):
             self._pool.AddSerializedFile(imported.DESCRIPTOR.serialized_pb)
-        with stock_kubelet.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as binary:
-            self._pool.AddSerializedFile(_raw_descriptor(binary, CRI_FILE))
-            self._pool.AddSerializedFile(_raw_descriptor(binary, REGISTRATION_FILE))
-            self._pool.AddSerializedFile(_compressed_descriptor(binary, CSI_FILE))
+        for descriptor in read_descriptors(stock_kubelet, b"|".join([CRI_FILE, REGISTRATION_FILE, CSI_FILE])):
+            self._pool.AddSerializedFile(descriptor)
 
     def decode(self, type_name: str, data: bytes) -> Message:
         return message_factory.GetMessageClass(self._pool.FindMessageTypeByName(type_name)).FromString(data)

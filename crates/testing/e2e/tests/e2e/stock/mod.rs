@@ -6,6 +6,7 @@ pub mod chains;
 pub mod extensions;
 pub mod forecasts;
 pub mod from_k3s;
+pub mod grpc_messages;
 pub mod kubeadm;
 pub mod kubelets;
 pub mod mixed;

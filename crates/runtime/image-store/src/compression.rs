@@ -1,10 +1,8 @@
 //! Decompresses gzip and zstd. The format is told from the first bytes, because media types are often wrong.
 
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, BufReader, Read};
 
 use flate2::bufread::MultiGzDecoder;
-use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
-use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::invalid_data;
@@ -19,8 +17,9 @@ pub fn decompress<'a>(input: &'a mut dyn Read, cancel: &'a CancellationToken) ->
     let input = BufReader::with_capacity(BUFFER_BYTES, io::Cursor::new(magic.clone()).chain(input));
     let decoder: Box<dyn Read + 'a> = match magic[..] {
         [0x1f, 0x8b, 0x08, ..] => Box::new(MultiGzDecoder::new(input)),
+        // `zstd:chunked` layers have a frame for each file, and their index in skippable frames.
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
-            Box::new(ZstdFrames { input, decoder: FrameDecoder::new(), is_in_frame: false })
+            Box::new(zstd::Decoder::with_buffer(input)?)
         }
         [0xfd, b'7', b'z', b'X', b'Z', 0]
         | [b'B', b'Z', b'h', _, b'1', b'A']
@@ -50,63 +49,4 @@ impl Read for Bounded<'_> {
         }
         Ok(count)
     }
-}
-
-/// Any number of frames. `zstd:chunked` layers have one for each file, and their index in skippable frames.
-struct ZstdFrames<R> {
-    input: R,
-    decoder: FrameDecoder,
-    is_in_frame: bool,
-}
-
-impl<R: BufRead> ZstdFrames<R> {
-    fn start_frame(&mut self) -> io::Result<()> {
-        match self.decoder.reset(&mut self.input) {
-            Ok(()) => self.is_in_frame = true,
-            Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame {
-                length, ..
-            })) => {
-                let length = u64::from(length);
-                if io::copy(&mut (&mut self.input).take(length), &mut io::sink())? < length {
-                    return Err(io::ErrorKind::UnexpectedEof.into());
-                }
-            }
-            Err(error) => return Err(zstd_error(error)),
-        }
-        Ok(())
-    }
-
-    fn finish_frame(&mut self) -> io::Result<()> {
-        self.is_in_frame = false;
-        let stored = self.decoder.get_checksum_from_data();
-        if stored.is_some() && stored != self.decoder.get_calculated_checksum() {
-            return Err(invalid_data("zstd checksum mismatch"));
-        }
-        Ok(())
-    }
-}
-
-impl<R: BufRead> Read for ZstdFrames<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        loop {
-            if !self.is_in_frame {
-                if self.input.fill_buf()?.is_empty() {
-                    return Ok(0);
-                }
-                self.start_frame()?;
-            } else if self.decoder.can_collect() > 0 {
-                return self.decoder.read(buffer);
-            } else if self.decoder.is_finished() {
-                self.finish_frame()?;
-            } else {
-                self.decoder
-                    .decode_blocks(&mut self.input, BlockDecodingStrategy::UptoBlocks(1))
-                    .map_err(zstd_error)?;
-            }
-        }
-    }
-}
-
-fn zstd_error(error: FrameDecoderError) -> io::Error {
-    invalid_data(&format!("zstd: {error}"))
 }

@@ -1,12 +1,10 @@
 //! Decompresses image archives, which `ctr` only reads as plain tar.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufReader, Read, Write};
 use std::path::Path;
 
 use flate2::bufread::MultiGzDecoder;
-use ruzstd::decoding::StreamingDecoder;
-use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 
 /// The end of the output that is written only after the checksums have passed, so that the reader never sees a damaged
 /// archive as complete. It is far more than tar's end marker and padding.
@@ -39,34 +37,13 @@ impl Compression {
             Self::Gzip => {
                 io::copy(&mut MultiGzDecoder::new(input), &mut output)?;
             }
-            Self::Zstd => decompress_zstd(input, &mut output)?,
+            // The decoder's limit on the window, 128 MiB, bounds the memory.
+            Self::Zstd => {
+                io::copy(&mut zstd::Decoder::with_buffer(input)?, &mut output)?;
+            }
         }
         output.output.write_all(&output.held)
     }
-}
-
-/// Decodes all frames. The decoder's limit on the window, 128 MiB, bounds the memory.
-fn decompress_zstd(mut input: impl BufRead, output: &mut impl Write) -> io::Result<()> {
-    while !input.fill_buf()?.is_empty() {
-        let skipped = match StreamingDecoder::new(&mut input) {
-            Ok(mut frame) => {
-                io::copy(&mut frame, output)?;
-                let stored = frame.decoder.get_checksum_from_data();
-                if stored.is_some() && stored != frame.decoder.get_calculated_checksum() {
-                    return Err(io::Error::other("zstd checksum mismatch"));
-                }
-                0
-            }
-            Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame {
-                length, ..
-            })) => length,
-            Err(error) => return Err(io::Error::other(error.to_string())),
-        };
-        if io::copy(&mut (&mut input).take(skipped.into()), &mut io::sink())? < skipped.into() {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-    }
-    Ok(())
 }
 
 /// Keeps at least the last [`HELD_BACK_BYTES`] from its output.
@@ -93,13 +70,16 @@ impl<W: Write> Write for HoldBack<W> {
 
 #[cfg(test)]
 mod tests {
-    use ruzstd::encoding::{CompressionLevel, compress_to_vec};
-
     use super::*;
 
     fn compress(format: Compression, bytes: &[u8]) -> Vec<u8> {
         match format {
-            Compression::Zstd => compress_to_vec(bytes, CompressionLevel::Uncompressed),
+            Compression::Zstd => {
+                let mut encoder = zstd::Encoder::new(Vec::new(), 1).expect("a valid level");
+                encoder.include_checksum(true).expect("a valid setting");
+                encoder.write_all(bytes).expect("written");
+                encoder.finish().expect("finished")
+            }
             Compression::Gzip => {
                 let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
                 encoder.write_all(bytes).expect("written");
@@ -123,7 +103,9 @@ mod tests {
     #[test]
     fn the_end_of_a_damaged_archive_is_never_written() {
         for format in [Compression::Gzip, Compression::Zstd] {
-            let whole = compress(format, &[7; 1000]);
+            let varied: Vec<u8> =
+                (0..1000_u32).flat_map(|number| number.wrapping_mul(0x9e37_79b9).to_le_bytes()).collect();
+            let whole = compress(format, &varied);
             let mut flipped = whole.clone();
             flipped[500] ^= 1;
             for damaged in [&whole[..whole.len() - 1], &whole[..500], &flipped[..]] {

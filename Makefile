@@ -32,7 +32,7 @@ package: setup-package release ## Build a .deb and a tarball with checksums in o
 package-arm64: setup ## Cross-compile for arm64, smoke-test it under qemu, and package it
 	scripts/setup --arm64
 	SKIFF_ARCH=arm64 scripts/release
-	scripts/smoke-test qemu-aarch64-static $(BIN)/skiff-arm64
+	scripts/checks/smoke-test qemu-aarch64-static $(BIN)/skiff-arm64
 	scripts/package $(BIN)/skiff-arm64
 
 images: setup-quickstart ## Build the container images of the demo and the tests
@@ -57,10 +57,10 @@ test-full: ## Run that, with further seeds, runtimes and virtual machines
 	scripts/test --full
 
 release-test: setup-tests package ## Run the end-to-end and upgrade tests on the packaged binary
-	scripts/release-test
+	scripts/checks/release-test
 
 manual: setup-tests ## Build the manual in out/manual, and check its links
-	scripts/manual
+	scripts/checks/manual
 
 vm-test: setup-tests build ## Run the kernel tests in a virtual machine with Debian's kernel
 	cargo xtask vm --skiff $(BIN)/skiff
@@ -78,7 +78,7 @@ bench-stock: setup-tests release images ## Benchmark Skiff beside the stock cont
 	scripts/bench-what-if
 
 train-profile: setup-tests ## Record the profile that optimises the release build
-	scripts/train-profile
+	scripts/releasing/train-profile
 
 soak: setup-tests release images ## Run the tests with larger counts (see docs/development/soak.md)
 	cargo xtask images --applications

@@ -25,7 +25,7 @@ pub fn fetch_all(packages: &[&str], directory: &Path) -> Result<Vec<PathBuf>> {
         }
     }
     if !missing.is_empty() {
-        let script = repository().join("scripts/debian-download");
+        let script = repository().join("scripts/dependencies/debian-download");
         run(text(&script)?, &[&[RELEASE, "."], missing.as_slice()].concat(), directory)?;
     }
 

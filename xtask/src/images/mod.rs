@@ -150,7 +150,7 @@ pub fn build_applications(out: &Path) -> Result<()> {
 /// Builds Skiff's own image from `out/bin/skiff`. It is never taken as fresh, since that binary changes.
 pub fn build_skiff(out: &Path) -> Result<()> {
     let repository = crate::system::repository();
-    let script = repository.join("scripts/notices");
+    let script = repository.join("scripts/releasing/notices");
     crate::system::run(crate::system::text(&script)?, &["out/notices"], &repository)?;
 
     build_image(&skiff::IMAGE, Layer::Plain, &out.join("skiff"))

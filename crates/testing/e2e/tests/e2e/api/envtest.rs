@@ -5,7 +5,7 @@ use crate::harness::machine::{Cluster, Form, binary};
 fn run_scenario(name: &str) {
     let laptop = Cluster::machine(&format!("envtest-{name}"), Form::Server);
     laptop.inside(&format!(
-        "SKIFF_BINARY={} scripts/as-user {} env PYTHONPATH=scripts python3 - {name} \
+        "SKIFF_BINARY={} scripts/as-user {} env PYTHONPATH=scripts/benchmarks python3 - {name} \
          <crates/testing/e2e/tests/e2e/api/envtest.py",
         binary().display(),
         laptop.state().display()

@@ -33,7 +33,7 @@ impl Connections {
 
     /// The load generator's command: at most 25 requests a second on each of `count` connections.
     fn program(self, count: &str, address: &str) -> Vec<String> {
-        let script = repository().join("scripts/load.lua").display().to_string();
+        let script = repository().join("scripts/benchmarks/load.lua").display().to_string();
         let url = format!("http://{address}/");
         let words = ["wrk", "--threads", "1", "--connections", count, "--duration", DURATION];
         let more = ["--timeout", "10s", "--header", self.header(), "--script", &script, &url, "--", PAUSE];

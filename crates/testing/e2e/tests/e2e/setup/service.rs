@@ -1,4 +1,4 @@
-//! Skiff as a service, with the test in systemd's place. `scripts/systemd-vm` has a real one.
+//! Skiff as a service, with the test in systemd's place. `scripts/checks/systemd-vm` has a real one.
 
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# What scripts/test and scripts/release-test share. They source it in the repository's root.
+# What scripts/test and scripts/checks/release-test share. They source it in the repository's root.
 export PATH="$PWD/out/bin:$PATH"
 
 # One static build serves the unit, end-to-end and VM tests and the quickstart.

@@ -8,6 +8,6 @@ mod sort;
 mod task;
 
 pub use collect::CollectBTree;
-pub use panics::{PanicIsFatal, fatal_panic};
+pub use panics::{PanicIsFatal, contain_panics, fatal_panic};
 pub use sort::StableSort;
 pub use task::{NoOutput, SpawnBoxed, SpawnBoxedInSet, spawn_blocking};

@@ -23,6 +23,12 @@ pub fn run(
     seed: u64,
     cancel: &CancellationToken,
 ) -> Result<Outcome> {
+    simulate(seed, Box::pin(cancel.run_until_cancelled(try_change(cluster, change, seed))))?
+        .context("cancelled")?
+}
+
+/// Runs `work` and the tasks that it starts on virtual time. A panic of a task fails the trial, and not the console that runs it.
+fn simulate<T>(seed: u64, work: impl Future<Output = T>) -> Result<T> {
     // Without an I/O driver, no component can open a connection.
     let runtime = Builder::new_current_thread()
         .enable_time()
@@ -33,9 +39,12 @@ pub fn run(
     // The components' log would read as if it were about the real cluster.
     let is_debugging = tracing::enabled!(tracing::Level::DEBUG);
     let _silence = (!is_debugging).then(|| tracing::dispatcher::set_default(&tracing::Dispatch::none()));
-    runtime
-        .block_on(Box::pin(cancel.run_until_cancelled(try_change(cluster, change, seed))))
-        .context("cancelled")?
+    let output = small_code::contain_panics(move |panicked| {
+        let output = runtime.block_on(panicked.run_until_cancelled(work));
+        drop(runtime);
+        if panicked.is_cancelled() { None } else { output }
+    });
+    output.context("a component of the copy has panicked")
 }
 
 async fn try_change(cluster: &PreparedCluster, change: &Change, seed: u64) -> Result<Outcome> {
@@ -119,5 +128,30 @@ fn add_root_causes(causes: &[Cause], reasons: &mut Vec<String>) {
             reasons.push(reason);
         }
         add_root_causes(&cause.because, reasons);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use small_code::SpawnBoxed as _;
+    use tokio_util::task::TaskTracker;
+
+    use super::*;
+
+    #[test]
+    fn a_panic_of_a_component_fails_only_its_trial() {
+        async fn component() {
+            panic!("on purpose");
+        }
+
+        let error = simulate(0, async {
+            TaskTracker::new().spawn_boxed(component());
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        });
+
+        assert_eq!(error.unwrap_err().to_string(), "a component of the copy has panicked");
+        assert_eq!(small_code::fatal_panic().now_or_never(), None);
+        assert_eq!(simulate(0, async { "the next trial" }).unwrap(), "the next trial");
     }
 }

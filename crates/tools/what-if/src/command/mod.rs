@@ -38,7 +38,7 @@ pub fn run(flags: &WhatIfFlags, data_dir: fn() -> Result<PathBuf>) -> Result<Exi
     let answer = runtime.block_on(Box::pin(async {
         tokio::select! {
             biased;
-            () = small_code::fatal_panic() => Err(anyhow!("a component of the copy has panicked; see above")),
+            () = small_code::fatal_panic() => Err(anyhow!("a task has panicked; see above")),
             answer = answer(flags, data_dir, &progress) => answer,
             never = progress.show() => match never {},
         }

@@ -84,6 +84,7 @@ async fn try_change(cluster: &PreparedCluster, change: &Change, seed: u64) -> Re
         outcome.findings.iter_mut().for_each(|finding| finding.is_certain = false);
         outcome.unknowns.push("The copy did not settle.".to_owned());
     }
+    outcome.unknowns.extend(log.unknowns);
     for webhook in control_plane.take_called_webhooks() {
         outcome.unknowns.push(format!(
             "The webhook {webhook} may change or refuse a request; `skiff what-if --trust-webhook` assumes that it does not."

@@ -11,6 +11,7 @@ use kube::Client;
 use serde_json::{Value, json};
 
 use super::request::{ActionLog, JSON, MERGE_PATCH, get, send};
+use crate::finding::Subject;
 use crate::prepare::isolation::isolate;
 
 const MANAGER: &str = "what-if";
@@ -42,6 +43,7 @@ pub async fn apply(
     let Some(path) = locate(server, &mut object, namespace, log)? else { return Ok(()) };
 
     let existing = get(client, &path).await?;
+    let mut takeover_refusal = None;
     if existing.is_success() && hook.is_some() && matches!(meta::kind(&object), "Job" | "Pod") {
         // They are immutable, so Helm deletes the last release's first.
         let response =
@@ -49,7 +51,7 @@ pub async fn apply(
         log.record(existing.body.clone(), &response);
         tokio::time::sleep(CONTROLLER_DELAY).await;
     } else if existing.is_success() {
-        take_over_fields(server, &path, &existing.body).await?;
+        takeover_refusal = take_over_fields(server, &path, &existing.body).await?;
     }
 
     let url = format!("{path}?fieldManager={MANAGER}&force=true&fieldValidation=Strict");
@@ -57,6 +59,13 @@ pub async fn apply(
     if !response.is_success() {
         log.refuse(&object, response.message());
         return Ok(());
+    }
+
+    // A policy may refuse the object as it is today, and admit the manifest.
+    if let Some(reason) = takeover_refusal {
+        let subject = Subject::of(&object);
+        log.unknowns
+            .push(format!("Fields that the manifest drops from {subject} stay in the copy: {reason}"));
     }
 
     if response.code == 201
@@ -125,8 +134,8 @@ fn locate(
 }
 
 /// A field that the manifest no longer has is removed only if the applier owns it. kubectl moves from client-side to server-side
-/// apply in the same way.
-async fn take_over_fields(server: &ApiServer, path: &str, existing: &Value) -> Result<()> {
+/// apply in the same way. Returns the reason if the API server refuses.
+async fn take_over_fields(server: &ApiServer, path: &str, existing: &Value) -> Result<Option<String>> {
     let mut entries = existing.array_at("/metadata/managedFields").to_vec();
     let is_deployer = |entry: &&mut Value| {
         DEPLOYERS.contains(&entry.str_field("manager")) && entry["subresource"].is_null()
@@ -134,16 +143,15 @@ async fn take_over_fields(server: &ApiServer, path: &str, existing: &Value) -> R
     let Some(entry) =
         entries.iter_mut().filter(is_deployer).max_by_key(|entry| entry["fieldsV1"].to_string().len())
     else {
-        return Ok(());
+        return Ok(None);
     };
     entry["manager"] = MANAGER.into();
     entry["operation"] = "Apply".into();
 
-    // A policy that refuses this also refuses the apply, which reports it.
     let client = server.client(apiserver::loopback::identity());
-    send(&client, Method::PATCH, path, MERGE_PATCH, &json!({"metadata": {"managedFields": entries}}))
-        .await
-        .map(drop)
+    let patch = json!({"metadata": {"managedFields": entries}});
+    let response = send(&client, Method::PATCH, path, MERGE_PATCH, &patch).await?;
+    Ok((!response.is_success()).then(|| response.message().to_owned()))
 }
 
 /// An object without what changes at every apply.

@@ -16,6 +16,8 @@ pub struct ActionLog {
     pub blockers: Vec<Finding>,
     /// The objects that were created, changed or deleted.
     pub written: Vec<Value>,
+    /// Where the copy could not be changed as the cluster would be.
+    pub unknowns: Vec<String>,
     pub is_complete: bool,
 }
 

@@ -95,3 +95,27 @@ fn unread_resources_count_if_they_could_decide() {
     copy.unread.push(forbid("poddisruptionbudgets.policy"));
     expect(&copy, drain("a"), &["Cannot tell", "poddisruptionbudgets"]);
 }
+
+#[test]
+fn dropped_fields_that_stay_in_the_copy_leave_the_outcome_open() {
+    let admission = "admissionregistration.k8s.io/v1";
+    let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["UPDATE"], "resources": ["configmaps"]});
+    let policy = json!({"spec": {
+        "matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": "'team' in object.data"}],
+    }});
+    let binding = json!({"spec": {"policyName": "teams", "validationActions": ["Deny"]}});
+    let settings = |data| object("v1", "ConfigMap", "settings", json!({"data": data}));
+    let mut copy = cluster(&[
+        settings(json!({"dropped": "1"})),
+        object(admission, "ValidatingAdmissionPolicy", "teams", policy),
+        object(admission, "ValidatingAdmissionPolicyBinding", "teams", binding),
+    ]);
+    edit(&mut copy, "configmaps", |map| {
+        if map["metadata"]["name"] == "settings" {
+            map["metadata"]["managedFields"][0]["manager"] = "helm".into();
+        }
+    });
+
+    let release = apply(&[settings(json!({"team": "shop"}))]);
+    expect(&copy, release, &["Cannot tell", "drops from ConfigMap default/settings stay in the copy"]);
+}

@@ -73,6 +73,15 @@ fn start_with_audit_log() -> Cluster {
     cluster
 }
 
+/// Leaves it in /mnt, where any user can read it.
+fn save_snapshot(cluster: &Cluster, name: &str, flags: &str) {
+    cluster.inside(&format!(
+        "{} snapshot save --data-dir {} --dir /mnt/{name}.d {flags} && install -m 644 /mnt/{name}.d/* /mnt/{name}",
+        binary().display(),
+        cluster.data().display()
+    ));
+}
+
 #[test]
 fn forecasts_come_true_on_real_pods() {
     let cluster = start_with_audit_log();
@@ -97,12 +106,26 @@ fn forecasts_come_true_on_real_pods() {
     expect(&cluster, "drain absent -o json", "2", r#"nodes \"absent\" not found"#);
     expect(&cluster, "apply -f policy.yaml", "2", "policy.yaml: line 1: metadata.name");
 
-    cluster.inside(&format!(
-        "{} snapshot save --data-dir {} --dir /mnt/saved && install -m 644 /mnt/saved/* /mnt/snapshot",
-        binary().display(),
-        cluster.data().display()
-    ));
-    expect(&cluster, "drain skiff-node --snapshot snapshot", "1", "would block the drain");
+    cluster.kubectl("label node skiff-node topology.kubernetes.io/zone=north");
+    expect(&cluster, "lose --each zone", "1", "north: not safe");
+
+    cluster.inside(
+        "helm template page crates/testing/e2e/tests/e2e/api/clients/chart --include-crds >/mnt/release.yaml",
+    );
+    expect(&cluster, "apply -f - <release.yaml", "1", "exceeded quota: team");
+
+    save_snapshot(&cluster, "plain", "");
+    expect(&cluster, "drain skiff-node --snapshot plain", "1", "would block the drain");
+
+    cluster.inside("echo a-long-enough-passphrase >/mnt/passphrase");
+    save_snapshot(&cluster, "encrypted", "--passphrase-file /mnt/passphrase");
+    expect(&cluster, "drain skiff-node --snapshot encrypted", "2", "passphrase");
+    expect(
+        &cluster,
+        "drain skiff-node --snapshot encrypted --etcd-snapshot-passphrase-file passphrase",
+        "1",
+        "would block the drain",
+    );
 
     let pod = cluster.kubectl("get pods -o name");
     let (code, report) = what_if(&cluster, &format!("delete {} -o json", pod.trim()));

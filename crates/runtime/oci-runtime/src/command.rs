@@ -12,6 +12,7 @@ use libcontainer::validator::Validator;
 use oci_spec::runtime::Spec;
 
 use crate::launch::{Launch, Purpose};
+use crate::seccomp::Filter;
 use crate::{SPEC_FILE, cgroup, executable, namespaces};
 
 /// The first argument with which Skiff's binary is the OCI runtime.
@@ -115,7 +116,16 @@ fn start(spec: Spec, bundle: &Path, flags: &StartFlags, purpose: Purpose) -> Res
     executable::hide_from_containers()?;
     // libcontainer rejects ID-mapped mounts, which `mounts` provides.
     Validator::validate_spec(spec.clone().set_mounts(None), false)?;
-    let launch = Launch { id: &flags.id, bundle, console_socket: flags.console_socket.as_deref(), purpose };
+
+    let profile = spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
+    let seccomp = match (profile, purpose) {
+        (None, _) => None,
+        (Some(profile), Purpose::Container) => Some(Filter::for_container(profile, bundle)?),
+        (Some(profile), Purpose::Exec { .. }) => Some(Filter::for_exec(profile, bundle)?),
+    };
+
+    let launch =
+        Launch { id: &flags.id, bundle, console_socket: flags.console_socket.as_deref(), purpose, seccomp };
     launch.run(&spec, |process| {
         std::fs::write(&flags.pid_file, process.pid.to_string())?;
         match purpose {

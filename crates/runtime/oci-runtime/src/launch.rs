@@ -24,6 +24,7 @@ use crate::mount_points::ContainerRoot;
 use crate::mounts::MountPlan;
 use crate::process::{FinalSteps, MAX_REPORT_BYTES, report};
 use crate::rootfs::Rootfs;
+use crate::seccomp::Filter;
 use crate::{cgroup, namespaces, terminal};
 
 const KILLED_MESSAGE: &str = "the process was killed; is the memory limit too low?";
@@ -39,6 +40,7 @@ pub struct Launch<'a> {
     pub bundle: &'a Path,
     pub console_socket: Option<&'a Path>,
     pub purpose: Purpose,
+    pub seccomp: Option<Filter>,
 }
 
 impl Launch<'_> {
@@ -125,7 +127,7 @@ impl Launch<'_> {
                 None
             }
         };
-        let final_steps = FinalSteps::new(spec, state)?;
+        let final_steps = FinalSteps::new(spec, state, self.seccomp.as_ref())?;
         enter_namespaces(spec)?;
 
         let mut pid = Some(pid);

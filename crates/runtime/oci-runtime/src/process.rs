@@ -11,10 +11,10 @@ use host::containers::setup;
 use libcontainer::capabilities;
 use libcontainer::container::{ContainerStatus, State};
 use libcontainer::syscall::syscall::create_syscall;
-use oci_spec::runtime::{Hook, LinuxSeccomp, Process, Spec};
+use oci_spec::runtime::{Hook, Process, Spec};
 use rustix::fs::{Access, AtFlags, CWD};
 
-use crate::seccomp;
+use crate::seccomp::Filter;
 
 /// It fits into any pipe, so a report never blocks.
 pub const MAX_REPORT_BYTES: usize = 4096;
@@ -25,7 +25,7 @@ const EXEC_FAILED_CODE: i32 = 255;
 /// What is left when the process is in its container.
 pub struct FinalSteps<'a> {
     process: &'a Process,
-    seccomp: Option<&'a LinuxSeccomp>,
+    seccomp: Option<&'a Filter>,
     start_hooks: Option<&'a Vec<Hook>>,
     state: State,
     may_set_groups: bool,
@@ -39,10 +39,10 @@ struct Command {
 
 impl<'a> FinalSteps<'a> {
     /// Must be called while /proc is still the host's.
-    pub fn new(spec: &'a Spec, state: &State) -> Result<Self> {
+    pub fn new(spec: &'a Spec, state: &State, seccomp: Option<&'a Filter>) -> Result<Self> {
         Ok(Self {
             process: spec.process().as_ref().context("the spec has no process")?,
-            seccomp: spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref()),
+            seccomp,
             start_hooks: spec.hooks().as_ref().and_then(|hooks| hooks.start_container().as_ref()),
             state: State { status: ContainerStatus::Created, ..state.clone() },
             may_set_groups: std::fs::read("/proc/self/setgroups")?.starts_with(b"allow"),
@@ -126,7 +126,7 @@ impl<'a> FinalSteps<'a> {
 
     fn drop_privileges(&self, env: Vec<CString>) -> Result<Command> {
         setup::reset_signals()?;
-        let load_seccomp = || self.seccomp.map_or(Ok(()), seccomp::load);
+        let load_seccomp = || self.seccomp.map_or(Ok(()), Filter::load);
         // Without no_new_privs, loading a filter needs CAP_SYS_ADMIN. With it, the filter comes last and needs to allow less.
         let has_no_new_privileges = self.process.no_new_privileges() == Some(true);
         if !has_no_new_privileges {

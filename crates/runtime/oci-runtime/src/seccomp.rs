@@ -1,37 +1,87 @@
-//! Loads a seccomp profile so that it means what it does in runc.
+//! Compiles a seccomp profile so that it means what it does in runc, and loads it.
+//!
+//! Compiling costs more than all the rest of an exec, so a container's program is kept in its bundle for its execs.
+
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _};
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use libseccomp::ScmpSyscall;
+use host::containers::seccomp;
+use libseccomp::{ScmpAction, ScmpArgCompare, ScmpCompareOp, ScmpFilterContext, ScmpSyscall};
 use oci_spec::runtime::{
-    LinuxSeccomp, LinuxSeccompAction, LinuxSeccompArg, LinuxSeccompArgBuilder, LinuxSeccompFilterFlag,
-    LinuxSeccompOperator,
+    LinuxSeccomp, LinuxSeccompAction, LinuxSeccompArg, LinuxSeccompFilterFlag, LinuxSeccompOperator,
+    LinuxSyscall,
 };
+use rustix::fs::MemfdFlags;
+use rustix::io::Errno;
 
-pub fn load(profile: &LinuxSeccomp) -> Result<()> {
-    ensure!(
-        !libcontainer::seccomp::is_notify(profile),
-        "the seccomp action SCMP_ACT_NOTIFY needs a RuntimeClass with runc or crun"
-    );
-    let mut profile = profile.clone();
-    let mut rules = profile.syscalls().clone().unwrap_or_default();
-    for rule in &mut rules {
-        let arguments = rule.args().iter().flatten().map(with_mask_as_second_value).collect::<Result<_>>()?;
-        rule.set_args(Some(arguments));
-    }
-    let names = rules.iter().flat_map(|rule| rule.names());
-    let last_known = names.filter_map(|name| ScmpSyscall::from_name(name).ok()).map(i32::from).max();
-    profile.set_syscalls(Some(rules));
-    if profile.flags().is_none() {
-        // Otherwise older kernels turn on a costly mitigation for every filtered process.
-        profile.set_flags(Some(vec![LinuxSeccompFilterFlag::SeccompFilterFlagSpecAllow]));
-    }
-    libcontainer::seccomp::initialize_seccomp(&profile).context("failed to load the seccomp profile")?;
+/// The compiled profile in a bundle, as the kernel takes it.
+const PROGRAM_FILE: &str = "seccomp.bpf";
 
-    // C libraries fall back from a new system call only on ENOSYS, so EPERM would break images newer than the profile.
-    if profile.default_action() == LinuxSeccompAction::ScmpActErrno && allows_further_filters(&profile) {
-        host::containers::setup::hide_newer_syscalls(last_known.unwrap_or(0).max(0).cast_unsigned())?;
+/// A profile that is ready to be loaded.
+pub struct Filter {
+    program: Vec<u8>,
+    flags: u32,
+    /// The highest system call that the profile names, if later ones must fail with ENOSYS.
+    last_known_syscall: Option<u32>,
+}
+
+impl Filter {
+    /// Compiles the profile of a new container, and keeps the result in its bundle.
+    pub fn for_container(profile: &LinuxSeccomp, bundle: &Path) -> Result<Filter> {
+        let program = compile(profile).context("invalid seccomp profile")?;
+
+        // No exec can see a partial file: the container does not start unless it is complete.
+        std::fs::write(bundle.join(PROGRAM_FILE), &program).context("failed to keep the seccomp program")?;
+        Ok(Filter::new(profile, program))
     }
-    Ok(())
+
+    /// The filter of the running container that has this profile and bundle.
+    pub fn for_exec(profile: &LinuxSeccomp, bundle: &Path) -> Result<Filter> {
+        let program = match std::fs::read(bundle.join(PROGRAM_FILE)) {
+            // Skiff 0.2.0 has started the container.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                compile(profile).context("invalid seccomp profile")?
+            }
+            read => read.context("failed to read the container's seccomp program")?,
+        };
+        Ok(Filter::new(profile, program))
+    }
+
+    fn new(profile: &LinuxSeccomp, program: Vec<u8>) -> Filter {
+        // Without this default, older kernels turn on a costly mitigation for every filtered process.
+        let flags =
+            profile.flags().as_deref().unwrap_or(&[LinuxSeccompFilterFlag::SeccompFilterFlagSpecAllow]);
+        let flags = flags.iter().fold(0, |all, flag| all | kernel_flag(*flag));
+
+        // C libraries fall back from a new system call only on ENOSYS, so EPERM would break images newer than the profile.
+        let mut last_known_syscall = None;
+        if profile.default_action() == LinuxSeccompAction::ScmpActErrno && allows_further_filters(profile) {
+            let numbers = profile.syscalls().iter().flatten().flat_map(known_syscalls).map(i32::from);
+            last_known_syscall = Some(numbers.max().unwrap_or(0).max(0).cast_unsigned());
+        }
+
+        Filter { program, flags, last_known_syscall }
+    }
+
+    /// Applies the filter to this process, which needs `no_new_privs` or CAP_SYS_ADMIN.
+    pub fn load(&self) -> Result<()> {
+        seccomp::load(&self.program, self.flags).context("failed to load the seccomp profile")?;
+        if let Some(number) = self.last_known_syscall {
+            seccomp::hide_newer_syscalls(number)?;
+        }
+        Ok(())
+    }
+}
+
+fn kernel_flag(flag: LinuxSeccompFilterFlag) -> u32 {
+    match flag {
+        LinuxSeccompFilterFlag::SeccompFilterFlagTsync => seccomp::FLAG_TSYNC,
+        LinuxSeccompFilterFlag::SeccompFilterFlagLog => seccomp::FLAG_LOG,
+        LinuxSeccompFilterFlag::SeccompFilterFlagSpecAllow => seccomp::FLAG_SPEC_ALLOW,
+        LinuxSeccompFilterFlag::SeccompFilterFlagWaitKillableRecv => seccomp::FLAG_WAIT_KILLABLE_RECV,
+    }
 }
 
 fn allows_further_filters(profile: &LinuxSeccomp) -> bool {
@@ -42,12 +92,142 @@ fn allows_further_filters(profile: &LinuxSeccomp) -> bool {
     })
 }
 
-/// In profiles the mask is `value`, but libcontainer takes it from `valueTwo`. The default profile would then let `clone`
-/// create namespaces. The test `the_default_seccomp_profile_filters_as_in_runc` fails if libcontainer changes this.
-fn with_mask_as_second_value(argument: &LinuxSeccompArg) -> Result<LinuxSeccompArg> {
-    if argument.op() != LinuxSeccompOperator::ScmpCmpMaskedEq {
-        return Ok(*argument);
+/// As in runc, a name that libseccomp does not know is skipped: profiles list the calls of all kernels.
+fn known_syscalls(rule: &LinuxSyscall) -> impl Iterator<Item = ScmpSyscall> {
+    rule.names().iter().filter_map(|name| ScmpSyscall::from_name(name).ok())
+}
+
+fn compile(profile: &LinuxSeccomp) -> Result<Vec<u8>> {
+    let default_action = action(profile.default_action(), profile.default_errno_ret())?;
+    let mut context = ScmpFilterContext::new(default_action)?;
+    for architecture in profile.architectures().iter().flatten() {
+        context.add_arch(architecture.to_string().parse()?)?;
     }
-    let builder = LinuxSeccompArgBuilder::default().index(argument.index()).op(argument.op());
-    Ok(builder.value(argument.value_two().unwrap_or(0)).value_two(argument.value()).build()?)
+
+    for rule in profile.syscalls().iter().flatten() {
+        let action = action(rule.action(), rule.errno_ret())?;
+        // libseccomp refuses a rule that changes nothing.
+        if action != default_action {
+            add_rule(&mut context, action, rule)
+                .with_context(|| format!("the rule for {:?}", rule.names()))?;
+        }
+    }
+
+    // libseccomp before 2.6 exports only to a file.
+    let mut file = File::from(rustix::fs::memfd_create("seccomp", MemfdFlags::CLOEXEC)?);
+    context.export_bpf(&file)?;
+    file.rewind()?;
+    let mut program = Vec::new();
+    file.read_to_end(&mut program)?;
+    Ok(program)
+}
+
+fn action(action: LinuxSeccompAction, errno: Option<u32>) -> Result<ScmpAction> {
+    ensure!(
+        action != LinuxSeccompAction::ScmpActNotify,
+        "the seccomp action SCMP_ACT_NOTIFY needs a RuntimeClass with runc or crun"
+    );
+
+    let errno = errno.map_or(Errno::PERM.raw_os_error(), u32::cast_signed);
+    Ok(ScmpAction::from_str(&action.to_string(), Some(errno))?)
+}
+
+fn add_rule(context: &mut ScmpFilterContext, action: ScmpAction, rule: &LinuxSyscall) -> Result<()> {
+    let arguments = rule.args().as_deref().unwrap_or_default();
+    let comparisons = arguments.iter().map(comparison).collect::<Result<Vec<_>>>()?;
+
+    // libseccomp can compare an argument only once in a rule. runc then makes each comparison a rule, of which any may match.
+    let compares_twice = arguments.iter().enumerate().any(|(position, argument)| {
+        arguments[..position].iter().any(|earlier| earlier.index() == argument.index())
+    });
+    let alternatives: Vec<&[ScmpArgCompare]> =
+        if compares_twice { comparisons.chunks(1).collect() } else { vec![&comparisons] };
+
+    for syscall in known_syscalls(rule) {
+        for conditions in &alternatives {
+            context.add_rule_conditional(action, syscall, conditions)?;
+        }
+    }
+    Ok(())
+}
+
+fn comparison(argument: &LinuxSeccompArg) -> Result<ScmpArgCompare> {
+    let value = argument.value();
+    let (operator, value) = match argument.op() {
+        LinuxSeccompOperator::ScmpCmpNe => (ScmpCompareOp::NotEqual, value),
+        LinuxSeccompOperator::ScmpCmpLt => (ScmpCompareOp::Less, value),
+        LinuxSeccompOperator::ScmpCmpLe => (ScmpCompareOp::LessOrEqual, value),
+        LinuxSeccompOperator::ScmpCmpEq => (ScmpCompareOp::Equal, value),
+        LinuxSeccompOperator::ScmpCmpGe => (ScmpCompareOp::GreaterEqual, value),
+        LinuxSeccompOperator::ScmpCmpGt => (ScmpCompareOp::Greater, value),
+        // The mask is `value`. libcontainer takes it from `valueTwo`, which lets `clone` create namespaces.
+        LinuxSeccompOperator::ScmpCmpMaskedEq => {
+            (ScmpCompareOp::MaskedEqual(value), argument.value_two().unwrap_or(0))
+        }
+    };
+    Ok(ScmpArgCompare::new(argument.index().try_into()?, operator, value))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn profile(rules: Value) -> LinuxSeccomp {
+        serde_json::from_value(json!({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": rules})).unwrap()
+    }
+
+    fn deny_personality(values: &[u64]) -> Value {
+        let arguments = values.iter().map(|value| json!({"index": 0, "op": "SCMP_CMP_EQ", "value": value}));
+        json!({"names": ["personality"], "action": "SCMP_ACT_ERRNO", "args": Value::from_iter(arguments)})
+    }
+
+    #[test]
+    fn an_exec_gets_its_containers_program_with_or_without_the_file() {
+        let profile = profile(json!([deny_personality(&[8])]));
+        let bundle = tempfile::tempdir().unwrap();
+
+        let compiled = Filter::for_exec(&profile, bundle.path()).unwrap().program;
+        assert_eq!(Filter::for_container(&profile, bundle.path()).unwrap().program, compiled);
+
+        // With the file, the profile is not compiled again.
+        assert_eq!(Filter::for_exec(&self::profile(json!([])), bundle.path()).unwrap().program, compiled);
+    }
+
+    #[test]
+    fn two_comparisons_of_one_argument_are_alternatives() {
+        let together = compile(&profile(json!([deny_personality(&[8, 9])]))).unwrap();
+        let apart = compile(&profile(json!([deny_personality(&[8]), deny_personality(&[9])]))).unwrap();
+
+        assert_eq!(together, apart);
+        assert_ne!(together, compile(&profile(json!([deny_personality(&[8])]))).unwrap());
+    }
+
+    #[test]
+    fn unknown_calls_and_rules_with_the_default_action_change_nothing() {
+        let rules = json!([
+            {"names": ["no_such_call"], "action": "SCMP_ACT_KILL"},
+            {"names": ["read"], "action": "SCMP_ACT_ALLOW"},
+        ]);
+
+        assert_eq!(compile(&profile(rules)).unwrap(), compile(&profile(json!([]))).unwrap());
+    }
+
+    #[test]
+    fn the_architectures_of_common_profiles_are_known() {
+        let names = ["X86_64", "X86", "X32", "AARCH64", "ARM", "MIPSEL64N32", "PPC64LE", "RISCV64"];
+        let names = names.map(|name| format!("SCMP_ARCH_{name}"));
+        let profile = json!({"defaultAction": "SCMP_ACT_KILL_PROCESS", "architectures": names});
+
+        assert!(!compile(&serde_json::from_value(profile).unwrap()).unwrap().is_empty());
+    }
+
+    #[test]
+    fn notifications_are_refused() {
+        let error =
+            compile(&profile(json!([{"names": ["mount"], "action": "SCMP_ACT_NOTIFY"}]))).unwrap_err();
+
+        assert!(error.to_string().contains("needs a RuntimeClass"), "{error}");
+    }
 }

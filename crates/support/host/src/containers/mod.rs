@@ -3,6 +3,7 @@
 pub mod device_filter;
 pub mod overlay;
 pub mod protocol;
+pub mod seccomp;
 pub mod setup;
 
 use std::ffi::OsString;

@@ -8,10 +8,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use rustix::process::Pid;
 
-/// System calls from this number on are the same on all architectures.
-const FIRST_COMMON_SYSCALL: u32 = 424;
-/// Above this are the private calls of x32 and ARM.
-const LAST_COMMON_SYSCALL: u32 = 1023;
 const LAST_SIGNAL: i32 = 64;
 
 pub(super) fn check(result: impl Into<i64>) -> io::Result<i64> {
@@ -85,24 +81,6 @@ pub fn open_terminal_peer(master: &OwnedFd) -> io::Result<OwnedFd> {
     unsafe {
         Ok(OwnedFd::from_raw_fd(check(libc::ioctl(master.as_raw_fd(), libc::TIOCGPTPEER, flags))? as i32))
     }
-}
-
-/// Adds a seccomp filter that fails system calls newer than `last_known` with ENOSYS. Its error number replaces that of
-/// earlier filters, and it allows nothing that they deny.
-pub fn hide_newer_syscalls(last_known: u32) -> io::Result<()> {
-    let instruction = |code: u32, k, jt, jf| libc::sock_filter { code: code as u16, jt, jf, k };
-    let mut filter = [
-        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, 0),
-        instruction(libc::BPF_JMP | libc::BPF_JGE, FIRST_COMMON_SYSCALL.max(last_known + 1), 0, 2),
-        instruction(libc::BPF_JMP | libc::BPF_JGT, LAST_COMMON_SYSCALL, 1, 0),
-        instruction(libc::BPF_RET, libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32, 0, 0),
-        instruction(libc::BPF_RET, libc::SECCOMP_RET_ALLOW, 0, 0),
-    ];
-    let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
-    let flags = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
-    // SAFETY: `program` describes `filter`, which the kernel copies.
-    check(unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &program) })
-        .map(drop)
 }
 
 /// Replaces this process. Unlike `std`, it keeps the order of variables and never falls back to a shell.

@@ -4,7 +4,6 @@
 //! for an error. A value of the wrong type reads as absent, since types are checked during decoding.
 
 use api_machinery::field::{ErrorKind, Errors, FieldError, Path};
-use api_machinery::member;
 use serde_json::{Map, Value};
 use small_code::CollectBTree;
 
@@ -39,7 +38,7 @@ impl<'p, 'v> At<'p, 'v> {
     pub fn get<'b>(&'b self, field: &'b str) -> At<'b, 'v> {
         #[cfg(test)]
         crate::fill::count_read();
-        let value = self.value.and_then(|value| member::get(value, field)).filter(|value| !value.is_null());
+        let value = self.value.and_then(|value| value.get(field)).filter(|value| !value.is_null());
         At { parent: Some(self), step: Step::Field(field), value }
     }
 

@@ -2,7 +2,6 @@
 //!
 //! A field is unset when it is missing, null or an empty string. A value of the wrong type is left unchanged.
 
-use api_machinery::member;
 use api_machinery::quantity::Quantity;
 use serde_json::{Map, Value};
 
@@ -26,7 +25,7 @@ pub enum Fill {
 pub fn fill(object: &mut Value, table: &[(&str, Fill)]) {
     let Some(map) = object.as_object_mut() else { return };
     for (field, value) in table {
-        let current = member::find(map, field).filter(|value| !value.is_null());
+        let current = map.get(*field).filter(|value| !value.is_null());
         let left_out = match (value, current) {
             (_, None) => true,
             (Fill::Text(_), Some(Value::String(s))) => s.is_empty(),
@@ -52,7 +51,7 @@ impl Fill {
 
 /// The value of a field, if it is set.
 pub fn get<'a>(object: &'a Value, field: &str) -> Option<&'a Value> {
-    member::get(object, field).filter(|value| !value.is_null())
+    object.get(field).filter(|value| !value.is_null())
 }
 
 #[cfg(test)]
@@ -70,7 +69,7 @@ pub(crate) fn count_read() {
 pub fn text<'a>(object: &'a Value, field: &str) -> &'a str {
     #[cfg(test)]
     count_read();
-    member::get(object, field).and_then(Value::as_str).unwrap_or("")
+    object.get(field).and_then(Value::as_str).unwrap_or("")
 }
 
 /// The value at a path, if it is set.
@@ -80,8 +79,7 @@ pub fn at<'a>(object: &'a Value, path: &[&str]) -> Option<&'a Value> {
 
 /// As [`at`], but mutable.
 pub fn at_mut<'a>(object: &'a mut Value, path: &[&str]) -> Option<&'a mut Value> {
-    path.iter()
-        .try_fold(object, |value, field| member::get_mut(value, field).filter(|value| !value.is_null()))
+    path.iter().try_fold(object, |value, field| value.get_mut(field).filter(|value| !value.is_null()))
 }
 
 /// The object at a path, created if missing. `None` if the path holds another type.
@@ -100,12 +98,12 @@ pub fn object_at<'a>(object: &'a mut Value, path: &[&str]) -> Option<&'a mut Val
 
 /// The elements of a list field.
 pub fn items<'a>(object: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
-    member::get(object, field).and_then(Value::as_array).into_iter().flatten()
+    object.get(field).and_then(Value::as_array).into_iter().flatten()
 }
 
 /// The elements of a list field, to change them.
 pub fn each_mut<'a>(object: &'a mut Value, field: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
-    member::get_mut(object, field).and_then(Value::as_array_mut).into_iter().flatten()
+    object.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten()
 }
 
 /// Sets a field of an object.
@@ -149,7 +147,7 @@ pub fn set_condition_times_to_creation(object: &mut Value) {
 pub fn round_resources(holder: &mut Value, lists: &[&str]) {
     const MILLI: i128 = 1_000_000;
     for list in lists {
-        let amounts = member::get_mut(holder, list).and_then(Value::as_object_mut);
+        let amounts = holder.get_mut(list).and_then(Value::as_object_mut);
         for value in amounts.into_iter().flat_map(|amounts| amounts.values_mut()) {
             let Some(amount) = Quantity::from_json(value).filter(|amount| amount.nanos() % MILLI != 0) else {
                 continue;

@@ -13,7 +13,6 @@ pub mod empty_fields;
 pub mod encode;
 pub mod entropy;
 pub mod field;
-pub mod member;
 pub mod meta;
 pub mod names;
 pub mod negotiate;

@@ -299,7 +299,7 @@ impl SelectableField {
 
     /// The value in `object` as text.
     pub fn value<'a>(&'a self, object: &'a Value) -> Cow<'a, str> {
-        let found = self.pointers.iter().find_map(|pointer| match crate::meta::at(object, pointer) {
+        let found = self.pointers.iter().find_map(|pointer| match object.pointer(pointer) {
             Some(Value::String(text)) if !text.is_empty() => Some(Cow::Borrowed(text.as_str())),
             Some(Value::Bool(flag)) => Some(flag.to_string().into()),
             Some(Value::Number(number)) => Some(number.to_string().into()),

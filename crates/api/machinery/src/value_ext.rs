@@ -2,8 +2,6 @@
 
 use serde_json::Value;
 
-use crate::member;
-
 /// Accessors that return the empty value for what is absent, null or of another type.
 pub trait ValueExt {
     /// This value as a string.
@@ -35,19 +33,19 @@ impl ValueExt for Value {
     }
 
     fn str_field(&self, name: &str) -> &str {
-        member::get(self, name).map_or("", Value::str_or_empty)
+        self.get(name).map_or("", Value::str_or_empty)
     }
 
     fn array_field(&self, name: &str) -> &[Value] {
-        member::get(self, name).map_or(&[], Value::array_or_empty)
+        self.get(name).map_or(&[], Value::array_or_empty)
     }
 
     fn str_at(&self, pointer: &str) -> &str {
-        member::at(self, pointer).map_or("", Value::str_or_empty)
+        self.pointer(pointer).map_or("", Value::str_or_empty)
     }
 
     fn array_at(&self, pointer: &str) -> &[Value] {
-        member::at(self, pointer).map_or(&[], Value::array_or_empty)
+        self.pointer(pointer).map_or(&[], Value::array_or_empty)
     }
 }
 

@@ -7,8 +7,6 @@ mod validation;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-use crate::member;
-pub use crate::member::at;
 use crate::value_ext::ValueExt;
 
 pub use validation::{
@@ -17,25 +15,25 @@ pub use validation::{
 };
 
 fn metadata_string<'a>(object: &'a Value, field: &str) -> &'a str {
-    metadata(object).and_then(|metadata| member::find(metadata, field)).and_then(Value::as_str).unwrap_or("")
+    metadata(object).and_then(|metadata| metadata.get(field)).and_then(Value::as_str).unwrap_or("")
 }
 
 fn metadata_map<'a>(object: &'a Value, field: &str) -> Option<&'a Map<String, Value>> {
-    member::find(metadata(object)?, field)?.as_object()
+    metadata(object)?.get(field)?.as_object()
 }
 
 /// `metadata`, if the object has it.
 pub fn metadata(object: &Value) -> Option<&Map<String, Value>> {
-    member::get(object, "metadata")?.as_object()
+    object.get("metadata")?.as_object()
 }
 
 /// `metadata`, created when missing; what is not an object becomes one.
 pub fn metadata_mut(object: &mut Value) -> &mut Map<String, Value> {
     // `entry` would allocate the key on every call.
-    if member::get(object, "metadata").is_none() {
+    if object.get("metadata").is_none() {
         ensure_object(object).insert("metadata".to_owned(), Value::Null);
     }
-    ensure_object(member::get_mut(object, "metadata").expect("it exists"))
+    ensure_object(object.get_mut("metadata").expect("it exists"))
 }
 
 fn ensure_object(value: &mut Value) -> &mut Map<String, Value> {
@@ -112,7 +110,7 @@ pub fn set_resource_version(object: &mut Value, revision: u64) {
 
 /// The generation, or 0.
 pub fn generation(object: &Value) -> i64 {
-    at(object, "/metadata/generation").and_then(Value::as_i64).unwrap_or(0)
+    object.pointer("/metadata/generation").and_then(Value::as_i64).unwrap_or(0)
 }
 
 /// Sets the generation.
@@ -157,7 +155,7 @@ fn set_entry(object: &mut Value, field: &str, key: &str, value: &str) {
 
 /// The finalizers, in order.
 pub fn finalizers(object: &Value) -> Vec<&str> {
-    let list = at(object, "/metadata/finalizers").and_then(Value::as_array);
+    let list = object.pointer("/metadata/finalizers").and_then(Value::as_array);
     list.into_iter().flatten().filter_map(Value::as_str).collect()
 }
 
@@ -173,7 +171,7 @@ pub fn set_finalizers<T: Into<Value>>(object: &mut Value, finalizers: Vec<T>) {
 
 /// The owners.
 pub fn owner_references(object: &Value) -> &[Value] {
-    at(object, "/metadata/ownerReferences").and_then(Value::as_array).map_or(&[], Vec::as_slice)
+    object.pointer("/metadata/ownerReferences").and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
 /// The owner that manages the object, if one does.
@@ -202,33 +200,5 @@ pub fn is_deleting(object: &Value) -> bool {
 
 /// `deletionGracePeriodSeconds`, if set.
 pub fn deletion_grace_period_seconds(object: &Value) -> Option<i64> {
-    at(object, "/metadata/deletionGracePeriodSeconds").and_then(Value::as_i64)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn pointers_lead_where_they_should() {
-        let value = json!({"a": {"b": [{"c": 1}, 2], "": 3, "x/y": 4}, "": {"a": 5}});
-        for pointer in [
-            "",
-            "/",
-            "/a",
-            "/a/",
-            "/a/b/0/c",
-            "/a/b/1",
-            "/a/b/01",
-            "/a/b/2",
-            "/a/b/0/c/d",
-            "/a/x~1y",
-            "//a",
-            "a",
-        ] {
-            assert_eq!(at(&value, pointer), value.pointer(pointer), "{pointer}");
-        }
-        assert_eq!(at(&value, "/a/b/0/c"), Some(&json!(1)));
-    }
+    object.pointer("/metadata/deletionGracePeriodSeconds").and_then(Value::as_i64)
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use api_machinery::meta;
 use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
 use pod_rules::amounts;
@@ -28,7 +27,7 @@ async fn class_of(
 }
 
 fn class_overhead(class: &Value) -> Option<&Value> {
-    meta::at(class, "/overhead/podFixed").filter(|overhead| overhead.is_object())
+    class.pointer("/overhead/podFixed").filter(|overhead| overhead.is_object())
 }
 
 fn is_same_overhead(a: &Value, b: &Value) -> bool {
@@ -115,7 +114,7 @@ pub async fn validate(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Re
         return Ok(());
     }
     let class = class_of(lookup, request).await?;
-    let of_pod = request.object.as_deref().and_then(|pod| meta::at(pod, "/spec/overhead"));
+    let of_pod = request.object.as_deref().and_then(|pod| pod.pointer("/spec/overhead"));
     let of_pod = of_pod.filter(|of_pod| of_pod.is_object());
     let why = match (class.as_deref().and_then(class_overhead), of_pod) {
         (Some(of_class), of_pod) if !of_pod.is_some_and(|of_pod| is_same_overhead(of_pod, of_class)) => {

@@ -2,7 +2,6 @@
 //!
 //! Admission adds the service account, the priority and default tolerations.
 
-use api_machinery::member;
 use serde_json::{Value, json};
 
 use super::volumes::SOURCES;
@@ -110,7 +109,7 @@ fn container_defaults(container: &mut Value) {
         fill(port, &[("protocol", Fill::Text("TCP"))]);
     }
     for probe in ["livenessProbe", "readinessProbe", "startupProbe"] {
-        if let Some(probe) = member::get_mut(container, probe) {
+        if let Some(probe) = container.get_mut(probe) {
             probe_defaults(probe);
         }
     }
@@ -129,7 +128,7 @@ fn container_defaults(container: &mut Value) {
 
 /// Rounds `resources` of a container, pod or PVC.
 pub(crate) fn round_requirements(holder: &mut Value) {
-    if let Some(resources) = member::get_mut(holder, "resources") {
+    if let Some(resources) = holder.get_mut("resources") {
         round_resources(resources, &["limits", "requests"]);
     }
 }
@@ -221,20 +220,20 @@ fn volume_defaults(volume: &mut Value) {
         set(volume, "emptyDir", json!({}));
     }
     for source in ["secret", "configMap", "downwardAPI", "projected"] {
-        if let Some(source) = member::get_mut(volume, source) {
+        if let Some(source) = volume.get_mut(source) {
             fill(source, &[("defaultMode", Fill::Int(0o644))]);
         }
     }
-    if let Some(source) = member::get_mut(volume, "hostPath") {
+    if let Some(source) = volume.get_mut("hostPath") {
         set_if_absent(source, "type", "");
     }
-    if let Some(source) = member::get_mut(volume, "downwardAPI") {
+    if let Some(source) = volume.get_mut("downwardAPI") {
         default_downward_api_items(source);
     }
-    if let Some(source) = member::get_mut(volume, "iscsi") {
+    if let Some(source) = volume.get_mut("iscsi") {
         fill(source, &[("iscsiInterface", Fill::Text("default"))]);
     }
-    if let Some(source) = member::get_mut(volume, "image")
+    if let Some(source) = volume.get_mut("image")
         && text(source, "pullPolicy").is_empty()
     {
         set(source, "pullPolicy", default_pull_policy(text(source, "reference")));
@@ -243,7 +242,7 @@ fn volume_defaults(volume: &mut Value) {
         set_if_absent(spec, "volumeMode", "Filesystem");
         round_requirements(spec);
     }
-    if let Some(projected) = member::get_mut(volume, "projected") {
+    if let Some(projected) = volume.get_mut("projected") {
         for source in each_mut(projected, "sources") {
             if let Some(token) = crate::fill::at_mut(source, &["serviceAccountToken"]) {
                 fill(token, &[("expirationSeconds", Fill::Int(3600))]);

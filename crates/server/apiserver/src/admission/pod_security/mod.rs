@@ -72,7 +72,7 @@ pub async fn validate(
     }
     let workload =
         TEMPLATES.iter().find(|(group, plural, _)| resource.group == *group && resource.plural == *plural);
-    let template = workload.and_then(|(_, _, pointer)| meta::at(object, pointer));
+    let template = workload.and_then(|(_, _, pointer)| object.pointer(pointer));
     match template.filter(|template| template.is_object() && request.info.subresource.is_empty()) {
         Some(template) if !settings.exempts(request, template) => {
             Ok(warn_and_audit(&namespace_policy(lookup, settings, request).await?, template))

@@ -279,7 +279,6 @@ fn build_registry(
         gate,
         quota_locks: Default::default(),
         sections: Default::default(),
-        creates: Default::default(),
         memory,
         history: config.history.clone(),
         min_watch_seconds: config.min_watch_seconds,

@@ -9,7 +9,6 @@ use api_machinery::status::ApiError;
 use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard};
 
-use super::replicas::RecentCreates;
 use super::sections::KnownSections;
 use crate::admission_chain::AdmissionChain;
 use crate::allocation::ServiceAllocator;
@@ -35,7 +34,6 @@ pub struct Registry {
     pub gate: Arc<dyn Gate>,
     pub quota_locks: QuotaLocks,
     pub sections: KnownSections,
-    pub creates: RecentCreates,
     pub memory: Arc<MemoryBudgets>,
     pub history: Option<Arc<dyn History>>,
     /// A watch without `timeoutSeconds` lasts between this and twice as long.

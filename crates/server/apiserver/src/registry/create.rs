@@ -9,22 +9,20 @@ use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Reason};
 use api_machinery::{meta, normalize};
 use http::StatusCode;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::context::{MAX_ATTEMPTS, Registry, has_resource_version};
 use super::field_manager::FieldManager;
 use super::owner_references::{self, Stage};
-use super::replicas::{CreateRequest, PreparedObject};
 use super::reply::Reply;
 use super::{changes, intake, quota, sections, storable, validate};
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::decode::{self, Body};
-use crate::memory::Reservation;
 use crate::storage::{self, Committed};
 use crate::watch::CachedObject;
 use crate::webhooks::type_check;
-use crate::{allocation, storage_keys, telemetry};
+use crate::{allocation, storage_keys};
 
 /// Names that are tried for one `generateName`.
 const MAX_NAME_ATTEMPTS: usize = 8;
@@ -54,6 +52,18 @@ impl DesiredObject {
     }
 }
 
+/// A new object as mutating admission gets it.
+#[derive(Clone, Debug)]
+struct PreparedObject {
+    object: Value,
+    empty: EmptyFields,
+    managed_fields: Tracked,
+    /// Its labels, if they are defaults.
+    default_labels: Option<Map<String, Value>>,
+    /// Whether the request set a `resourceVersion`.
+    has_revision: bool,
+}
+
 pub async fn create(
     registry: &Registry,
     call: &ResourceCall,
@@ -61,40 +71,14 @@ pub async fn create(
     warnings: &mut Vec<String>,
 ) -> Result<Reply, ApiError> {
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
-    let field_manager = FieldManager::new(registry, call, &Lens::Main, &options.manager);
-    let (manager, second) = field_manager.name_and_second();
-    let request = CreateRequest {
-        resource: &call.resource,
-        namespace: &call.namespace,
-        manager,
-        second,
-        validation: options.field_validation,
-        media: &body.media,
-        body: &body.bytes,
-    };
-    // The audit record is filled in while the body is decoded.
-    let is_shareable = !telemetry::audits_at(audit::Level::Metadata);
-    let recent = if is_shareable { registry.creates.get(request) } else { None };
-    let (prepared, _defaults) = match recent {
-        Some(prepared) => (prepared, Reservation::default()),
-        None => {
-            let earlier_warnings = warnings.len();
-            let (object, empty) = decode::object(call, body, None, options.field_validation, warnings)?;
-            let defaults = intake::reserve_defaults(registry, call, &object).await?;
-            let prepared =
-                Arc::new(prepare_object(call, &field_manager, DesiredObject::new(object, empty), warnings)?);
-            // Only a request with `generateName` can succeed twice, and a shared result would not repeat warnings.
-            if is_shareable && warnings.len() == earlier_warnings && meta::name(&prepared.object).is_empty() {
-                registry.creates.add(request, &prepared);
-            }
-            (prepared, defaults)
-        }
-    };
-    let created = create_prepared(registry, call, prepared, &options, warnings).await?;
+    let (object, empty) = decode::object(call, body, None, options.field_validation, warnings)?;
+
+    let created =
+        create_object(registry, call, DesiredObject::new(object, empty), &options, warnings).await?;
     Ok(Reply::object(created.into()).with_code(StatusCode::CREATED))
 }
 
-/// Creates the decoded object of an apply or of a PUT to a new name.
+/// Creates the decoded object of a POST, of an apply, or of a PUT to a new name.
 pub async fn create_object(
     registry: &Registry,
     call: &ResourceCall,
@@ -104,11 +88,11 @@ pub async fn create_object(
 ) -> Result<CachedObject, ApiError> {
     let _defaults = intake::reserve_defaults(registry, call, &desired.object).await?;
     let field_manager = FieldManager::new(registry, call, &Lens::Main, &options.manager);
-    let prepared = Arc::new(prepare_object(call, &field_manager, desired, warnings)?);
+    let prepared = prepare_object(call, &field_manager, desired, warnings)?;
     create_prepared(registry, call, prepared, options, warnings).await
 }
 
-/// The steps before admission. They depend on nothing but a [`CreateRequest`].
+/// The steps before admission.
 fn prepare_object(
     call: &ResourceCall,
     field_manager: &FieldManager<'_>,
@@ -133,7 +117,7 @@ fn prepare_object(
 async fn create_prepared(
     registry: &Registry,
     call: &ResourceCall,
-    mut prepared: Arc<PreparedObject>,
+    mut prepared: PreparedObject,
     options: &WriteOptions,
     warnings: &mut Vec<String>,
 ) -> Result<CachedObject, ApiError> {
@@ -154,7 +138,7 @@ async fn create_prepared(
         let may_retry = attempts < MAX_NAME_ATTEMPTS && meta::name(&prepared.object).is_empty();
         let for_retry = may_retry.then(|| prepared.clone());
         let PreparedObject { mut object, mut empty, mut managed_fields, default_labels, mut has_revision } =
-            Arc::unwrap_or_clone(prepared);
+            prepared;
 
         if registry.admission.mutate_tracked(&admission, &mut object, &mut managed_fields, warnings).await? {
             // A patch is applied to JSON, which omits them.

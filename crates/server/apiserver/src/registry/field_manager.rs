@@ -106,11 +106,6 @@ impl<'a> FieldManager<'a> {
         apply::track_stored(list, live, new, &self.write_context())
     }
 
-    /// The manager and the time that `managedFields` get.
-    pub fn name_and_second(&self) -> (&str, i64) {
-        (&self.manager, self.now.as_second())
-    }
-
     /// Applies a configuration in the version of the request. The live object and the result are in the stored form.
     pub fn apply(&self, live: Option<&Value>, applied: &Value, force: bool) -> Result<Applied, ApplyError> {
         let live = live.map(|live| self.to_requested_version(live));

@@ -19,7 +19,6 @@ mod owner_references;
 mod patch;
 mod quota;
 mod replace;
-mod replicas;
 mod reply;
 mod review;
 mod schema_types;

@@ -199,30 +199,6 @@ async fn a_reduced_write_equals_a_whole_one() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn replicas_that_share_their_preparation_equal_those_that_do_not() {
-    let fixture = prepared("other.example").await;
-    let pod = json!({"metadata": {"generateName": "r-"}, "spec": spec()}).to_string();
-    let create = async |query: &str, body: String| {
-        let (code, mut pod) = fixture.send_as("POST", &format!("{PODS}{query}"), JSON, body).await;
-        let name = pod["metadata"]["name"].take();
-        for field in ["uid", "resourceVersion"] {
-            pod["metadata"][field].take();
-        }
-        (code, pod, name)
-    };
-    let first = create("", pod.clone()).await;
-    let second = create("", pod.clone()).await;
-    let alone = create("", format!(" {pod}")).await;
-    assert_eq!((first.0, &first.1, &second.1), (201, &alone.1, &alone.1));
-    assert_ne!(first.2, second.2);
-    let other = create("?fieldManager=other", pod.clone()).await;
-    assert_eq!(other.1["metadata"]["managedFields"][0]["manager"], "other");
-    let unknown = pod.replacen('{', "{\"unknown\":1,", 1);
-    assert_eq!(create("?fieldValidation=Ignore", unknown.clone()).await.0, 201);
-    assert_eq!(create("?fieldValidation=Strict", unknown).await.0, 400);
-}
-
 /// The schema of a Boat, whose items have a `text` with a default of 1 MiB if `has_default`.
 fn boat_schema(has_default: bool) -> Value {
     let mut text = json!({"type": "string"});

@@ -150,6 +150,7 @@ pub async fn ensure_running(
     // A proxy for image pulls must not get the traffic between members.
     daemon = daemon.env("NO_PROXY", "*").env("no_proxy", "*");
     daemon = daemon.env("GOMEMLIMIT", memory::etcd_share(host::memory::limit()).to_string());
+    daemon = daemon.env("GOGC", memory::HEAP_GROWTH_PERCENT.to_string());
     if cfg!(target_arch = "aarch64") {
         daemon = daemon.env(ARM64.0, ARM64.1);
     }

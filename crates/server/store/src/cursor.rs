@@ -5,10 +5,10 @@
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 
 use futures::stream;
-use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::api::{Batch, Watch};
@@ -21,6 +21,7 @@ const MAX_SCAN_EVENTS: usize = 256;
 
 /// The committed state, and the signal that it changed.
 pub(crate) struct SharedIndex {
+    /// The standard lock, for its poisoning: nobody may read a change that a panic has left half done.
     index: RwLock<Index>,
     changed: Notify,
     closed: AtomicBool,
@@ -48,11 +49,11 @@ impl SharedIndex {
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Index> {
-        self.index.read()
+        self.index.read().expect("a panic during a change leaves the index unusable")
     }
 
     pub(crate) fn write(&self) -> RwLockWriteGuard<'_, Index> {
-        self.index.write()
+        self.index.write().expect("a panic during a change leaves the index unusable")
     }
 
     pub(crate) fn notify_watchers(&self) {
@@ -113,5 +114,24 @@ impl Cursor {
         let index = self.shared.read();
         index.check_readable(self.after)?;
         Ok(index.events(&self.prefix, self.after, MAX_SCAN_EVENTS))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::panic::{AssertUnwindSafe, catch_unwind};
+
+    use super::*;
+
+    #[test]
+    fn an_index_is_not_read_after_a_panic_during_a_change() {
+        let shared = SharedIndex::new(Index::new(1));
+        let change = catch_unwind(AssertUnwindSafe(|| {
+            let _index = shared.write();
+            panic!("on purpose");
+        }));
+        assert!(change.is_err());
+
+        assert!(catch_unwind(AssertUnwindSafe(|| drop(shared.read()))).is_err());
     }
 }

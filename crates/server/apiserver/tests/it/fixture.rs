@@ -172,6 +172,19 @@ impl Fixture {
         value
     }
 
+    /// Creates a CRD, and waits until its resource is served.
+    pub async fn establish(&self, crd: &Value) {
+        let crds = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+        let mut events = self.watch(&format!("{crds}?watch=1")).await;
+        self.must("POST", crds, Some(crd)).await;
+
+        let group = crd["spec"]["group"].as_str().expect("a group");
+        let plural = crd["spec"]["names"]["plural"].as_str().expect("a plural");
+        while self.server.catalog().crd(group, plural).is_none() {
+            events.next().await.expect("the watch goes on");
+        }
+    }
+
     /// Sends a body of any media type.
     pub async fn send_as(&self, method: &str, path: &str, media: &str, body: String) -> (u16, Value) {
         let builder = Request::builder().method(method).uri(path).header("content-type", media);

@@ -95,10 +95,7 @@ async fn a_list_in_another_version_is_converted_as_it_is_sent() {
         |name: &str| json!({"name": name, "served": true, "storage": name == "v1", "schema": schema});
     let crd = json!({"metadata": {"name": "things.example.com"}, "spec": {"group": "example.com", "scope": "Cluster",
         "names": {"kind": "Thing", "plural": "things"}, "versions": [version("v1"), version("v2")]}});
-    fixture.must("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", Some(&crd)).await;
-    while fixture.send("GET", "/apis/example.com/v2/things", None).await.0 != 200 {
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
+    fixture.establish(&crd).await;
     for number in 0..200 {
         fixture.must("POST", "/apis/example.com/v1/things", Some(&map(number, "x", 30_000))).await;
     }

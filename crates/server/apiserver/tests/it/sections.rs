@@ -219,12 +219,7 @@ async fn serve_boats(has_default: bool) -> Fixture {
         "group": "a.example", "scope": "Cluster", "names": {"plural": "boats", "kind": "Boat"},
         "versions": [{"name": "v1", "served": true, "storage": true, "schema": boat_schema(has_default)}],
     }});
-    fixture.must("POST", CRDS, Some(&crd)).await;
-    let mut events = fixture.watch(&format!("{CRDS}?watch=1")).await;
-    while !events.next().await.expect("an event")["object"]["status"]
-        .to_string()
-        .contains("InitialNamesAccepted")
-    {}
+    fixture.establish(&crd).await;
     fixture
 }
 

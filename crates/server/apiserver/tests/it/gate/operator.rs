@@ -124,7 +124,11 @@ async fn install(machine: &Machine, receiver: &Receiver) {
     ] {
         machine.cluster.must(&admin(), "POST", path, Some(object)).await;
     }
-    machine.cluster.server.lookup().wait_until_fresh().await.expect("a view that is not older");
+
+    let server = &machine.cluster.server;
+    let is_established = async || server.catalog().crd("example.org", "moons").is_some();
+    test_support::wait_until("the CRD is established", is_established).await;
+    server.lookup().wait_until_fresh().await.expect("a view that is not older");
 }
 
 /// A TLS client for a user, built as the crate builds it.

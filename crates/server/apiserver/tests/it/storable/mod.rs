@@ -23,11 +23,7 @@ pub async fn define_things(fixture: &Fixture) {
         "group": "example.com", "scope": "Namespaced", "names": {"plural": "things", "kind": "Thing"},
         "versions": [{"name": "v1", "served": true, "storage": true, "subresources": {"status": {}, "scale": scale},
             "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}}]}});
-    let mut events = fixture.watch(&format!("{CRDS}?watch=1")).await;
-    fixture.must("POST", CRDS, Some(&crd)).await;
-    while fixture.server.catalog().crd("example.com", "things").is_none() {
-        events.next().await.expect("the watch goes on");
-    }
+    fixture.establish(&crd).await;
 }
 
 fn thing(spec: Value) -> Value {

@@ -33,7 +33,7 @@ fn moon(name: &str, diameter: i64) -> Value {
 async fn place() -> (Fixture, Receiver) {
     let fixture = Fixture::new().await;
     let receiver = Receiver::start().await;
-    fixture.must("POST", DEFINITIONS, Some(&moons(&receiver, "convert"))).await;
+    fixture.establish(&moons(&receiver, "convert")).await;
     fixture.must("POST", V2, Some(&moon("io", 40))).await;
     (fixture, receiver)
 }
@@ -279,7 +279,7 @@ async fn field_selectors_apply_to_the_requested_version() {
     let mut definition = moons(&receiver, "convert");
     definition["spec"]["versions"][0]["selectableFields"] = json!([{"jsonPath": ".radius"}]);
     definition["spec"]["versions"][1]["selectableFields"] = json!([{"jsonPath": ".diameter"}]);
-    fixture.must("POST", DEFINITIONS, Some(&definition)).await;
+    fixture.establish(&definition).await;
     for (name, diameter) in [("a", 20), ("b", 40), ("c", 40)] {
         fixture.must("POST", V2, Some(&moon(name, diameter))).await;
     }
@@ -327,7 +327,7 @@ async fn the_params_of_a_policy_are_in_the_version_of_its_param_kind() {
 async fn a_failed_conversion_denies_only_for_admission_that_applies() {
     let fixture = Fixture::new().await;
     let receiver = Receiver::start().await;
-    fixture.must("POST", DEFINITIONS, Some(&moons(&receiver, "refuse"))).await;
+    fixture.establish(&moons(&receiver, "refuse")).await;
     let rules = json!([{"operations": ["CREATE"], "apiGroups": ["example.org"], "apiVersions": ["v2"], "resources": ["moons"]}]);
     let spec = json!({"matchConstraints": {"resourceRules": rules}, "validations": [{"expression": "true"}]});
     policy(&fixture, "p", spec, json!({"matchResources": {"objectSelector": {"matchLabels": {"a": "b"}}}}))

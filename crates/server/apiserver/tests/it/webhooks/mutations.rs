@@ -235,7 +235,7 @@ async fn mutated_objects_are_validated_including_custom_resources() {
         "schema": {"openAPIV3Schema": {"type": "object", "properties": properties}}});
     let definition = json!({"metadata": {"name": "boxes.example.com"}, "spec": {"group": "example.com",
         "scope": "Namespaced", "names": {"plural": "boxes", "kind": "Box"}, "versions": [version]}});
-    fixture.must("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", Some(&definition)).await;
+    fixture.establish(&definition).await;
     let boxes = "/apis/example.com/v1/namespaces/default/boxes";
     let grow = merge("Object{spec: Object.spec{size: object.spec.size + 1, tags: ['grown']}}");
     policy(&fixture, "p", "boxes", &[grow], json!({})).await;

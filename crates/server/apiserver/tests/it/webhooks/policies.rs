@@ -245,7 +245,7 @@ async fn policies_and_their_parameters_are_type_checked_against_crds() {
         "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}}});
     let crd = json!({"metadata": {"name": "tabs.example.org"}, "spec": {"group": "example.org", "scope": "Cluster",
         "names": {"plural": "tabs", "kind": "Tab"}, "versions": [version]}});
-    fixture.must("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", Some(&crd)).await;
+    fixture.establish(&crd).await;
     fixture.must("GET", "/apis/example.org/v1/tabs", None).await;
     let expressions = [
         "object.spec.replicas <= params.spec.replicas && object.metadata.labels['a'] == object.metadata.namespace",

@@ -14,6 +14,8 @@ import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
+from control_loops.process import exit_now
+
 from .cases import CASES, Case
 from .issuing import issue_chain
 
@@ -149,6 +151,7 @@ def main() -> None:
     servers = [ApiServer(port, options.authority, options.directory) for port in options.ports]
     if failures := check(options.directory, servers):
         sys.exit("\n".join(failures))
+    exit_now(True)
 
 
 if __name__ == "__main__":

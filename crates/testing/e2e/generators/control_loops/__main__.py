@@ -8,6 +8,7 @@ from pathlib import Path
 
 from .cluster import Cluster
 from .families import FAMILIES, family_of
+from .process import exit_now
 from .runner import Outcome, Runner
 
 #: A feature of Skiff's controllers that is off by default in the stock version. The stock API server needs it too.
@@ -103,4 +104,4 @@ def main(options: argparse.Namespace) -> bool:
 
 
 if __name__ == "__main__":
-    sys.exit(0 if main(parse_options()) else 1)
+    exit_now(main(parse_options()))

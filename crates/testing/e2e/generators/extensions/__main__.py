@@ -2,12 +2,12 @@
 
 import argparse
 import json
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from chains.issuing import openssl
+from control_loops.process import exit_now
 from service_network.shared import Report
 
 from . import aggregation, conversion, responses, reviews
@@ -100,8 +100,8 @@ def main() -> None:
 
     if options.command == "prepare":
         prepare(options.directory, options.address)
-    elif not compare(options):
-        sys.exit(1)
+    else:
+        exit_now(compare(options))
 
 
 if __name__ == "__main__":

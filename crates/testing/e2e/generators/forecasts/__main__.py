@@ -12,6 +12,7 @@ from control_loops import manifests
 from control_loops.api import STRATEGIC_PATCH, wait_until
 from control_loops.cluster import Cluster
 from control_loops.kinds import NAMESPACE, NODE, POD, PRIORITY_CLASS, SCENARIO_LABEL, SERVICE_ACCOUNT, Json
+from control_loops.process import exit_now
 
 from . import effects
 from .scenario import Generator, Scenario
@@ -177,6 +178,7 @@ def main() -> None:
     agreed = sum(count for result, count in results.items() if result.startswith("agreed"))
     if results["false safe"] or agreed < len(numbers) * (1 if options.without_ties else 0.98):
         sys.exit(f"{agreed} of {len(numbers)} forecasts agreed")
+    exit_now(True)
 
 
 main()

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from control_loops.api import Api
+from control_loops.process import exit_now
 
 from . import http_handlers
 from .compare import Difference, KnownDifferences
@@ -183,4 +184,4 @@ def main(options: argparse.Namespace) -> bool:
 
 
 if __name__ == "__main__":
-    sys.exit(0 if main(parse_options()) else 1)
+    exit_now(main(parse_options()))

@@ -37,6 +37,10 @@ pub fn reserve(address: SocketAddr) -> io::Result<()> {
 /// Listens on an address, and reserves it.
 pub async fn bind(address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
     let listener = tokio::net::TcpListener::bind(address).await?;
+    // The default backlog of 128 drops most of the clients that reconnect after a restart. The kernel lowers this one to
+    // `net.core.somaxconn`, which is what Go asks for.
+    rustix::net::listen(&listener, i32::MAX)?;
+
     reserve(listener.local_addr()?)?;
     Ok(listener)
 }
@@ -113,4 +117,21 @@ fn connect(name: &str) -> io::Result<UnixStream> {
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
     rustix::net::connect(&socket, &SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
     Ok(socket.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, TcpStream};
+    use std::time::Duration;
+
+    #[tokio::test]
+    async fn a_burst_of_clients_waits_in_the_backlog() {
+        let listener = super::bind((Ipv4Addr::LOCALHOST, 0).into()).await.expect("a listener");
+        let address = listener.local_addr().expect("an address");
+
+        for number in 0..500 {
+            let connected = TcpStream::connect_timeout(&address, Duration::from_secs(10));
+            assert!(connected.is_ok(), "client {number}: {connected:?}");
+        }
+    }
 }

@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use ring::rand::{SecureRandom, SystemRandom};
@@ -117,6 +118,11 @@ impl Entropy {
     /// A number in `0.0..1.0`.
     pub fn unit_f64(&self) -> f64 {
         (self.u64() >> 11) as f64 / (1u64 << 53) as f64
+    }
+
+    /// A duration between half of `delay` and all of it, so that clients that failed together do not retry together.
+    pub fn jitter(&self, delay: Duration) -> Duration {
+        delay.mul_f64(0.5 + 0.5 * self.unit_f64())
     }
 
     /// A `generateName` suffix of `len` characters.

@@ -26,8 +26,9 @@ use transport::cork::Corked;
 
 use crate::failover::Failover;
 
-/// Timeout of each step of connecting: TCP, the proxy's handshake, TLS.
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of a proxy's handshake, and of TLS's. The same as client-go's `TLSHandshakeTimeout`.
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection to the API server before TLS: plain TCP, or a tunnel through an HTTPS proxy.
 type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
@@ -63,10 +64,11 @@ impl Connector {
 
     async fn connect(self, server: Uri) -> Result<TlsStream<Socket>, BoxError> {
         let socket = match self.proxy {
-            Some(proxy) => tokio::time::timeout(2 * CONNECT_TIMEOUT, proxy.tunnel(server)).await??,
+            Some(proxy) => tokio::time::timeout(HANDSHAKE_TIMEOUT, proxy.tunnel(server)).await??,
             None => dial(server, None).await?,
         };
-        Ok(tokio::time::timeout(CONNECT_TIMEOUT, self.tls.connect(self.name, socket.into_inner())).await??)
+        Ok(tokio::time::timeout(HANDSHAKE_TIMEOUT, self.tls.connect(self.name, socket.into_inner()))
+            .await??)
     }
 }
 

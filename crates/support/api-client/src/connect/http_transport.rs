@@ -8,16 +8,19 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use api_machinery::entropy::Entropy;
 use futures::future::{BoxFuture, FutureExt as _, Shared, WeakShared};
 use http::{Request, Response, Uri};
 use hyper::rt::Executor as _;
 use hyper_util::rt::TokioExecutor;
 use kube::client::Body;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tower::BoxError;
 
 use super::connection::{Connection, Driver, ResponseBody, StreamSlot};
 use super::connector::Connector;
+use super::redial::Outage;
 use super::server_choice;
 use crate::deadline;
 
@@ -59,6 +62,8 @@ struct State {
     dial: Option<WeakShared<Dial>>,
     /// Whether the last connection was HTTP/1.1, of which each request needs its own.
     is_http1: bool,
+    /// Present if the last attempt failed.
+    outage: Option<Outage>,
 }
 
 impl State {
@@ -126,10 +131,18 @@ impl Transport {
     }
 
     async fn dial(self: Arc<Self>) -> Result<(), DialError> {
+        let outage = self.state.lock().outage;
+        if let Some(outage) = outage {
+            tokio::time::sleep_until(outage.retry_at).await;
+        }
         let opened = server_choice::connect(&self.connector, &self.server).await;
 
         let mut state = self.state.lock();
         state.dial = None;
+        state.outage = match opened {
+            Ok(_) => None,
+            Err(_) => Some(Outage::after_failure(state.outage, Instant::now(), &Entropy::from_os())),
+        };
         let (connection, driver) = opened.map_err(|error| DialError(error.into()))?;
         state.is_http1 = connection.is_http1();
         state.connections.push(connection);

@@ -4,6 +4,7 @@
 mod connection;
 mod connector;
 mod http_transport;
+mod redial;
 mod server_choice;
 #[cfg(test)]
 mod tests;
@@ -30,7 +31,7 @@ use tokio_rustls::client::TlsStream;
 use tower::{BoxError, Layer as _, ServiceExt as _};
 
 use self::connection::ResponseBody;
-use self::connector::{CONNECT_TIMEOUT, Connector, Proxy, server_name};
+use self::connector::{Connector, HANDSHAKE_TIMEOUT, Proxy, server_name};
 use self::http_transport::Transport;
 use crate::deadline::{Deadline, DeadlineBody};
 use crate::failover::Failover;
@@ -327,7 +328,7 @@ pub async fn dedicated(
         stream.set_nodelay(true)?;
         TlsConnector::from(Arc::new(config)).connect(name, stream).await
     };
-    let stream = tokio::time::timeout(CONNECT_TIMEOUT, connecting)
+    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting)
         .await
         .unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
         .map_err(|error| ConnectError::Unreachable(server.to_owned(), error))?;

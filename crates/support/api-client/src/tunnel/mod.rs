@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::entropy::Entropy;
 use api_machinery::status::ApiError;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -124,25 +123,6 @@ async fn maintain_tunnel(context: Context, config: Config, server: String, shutd
             tracing::warn!(server, why, "the tunnel to the API server failed; retrying");
             reported = why;
         }
-        tokio::time::sleep(jittered(backoff.next_delay(), &context.entropy)).await;
-    }
-}
-
-/// A random duration between half of `pause` and all of it.
-fn jittered(pause: Duration, entropy: &Entropy) -> Duration {
-    pause.mul_f64(0.5 + 0.5 * entropy.unit_f64())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reconnects_are_jittered() {
-        let longest = RECONNECT_BACKOFF.delay(u32::MAX);
-        let entropy = Entropy::seeded(1);
-        let pauses: BTreeSet<Duration> = (0..20).map(|_| jittered(longest, &entropy)).collect();
-        assert!(pauses.len() > 15, "{pauses:?}");
-        assert!(pauses.iter().all(|pause| *pause >= longest / 2 && *pause <= longest), "{pauses:?}");
+        tokio::time::sleep(context.entropy.jitter(backoff.next_delay())).await;
     }
 }

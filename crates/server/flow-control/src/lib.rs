@@ -27,6 +27,6 @@ mod watches;
 pub use attributes::Attributes;
 pub use dispatcher::Dispatcher;
 pub use level::{Demand, Rejected};
-pub use pacer::{Paced, Pacer};
+pub use pacer::{Paced, Pacer, Traffic};
 pub use seat::{Class, Seat};
 pub use watches::{WatchRegistration, WatchTracker};

@@ -21,8 +21,9 @@ use crate::attributes::hash;
 use crate::estimate::Nanos;
 use crate::seat::nanos;
 
-/// Users are hashed to this many accounts, and the cluster's own components to as many others.
-const ACCOUNTS: usize = 128;
+/// The users of each [`Traffic`] are hashed to this many accounts.
+const ACCOUNTS_PER_TRAFFIC: usize = 128;
+const ACCOUNTS: usize = 3 * ACCOUNTS_PER_TRAFFIC;
 /// The total charge at which the task that clears the charges is started.
 const PROBE_CHARGE: Nanos = 4_000_000;
 /// The total charge at which that task is late.
@@ -34,11 +35,22 @@ const TURN_CHARGE: Nanos = 500_000;
 /// The approximate cost of encrypting and sending a byte, which the connection's task pays.
 const BYTE_CHARGE: Nanos = 1;
 
+/// Kinds of requests that never share an account.
+#[derive(Clone, Copy, Debug)]
+pub enum Traffic {
+    /// Of ordinary users and workloads.
+    Users,
+    /// Of nodes and the cluster's own components.
+    System,
+    /// Their requests for single Leases. After a restart, these must not wait behind the same clients' lists.
+    Heartbeats,
+}
+
 /// The CPU time that each user has had since the run queue was last passed.
 #[derive(Debug)]
 pub struct Pacer {
     total: AtomicU64,
-    charges: [AtomicU64; 2 * ACCOUNTS],
+    charges: [AtomicU64; ACCOUNTS],
     /// Held for one pass through the run queue. Only tasks of the pacer take one, so a stalled client cannot keep it.
     turns: Vec<Mutex<()>>,
     tasks: TaskTracker,
@@ -47,13 +59,14 @@ pub struct Pacer {
 impl Pacer {
     /// A pacer that runs its short tasks on `tasks`.
     pub fn new(tasks: TaskTracker) -> Pacer {
-        let turns = (0..2 * ACCOUNTS).map(|_| Mutex::new(())).collect();
-        Pacer { total: AtomicU64::new(0), charges: [const { AtomicU64::new(0) }; 2 * ACCOUNTS], turns, tasks }
+        let turns = (0..ACCOUNTS).map(|_| Mutex::new(())).collect();
+        Pacer { total: AtomicU64::new(0), charges: [const { AtomicU64::new(0) }; ACCOUNTS], turns, tasks }
     }
 
     /// The pace of one request.
-    pub fn pace(user: &str, is_system: bool) -> Paced {
-        Paced { account: hash(0, user) as usize % ACCOUNTS + usize::from(is_system) * ACCOUNTS, turn: None }
+    pub fn pace(user: &str, traffic: Traffic) -> Paced {
+        let first = traffic as usize * ACCOUNTS_PER_TRAFFIC;
+        Paced { account: first + hash(0, user) as usize % ACCOUNTS_PER_TRAFFIC, turn: None }
     }
 
     fn is_over_budget(&self, account: usize) -> bool {
@@ -145,8 +158,7 @@ mod tests {
     use super::*;
 
     /// Each step stands for a millisecond of CPU time.
-    async fn work(pacer: Arc<Pacer>, user: &str, steps: u32, clock: Arc<AtomicU64>) {
-        let mut paced = Pacer::pace(user, user == "node");
+    async fn work(pacer: Arc<Pacer>, mut paced: Paced, steps: u32, clock: Arc<AtomicU64>) {
         for _ in 0..steps {
             poll_fn(|context| paced.poll_turn(&pacer, context)).await;
             paced.charge_bytes(&pacer, 1_000_000);
@@ -154,17 +166,16 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn a_flood_delays_each_wake_up_of_another_user_only_briefly() {
+    async fn assert_flood_delays_only_briefly(flood: Paced, other: Paced) {
         let tasks = TaskTracker::new();
         let clock = Arc::new(AtomicU64::new(0));
         let pacer = Arc::new(Pacer::new(tasks.clone()));
         for _ in 0..200 {
-            tasks.spawn(work(pacer.clone(), "noisy", 20, clock.clone()));
+            tasks.spawn(work(pacer.clone(), flood.clone(), 20, clock.clone()));
         }
         for _ in 0..20 {
             let before = clock.load(Ordering::Relaxed);
-            tasks.spawn(work(pacer.clone(), "node", 1, clock.clone())).await.expect("no panic");
+            tasks.spawn(work(pacer.clone(), other.clone(), 1, clock.clone())).await.expect("no panic");
             let waited = clock.load(Ordering::Relaxed) - before;
             assert!(waited < 200, "{waited} steps ran first");
         }
@@ -172,5 +183,17 @@ mod tests {
         tasks.close();
         tasks.wait().await;
         assert_eq!(clock.load(Ordering::Relaxed), 4020);
+    }
+
+    #[tokio::test]
+    async fn a_flood_delays_each_wake_up_of_another_user_only_briefly() {
+        let flood = Pacer::pace("noisy", Traffic::Users);
+        assert_flood_delays_only_briefly(flood, Pacer::pace("node", Traffic::System)).await;
+    }
+
+    #[tokio::test]
+    async fn a_lease_does_not_wait_behind_the_other_requests_of_its_node() {
+        let flood = Pacer::pace("node", Traffic::System);
+        assert_flood_delays_only_briefly(flood, Pacer::pace("node", Traffic::Heartbeats)).await;
     }
 }

@@ -9,7 +9,8 @@ use std::time::Duration;
 use api_machinery::status::ApiError;
 use flow_control::estimate::Work;
 use flow_control::{
-    Attributes, Class, Demand, Dispatcher, Paced, Pacer, Rejected, Seat, WatchRegistration, WatchTracker,
+    Attributes, Class, Demand, Dispatcher, Paced, Pacer, Rejected, Seat, Traffic, WatchRegistration,
+    WatchTracker,
 };
 use futures::future::BoxFuture;
 use http::request::Parts;
@@ -141,6 +142,19 @@ fn is_watch_of_one_node(info: &RequestInfo) -> bool {
     info.resource == "pods" && info.field_selector.split(',').any(names_node)
 }
 
+fn traffic(is_system: bool, info: &RequestInfo) -> Traffic {
+    if !is_system {
+        return Traffic::Users;
+    }
+
+    let is_lease = info.api_group == "coordination.k8s.io" && info.resource == "leases";
+    if is_lease && matches!(&*info.verb, "get" | "update" | "patch") {
+        Traffic::Heartbeats
+    } else {
+        Traffic::System
+    }
+}
+
 fn rejection(Rejected { retry_after }: Rejected) -> ApiError {
     limits::retry_after(retry_after)
 }
@@ -192,7 +206,7 @@ impl FlowStage {
 
         let is_controller = OTHER_CONTROLLERS.contains(&user.name.as_str());
         let is_system = is_controller || limits::is_system(user);
-        state.paced = Some(Pacer::pace(&user.name, is_system));
+        state.paced = Some(Pacer::pace(&user.name, traffic(is_system, info)));
         if parts.extensions.get::<NestedRequest>().is_some() {
             return Ok(Permit::free());
         }

@@ -11,7 +11,7 @@
 //!    `admission`, combined in `gate`; `exchange`, `egress`, `conversion`, `webhooks`, `dns_egress`, `admission_chain`.
 //! 4. The registry: `allocation`, `registry`.
 //! 5. The request pipeline: `response`, `proxy`, `kubelets`, `computed`, `aggregation`, `non_resource`, called in order by `request`.
-//! 6. Assembly: `config`, `bootstrap`, `controllers`, `server`, `serve`, `options`. Only this layer knows [`ApiServer`].
+//! 6. Assembly: `config`, `bootstrap`, `controllers`, `server`, `handshakes`, `serve`, `options`. Only this layer knows [`ApiServer`].
 
 mod admission;
 mod admission_chain;
@@ -39,6 +39,7 @@ mod endpoint;
 mod error;
 mod foreign;
 pub mod gate;
+mod handshakes;
 pub mod history;
 pub mod join;
 pub mod kubelets;

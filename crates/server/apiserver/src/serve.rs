@@ -23,6 +23,7 @@ use rustls_pki_types::UnixTime;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use transport::cork::Corked;
@@ -30,6 +31,7 @@ use transport::fair::{ConnectionHandle, FairConnectionLimit, raise_open_file_lim
 
 use crate::authn::PeerCertificate;
 use crate::config::{Config, Serving};
+use crate::handshakes::HandshakeQueue;
 use crate::server::ApiServer;
 use crate::types::{Body, BoxError, LocalConnection, PeerAddress};
 
@@ -74,6 +76,7 @@ pub async fn listen_reloading(
     shutdown: CancellationToken,
 ) {
     let limit = connection_limit(server.config(), server.node_count());
+    let handshakes = Arc::new(HandshakeQueue::new());
     let mut connections = JoinSet::new();
     let mut stopping = pin!(wait_for_shutdown(&server, shutdown));
     let shutdown = CancellationToken::new();
@@ -95,6 +98,7 @@ pub async fn listen_reloading(
         let connection = Connection {
             server: server.clone(),
             tls,
+            handshakes: handshakes.clone(),
             address,
             streams: server.tasks().clone(),
             shutdown: shutdown.clone(),
@@ -161,6 +165,7 @@ fn apply_tls_settings(
 struct Connection {
     server: Arc<ApiServer>,
     tls: Tls,
+    handshakes: Arc<HandshakeQueue>,
     address: SocketAddr,
     streams: TaskTracker,
     shutdown: CancellationToken,
@@ -174,8 +179,7 @@ impl Connection {
             tracing::debug!(%error, %address, "failed to set TCP_NODELAY");
         }
         let local = stream.local_addr().is_ok_and(|own| own.ip() == address.ip() || own.ip().is_loopback());
-        let acceptor = TlsAcceptor::from(self.tls.config.clone());
-        let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream));
+        let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.handshake(stream));
         let stream = match self.shutdown.run_until_cancelled(handshake).await {
             None => return,
             Some(Ok(Ok(stream))) => stream,
@@ -213,6 +217,11 @@ impl Connection {
             ));
             account.evicted.run_until_cancelled(serving).await;
         }
+    }
+
+    async fn handshake(&self, stream: TcpStream) -> Result<TlsStream<TcpStream>, BoxError> {
+        self.handshakes.wait_for_turn(&stream).await?;
+        Ok(TlsAcceptor::from(self.tls.config.clone()).accept(stream).await?)
     }
 
     fn http2(&self) -> http2::Builder<TaskExecutor> {

@@ -110,7 +110,6 @@ impl ResourceCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Only a map's own code can panic under this lock, so the data stays usable.
         self.inner.lock()
     }
 

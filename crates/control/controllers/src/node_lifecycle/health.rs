@@ -28,6 +28,7 @@ use tokio::time::Instant;
 
 use super::plan::{self, EvictionPermission, Health};
 use super::policy::Policy;
+use super::reconnection::Reconnections;
 use super::zones::{MISSED_AFTER, Mode, Zones, zone_key};
 use crate::api_errors::{is_conflict, is_not_found};
 use crate::informers::{Informers, NODE_LEASES};
@@ -65,6 +66,7 @@ pub struct Monitor {
     pods: Informer<PartialPod>,
     by_node: Index<PartialPod>,
     heartbeats: Arc<Mutex<BTreeMap<String, Heartbeat>>>,
+    reconnections: Arc<Mutex<Reconnections>>,
     /// Whether the last Lease request failed.
     api_unreachable: Arc<AtomicBool>,
     zones: Arc<Mutex<Zones>>,
@@ -88,6 +90,7 @@ impl Monitor {
             pods: informers.pods.clone(),
             by_node: informers.pods_by_node.clone(),
             heartbeats: Arc::default(),
+            reconnections: Arc::default(),
             api_unreachable: Arc::default(),
             marked_nodes: Arc::default(),
             zones: Arc::new(Mutex::new(Zones::new(policy.clone()))),
@@ -115,6 +118,7 @@ impl Monitor {
             observed_at: now,
         });
         if known.lease.as_ref() != Some(&renewed) {
+            self.reconnections.lock().observe_renewal(known.observed_at, now);
             known.lease = Some(renewed);
             known.observed_at = now;
         }
@@ -183,6 +187,11 @@ impl Monitor {
         self.heartbeats.lock().get(name).map_or(Duration::ZERO, |beat| now - beat.observed_at)
     }
 
+    fn extra_grace(&self, name: &str) -> Option<Duration> {
+        let silent_since = self.heartbeats.lock().get(name)?.observed_at;
+        self.reconnections.lock().extra_grace(silent_since, Instant::now())
+    }
+
     fn silent_nodes(&self) -> BTreeSet<String> {
         let now = Instant::now();
         let heartbeats = self.heartbeats.lock();
@@ -207,6 +216,11 @@ impl Monitor {
         let api: Api<Node> = Api::all(self.context.client.clone());
         let now = self.context.clock.now();
         let mut health = plan::health(&node, self.time_since_heartbeat(name), &self.policy, now);
+        if matches!(health, Health::Lost(_))
+            && let Some(left) = self.extra_grace(name)
+        {
+            health = Health::Alive(left);
+        }
         if matches!(health, Health::Lost(_)) {
             // The cache alone never condemns a node: the renewal may only be late in the watch.
             if !self.read_lease(name).await? {

@@ -10,6 +10,7 @@ mod eviction;
 mod health;
 mod plan;
 mod policy;
+mod reconnection;
 #[cfg(test)]
 mod tests;
 mod zones;

@@ -19,7 +19,7 @@ use super::policy::{Policy, interval};
 /// off. Its own pods are still evicted.
 const EXCLUDE_DISRUPTION: &str = "node.kubernetes.io/exclude-disruption";
 /// A kubelet's Lease renewal interval.
-const RENEW_INTERVAL: Duration = Duration::from_secs(10);
+pub const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 /// A node without a heartbeat for this long has missed renewals.
 pub const MISSED_AFTER: Duration = Duration::from_secs(20);
 

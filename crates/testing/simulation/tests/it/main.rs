@@ -4,6 +4,7 @@ mod bursts;
 mod checkers;
 mod collector;
 mod discovery;
+mod reconnection;
 mod refusals;
 mod unreadable;
 mod workloads;

@@ -155,16 +155,24 @@ def memory_at_rest(cluster: Cluster, apps: int, replicas: int) -> None:
     figure("each-further-pod", (resident[1] - resident[0]) * 2**20 / 1000 / further_pods, "kB")
 
 
-def reconnect(cluster: Cluster, since: float) -> None:
+def reconnect(cluster: Cluster, since: float, nodes_pid: int) -> None:
     """Waits until every node has renewed its Lease after a restart, and then for longer than a node's grace period."""
 
     def all_renewed() -> bool:
         leases = cluster.get("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases")["items"]
         return min(datetime.fromisoformat(lease["spec"]["renewTime"]).timestamp() for lease in leases) > since
 
-    figure("restart-until-ready", time.time() - since, "s")
+    ready = time.time()
+    figure("restart-until-ready", ready - since, "s")
+    server_cpu, nodes_cpu = cluster.cpu_ms(), cpu_ms([nodes_pid])
     cluster.wait_for("all nodes to renew their Leases", all_renewed, interval=2)
     figure("restart-until-all-nodes-renew", time.time() - since, "s")
+
+    # The hollow nodes share one thread. If that is busy all the time, it is what limits the recovery.
+    elapsed_ms = (time.time() - ready) * 1000
+    figure("restart-load-of-control-plane", (cluster.cpu_ms() - server_cpu) / elapsed_ms, "cores")
+    figure("restart-load-of-hollow-nodes", (cpu_ms([nodes_pid]) - nodes_cpu) / elapsed_ms, "cores")
+
     # The controllers and the scheduler work again once they have listed all pods.
     replicas = cluster.get(deployment_path(0))["spec"]["replicas"] + 1
     cluster.send("PATCH", deployment_path(0), {"spec": {"replicas": replicas}}, MERGE_PATCH)

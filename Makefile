@@ -73,6 +73,7 @@ bench-stock: setup-tests release images ## Benchmark Skiff beside the stock cont
 	SKIFF_BENCH_ONLY="fleet etcd" scripts/bench-load skiff-etcd3 stock-etcd3
 	SKIFF_BENCH_ONLY=largest SKIFF_BENCH_PROXIES=50 scripts/bench-load skiff
 	scripts/bench-node
+	SKIFF_BENCH_ONLY="gzip zstd probes" scripts/bench-node builtin skiff
 	scripts/bench-idle
 	scripts/bench-envtest
 	scripts/bench-what-if

@@ -158,8 +158,17 @@ def memory_at_rest(cluster: Cluster, apps: int, replicas: int) -> None:
 def reconnect(cluster: Cluster, since: float, nodes_pid: int) -> None:
     """Waits until every node has renewed its Lease after a restart, and then for longer than a node's grace period."""
 
+    refused = 0
+
     def all_renewed() -> bool:
-        leases = cluster.get("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases")["items"]
+        nonlocal refused
+        try:
+            leases = cluster.get("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases")["items"]
+        except ConnectionResetError:
+            # A busy server closes connections whose handshake it cannot start in time.
+            refused += 1
+            cluster.connection.close()
+            return False
         return min(datetime.fromisoformat(lease["spec"]["renewTime"]).timestamp() for lease in leases) > since
 
     ready = time.time()
@@ -167,6 +176,7 @@ def reconnect(cluster: Cluster, since: float, nodes_pid: int) -> None:
     server_cpu, nodes_cpu = cluster.cpu_ms(), cpu_ms([nodes_pid])
     cluster.wait_for("all nodes to renew their Leases", all_renewed, interval=2)
     figure("restart-until-all-nodes-renew", time.time() - since, "s")
+    figure("restart-refused-admin-connections", refused, "connections")
 
     # The hollow nodes share one thread. If that is busy all the time, it is what limits the recovery.
     elapsed_ms = (time.time() - ready) * 1000

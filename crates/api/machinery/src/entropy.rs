@@ -171,6 +171,16 @@ mod tests {
     }
 
     #[test]
+    fn jitter_varies_within_the_upper_half_of_a_delay() {
+        let delay = Duration::from_secs(15);
+        let entropy = Entropy::seeded(1);
+        let delays: std::collections::BTreeSet<Duration> = (0..20).map(|_| entropy.jitter(delay)).collect();
+
+        assert!(delays.len() > 15, "{delays:?}");
+        assert!(delays.iter().all(|jittered| (delay / 2..=delay).contains(jittered)), "{delays:?}");
+    }
+
+    #[test]
     fn shapes() {
         for entropy in [Entropy::from_os(), Entropy::seeded(1)] {
             let uuid = entropy.uuid();

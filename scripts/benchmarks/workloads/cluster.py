@@ -100,6 +100,8 @@ class Cluster:
         figure("peak-memory", self.memory_mib("VmHWM"), "MiB")
         if self.etcd_pids:
             figure("peak-memory-of-etcd", memory_mib(self.etcd_pids, "VmHWM"), "MiB")
+            # The rest is mostly its database file, whose pages the kernel can reclaim.
+            figure("anonymous-memory-of-etcd", memory_mib(self.etcd_pids, "RssAnon"), "MiB")
 
 
 def cpu_ms(pids: list[int]) -> float:

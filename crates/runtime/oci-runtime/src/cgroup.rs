@@ -8,10 +8,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use host::cgroup::{Hierarchy, Limits};
 use host::containers::device_filter::{self, AllowedDevice, DeviceKind};
-use libcgroups::common::{AnyCgroupManager, CgroupConfig, CgroupManager, ControllerOpt, FreezerState};
+use libcgroups::common::{CgroupManager, ControllerOpt};
+use libcgroups::v2::manager::Manager;
 use oci_spec::runtime::{LinuxDeviceType, LinuxResources, Spec};
 
-/// Where libcgroups expects the hierarchies.
+mod v1;
+
+/// Where the hierarchies are.
 pub const MOUNT_POINT: &str = "/sys/fs/cgroup";
 /// The character devices that runc allows every container: null, zero, full, random, urandom, tty, ptmx and tun.
 const STANDARD_DEVICES: [(i32, i32); 8] = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 2), (10, 200)];
@@ -45,10 +48,6 @@ pub fn directory(root: impl AsRef<Path>, path: &str) -> PathBuf {
     root.as_ref().join(path.trim_start_matches('/'))
 }
 
-fn config(path: &str) -> CgroupConfig {
-    CgroupConfig { cgroup_path: path.into(), systemd_cgroup: false, container_name: String::new() }
-}
-
 fn resources_of(spec: &Spec) -> Result<&LinuxResources> {
     spec.linux().as_ref().and_then(|linux| linux.resources().as_ref()).context("the spec has no resources")
 }
@@ -63,20 +62,20 @@ pub(crate) fn create_and_join(spec: &Spec) -> Result<()> {
         let devices = devices.as_deref().filter(|_| !is_unified());
         block_on(host::cgroup::start_scope(path, devices, oom_group.is_some_and(|value| value == "1")))?;
     }
-    let manager = libcgroups::common::create_cgroup_manager(config(path))?;
-    manager.add_task(nix::unistd::getpid())?;
-    // libcgroups leaves out systemd's hierarchies, where the container would count as a part of Skiff's service.
-    for root in hierarchies()? {
-        let directory = directory(root, path);
-        if !directory.exists() {
-            std::fs::create_dir_all(&directory)?;
-            join_directory(&directory)?;
+
+    if !is_unified() {
+        let cgroup = v1::Cgroup { roots: hierarchies()?, path };
+        cgroup.create_and_join()?;
+        if let Some(devices) = devices {
+            cgroup.allow_only(&devices)?;
         }
+        return apply(path, resources);
     }
-    apply(&manager, path, resources, devices.as_deref())?;
+
+    Manager::new(MOUNT_POINT.into(), path.into())?.add_task(nix::unistd::getpid())?;
+    apply(path, resources)?;
     // In a user namespace no filter can be attached, and no device node can be created.
     if let Some(devices) = devices
-        && is_unified()
         && !libcontainer::utils::is_in_new_userns()?
     {
         device_filter::attach(&directory(MOUNT_POINT, path), &devices)
@@ -109,35 +108,18 @@ fn join_directory(directory: &Path) -> io::Result<()> {
 
 /// Changes the limits of a running container.
 pub(crate) fn update(spec: &Spec, resources: &LinuxResources) -> Result<()> {
-    let path = path_of(spec).context("it has no cgroup")?;
-    let devices = allowed_devices(resources_of(spec)?)?;
-    let manager = libcgroups::common::create_cgroup_manager(config(path))?;
-    if is_unified() || devices.is_none() {
-        return apply(&manager, path, resources, devices.as_deref());
-    }
-    // The container must not run while `apply` has the device rules open.
-    manager.freeze(FreezerState::Frozen)?;
-    let applied = apply(&manager, path, resources, devices.as_deref());
-    manager.freeze(FreezerState::Thawed)?;
-    applied
+    apply(path_of(spec).context("it has no cgroup")?, resources)
 }
 
-fn apply(
-    manager: &AnyCgroupManager,
-    path: &str,
-    resources: &LinuxResources,
-    devices: Option<&[AllowedDevice]>,
-) -> Result<()> {
-    let options =
-        ControllerOpt { resources, disable_oom_killer: false, oom_score_adj: None, freezer_state: None };
-    let applied = manager.apply(&options);
-    // On cgroup v1, libcgroups always allows the host's console, which a container could then open through mknod.
-    let is_console = |device: &AllowedDevice| device.major == Some(5) && device.minor == Some(1);
-    if !is_unified() && devices.is_some_and(|devices| !devices.iter().any(is_console)) {
-        let directory = directory(Path::new(MOUNT_POINT).join("devices"), path);
-        std::fs::write(directory.join("devices.deny"), "c 5:1 rwm")?;
+fn apply(path: &str, resources: &LinuxResources) -> Result<()> {
+    if is_unified() {
+        let options =
+            ControllerOpt { resources, disable_oom_killer: false, oom_score_adj: None, freezer_state: None };
+        Manager::new(MOUNT_POINT.into(), path.into())?.apply(&options)?;
+    } else {
+        v1::Cgroup { roots: hierarchies()?, path }.set_limits(resources)?;
     }
-    applied?;
+
     if path.ends_with(".scope") {
         let cpu = resources.cpu().clone().unwrap_or_default();
         let limits = Limits {

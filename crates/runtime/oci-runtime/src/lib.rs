@@ -1,7 +1,7 @@
 //! The built-in OCI runtime: a short-lived, single-threaded run of Skiff's binary that starts one process from a bundle,
 //! with runc's command line. It runs the specs that `cri-server` writes, and is not meant for others.
 //!
-//! libcontainer sets up namespaces, AppArmor and capabilities, and libcgroups the limits.
+//! libcontainer sets up namespaces, AppArmor and capabilities, and libcgroups the limits on cgroup v2.
 //! Their builders differ from runc in ways that weaken isolation, so this crate calls the steps itself, and mounts
 //! the root file system. ADR 40 has the list.
 

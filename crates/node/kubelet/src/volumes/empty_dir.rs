@@ -57,7 +57,8 @@ impl VolumeManager {
         host::files::create_dir_if_missing(path, 0o777)?;
         match medium {
             Medium::Disk => return Ok(missing),
-            _ if self.mounts.under(path)?.iter().any(|at| at == path) => return Ok(false),
+            // A new directory is no mount point, and the mount table of a full node is long.
+            _ if !missing && self.mounts.under(path)?.iter().any(|at| at == path) => return Ok(false),
             Medium::Memory { size } => self.mounts.tmpfs(path, size)?,
             Medium::HugePages { page_size, size } => self.mounts.hugetlbfs(path, page_size, size)?,
         }

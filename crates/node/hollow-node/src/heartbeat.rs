@@ -41,14 +41,20 @@ impl NodeHeartbeat {
         let key = ObjectKey::new("", &self.script.name);
         let mut is_connected = false;
         loop {
-            // After a failure the cache may be behind.
-            let cached = nodes.get(&key).filter(|node| is_connected && is_reported_ready(node));
             let heartbeat = async {
-                match cached {
-                    Some(node) => self.acknowledge_removals(&node).await?,
-                    None => self.register().await?,
+                let Some(node) = nodes.get(&key) else {
+                    self.register().await?;
+                    return self.renew().await;
+                };
+
+                // A kubelet's Lease does not wait for its requests about the Node.
+                self.renew().await?;
+                // After a failure the cache may be behind.
+                if is_connected && is_reported_ready(&node) {
+                    self.acknowledge_removals(&node).await
+                } else {
+                    self.register().await
                 }
-                self.renew().await
             };
             let outcome = heartbeat.await;
             is_connected = outcome.is_ok();

@@ -69,14 +69,7 @@ bench: setup release images ## Run the benchmarks
 	scripts/bench
 
 bench-stock: setup-tests release images ## Benchmark Skiff beside the stock control plane and node
-	scripts/bench-load skiff skiff-etcd stock
-	SKIFF_BENCH_ONLY="fleet etcd" scripts/bench-load skiff-etcd3 stock-etcd3
-	SKIFF_BENCH_ONLY=largest SKIFF_BENCH_PROXIES=50 scripts/bench-load skiff
-	scripts/bench-node
-	SKIFF_BENCH_ONLY="gzip zstd probes" scripts/bench-node builtin skiff
-	scripts/bench-idle
-	scripts/bench-envtest
-	scripts/bench-what-if
+	scripts/bench-stock
 
 train-profile: setup-tests ## Record the profile that optimises the release build
 	scripts/releasing/train-profile

@@ -84,6 +84,11 @@ impl Class {
         headers.append(&LEVEL_HEADER, self.level_uid.clone());
     }
 
+    /// Whether requests are in the queues of the priority level.
+    pub fn has_waiting_requests(&self) -> bool {
+        self.level.with(|level| level.set.seats_waiting > 0)
+    }
+
     /// Takes a seat, or a position in a queue: see [`Seat::is_queued`].
     pub fn enter(&self, request: &Attributes<'_>, demand: Demand) -> Result<Seat, Rejected> {
         let flow =

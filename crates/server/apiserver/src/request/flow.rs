@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 use transport::fair::ConnectionHandle;
 
+use super::renewals::{self, Renewal, Renewals};
 use crate::body::{PolledFrame, data_length, intercepted};
 use crate::call::Call;
 use crate::call::query::Query;
@@ -58,6 +59,7 @@ pub struct NestedRequest;
 enum Seats {
     Fair(Seat),
     Inflight(#[expect(dead_code, reason = "held for its Drop")] Permit),
+    Renewal(#[expect(dead_code, reason = "held for its Drop")] Renewal),
 }
 
 /// The flow control state of one request.
@@ -95,7 +97,7 @@ impl FlowState {
     fn release_within(&mut self, duration: Duration) {
         match &self.seats {
             Some(Seats::Fair(seat)) => seat.release_within(duration),
-            Some(Seats::Inflight(_)) | None => self.seats = None,
+            Some(Seats::Inflight(_) | Seats::Renewal(_)) | None => self.seats = None,
         }
     }
 }
@@ -107,6 +109,7 @@ pub struct FlowStage {
     /// Limits streams, and without a dispatcher all requests. `None` for a gate without limits.
     inflight: Option<FlowControl>,
     slow_uploads: UserLimit,
+    renewals: Renewals,
     watches: Arc<WatchTracker>,
     pacer: Arc<Pacer>,
     cache: Arc<Cache>,
@@ -147,12 +150,7 @@ fn traffic(is_system: bool, info: &RequestInfo) -> Traffic {
         return Traffic::Users;
     }
 
-    let is_lease = info.api_group == "coordination.k8s.io" && info.resource == "leases";
-    if is_lease && matches!(&*info.verb, "get" | "update" | "patch") {
-        Traffic::Heartbeats
-    } else {
-        Traffic::System
-    }
+    if renewals::is_for_lease(info) { Traffic::Heartbeats } else { Traffic::System }
 }
 
 fn rejection(Rejected { retry_after }: Rejected) -> ApiError {
@@ -171,6 +169,7 @@ impl FlowStage {
             dispatcher: fair.map(|limits| Arc::new(Dispatcher::new(limits.seats()))),
             inflight: limits.map(FlowControl::new),
             slow_uploads: UserLimit::new(MAX_SLOW_UPLOADS),
+            renewals: Renewals::default(),
             watches: Arc::default(),
             pacer: Arc::new(Pacer::new(tasks)),
             cache,
@@ -246,6 +245,14 @@ impl FlowStage {
             let Some(inflight) = &self.inflight else { return Ok(None) };
             return Ok(Some(Box::pin(async move { inflight.enter(user, info).await.map(Seats::Inflight) })));
         };
+
+        if let Some(node) = renewals::renewing_node(user, info)
+            && class.has_waiting_requests()
+            && let Some(renewal) = self.renewals.begin(node)
+        {
+            state.seats = Some(Seats::Renewal(renewal));
+            return Ok(None);
+        }
 
         let request = attributes(user, info);
         let (work, watches) = self.estimate_work(&request, query, class.max_seats());

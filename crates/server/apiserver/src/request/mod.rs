@@ -7,6 +7,7 @@ mod flow;
 mod metrics;
 mod observe;
 mod path;
+mod renewals;
 mod route;
 mod timeout;
 

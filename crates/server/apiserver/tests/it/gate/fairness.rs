@@ -165,6 +165,38 @@ async fn a_flood_fills_its_own_queues_and_another_user_overtakes_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_renews_its_lease_past_full_queues() {
+    const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+    let cluster = Cluster::new().await;
+    cluster.fill().await;
+    let lease = json!({"metadata": {"name": "a"}, "spec": {"holderIdentity": "a"}});
+    let lease = cluster.must(&admin(), "POST", LEASES, Some(&lease)).await;
+
+    let queuing = json!({"queues": 1, "handSize": 1, "queueLengthLimit": 10});
+    let mut schema = cluster.narrow(Some(json!({"type": "Queue", "queuing": queuing}))).await;
+    schema["spec"]["matchingPrecedence"] = 10.into();
+    schema["spec"]["rules"][0]["subjects"][1] = json!({"kind": "Group", "group": {"name": "system:nodes"}});
+    cluster.must(&admin(), "PUT", &format!("{SCHEMAS}/narrow"), Some(&schema)).await;
+    sleep(SETTLE).await;
+
+    let mut flood = JoinSet::new();
+    for _ in 0..20 {
+        let server = cluster.server.clone();
+        flood
+            .spawn(async move { server.call(user("ann"), request("GET", MAPS, None).map(Into::into)).await });
+    }
+    sleep(SETTLE).await;
+
+    let node = |name: &str| UserInfo::new(&format!("system:node:{name}"), &["system:nodes"]);
+    // The queue takes 2 s, and these requests wait for at most 100 ms.
+    let path = format!("{LEASES}/a?timeout=400ms");
+    cluster.refused(&node("a"), 429, "GET", &format!("{MAPS}/m0?timeout=400ms"), None).await;
+    cluster.refused(&node("b"), 429, "GET", &path, None).await;
+    cluster.must(&node("a"), "GET", &path, None).await;
+    cluster.must(&node("a"), "PUT", &path, Some(&lease)).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn stalled_uploads_hold_no_seat_and_complete_later() {
     let cluster = Cluster::new().await;
     let token = cluster.token_of_editor().await;

@@ -15,7 +15,7 @@ fake cargo '
   built=target/x86_64-unknown-linux-gnu/$3/skiff
   install -D /usr/bin/true $built
   case $* in
-    *hot=970000*) growth=4 ;;
+    *hot=800000*) growth=4 ;;
     *profile-use*) growth=2 ;;
     *) growth=0 ;;
   esac

@@ -22,6 +22,8 @@ mod logging;
 mod node_name;
 mod node_process;
 mod policy_enforcement;
+#[cfg(test)]
+mod quoted_commands;
 mod server;
 mod service;
 #[cfg(test)]

@@ -82,11 +82,13 @@ pub fn pull_cause(container: &ContainerSubject<'_>, reason: &str, message: &str)
         Some((_, fix)) => fix,
         // A Node lists only its largest images, and only after a while.
         None if is_always_pulled => {
-            "Check the name, and that the node can reach the registry: a local cluster needs `skiff cluster internet on`. To use an \
-             image that was loaded into the node, set imagePullPolicy to IfNotPresent."
+            "Check the name, and that the node can reach the registry: a local cluster needs network access, \
+             from --internet or `skiff cluster network on`. To use an image that was loaded into the \
+             node, set imagePullPolicy to IfNotPresent."
         }
         None => {
-            "Check the name, and that the node can reach the registry: a local cluster needs `skiff cluster internet on`."
+            "Check the name, and that the node can reach the registry: a local cluster needs network access, \
+             from --internet or `skiff cluster network on`."
         }
     };
 

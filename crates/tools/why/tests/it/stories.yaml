@@ -437,11 +437,11 @@ says: |
     Container a: its image myapp is not available: pull access denied
     -> The node has this image, but imagePullPolicy is Always, the default with the tag latest or no tag. Set it to IfNotPresent.
     Container b: its image other is not available: network is unreachable
-    -> Check the name, and that the node can reach the registry: a local cluster needs `skiff cluster internet on`. To use an image that was loaded into the node, set imagePullPolicy to IfNotPresent.
+    -> Check the name, and that the node can reach the registry: a local cluster needs network access, from --internet or `skiff cluster network on`. To use an image that was loaded into the node, set imagePullPolicy to IfNotPresent.
     Container c: its image myapp:1 is not available: network is unreachable
       probably the name or tag is wrong: the node has myapp
       -> Correct it, or load the image.
-    -> Check the name, and that the node can reach the registry: a local cluster needs `skiff cluster internet on`.
+    -> Check the name, and that the node can reach the registry: a local cluster needs network access, from --internet or `skiff cluster network on`.
 ---
 # A large image that is being pulled, and a corrupt one.
 objects:

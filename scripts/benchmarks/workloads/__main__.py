@@ -16,6 +16,7 @@ parser.add_argument("--roll-every", type=int, default=1, metavar="N", help="roll
 parser.add_argument("--crds", type=Path, help="for operators: a directory with Lists of CRDs; without it they are synthetic")
 parser.add_argument("--objects", type=int, default=50_000, help="for operators: the number of custom resources")
 parser.add_argument("--since", type=float, default=0, help="for reconnect: the Unix time of the restart")
+parser.add_argument("--ready-at", type=float, default=0, help="for reconnect: the Unix time at which the API server was ready")
 parser.add_argument("--nodes-pid", type=int, help="for reconnect: the process of the hollow nodes")
 parser.add_argument("--timeout", type=float, default=3600, help="seconds to wait for a rollout")
 flags = parser.parse_args()
@@ -34,7 +35,7 @@ match flags.workload:
     case "rest":
         fleet.memory_at_rest(cluster, flags.apps, flags.replicas)
     case "reconnect":
-        fleet.reconnect(cluster, flags.since, flags.nodes_pid)
+        fleet.reconnect(cluster, flags.since, flags.ready_at, flags.nodes_pid)
     case "encodings":
         encodings.measure(cluster)
     case "growth":

@@ -155,7 +155,7 @@ def memory_at_rest(cluster: Cluster, apps: int, replicas: int) -> None:
     figure("each-further-pod", (resident[1] - resident[0]) * 2**20 / 1000 / further_pods, "kB")
 
 
-def reconnect(cluster: Cluster, since: float, nodes_pid: int) -> None:
+def reconnect(cluster: Cluster, since: float, ready_at: float, nodes_pid: int) -> None:
     """Waits until every node has renewed its Lease after a restart, and then for longer than a node's grace period."""
 
     refused = 0
@@ -171,15 +171,16 @@ def reconnect(cluster: Cluster, since: float, nodes_pid: int) -> None:
             return False
         return min(datetime.fromisoformat(lease["spec"]["renewTime"]).timestamp() for lease in leases) > since
 
-    ready = time.time()
-    figure("restart-until-ready", ready - since, "s")
+    began = time.time()
+    figure("restart-until-ready", ready_at - since, "s")
+    figure("restart-until-readyz-takes-under-a-second", began - since, "s")
     server_cpu, nodes_cpu = cluster.cpu_ms(), cpu_ms([nodes_pid])
     cluster.wait_for("all nodes to renew their Leases", all_renewed, interval=2)
     figure("restart-until-all-nodes-renew", time.time() - since, "s")
     figure("restart-refused-admin-connections", refused, "connections")
 
     # The hollow nodes share one thread. If that is busy all the time, it is what limits the recovery.
-    elapsed_ms = (time.time() - ready) * 1000
+    elapsed_ms = (time.time() - began) * 1000
     figure("restart-load-of-control-plane", (cluster.cpu_ms() - server_cpu) / elapsed_ms, "cores")
     figure("restart-load-of-hollow-nodes", (cpu_ms([nodes_pid]) - nodes_cpu) / elapsed_ms, "cores")
 

@@ -33,6 +33,20 @@ pub(crate) fn set_root(pod: &Pod, path: &Path, mode: u32) -> io::Result<()> {
     host::files::set_mode(path, mode | 0o2770)
 }
 
+/// A pod's `fsGroupChangePolicy`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ChangePolicy {
+    Always,
+    OnRootMismatch,
+}
+
+fn change_policy(pod: &Pod) -> Option<ChangePolicy> {
+    match spec(pod).security_context.as_ref()?.fs_group_change_policy.as_deref()? {
+        "OnRootMismatch" => Some(ChangePolicy::OnRootMismatch),
+        _ => Some(ChangePolicy::Always),
+    }
+}
+
 /// Applies `fsGroup` to a local or CSI volume. As upstream, files that cannot be changed (on NFS with root squashing, for
 /// example) do not keep the pod from starting.
 pub(crate) async fn apply_fs_group(
@@ -41,14 +55,14 @@ pub(crate) async fn apply_fs_group(
     pod: &Pod,
     volume: &str,
     path: &Path,
+    default_policy: ChangePolicy,
 ) {
     let Some(group) = fs_group(pod) else { return };
-    let policy =
-        spec(pod).security_context.as_ref().and_then(|context| context.fs_group_change_policy.as_deref());
-    let only_on_mismatch = policy == Some("OnRootMismatch");
+    let policy = change_policy(pod).unwrap_or(default_policy);
+
     let path = path.to_owned();
     let walk = context.tasks.spawn_blocking(move || {
-        if only_on_mismatch && host::fs_group::root_matches(&path, group) {
+        if policy == ChangePolicy::OnRootMismatch && host::fs_group::root_matches(&path, group) {
             return Ok(());
         }
         host::fs_group::apply(&path, group)

@@ -25,7 +25,7 @@ use crate::api::{REQUEST_TIMEOUT, with_request_timeout};
 use crate::paths::unmount_and_remove;
 use crate::pod::{name, namespace, spec, uid};
 use crate::tokens;
-use crate::volume_ownership::apply_fs_group;
+use crate::volume_ownership::{ChangePolicy, apply_fs_group};
 
 /// How often the Node's `volumesInUse` is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -240,7 +240,8 @@ impl CsiManager {
         self.call_publish(&lock, &driver, &mut volume, request).await?;
         let target = volume.target(&self.paths);
         if source.needs_fs_group(driver_spec.fs_group_policy.as_deref(), &driver) {
-            apply_fs_group(&self.context, &self.events, pod, &source.name, &target).await;
+            apply_fs_group(&self.context, &self.events, pod, &source.name, &target, ChangePolicy::Always)
+                .await;
         }
         volume.record.publication = Publication::Complete;
         volume.write(&self.paths)?;
@@ -300,7 +301,8 @@ impl CsiManager {
         // The driver may have replaced the files of an inline volume. A persistent one is too large to walk each time.
         if record.ephemeral && source.needs_fs_group(driver_spec.fs_group_policy.as_deref(), &driver) {
             let target = pod_volume(pod, source).target(&self.paths);
-            apply_fs_group(&self.context, &self.events, pod, &source.name, &target).await;
+            apply_fs_group(&self.context, &self.events, pod, &source.name, &target, ChangePolicy::Always)
+                .await;
         }
         Ok(())
     }

@@ -10,6 +10,7 @@ use anyhow::ensure;
 use api_client::events::EventType;
 use host::process::{LinuxRunner, Runner};
 use k8s_openapi::api::core::v1::{LocalVolumeSource, Pod, Volume};
+use pod_rules::local_path::is_local_path;
 
 use super::claim_records::ClaimRecord;
 use super::pvc::{self, BoundVolume};
@@ -17,7 +18,7 @@ use super::{VolumeError, VolumeManager, nfs};
 use crate::csi;
 use crate::filesystems::{self, Blank, MountSpec, tool_command};
 use crate::pod::{full_name, uid};
-use crate::volume_ownership::{apply_fs_group, fs_group};
+use crate::volume_ownership::{ChangePolicy, apply_fs_group, fs_group};
 
 pub(super) fn mount_point(pod_dir: &Path, volume: &str) -> PathBuf {
     pod_dir.join("volumes/kubernetes.io~local-volume").join(volume)
@@ -25,6 +26,12 @@ pub(super) fn mount_point(pod_dir: &Path, volume: &str) -> PathBuf {
 
 fn device_size(device: &Path) -> std::io::Result<u64> {
     File::open(device)?.seek(SeekFrom::End(0))
+}
+
+/// Up to 0.2.0, `fsGroup` did not apply to local-path volumes, so their files kept their modes from one pod to the next. Manifests
+/// rely on that: PostgreSQL does not start once its directory is writable by the group.
+fn default_change_policy(bound: &BoundVolume<'_>) -> ChangePolicy {
+    if is_local_path(&bound.persistent) { ChangePolicy::OnRootMismatch } else { ChangePolicy::Always }
 }
 
 impl VolumeManager {
@@ -123,7 +130,8 @@ impl VolumeManager {
         let Some(requested_gid) = fs_group(pod) else { return Ok(()) };
         if !self.is_mounted_by_another_pod(pod, local_path)? {
             if !pvc::is_read_only(bound.volume) {
-                apply_fs_group(&self.context, &self.events, pod, bound.name(), target).await;
+                let policy = default_change_policy(bound);
+                apply_fs_group(&self.context, &self.events, pod, bound.name(), target, policy).await;
             }
             return Ok(());
         }

@@ -78,6 +78,50 @@ spec:
 "#;
 
 #[test]
+fn fs_group_keeps_the_modes_that_an_earlier_pod_set_unless_the_policy_is_always() {
+    let cluster = Cluster::machine("fs-group", Form::Server);
+    cluster.begin();
+
+    let run_pod = |policy: &str, script: &str| {
+        cluster.apply(&format!(
+            r#"
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {{name: data}}
+spec: {{accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Mi}}}}}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {{name: db}}
+spec:
+  restartPolicy: Never
+  securityContext: {{runAsUser: 1000, fsGroup: 2000, fsGroupChangePolicy: {policy}}}
+  containers:
+    - name: c
+      image: skiff.local/busybox:1.35
+      command: [sh, -c, "{script}; stat -c %a:%g /data/key"]
+      volumeMounts: [{{name: data, mountPath: /data}}]
+  volumes: [{{name: data, persistentVolumeClaim: {{claimName: data}}}}]
+"#
+        ));
+        cluster.wait_for(60, "pod/db", ".status.phase", |phase| phase == "Succeeded");
+        let mode_and_group = cluster.kubectl("logs db");
+
+        // The group is not applied while another pod has the volume.
+        let uid = cluster.kubectl("get pod db -o jsonpath='{.metadata.uid}'");
+        cluster.kubectl("delete pod db");
+        until(60, "the pod's directory is removed", || {
+            cluster.try_inside(&format!("cd /var/lib/kubelet/pods && test ! -e {uid}")).is_ok()
+        });
+        mode_and_group
+    };
+
+    assert_eq!(run_pod("null", "umask 077; touch /data/key"), "600:2000");
+    assert_eq!(run_pod("null", "true"), "600:2000");
+    assert_eq!(run_pod("Always", "true"), "660:2000");
+}
+
+#[test]
 fn data_outlives_its_pod_and_goes_with_its_claim() {
     let cluster = Cluster::machine("storage", Form::Server);
     cluster.inside(&format!("cd {} && mkdir disk && ln -s disk data", cluster.state().display()));

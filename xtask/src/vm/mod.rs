@@ -22,8 +22,9 @@ use root::Root;
 /// Packages whose kernel tests run when none is named.
 const PACKAGES: [&str; 4] = ["host", "kube-proxy", "network-policy", "pod-network"];
 
-/// Tests that are too large or too sensitive to timing for emulation. A filter that names one still does not run it.
-const SKIPPED: [&str; 2] = ["announcer::", "scale::"];
+/// Tests that are too large or too sensitive to timing for emulation, or that need Python. A filter that names one still does
+/// not run it.
+const SKIPPED: [&str; 3] = ["announcer::", "scale::", "only_when_its_last_thread_has"];
 
 /// Programs that the tests run.
 const PROGRAMS: &[&str] = &[
@@ -276,7 +277,8 @@ mod tests {
         };
         assert_eq!(
             settings(&options),
-            "filters='ipvs::a_b reboot'\nskipped='--skip announcer:: --skip scale:: --skip ::a'\njobs=2\nbound=9\npod_bound=60\n"
+            "filters='ipvs::a_b reboot'\nskipped='--skip announcer:: --skip scale:: --skip only_when_its_last_thread_has \
+             --skip ::a'\njobs=2\nbound=9\npod_bound=60\n"
         );
     }
 }

@@ -317,8 +317,8 @@ impl Daemon {
         let pid = child.id().ok_or_else(|| io::Error::other("the process has no ID"))?;
         // Until the handle is dropped, even a child that has exited keeps its entry in /proc.
         let stat = crate::files::read_lossy(format!("/proc/{pid}/stat"))?;
-        let (_, started) = parse_stat(&stat).ok_or_else(|| io::Error::other("cannot read the start time"))?;
-        Ok(Identity { pid: i32::try_from(pid).map_err(io::Error::other)?, started })
+        let stat = parse_stat(&stat).ok_or_else(|| io::Error::other("cannot read the start time"))?;
+        Ok(Identity { pid: i32::try_from(pid).map_err(io::Error::other)?, started: stat.started })
     }
 }
 
@@ -342,12 +342,15 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// The process that has `pid` now, unless it is gone or a zombie.
+    /// The process that has `pid` now, unless it has exited.
     #[must_use]
     pub fn of(pid: i32) -> Option<Self> {
         let stat = crate::files::read_lossy(format!("/proc/{pid}/stat")).ok()?;
-        let (state, started) = parse_stat(&stat)?;
-        (!matches!(state, 'Z' | 'X')).then_some(Self { pid, started })
+        let stat = parse_stat(&stat)?;
+
+        // The state is that of the main thread. Ports and locks are held until the other threads have exited too.
+        let has_exited = matches!(stat.state, 'Z' | 'X') && stat.threads <= 1;
+        (!has_exited).then_some(Self { pid, started: stat.started })
     }
 
     /// Whether exactly this process still runs.
@@ -451,12 +454,20 @@ impl FromStr for Identity {
     }
 }
 
-/// State and start time from `/proc/PID/stat`. The name in parentheses may itself hold spaces and parentheses.
-fn parse_stat(stat: &str) -> Option<(char, u64)> {
+#[derive(Debug, PartialEq, Eq)]
+struct Stat {
+    state: char,
+    threads: u32,
+    started: u64,
+}
+
+/// Parses `/proc/PID/stat`. The name in parentheses may itself hold spaces and parentheses.
+fn parse_stat(stat: &str) -> Option<Stat> {
     let mut fields = stat.get(stat.rfind(')')? + 1..)?.split_ascii_whitespace();
     let state = fields.next()?.chars().next()?;
-    let started = fields.nth(18)?.parse().ok()?;
-    Some((state, started))
+    let threads = fields.nth(16)?.parse().ok()?;
+    let started = fields.nth(1)?.parse().ok()?;
+    Some(Stat { state, threads, started })
 }
 
 #[cfg(test)]
@@ -509,6 +520,23 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn a_process_has_exited_only_when_its_last_thread_has() {
+        let script = "import ctypes, threading, time\n\
+                      threading.Thread(target=time.sleep, args=[60]).start()\n\
+                      ctypes.CDLL(None).pthread_exit(None)";
+        let daemon = Daemon::new("python3", "/dev/null").args(["-c", script]).spawn().expect("it starts");
+        let stat = format!("/proc/{}/stat", daemon.pid);
+        while !std::fs::read_to_string(&stat).expect("it exists").contains(") Z ") {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        assert!(daemon.is_alive());
+
+        daemon.kill().expect("it is ours");
+        daemon.exited().await.expect("its exit is seen");
+        assert!(!daemon.is_alive());
+    }
+
     #[test]
     fn a_process_is_more_than_its_pid() {
         let own = Identity::of(i32::try_from(std::process::id()).expect("pids fit")).expect("we run");
@@ -521,6 +549,6 @@ mod tests {
     #[test]
     fn names_with_parentheses_do_not_confuse() {
         let stat = "7 (a) b (c)) S 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 4711 20 21";
-        assert_eq!(parse_stat(stat), Some(('S', 4711)));
+        assert_eq!(parse_stat(stat), Some(Stat { state: 'S', threads: 17, started: 4711 }));
     }
 }

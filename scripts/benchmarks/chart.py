@@ -30,12 +30,13 @@ MARGIN = 12
 
 
 def share_of_stock(directory: Path, bar: Bar) -> float:
-    """Reads the ratio of the medians, which summary.py appends to a side's cell as in `x0.05`."""
+    """The ratio of the medians, with which the cells of summary.py begin."""
     rows = [re.split(r" {2,}", line) for line in (directory / f"{bar.part}.txt").read_text().splitlines()]
-    column = next(row for row in rows if row[0] == "").index(bar.side)
+    sides = next(row for row in rows if row[0] == "")
     for row in rows:
         if row[0].startswith(f"{bar.figure} ["):
-            return float(row[column].rpartition(" x")[2])
+            cells = dict(zip(sides, row))
+            return float(cells[bar.side].split()[0]) / float(cells["stock"].split()[0])
     raise SystemExit(f"chart: {bar.part}.txt has no figure {bar.figure!r}")
 
 

@@ -1,7 +1,7 @@
 //! Gives the node's directories the paths that they have with upstream's kubelet and containerd, where add-ons look for them
 //! (ADR 32). They are bind mounts: the files stay in the data directory.
 //!
-//! Only one node of a machine can have these paths. For the others, [`crate::paths`] maps the hostPath volumes of pods.
+//! Only one node of a machine can have these paths. For the others, `crate::paths` maps the hostPath volumes of pods.
 
 pub(crate) mod cni;
 pub(crate) mod marker;

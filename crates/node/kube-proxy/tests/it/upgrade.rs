@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::net::IpAddr;
 
-use host::process;
+use host::process::{Command, LinuxRunner, Runner};
 use kube_proxy::ProxyMode;
 use kube_proxy::plan::{Frontend, Node, Plan, Protocol};
 use serde_json::{from_value, json};
@@ -22,10 +22,10 @@ fn released_plan() -> Plan {
     Plan { ports: planned.ports, ..Plan::default() }
 }
 
-async fn upgrade_under_traffic(mut world: World, program: &str, arguments: &[&str]) {
+async fn upgrade_under_traffic(mut world: World, load_released_rules: Command) {
     let site = site().await;
     serve(&site.pods[0], 1).await;
-    process::run(program, arguments).await.unwrap();
+    LinuxRunner.run(&load_released_rules).await.unwrap();
     let is_upgraded = Cell::new(false);
     let connect = async || {
         assert_eq!(site.outside.run(send_request(at(NODE, 30080))).await.unwrap().0, 1);
@@ -51,17 +51,17 @@ async fn upgrade_under_traffic(mut world: World, program: &str, arguments: &[&st
 
 #[test]
 fn nftables() {
-    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/rules-c492e6c9.nft");
+    let fixture = include_str!("../fixtures/rules-c492e6c9.nft");
     isolated_in(ProxyMode::Nftables, async |world| {
-        upgrade_under_traffic(world, "nft", &["-f", fixture]).await
+        upgrade_under_traffic(world, Command::new("nft").args(["-f", "-"]).stdin(fixture)).await
     });
 }
 
 #[test]
 fn iptables() {
-    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/rules-c492e6c9.iptables");
+    let fixture = include_str!("../fixtures/rules-c492e6c9.iptables");
     isolated_in(ProxyMode::Iptables, async |world| {
-        upgrade_under_traffic(world, "iptables-restore", &[fixture]).await;
+        upgrade_under_traffic(world, Command::new("iptables-restore").stdin(fixture)).await;
         // A restart with another node port changes no chain's name or length.
         let mut moved = released_plan();
         for port in moved.ports.values_mut() {

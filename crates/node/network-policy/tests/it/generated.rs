@@ -95,8 +95,16 @@ async fn start_cluster(api: &FakeApi, mode: ProxyMode) -> Vec<Host> {
 /// Source, protocol and destination.
 type Probe = (Ipv4Addr, &'static str, SocketAddr);
 
+/// On a busy emulated machine, one sweep can take most of `TIMEOUT`.
+const MIN_SWEEPS: u32 = 5;
+
 /// Sends all probes at once. Returns those that the model allows, those that arrived, and the total.
-async fn sweep(hosts: &[Host], model: &Model) -> (BTreeSet<Probe>, BTreeSet<Probe>, usize) {
+/// It gives up on the allowed ones when none has arrived for `patience`.
+async fn sweep(
+    hosts: &[Host],
+    model: &Model,
+    patience: Duration,
+) -> (BTreeSet<Probe>, BTreeSet<Probe>, usize) {
     let mut probes = Vec::new();
     let mut allowed = BTreeSet::new();
     let mut arrived = BTreeSet::new();
@@ -118,7 +126,7 @@ async fn sweep(hosts: &[Host], model: &Model) -> (BTreeSet<Probe>, BTreeSet<Prob
         running.spawn_on(async move { reached.await.then_some(probe) }, &from.runtime);
     }
     loop {
-        let silence = Duration::from_millis(if arrived.len() >= allowed.len() { 150 } else { 1500 });
+        let silence = if arrived.len() >= allowed.len() { Duration::from_millis(150) } else { patience };
         let Ok(Some(result)) = timeout(silence, running.join_next()).await else { break };
         arrived.extend(result.unwrap());
     }
@@ -141,15 +149,16 @@ async fn packets_match_the_model(mode: ProxyMode, seeds: std::ops::Range<u64>) {
         model.pods.iter().for_each(|pod| api.put("pods", pod));
         model.policies.iter().for_each(|policy| api.put("networkpolicies", policy));
         let deadline = Instant::now() + TIMEOUT;
-        // The first sweeps may meet the rules of the previous seed.
-        loop {
-            let (allowed, arrived, total) = sweep(&hosts, &model).await;
+        // The first sweeps may meet the rules of the previous seed. Later ones wait longer, in case the machine is slow.
+        for sweeps in 1.. {
+            let patience = Duration::from_millis(1500) * sweeps;
+            let (allowed, arrived, total) = sweep(&hosts, &model, patience).await;
             if allowed == arrived {
                 denied += total - allowed.len();
                 break;
             }
             assert!(
-                Instant::now() < deadline,
+                sweeps < MIN_SWEEPS || Instant::now() < deadline,
                 "seed {seed}\nwrongly allowed: {:?}\nwrongly denied: {:?}\n{}\n{}",
                 Vec::from_iter(arrived.difference(&allowed).take(40)),
                 Vec::from_iter(allowed.difference(&arrived).take(40)),

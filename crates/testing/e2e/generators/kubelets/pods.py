@@ -93,7 +93,9 @@ class GeneratedPod:
 
 def listening_command(container: str, on_stop_signal: str) -> list[str]:
     """Runs the lines that arrive in the container's FIFO. The timeout bounds the delay of a signal that comes just before a read."""
-    script = f"trap '{on_stop_signal}' TERM; exec 3<>/control/{container}; while :; do read -t 1 line <&3 && eval \"$line\"; done"
+    # A timeout in the middle of a line would lose its beginning, so only the first character is read with one.
+    run_line = 'read -t 1 -n 1 first <&3 && IFS= read rest <&3 && eval "$first$rest"'
+    script = f"trap '{on_stop_signal}' TERM; exec 3<>/control/{container}; while :; do {run_line}; done"
     return ["/bin/busybox", "sh", "-c", script]
 
 

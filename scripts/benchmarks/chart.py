@@ -17,9 +17,12 @@ BARS = [
     Bar("Control plane: CPU per pod rolled", "fleet", "fleet: roll-cpu"),
     Bar("Control plane: CPU per pod deployed", "fleet", "fleet: deploy-cpu"),
     Bar("Control plane: memory with 1,000 pods", "fleet", "fleet: peak-memory"),
+    Bar("Custom resources: CPU", "operators", "operators, synthetic CRDs: total-cpu"),
+    Bar("Custom resources: memory", "operators", "operators, synthetic CRDs: peak-memory"),
     Bar("Node: CPU per pod started", "node", "whole node: CPU per pod start", "builtin"),
     Bar("Node: memory with 110 pods", "node", "whole node: memory at rest", "builtin"),
     Bar("Node: CPU with 110 pods at rest", "node", "whole node: CPU at rest", "builtin"),
+    Bar("Idle machine: CPU", "idle", "cpu"),
 ]
 
 LABEL_WIDTH = 280

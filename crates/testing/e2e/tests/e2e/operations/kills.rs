@@ -111,21 +111,13 @@ fn traces(cluster: &Cluster) -> BTreeMap<&'static str, String> {
     lines.into_iter().map(|(kind, line)| (kind, cluster.inside(&line))).collect()
 }
 
-/// containerd leaks an empty network namespace if it is killed before it has called the CNI plugin. Skiff leaves that alone,
-/// because only an address tells it from another program's namespace.
-const REMOVE_EMPTY_NAMESPACES: &str =
-    "for name in $(ls /run/netns); do ip -netns $name link show eth0 || ip netns delete $name; done";
-
 /// Deletes the application, and waits until the machine is as it was.
 fn remove(cluster: &Cluster, before: Option<&BTreeMap<&'static str, String>>) {
     cluster.kubectl("delete namespace unlucky --timeout=120s");
-    until(60, "no container is left", || traces(cluster)["containers and sandboxes"].is_empty());
-    let Some(before) = before else { return };
-
-    if !matches!(cluster.runtime(), Runtime::Builtin) {
-        cluster.inside(REMOVE_EMPTY_NAMESPACES);
-    }
-
+    let Some(before) = before else {
+        until(30, "no container is left", || traces(cluster)["containers and sandboxes"].is_empty());
+        return;
+    };
     let end = Instant::now() + Duration::from_secs(60);
     loop {
         let now = traces(cluster);

@@ -82,24 +82,59 @@ check_request() { # check_request FLAG...
   fi
 }
 
+# Sets $scheme, and $shown_url for messages.
+inspect_url() {
+  case $url in
+    *://*) scheme=$(printf %s "${url%%://*}" | tr '[:upper:]' '[:lower:]') ;;
+    *) scheme=http ;;
+  esac
+
+  # Up to the last @, since a password may have one too.
+  case $scheme:$url in
+    file:*) shown_url=$url ;;
+    *@*) shown_url="$scheme://***@${url##*@}" ;;
+    *) shown_url=$url ;;
+  esac
+
+  case $scheme in
+    https | file | ftps | scp | sftp) ;;
+    *) printf 'install.sh: warning: %s is not encrypted, so the network can replace both Skiff and its checksum; use https\n' "$shown_url" >&2 ;;
+  esac
+}
+
+download_with_curl() { # download_with_curl NAME
+  # Not as an argument, where every user could read a password.
+  printf '%s\n' "$url/$1" | sed 's/[\\"]/\\&/g; s/.*/url = "&"/' |
+    curl --config - --fail --silent --show-error --location --globoff --proto-redir "=https,$scheme" \
+      --connect-timeout 30 --speed-limit 1 --speed-time 60 --output "$work/$1"
+}
+
+download_with_wget() { # download_with_wget NAME
+  if ! wget --quiet --server-response --tries 1 --output-document "$work/$1" -- "$url/$1" 2>"$work/headers"; then
+    grep '^ *HTTP/' "$work/headers" | tail -n 1 >&2
+    return 1
+  fi
+
+  # wget cannot be told to refuse such a redirect.
+  if [ "$scheme" = https ] && grep -iE '^ *location:[[:space:]]*[a-z][a-z0-9+.-]*:' "$work/headers" | grep -qivE '^ *location:[[:space:]]*https:'; then
+    echo "The server redirects from https to an address that is not encrypted." >&2
+    return 1
+  fi
+}
+
 download() { # download NAME MAX_BYTES
   (
     # In blocks of 512 bytes. This also limits a response that announces no length.
     ulimit -f $(($2 / 512))
-    if has curl; then
-      curl --fail --silent --show-error --location --globoff --proto-redir "=https,${url%%:*}" \
-        --connect-timeout 30 --speed-limit 1 --speed-time 60 --output "$work/$1" -- "$url/$1"
-    else
-      wget --quiet --tries 1 --output-document "$work/$1" -- "$url/$1"
-    fi 2>"$work/error"
-  ) || fail "failed to download $url/$1; nothing was installed. $(cat "$work/error")"
+    if has curl; then download_with_curl "$1"; else download_with_wget "$1"; fi 2>"$work/error"
+  ) || fail "failed to download $shown_url/$1; nothing was installed. $(cat "$work/error")"
 }
 
 # Leaves the verified binary in $work/skiff.
 fetch_binary() {
   download SHA256SUMS $max_checksum_bytes
   pattern="^[0-9a-f]{64}  skiff-[0-9A-Za-z.+-]+-linux-$arch\\.tar\\.gz\$"
-  [ "$(grep -cE "$pattern" "$work/SHA256SUMS")" = 1 ] || fail "$url/SHA256SUMS does not list exactly one tarball for $arch"
+  [ "$(grep -cE "$pattern" "$work/SHA256SUMS")" = 1 ] || fail "$shown_url/SHA256SUMS does not list exactly one tarball for $arch"
   expected=$(grep -E "$pattern" "$work/SHA256SUMS")
   archive=${expected##* }
 
@@ -159,6 +194,7 @@ main() {
   esac
   arch=$(architecture)
   check_request "$@"
+  inspect_url
 
   # The download goes beside its destination, because /tmp may forbid running programs.
   if is_root; then bin_dir=/usr/local/bin; else bin_dir=$HOME/.local/bin; fi

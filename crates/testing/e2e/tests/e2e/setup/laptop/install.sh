@@ -23,6 +23,9 @@ refuses "failed to download $server/missing/SHA256SUMS" install_from missing
 refuses "failed to download $server/cut/skiff-" install_from cut
 refuses "the checksum of skiff-" install_from cut-silently
 refuses "the checksum of skiff-" install_from corrupt
+refuses "$server/missing is not encrypted" install_from missing
+refuses "failed to download http://***@127.0.0.1:8000/missing/" \
+  user env INSTALL_SKIFF_URL=http://ann:secret@127.0.0.1:8000/missing sh install.sh
 head --bytes -9 install.sh | refuses "end of file" user sh
 [ "$(cat .local/bin/skiff)" = earlier ]
 [ "$(ls -A .local/bin)" = skiff ]

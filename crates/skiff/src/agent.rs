@@ -21,7 +21,6 @@ use settings::cluster::{Adoption, ClusterSettings};
 use settings::recorded::Recorded;
 use settings::registration::Writer;
 use small_code::SpawnBoxedInSet;
-use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -35,7 +34,7 @@ const KUBELET_PORT: u16 = 10250;
 pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
     let mut adoption = preflight_settings(&mut flags)?;
     preflight::at_start(&flags.setup(adoption.knows_cidrs())?).await?;
-    check_kubelet_port(&flags.node).await?;
+    check_kubelet_port(&flags.node)?;
     let mut lock = RoleLock::acquire(&flags.node.data_dir, "agent")?;
     check_component_args(&flags.node)?;
     let has_external_runtime = flags.node.container_runtime_endpoint.is_some();
@@ -109,10 +108,10 @@ async fn prepare_network(node: &NodeFlags) -> Result<NodeNetwork> {
 }
 
 /// The kubelet listens only after the join. This reports a port conflict before any CSR is created.
-async fn check_kubelet_port(node: &NodeFlags) -> Result<()> {
+fn check_kubelet_port(node: &NodeFlags) -> Result<()> {
     let address = SocketAddr::new(node.address(), KUBELET_PORT);
-    TcpListener::bind(address).await.with_context(|| format!("the kubelet cannot listen on {address}"))?;
-    Ok(())
+    transport::reservation::check_free(address)
+        .with_context(|| format!("the kubelet cannot listen on {address}"))
 }
 
 async fn run_proxy(node: Recorded<NodeFlags>, ranges: Ranges, context: api_client::Context) -> Result<()> {

@@ -28,7 +28,7 @@ pub async fn run(config: Option<vip::Config>, port: u16, context: Context) -> Re
     };
 
     // The API server's own reservation covers only the node's addresses.
-    transport::reservation::reserve((config.vip, port).into())
+    let _reserved = transport::reservation::reserve((config.vip, port).into())
         .context("cannot reserve --control-plane-vip")?;
     vip::run(config, context.client, context.shutdown).await;
     Ok(())

@@ -4,7 +4,7 @@
 //! The server locks a file and passes it to the agent as its standard input. The kernel then holds the lock exactly as
 //! long as the agent lives, so any server can wait for the agent's exit without polling.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -94,21 +94,10 @@ async fn restart_on_exit(
 /// Takes the lock, waiting for the agent that holds it to exit.
 async fn wait_for_lock(path: PathBuf) -> Result<File> {
     small_code::spawn_blocking(move || {
-        let file = open_lock_file(&path)?;
-        file.lock().with_context(|| format!("cannot lock {}", path.display()))?;
-        Ok(file)
+        host::lock::acquire_private(&path).with_context(|| format!("cannot lock {}", path.display()))
     })
     .await
     .context("the thread that waits for the agent failed")?
-}
-
-fn open_lock_file(path: &Path) -> Result<File> {
-    OpenOptions::new()
-        .create(true)
-        .write(true)
-        .truncate(false)
-        .open(path)
-        .with_context(|| format!("cannot open {}", path.display()))
 }
 
 fn spawn_agent(flags: &AgentFlags, server: &AgentContext, lock: File, directory: &Path) -> Result<()> {

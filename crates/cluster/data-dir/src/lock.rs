@@ -1,7 +1,8 @@
 //! The lock that keeps a second server or agent off a data directory.
 
 use std::fs::{DirBuilder, File, TryLockError};
-use std::os::unix::fs::DirBuilderExt;
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
@@ -32,8 +33,16 @@ impl RoleLock {
     }
 
     /// Creates the directory, takes the lock unless it is held already, and marks the data directory as Skiff's.
+    /// Directories that somebody else created, as with `mkdir -p`, become private.
     pub fn create(&mut self) -> Result<()> {
         self.take()?;
+        for name in ownership::MAIN_DIRECTORIES {
+            let path = self.data_dir.join(name);
+            // Some file systems have no modes, and a start must work on them.
+            if let Err(error) = close_to_other_users(&path) {
+                tracing::warn!(%error, "failed to remove other users' access to {}", path.display());
+            }
+        }
         self.claim.take().map_or(Ok(()), |claim| claim.record(&self.data_dir))
     }
 
@@ -59,5 +68,63 @@ impl RoleLock {
             Err(TryLockError::Error(error)) => bail!("cannot lock {}: {error}", path.display()),
         }
         Ok(())
+    }
+}
+
+/// Whoever can list a directory can also lock it. One that other users can only pass through was set up that way, by the
+/// administrator or for pods in user namespaces, and stays as it is.
+fn close_to_other_users(directory: &Path) -> io::Result<()> {
+    let mode = match directory.metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        found => found?.mode() & 0o7777,
+    };
+    if mode & 0o006 == 0 {
+        return Ok(());
+    }
+
+    let removed = if has_shared_entry(directory)? { 0o006 } else { 0o007 };
+    host::files::set_mode(directory, mode & !removed)
+}
+
+/// Whether an entry was given to another user or group, such as `server/manifests` to a deployment's user, or is a
+/// directory that other users are meant to pass through.
+fn has_shared_entry(directory: &Path) -> io::Result<bool> {
+    let own = directory.metadata()?;
+    for entry in std::fs::read_dir(directory)? {
+        let entry = entry?;
+        // A volume belongs to whichever user its pod chose.
+        if entry.file_name().as_encoded_bytes().starts_with(b"pvc-") {
+            continue;
+        }
+        let entry = match entry.metadata() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            found => found?,
+        };
+        let is_passage = entry.is_dir() && entry.mode() & 0o007 == 0o001;
+        if is_passage || entry.uid() != own.uid() || entry.gid() != own.gid() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directories_from_mkdir_become_private_but_keep_a_passage() {
+        let data_dir = tempfile::tempdir().expect("a directory");
+        let path = |name: &str| data_dir.path().join(name);
+        for name in ["server", "server/manifests", "agent", "storage"] {
+            host::files::create_dir(&path(name), 0o755).expect("a directory");
+        }
+        host::files::create_dir(&path("agent/containerd"), 0o701).expect("a directory");
+
+        RoleLock::acquire(data_dir.path(), "server").expect("it is free").create().expect("the lock");
+
+        let modes =
+            ["server", "agent", "storage"].map(|name| path(name).metadata().expect(name).mode() & 0o777);
+        assert_eq!(modes, [0o750, 0o751, 0o750]);
     }
 }

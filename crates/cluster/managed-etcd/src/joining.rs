@@ -92,7 +92,7 @@ pub async fn join_as_learner(
 }
 
 /// Accepts and closes connections until a listener fails.
-async fn accept_until_error(listeners: &[tokio::net::TcpListener]) -> std::io::Error {
+async fn accept_until_error(listeners: &[transport::reservation::Listener]) -> std::io::Error {
     let accepting = listeners.iter().map(|listener| {
         Box::pin(async move {
             loop {

@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use host::disk_reserve::DiskReserve;
 use host::process::{Command, Daemon, Identity, LinuxRunner, ProcessError, Runner as _};
 use serde_json::json;
-use tokio::net::TcpListener;
+use transport::reservation::{self, Listener, Reserved};
 
 use crate::files::{self, MemberFiles, MemberRecord};
 use crate::memory;
@@ -56,14 +56,21 @@ pub async fn find_etcd_program() -> Result<PathBuf> {
 }
 
 /// Binds etcd's ports.
-pub async fn bind_ports(address: IpAddr) -> Result<Vec<TcpListener>> {
+pub async fn bind_ports(address: IpAddr) -> Result<Vec<Listener>> {
     let mut listeners = Vec::new();
     for address in [CLIENT_PORT, PEER_PORT].map(|port| SocketAddr::new(address, port)) {
-        listeners.push(TcpListener::bind(address).await.with_context(|| {
+        listeners.push(reservation::bind(address).await.with_context(|| {
             format!("etcd cannot listen on {address}; stop any other etcd (systemctl disable --now etcd), and check --node-ip")
         })?);
     }
     Ok(listeners)
+}
+
+/// Reserves the ports on which etcd listens, which also keeps hostPorts off them.
+pub fn reserve_ports(address: IpAddr) -> Result<[Reserved<()>; 2]> {
+    let reserve =
+        |port| reservation::reserve(SocketAddr::new(address, port)).context("cannot reserve etcd's ports");
+    Ok([reserve(CLIENT_PORT)?, reserve(PEER_PORT)?])
 }
 
 fn render_config(files: &MemberFiles, name: &str, record: &MemberRecord) -> String {

@@ -92,6 +92,7 @@ impl Supervisor {
 
     /// Restarts etcd whenever it exits. Fails once the member has been removed.
     pub async fn keep_running(&self) -> Result<()> {
+        let _reserved = process::reserve_ports(self.record.address)?;
         let mut backoff = RESTART_BACKOFF;
         loop {
             let error = match self.start().await {

@@ -152,7 +152,7 @@ mod tests {
     #[test]
     fn a_taken_port_fails_unless_its_holder_uses_the_data_directory() {
         let data = tempfile::tempdir().expect("a directory");
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let listener = test_support::bind_tcp_blocking("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address");
         let port = Port { user: "the kubelet", protocol: "tcp", address, required: true };
         let taken = check_port(&port, data.path());

@@ -13,7 +13,6 @@ use host::nft::{Nft, NftError, NftProgram};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::RwLock;
-use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc, watch};
 use transport::retry::Backoff;
 
@@ -21,7 +20,7 @@ use crate::forward::{Forwarder, Upstreams};
 use crate::namespaces_and_nodes::NamespacesAndNodes;
 use crate::redirect::{self, Role};
 use crate::saved::SavedFile;
-use crate::server::{Error, Server};
+use crate::server::{DNS_PORT, Error, Server};
 use crate::zone::{SharedZone, Zone};
 use crate::zone_objects::{self, ZoneObjects};
 use crate::{config_maps, role};
@@ -31,7 +30,6 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the API server may take before the saved zone is served. That may deny names that exist by now.
 const SAVED_ZONE_DELAY: Duration = Duration::from_secs(2);
 const RULES_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
-const DNS_PORT: u16 = 53;
 /// The server listens on the first free port from the first to the last.
 const FIRST_PORT: u16 = 10053;
 const LAST_PORT: u16 = 10062;
@@ -183,7 +181,7 @@ impl Rules<'_> {
     /// server would answer NXDOMAIN for the cluster's names, whereas clients retry after a timeout.
     async fn release(&self) -> Result<(), NftError> {
         for address in self.addresses {
-            if TcpListener::bind((*address, DNS_PORT)).await.is_err() {
+            if transport::reservation::check_free(SocketAddr::new(*address, DNS_PORT)).is_err() {
                 return self.apply(Some(&vec![Role::Passive; self.addresses.len()])).await;
             }
         }

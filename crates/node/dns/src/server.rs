@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
 use small_code::SpawnBoxed;
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use transport::fair::FairConnectionLimit;
+use transport::reservation::{self, Listener};
 
 use crate::answer::{
     Transport, Verdict, complete_cname_response, fit_datagram, rotated_answer, server_failure,
@@ -20,6 +21,7 @@ use crate::forward::{Forwarder, Upstreams, read_frame, write_frame};
 use crate::plugins::{Outcome, restore_name};
 use crate::zone::{SharedZone, Zone};
 
+pub(crate) const DNS_PORT: u16 = 53;
 const MAX_FORWARDS: usize = 1000;
 const MAX_CONNECTIONS: usize = 1024;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,7 +54,7 @@ pub enum Error {
 /// Bound sockets, not yet served.
 pub struct Server {
     udp: UdpSocket,
-    tcp: TcpListener,
+    tcp: Listener,
     shared: QueryHandler,
 }
 
@@ -86,7 +88,13 @@ impl Server {
         entropy: Entropy,
     ) -> Result<Self, Error> {
         let failed = |error| Error::Listen { address, error };
-        let tcp = TcpListener::bind(address).await.map_err(failed)?;
+        // Port 53 belongs to the Service with the cluster DNS address, which may bring another DNS server. kube-proxy keeps
+        // all other Services off that address, for UDP too.
+        let tcp = match address.port() {
+            DNS_PORT => reservation::bind_for_service(address),
+            _ => reservation::bind(address).await,
+        };
+        let tcp = tcp.map_err(failed)?;
         let udp = UdpSocket::bind(tcp.local_addr().map_err(failed)?).await.map_err(failed)?;
         let shared = QueryHandler {
             zone,
@@ -150,7 +158,7 @@ async fn send(socket: &UdpSocket, bytes: &[u8], client: SocketAddr) {
     }
 }
 
-async fn serve_tcp(listener: TcpListener, shared: QueryHandler, tasks: TaskTracker) {
+async fn serve_tcp(listener: Listener, shared: QueryHandler, tasks: TaskTracker) {
     let limit = FairConnectionLimit::new(MAX_CONNECTIONS);
     loop {
         let (stream, client, slot) = limit.accept(&listener).await;

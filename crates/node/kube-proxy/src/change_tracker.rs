@@ -1,7 +1,6 @@
 //! Tracks Services with their EndpointSlices, and which of them changed since the last sync.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use api_client::informer::{Change, Informer};
@@ -19,7 +18,7 @@ use tokio::sync::Notify;
 use crate::metrics::{self, ENDPOINT_CHANGES, SERVICE_CHANGES};
 use crate::node_services::{OwnAddresses, depends_on_own_addresses, listed_addresses};
 use crate::plan::ServiceName;
-use crate::protected_ports::{OptionalPorts, ProtectedPorts, is_exposed};
+use crate::protected_ports::{Listeners, OptionalPorts, ProtectedPorts, is_exposed};
 use crate::proxier::ProxyMode;
 
 /// The most trigger times that are kept for one sync.
@@ -128,7 +127,7 @@ impl ChangeTracker {
     }
 
     /// Sets the listeners of Skiff's processes on this machine.
-    pub(crate) fn set_listeners(&self, listeners: BTreeSet<SocketAddr>) {
+    pub(crate) fn set_listeners(&self, listeners: Listeners) {
         let mut known = self.known.lock();
         if known.protected.listeners != listeners {
             known.protected_mut().listeners = listeners;

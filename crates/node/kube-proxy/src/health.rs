@@ -68,7 +68,7 @@ impl Server {
             }
             let (status, statuses) = watch::channel(status);
             let stop = self.shutdown.child_token();
-            let listener = http::bind(SocketAddr::from((self.address, number)));
+            let listener = http::bind_for_service(SocketAddr::from((self.address, number)));
             let proxy = self.proxy.clone();
             http::serve(listener, &self.tasks, &stop, move |_| {
                 response(&statuses.borrow(), proxy.is_healthy())

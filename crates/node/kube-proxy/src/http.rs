@@ -12,10 +12,10 @@ use hyper::header::HeaderValue;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use small_code::SpawnBoxed;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use transport::fair::FairConnectionLimit;
+use transport::reservation::{self, Listener};
 use transport::retry::Backoff;
 
 /// Limit on concurrent connections per port.
@@ -25,12 +25,22 @@ const BIND_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
 
 pub(crate) type Response = hyper::Response<Full<Bytes>>;
 
-/// Binds `address`, retrying while it is in use. Only the first failure is logged.
-pub(crate) async fn bind(address: SocketAddr) -> TcpListener {
+/// Listens on a Service's health check node port, as soon as it is free.
+pub(crate) async fn bind_for_service(address: SocketAddr) -> Listener {
+    bind_when_free(address, reservation::bind_for_service).await
+}
+
+/// Listens on a port of kube-proxy itself, as soon as it is free.
+pub(crate) async fn bind_reserved(address: SocketAddr) -> Listener {
+    bind_when_free(address, |address| reservation::bind_detached(address)?.attach()).await
+}
+
+/// Only the first failure is logged.
+async fn bind_when_free(address: SocketAddr, bind: fn(SocketAddr) -> std::io::Result<Listener>) -> Listener {
     let mut backoff = BIND_BACKOFF;
     let mut logged = false;
     loop {
-        match TcpListener::bind(address).await {
+        match bind(address) {
             Ok(listener) => return listener,
             Err(_) if logged => {}
             Err(error) => {
@@ -42,18 +52,9 @@ pub(crate) async fn bind(address: SocketAddr) -> TcpListener {
     }
 }
 
-/// Like [`bind`], for a port of kube-proxy itself, which no Service may take.
-pub(crate) async fn bind_reserved(address: SocketAddr) -> TcpListener {
-    let listener = bind(address).await;
-    if let Err(error) = listener.local_addr().and_then(transport::reservation::reserve) {
-        tracing::warn!(%error, %address, "failed to reserve a port, so a Service could take it");
-    }
-    listener
-}
-
 /// Responds to each request with `handler(path)`, until `stop` is cancelled.
 pub(crate) fn serve(
-    listener: impl Future<Output = TcpListener> + Send + 'static,
+    listener: impl Future<Output = Listener> + Send + 'static,
     tasks: &TaskTracker,
     stop: &CancellationToken,
     handler: impl Fn(&str) -> Response + Send + Sync + 'static,
@@ -63,7 +64,7 @@ pub(crate) fn serve(
 
 /// Not generic, so that hyper's server is compiled once.
 fn serve_boxed(
-    listener: BoxFuture<'static, TcpListener>,
+    listener: BoxFuture<'static, Listener>,
     tasks: &TaskTracker,
     stop: &CancellationToken,
     handler: Arc<dyn Fn(&str) -> Response + Send + Sync>,

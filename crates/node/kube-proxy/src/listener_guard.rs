@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -16,7 +16,8 @@ use tokio::sync::mpsc;
 use transport::reservation::{self, Reservation};
 
 use crate::change_tracker::ChangeTracker;
-use crate::protected_ports::is_wildcard_for;
+use crate::plan::Protocol;
+use crate::protected_ports::{Listeners, is_wildcard_for};
 
 const TABLE: &str = "skiff-listeners";
 /// Nothing reports the end of a reservation.
@@ -108,7 +109,7 @@ impl<'a> ListenerGuard<'a> {
     }
 
     /// The addresses of the reservations that count.
-    async fn scan(&mut self) -> std::io::Result<BTreeSet<SocketAddr>> {
+    async fn scan(&mut self) -> std::io::Result<Listeners> {
         let found = Reservation::list()?;
         self.by_root.retain(|known| found.contains(known));
         self.unprivileged.retain(|known| found.contains(known));
@@ -120,17 +121,16 @@ impl<'a> ListenerGuard<'a> {
             }
             if reservation.is_by_root() {
                 self.by_root.insert(reservation);
-            } else {
+            } else if !reservation.is_udp {
                 candidates.push(reservation);
             }
         }
 
         // Other users only keep a port of 127.0.0.1 that they already have. Otherwise they could take the place of a
-        // Service there, such as the registry that the node pulls from.
+        // Service there, such as the registry that the node pulls from. No probe shows that for UDP.
         candidates.truncate(MAX_UNPRIVILEGED - self.unprivileged.len());
-        let probes = candidates
-            .iter()
-            .map(|candidate| host::loopback::reaches_local_listener(candidate.address.port()));
+        let probes =
+            candidates.iter().map(|candidate| reservation::reaches_local_listener(candidate.address.port()));
         let outcomes = futures::future::join_all(probes).await;
         for (candidate, has_port) in candidates.into_iter().zip(outcomes) {
             if has_port? {
@@ -139,9 +139,12 @@ impl<'a> ListenerGuard<'a> {
         }
 
         let mut listeners = BTreeSet::new();
-        listeners.extend(self.by_root.iter().map(|reservation| reservation.address));
+        for reservation in &self.by_root {
+            let protocol = if reservation.is_udp { Protocol::Udp } else { Protocol::Tcp };
+            listeners.insert((protocol, reservation.address));
+        }
         for reservation in &self.unprivileged {
-            listeners.insert((Ipv4Addr::LOCALHOST, reservation.address.port()).into());
+            listeners.insert((Protocol::Tcp, (Ipv4Addr::LOCALHOST, reservation.address.port()).into()));
         }
         Ok(listeners)
     }
@@ -164,14 +167,14 @@ pub(crate) async fn remove_table(nft: &dyn Nft) -> Result<(), NftError> {
 
 /// Replaces the table. Only the first translation of a connection applies, even if it changes nothing, and these chains
 /// come before those of Services and hostPorts.
-fn render_script(listeners: &BTreeSet<SocketAddr>, node_addresses: &[IpAddr]) -> String {
+fn render_script(listeners: &Listeners, node_addresses: &[IpAddr]) -> String {
     let mut script = format!("add table inet {TABLE}\ndelete table inet {TABLE}\n");
     if listeners.is_empty() {
         return script;
     }
 
     let mut rules = String::new();
-    for listener in listeners {
+    for (protocol, listener) in listeners {
         let mut addresses = vec![listener.ip()];
         if listener.ip().is_unspecified() {
             addresses = [&[Ipv4Addr::LOCALHOST.into()], node_addresses].concat();
@@ -179,7 +182,8 @@ fn render_script(listeners: &BTreeSet<SocketAddr>, node_addresses: &[IpAddr]) ->
         }
         for address in addresses {
             let ip = IpFamily::of(address).nft();
-            rules += &format!("{ip} daddr {address} tcp dport {} dnat {ip} to {address}\n", listener.port());
+            let port = format!("{} dport {}", protocol.name(), listener.port());
+            rules += &format!("{ip} daddr {address} {port} dnat {ip} to {address}\n");
         }
     }
 

@@ -12,8 +12,8 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
-use tokio::net::TcpListener;
 use tokio::time::Instant;
+use transport::reservation::Listener;
 
 use crate::http::{self, Response, metrics_response, text_response};
 use crate::metrics::{HEALTHZ, LIVEZ};
@@ -65,7 +65,7 @@ impl ProxyHealth {
     }
 
     /// Serves `/healthz`, `/livez` and `/readyz` on `listener`, or else on loopback as soon as the port is free.
-    pub fn serve(&self, listener: Option<TcpListener>, context: &Context) {
+    pub fn serve(&self, listener: Option<Listener>, context: &Context) {
         let listener = async {
             match listener {
                 Some(listener) => listener,
@@ -105,7 +105,7 @@ impl ProxyHealth {
 
 /// Serves `/metrics` and `/proxyMode`, without authentication, as upstream does.
 pub(crate) fn serve_metrics(
-    listener: impl Future<Output = TcpListener> + Send + 'static,
+    listener: impl Future<Output = Listener> + Send + 'static,
     mode: ProxyMode,
     context: &Context,
 ) {

@@ -34,8 +34,7 @@ pub struct Hold {
 impl Hold {
     /// Takes the hold for the node of this data directory.
     pub fn take(data_dir: &Path) -> io::Result<Hold> {
-        let lock = File::create(agent_dir_in(data_dir).join(LOCK_FILE))?;
-        lock.lock()?;
+        let lock = host::lock::acquire_private(&agent_dir_in(data_dir).join(LOCK_FILE))?;
         Ok(Hold { _lock: lock })
     }
 

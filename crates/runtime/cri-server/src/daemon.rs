@@ -82,7 +82,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<()> {
 /// Returns the directory and the lock on it.
 fn open_directory(root: &Path) -> Result<(Layout, File)> {
     host::files::create_dir_if_missing(root, 0o700)?;
-    let lock = File::create(root.join("lock"))?;
+    let lock = host::lock::open_private(&root.join("lock"))?;
     lock.try_lock().context("another runtime is using it")?;
     ensure!(
         host::mount::filesystem_of(root)? != "overlay",

@@ -5,11 +5,15 @@ use std::fs::{self, File};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use ipnet::IpNet;
 
 use crate::attachment::POD_INTERFACE;
 use crate::error::if_present;
+
+/// After this time the sandbox fails, so that its pod gets an event.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The directory of allocations, locked.
 pub(crate) struct Allocations {
@@ -21,8 +25,8 @@ impl Allocations {
     /// Waits for the lock.
     pub fn lock(directory: &Path) -> io::Result<Self> {
         fs::create_dir_all(directory)?;
-        let lock = File::options().create(true).append(true).open(directory.join("lock"))?;
-        lock.lock()?;
+        let lock =
+            host::lock::acquire_within(host::lock::open_private(&directory.join("lock"))?, LOCK_TIMEOUT)?;
         Ok(Self { directory: directory.to_owned(), _lock: lock })
     }
 

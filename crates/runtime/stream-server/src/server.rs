@@ -21,10 +21,11 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use small_code::SpawnBoxedInSet;
 use streaming::{FrameError, Stream};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use transport::accept::ConnectionLimit;
+use transport::reservation::Listener;
 
 use crate::backend::Backend;
 use crate::command::{CommandSession, Start};
@@ -41,7 +42,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The streaming server, on a free port of 127.0.0.1.
 pub struct Server {
-    listener: TcpListener,
+    listener: Listener,
     address: SocketAddr,
     tokens: Arc<Tokens>,
 }

@@ -64,12 +64,11 @@ mod tests {
     use std::net::{Ipv4Addr, TcpStream as Client};
 
     use futures::future::join_all;
-    use tokio::net::TcpListener;
 
     use super::*;
 
     async fn connect(greeting: &[u8]) -> (Client, TcpStream) {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let listener = test_support::bind_tcp((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let mut client = Client::connect(listener.local_addr().unwrap()).unwrap();
         client.write_all(greeting).unwrap();
         (client, listener.accept().await.unwrap().0)

@@ -20,7 +20,7 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::Service;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls_pki_types::UnixTime;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use transport::cork::Corked;
 use transport::fair::{ConnectionHandle, FairConnectionLimit, raise_open_file_limit};
+use transport::reservation::Listener;
 
 use crate::authn::PeerCertificate;
 use crate::config::{Config, Serving};
@@ -64,14 +65,14 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves connections until `shutdown`. Then it stops accepting, closes watches, and drains other requests for a
 /// limited time.
-pub async fn listen(server: Arc<ApiServer>, listener: TcpListener, tls: Tls, shutdown: CancellationToken) {
+pub async fn listen(server: Arc<ApiServer>, listener: Listener, tls: Tls, shutdown: CancellationToken) {
     listen_reloading(server, listener, move || tls.clone(), shutdown).await;
 }
 
 /// Like [`listen`], but calls `tls` for every connection, so that certificates can be replaced while it runs.
 pub async fn listen_reloading(
     server: Arc<ApiServer>,
-    listener: TcpListener,
+    listener: Listener,
     tls: impl Fn() -> Tls,
     shutdown: CancellationToken,
 ) {

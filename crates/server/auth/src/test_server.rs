@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Parser;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
@@ -49,7 +49,7 @@ impl TestServer {
         let acceptor = TlsAcceptor::from(Arc::new(
             config.with_single_cert(vec![identity.cert.der().clone()], key).expect("TLS"),
         ));
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listener = test_support::bind_tcp("127.0.0.1:0").await.expect("a port");
         let url = format!("https://{}", listener.local_addr().expect("an address"));
         let script = Arc::new(Mutex::new(Script::default()));
         let mut tasks = JoinSet::new();

@@ -1,6 +1,6 @@
 //! Starts kube-scheduler, kube-controller-manager and cloud-controller-manager.
 
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -103,6 +103,6 @@ async fn serve_and_lead<F: Future<Output = ()>>(
 /// not keep a further scheduler or manager from running.
 fn is_held_by_server(error: &anyhow::Error) -> bool {
     let Some(HealthError::Listen { address, .. }) = error.downcast_ref() else { return false };
-    let is_free = |ip: Ipv4Addr| TcpListener::bind((ip, address.port())).is_ok();
+    let is_free = |ip: Ipv4Addr| transport::reservation::check_free((ip, address.port()).into()).is_ok();
     address.ip().is_unspecified() && !is_free(Ipv4Addr::LOCALHOST) && is_free(Ipv4Addr::new(127, 0, 0, 2))
 }

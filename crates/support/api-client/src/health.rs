@@ -15,16 +15,18 @@ use instrumentation::{Component, POD_RESOURCES};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::authorization::v1::NonResourceAttributes;
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use small_code::SpawnBoxed;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use transport::fair::FairConnectionLimit;
+use transport::reservation::Listener;
 use transport::stream::Stream;
 use transport::tls::TlsOptions;
+use trust::ClientChain;
 
 use crate::Context;
-use crate::clients::{ClientAuthenticator, ClientIdentity};
+use crate::clients::ClientAuthenticator;
 use crate::http_connection::{self, Handler};
 use crate::reload::Reloading;
 use crate::reviews::{self, RequestAttributes};
@@ -84,7 +86,7 @@ pub struct ServingTls {
 
 /// A server whose address is bound.
 pub struct Server {
-    listener: TcpListener,
+    listener: Listener,
     tls: Option<Reloading<ServingTls>>,
     public_paths: Vec<String>,
     component: Option<Component>,
@@ -176,8 +178,7 @@ impl Server {
         let limit = FairConnectionLimit::new(MAX_CONNECTIONS);
         loop {
             let (stream, _, slot) = limit.accept(&self.listener).await;
-            let tls = self.tls.as_ref().map(Reloading::get);
-            let serving = serve_connection(stream, tls, context.clone(), routes.clone());
+            let serving = serve_connection(stream, self.tls.clone(), context.clone(), routes.clone());
             let shutdown = context.shutdown.clone();
             context.tasks.spawn_isolated(shutdown.run_until_cancelled_owned(slot.run(serving)));
         }
@@ -196,36 +197,40 @@ fn build_serving_tls(tls: Tls<'_>, options: &TlsOptions, only_http1: bool) -> Re
     Ok(ServingTls { acceptor: TlsAcceptor::from(Arc::new(config)), clients: tls.clients.clone() })
 }
 
-async fn serve_connection(stream: TcpStream, tls: Option<ServingTls>, context: Context, routes: Arc<Routes>) {
-    let seconds = u64::try_from(context.clock.now().as_second()).unwrap_or(0);
-    let now = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-    let (stream, peer): (Stream, ClientIdentity) = match tls {
-        None => (Box::new(stream), ClientIdentity::Unknown),
+async fn serve_connection(
+    stream: TcpStream,
+    tls: Option<Reloading<ServingTls>>,
+    context: Context,
+    routes: Arc<Routes>,
+) {
+    let (stream, chain): (Stream, Option<ClientChain>) = match tls.as_ref().map(Reloading::get) {
+        None => (Box::new(stream), None),
         Some(tls) => match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.acceptor.accept(stream)).await {
             Ok(Ok(stream)) => {
-                let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-                let peer = tls.clients.authenticate(chain, now);
-                (Box::new(stream), peer)
+                let chain = ClientChain::new(stream.get_ref().1.peer_certificates());
+                (Box::new(stream), chain)
             }
             Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
             Err(_) => return tracing::debug!("TLS handshake timed out"),
         },
     };
     let handler: Handler = Box::new(move |request| {
-        let peer = peer.clone();
+        let clients = tls.as_ref().map(|tls| tls.get().clients).unwrap_or_default();
+        let known = clients.authenticate(chain.as_ref(), request.headers(), context.clock.now());
         let client = context.client.clone();
         let routes = routes.clone();
         Box::pin(async move {
-            let response = respond(&request, &peer, &client, &routes).await;
+            let response = respond(&request, known, &client, &routes).await;
             response.map(|text| text.map_err(|never| match never {}).boxed_unsync())
         })
     });
     http_connection::serve(stream, HANDSHAKE_TIMEOUT, handler).await;
 }
 
+/// `known` is the user that the client's certificate establishes.
 async fn respond<B>(
     request: &Request<B>,
-    peer: &ClientIdentity,
+    known: Option<UserInfo>,
     client: &kube::Client,
     routes: &Routes,
 ) -> TextResponse {
@@ -249,7 +254,6 @@ async fn respond<B>(
     if routes.public_paths.iter().any(covers) {
         return content();
     }
-    let known = peer.user(request.headers());
     match tokio::time::timeout(REVIEW_TIMEOUT, authorize_get(client, path, known, request.headers())).await {
         Ok(Ok(Decision::Allowed)) => content(),
         Ok(Ok(Decision::Unauthenticated)) => text_response(StatusCode::UNAUTHORIZED, "Unauthorized\n"),

@@ -1,4 +1,4 @@
-//! Waiting and isolation for integration tests. A test that lacks a privilege fails; it never passes without having run.
+//! Waiting, isolation and listeners for tests. A test that lacks a privilege fails; it never passes without having run.
 
 use std::time::Duration;
 
@@ -27,4 +27,16 @@ pub async fn wait_for<T>(what: &str, attempt: impl AsyncFn() -> Option<T>) -> T 
 /// Polls until `condition` holds. Panics after [`TIMEOUT`].
 pub async fn wait_until(what: &str, condition: impl AsyncFn() -> bool) {
     wait_for(what, async || condition().await.then_some(())).await;
+}
+
+/// Listens as a mock server, a pod or another program of the host does: without reserving the port.
+#[expect(clippy::disallowed_methods, reason = "what a test stands in for is no part of Skiff")]
+pub async fn bind_tcp(address: impl tokio::net::ToSocketAddrs) -> std::io::Result<tokio::net::TcpListener> {
+    tokio::net::TcpListener::bind(address).await
+}
+
+/// Like [`bind_tcp`], for a test without a runtime.
+#[expect(clippy::disallowed_methods, reason = "what a test stands in for is no part of Skiff")]
+pub fn bind_tcp_blocking(address: impl std::net::ToSocketAddrs) -> std::io::Result<std::net::TcpListener> {
+    std::net::TcpListener::bind(address)
 }

@@ -15,10 +15,11 @@ use host::nft::NftProgram;
 use host::nft::netlink::Monitor;
 use kube_proxy::plan::Ranges;
 use kube_proxy::{Config, ProxyMode};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
+use transport::reservation::{self, Listener};
 
 use crate::api::{Api, SERVICE_PORT, TARGET_PORT};
 use crate::measure::{milliseconds, percentile, print_figure, process_cpu_time, seconds};
@@ -53,7 +54,7 @@ fn endpoints(service: u32) -> [Ipv4Addr; 2] {
 
 /// A network namespace in which one listener accepts connections for every pod IP.
 struct FakeNode {
-    pods: TcpListener,
+    pods: Listener,
     monitor: Monitor,
 }
 
@@ -69,8 +70,7 @@ impl FakeNode {
             .context("cannot install the routes for the pod and Service CIDRs")?;
         links::apply([Change::ReplaceLocalRoute(ranges.pods.parse()?)]).await?;
         Ok(Self {
-            pods: TcpListener::bind((Ipv4Addr::UNSPECIFIED, TARGET_PORT))
-                .await
+            pods: reservation::bind_for_service((Ipv4Addr::UNSPECIFIED, TARGET_PORT).into())
                 .context("cannot listen on the endpoint port")?,
             monitor: Monitor::open().context("cannot monitor nftables")?,
         })

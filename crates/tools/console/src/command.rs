@@ -1,24 +1,18 @@
 //! The command `skiff console`.
 
-use std::net::Ipv4Addr;
 use std::path::PathBuf;
-use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use api_machinery::entropy::Entropy;
 use api_machinery::terminal;
 use clap::Args;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
-use transport::reservation;
 use why::KubeconfigFlags;
 
-use crate::cluster::{Cluster, Sampling};
+use crate::cluster::{Cluster, Sampling, forward};
 use crate::contexts::Contexts;
 use crate::guard::Guard;
 use crate::{browser, server};
-
-const RESERVATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Flags of `skiff console`.
 #[derive(Args, Clone, Debug)]
@@ -46,7 +40,9 @@ pub async fn run(
     shutdown: CancellationToken,
 ) -> Result<()> {
     let session = flags.kubeconfig.connect(flags.namespace.clone(), data_dir)?;
-    let listener = listen(flags.port).await?;
+    // A pod that served the page in its place could read the link's key.
+    let listener =
+        forward::listen(flags.port).await.context("failed to start the console; choose another --port")?;
     let address = listener.local_addr()?;
     let key = Entropy::from_os().uuid();
     let query = flags.namespace.map(|namespace| format!("?ns={namespace}")).unwrap_or_default();
@@ -65,25 +61,4 @@ pub async fn run(
     let contexts = Contexts::new(cluster, flags.kubeconfig, data_dir, shutdown.clone());
     shutdown.run_until_cancelled(server::serve(listener, Guard::new(address.port(), &key), contexts)).await;
     Ok(())
-}
-
-/// Listens on a port that no Service has or can take. A pod that served the page in its place could read the link's key.
-async fn listen(port: u16) -> Result<TcpListener> {
-    let listener = reservation::bind((Ipv4Addr::LOCALHOST, port).into())
-        .await
-        .with_context(|| format!("failed to listen on 127.0.0.1:{port}; choose another --port"))?;
-    let port = listener.local_addr()?.port();
-
-    tokio::time::timeout(RESERVATION_TIMEOUT, reservation::wait_for_guard())
-        .await
-        .context("this machine's kube-proxy does not respond, so a Service could take the console's port")?
-        .context("failed to reserve the console's port")?;
-
-    let is_reached =
-        host::loopback::reaches_local_listener(port).await.context("failed to check the console's port")?;
-    ensure!(
-        is_reached,
-        "a Service, a hostPort or a firewall takes the connections to 127.0.0.1:{port}; choose another --port"
-    );
-    Ok(listener)
 }

@@ -16,10 +16,10 @@ use hyper::body::{Frame, Incoming};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use transport::accept::ConnectionLimit;
+use transport::reservation::Listener;
 
 use crate::cluster::Cluster;
 use crate::cluster::sessions::Activity;
@@ -51,7 +51,7 @@ type Body = UnsyncBoxBody<Bytes, kube::Error>;
 type Response = http::Response<Body>;
 
 /// Never returns.
-pub async fn serve(listener: TcpListener, guard: Guard, contexts: Contexts) {
+pub async fn serve(listener: Listener, guard: Guard, contexts: Contexts) {
     let contexts = Arc::new(contexts);
     let guard = Arc::new(guard);
     let limit = ConnectionLimit::new(MAX_CONNECTIONS);

@@ -4,10 +4,13 @@ use std::fs::{DirBuilder, File};
 use std::io::Read as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use api_machinery::shell::quote;
 use sha2::{Digest as _, Sha256};
+
+const LOCK_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Only files that begin like this are ever replaced.
 const HEADER: &str = "#!/bin/sh\n# Written by `skiff envtest`.\n";
@@ -118,8 +121,7 @@ fn create_private(directory: &Path, user: u32) -> Result<()> {
 fn write_scripts(directory: &Path, scripts: &[Script]) -> Result<()> {
     host::files::create_dir_if_missing(directory, 0o755)?;
     // Parallel jobs run this command at once, and a script cannot be executed while another job has it open for writing.
-    let lock = File::open(directory)?;
-    lock.lock()?;
+    let _lock = host::lock::acquire_within(File::open(directory)?, LOCK_TIMEOUT)?;
 
     for Script { name, .. } in scripts {
         let path = directory.join(name);

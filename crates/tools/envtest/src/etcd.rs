@@ -6,6 +6,8 @@
 use std::convert::Infallible;
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -15,10 +17,11 @@ use http_body_util::{BodyExt as _, Empty, Full, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use small_code::SpawnBoxed as _;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use transport::accept::ConnectionLimit;
+use transport::fair::FairConnectionLimit;
+use transport::reservation::{self, Listener};
 
 use crate::suite::{self, Suite};
 
@@ -26,6 +29,8 @@ const DATA_DIR_PATH: &str = "/skiff/data-dir";
 const MAX_PATH_BYTES: usize = 4096;
 const MAX_CONNECTIONS: usize = 64;
 const TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the API server may take to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_mins(2);
 
 const DESCRIPTION: &str = "This is Skiff's stand-in for etcd. It works only with the kube-apiserver beside it.\n\
     For a suite that uses etcd itself, set TEST_ASSET_ETCD to a real one.\n";
@@ -102,25 +107,41 @@ pub async fn run(arguments: &[String], shutdown: CancellationToken) -> Result<()
     let tasks = TaskTracker::new();
     let name = Bytes::from(data_dir.to_str().context("--data-dir is not UTF-8")?.to_owned());
     for address in &flags.addresses {
-        let listener =
-            TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
+        let listener = listen(address).await.with_context(|| format!("cannot listen on {address}"))?;
         tasks.spawn_boxed(serve(listener, name.clone(), tasks.clone()));
     }
     shutdown.run_until_cancelled(suite.exited()).await;
 
     if suite.has_abandoned(&data_dir) {
         // The API server is exiting too. It holds the lock until it has closed the store.
-        File::open(&data_dir).and_then(|directory| directory.lock()).context("cannot lock --data-dir")?;
+        let locked =
+            File::open(&data_dir).and_then(|directory| host::lock::acquire_within(directory, EXIT_TIMEOUT));
+        locked.context("cannot lock --data-dir")?;
         suite::remove(&data_dir)?;
     }
     Ok(())
 }
 
-async fn serve(listener: TcpListener, data_dir: Bytes, tasks: TaskTracker) {
-    let limit = ConnectionLimit::new(MAX_CONNECTIONS);
+/// Listens on the first address of `HOST:PORT` that this machine has.
+async fn listen(address: &str) -> std::io::Result<Listener> {
+    let mut outcome = Err(std::io::Error::other("the host has no address"));
+    for resolved in tokio::net::lookup_host(address).await? {
+        outcome = reservation::bind(resolved).await;
+        if outcome.is_ok() {
+            break;
+        }
+    }
+    outcome
+}
+
+async fn serve(listener: Listener, data_dir: Bytes, tasks: TaskTracker) {
+    let limit = FairConnectionLimit::new(MAX_CONNECTIONS);
+    // Any local user can connect, so only the first failure is a warning.
+    let has_warned = Arc::new(AtomicBool::new(false));
     loop {
-        let (stream, _, permit) = limit.accept(&listener).await;
+        let (stream, _, slot) = limit.accept(&listener).await;
         let data_dir = data_dir.clone();
+        let has_warned = has_warned.clone();
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
             std::future::ready(Ok::<_, Infallible>(respond(request.uri().path(), &data_dir)))
         });
@@ -128,10 +149,10 @@ async fn serve(listener: TcpListener, data_dir: Bytes, tasks: TaskTracker) {
         tasks.spawn_isolated(async move {
             let mut builder = hyper::server::conn::http1::Builder::new();
             builder.timer(TokioTimer::new()).header_read_timeout(TIMEOUT).keep_alive(false);
-            if let Err(error) = builder.serve_connection(TokioIo::new(stream), service).await {
+            if let Some(Err(error)) = slot.run(builder.serve_connection(TokioIo::new(stream), service)).await
+ && !has_warned.swap(true, Ordering::Relaxed) {
                 tracing::warn!(%error, "failed to serve a client; if it needs etcd's API, set TEST_ASSET_ETCD to a real etcd");
             }
-            drop(permit);
         });
     }
 }
@@ -163,7 +184,7 @@ impl DataDir {
             return Ok(None);
         };
 
-        let lock = File::open(&path).and_then(|lock| lock.lock_shared().map(|()| lock));
+        let lock = File::open(&path).and_then(|lock| Ok(lock.try_lock_shared().map(|()| lock)?));
         let lock = lock.with_context(|| format!("cannot open etcd's --data-dir {path:?}"))?;
         Ok(Some(DataDir { path, _lock: lock }))
     }

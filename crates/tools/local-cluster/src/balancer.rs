@@ -11,10 +11,11 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
 use small_code::{SpawnBoxedInSet, StableSort};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use transport::fair::FairConnectionLimit;
+use transport::reservation::Listener;
 
 /// Further connections wait in the kernel's backlog.
 const MAX_CONNECTIONS: usize = 1000;
@@ -75,7 +76,7 @@ impl Balancer {
         Balancer { servers: addresses.into_iter().map(server).collect(), turn: AtomicUsize::new(0) }
     }
 
-    pub async fn run(self, listeners: Vec<TcpListener>) -> Result<()> {
+    pub async fn run(self, listeners: Vec<Listener>) -> Result<()> {
         let mut tasks = JoinSet::new();
         for server in &self.servers {
             tasks.spawn_boxed(check_health(server.clone()));
@@ -90,7 +91,7 @@ impl Balancer {
         }
     }
 
-    async fn accept_connections(self: Arc<Self>, listener: TcpListener) -> Result<()> {
+    async fn accept_connections(self: Arc<Self>, listener: Listener) -> Result<()> {
         let limit = FairConnectionLimit::new(MAX_CONNECTIONS);
         let mut connections = JoinSet::new();
         loop {
@@ -187,11 +188,11 @@ mod tests {
     #[tokio::test]
     async fn unreachable_servers_are_skipped_and_disconnected() {
         let here = IpAddr::V4(Ipv4Addr::LOCALHOST);
-        let far = TcpListener::bind((here, 0)).await.expect("a port");
+        let far = transport::reservation::bind((here, 0).into()).await.expect("a port");
         let port = far.local_addr().expect("an address").port();
         // Nothing listens on the first address.
         let balancer = Arc::new(Balancer::new([IpAddr::from([127, 0, 0, 2]), here], port));
-        let listener = TcpListener::bind((here, 0)).await.expect("a port");
+        let listener = transport::reservation::bind((here, 0).into()).await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let mut taking = JoinSet::new();
         taking.spawn(balancer.clone().accept_connections(listener));

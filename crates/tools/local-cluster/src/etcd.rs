@@ -10,7 +10,7 @@ use api_machinery::entropy::Entropy;
 use host::process::Identity;
 use pki::{EtcdPki, write_if_changed};
 
-use crate::layout::{self, DATA_DIR, Layout};
+use crate::layout::{self, DATA_DIR, LOCK_TIMEOUT, Layout};
 use crate::subnet::Subnet;
 
 /// The program, as Debian installs it.
@@ -61,8 +61,9 @@ fn write_certificates(layout: &Layout, number: usize, node: &str) -> Result<()> 
         bail!("{}/ca.pem is missing; restore it from a backup, or delete the cluster", directory.display());
     }
     // The switch and `skiff cluster start` both write these files.
-    let lock = std::fs::File::open(&layout.directory).context("cannot open the cluster's directory")?;
-    lock.lock().context("cannot lock the cluster's directory")?;
+    let own = std::fs::File::open(&layout.directory).context("cannot open the cluster's directory")?;
+    let _lock =
+        host::lock::acquire_within(own, LOCK_TIMEOUT).context("cannot lock the cluster's directory")?;
     let pki = EtcdPki::load_or_create(&directory, &clock, &entropy).context("cannot load etcd's CA")?;
     let address = IpAddr::V4(layout.description()?.subnet.node(number));
     let member = pki.member(node, address).context("cannot issue etcd's member certificate")?;

@@ -2,7 +2,7 @@
 //! it.
 
 use std::fs::File;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::Ipv4Addr;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use futures::FutureExt;
 use host::links::{self, Change};
 use host::mount::{LinuxMounts, Mounts};
 use tokio::signal::unix::{SignalKind, signal};
+use transport::reservation::DetachedListener;
 
 use crate::layout::{Layout, PROGRAM, RESOLVER};
 use crate::{environment, node_root, process, proxy, registry};
@@ -53,16 +54,16 @@ async fn reap_children() -> Result<()> {
 }
 
 /// Makes `localhost:PORT/IMAGE` mean the same on the node as on this machine, with any runtime and no configuration.
-async fn forward_to_registry(listener: Option<TcpListener>, switch: Ipv4Addr) -> Result<()> {
+async fn forward_to_registry(listener: Option<DetachedListener>, switch: Ipv4Addr) -> Result<()> {
     let Some(listener) = listener else { return Ok(()) };
     let forward = |client| {
         proxy::forward(client, vec![(switch, registry::BRIDGE_PORT).into()], REGISTRY_TIMEOUT).boxed()
     };
-    match proxy::serve(tokio::net::TcpListener::from_std(listener)?, forward).await {}
+    match proxy::serve(listener.attach()?, proxy::MAX_CONNECTIONS, forward).await {}
 }
 
 /// Returns the node's socket for the registry, if the cluster has one.
-fn prepare(layout: &Layout, node: &str) -> Result<Option<TcpListener>> {
+fn prepare(layout: &Layout, node: &str) -> Result<Option<DetachedListener>> {
     let description = layout.description()?;
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     if description.is_first_format() {

@@ -15,7 +15,7 @@ use host::process::{Identity, run};
 use ipnet::IpNet;
 use small_code::CollectBTree;
 
-use crate::layout::Layout;
+use crate::layout::{LOCK_TIMEOUT, Layout};
 
 /// The switch's end of the veth pair.
 pub const UPLINK: &str = "uplink";
@@ -174,9 +174,7 @@ fn uplink_name(layout: &Layout) -> String {
 async fn lock_egress() -> Result<File> {
     let lock = small_code::spawn_blocking(|| {
         // One lock for each network namespace, and no file to clean up.
-        let file = File::open("/proc/self/ns/net")?;
-        file.lock()?;
-        Ok::<_, std::io::Error>(file)
+        host::lock::acquire_within(File::open("/proc/self/ns/net")?, LOCK_TIMEOUT)
     });
     lock.await.context("a thread failed")?.context("cannot lock the network namespace")
 }

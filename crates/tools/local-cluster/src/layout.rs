@@ -4,8 +4,8 @@ use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use pod_network::options::PodNetwork;
@@ -31,6 +31,8 @@ pub const PROGRAM: &str = "/run/skiff/skiff";
 /// The port of the API servers and of the switch's load balancer.
 pub const SERVER_PORT: u16 = 6443;
 pub const BRIDGE: &str = "cluster0";
+/// For the locks that are held for one step of a command.
+pub const LOCK_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The name at which nodes and pods reach this machine's loopback ports.
 pub const HOST_NAME: &str = "host.skiff.internal";
@@ -239,10 +241,7 @@ impl Layout {
     /// Waits until no other command changes this cluster. Two would both find a process missing, and both start it.
     pub fn lock(&self) -> Result<File> {
         let path = self.directory.join("start.lock");
-        let mut options = File::options();
-        let file = options.create(true).write(true).truncate(false).mode(0o600).open(&path);
-        let locked = file.and_then(|file| file.lock().map(|()| file));
-        locked.with_context(|| format!("cannot lock {}", path.display()))
+        host::lock::acquire_private(&path).with_context(|| format!("cannot lock {}", path.display()))
     }
 
     /// The kubeconfig for this machine.

@@ -6,15 +6,16 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail};
 use futures::future::BoxFuture;
 use small_code::SpawnBoxedInSet;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-use transport::accept::ConnectionLimit;
+use transport::fair::FairConnectionLimit;
+use transport::reservation::{self, DetachedListener, Listener};
 
-/// For each listener. Further connections wait in the kernel's backlog.
-const MAX_CONNECTIONS: usize = 4096;
+/// For each listener of a relay.
+pub const MAX_CONNECTIONS: usize = 4096;
 
 /// Adds the remedy to the error of a `bind`.
 pub fn explain_bind_error(address: SocketAddr, error: std::io::Error) -> anyhow::Error {
@@ -31,31 +32,26 @@ pub fn explain_bind_error(address: SocketAddr, error: std::io::Error) -> anyhow:
 }
 
 /// Listens on a port that the user chose.
-pub fn listen(address: SocketAddr) -> Result<std::net::TcpListener> {
-    let listener =
-        std::net::TcpListener::bind(address).map_err(|error| explain_bind_error(address, error))?;
-    listener.set_nonblocking(true)?;
-    transport::reservation::reserve(listener.local_addr()?)
-        .with_context(|| format!("cannot reserve {address}"))?;
-    Ok(listener)
+pub fn listen(address: SocketAddr) -> Result<DetachedListener> {
+    reservation::bind_detached(address).map_err(|error| explain_bind_error(address, error))
 }
 
-/// Runs `handle` for each connection.
+/// Runs `handle` for each connection. Beyond `max_connections`, the address that has the most loses its oldest.
 pub async fn serve(
-    listener: TcpListener,
+    listener: Listener,
+    max_connections: usize,
     handle: impl Fn(TcpStream) -> BoxFuture<'static, Result<()>>,
 ) -> Infallible {
-    let limit = ConnectionLimit::new(MAX_CONNECTIONS);
+    let limit = FairConnectionLimit::new(max_connections);
     let mut connections = JoinSet::new();
     loop {
-        let (client, _, permit) = limit.accept(&listener).await;
+        let (client, _, slot) = limit.accept(&listener).await;
         while connections.try_join_next().is_some() {}
         let connection = handle(client);
         connections.spawn_isolated(async move {
-            if let Err(error) = connection.await {
+            if let Some(Err(error)) = slot.run(connection).await {
                 tracing::debug!(error = format!("{error:#}"), "connection closed with an error");
             }
-            drop(permit);
         });
     }
 }

@@ -1,6 +1,6 @@
 //! `--port`: forwards ports of this machine to the LoadBalancer Service that has the port, or else to the nodes.
 
-use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::Service;
 use small_code::StableSort;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use transport::reservation::{self, DetachedListener, Reserved};
 
 use crate::layout::{self, Layout};
 use crate::mappings::{Protocol, PublishedPort};
@@ -23,8 +24,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The socket of a published port on this machine.
 pub enum Listener {
-    Tcp(TcpListener, PublishedPort),
-    Udp(UdpSocket, PublishedPort),
+    Tcp(DetachedListener, PublishedPort),
+    Udp(Reserved<UdpSocket>, PublishedPort),
 }
 
 impl Listener {
@@ -32,9 +33,8 @@ impl Listener {
         if port.protocol == Protocol::Tcp {
             return Ok(Self::Tcp(proxy::listen(port.listen)?, *port));
         }
-        let socket =
-            UdpSocket::bind(port.listen).map_err(|error| proxy::explain_bind_error(port.listen, error))?;
-        socket.set_nonblocking(true)?;
+        let socket = reservation::bind_udp(port.listen)
+            .map_err(|error| proxy::explain_bind_error(port.listen, error))?;
         Ok(Self::Udp(socket, *port))
     }
 }
@@ -61,10 +61,10 @@ async fn serve_port(layout: &Layout, services: &Informer<Service>, listener: Lis
                 let targets = find_targets(layout, services.list(), port);
                 async move { proxy::forward(client, targets?, CONNECT_TIMEOUT).await }.boxed()
             };
-            match proxy::serve(tokio::net::TcpListener::from_std(listener)?, forward).await {}
+            match proxy::serve(listener.attach()?, proxy::MAX_CONNECTIONS, forward).await {}
         }
         Listener::Udp(socket, port) => {
-            udp_relay::serve(socket, || find_targets(layout, services.list(), port)).await
+            udp_relay::serve(socket.try_clone()?, || find_targets(layout, services.list(), port)).await
         }
     }
 }

@@ -15,10 +15,10 @@ use host::links::{self, Change};
 use ipnet::IpNet;
 use parking_lot::RwLock;
 use small_code::SpawnBoxedInSet;
-use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use transport::reservation::{self, DetachedListener};
 
 use crate::balancer::Balancer;
 use crate::layout::{self, BRIDGE, Description, HOST_NAME, Layout, SERVER_PORT};
@@ -30,8 +30,8 @@ pub const MAX_OPEN_FILES: u64 = 65536;
 
 /// The sockets in this machine's network namespace.
 pub struct HostListeners {
-    api: std::net::TcpListener,
-    registry: Option<std::net::TcpListener>,
+    api: DetachedListener,
+    registry: Option<DetachedListener>,
     published: Vec<Listener>,
 }
 
@@ -49,12 +49,30 @@ impl HostListeners {
             },
         })
     }
+
+    /// On a machine that is also a node, waits until no Service of that cluster can take the TCP ports.
+    async fn wait_until_protected(&self) -> Result<()> {
+        if !reservation::has_guard()? {
+            return Ok(());
+        }
+
+        let published = self.published.iter().filter_map(|listener| match listener {
+            Listener::Tcp(listener, _) => Some(listener),
+            Listener::Udp(..) => None,
+        });
+        for listener in published.chain(&self.registry).chain([&self.api]) {
+            let address = listener.local_addr()?;
+            listener.wait_until_protected().await.with_context(|| format!("cannot listen on {address}"))?;
+        }
+        Ok(())
+    }
 }
 
 pub fn run(directory: &Path) -> Result<()> {
     let layout = Layout::at(directory)?;
     let description = layout.description()?;
     let listeners = HostListeners::bind(&layout, &description)?;
+    process::block_on(listeners.wait_until_protected())?;
     // This runtime's thread stays in this machine's network namespace, which the main thread then leaves.
     let host_runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let host_runtime = host_runtime.context("cannot start the async runtime")?;
@@ -95,12 +113,13 @@ async fn start_outbound_services(layout: &Layout, subnet: Subnet) -> Result<Join
     let server = Server::bind(&config, Arc::new(RwLock::new(Arc::new(zone))), Entropy::from_os()).await?;
     server.start(&TaskTracker::new(), &CancellationToken::new());
 
-    let listener = TcpListener::bind((subnet.switch(), egress::RELAY_PORT))
+    let listener = reservation::bind((subnet.switch(), egress::RELAY_PORT).into())
         .await
         .context("cannot listen on the bridge")?;
     let mut relay = JoinSet::new();
     relay.spawn_boxed(async move {
-        match proxy::serve(listener, |client| egress::relay(client, subnet.host()).boxed()).await {}
+        let relay = |client| egress::relay(client, subnet.host()).boxed();
+        match proxy::serve(listener, proxy::MAX_CONNECTIONS, relay).await {}
     });
     Ok(relay)
 }
@@ -109,10 +128,12 @@ async fn serve_inbound(layout: &Layout, description: &Description, listeners: Ho
     let subnet = description.subnet;
     let port = listeners.api.local_addr()?.port();
     let api_listeners = vec![
-        TcpListener::from_std(listeners.api)?,
-        TcpListener::bind((subnet.switch(), SERVER_PORT)).await.context("cannot listen on the bridge")?,
+        listeners.api.attach()?,
+        reservation::bind((subnet.switch(), SERVER_PORT).into())
+            .await
+            .context("cannot listen on the bridge")?,
         // So that this machine's kubeconfig also works in the switch.
-        TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.context("cannot listen on loopback")?,
+        reservation::bind((Ipv4Addr::LOCALHOST, port).into()).await.context("cannot listen on loopback")?,
     ];
     kubeconfig::set_port(layout, port)?;
     // The command that started the switch waits for this file.

@@ -19,7 +19,7 @@ use parking_lot::RwLock;
 use serde_json::json;
 use simple_dns::rdata::{A, OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, ResourceRecord, TYPE};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
@@ -119,7 +119,7 @@ fn print(answer: &[u8]) -> String {
 
 /// An upstream that knows `mx.example.org` and `example.org`, and first sends forged responses with other IDs.
 async fn upstream(tasks: &TaskTracker) -> SocketAddr {
-    let tcp = TcpListener::bind(LOOPBACK).await.unwrap();
+    let tcp = test_support::bind_tcp(LOOPBACK).await.unwrap();
     let address = tcp.local_addr().unwrap();
     let udp = UdpSocket::bind(address).await.unwrap();
     tasks.spawn(async move {

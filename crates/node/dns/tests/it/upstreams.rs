@@ -92,7 +92,7 @@ async fn a_server_error_leads_to_the_next_server() {
 #[tokio::test]
 async fn an_empty_truncated_response_is_filled_over_tcp() {
     let tasks = TaskTracker::new();
-    let tcp = TcpListener::bind(LOOPBACK).await.unwrap();
+    let tcp = test_support::bind_tcp(LOOPBACK).await.unwrap();
     let truncate = |query: &[u8]| {
         let mut empty = response(query, RCODE::NoError, 0);
         empty[2] |= 0x02;

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use api_client::{Api, Context};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use tokio::net::TcpListener;
+use transport::reservation::Listener;
 use transport::retry::Backoff;
 
 use super::config_file::NodePortAddress;
@@ -99,7 +99,7 @@ impl ProxySettings {
     }
 }
 
-async fn bind(flag: &str, address: SocketAddr) -> Result<TcpListener> {
+async fn bind(flag: &str, address: SocketAddr) -> Result<Listener> {
     transport::reservation::bind(address).await.with_context(|| format!("{flag}: cannot listen on {address}"))
 }
 

@@ -37,12 +37,14 @@ pub struct OptionalPorts {
     pub control_plane_vip: Option<SocketAddr>,
 }
 
+/// The listeners of Skiff's processes on this machine.
+pub(crate) type Listeners = BTreeSet<(Protocol, SocketAddr)>;
+
 /// What is known about the places where Skiff listens.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ProtectedPorts {
     pub optional: OptionalPorts,
-    /// The TCP listeners of Skiff's processes on this machine.
-    pub listeners: BTreeSet<SocketAddr>,
+    pub listeners: Listeners,
     /// The cluster IP of the Service `kubernetes`.
     pub api_cluster_ip: Option<IpAddr>,
     /// Its endpoints, former ones too: a server that restarts must find its port free.
@@ -83,6 +85,13 @@ impl ProtectedPorts {
     fn cluster_ports(&self) -> impl Iterator<Item = (Protocol, u16, &'static str)> {
         let wireguard = self.optional.wireguard.map(|port| (Protocol::Udp, port, "the pod network"));
         CLUSTER_PORTS.into_iter().chain(wireguard)
+    }
+
+    /// The addresses that Skiff's processes have bound with this port.
+    fn listeners_on(&self, protocol: Protocol, port: u16) -> impl Iterator<Item = IpAddr> {
+        let matching =
+            self.listeners.iter().filter(move |(own, bound)| *own == protocol && bound.port() == port);
+        matching.map(|(_, bound)| bound.ip())
     }
 
     fn find_cluster_port_user(&self, protocol: Protocol, port: u16) -> Option<&'static str> {
@@ -150,10 +159,10 @@ impl PortFilter<'_> {
 
     /// A node port stays on the other addresses, while `listener_guard` keeps it off a listener on 127.0.0.1.
     fn describe_localhost_conflict(&self, frontend: Frontend) -> Option<String> {
-        let Frontend::NodePort(Protocol::Tcp, port) = frontend else { return None };
+        let Frontend::NodePort(protocol, port) = frontend else { return None };
         let address = SocketAddr::from(([127, 0, 0, 1], port));
-        let is_taken = self.serves_localhost && self.ports.listeners.contains(&address);
-        is_taken.then(|| self.describe(Frontend::Address(address.ip(), Protocol::Tcp, port), LISTENER))
+        let is_taken = self.serves_localhost && self.ports.listeners.contains(&(protocol, address));
+        is_taken.then(|| self.describe(Frontend::Address(address.ip(), protocol, port), LISTENER))
     }
 
     /// The part of Skiff whose traffic a frontend would get.
@@ -171,16 +180,14 @@ impl PortFilter<'_> {
     }
 
     fn find_node_port_user(&self, protocol: Protocol, port: u16) -> Option<&'static str> {
-        let cluster_user = self.ports.find_cluster_port_user(protocol, port);
-        if cluster_user.is_some() || protocol != Protocol::Tcp {
-            return cluster_user;
+        if let Some(user) = self.ports.find_cluster_port_user(protocol, port) {
+            return Some(user);
         }
-        if self.ports.api_servers.iter().any(|server| server.port() == port && self.own.contains(server.ip()))
-        {
+        let mut servers = self.ports.api_servers.iter().filter(|server| server.port() == port);
+        if protocol == Protocol::Tcp && servers.any(|server| self.own.contains(server.ip())) {
             return Some(API_SERVER);
         }
-        let mut listeners = self.ports.listeners.iter();
-        listeners.any(|bound| bound.port() == port && !bound.ip().is_loopback()).then_some(LISTENER)
+        self.ports.listeners_on(protocol, port).any(|bound| !bound.is_loopback()).then_some(LISTENER)
     }
 
     fn find_address_user(
@@ -206,21 +213,18 @@ impl PortFilter<'_> {
                 return Some(user);
             }
         }
-        if protocol != Protocol::Tcp {
-            return None;
-        }
 
+        let is_tcp = protocol == Protocol::Tcp;
         let mut servers = self.ports.api_servers.iter().filter(|server| server.port() == wanted.port());
-        if servers.any(|server| self.is_same_machine(server.ip(), address)) {
+        if is_tcp && servers.any(|server| self.is_same_machine(server.ip(), address)) {
             return Some(API_SERVER);
         }
 
-        let mut listeners = self.ports.listeners.iter().filter(|bound| bound.port() == wanted.port());
-        let is_bound = listeners.any(|bound| {
-            bound.ip() == address
-                || (is_wildcard_for(bound.ip(), address) && self.is_own(address, frontend_type))
+        let is_bound = self.ports.listeners_on(protocol, wanted.port()).any(|bound| {
+            bound == address || (is_wildcard_for(bound, address) && self.is_own(address, frontend_type))
         });
-        (is_bound || (address.is_loopback() && is_reserved_on_localhost(wanted.port()))).then_some(LISTENER)
+        let is_kept_free = is_tcp && address.is_loopback() && is_reserved_on_localhost(wanted.port());
+        (is_bound || is_kept_free).then_some(LISTENER)
     }
 
     /// An address on a link may be there only for a Service: IPVS mode assigns them all, and some load balancers theirs.

@@ -17,7 +17,13 @@ fn ip(text: &str) -> IpAddr {
 
 fn protected() -> ProtectedPorts {
     let mut ports = ProtectedPorts {
-        listeners: ["127.0.0.1:8001", "0.0.0.0:9000"].map(|text| text.parse().unwrap()).into(),
+        listeners: [
+            (Protocol::Tcp, "127.0.0.1:8001"),
+            (Protocol::Tcp, "0.0.0.0:9000"),
+            (Protocol::Udp, "0.0.0.0:9001"),
+        ]
+        .map(|(protocol, text)| (protocol, text.parse().unwrap()))
+        .into(),
         api_cluster_ip: Some(ip("10.43.0.1")),
         nodes: [("here".into(), vec![ip(OWN)]), ("server".into(), vec![ip(SERVER), ip(SERVER_EXTERNAL)])]
             .into(),
@@ -74,7 +80,9 @@ fn protected_ports_are_refused_in_every_mode_and_others_are_served() {
             (status_ip("127.0.0.1", 40000), Some(LISTENER)),
             (node_port("TCP", 9000), Some(LISTENER)),
             (node_port("UDP", 8472), Some("the pod network")),
+            (node_port("UDP", 9001), Some(LISTENER)),
             (node_port("UDP", 9000), None),
+            (node_port("TCP", 9001), None),
             (external_ip(OWN, 8001), None),
             (external_ip(OWN, 7443), None),
             (external_ip(UNRELATED, 2379), None),

@@ -15,7 +15,7 @@ use kube_proxy::plan::{Frontend, Plan, Protocol};
 use kube_proxy::proxier::Proxier;
 use kube_proxy::{ProxyMode, cleanup};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -108,7 +108,7 @@ fn ipvs_connections_end_with_their_clients_and_not_with_their_backends_place() {
         run("ip", &["link", "add", "pods", "type", "bridge"]).await.unwrap();
         run("ip", &["link", "set", "pods", "up"]).await.unwrap();
         run("ip", &["address", "add", "10.42.0.1/24", "dev", "pods"]).await.unwrap();
-        let listener = TcpListener::bind((Ipv4Addr::new(10, 42, 0, 1), 8080)).await.unwrap();
+        let listener = test_support::bind_tcp((Ipv4Addr::new(10, 42, 0, 1), 8080)).await.unwrap();
         let tasks = TaskTracker::new();
         tasks.spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -137,7 +137,7 @@ fn ipvs_connections_end_with_their_clients_and_not_with_their_backends_place() {
 fn ipvs_addresses_of_services_do_not_lead_to_processes_of_the_node() {
     isolated_in(ProxyMode::Ipvs, async |mut world| {
         backends(1).await;
-        let everywhere = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 2222)).await.unwrap();
+        let everywhere = test_support::bind_tcp((Ipv4Addr::UNSPECIFIED, 2222)).await.unwrap();
         let external = Ipv4Addr::new(198, 51, 100, 7);
         let balancer = port(Frontend::Address(external.into(), Protocol::Tcp, 80), service(9, 1).cluster);
         world.apply(&plan([service(9, 1), balancer])).await;

@@ -12,7 +12,7 @@ use kube_proxy::nftables::parse_listing;
 use kube_proxy::plan::{Frontend, Plan, PortPlan, Protocol};
 use kube_proxy::rules::{self, TABLE};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
@@ -27,7 +27,7 @@ pub async fn backends(count: u8) {
     process::run("ip", &["link", "set", "pods", "up"]).await.unwrap();
     for pod in 1..=count {
         process::run("ip", &["address", "add", &format!("10.42.0.{pod}/24"), "dev", "pods"]).await.unwrap();
-        let listener = TcpListener::bind((Ipv4Addr::new(10, 42, 0, pod), 8080)).await.unwrap();
+        let listener = test_support::bind_tcp((Ipv4Addr::new(10, 42, 0, pod), 8080)).await.unwrap();
         tasks.spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 stream.write_all(&[pod]).await.expect("the test's client reads");

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::Service;
 use kube_proxy::plan::{Backend, Frontend, Plan, PortPlan, Protocol};
 use parking_lot::RwLock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -136,7 +136,8 @@ pub async fn site() -> Site {
 
 /// A server that responds to each connection with its own address and the client's.
 pub async fn serve(there: &Elsewhere, name: u8) {
-    let listener = there.run(async { TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8080)).await.unwrap() }).await;
+    let listener =
+        there.run(async { test_support::bind_tcp((Ipv4Addr::UNSPECIFIED, 8080)).await.unwrap() }).await;
     there.leave(async move {
         while let Ok((mut stream, client)) = listener.accept().await {
             stream.write_all(format!("{name} {}", client.ip()).as_bytes()).await.expect("the client reads");

@@ -63,7 +63,7 @@ fn a_local_address_serves_its_ports_and_leaves_health_checks_to_the_node() {
         crate::isolated_in(mode, async |mut world: World| {
             let site = routed().await;
             ip(&["route", "add", "local", &BALANCER.to_string(), "dev", "uplink"]).await;
-            let _health = tokio::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, 10256)).await.unwrap();
+            let _health = test_support::bind_tcp((Ipv4Addr::UNSPECIFIED, 10256)).await.unwrap();
             let mut port = balancer([1]);
             world.apply(&plan([port.clone()])).await;
             assert_eq!(site.outside.run(send_request(at(BALANCER, 80))).await.unwrap().0, 1);

@@ -8,7 +8,7 @@ use kube_proxy::ProxyMode;
 use kube_proxy::nftables::Nftables;
 use kube_proxy::plan::{Frontend, FrontendType, HealthCheck, Plan, Protocol, Ranges};
 use kube_proxy::rules::Translator;
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpStream, UdpSocket};
 
 use crate::pods::{GATEWAY, NODE, OUTSIDE, at, ip, pod, send_request, serve, site, target};
 use crate::{World, isolated_in, plan, port, ranges};
@@ -20,7 +20,7 @@ async fn ports_without_endpoints_do_not_reach_a_program_of_the_node(mut world: W
         [Frontend::NodePort(Protocol::Tcp, 30080), Frontend::Address(NODE.into(), Protocol::Tcp, 8080)];
     world.apply(&plan(frontends.map(|frontend| port(frontend, [])))).await;
     for number in [30080, 8080] {
-        let _program = TcpListener::bind((Ipv4Addr::UNSPECIFIED, number)).await.unwrap();
+        let _program = test_support::bind_tcp((Ipv4Addr::UNSPECIFIED, number)).await.unwrap();
         for client in [&site.outside, &site.pods[0]] {
             let refused = client.run(TcpStream::connect(at(NODE, number))).await.unwrap_err();
             assert_eq!(refused.kind(), ErrorKind::ConnectionRefused, "port {number}");
@@ -83,7 +83,7 @@ fn health_check_node_ports_pass_a_firewall_that_drops_by_default() {
     isolated_in(ProxyMode::Iptables, async |mut world| {
         let site = site().await;
         process::run("iptables", &["-P", "INPUT", "DROP"]).await.unwrap();
-        let _health = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 31000)).await.unwrap();
+        let _health = test_support::bind_tcp((Ipv4Addr::UNSPECIFIED, 31000)).await.unwrap();
         world.apply(&Plan::default()).await;
         let health =
             [(("shop".to_owned(), "web".to_owned()), HealthCheck { port: 31000, endpoints: 0 })].into();

@@ -150,7 +150,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_grpc_server_is_probed() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listener = test_support::bind_tcp("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("an address").port();
         let requesting = async {
             let timeout = Duration::from_secs(20);

@@ -430,7 +430,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_https_hook_falls_back_to_http_without_its_credentials() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listener = test_support::bind_tcp("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("an address").port();
         let server = async {
             let (mut handshake, _) = listener.accept().await.expect("a connection");
@@ -461,7 +461,7 @@ mod tests {
 
     #[tokio::test]
     async fn redirects_are_followed_on_the_same_host() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listener = test_support::bind_tcp("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("an address").port();
         let failed = || Outcome::Failure("HTTP probe failed with statuscode: 500".to_owned());
         let cases = [
@@ -510,7 +510,7 @@ mod tests {
 
     /// Probes a server that sends this and keeps the connection open. Time passes once it has been sent.
     async fn probe_server_that_sends(response: &str) -> Outcome {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listener = test_support::bind_tcp("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("an address").port();
         let server = async {
             let (mut stream, _) = listener.accept().await.expect("a connection");
@@ -554,7 +554,7 @@ mod tests {
         let mut config =
             builder.with_single_cert(vec![identity.cert.der().clone()], key.into()).expect("a key");
         config.alpn_protocols = vec![b"h2".to_vec()];
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listener = test_support::bind_tcp("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("an address").port();
         let server = async {
             let (stream, _) = listener.accept().await.expect("a connection");

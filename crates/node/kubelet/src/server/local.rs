@@ -9,10 +9,10 @@ use api_client::Context;
 use api_client::http_connection::{self, Body, Handler};
 use http::{Response, StatusCode, Uri};
 use small_code::SpawnBoxed;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use transport::fair::FairConnectionLimit;
+use transport::reservation::Listener;
 use transport::retry::Backoff;
 
 use super::pages::{Page, is_verbose, run_health_checks};
@@ -38,7 +38,7 @@ pub(crate) fn loopback_addresses(config: &Config) -> Vec<SocketAddr> {
 }
 
 /// Retries until it has the address. Only the first failure is logged.
-pub(crate) async fn bind_when_free(address: SocketAddr) -> TcpListener {
+pub(crate) async fn bind_when_free(address: SocketAddr) -> Listener {
     let mut backoff = BIND_BACKOFF;
     let mut is_logged = false;
     loop {

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
+use api_client::clients::ClientAuthenticator;
 use api_client::http_connection::{self, Body, Handler};
 use api_client::informer::Informer;
 use api_client::reload::Reloading;
@@ -28,15 +29,15 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use small_code::SpawnBoxed;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_rustls::TlsAcceptor;
 use traces::{Span, TraceContext, Tracer};
 use transport::fair::{ConnectionHandle, FairConnectionLimit};
+use transport::reservation::Listener;
 use transport::tls::TlsOptions;
+use trust::ClientChain;
 
 use self::access::Authorizer;
 use self::pages::Page;
@@ -113,10 +114,17 @@ impl ServerState {
     }
 }
 
+/// The TLS configuration, with the client CAs that each request is checked against.
+#[derive(Clone)]
+pub(crate) struct Acceptor {
+    tls: TlsAcceptor,
+    clients: ClientAuthenticator,
+}
+
 /// A server that has its port, and accepts no connections yet.
 pub(crate) struct BoundServer {
-    pub listener: TcpListener,
-    pub acceptor: Reloading<TlsAcceptor>,
+    pub listener: Listener,
+    pub acceptor: Reloading<Acceptor>,
     /// Common names of the clients that are always authorized.
     pub trusted_clients: Vec<String>,
 }
@@ -134,7 +142,7 @@ pub(crate) async fn bind(
     Ok(BoundServer { listener, acceptor, trusted_clients: tls.clients.clone() })
 }
 
-fn reloading_acceptor(tls: ServerTls, options: TlsOptions) -> anyhow::Result<Reloading<TlsAcceptor>> {
+fn reloading_acceptor(tls: ServerTls, options: TlsOptions) -> anyhow::Result<Reloading<Acceptor>> {
     let Some(path) = tls.client_ca_file.clone().filter(|path| path.is_file()) else {
         return build_acceptor(&tls, &options).map(Reloading::fixed);
     };
@@ -144,20 +152,21 @@ fn reloading_acceptor(tls: ServerTls, options: TlsOptions) -> anyhow::Result<Rel
     })
 }
 
-fn build_acceptor(tls: &ServerTls, options: &TlsOptions) -> anyhow::Result<TlsAcceptor> {
-    let authorities: Vec<_> = CertificateDer::pem_slice_iter(&tls.client_ca).collect::<Result<_, _>>()?;
-    let verifier = Arc::new(trust::Roots::new(&authorities)?);
-    let mut config =
-        options.builder()?.with_client_cert_verifier(verifier).with_cert_resolver(tls.identity.clone());
+fn build_acceptor(tls: &ServerTls, options: &TlsOptions) -> anyhow::Result<Acceptor> {
+    let clients = ClientAuthenticator::new(Some(&tls.client_ca), None)?;
+    let mut config = options
+        .builder()?
+        .with_client_cert_verifier(clients.verifier())
+        .with_cert_resolver(tls.identity.clone());
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(TlsAcceptor::from(Arc::new(config)))
+    Ok(Acceptor { tls: TlsAcceptor::from(Arc::new(config)), clients })
 }
 
-pub(crate) async fn serve(listener: TcpListener, acceptor: Reloading<TlsAcceptor>, server: ServerState) {
+pub(crate) async fn serve(listener: Listener, acceptor: Reloading<Acceptor>, server: ServerState) {
     let limit = FairConnectionLimit::with_unauthenticated(MAX_CONNECTIONS, MAX_UNAUTHENTICATED);
     loop {
         let (stream, _, slot) = limit.accept(&listener).await;
-        let serving = serve_connection(stream, acceptor.get(), server.clone(), slot.handle());
+        let serving = serve_connection(stream, acceptor.clone(), server.clone(), slot.handle());
         server
             .context
             .tasks
@@ -167,22 +176,25 @@ pub(crate) async fn serve(listener: TcpListener, acceptor: Reloading<TlsAcceptor
 
 async fn serve_connection(
     stream: TcpStream,
-    acceptor: TlsAcceptor,
+    acceptor: Reloading<Acceptor>,
     server: ServerState,
     handle: ConnectionHandle,
 ) {
-    let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
+    let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.get().tls.accept(stream)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
         Err(_) => return tracing::debug!("TLS handshake timed out"),
     };
-    let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-    let client = certificate.and_then(api_client::clients::certificate_user).map(Arc::new);
+    let chain = ClientChain::new(stream.get_ref().1.peer_certificates());
     let handler: Handler = Box::new(move |request| {
         let server = server.clone();
-        let client = client.clone();
+        let client = acceptor.get().clients.authenticate(
+            chain.as_ref(),
+            request.headers(),
+            server.context.clock.now(),
+        );
         let handle = handle.clone();
-        Box::pin(async move { handle_request(&server, client.as_deref(), &handle, request).await })
+        Box::pin(async move { handle_request(&server, client.as_ref(), &handle, request).await })
     });
     http_connection::serve(Box::new(stream), HANDSHAKE_TIMEOUT, handler).await;
 }

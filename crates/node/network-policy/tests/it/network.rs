@@ -9,7 +9,7 @@ use host::network::{self, NodeRanges};
 use host::process::{Command, LinuxRunner, Runner};
 use network_policy::{BRIDGE_SYSCTLS, Config};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpStream, UdpSocket};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -125,7 +125,7 @@ impl Host {
 
     /// Accepts TCP connections and echoes datagrams.
     pub async fn serve(&self, address: SocketAddr) {
-        let listener = self.run(TcpListener::bind(address)).await.unwrap();
+        let listener = self.run(test_support::bind_tcp(address)).await.unwrap();
         let socket = self.run(UdpSocket::bind(address)).await.unwrap();
         self.runtime.spawn(async move { while listener.accept().await.is_ok() {} });
         self.runtime.spawn(async move {

@@ -1,7 +1,7 @@
 //! An HTTP server that a test scripts, for what a real registry does not do on demand.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 
 use crate::images::{Image, digest_of};
@@ -50,7 +50,7 @@ impl Requests {
 
 /// Serves until the test's process exits.
 pub fn serve(port: u16, mut respond: impl FnMut(&str) -> Response + Send + 'static) -> Requests {
-    let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
+    let listener = test_support::bind_tcp_blocking(("127.0.0.1", port)).unwrap();
     let requests = Requests::default();
     let log = requests.clone();
     std::thread::spawn(move || {
@@ -70,7 +70,7 @@ pub fn serve(port: u16, mut respond: impl FnMut(&str) -> Response + Send + 'stat
 
 /// Serves an image on connections that stay open. Returns the client's address for each of them.
 pub fn serve_with_keep_alive(port: u16, image: &Image) -> Requests {
-    let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
+    let listener = test_support::bind_tcp_blocking(("127.0.0.1", port)).unwrap();
     let connections = Requests::default();
     let log = connections.clone();
     let image = image.clone();

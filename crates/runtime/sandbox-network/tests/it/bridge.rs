@@ -1,7 +1,6 @@
 //! Links and addresses of Skiff's own network.
 
 use std::fs;
-use std::net::TcpListener;
 
 use crate::node::{DUAL_STACK, Node, observed_source, shell};
 
@@ -101,7 +100,7 @@ async fn connect_tries_both_loopback_addresses_of_the_pod() {
     let pod = node.pod("pod");
     node.attach(&pod).await;
     for address in ["127.0.0.1:80", "[::1]:80"] {
-        let _server = pod.inside(|| TcpListener::bind(address).unwrap());
+        let _server = pod.inside(|| test_support::bind_tcp_blocking(address).unwrap());
         let stream = sandbox_network::connect(Some(&pod.netns), 80).await.unwrap();
         assert_eq!(stream.peer_addr().unwrap().to_string(), address);
         sandbox_network::connect(None, 80).await.unwrap_err();

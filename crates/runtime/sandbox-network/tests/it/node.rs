@@ -112,7 +112,7 @@ impl Pod {
     }
 
     pub fn listen(&self) -> TcpListener {
-        self.inside(|| TcpListener::bind("[::]:80").unwrap())
+        self.inside(|| test_support::bind_tcp_blocking("[::]:80").unwrap())
     }
 
     pub async fn shell(&self, script: &str) -> String {

@@ -10,7 +10,7 @@ async fn run_scenario(arguments: &[&str]) {
     let home = tempfile::tempdir().unwrap();
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let out = here.join("../../../out");
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = test_support::bind_tcp("127.0.0.1:0").await.unwrap();
     let mut command = Command::new(out.join("clients/bin/python"))
         .args([here.join("tests/it/clients.py"), out.join("bin/kubectl")])
         .args([listener.local_addr().unwrap().to_string()])

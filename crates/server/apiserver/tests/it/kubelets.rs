@@ -16,7 +16,6 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use store::simdisk::SimDisk;
-use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
@@ -55,7 +54,7 @@ impl Kubelet {
             .with_client_cert_verifier(clients.build().expect("a verifier"))
             .with_single_cert(chain, key)
             .expect("a certificate");
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listener = test_support::bind_tcp("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let requested: Arc<Mutex<Vec<String>>> = Arc::default();
         let (lines, receiver) = mpsc::channel(1);

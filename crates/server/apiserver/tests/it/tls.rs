@@ -16,7 +16,7 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_rustls::TlsConnector;
@@ -76,7 +76,7 @@ impl Secured {
         let authority = Authority::new();
         let (chain, key) = authority.sign("localhost");
         let tls = Tls::new(chain, key, std::slice::from_ref(&authority.certificate)).expect("TLS");
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listener = transport::reservation::bind(([127, 0, 0, 1], 0).into()).await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let shutdown = CancellationToken::new();
         let server: Arc<ApiServer> = fixture.server.clone();

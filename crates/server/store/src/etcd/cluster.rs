@@ -369,7 +369,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_read_with_no_time_left_names_a_member() {
-        let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let silent = test_support::bind_tcp_blocking("127.0.0.1:0").expect("a port");
         let endpoint = format!("http://{}", silent.local_addr().expect("an address"));
         let options = EtcdOptions::new(vec![endpoint.clone()], "test");
         let cluster = Cluster::new(&options, RangeRequest::default()).expect("a member");

@@ -365,7 +365,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_concurrent_health_check_does_not_double_the_timeout() {
-        let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let silent = test_support::bind_tcp_blocking("127.0.0.1:0").expect("a port");
         let endpoint = format!("http://{}", silent.local_addr().expect("an address"));
         let store =
             EtcdStore(Arc::new(EtcdClient::new(&EtcdOptions::new(vec![endpoint], "test")).expect("valid")));

@@ -25,7 +25,7 @@ struct Fixture {
 }
 
 async fn listen() -> (SocketAddr, TcpListener) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let listener = test_support::bind_tcp("127.0.0.1:0").await.expect("a port");
     (listener.local_addr().expect("an address"), listener)
 }
 

@@ -34,7 +34,7 @@ impl Fixture {
         let mut config = config.with_single_cert(vec![signed.cert.der().clone()], key).expect("valid");
         config.alpn_protocols = vec![protocol.into()];
 
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listener = test_support::bind_tcp("127.0.0.1:0").await.expect("a port");
         let url = format!("https://{}", listener.local_addr().expect("an address"));
         let accepted = Arc::new(AtomicUsize::new(0));
         let mut server = JoinSet::new();

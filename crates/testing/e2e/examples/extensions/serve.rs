@@ -72,6 +72,7 @@ where
     A: Future<Output = Reply> + Send + 'static,
 {
     let acceptor = TlsAcceptor::from(Arc::new(config));
+    #[expect(clippy::disallowed_methods, reason = "it runs in a pod, and is no part of Skiff")]
     let listener = TcpListener::bind(("0.0.0.0", PORT)).await.context("cannot listen")?;
     let mut connections = JoinSet::new();
     loop {

@@ -12,11 +12,12 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use small_code::SpawnBoxedInSet;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use transport::accept::ConnectionLimit;
+use transport::reservation::{self, Listener};
 
 use super::Cluster;
 use super::discovery::ObjectRef;
@@ -56,9 +57,16 @@ pub struct Forward {
     upgrade_client: Client,
 }
 
+/// Listens on a port of 127.0.0.1 that no Service has or can take.
+pub async fn listen(port: u16) -> Result<Listener> {
+    let failed = || format!("cannot listen on 127.0.0.1:{port}");
+    let listener = reservation::bind_detached((Ipv4Addr::LOCALHOST, port).into()).with_context(failed)?;
+    listener.wait_until_protected().await.with_context(failed)?;
+    Ok(listener.attach()?)
+}
+
 pub async fn start(cluster: &Cluster, target: &ObjectRef, ports: Ports) -> Result<()> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, ports.local)).await;
-    let listener = listener.with_context(|| format!("cannot listen on 127.0.0.1:{}", ports.local))?;
+    let listener = listen(ports.local).await?;
     let forward = Arc::new(Forward {
         ports: Ports { local: listener.local_addr()?.port(), ..ports },
         failure: Mutex::default(),
@@ -73,7 +81,7 @@ pub async fn start(cluster: &Cluster, target: &ObjectRef, ports: Ports) -> Resul
 }
 
 impl Forward {
-    async fn serve(self: Arc<Self>, listener: TcpListener) {
+    async fn serve(self: Arc<Self>, listener: Listener) {
         let limit = ConnectionLimit::new(MAX_CONNECTIONS);
         // Stopping the forward drops the set, which closes the connections.
         let mut connections = JoinSet::new();

@@ -20,8 +20,9 @@ use hyper::body::{Frame, Incoming};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio_util::io::ReaderStream;
+use transport::reservation::{self, DetachedListener};
 
 pub use self::announcement::announce;
 use self::storage::{ManifestRecord, Storage, invalid};
@@ -30,6 +31,8 @@ use crate::proxy;
 
 /// Its port on the bridge.
 pub const BRIDGE_PORT: u16 = 5000;
+/// For each listener. A connection takes up to 1 MiB of buffers, and any pod can open one.
+const MAX_CONNECTIONS: usize = 256;
 const MAX_BLOB_BYTES: u64 = 64 << 30;
 const MAX_MANIFEST_BYTES: u64 = 4 << 20;
 const READ_BUFFER_BYTES: usize = 256 << 10;
@@ -41,17 +44,17 @@ type Body = UnsyncBoxBody<Bytes, io::Error>;
 type Response = http::Response<Body>;
 
 /// Returns only on failure. `on_host` is `None` for a cluster without a registry.
-pub async fn serve(layout: &Layout, on_host: Option<std::net::TcpListener>) -> Result<()> {
+pub async fn serve(layout: &Layout, on_host: Option<DetachedListener>) -> Result<()> {
     let Some(on_host) = on_host else { return std::future::pending().await };
     let storage = Storage::open(layout.directory.join("registry")).context("cannot open the registry")?;
-    let on_host = TcpListener::from_std(on_host)?;
-    let on_bridge = TcpListener::bind((layout.description()?.subnet.switch(), BRIDGE_PORT))
+    let on_host = on_host.attach()?;
+    let on_bridge = reservation::bind((layout.description()?.subnet.switch(), BRIDGE_PORT).into())
         .await
         .context("cannot listen on the bridge")?;
     let handle = |client| serve_connection(storage.clone(), client).boxed();
     tokio::select! {
-        never = proxy::serve(on_host, handle) => match never {},
-        never = proxy::serve(on_bridge, handle) => match never {},
+        never = proxy::serve(on_host, MAX_CONNECTIONS, handle) => match never {},
+        never = proxy::serve(on_bridge, MAX_CONNECTIONS, handle) => match never {},
     }
 }
 
@@ -160,7 +163,7 @@ fn send_blob(storage: &Storage, digest: &str, media_type: &str) -> Result<Respon
 
 fn begin_upload(storage: &Storage) -> Result<String> {
     let id = Entropy::from_os().uuid();
-    std::fs::File::create_new(storage.upload(&id)?)?;
+    storage.create_upload(&id)?;
     Ok(id)
 }
 

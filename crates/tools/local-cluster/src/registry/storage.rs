@@ -8,6 +8,7 @@ use sha2::{Digest, Sha256};
 use small_code::StableSort;
 
 const MAX_NAME_BYTES: usize = 240;
+const MAX_UPLOADS: usize = 256;
 
 #[derive(Serialize, Deserialize)]
 pub struct ManifestRecord {
@@ -64,6 +65,21 @@ impl Storage {
 
     pub fn upload(&self, id: &str) -> io::Result<PathBuf> {
         Ok(self.root.join("uploads").join(file_name(id)?))
+    }
+
+    /// At the limit it replaces the upload that has been idle longest, since clients need not cancel one.
+    pub fn create_upload(&self, id: &str) -> io::Result<()> {
+        let mut uploads = Vec::new();
+        for entry in std::fs::read_dir(self.root.join("uploads"))? {
+            let entry = entry?;
+            uploads.push((entry.metadata()?.modified()?, entry.path()));
+        }
+        if uploads.len() >= MAX_UPLOADS
+            && let Some((_, idle)) = uploads.iter().min()
+        {
+            std::fs::remove_file(idle)?;
+        }
+        std::fs::File::create_new(self.upload(id)?).map(drop)
     }
 
     fn repository(&self, name: &str) -> io::Result<PathBuf> {
@@ -132,5 +148,18 @@ mod tests {
         for bad in ["", "..", "../a", "a+b", "a\0", "a%2f", &"a".repeat(241)] {
             assert!(file_name(bad).is_err(), "{bad:?}");
         }
+    }
+
+    #[test]
+    fn abandoned_uploads_do_not_pile_up() {
+        let root = tempfile::tempdir().expect("a directory");
+        let storage = Storage::open(root.path().to_owned()).expect("a registry");
+        for number in 0..=MAX_UPLOADS {
+            storage.create_upload(&number.to_string()).expect("an upload");
+        }
+
+        let uploads = list_names(&root.path().join("uploads")).expect("the uploads");
+        assert_eq!(uploads.len(), MAX_UPLOADS);
+        assert!(uploads.contains(&MAX_UPLOADS.to_string()));
     }
 }

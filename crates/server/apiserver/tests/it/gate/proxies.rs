@@ -21,7 +21,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use jiff::SignedDuration;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio_rustls::TlsAcceptor;
 
@@ -47,7 +47,7 @@ struct Backend {
 impl Backend {
     /// With TLS and a certificate of an unknown CA, if `secured`.
     async fn start(machine: &Machine, secured: bool) -> Backend {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listener = test_support::bind_tcp("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let requested: Arc<Mutex<Vec<String>>> = Arc::default();
         let (lines, receiver) = mpsc::channel(1);
@@ -696,7 +696,7 @@ async fn an_upgraded_connection_is_bytes_in_both_directions() {
 #[tokio::test]
 async fn nothing_behind_a_failed_upgrade_is_forwarded() {
     let machine = Machine::start(local()).await;
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let listener = test_support::bind_tcp("127.0.0.1:0").await.expect("a port");
     let _node =
         NodeEnd::open(&machine, &[("10.42.7.7:8080", listener.local_addr().expect("an address"))]).await;
     pod(&machine, "web", POD).await;

@@ -29,7 +29,6 @@ use pki::Client;
 use rcgen::{CertificateParams, DnType, Issuer, KeyPair};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -61,7 +60,7 @@ impl Machine {
                 Some(&json!({"metadata": {"name": "default"}})),
             )
             .await;
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listener = transport::reservation::bind(([127, 0, 0, 1], 0).into()).await.expect("a port");
         let url = format!("https://{}", listener.local_addr().expect("an address"));
         let tasks = TaskTracker::new();
         let shutdown = CancellationToken::new();
@@ -348,7 +347,7 @@ async fn a_tunnel_lives_no_longer_than_its_certificate() {
 #[tokio::test]
 async fn a_stream_outlives_the_certificate_of_a_node_that_has_renewed() {
     let machine = Machine::start(local()).await;
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let listener = test_support::bind_tcp("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
     let identity = machine.identity("system:node:a", "system:nodes", SignedDuration::from_secs(5));
     machine.agent(identity.clone(), vec![address]);

@@ -208,7 +208,7 @@ fn failing(receiver: &Receiver, way: &str, closed: u16) -> (Value, String) {
 
 /// A closed port.
 async fn closed_port() -> u16 {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let listener = test_support::bind_tcp("127.0.0.1:0").await.expect("a port");
     listener.local_addr().expect("an address").port()
 }
 

@@ -187,8 +187,9 @@ fn leads(port: u16) -> bool {
 
 /// Unused ports.
 fn free_ports(count: usize) -> Vec<u16> {
-    let sockets: Vec<TcpListener> =
-        (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port")).collect();
+    let sockets: Vec<TcpListener> = (0..count)
+        .map(|_| test_support::bind_tcp_blocking((Ipv4Addr::LOCALHOST, 0)).expect("a port"))
+        .collect();
     sockets.iter().map(|socket| socket.local_addr().expect("bound").port()).collect()
 }
 

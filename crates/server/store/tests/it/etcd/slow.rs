@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use store::{Compare, EtcdStore, Outcome, Store, Txn};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -22,7 +22,7 @@ struct Relay {
 
 impl Relay {
     async fn to(endpoint: &str) -> Relay {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
+        let listener = test_support::bind_tcp((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
         let own = format!("https://{}", listener.local_addr().expect("an address"));
         let member = endpoint.replace("https://", "");
         let delay = Arc::new(AtomicU64::new(0));

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use why::KubeconfigFlags;
 
 use crate::cluster::{Cluster, Sampling, forward};
-use crate::contexts::Contexts;
+use crate::contexts::{ContextSource, Contexts};
 use crate::guard::Guard;
 use crate::{browser, server};
 
@@ -29,6 +29,9 @@ pub struct ConsoleFlags {
     /// Namespace to show first; by default all, or that of the context if you may not list all
     #[arg(long, short = 'n')]
     namespace: Option<String>,
+    /// With --context, also offer the kubeconfig's other contexts; otherwise --context confines the console to that one
+    #[arg(long)]
+    all_contexts: bool,
     #[command(flatten)]
     kubeconfig: KubeconfigFlags,
 }
@@ -39,7 +42,15 @@ pub async fn run(
     data_dir: fn() -> Result<PathBuf>,
     shutdown: CancellationToken,
 ) -> Result<()> {
-    let session = flags.kubeconfig.connect(flags.namespace.clone(), data_dir)?;
+    let mut session = flags.kubeconfig.connect(flags.namespace.clone(), data_dir)?;
+    let is_confined = flags.kubeconfig.names_context() && !flags.all_contexts;
+    let (source, reach) = if is_confined {
+        session.contexts.clear();
+        (None, "in this context only")
+    } else {
+        (Some(ContextSource { flags: flags.kubeconfig, data_dir }), "in every context of the kubeconfig")
+    };
+
     // A pod that served the page in its place could read the link's key.
     let listener =
         forward::listen(flags.port).await.context("failed to start the console; choose another --port")?;
@@ -49,7 +60,7 @@ pub async fn run(
     // Browsers send a fragment to no server.
     let link = format!("http://{address}/{query}#key={key}");
     why::command::print(&format!(
-        "The console for {} is at\n\n    {link}\n\nThe link acts with your permissions, in every context of the kubeconfig: keep it to yourself. Ctrl-C stops the console.\n",
+        "The console for {} is at\n\n    {link}\n\nThe link acts with your permissions, {reach}: keep it to yourself. Ctrl-C stops the console.\n",
         terminal::escape(format!("{} ({})", session.context, session.address).trim_start())
     ))?;
     let launch = if flags.no_browser { None } else { Some(browser::open(&link)) };
@@ -58,7 +69,7 @@ pub async fn run(
     }
 
     let cluster = Cluster::start(session, Sampling::Always, flags.read_only, shutdown.clone())?;
-    let contexts = Contexts::new(cluster, flags.kubeconfig, data_dir, shutdown.clone());
+    let contexts = Contexts::new(cluster, source, shutdown.clone());
     shutdown.run_until_cancelled(server::serve(listener, Guard::new(address.port(), &key), contexts)).await;
     Ok(())
 }

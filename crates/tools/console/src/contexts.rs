@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use why::KubeconfigFlags;
@@ -22,26 +22,24 @@ pub struct Contexts {
     pub initial: Arc<Cluster>,
     pub forecaster: Forecaster,
     others: Mutex<BTreeMap<String, Arc<Cluster>>>,
-    flags: KubeconfigFlags,
-    data_dir: fn() -> Result<PathBuf>,
+    /// A confined console has none, and so no way to other credentials.
+    source: Option<ContextSource>,
     shutdown: CancellationToken,
+}
+
+/// Where further contexts are read from.
+pub struct ContextSource {
+    pub flags: KubeconfigFlags,
+    pub data_dir: fn() -> Result<PathBuf>,
 }
 
 impl Contexts {
     pub fn new(
         initial: Arc<Cluster>,
-        flags: KubeconfigFlags,
-        data_dir: fn() -> Result<PathBuf>,
+        source: Option<ContextSource>,
         shutdown: CancellationToken,
     ) -> Contexts {
-        Contexts {
-            initial,
-            forecaster: Forecaster::new(),
-            others: Mutex::default(),
-            flags,
-            data_dir,
-            shutdown,
-        }
+        Contexts { initial, forecaster: Forecaster::new(), others: Mutex::default(), source, shutdown }
     }
 
     /// The cluster of a context; the initial one if the name is empty.
@@ -50,13 +48,20 @@ impl Contexts {
             return Ok(self.initial.clone());
         }
 
+        let Some(source) = &self.source else {
+            bail!(
+                "--context confines this console to {:?}; start it with --all-contexts to reach others",
+                self.initial.name()
+            );
+        };
+
         let mut others = self.others.lock();
         if let Some(cluster) = others.get(name) {
             return Ok(cluster.clone());
         }
         ensure!(others.len() + 1 < MAX_CONTEXTS, "{MAX_CONTEXTS} contexts are open; start the console again");
 
-        let session = self.flags.with_context(name).connect(None, self.data_dir);
+        let session = source.flags.with_context(name).connect(None, source.data_dir);
         let session = session.with_context(|| format!("cannot use the context {name:?}"))?;
         let cluster =
             Cluster::start(session, Sampling::WhileViewed, self.initial.is_read_only, self.shutdown.clone())?;

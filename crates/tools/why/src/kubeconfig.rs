@@ -67,6 +67,11 @@ struct Selection {
 }
 
 impl KubeconfigFlags {
+    /// Whether `--context` was given.
+    pub fn names_context(&self) -> bool {
+        self.context.is_some()
+    }
+
     /// Selects another context of the same kubeconfig.
     pub fn with_context(&self, context: &str) -> KubeconfigFlags {
         KubeconfigFlags { context: Some(context.to_owned()), ..self.clone() }

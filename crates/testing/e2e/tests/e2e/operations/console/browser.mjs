@@ -399,7 +399,7 @@ test('contexts are switched, and a confirmation holds only for its own', async (
   const config = JSON.parse(kubectl('config view --raw --minify -o json'));
   config.contexts = ['staging', 'production'].map((name) => ({ ...config.contexts[0], name }));
   writeFileSync(`${KUBECONFIG}.two`, JSON.stringify(config), { mode: 0o600 });
-  const server = await startConsole(['--no-browser', '--kubeconfig', `${KUBECONFIG}.two`, '--context', 'staging']);
+  const server = await startConsole(['--no-browser', '--kubeconfig', `${KUBECONFIG}.two`, '--context', 'staging', '--all-contexts']);
   const tab = await openPage(server);
   await visit(tab, '/resources/configmaps?ns=shop');
   await tab.getByLabel('Select settings').check();

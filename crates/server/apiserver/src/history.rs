@@ -9,6 +9,9 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use store::Store;
 
+/// The queries that may run or wait before each user is held to a share. `skiff why` sends eight at once.
+pub(crate) const PLACES: usize = 64;
+
 /// A committed write. Objects are in stored form.
 #[derive(Clone, Debug)]
 pub struct ObjectChange {

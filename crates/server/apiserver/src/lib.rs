@@ -7,7 +7,7 @@
 //!    `telemetry`, the byte budgets in `memory`, and the crates `api-protobuf`, `streaming` and `pki`.
 //! 2. Storage: `storage_keys`, `storage`, `crd`, `catalog`, the watch cache in `watch`; then the parsed request in `call`, `decode`,
 //!    `foreign`, and `loopback`.
-//! 3. Authentication, authorization and admission: `tokens`, `authz`, `authn`, `tls`, `limits`, `reviews` and the plugins in
+//! 3. Authentication, authorization and admission: `tokens`, `authz`, `authn`, `tls`, `limits`, `turns`, `reviews` and the plugins in
 //!    `admission`, combined in `gate`; `exchange`, `egress`, `conversion`, `webhooks`, `dns_egress`, `admission_chain`.
 //! 4. The registry: `allocation`, `registry`.
 //! 5. The request pipeline: `response`, `proxy`, `kubelets`, `computed`, `aggregation`, `non_resource`, called in order by `request`.
@@ -64,6 +64,7 @@ pub mod storage_keys;
 mod telemetry;
 pub mod tls;
 pub mod tokens;
+mod turns;
 pub mod types;
 pub mod watch;
 mod webhooks;

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
+use crate::authz::MASTERS;
 use crate::authz::node::{NODE_LEASE_NAMESPACE, NODES_GROUP};
 pub use crate::types::Limits;
 use crate::types::{Permit, RequestInfo, UserInfo};
@@ -32,7 +33,7 @@ struct UserCounts {
 }
 
 /// A limit on what clients hold for as long as they like. Beyond it, a reserve of a tenth is kept for users who hold
-/// little, so that one user cannot exclude the others.
+/// little, so that one user cannot exclude the others. Administrators get their share of it even if it is used up.
 pub(crate) struct UserLimit {
     max: usize,
     counts: Arc<Mutex<UserCounts>>,
@@ -51,14 +52,17 @@ impl UserLimit {
     /// Takes a permit, or fails with 429.
     pub fn acquire(&self, user: &UserInfo) -> Result<Permit, ApiError> {
         let mut counts = self.counts.lock();
-        let held = counts.by_user.get(&user.name).copied().unwrap_or(0);
-        let reserve = if held < RESERVE_PER_USER { self.max / 10 } else { 0 };
-        if counts.total >= self.max + reserve {
+        let holder = share_holder(user);
+        let held = counts.by_user.get(holder).copied().unwrap_or(0);
+        let may_use_reserve = held < RESERVE_PER_USER;
+        let has_reserve = counts.total < self.max + self.max / 10 || user.in_group(MASTERS);
+        if counts.total >= self.max && !(may_use_reserve && has_reserve) {
             return Err(too_many_requests());
         }
+
         counts.total += 1;
-        counts.by_user.insert(user.name.clone(), held + 1);
-        Ok(Permit::holding(UserPermit { counts: self.counts.clone(), user: user.name.clone() }))
+        counts.by_user.insert(holder.to_owned(), held + 1);
+        Ok(Permit::holding(UserPermit { counts: self.counts.clone(), user: holder.to_owned() }))
     }
 }
 
@@ -176,6 +180,18 @@ pub(crate) fn retry_after(seconds: u32) -> ApiError {
     ApiError::too_many_requests("Too many requests, please try again later.", seconds)
 }
 
+/// The name under which a user gets a share of something that all users need.
+///
+/// The service accounts of a namespace have one share together, since its administrator can create any number of them.
+pub fn share_holder(user: &UserInfo) -> &str {
+    match user.name.rsplit_once(':') {
+        Some((namespace, _)) if namespace.starts_with("system:serviceaccount:") && !is_component(user) => {
+            namespace
+        }
+        _ => &user.name,
+    }
+}
+
 /// Nodes and the cluster's own components.
 pub fn is_system(user: &UserInfo) -> bool {
     user.in_group(NODES_GROUP) || is_component(user)
@@ -218,7 +234,7 @@ mod tests {
             streams: 1,
             priority_and_fairness: false,
         });
-        let user = UserInfo::new("ann", &["system:masters"]);
+        let user = UserInfo::new("ann", &[]);
         let node = UserInfo::new("system:node:a", &[NODES_GROUP]);
         let scheduler = UserInfo::new("system:kube-scheduler", &[]);
         let enter = async |user: &UserInfo, verb, namespace, resource, subresource| {
@@ -256,6 +272,19 @@ mod tests {
         assert_eq!(held.each_ref().map(Vec::len), [20, 2]);
         drop(held);
         assert_eq!(take(&bob).len(), 20);
+    }
+
+    #[test]
+    fn many_accounts_or_users_do_not_use_up_the_reserve() {
+        let limit = UserLimit::new(200);
+        let take_one_each = |prefix: &str| {
+            let users = (0..300).map(|number| UserInfo::new(&format!("{prefix}{number}"), &[]));
+            Vec::from_iter(users.filter_map(|user| limit.acquire(&user).ok()))
+        };
+
+        let held = [take_one_each("system:serviceaccount:odd:robot-"), take_one_each("user-")];
+        assert_eq!(held.each_ref().map(Vec::len), [200, 20]);
+        assert!(limit.acquire(&UserInfo::new("admin", &[MASTERS])).is_ok());
     }
 
     #[tokio::test(start_paused = true)]

@@ -41,6 +41,7 @@ use crate::request::{FlowStage, RequestHandler};
 use crate::response::{LongListLimiter, Responder};
 use crate::storage::StorageBackend;
 use crate::telemetry::Telemetry;
+use crate::turns::FairTurns;
 use crate::types::{Body, Gate, Lookup, RequestBody, UserInfo};
 use crate::watch::Cache;
 use crate::webhooks::DynamicAdmission;
@@ -281,6 +282,7 @@ fn build_registry(
         sections: Default::default(),
         memory,
         history: config.history.clone(),
+        history_turns: FairTurns::new("queries of the history", crate::history::PLACES),
         min_watch_seconds: config.min_watch_seconds,
         clock,
         entropy,

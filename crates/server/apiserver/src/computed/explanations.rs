@@ -1,27 +1,25 @@
 //! `why.skiff.dev`: the hook through which the embedding program explains objects. It reads as the requesting user, so
 //! it reveals nothing that the user may not read.
 //!
-//! An explanation decodes whole lists. So one is computed at a time, and it may read only so much.
+//! An explanation decodes whole lists. So users take turns at computing one, and it may read only so much.
 
 use std::fmt::Debug;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use api_machinery::status::ApiError;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt as _};
 use http_body_util::BodyExt;
 use serde_json::Value;
-use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use crate::limits;
 use crate::memory::estimate;
-use crate::types::{Body, BoxError};
+use crate::turns::FairTurns;
+use crate::types::{Body, BoxError, UserInfo};
 
-/// The most requests that are computed or waiting. Each holds a seat of flow control.
-const MAX_REQUESTS: usize = 8;
-const WAIT_TIMEOUT: Duration = Duration::from_secs(15);
+/// The requests that may be computed or wait before each user is held to a share.
+const PLACES: usize = 8;
 
 /// Explains objects.
 pub trait Explain: Debug + Send + Sync {
@@ -39,34 +37,44 @@ pub(crate) struct Explanations {
     hook: Arc<dyn Explain>,
     /// The limit on what one explanation reads, as decoded values.
     max_bytes: usize,
-    requests: Semaphore,
-    turn: Mutex<()>,
+    turns: FairTurns,
 }
 
 impl Explanations {
     pub fn new(hook: Arc<dyn Explain>, max_bytes: usize) -> Explanations {
-        Explanations { hook, max_bytes, requests: Semaphore::new(MAX_REQUESTS), turn: Mutex::default() }
+        Explanations { hook, max_bytes, turns: FairTurns::new("explanations", PLACES) }
     }
 
     pub async fn explain(
+        &self,
+        user: &UserInfo,
+        client: kube::Client,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Vec<Value>, ApiError> {
+        self.turns.run(user, Box::pin(self.compute(client, namespace, name))).await
+    }
+
+    async fn compute(
         &self,
         client: kube::Client,
         namespace: &str,
         name: &str,
     ) -> Result<Vec<Value>, ApiError> {
-        let _queued = self.requests.try_acquire().map_err(|_| limits::too_many_requests())?;
-        let turn = tokio::time::timeout(WAIT_TIMEOUT, self.turn.lock()).await;
-        let _turn = turn.map_err(|_| limits::too_many_requests())?;
         let exceeded = CancellationToken::new();
         let explaining =
             self.hook.explain(metered_client(client, self.max_bytes, exceeded.clone()), namespace, name);
+        // A panic outside the rules for one object fails only this request.
+        let explaining = AssertUnwindSafe(explaining).catch_unwind();
         let explained = exceeded.run_until_cancelled(explaining).await.filter(|_| !exceeded.is_cancelled());
-        explained.unwrap_or_else(|| {
-            Err(ApiError::too_large(format_args!(
+        match explained {
+            Some(Ok(outcome)) => outcome,
+            Some(Err(_)) => Err(ApiError::internal("the explanation has panicked")),
+            None => Err(ApiError::too_large(format_args!(
                 "this explanation needs more than the {} MiB that the server has for one; run `skiff why`, which uses the client's memory",
                 self.max_bytes >> 20
-            )))
-        })
+            ))),
+        }
     }
 }
 

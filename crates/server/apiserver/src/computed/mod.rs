@@ -60,7 +60,8 @@ const COMPUTATIONS: [(&str, &str, Computation); 4] = [
 
 async fn explanations(request: &ComputeRequest<'_>) -> Result<Vec<Value>, ApiError> {
     let explain = request.sources.explain.as_ref().ok_or_else(ApiError::no_such_path)?;
-    explain.explain((request.client)(), &request.call.namespace, &request.call.info.name).await
+    let call = request.call;
+    explain.explain(&call.user, (request.client)(), &call.namespace, &call.info.name).await
 }
 
 fn find_computation(group: &str, plural: &str) -> Option<Computation> {

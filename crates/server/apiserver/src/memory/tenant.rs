@@ -8,7 +8,7 @@ use crate::types::UserInfo;
 /// The number of slots in tables that several users may share a slot of.
 pub const STRIPES: usize = 64;
 
-/// A user, without its name.
+/// A [share holder](limits::share_holder), without its name.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tenant {
     pub id: u64,
@@ -18,7 +18,7 @@ pub struct Tenant {
 
 impl Tenant {
     pub fn of(user: &UserInfo) -> Tenant {
-        let id = BuildHasherDefault::<DefaultHasher>::default().hash_one(&user.name);
+        let id = BuildHasherDefault::<DefaultHasher>::default().hash_one(limits::share_holder(user));
         Tenant { id, is_system: limits::is_system(user) }
     }
 

@@ -112,7 +112,7 @@ pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
         is_confidential: (group, plural) == ("", "secrets")
             || registry.backend.store.is_encrypted(&call.store_key()),
     };
-    history.read(query).await.map(Reply::json)
+    registry.history_turns.run(&call.user, history.read(query)).await.map(Reply::json)
 }
 
 fn scope(call: &ResourceCall) -> Result<HistoryScope, ApiError> {

@@ -9,6 +9,7 @@ use api_machinery::status::ApiError;
 use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard};
 
+use crate::turns::FairTurns;
 use super::sections::KnownSections;
 use crate::admission_chain::AdmissionChain;
 use crate::allocation::ServiceAllocator;
@@ -36,6 +37,7 @@ pub struct Registry {
     pub sections: KnownSections,
     pub memory: Arc<MemoryBudgets>,
     pub history: Option<Arc<dyn History>>,
+    pub history_turns: FairTurns,
     /// A watch without `timeoutSeconds` lasts between this and twice as long.
     pub min_watch_seconds: u64,
     pub clock: Clock,

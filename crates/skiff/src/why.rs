@@ -42,6 +42,7 @@ fn to_api_error(error: Error) -> ApiError {
             ApiError::new(reason, status.message.clone()).with_code(status.code)
         }
         Error::Api(error) => ApiError::internal(error),
+        error @ Error::TooLarge(_) => ApiError::too_large(error),
         Error::Malformed(name) => ApiError::bad_request(format!("{name:?} is not of the form KIND.NAME")),
         error @ (Error::NoSuchKind(_) | Error::Name(..) | Error::Target(_) | Error::NoPods(_)) => {
             ApiError::bad_request(error.to_string())

@@ -4,37 +4,22 @@
 
 use std::sync::Arc;
 
-use api_machinery::resource::{Cell, Resource};
+use api_machinery::resource::{Cell, Column, Resource};
 use api_machinery::schema::Arena;
-use serde_json::Value;
 
-use crate::entry::{GroupVersion, column, columns, computed, texts};
+use crate::entry::{GroupVersion, column, texts};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let group_version =
         GroupVersion { arena, group: "why.skiff.dev", version: "v1", package: "dev.skiff.why.v1" };
     vec![Resource {
         short_names: texts(&["why"]),
-        columns: columns(&[
-            column("State", "string", Cell::Path(".state".into())),
-            column("Cause", "string", computed(|object, _| cause(object))),
-        ]),
+        // The other fields have text of users as they wrote it.
+        columns: vec![
+            Column { format: "name".into(), ..column("Name", "string", Cell::Path(".cells[0]".into())) },
+            column("State", "string", Cell::Path(".cells[1]".into())),
+            column("Cause", "string", Cell::Path(".cells[2]".into())),
+        ],
         ..group_version.computed("Explanation", "explanations")
     }]
-}
-
-/// The first cause, and its root cause.
-fn cause(object: &Value) -> Value {
-    let mut chain = Vec::new();
-    let mut next = object.pointer("/causes/0");
-    while let Some(cause) = next {
-        let doubt = if cause["guess"] == true { "probably " } else { "" };
-        chain.extend(cause["what"].as_str().map(|what| format!("{doubt}{what}")));
-        next = cause.pointer("/because/0");
-    }
-    match chain.as_slice() {
-        [] => "".into(),
-        [only] => only.as_str().into(),
-        [first, .., last] => format!("{first}: {last}").into(),
-    }
 }

@@ -1,9 +1,9 @@
 //! The changes that can be tried.
 
-use std::fmt;
-
-use import::copy::describe;
 use serde_json::Value;
+use why::{Piece, Text, text};
+
+use crate::finding::Subject;
 
 /// A change to a cluster.
 #[derive(Clone, Debug)]
@@ -39,33 +39,36 @@ pub struct Target {
 }
 
 /// The subject of a sentence: "draining node-1".
-impl fmt::Display for Change {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl Piece for Change {
+    fn add_to(&self, text: &mut Text) {
         let names = |targets: &[Target]| {
             abbreviate(&Vec::from_iter(
-                targets.iter().map(|target| format!("{}/{}", target.resource, target.name)),
+                targets.iter().map(|target| text!("{}/{}", target.resource, target.name)),
             ))
         };
-        match self {
-            Change::Drain(nodes) => write!(formatter, "draining {}", abbreviate(nodes)),
-            Change::Lose(nodes) => write!(formatter, "losing {}", abbreviate(nodes)),
-            Change::Apply { objects, .. } => write!(formatter, "applying {}", count(objects.len(), "object")),
-            Change::Replace(object) => write!(formatter, "editing {}", describe(object)),
-            Change::Delete(targets) => write!(formatter, "deleting {}", names(targets)),
-            Change::Scale(targets, replicas) => write!(formatter, "scaling {} to {replicas}", names(targets)),
-        }
+        let words = match self {
+            Change::Drain(nodes) => text!("draining {}", abbreviate(nodes)),
+            Change::Lose(nodes) => text!("losing {}", abbreviate(nodes)),
+            Change::Apply { objects, .. } => text!("applying {}", count(objects.len(), "object")),
+            Change::Replace(object) => text!("editing {}", Subject::of(object)),
+            Change::Delete(targets) => text!("deleting {}", names(targets)),
+            Change::Scale(targets, replicas) => text!("scaling {} to {}", names(targets), replicas),
+        };
+        words.add_to(text);
     }
 }
 
 /// The first few names, and the number of the others.
-pub(crate) fn abbreviate(names: &[String]) -> String {
+pub(crate) fn abbreviate(names: &[impl Piece]) -> Text {
     match names.split_at_checked(4) {
-        Some((first, rest)) if !rest.is_empty() => format!("{} and {} more", first.join(", "), rest.len()),
-        _ => names.join(", "),
+        Some((first, rest)) if !rest.is_empty() => {
+            text!("{} and {} more", Text::join(first, ", "), rest.len())
+        }
+        _ => Text::join(names, ", "),
     }
 }
 
 /// "1 pod" or "2 pods".
-pub(crate) fn count(number: usize, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+pub(crate) fn count(number: usize, noun: &'static str) -> Text {
+    text!("{} {}{}", number, Text::from(noun), if number == 1 { "" } else { "s" })
 }

@@ -1,10 +1,9 @@
 //! One effect of a change on one object.
 
-use std::fmt;
-
 use api_machinery::meta;
 use apiserver::storage_keys;
 use serde_json::Value;
+use why::{Piece, Text, text};
 
 /// The kinds of effects, in the order of the report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,13 +66,13 @@ impl Subject {
     }
 }
 
-impl fmt::Display for Subject {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{} {}", self.kind, storage_keys::key(&self.namespace, &self.name))
+impl Piece for Subject {
+    fn add_to(&self, text: &mut Text) {
+        text!("{} {}", self.kind, storage_keys::key(&self.namespace, &self.name)).add_to(text);
     }
 }
 
-/// One effect. Its texts contain users' text, and are not escaped.
+/// One effect.
 #[derive(Clone, Debug)]
 pub struct Finding {
     /// The kind of effect.
@@ -81,9 +80,9 @@ pub struct Finding {
     /// The affected object.
     pub subject: Subject,
     /// What follows "would" or "may": "have no ready endpoint for 20s".
-    pub effect: String,
+    pub effect: Text,
     /// Why, one line for each cause.
-    pub reasons: Vec<String>,
+    pub reasons: Vec<Text>,
     /// The existing pods that it concerns.
     pub pods: Vec<String>,
     /// The length of an outage that ends.
@@ -95,7 +94,7 @@ pub struct Finding {
 }
 
 impl Finding {
-    pub(crate) fn harm(category: Category, subject: Subject, effect: impl Into<String>) -> Finding {
+    pub(crate) fn harm(category: Category, subject: Subject, effect: impl Into<Text>) -> Finding {
         Finding {
             category,
             subject,
@@ -108,25 +107,18 @@ impl Finding {
         }
     }
 
-    pub(crate) fn note(category: Category, subject: Subject, effect: impl Into<String>) -> Finding {
+    pub(crate) fn note(category: Category, subject: Subject, effect: impl Into<Text>) -> Finding {
         Finding { is_harmful: false, ..Finding::harm(category, subject, effect) }
     }
 
-    pub(crate) fn because(mut self, reason: impl Into<String>) -> Finding {
+    pub(crate) fn because(mut self, reason: impl Into<Text>) -> Finding {
         self.reasons.push(reason.into());
         self
     }
-}
 
-impl fmt::Display for Finding {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            formatter,
-            "{} {} {}",
-            self.subject,
-            if self.is_certain { "would" } else { "may" },
-            self.effect
-        )
+    /// The subject with the effect.
+    pub fn statement(&self) -> Text {
+        text!("{} {} {}", self.subject, if self.is_certain { "would" } else { "may" }, self.effect)
     }
 }
 
@@ -135,8 +127,8 @@ impl fmt::Display for Finding {
 pub(crate) struct Outcome {
     pub findings: Vec<Finding>,
     /// What is outside the copy, and could change the result.
-    pub unknowns: Vec<String>,
-    pub assumptions: Vec<String>,
+    pub unknowns: Vec<Text>,
+    pub assumptions: Vec<Text>,
     /// The virtual time from the change to its last effect.
     pub seconds: u64,
     /// Whether pods were scheduled or chosen for deletion, so that another seed could give another result.

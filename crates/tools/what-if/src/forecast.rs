@@ -2,6 +2,7 @@
 
 use api_machinery::table::human_duration;
 use small_code::StableSort;
+use why::{Text, text};
 
 use crate::change::count;
 use crate::finding::{Category, Finding, Outcome};
@@ -28,19 +29,19 @@ impl Verdict {
     }
 }
 
-/// What a change would do. Its texts contain users' text, and are not escaped.
+/// What a change would do.
 #[derive(Clone, Debug)]
 pub struct Forecast {
     /// The change in words: "draining node-1".
-    pub change: String,
+    pub change: Text,
     /// Whether it is safe.
     pub verdict: Verdict,
     /// The effects, sorted by category.
     pub findings: Vec<Finding>,
     /// What is outside the copy, and could change the result.
-    pub unknowns: Vec<String>,
+    pub unknowns: Vec<Text>,
     /// What the result rests on.
-    pub assumptions: Vec<String>,
+    pub assumptions: Vec<Text>,
     /// The longest time from the change to its last effect.
     pub seconds: u64,
     /// How often it was tried.
@@ -48,7 +49,7 @@ pub struct Forecast {
 }
 
 impl Forecast {
-    pub(crate) fn merge(change: String, outcomes: Vec<Outcome>, general_assumptions: &[String]) -> Forecast {
+    pub(crate) fn merge(change: Text, outcomes: Vec<Outcome>, general_assumptions: &[Text]) -> Forecast {
         let trials = outcomes.len();
         let seconds = outcomes.iter().map(|outcome| outcome.seconds).max().unwrap_or(0);
         // Ties may decide who is harmed, and leave no doubt that someone is.
@@ -57,9 +58,8 @@ impl Forecast {
             .all(|outcome| outcome.findings.iter().any(|finding| finding.is_harmful && finding.is_certain));
 
         let mut assumptions = outcomes.first().map(|outcome| outcome.assumptions.clone()).unwrap_or_default();
-        assumptions.push(
-            "Work in progress finishes first, and the control plane has its default settings.".to_owned(),
-        );
+        assumptions
+            .push("Work in progress finishes first, and the control plane has its default settings.".into());
         assumptions.extend_from_slice(general_assumptions);
 
         let mut all = Vec::new();
@@ -85,11 +85,11 @@ impl Forecast {
     }
 
     /// The verdict with its main reason, in one line.
-    pub fn summary(&self) -> String {
-        format!("{}: {}", self.verdict.title(), self.main_reason())
+    pub fn summary(&self) -> Text {
+        text!("{}: {}", Text::from(self.verdict.title()), self.main_reason())
     }
 
-    fn main_reason(&self) -> String {
+    fn main_reason(&self) -> Text {
         let harms = Vec::from_iter(self.findings.iter().filter(|finding| finding.is_harmful));
         let worst = harms.iter().min_by_key(|finding| {
             (
@@ -101,14 +101,14 @@ impl Forecast {
 
         match (worst, self.unknowns.first()) {
             (Some(worst), _) if harms.len() > 1 => {
-                format!("{worst} (and {}).", count(harms.len() - 1, "more problem"))
+                text!("{} (and {}).", worst.statement(), count(harms.len() - 1, "more problem"))
             }
-            (Some(worst), _) => format!("{worst}."),
+            (Some(worst), _) => text!("{}.", worst.statement()),
             (None, Some(_)) => {
-                format!("{} does no harm in the copy, but depends on what is not in it.", self.change)
+                text!("{} does no harm in the copy, but depends on what is not in it.", self.change)
             }
-            (None, None) if self.seconds == 0 => format!("{} would do no harm.", self.change),
-            (None, None) => format!(
+            (None, None) if self.seconds == 0 => text!("{} would do no harm.", self.change),
+            (None, None) => text!(
                 "{} would settle in about {} without harm.",
                 self.change,
                 human_duration(self.seconds as i64)
@@ -125,9 +125,11 @@ fn merge_findings(group: &[Finding], trials: usize) -> Finding {
     let mut merged = worst.expect("a group is not empty").clone();
     merged.is_certain = group.len() >= trials && group.iter().all(|finding| finding.is_certain);
     if group.len() < trials {
-        merged
-            .reasons
-            .push(format!("ties in scheduling decide: it happened in {} of {trials} trials", group.len()));
+        merged.reasons.push(text!(
+            "ties in scheduling decide: it happened in {} of {} trials",
+            group.len(),
+            trials
+        ));
     }
     merged
 }

@@ -1,11 +1,14 @@
 //! Forecasts as text and as JSON.
 
-use api_machinery::terminal::escape;
 use serde_json::{Value, json};
+use why::{Quoted, Text, text};
 
 use crate::change::{abbreviate, count};
 use crate::finding::Finding;
 use crate::forecast::{Forecast, Verdict};
+
+/// The most reasons of one finding on a terminal.
+const MAX_REASONS: usize = 10;
 
 /// The forecasts of `lose --each`.
 pub struct Survey {
@@ -20,30 +23,30 @@ impl Survey {
         self.forecasts.iter().map(|(_, forecast)| forecast.verdict).max().unwrap_or(Verdict::Unknown)
     }
 
-    fn summary(&self) -> String {
+    fn summary(&self) -> Text {
         let verdict = self.verdict();
         let worst = self.forecasts.iter().filter(|(_, forecast)| forecast.verdict == verdict);
         let names = Vec::from_iter(worst.map(|(name, _)| name.clone()));
         let all = count(self.forecasts.len(), self.unit);
 
         let reason = match verdict {
-            Verdict::Safe => format!("the cluster would survive losing any one of its {all}"),
+            Verdict::Safe => text!("the cluster would survive losing any one of its {}", all),
             Verdict::Unknown => {
-                format!("{} of {all} may be a single point of failure: {}", names.len(), abbreviate(&names))
+                text!("{} of {} may be a single point of failure: {}", names.len(), all, abbreviate(&names))
             }
             Verdict::Unsafe => {
-                format!("{} of {all} would be a single point of failure: {}", names.len(), abbreviate(&names))
+                text!("{} of {} would be a single point of failure: {}", names.len(), all, abbreviate(&names))
             }
         };
-        format!("{}: {reason}.", verdict.title())
+        text!("{}: {}.", Text::from(verdict.title()), reason)
     }
 
     pub fn to_text(&self) -> String {
-        let mut lines = vec![self.summary(), String::new()];
+        let mut lines = vec![self.summary(), Text::default()];
         let mut unknowns = Vec::new();
         let mut assumptions = Vec::new();
         for (name, forecast) in &self.forecasts {
-            lines.push(format!("{name}: {}", forecast.verdict.title().to_lowercase()));
+            lines.push(survey_heading(name, forecast.verdict));
             forecast
                 .findings
                 .iter()
@@ -61,7 +64,7 @@ impl Survey {
             one[self.unit] = name.as_str().into();
             one
         });
-        json!({"verdict": verdict_name(self.verdict()), "summary": self.summary(), "each": Value::from_iter(each)})
+        json!({"verdict": verdict_name(self.verdict()), "summary": self.summary().verbatim(), "each": Value::from_iter(each)})
     }
 }
 
@@ -70,7 +73,7 @@ impl Forecast {
     pub fn to_text(&self) -> String {
         let mut lines = vec![self.summary()];
         for group in self.findings.chunk_by(|a, b| a.category == b.category) {
-            lines.extend([String::new(), format!("{}:", group[0].category.title())]);
+            lines.extend([Text::default(), text!("{}:", Text::from(group[0].category.title()))]);
             group.iter().for_each(|finding| add_finding(&mut lines, finding));
         }
         finish_text(lines, &self.unknowns, &self.assumptions)
@@ -81,13 +84,13 @@ impl Forecast {
             json!({
                 "category": format!("{:?}", finding.category),
                 "kind": finding.subject.kind, "namespace": finding.subject.namespace, "name": finding.subject.name,
-                "message": finding.to_string(), "reasons": finding.reasons, "pods": finding.pods, "seconds": finding.seconds,
+                "message": finding.statement().verbatim(), "reasons": verbatim(&finding.reasons), "pods": finding.pods, "seconds": finding.seconds,
                 "harmful": finding.is_harmful, "certain": finding.is_certain,
             })
         });
         json!({
-            "verdict": verdict_name(self.verdict), "summary": self.summary(), "change": self.change,
-            "findings": Value::from_iter(findings), "unknowns": self.unknowns, "assumptions": self.assumptions,
+            "verdict": verdict_name(self.verdict), "summary": self.summary().verbatim(), "change": self.change.verbatim(),
+            "findings": Value::from_iter(findings), "unknowns": verbatim(&self.unknowns), "assumptions": verbatim(&self.assumptions),
             "seconds": self.seconds, "trials": self.trials,
         })
     }
@@ -95,7 +98,7 @@ impl Forecast {
 
 /// What a pipeline gets when there is no forecast.
 pub fn error_json(error: &anyhow::Error) -> Value {
-    let summary = format!("{}: {error:#}", Verdict::Unknown.title());
+    let summary = [Verdict::Unknown.title(), &format!("{error:#}")].join(": ");
     json!({"verdict": verdict_name(Verdict::Unknown), "summary": summary, "error": format!("{error:#}")})
 }
 
@@ -107,27 +110,45 @@ fn verdict_name(verdict: Verdict) -> &'static str {
     }
 }
 
-fn add_finding(lines: &mut Vec<String>, finding: &Finding) {
-    if finding.pods.is_empty() || finding.subject.kind == "Pod" {
-        lines.push(format!("  {finding}"));
-    } else {
-        lines.push(format!("  {finding} ({})", abbreviate(&finding.pods)));
-    }
-    lines.extend(finding.reasons.iter().map(|reason| format!("    {reason}")));
+fn verbatim(texts: &[Text]) -> Vec<String> {
+    texts.iter().map(Text::verbatim).collect()
 }
 
-fn finish_text(mut lines: Vec<String>, unknowns: &[String], assumptions: &[String]) -> String {
+fn survey_heading(name: &str, verdict: Verdict) -> Text {
+    let verdict = Text::from(match verdict {
+        Verdict::Safe => "safe",
+        Verdict::Unknown => "cannot tell",
+        Verdict::Unsafe => "not safe",
+    });
+
+    // A node chooses its zone, which may be named "Safe".
+    if name.starts_with(char::is_uppercase) {
+        return text!("{}: {}", Quoted::new(name), verdict);
+    }
+    text!("{}: {}", name, verdict)
+}
+
+fn add_finding(lines: &mut Vec<Text>, finding: &Finding) {
+    if finding.pods.is_empty() || finding.subject.kind == "Pod" {
+        lines.push(text!("  {}", finding.statement()));
+    } else {
+        lines.push(text!("  {} ({})", finding.statement(), abbreviate(&finding.pods)));
+    }
+
+    lines.extend(finding.reasons.iter().take(MAX_REASONS).map(|reason| text!("    {}", reason)));
+    if finding.reasons.len() > MAX_REASONS {
+        lines.push(text!("    and {} more; -o json lists all", finding.reasons.len() - MAX_REASONS));
+    }
+}
+
+fn finish_text(mut lines: Vec<Text>, unknowns: &[Text], assumptions: &[Text]) -> String {
     for (title, sentences) in [("Not known:", unknowns), ("Assumed:", assumptions)] {
         if !sentences.is_empty() {
-            lines.extend([String::new(), title.to_owned()]);
+            lines.extend([Text::default(), title.into()]);
         }
         let mut seen = std::collections::BTreeSet::new();
-        lines.extend(
-            sentences
-                .iter()
-                .filter(|sentence| seen.insert(sentence.as_str()))
-                .map(|sentence| format!("  {sentence}")),
-        );
+        let new = sentences.iter().filter(|sentence| seen.insert(*sentence));
+        lines.extend(new.map(|sentence| text!("  {}", sentence)));
     }
-    lines.iter().map(|line| escape(line) + "\n").collect()
+    lines.iter().map(|line| line.line() + "\n").collect()
 }

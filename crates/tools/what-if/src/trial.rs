@@ -1,9 +1,12 @@
 //! Tries a change once, on a runtime of its own.
 
+use std::panic::AssertUnwindSafe;
+
 use anyhow::{Context as _, Result};
+use futures::FutureExt as _;
 use tokio::runtime::{Builder, RngSeed};
 use tokio_util::sync::CancellationToken;
-use why::{Cause, ObjectQuery};
+use why::{Cause, ObjectQuery, Text, text};
 
 use crate::actions::{self, ActionLog};
 use crate::change::{Change, abbreviate};
@@ -40,7 +43,9 @@ fn simulate<T>(seed: u64, work: impl Future<Output = T>) -> Result<T> {
     let is_debugging = tracing::enabled!(tracing::Level::DEBUG);
     let _silence = (!is_debugging).then(|| tracing::dispatcher::set_default(&tracing::Dispatch::none()));
     let output = small_code::contain_panics(move |panicked| {
-        let output = runtime.block_on(panicked.run_until_cancelled(work));
+        // The requests of the change and the comparison run in `work` itself, and not in a task.
+        let work = AssertUnwindSafe(work).catch_unwind();
+        let output = runtime.block_on(panicked.run_until_cancelled(work)).and_then(Result::ok);
         drop(runtime);
         if panicked.is_cancelled() { None } else { output }
     });
@@ -82,13 +87,11 @@ async fn try_change(cluster: &PreparedCluster, change: &Change, seed: u64) -> Re
     outcome.seconds = (observer.last_change - began).as_secs();
     if !was_settled || !is_settled || (!log.is_complete && log.blockers.is_empty()) {
         outcome.findings.iter_mut().for_each(|finding| finding.is_certain = false);
-        outcome.unknowns.push("The copy did not settle.".to_owned());
+        outcome.unknowns.push("The copy did not settle.".into());
     }
     outcome.unknowns.extend(log.unknowns);
     for webhook in control_plane.take_called_webhooks() {
-        outcome.unknowns.push(format!(
-            "The webhook {webhook} may change or refuse a request; `skiff what-if --trust-webhook` assumes that it does not."
-        ));
+        outcome.unknowns.push(text!("The webhook {} may change or refuse a request; `skiff what-if --trust-webhook` assumes that it does not.", webhook));
     }
 
     if seed == 0 {
@@ -105,7 +108,7 @@ fn needs_explanation(finding: &Finding) -> bool {
     match finding.category {
         Category::Pending => finding.is_certain,
         Category::Unavailable => finding.reasons.is_empty(),
-        _ => finding.effect == "stay Terminating",
+        _ => finding.effect == "stay Terminating".into(),
     }
 }
 
@@ -114,16 +117,16 @@ async fn explain(client: &kube::Client, finding: &mut Finding) {
     let query = ObjectQuery { kind: finding.subject.kind.clone(), name: finding.subject.name.clone() };
     match why::explain_object(client, &finding.subject.namespace, &query).await {
         Ok(explanation) => add_root_causes(&explanation.causes, &mut finding.reasons),
-        Err(error) => finding.reasons.push(format!("cannot explain it further: {error}")),
+        Err(error) => finding.reasons.push(text!("cannot explain it further: {}", error)),
     }
 }
 
-fn add_root_causes(causes: &[Cause], reasons: &mut Vec<String>) {
+fn add_root_causes(causes: &[Cause], reasons: &mut Vec<Text>) {
     // The rollout that it would point to is the change itself.
     for cause in causes.iter().filter(|cause| !cause.what.starts_with("its last rollout")) {
         let reason = match cause.objects.as_slice() {
             [] => cause.what.clone(),
-            objects => format!("{}: {}", abbreviate(objects), cause.what),
+            objects => text!("{}: {}", abbreviate(objects), cause.what),
         };
         if cause.because.is_empty() && reasons.len() <= MAX_CAUSES && !reasons.contains(&reason) {
             reasons.push(reason);
@@ -134,7 +137,6 @@ fn add_root_causes(causes: &[Cause], reasons: &mut Vec<String>) {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt as _;
     use small_code::SpawnBoxed as _;
     use tokio_util::task::TaskTracker;
 
@@ -152,6 +154,7 @@ mod tests {
         });
 
         assert_eq!(error.unwrap_err().to_string(), "a component of the copy has panicked");
+        assert!(simulate(0, component()).is_err());
         assert_eq!(small_code::fatal_panic().now_or_never(), None);
         assert_eq!(simulate(0, async { "the next trial" }).unwrap(), "the next trial");
     }

@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use import::copy::{ReadOptions, Secrets};
 use tokio_util::sync::CancellationToken;
+use why::text;
 
 use crate::change::{Change, abbreviate};
 use crate::forecast::Forecast;
@@ -65,7 +66,7 @@ pub async fn forecast(
 
     let mut outcomes = Vec::new();
     for number in 1..=wanted {
-        progress.set(format!("Trial {number} of {wanted}: {change}"));
+        progress.set(text!("Trial {} of {}: {}", number, wanted, *change).line());
         let Some(outcome) = trials.next().await else { break };
         let outcome =
             outcome.context("the simulation has failed")?.map_err(|error| mention_unread(error, cluster))?;
@@ -75,7 +76,7 @@ pub async fn forecast(
             break;
         }
     }
-    Ok(Forecast::merge(change.to_string(), outcomes, &cluster.assumptions))
+    Ok(Forecast::merge(text!("{}", *change), outcomes, &cluster.assumptions))
 }
 
 fn check_nodes(cluster: &PreparedCluster, change: &Change) -> Result<()> {
@@ -95,5 +96,5 @@ fn mention_unread(error: anyhow::Error, cluster: &PreparedCluster) -> anyhow::Er
         return error;
     }
     let names = Vec::from_iter(cluster.unread.iter().map(|unread| unread.resource.clone()));
-    anyhow::anyhow!("{error:#}; the copy lacks what could not be read of {}", abbreviate(&names))
+    anyhow::anyhow!("{error:#}; the copy lacks what could not be read of {}", abbreviate(&names).line())
 }

@@ -5,6 +5,8 @@ use std::net::Ipv4Addr;
 
 use api_machinery::names;
 
+use crate::text::{Piece, Text};
+
 /// The most of one text that is searched.
 const MAX_WORDS: usize = 2000;
 const DEFAULT_PORTS: [(&str, u16); 9] = [
@@ -89,6 +91,12 @@ impl fmt::Display for Address {
             Some(port) => write!(out, "{}:{port}", self.host),
             None => out.write_str(&self.host),
         }
+    }
+}
+
+impl Piece for Address {
+    fn add_to(&self, text: &mut Text) {
+        self.to_string().add_to(text);
     }
 }
 

@@ -1,6 +1,7 @@
 //! Interprets the admission errors with which the API server rejects a controller's pods.
 
 use crate::explanation::{Cause, Reference};
+use crate::text::Quoted;
 
 struct KnownError {
     /// The part of the API server's message that identifies it.
@@ -60,7 +61,7 @@ const KNOWN_ERRORS: [KnownError; 9] = [
 /// Why the API server rejected an object that a controller tried to create.
 pub fn explain_rejection(message: &str) -> Cause {
     let known = KNOWN_ERRORS.iter().find(|known| message.contains(known.phrase));
-    let api_error = Cause::new(format!("API error: {}", message.trim()));
+    let api_error = Cause::new(text!("API error: {}", Quoted::new(message.trim())));
     let webhook =
         message.split_once("failed calling webhook \"").and_then(|(_, rest)| rest.split('"').next());
     let webhook = webhook.map(|name| Cause::from(Reference::Webhook(name.to_owned())));

@@ -4,7 +4,7 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use crate::explanation::{Cause, Diagnosis, NO_PROBLEM, PROBLEM, Reference};
-use crate::snapshot::ClusterSnapshot;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::{generic, similar};
 
 /// The first metrics of a pod take about this long.
@@ -20,11 +20,11 @@ pub fn diagnose(snapshot: &ClusterSnapshot, autoscaler: &Value) -> Diagnosis {
     let mut causes = Vec::from_iter(target.and_then(|target| missing_request(autoscaler, target)));
 
     // Its conditions are current; its warnings from before the first metrics are not.
-    for condition in autoscaler.array_at("/status/conditions") {
+    for condition in autoscaler.array_at("/status/conditions").iter().take(MAX_PARTS) {
         let is_early = snapshot.seconds_since(&condition["lastTransitionTime"]) < FIRST_METRICS_SECONDS;
         causes.extend(match (condition.str_field("reason"), generic::failing_condition(condition)) {
             ("TooManyReplicas", _) => Some(
-                Cause::new(format!(
+                Cause::new(text!(
                     "it needs more than its maxReplicas of {}",
                     autoscaler["spec"]["maxReplicas"]
                 ))
@@ -39,7 +39,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, autoscaler: &Value) -> Diagnosis {
         });
     }
     if !causes.iter().any(Cause::is_problem) {
-        return (NO_PROBLEM.to_owned(), causes);
+        return (NO_PROBLEM.into(), causes);
     }
 
     let group = reference.str_field("apiVersion").rsplit_once('/').map_or("", |(group, _)| group);
@@ -53,14 +53,14 @@ pub fn diagnose(snapshot: &ClusterSnapshot, autoscaler: &Value) -> Diagnosis {
         own == name || similar::is_similar(own, name)
     });
     if let Some(intended) = intended.filter(|_| target.is_none() || group != "apps") {
-        let cause = Cause::new(format!(
+        let cause = Cause::new(text!(
             "{} {} of apps/v1 was meant",
             intended.str_field("kind"),
             intended.str_at("/metadata/name")
         ));
         causes.push(cause.guess().fix("Correct scaleTargetRef."));
     }
-    (PROBLEM.to_owned(), causes)
+    (PROBLEM.into(), causes)
 }
 
 /// Utilization is a share of the requests, which the pods may also get from a LimitRange.
@@ -75,9 +75,10 @@ fn missing_request(autoscaler: &Value, target: &Value) -> Option<Cause> {
         ["requests", "limits"].iter().all(|field| container["resources"][field][resource].is_null())
     });
     let names: Vec<&str> = lacking.map(|container| container.str_field("name")).collect();
-    let cause = Cause::new(format!(
-        "it cannot compute a utilization: these containers have no {resource} request: {}",
+    let cause = Cause::new(text!(
+        "it cannot compute a utilization: these containers have no {} request: {}",
+        resource,
         similar::list(&names)
     ));
-    Some(cause.fix(format!("Set resources.requests.{resource} in every container of the pod.")))
+    Some(cause.fix("Set that request in resources.requests of every container of the pod."))
 }

@@ -14,6 +14,7 @@ use crate::similar;
 use crate::snapshot::{ClusterSnapshot, format_seconds, owned_by};
 use crate::sources::{self, Source};
 use crate::subject::ContainerSubject;
+use crate::text::{Quoted, Text};
 use crate::users::is_component;
 
 /// An older change is unlikely to be the cause. Pods notice one of their configuration only when they restart.
@@ -65,33 +66,44 @@ fn differences(before: &Value, after: &Value, is_confidential: bool) -> Vec<Fiel
 }
 
 /// One line for each field.
-fn describe(fields: &[FieldChange]) -> String {
-    let lines = fields.iter().take(MAX_FIELDS).map(|field| {
+fn describe(fields: &[FieldChange]) -> Text {
+    let mut lines = Vec::new();
+    for field in fields.iter().take(MAX_FIELDS) {
         let path = field.path.trim_start_matches("spec.template.spec.");
         if field.is_hidden {
-            return format!("\n{path}");
+            lines.push(text!("{}", path));
+        } else {
+            let (before, after) = (field.before.as_ref(), field.after.as_ref());
+            lines.push(text!("{}: {} -> {}", path, shorten(before, after), shorten(after, before)));
         }
-        let [before, after] = [(&field.before, &field.after), (&field.after, &field.before)]
-            .map(|(value, other)| shorten(value.as_ref(), other.as_ref()));
-        format!("\n{path}: {before} -> {after}")
-    });
-    let more = fields.len().saturating_sub(MAX_FIELDS);
-    lines.chain((more > 0).then(|| format!("\nand {more} more"))).collect()
+    }
+    if fields.len() > MAX_FIELDS {
+        lines.push(text!("and {} more", fields.len() - MAX_FIELDS));
+    }
+    Text::join(&lines, "\n")
 }
 
 /// A value on one line. Of a file, that is the first line that the other version lacks.
-fn shorten(value: Option<&Value>, other: Option<&Value>) -> String {
-    let text = match (value, other) {
-        (None, _) => return "(none)".to_owned(),
+fn shorten(value: Option<&Value>, other: Option<&Value>) -> Text {
+    let shown = match (value, other) {
+        (None, _) => return "(none)".into(),
         (Some(Value::String(text)), Some(Value::String(other))) if text.contains('\n') => {
             let mut other_lines = other.lines();
-            Value::from(text.lines().find(|line| other_lines.next() != Some(line)).unwrap_or_default().trim())
-                .to_string()
+            &Value::from(
+                text.lines().find(|line| other_lines.next() != Some(line)).unwrap_or_default().trim(),
+            )
         }
-        (Some(value), _) => value.to_string(),
+        (Some(value), _) => value,
     };
-    let start: String = text.chars().take(MAX_VALUE_CHARACTERS).collect();
-    if start.len() < text.len() { start + "..." } else { start }
+
+    let json = shown.to_string();
+    let start: String = json.chars().take(MAX_VALUE_CHARACTERS).collect();
+    if start.len() < json.len() { Quoted::new(&(start + "...")).into() } else { text!("{}", shown) }
+}
+
+/// The lines of a statement that [`describe`] has written.
+fn described_fields(cause: &Cause) -> Option<String> {
+    Some(cause.what.verbatim().split_once('\n')?.1.to_owned())
 }
 
 /// The last change of an object, if it is recent.
@@ -109,8 +121,8 @@ pub fn last_change(
 
     let (user, ago) = (&change.user, format_seconds(change.seconds_ago));
     let what = match change.fields.as_slice() {
-        [] => format!("{kind} {name} was deleted {ago} ago by {user}"),
-        fields => format!("{kind} {name} was changed {ago} ago by {user}:{}", describe(fields)),
+        [] => text!("{} {} was deleted {} ago by {}", kind, name, ago, user),
+        fields => text!("{} {} was changed {} ago by {}:\n{}", kind, name, ago, user, describe(fields)),
     };
     let object = format!("{}/{name}", kind.to_lowercase());
     let revert = ShellCommand::new("skiff history").operand(&object).in_namespace(namespace).flag("--revert");
@@ -135,10 +147,7 @@ pub fn before_failure(snapshot: &ClusterSnapshot, object: &Value) -> Vec<Cause> 
     let own = last_change(snapshot, kind, resource, namespace, object.str_at("/metadata/name"));
     let mut causes = match (own, failed_rollout(snapshot, object)) {
         // The history knows who it was, and a rollback is the usual remedy.
-        (Some(own), Some(rollout))
-            if own.what.split_once('\n').map(|parts| parts.1)
-                == rollout.what.split_once('\n').map(|parts| parts.1) =>
-        {
+        (Some(own), Some(rollout)) if described_fields(&own) == described_fields(&rollout) => {
             vec![Cause { what: own.what, ..rollout }]
         }
         (own, rollout) => rollout.into_iter().chain(own).collect(),
@@ -184,8 +193,8 @@ fn failed_rollout(snapshot: &ClusterSnapshot, deployment: &Value) -> Option<Caus
 
     let undo =
         remedy::on("kubectl rollout undo", deployment).flag(&format!("--to-revision={}", revision(old)?));
-    let cause = Cause::new(format!(
-        "its last rollout began {} ago, and changed:{}",
+    let cause = Cause::new(text!(
+        "its last rollout began {} ago, and changed:\n{}",
         format_seconds(seconds_ago),
         describe(&fields)
     ));
@@ -223,7 +232,7 @@ pub fn stale_configuration(container: &ContainerSubject<'_>) -> Option<Cause> {
         }
     }
 
-    for source in fixed {
+    for source in fixed.into_iter().take_while(|_| pod.snapshot.has_time()) {
         if seconds_since_update(pod.snapshot, pod.namespace(), &source)
             .is_none_or(|seconds| seconds >= running_seconds)
         {
@@ -243,12 +252,16 @@ pub fn stale_configuration(container: &ContainerSubject<'_>) -> Option<Cause> {
             continue;
         }
 
-        let reason =
-            if source.variable.is_some() { "environment variables are" } else { "a subPath mount is" };
-        let cause = Cause::new(format!(
-            "it still has the old value of {}: {} was changed after it started, and {reason} not updated",
+        let reason = Text::from(if source.variable.is_some() {
+            "environment variables are"
+        } else {
+            "a subPath mount is"
+        });
+        let cause = Cause::new(text!(
+            "it still has the old value of {}: {} was changed after it started, and {} not updated",
             similar::list(&keys),
-            source.label()
+            source.label(),
+            reason
         ));
         return Some(pod.with_restart(cause.pending_change()));
     }

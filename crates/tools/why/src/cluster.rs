@@ -13,6 +13,8 @@ use serde_json::Value;
 use crate::explanation::{Cause, Explanation, PROBLEM};
 use crate::reader;
 use crate::requests::{self, Error};
+use crate::text::{Quoted, Text};
+use crate::unseen::Unseen;
 
 /// Events about nodes are in the default namespace.
 const NODE_EVENTS: &str = "/api/v1/namespaces/default/events?fieldSelector=involvedObject.kind%3DNode";
@@ -42,10 +44,10 @@ const LASTING_PROBLEMS: [(Problem, &str, &str); 3] = [
 ];
 
 /// Explains the cluster's own problems. What the user may not read is left out, since most users may not.
-pub async fn problems(client: &Client, unseen: &mut Vec<String>) -> Vec<Explanation> {
-    let mut note_failure = |what: &str, error: Error| {
+pub async fn problems(client: &Client, unseen: &mut Vec<Unseen>) -> Vec<Explanation> {
+    let mut note_failure = |what: &'static str, error: Error| {
         if !error.is_not_found() && !error.is_forbidden() {
-            unseen.push(format!("{what} ({error})"));
+            unseen.push(Unseen::failed(what, &error));
         }
     };
     let mut found = Vec::new();
@@ -86,7 +88,7 @@ fn explanation(kind: &str, name: &str, causes: Vec<Cause>) -> Option<Explanation
         api_version: "v1".to_owned(),
         kind: kind.to_owned(),
         name: name.to_owned(),
-        state: PROBLEM.to_owned(),
+        state: PROBLEM.into(),
         causes,
         ..Explanation::default()
     })
@@ -96,7 +98,10 @@ fn explanation(kind: &str, name: &str, causes: Vec<Cause>) -> Option<Explanation
 fn failed_checks(report: &str) -> Vec<Cause> {
     let cause = |line: &str| {
         let failure = line.strip_prefix("[-]").or_else(|| line.strip_prefix("warn: "))?;
-        let cause = Cause::new(failure);
+        let cause = Cause::new(match failure.strip_prefix(STORE_CHECK) {
+            Some(outcome) => text!("{}{}", Text::from(STORE_CHECK), Quoted::new(outcome)),
+            None => Quoted::new(failure).into(),
+        });
         Some(if failure.starts_with(STORE_CHECK) {
             cause.fix(
                 "Nothing can be changed until the store works; the server's log has the cause. etcd needs a quorum, a majority \
@@ -142,7 +147,8 @@ fn lasting_problems(events: &[Value], now: Timestamp) -> Vec<(&str, Cause)> {
             newest.get(&(node, problem.resolved_reason)).is_some_and(|(ended, _)| ended >= time);
         if is_repeated && !is_resolved {
             let message = event["message"].str_or_empty();
-            found.push((node, Cause::new(format!("{what}: {message}")).fix(*fix)));
+            found
+                .push((node, Cause::new(text!("{}: {}", Text::from(*what), Quoted::new(message))).fix(*fix)));
         }
     }
     found
@@ -159,8 +165,8 @@ fn wrong_clock(lease: &Value) -> Option<(&str, Cause)> {
     let managers = lease["metadata"]["managedFields"].as_array()?;
     let renewer = managers.iter().find(|entry| entry["fieldsV1"]["f:spec"].get("f:renewTime").is_some())?;
     let skew = timestamp(&renewer["time"])?.duration_until(by_node);
-    let direction = if skew.is_positive() { "ahead of" } else { "behind" };
-    let cause = Cause::new(format!("its clock is {} s {direction} the server's", skew.as_secs().abs()))
+    let direction = Text::from(if skew.is_positive() { "ahead of" } else { "behind" });
+    let cause = Cause::new(text!("its clock is {} s {} the server's", skew.as_secs().abs(), direction))
         .fix("Synchronize the clocks, for example with `timedatectl set-ntp true`. Certificates and tokens depend on them.");
     Some((lease["metadata"]["name"].as_str()?, cause)).filter(|_| skew.abs() > MAX_CLOCK_SKEW)
 }
@@ -175,7 +181,7 @@ mod tests {
     fn failed_checks_and_warnings_get_a_remedy() {
         let report = "[+]ping ok\n[-]etcd failed: no leader\nwarn: the store is nearly full: 91%\nhealthz check failed\n";
         let causes = failed_checks(report);
-        let fixes: Vec<&str> = causes.iter().filter_map(|cause| cause.fix.as_deref()).collect();
+        let fixes: Vec<&str> = causes.iter().filter_map(|cause| Some(cause.fix.as_ref()?.as_str())).collect();
         assert!(
             matches!(fixes[..], [etcd, space] if etcd.contains("quorum") && space.contains("--store-quota"))
         );
@@ -197,8 +203,8 @@ mod tests {
             event("other", "Rebooted", 29),
         ];
         let found = lasting_problems(&events, "2026-01-01T00:30:00Z".parse().expect("a time"));
-        let found: Vec<_> = found.iter().map(|(node, cause)| (*node, cause.what.as_str())).collect();
-        assert_eq!(found, [("lasting", "its server cannot take scheduled snapshots: full")]);
+        let found: Vec<_> = found.iter().map(|(node, cause)| (*node, cause.what.verbatim())).collect();
+        assert_eq!(found, [("lasting", "its server cannot take scheduled snapshots: full".to_owned())]);
     }
 
     #[test]
@@ -211,7 +217,7 @@ mod tests {
         let leases =
             [lease("right", "2026-01-01T01:03:00.000000Z"), lease("slow", "2026-01-01T00:00:00.000000Z")];
         let found = wrong_clocks(&leases);
-        let found: Vec<_> = found.iter().map(|(node, cause)| (*node, cause.what.as_str())).collect();
-        assert_eq!(found, [("slow", "its clock is 3600 s behind the server's")]);
+        let found: Vec<_> = found.iter().map(|(node, cause)| (*node, cause.what.verbatim())).collect();
+        assert_eq!(found, [("slow", "its clock is 3600 s behind the server's".to_owned())]);
     }
 }

@@ -14,7 +14,8 @@ use crate::kubeconfig::{KubeconfigFlags, Session};
 use crate::query::{ObjectQuery, explain_object, explain_problems_and_notes};
 use crate::reach::explain_connection;
 use crate::requests::{self, Error};
-use crate::text::{brief_note, merge_forbidden, print_list};
+use crate::tree::{brief_note, print_list};
+use crate::unseen::merge_forbidden;
 
 const UNREACHABLE_REMEDY: &str = "Check that the server runs, and read its log: journalctl -u skiff-server\n\
     One of several servers serves nothing after its start until etcd has a quorum. Start the other servers; if a majority is \
@@ -119,7 +120,7 @@ async fn report_problems(session: &Session, flags: &WhyFlags) -> Result<String, 
     }
     unseen.retain(|unseen| !found.iter().any(|one| one.unseen.contains(unseen)));
     for unseen in &merge_forbidden(&unseen) {
-        eprintln!("Could not list {}.", terminal::escape(unseen));
+        eprintln!("Could not list {}.", unseen.line());
     }
     if found.is_empty() && matches!(flags.output, Output::Text) {
         for note in notes.iter().filter_map(brief_note).take(MAX_NOTES) {

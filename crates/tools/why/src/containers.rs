@@ -11,6 +11,7 @@ use crate::probes::Probe;
 use crate::remedy::Effect;
 use crate::snapshot::{event_text, format_seconds};
 use crate::subject::ContainerSubject;
+use crate::text::{Quoted, Text};
 use crate::{changes, file_errors, hints, images, sources};
 
 /// An init container that runs for longer is probably stuck.
@@ -57,15 +58,15 @@ fn waiting_cause(container: &ContainerSubject<'_>, reason: &str, message: &str) 
         reason if images::PULL_REASONS.contains(&reason) => images::pull_cause(container, reason, message),
         "CrashLoopBackOff" => {
             let exit = container.termination().map(|exit| exit_cause(container, exit));
-            Cause::new(format!("it is in CrashLoopBackOff (restarts: {})", container.restarts()))
+            Cause::new(text!("it is in CrashLoopBackOff (restarts: {})", container.restarts()))
                 .because(Vec::from_iter(exit))
         }
         "CreateContainerConfigError" if message.contains("non-root") || message.contains("runAsNonRoot") => {
-            Cause::new(format!("it may not be started: {message}"))
+            Cause::new(text!("it may not be started: {}", Quoted::new(message)))
                 .fix("Set runAsUser to a number other than 0, or remove runAsNonRoot.")
         }
         "CreateContainerConfigError" => {
-            let cause = Cause::new(format!("its configuration cannot be resolved: {message}"));
+            let cause = Cause::new(text!("its configuration cannot be resolved: {}", Quoted::new(message)));
             match unresolved_sources(container) {
                 because if because.is_empty() => cause
                     .fix("If a Secret or ConfigMap is missing, create it or mark the reference as optional."),
@@ -73,9 +74,8 @@ fn waiting_cause(container: &ContainerSubject<'_>, reason: &str, message: &str) 
             }
         }
         "PodInitializing" | "ContainerCreating" => return setup_cause(container),
-        _ => {
-            failed_hook(container).unwrap_or_else(|| start_error(container, &format!("{reason}: {message}")))
-        }
+        _ => failed_hook(container)
+            .unwrap_or_else(|| start_error(container, &[reason, ": ", message].concat())),
     })
 }
 
@@ -95,11 +95,12 @@ fn setup_cause(container: &ContainerSubject<'_>) -> Option<Cause> {
     match last.and_then(|event| event.reason.as_deref()) {
         Some("Pulling") => {
             return Some(
-                Cause::new(format!("its image is being pulled: {}", last?.message.as_deref()?)).note(),
+                Cause::new(text!("its image is being pulled: {}", Quoted::new(last?.message.as_deref()?)))
+                    .note(),
             );
         }
         Some("Started" | "Created") if container.spec["lifecycle"]["postStart"].is_object() => {
-            let cause = Cause::new(format!(
+            let cause = Cause::new(text!(
                 "its postStart hook has not returned: {}",
                 container.spec["lifecycle"]["postStart"]
             ));
@@ -123,7 +124,7 @@ fn setup_cause(container: &ContainerSubject<'_>) -> Option<Cause> {
     because.extend(tiny_memory_limit(container));
 
     let text = event_text(event);
-    let cause = Cause::new(format!("its setup fails: {text}")).because(because);
+    let cause = Cause::new(text!("its setup fails: {}", text)).because(because);
     let is_about_volume = matches!(event.reason.as_deref(), Some("FailedMount" | "FailedAttachVolume"));
     Some(match VOLUME_FIXES.iter().find(|(part, _)| text.contains(part)) {
         Some((_, fix)) if is_about_volume && cause.because.is_empty() => cause.fix(*fix),
@@ -135,14 +136,16 @@ fn setup_cause(container: &ContainerSubject<'_>) -> Option<Cause> {
 fn tiny_memory_limit(container: &ContainerSubject<'_>) -> Option<Cause> {
     let limit = container.spec.str_at("/resources/limits/memory");
     let bytes = Quantity::parse(limit).ok()?.units();
-    let cause = Cause::new(format!(
-        "its memory limit of {limit} is only {bytes} bytes: the unit m means thousandths, and no unit means bytes"
+    let cause = Cause::new(text!(
+        "its memory limit of {} is only {} bytes: the unit m means thousandths, and no unit means bytes",
+        limit,
+        bytes
     ));
     (1..1 << 20).contains(&bytes).then(|| cause.fix("Write mebibytes with the unit Mi."))
 }
 
 fn start_error(container: &ContainerSubject<'_>, message: &str) -> Cause {
-    let cause = Cause::new(format!("it cannot be started: {}", message.trim()));
+    let cause = Cause::new(text!("it cannot be started: {}", Quoted::new(message.trim())));
     let hint = tiny_memory_limit(container)
         .or_else(|| hints::malformed_command(container))
         .or_else(|| hints::explain(container, message));
@@ -163,7 +166,7 @@ fn failed_hook(container: &ContainerSubject<'_>) -> Option<Cause> {
         .snapshot
         .latest_warning(container.pod.uid(), |reason| reason == "FailedPostStartHook")?;
     let cause =
-        Cause::new(format!("it is killed because its postStart hook {hook} fails: {}", event_text(event)));
+        Cause::new(text!("it is killed because its postStart hook {} fails: {}", hook, event_text(event)));
     Some(cause.fix("Correct the hook. It runs at once, and does not wait for the application."))
 }
 
@@ -186,7 +189,7 @@ fn exit_cause(container: &ContainerSubject<'_>, exit: &Value) -> Cause {
 
     let mut because = evidence(container, &log);
     because.extend(hints::malformed_command(container));
-    let detail = if message.is_empty() { String::new() } else { format!(" ({message})") };
+    let detail = if message.is_empty() { Text::default() } else { text!(" ({})", Quoted::new(message)) };
     let what = match exit["exitCode"].as_i64().unwrap_or(0) {
         0 => {
             if container.command_line().is_empty() {
@@ -198,17 +201,19 @@ fn exit_cause(container: &ContainerSubject<'_>, exit: &Value) -> Cause {
             .because(because);
             return cause.fix("Keep a long-running process in the foreground, or use a Job.");
         }
-        code @ (126 | 127) => format!(
-            "it exited with code {code}: a command is missing from the image or not executable{detail}"
+        code @ (126 | 127) => text!(
+            "it exited with code {}: a command is missing from the image or not executable{}",
+            code,
+            detail
         ),
         137 => {
             because.extend(limit.map(|limit| {
-                Cause::new(format!("a process ran out of memory at its limit of {limit}")).guess()
+                Cause::new(text!("a process ran out of memory at its limit of {}", limit)).guess()
             }));
-            format!("it exited with code 137 (SIGKILL){detail}")
+            text!("it exited with code 137 (SIGKILL){}", detail)
         }
-        139 => format!("it exited with code 139, a segmentation fault (SIGSEGV){detail}"),
-        code => format!("it exited with code {code}{detail}"),
+        139 => text!("it exited with code 139, a segmentation fault (SIGSEGV){}", detail),
+        code => text!("it exited with code {}{}", code, detail),
     };
 
     let logs = if container.running_seconds().is_some() {
@@ -223,15 +228,15 @@ fn out_of_memory(container: &ContainerSubject<'_>, limit: Option<&str>) -> Cause
     let mut because = Vec::from_iter(tiny_memory_limit(container));
     for mount in container.mounts() {
         if container.volume_of(mount)["emptyDir"]["medium"] == "Memory" {
-            because.push(Cause::new(format!(
+            because.push(Cause::new(text!(
                 "the files in {} count too: it is an emptyDir in memory",
                 mount.str_field("mountPath")
             )));
         }
     }
 
-    let limit = limit.map_or("the node has".to_owned(), |limit| format!("its limit of {limit}"));
-    Cause::new(format!("it was OOMKilled: it used more memory than {limit}"))
+    let limit = limit.map_or("the node has".into(), |limit| text!("its limit of {}", limit));
+    Cause::new(text!("it was OOMKilled: it used more memory than {}", limit))
         .because(because)
         .fix("Raise resources.limits.memory, or reduce its memory use.")
 }
@@ -253,11 +258,11 @@ fn evidence(container: &ContainerSubject<'_>, log: &Log) -> Vec<Cause> {
     causes
 }
 
-fn probe_cause(container: &ContainerSubject<'_>, probe: &Probe<'_>, log: &Log, start: &str) -> Cause {
+fn probe_cause(container: &ContainerSubject<'_>, probe: &Probe<'_>, log: &Log, start: &'static str) -> Cause {
     let failure = probe
         .failure()
         .filter(|failure| !failure.is_empty())
-        .map(|failure| format!(": {failure}"))
+        .map(|failure| text!(": {}", Quoted::new(failure)))
         .unwrap_or_default();
     let mistake = probe.mistake();
     let mut because =
@@ -271,7 +276,7 @@ fn probe_cause(container: &ContainerSubject<'_>, probe: &Probe<'_>, log: &Log, s
         None if !has_own_cause => because.extend(probe.slowness()),
         None => {}
     }
-    Cause::new(format!("{start} its {} fails{failure}", probe.describe())).because(because)
+    Cause::new(text!("{} its {} fails{}", Text::from(start), probe.describe(), failure)).because(because)
 }
 
 fn running_causes(container: &ContainerSubject<'_>, seconds: i64) -> Vec<Cause> {
@@ -292,7 +297,7 @@ fn running_causes(container: &ContainerSubject<'_>, seconds: i64) -> Vec<Cause> 
     let log = Log::read(container, Part::Current);
     let mut cause = probe_cause(container, &probe, &log, "it is running, but");
     if seconds < probe.allowed_seconds() && probe.mistake().is_none_or(|mistake| mistake.is_guess) {
-        let what = format!(
+        let what = text!(
             "it is starting, and its {} has {} to succeed",
             probe.describe(),
             format_seconds(probe.allowed_seconds())
@@ -333,7 +338,7 @@ fn restart_cause(container: &ContainerSubject<'_>, seconds: i64) -> Option<Cause
         return None;
     }
     Some(
-        Cause::new(format!("it keeps restarting (restarts: {})", container.restarts()))
+        Cause::new(text!("it keeps restarting (restarts: {})", container.restarts()))
             .because(vec![exit_cause(container, exit)]),
     )
 }

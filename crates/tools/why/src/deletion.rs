@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use crate::explanation::{Cause, Reference};
 use crate::helm_charts;
 use crate::remedy::{self, Effect};
-use crate::snapshot::{ClusterSnapshot, decode_as};
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, decode_as};
+use crate::text::Quoted;
 
 /// A deletion that takes longer is stuck, even if no reason is known.
 const MAX_CLEANUP_SECONDS: i64 = 300;
@@ -48,7 +49,7 @@ pub fn pending_cause(
     if since.is_empty() {
         return None;
     }
-    let finalizers = object.array_at("/metadata/finalizers").iter();
+    let finalizers = object.array_at("/metadata/finalizers").iter().take(MAX_PARTS);
     let mut because: Vec<Cause> = finalizers
         .filter_map(Value::as_str)
         .map(|finalizer| finalizer_cause(snapshot, object, finalizer, dependents))
@@ -64,7 +65,7 @@ pub fn pending_cause(
 
     // The timestamp is the end of the grace period, if there is one.
     let overdue_seconds = snapshot.seconds_since(&object["metadata"]["deletionTimestamp"]);
-    let what = format!("its deletionTimestamp is {since}");
+    let what = text!("its deletionTimestamp is {}", since);
     Some(if overdue_seconds > MAX_CLEANUP_SECONDS {
         Cause::new(what).because(because)
     } else {
@@ -82,17 +83,18 @@ fn finalizer_cause(
         return helm_charts::pending_uninstall(snapshot, object);
     }
 
-    let cause = Cause::new(format!("it waits for its finalizer {finalizer}"));
+    let cause = Cause::new(text!("it waits for its finalizer {}", finalizer));
     if finalizer == "kubernetes.io/pvc-protection" {
         let uses = |pod: &Pod| {
             volumes::pvcs_of(pod).iter().any(|used| used.claim == object.str_at("/metadata/name"))
         };
         let users = snapshot.pods.iter().filter(|pod| !status::is_terminal(pod) && uses(pod));
+        let users = users.take_while(|_| snapshot.may_examine());
         let because = users.map(|pod| {
             let name = pod.metadata.name.as_deref().unwrap_or_default();
             let terminating = status::is_deleting(pod)
                 .then(|| Reference::object("pods", object.str_at("/metadata/namespace"), name));
-            Cause::new("uses it").about(format!("Pod {name}")).because(terminating.into_iter().collect())
+            Cause::new("uses it").about(text!("Pod {}", name)).because(terminating.into_iter().collect())
         });
         let because = because.collect();
         return cause.because(crate::explanation::merge_causes(because)).fix("Delete the pods that use it.");
@@ -104,7 +106,7 @@ fn finalizer_cause(
                 let namespace = object.str_at("/spec/claimRef/namespace");
                 let name = object.str_at("/spec/claimRef/name");
                 let claim =
-                    Cause::new("is bound to it").about(format!("PersistentVolumeClaim {namespace}/{name}"));
+                    Cause::new("is bound to it").about(text!("PersistentVolumeClaim {}/{}", namespace, name));
                 vec![claim.because(vec![Reference::object("persistentvolumeclaims", namespace, name)])]
             }
             _ => Vec::new(),
@@ -143,9 +145,9 @@ fn remaining_contents(namespace: &Value) -> Vec<Cause> {
             _ => Vec::new(),
         };
         Some(if condition.str_field("type").ends_with("Failure") {
-            Cause::new(message).because(because)
+            Cause::new(Quoted::new(message)).because(because)
         } else {
-            Cause::step(message, because)
+            Cause::step(Quoted::new(message), because)
         })
     };
     trouble.filter_map(cause).collect()
@@ -156,10 +158,10 @@ fn pod_termination_cause(snapshot: &ClusterSnapshot, pod: &Pod) -> Cause {
     match snapshot.nodes.iter().find(|known| known.metadata.name.as_deref() == Some(node)) {
         _ if node.is_empty() => Cause::new("it was never scheduled and is removed immediately").note(),
         None if snapshot.has_listed("nodes") => {
-            Cause::new(format!("its node {node} no longer exists, so the controller manager deletes the pod"))
+            Cause::new(text!("its node {} no longer exists, so the controller manager deletes the pod", node))
                 .note()
         }
-        Some(node) if crate::nodes::readiness(node) == "Unknown" => Cause::new(format!(
+        Some(node) if crate::nodes::readiness(node) == "Unknown" => Cause::new(text!(
             "its node {} is unreachable, so the kubelet cannot confirm that the pod has stopped",
             status::node_name(pod)
         ))
@@ -171,7 +173,7 @@ fn pod_termination_cause(snapshot: &ClusterSnapshot, pod: &Pod) -> Cause {
                 .flag("--force")
                 .in_namespace(pod.metadata.namespace.as_deref().unwrap_or_default()),
         ),
-        _ => Cause::new(format!(
+        _ => Cause::new(text!(
             "its containers have a grace period of {} seconds",
             pod.metadata.deletion_grace_period_seconds.unwrap_or_default()
         ))

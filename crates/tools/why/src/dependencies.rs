@@ -8,8 +8,10 @@ use crate::addresses::{self, Address};
 use crate::explanation::Cause;
 use crate::logs::{Log, mentions};
 use crate::route::{Route, services_in};
+use crate::snapshot::MAX_PARTS;
 use crate::sources::{self, CONFIG_MAP};
 use crate::subject::ContainerSubject;
+use crate::text::Text;
 
 /// The most addresses of one container that are followed.
 const MAX_ADDRESSES: usize = 8;
@@ -21,6 +23,11 @@ const OTHER_ADDRESSES: [&str; 9] =
 /// Longer values are no addresses, and would only inflate what refers to them.
 const MAX_VALUE_BYTES: usize = 1024;
 const MAX_EXPANDED_BYTES: usize = 64 << 10;
+/// The most of an environment that is read. References and `envFrom` can multiply it.
+pub const MAX_VARIABLES: usize = 1000;
+const MAX_ENVIRONMENT_BYTES: usize = 1 << 20;
+/// The most addresses among which those are chosen that are followed.
+const MAX_CANDIDATES: usize = 1000;
 
 /// How sure it is that the container is affected by what it cannot reach.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -37,16 +44,23 @@ pub enum Symptom {
 pub fn environment(container: &ContainerSubject<'_>) -> BTreeMap<String, String> {
     let pod = container.pod;
     let mut variables = BTreeMap::new();
+    let mut bytes = 0;
     for source in sources::of_environment(container.spec).iter().filter(|source| source.kind == CONFIG_MAP) {
         let object = CONFIG_MAP.get(pod.snapshot, pod.namespace(), source.name).unwrap_or_default();
         for (key, value) in sources::entries(&object).into_iter().filter(|(key, _)| source.uses_key(key)) {
+            if variables.len() >= MAX_VARIABLES || bytes > MAX_ENVIRONMENT_BYTES {
+                break;
+            }
+            bytes += value.len();
             variables.extend(source.variable_of(key).map(|name| (name, value.to_owned())));
         }
     }
-    for variable in container.spec.array_field("env") {
-        if let Some(value) = variable["value"].as_str() {
-            variables.insert(variable.str_field("name").to_owned(), expand(value, &variables));
-        }
+
+    for variable in container.spec.array_field("env").iter().take(MAX_VARIABLES) {
+        let Some(value) = variable["value"].as_str() else { continue };
+        let value = if bytes > MAX_ENVIRONMENT_BYTES { value.to_owned() } else { expand(value, &variables) };
+        bytes += value.len();
+        variables.insert(variable.str_field("name").to_owned(), value);
     }
     variables
 }
@@ -74,7 +88,7 @@ fn expand(text: &str, variables: &BTreeMap<String, String>) -> String {
 }
 
 /// The addresses in a container's settings, each with the place where it is set.
-fn configured(container: &ContainerSubject<'_>, symptom: Symptom) -> Vec<(Address, String)> {
+fn configured(container: &ContainerSubject<'_>, symptom: Symptom) -> Vec<(Address, Text)> {
     let variables = environment(container);
     let mut found = Vec::new();
     for (name, value) in variables.iter().filter(|(name, _)| !mentions(name, &OTHER_ADDRESSES)) {
@@ -85,31 +99,31 @@ fn configured(container: &ContainerSubject<'_>, symptom: Symptom) -> Vec<(Addres
             let port = variables.get(&format!("{prefix}PORT")).and_then(|port| port.parse().ok());
             addresses.extend(Address::parse(value).map(|address| Address { port, ..address }));
         }
-        found.extend(addresses.into_iter().map(|address| (address, format!("from {name}"))));
+        found.extend(addresses.into_iter().map(|address| (address, text!("from {}", name))));
+        found.truncate(MAX_CANDIDATES);
     }
 
-    let mut add = |text: &str, origin: &str| {
+    let mut add = |text: &str, origin: Text| {
         found.extend(
-            addresses::find(&expand(text, &variables))
-                .into_iter()
-                .map(|address| (address, origin.to_owned())),
+            addresses::find(&expand(text, &variables)).into_iter().map(|address| (address, origin.clone())),
         );
+        found.truncate(MAX_CANDIDATES);
     };
-    add(&container.command_line().join(" "), "from its command");
+    add(&container.command_line().join(" "), "from its command".into());
     let probe: Vec<&str> =
         container.spec.array_at("/readinessProbe/exec/command").iter().map(ValueExt::str_or_empty).collect();
-    add(&probe.join(" "), "from its readiness probe");
+    add(&probe.join(" "), "from its readiness probe".into());
 
     let pod = container.pod;
     let mounted = container.mounts().iter().flat_map(|mount| sources::of_volume(container.volume_of(mount)));
-    for source in mounted.filter(|source| source.kind == CONFIG_MAP) {
+    for source in mounted.filter(|source| source.kind == CONFIG_MAP).take(MAX_PARTS) {
         let object = CONFIG_MAP.get(pod.snapshot, pod.namespace(), source.name).unwrap_or_default();
         for (_, file) in sources::entries(&object) {
             // Files hold all kinds of text, so without a symptom only a proxy's backends count.
             let lines = file.lines().filter(|line| {
                 !line.trim_start().starts_with('#') && (symptom != Symptom::None || line.contains("_pass "))
             });
-            add(&lines.collect::<Vec<_>>().join("\n"), &format!("from {}", source.label()));
+            add(&lines.collect::<Vec<_>>().join("\n"), text!("from {}", source.label()));
         }
     }
     found
@@ -120,8 +134,7 @@ pub fn failures(container: &ContainerSubject<'_>, log: &Log, symptom: Symptom) -
     let errors =
         if symptom == Symptom::FailedConnection { log.connection_errors().join("\n") } else { String::new() };
     let mut candidates = configured(container, symptom);
-    candidates
-        .extend(addresses::find(&errors).into_iter().map(|address| (address, "from its log".to_owned())));
+    candidates.extend(addresses::find(&errors).into_iter().map(|address| (address, "from its log".into())));
 
     // If the log names a host, other addresses are beside the point.
     let is_named = |address: &Address| match address.is_local() {
@@ -135,7 +148,7 @@ pub fn failures(container: &ContainerSubject<'_>, log: &Log, symptom: Symptom) -
     candidates.truncate(MAX_ADDRESSES);
 
     let mut causes: Vec<Cause> = Vec::new();
-    for (address, origin) in &candidates {
+    for (address, origin) in candidates.iter().take_while(|_| container.pod.snapshot.has_time()) {
         let has_port_elsewhere = address.port.is_none()
             && candidates.iter().any(|(other, _)| other.host == address.host && other.port.is_some());
         // It may as well be the address on which the container listens.
@@ -162,7 +175,7 @@ pub fn failures(container: &ContainerSubject<'_>, log: &Log, symptom: Symptom) -
             continue;
         }
 
-        let cause = Cause::summary(format!("it cannot reach {address} ({origin})"), route.obstacles);
+        let cause = Cause::summary(text!("it cannot reach {} ({})", address, origin), route.obstacles);
         causes.push(Cause { is_guess: symptom != Symptom::FailedConnection, ..cause });
     }
 
@@ -173,7 +186,7 @@ pub fn failures(container: &ContainerSubject<'_>, log: &Log, symptom: Symptom) -
 }
 
 /// Proxies resolve a name once, at their start, and a Service that is created again gets another address.
-fn outdated_address(container: &ContainerSubject<'_>, candidates: &[(Address, String)]) -> Option<Cause> {
+fn outdated_address(container: &ContainerSubject<'_>, candidates: &[(Address, Text)]) -> Option<Cause> {
     let pod = container.pod;
     let running_seconds = container.running_seconds()?;
     let (used, _) = candidates.iter().find(|(address, _)| {
@@ -189,9 +202,11 @@ fn outdated_address(container: &ContainerSubject<'_>, candidates: &[(Address, St
     })?;
 
     let (name, current) = (service.str_at("/metadata/name"), service.str_at("/spec/clusterIP"));
-    let cause = Cause::new(format!(
-        "it still uses the old address {}: Service {name} was created again after its start, with {current}",
-        used.host
+    let cause = Cause::new(text!(
+        "it still uses the old address {}: Service {} was created again after its start, with {}",
+        used.host,
+        name,
+        current
     ));
     Some(pod.with_restart(cause.guess()))
 }

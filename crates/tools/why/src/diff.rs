@@ -1,6 +1,6 @@
 //! The fields that differ between two states of an object.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 use small_code::CollectBTree;
@@ -11,6 +11,9 @@ pub const HIDDEN: &str = "(hidden)";
 const LAST_APPLIED: &str = r#"metadata.annotations["kubectl.kubernetes.io/last-applied-configuration"]"#;
 const IGNORED: [&str; 4] =
     ["status", "metadata.managedFields", "metadata.generation", "metadata.resourceVersion"];
+
+/// What changes below a longer path is one change. Each field repeats the path above it, and a key may be of any length.
+pub const MAX_PATH_BYTES: usize = 512;
 
 /// A field that was added, changed or removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,6 +77,7 @@ impl Differ {
         }
         let none = Map::new();
         match (before, after) {
+            _ if path.len() > MAX_PATH_BYTES => self.report(path, before, after),
             (Some(Value::Object(old)), Some(Value::Object(new))) => self.compare_fields(path, old, new),
             (Some(Value::Object(old)), None) if !old.is_empty() => self.compare_fields(path, old, &none),
             (None, Some(Value::Object(new))) if !new.is_empty() => self.compare_fields(path, &none, new),
@@ -109,15 +113,14 @@ impl Differ {
 
     /// Items are matched by name if they have unique ones and kept their order, and else by position.
     fn compare_items(&mut self, path: &str, old: &[Value], new: &[Value]) {
-        let named = unique_names(old, "name").zip(unique_names(new, "name")).filter(|(old, new)| {
-            let kept = old.iter().filter(|name| new.contains(name));
-            !self.hide && kept.eq(new.iter().filter(|name| old.contains(name)))
-        });
-        if let Some((old_names, new_names)) = named {
-            for name in old_names.iter().chain(new_names.iter().filter(|name| !old_names.contains(name))) {
-                let find = |names: &[&str]| names.iter().position(|other| other == name);
-                let before = find(&old_names).map(|index| &old[index]);
-                let after = find(&new_names).map(|index| &new[index]);
+        let named = unique_names(old, "name").zip(unique_names(new, "name"));
+        if let Some((old_names, new_names)) = named.filter(|(old, new)| !self.hide && keeps_order(old, new)) {
+            let old_positions = positions(&old_names);
+            let new_positions = positions(&new_names);
+            let added = new_names.iter().filter(|name| !old_positions.contains_key(*name));
+            for name in old_names.iter().chain(added) {
+                let before = old_positions.get(name).map(|index| &old[*index]);
+                let after = new_positions.get(name).map(|index| &new[*index]);
                 self.compare_item(&format!("{path}[name={name}]"), before, after);
             }
         } else if old.len() != new.len() && !old.iter().chain(new).any(Value::is_object) {
@@ -145,6 +148,17 @@ pub fn unique_names<'a>(items: &'a [Value], field: &str) -> Option<Vec<&'a str>>
     (names.iter().collect_btree::<BTreeSet<_>>().len() == names.len()).then_some(names)
 }
 
+/// The position of each name, so that long lists are not compared in quadratic time.
+pub fn positions<'a>(names: &[&'a str]) -> BTreeMap<&'a str, usize> {
+    names.iter().copied().zip(0..).collect_btree()
+}
+
+/// Whether the names that both lists have are in the same order.
+pub fn keeps_order(old: &[&str], new: &[&str]) -> bool {
+    let new_positions = positions(new);
+    old.iter().filter_map(|name| new_positions.get(name)).is_sorted()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -170,6 +184,15 @@ mod tests {
             r#"spec.env[1].name ["b","a"]"#,
         ];
         assert_eq!(listed(&before, &after, false), expected);
+    }
+
+    #[test]
+    fn a_long_key_is_not_repeated_for_each_field_below_it() {
+        let state = |value: u8| {
+            let fields = Map::from_iter((0..1000).map(|key| (key.to_string(), value.into())));
+            json!({"k".repeat(10_000): fields})
+        };
+        assert_eq!(changes(&state(1), &state(2), false).len(), 1);
     }
 
     #[test]

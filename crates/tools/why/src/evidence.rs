@@ -15,12 +15,17 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::requests::{self, Error};
+use crate::unseen::Unseen;
 
 /// The limits for one command. Requests for logs pass through kubelets, which may be gone.
 const MAX_REQUESTS: usize = 500;
 const MAX_CONCURRENT_REQUESTS: usize = 8;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// The limits for one evaluation of the rules. Objects may own and select each other in any number.
+const MAX_EXAMINED: usize = 2000;
+const MAX_EVALUATION_SECONDS: u64 = 5;
 
 /// A GET request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,7 +103,7 @@ pub struct Evidence(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    responses: BTreeMap<Request, Result<Arc<Value>, Option<String>>>,
+    responses: BTreeMap<Request, Result<Arc<Value>, Option<Unseen>>>,
     gaps: Gaps,
     time_spent: Duration,
 }
@@ -108,8 +113,11 @@ struct State {
 pub(crate) struct Gaps {
     /// The requests that have not been made yet.
     pub wanted: BTreeSet<Request>,
-    /// The failed ones, each completing "Could not list ...".
-    pub unseen: BTreeSet<String>,
+    /// The failed ones.
+    pub unseen: BTreeSet<Unseen>,
+    /// The related objects and parts that it has examined, and since when.
+    examined: usize,
+    started: Option<Instant>,
 }
 
 impl Evidence {
@@ -126,7 +134,22 @@ impl Evidence {
         None
     }
 
-    /// The gaps since the last call.
+    /// Whether the rules may still examine so many objects or parts. If not, the explanation says that it is incomplete.
+    pub(crate) fn allows(&self, count: usize) -> bool {
+        let gaps = &mut self.0.lock().gaps;
+        gaps.examined += count;
+        let seconds = gaps.started.get_or_insert_with(Instant::now).elapsed().as_secs();
+        if gaps.examined <= MAX_EXAMINED && seconds < MAX_EVALUATION_SECONDS {
+            return true;
+        }
+
+        let limit =
+            text!("the limit is {} objects and containers, or {} s", MAX_EXAMINED, MAX_EVALUATION_SECONDS);
+        gaps.unseen.insert(Unseen::because("all that is related to it", limit));
+        false
+    }
+
+    /// The gaps since the last call, which also renews the limits of an evaluation.
     pub(crate) fn take_gaps(&self) -> Gaps {
         std::mem::take(&mut self.0.lock().gaps)
     }
@@ -148,9 +171,11 @@ impl Evidence {
             if responses.contains_key(&request) {
                 return;
             }
-            let skipped =
-                "the logs and ports of all pods (there are too many; name a namespace or an object)";
-            responses.insert(request.clone(), Err(Some(skipped.to_owned())));
+            let skipped = Unseen::because(
+                "the logs and ports of all pods",
+                "there are too many; name a namespace or an object",
+            );
+            responses.insert(request.clone(), Err(Some(skipped)));
             if responses.len() > MAX_REQUESTS || Instant::now() >= deadline {
                 return;
             }
@@ -161,12 +186,12 @@ impl Evidence {
             Ok(Ok(response)) => Ok(Arc::new(response)),
             Ok(Err(error)) if error.is_not_found() => Ok(Arc::new(Value::Null)),
             Ok(Err(error)) if error.is_forbidden() => {
-                Err(request.needed_as.map(|what| format!("{what} (forbidden)")))
+                Err(request.needed_as.map(|what| Unseen::because(what, "forbidden")))
             }
             // A container that has not run has no log, and not every pod's sockets can be read.
             Ok(Err(error)) if error.is_bad_request() => Err(None),
-            Ok(Err(error)) => Err(Some(format!("{what} ({error})"))),
-            Err(_) => Err(Some(format!("{what} (the request timed out)"))),
+            Ok(Err(error)) => Err(Some(Unseen::failed(what, &error))),
+            Err(_) => Err(Some(Unseen::because(what, "the request timed out"))),
         };
         self.0.lock().responses.insert(request, response);
     }

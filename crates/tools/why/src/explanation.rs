@@ -4,7 +4,15 @@ use api_machinery::shell::ShellCommand;
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
+use crate::advice::Advice;
 use crate::remedy::{Command, Effect};
+use crate::text::Text;
+use crate::unseen::Unseen;
+
+/// A longer command is not suggested: nobody could check it before pasting it.
+const MAX_COMMAND_BYTES: usize = 4 << 10;
+/// A cause is compared with so many others to find its equal.
+const MAX_MERGE_CANDIDATES: usize = 200;
 
 /// How much a cause matters, in increasing order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,13 +54,13 @@ pub(crate) enum Weight {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cause {
     /// The objects concerned, if not the explained one: `Pod web-1`.
-    pub objects: Vec<String>,
+    pub objects: Vec<Text>,
     /// The problem.
-    pub what: String,
+    pub what: Text,
     /// Whether it is inferred, and could be wrong.
     pub is_guess: bool,
     /// What to do about it.
-    pub fix: Option<String>,
+    pub fix: Option<Advice>,
     /// The command that does so.
     pub command: Option<Command>,
     /// The underlying causes.
@@ -124,15 +132,15 @@ pub(crate) fn replace_placeholders(
 }
 
 impl Cause {
-    pub(crate) fn new(what: impl Into<String>) -> Cause {
+    pub(crate) fn new(what: impl Into<Text>) -> Cause {
         Cause { what: what.into(), ..Cause::default() }
     }
 
-    pub(crate) fn summary(what: impl Into<String>, because: Vec<Cause>) -> Cause {
+    pub(crate) fn summary(what: impl Into<Text>, because: Vec<Cause>) -> Cause {
         Cause { weight: Weight::Summary, because, ..Cause::new(what) }
     }
 
-    pub(crate) fn step(what: impl Into<String>, because: Vec<Cause>) -> Cause {
+    pub(crate) fn step(what: impl Into<Text>, because: Vec<Cause>) -> Cause {
         Cause { weight: Weight::Step, because, ..Cause::new(what) }
     }
 
@@ -163,6 +171,9 @@ impl Cause {
     }
 
     pub(crate) fn command(self, effect: Effect, line: ShellCommand) -> Cause {
+        if line.arguments().concat().len() > MAX_COMMAND_BYTES {
+            return self;
+        }
         Cause { command: Some(Command { line, effect }), ..self }
     }
 
@@ -176,13 +187,13 @@ impl Cause {
     }
 
     /// The problem, which begins with "probably" if it is a guess.
-    pub fn statement(&self) -> String {
-        format!("{}{}", if self.is_guess { "probably " } else { "" }, self.what)
+    pub fn statement(&self) -> Text {
+        if self.is_guess { text!("probably {}", self.what) } else { self.what.clone() }
     }
 
     /// The fix with its command. That ends the line, so that no punctuation is copied with it.
     pub fn remedy(&self) -> Option<String> {
-        let fix = self.fix.as_deref()?;
+        let fix = self.fix.as_ref()?.as_str();
         Some(match &self.command {
             Some(command) => format!("{}: {}", fix.trim_end_matches('.'), command.line),
             None => fix.to_owned(),
@@ -195,7 +206,7 @@ impl Cause {
             .as_ref()
             .map(|command| json!({"arguments": command.line.arguments(), "effect": command.effect.name()}));
         let mut value = json!({
-            "objects": self.objects, "what": self.what, "guess": self.is_guess, "note": !self.is_problem(),
+            "objects": verbatim(&self.objects), "what": self.what.verbatim(), "guess": self.is_guess, "note": !self.is_problem(),
             "fix": self.remedy(), "command": command, "because": self.because.iter().map(Cause::to_value).collect::<Vec<_>>(),
         });
         if let Some(fields) = value.as_object_mut() {
@@ -213,7 +224,7 @@ impl Cause {
         }
     }
 
-    pub(crate) fn fix(self, fix: impl Into<String>) -> Cause {
+    pub(crate) fn fix(self, fix: impl Into<Advice>) -> Cause {
         Cause { fix: Some(fix.into()), ..self }
     }
 
@@ -221,7 +232,7 @@ impl Cause {
         Cause { because, ..self }
     }
 
-    pub(crate) fn about(self, object: impl Into<String>) -> Cause {
+    pub(crate) fn about(self, object: impl Into<Text>) -> Cause {
         Cause { objects: vec![object.into()], ..self }
     }
 }
@@ -235,7 +246,7 @@ pub(crate) fn merge_causes(causes: Vec<Cause>) -> Vec<Cause> {
                 && (known.weight, &known.command) == (cause.weight, &cause.command)
                 && !known.objects.is_empty()
         };
-        match merged.iter_mut().find(same) {
+        match merged.iter_mut().take(MAX_MERGE_CANDIDATES).find(same) {
             Some(known) => known.objects.extend(cause.objects),
             None => merged.push(cause),
         }
@@ -255,15 +266,15 @@ pub struct Explanation {
     /// Its name.
     pub name: String,
     /// A short description of its state.
-    pub state: String,
+    pub state: Text,
     /// Whether it serves nothing, if it has a problem.
     pub is_down: bool,
     /// For a connection, the parts of the way that were checked.
-    pub steps: Vec<String>,
+    pub steps: Vec<Text>,
     /// Its problems, and notes.
     pub causes: Vec<Cause>,
     /// The resources that could not be read.
-    pub unseen: Vec<String>,
+    pub unseen: Vec<Unseen>,
 }
 
 /// The states of an object without rules of its own.
@@ -305,8 +316,8 @@ impl Explanation {
     /// Adds causes that were found after the object's own.
     pub(crate) fn add_causes(&mut self, causes: impl IntoIterator<Item = Cause>) {
         self.causes.extend(causes);
-        if self.state == NO_PROBLEM && self.has_problem() {
-            self.state = PROBLEM.to_owned();
+        if self.state == NO_PROBLEM.into() && self.has_problem() {
+            self.state = PROBLEM.into();
         }
     }
 
@@ -330,26 +341,44 @@ impl Explanation {
                 .map(Cause::to_value)
                 .collect::<Vec<_>>()
         };
+        let name = format!("{}.{}", self.kind.to_lowercase(), self.name);
+        let unseen = Vec::from_iter(self.unseen.iter().map(Unseen::to_text));
         json!({
             "apiVersion": "why.skiff.dev/v1",
             "kind": "Explanation",
-            "metadata": {"name": format!("{}.{}", self.kind.to_lowercase(), self.name), "namespace": requested},
+            "metadata": {"name": name, "namespace": requested},
             "object": {"apiVersion": self.api_version, "kind": self.kind, "namespace": self.namespace, "name": self.name},
-            "state": self.state,
+            "state": self.state.verbatim(),
             "severity": if self.has_problem() { self.severity().name() } else { "none" },
             "causes": causes(true),
             "notes": causes(false),
-            "steps": self.steps,
-            "unseen": self.unseen,
+            "steps": verbatim(&self.steps),
+            "unseen": verbatim(&unseen),
+            "cells": [text!("{}", name).line(), self.state.line(), self.brief_cause().line()],
             "text": self.to_string(),
         })
     }
+
+    /// The first problem, and its root cause.
+    fn brief_cause(&self) -> Text {
+        let first = self.causes.iter().find(|cause| cause.is_problem());
+        let chain = Vec::from_iter(std::iter::successors(first, |cause| cause.because.first()));
+        match chain.as_slice() {
+            [] => Text::default(),
+            [only] => only.statement(),
+            [first, .., root] => text!("{}: {}", first.statement(), root.statement()),
+        }
+    }
+}
+
+fn verbatim(texts: &[Text]) -> Vec<String> {
+    texts.iter().map(Text::verbatim).collect()
 }
 
 /// How a cause names an object: `Service shop/web`.
-pub(crate) fn object_label(kind: &str, namespace: &str, name: &str) -> String {
-    if namespace.is_empty() { format!("{kind} {name}") } else { format!("{kind} {namespace}/{name}") }
+pub(crate) fn object_label(kind: &str, namespace: &str, name: &str) -> Text {
+    if namespace.is_empty() { text!("{} {}", kind, name) } else { text!("{} {}/{}", kind, namespace, name) }
 }
 
 /// The state of an object and its problems.
-pub(crate) type Diagnosis = (String, Vec<Cause>);
+pub(crate) type Diagnosis = (Text, Vec<Cause>);

@@ -5,6 +5,7 @@ use std::path::Path;
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
+use crate::advice::{Name, advice};
 use crate::explanation::Cause;
 use crate::logs::mentions;
 use crate::remedy::Effect;
@@ -46,7 +47,7 @@ pub fn explain(container: &ContainerSubject<'_>, line: &str) -> Option<Cause> {
         full_volume(container, path)
     } else {
         let source = sources::of_volume(error.volume()).into_iter().next()?;
-        let cause = Cause::new(format!("{path} comes from {}", source.label()));
+        let cause = Cause::new(text!("{} comes from {}", path, source.label()));
         mentions(
             line,
             &["syntax", "pars", "unexpected", "invalid", "unknown", "not allowed", "not terminated"],
@@ -72,12 +73,13 @@ impl FileError<'_> {
         let directory = mount.str_field("mountPath");
         Some(match sources::of_volume(self.volume()).first() {
             Some(source) => {
-                Cause::new(format!("{directory} is a mount of {}, which is always read-only", source.label()))
+                Cause::new(text!("{} is a mount of {}, which is always read-only", directory, source.label()))
                     .fix("Write elsewhere, or copy the files to an emptyDir in an init container.")
             }
-            None => Cause::new(format!(
-                "the volume {} is mounted readOnly at {directory}",
-                mount.str_field("name")
+            None => Cause::new(text!(
+                "the volume {} is mounted readOnly at {}",
+                mount.str_field("name"),
+                directory
             ))
             .fix("Remove readOnly."),
         })
@@ -92,21 +94,23 @@ impl FileError<'_> {
             .into_iter()
             .find_map(|field| Some((field, volume[field]["defaultMode"].as_i64()?)))
         {
-            let files = format!(
-                "{path} is in the volume {}, whose files have defaultMode 0{mode:o}",
-                volume.str_field("name")
+            let files = text!(
+                "{} is in the volume {}, whose files have defaultMode {}",
+                path,
+                volume.str_field("name"),
+                format!("0{mode:o}")
             );
             if let Some(user) = user
                 && mode & 0o004 == 0
             {
-                let cause = Cause::new(format!("{files} and belong to root, but it runs as user {user}"));
+                let cause = Cause::new(text!("{} and belong to root, but it runs as user {}", files, user));
                 return Some(
                     cause.fix("Set the pod's fsGroup, or a defaultMode that lets this user read them."),
                 );
             }
             if mode & 0o111 == 0 && container.command_line().iter().any(|word| word.contains(path)) {
                 let cause =
-                    Cause::new(format!("{files} and are not executable")).fix("Set defaultMode to 0755.");
+                    Cause::new(text!("{} and are not executable", files)).fix("Set defaultMode to 0755.");
                 let patch = json!({"volumes": [{"name": volume["name"], field: {"defaultMode": 0o755}}]});
                 return Some(container.pod.with_patch(cause, Effect::Fixes, &patch));
             }
@@ -114,7 +118,7 @@ impl FileError<'_> {
         }
 
         if let Some(user) = user {
-            let cause = Cause::new(format!("it runs as user {user} (runAsUser), who lacks that permission"));
+            let cause = Cause::new(text!("it runs as user {} (runAsUser), who lacks that permission", user));
             return Some(cause.fix(match self.mount {
                 Some(_) if volume["hostPath"].is_object() => {
                     "Change the owner of the hostPath directory: fsGroup does not apply to it."
@@ -125,7 +129,7 @@ impl FileError<'_> {
         }
         let dropped = container.security("capabilities").get("drop")?;
         Some(
-            Cause::new(format!("it needs one of the capabilities that its securityContext drops: {dropped}"))
+            Cause::new(text!("it needs one of the capabilities that its securityContext drops: {}", dropped))
                 .guess()
                 .fix("Add that capability."),
         )
@@ -138,7 +142,7 @@ impl FileError<'_> {
             .mount
             .or_else(|| mounts.iter().find(looks_like_file))
             .filter(|mount| mount["subPath"].is_null())?;
-        let cause = Cause::new(format!(
+        let cause = Cause::new(text!(
             "the volume {} is mounted as a directory at {}",
             mount.str_field("name"),
             mount.str_field("mountPath")
@@ -154,15 +158,16 @@ impl FileError<'_> {
         let directory = mount.str_field("mountPath");
 
         let Some(source) = sources::of_volume(self.volume()).first().copied() else {
-            let cause = format!(
-                "the volume {} is mounted at {directory}, lacks that file, and hides what the image has there",
-                mount.str_field("name")
+            let cause = text!(
+                "the volume {} is mounted at {}, lacks that file, and hides what the image has there",
+                mount.str_field("name"),
+                directory
             );
             return Some(Cause::new(cause).fix("Put the file into the volume, or mount that elsewhere."));
         };
         if let Some(cause) = sources::unresolved(pod.snapshot, pod.namespace(), &source) {
             return Some(
-                Cause::new(format!("the optional volume at {directory} is empty")).because(vec![cause]),
+                Cause::new(text!("the optional volume at {} is empty", directory)).because(vec![cause]),
             );
         }
 
@@ -178,13 +183,14 @@ impl FileError<'_> {
             return missing_interpreter(path, object["data"][file].str_or_empty());
         }
 
-        let cause = Cause::new(format!(
-            "{directory} is a mount of {}, which has only: {}",
+        let cause = Cause::new(text!(
+            "{} is a mount of {}, which has only: {}",
+            directory,
             source.label(),
             similar::list(&files)
         ));
         Some(match similar::closest(file, &files) {
-            Some(similar) => cause.fix(format!("Rename {similar} to {file}, or change the path that the application reads.")),
+            Some(similar) => cause.fix(advice!("Rename {} to the file that the application reads, or change that path.", Name::new(similar))),
             None => cause.fix("The mount hides the image's files in that directory. Add the file, or mount single files with subPath."),
         })
     }
@@ -192,7 +198,9 @@ impl FileError<'_> {
     /// A volume that has the file, or may have it, but is not mounted where the container looks.
     fn mounted_elsewhere(&self, file: &str) -> Option<Cause> {
         let pod = self.container.pod;
-        for volume in pod.spec().array_field("volumes").iter().take(MAX_PARTS) {
+        for volume in
+            pod.spec().array_field("volumes").iter().take(MAX_PARTS).take_while(|_| pod.snapshot.has_time())
+        {
             let name = volume.str_field("name");
             let mount_in = |container: &ContainerSubject<'_>| {
                 let mount = container.mounts().iter().find(|mount| mount["name"] == name)?;
@@ -213,11 +221,11 @@ impl FileError<'_> {
 
             if has_file || is_written_by_other {
                 let place = mount_in(self.container).map_or_else(
-                    || "has no volumeMount for it".to_owned(),
-                    |directory| format!("mounts it at {directory}"),
+                    || "has no volumeMount for it".into(),
+                    |directory| text!("mounts it at {}", directory),
                 );
                 return Some(
-                    Cause::new(format!("{file} is in the volume {name}, but the container {place}"))
+                    Cause::new(text!("{} is in the volume {}, but the container {}", file, name, place))
                         .fix("Mount it where the application reads it."),
                 );
             }
@@ -231,12 +239,12 @@ fn missing_interpreter(path: &str, script: &str) -> Option<Cause> {
     let interpreter = script.strip_prefix("#!")?.split('\n').next()?;
     if interpreter.ends_with('\r') {
         return Some(
-            Cause::new(format!("{path} has Windows line endings (CRLF), so its #! line names no program"))
+            Cause::new(text!("{} has Windows line endings (CRLF), so its #! line names no program", path))
                 .fix("Convert it to LF."),
         );
     }
     Some(
-        Cause::new(format!("the image lacks {interpreter}, the interpreter of {path}"))
+        Cause::new(text!("the image lacks {}, the interpreter of {}", interpreter, path))
             .guess()
             .fix("Use one that it has, such as /bin/sh."),
     )
@@ -247,9 +255,10 @@ fn full_volume(container: &ContainerSubject<'_>, path: &str) -> Option<Cause> {
     if let Some((volume, limit)) =
         volumes.into_iter().find_map(|volume| Some((volume, volume["emptyDir"]["sizeLimit"].as_str()?)))
     {
-        let cause = Cause::new(format!(
-            "its emptyDir {} has reached its sizeLimit of {limit}",
-            volume.str_field("name")
+        let cause = Cause::new(text!(
+            "its emptyDir {} has reached its sizeLimit of {}",
+            volume.str_field("name"),
+            limit
         ));
         return Some(cause.guess().fix("Raise the sizeLimit."));
     }
@@ -269,8 +278,9 @@ pub fn misspelled_sub_path(container: &ContainerSubject<'_>) -> Option<Cause> {
         }
 
         let missing = sources::unresolved(pod.snapshot, pod.namespace(), &sources::Source { key, ..source })?;
-        let cause = Cause::new(format!(
-            "its subPath {key} is not in the volume, so {} is an empty directory",
+        let cause = Cause::new(text!(
+            "its subPath {} is not in the volume, so {} is an empty directory",
+            key,
             mount.str_field("mountPath")
         ));
         Some(cause.because(vec![missing]))

@@ -1,18 +1,25 @@
 //! Follows chains of causes beyond one snapshot: into other namespaces, and to kinds that it does not hold.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::Duration;
 
 use api_machinery::names;
 use api_machinery::value_ext::ValueExt;
 use kube::Client;
 use serde_json::Value;
+use tokio::time::Instant;
 
 use crate::evidence::Evidence;
 use crate::explanation::{Cause, Explanation, Reference, merge_causes, object_label, replace_placeholders};
+use crate::pruning::{self, MAX_EXPLANATION_BYTES};
 use crate::reader::{self, BuiltInResource, ResourcePath};
+use crate::remedy::{self, Effect};
 use crate::requests::{self, Error};
 use crate::snapshot::ClusterSnapshot;
+use crate::text::Quoted;
+use crate::unseen::Unseen;
 use crate::{generic, rules};
 
 /// The most references in one chain.
@@ -21,6 +28,12 @@ const MAX_DEPTH: usize = 6;
 const MAX_LOOKUPS: usize = 100;
 /// The most objects that are explained of a resource that keeps a namespace from being deleted.
 const MAX_LISTED: usize = 10;
+/// The most that are examined to find those.
+const MAX_CANDIDATES: usize = 200;
+/// What the objects of one namespace may cost a command, so that those of the others are still explained.
+const MAX_NAMESPACE_SECONDS: u64 = 15;
+const MAX_NAMESPACE_BYTES: usize = 8 << 20;
+const MAX_NAMESPACE_PANICS: usize = 10;
 const WEBHOOK_CONFIGURATIONS: [BuiltInResource; 2] = [
     BuiltInResource {
         prefix: "apis/admissionregistration.k8s.io/v1",
@@ -32,13 +45,60 @@ const WEBHOOK_CONFIGURATIONS: [BuiltInResource; 2] = [
     },
 ];
 
-/// What an explanation lacks because a reference was not followed. The text completes "Could not list ...".
-#[derive(Clone, Debug, thiserror::Error)]
-enum FollowError {
-    #[error("more than {MAX_LOOKUPS} related objects")]
-    TooManyLookups,
-    #[error("a related object ({0})")]
-    Unreadable(Arc<Error>),
+/// What the objects of one namespace have cost so far.
+#[derive(Default)]
+struct Cost {
+    time: Duration,
+    bytes: usize,
+    /// Each is a line in the log.
+    panics: usize,
+    /// Whether an explanation has said that objects are skipped.
+    is_reported: bool,
+}
+
+impl Cost {
+    fn is_over_limit(&self) -> bool {
+        self.time.as_secs() >= MAX_NAMESPACE_SECONDS
+            || self.bytes >= MAX_NAMESPACE_BYTES
+            || self.panics >= MAX_NAMESPACE_PANICS
+    }
+
+    /// Evaluates the rules for an object, unless the limit is reached. Their panic fails only that object.
+    fn explain(&mut self, object: &Value, rules: &dyn Fn() -> Explanation) -> Explanation {
+        if self.is_over_limit() {
+            let is_first = !std::mem::replace(&mut self.is_reported, true);
+            return if is_first { skipped(object) } else { Explanation::about(object) };
+        }
+
+        let started = Instant::now();
+        let explanation = catch_unwind(AssertUnwindSafe(rules)).unwrap_or_else(|_| {
+            self.panics += 1;
+            let cause =
+                Cause::new("a rule has panicked").fix("Report that as a bug, with the message of the panic.");
+            Explanation {
+                state: "could not be examined".into(),
+                causes: vec![cause],
+                ..Explanation::about(object)
+            }
+        });
+        self.time += started.elapsed();
+        self.bytes += pruning::size(&explanation.causes);
+        explanation
+    }
+}
+
+/// The explanation of the first object that its namespace's limit leaves out.
+fn skipped(object: &Value) -> Explanation {
+    let cause = Cause::new(text!(
+        "it and further objects were skipped: the limit for a namespace is {} s, {} MiB of explanations or {} panics",
+        MAX_NAMESPACE_SECONDS,
+        MAX_NAMESPACE_BYTES >> 20,
+        MAX_NAMESPACE_PANICS
+    ));
+    let cause = cause
+        .fix("Name an object to have it explained.")
+        .command(Effect::Inspects, remedy::on("skiff why", object));
+    Explanation { state: "was not examined".into(), causes: vec![cause], ..Explanation::about(object) }
 }
 
 /// Replaces placeholders. Reads everything at most once.
@@ -48,7 +108,8 @@ pub struct Follower<'a> {
     snapshots: BTreeMap<String, Arc<ClusterSnapshot>>,
     pub evidence: Arc<Evidence>,
     /// The causes behind each reference, or why they are unknown.
-    followed: BTreeMap<Reference, Result<Vec<Cause>, FollowError>>,
+    followed: BTreeMap<Reference, Result<Vec<Cause>, Unseen>>,
+    costs: BTreeMap<String, Cost>,
 }
 
 impl<'a> Follower<'a> {
@@ -59,6 +120,7 @@ impl<'a> Follower<'a> {
             snapshots: BTreeMap::new(),
             evidence: Arc::default(),
             followed: BTreeMap::new(),
+            costs: BTreeMap::new(),
         }
     }
 
@@ -88,7 +150,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Runs a rule until it has all the evidence that it needs. Returns what could not be read.
-    pub async fn evaluate(&self, rule: &mut (dyn FnMut() + Send)) -> Vec<String> {
+    pub async fn evaluate(&self, rule: &mut (dyn FnMut() + Send)) -> Vec<Unseen> {
         loop {
             rule();
             let gaps = self.evidence.take_gaps();
@@ -100,7 +162,7 @@ impl<'a> Follower<'a> {
     }
 
     /// The same for the rules of many objects, whose evidence is read together. The limit on requests ends the loop.
-    pub async fn diagnose(&self, objects: &[(&ClusterSnapshot, &Value)]) -> Vec<Explanation> {
+    pub async fn diagnose(&mut self, objects: &[(&ClusterSnapshot, &Value)]) -> Vec<Explanation> {
         let mut explanations = vec![Explanation::default(); objects.len()];
         let mut stale: Vec<usize> = (0..objects.len()).collect();
         let mut waiting = Vec::new();
@@ -108,12 +170,19 @@ impl<'a> Follower<'a> {
         while !stale.is_empty() {
             for index in stale.drain(..) {
                 let (snapshot, object) = objects[index];
-                explanations[index] = rules::diagnose(snapshot, object);
+                let cost = self.costs.entry(object.str_at("/metadata/namespace").to_owned()).or_default();
+                // This evaluation replaces the one that lacked evidence.
+                cost.bytes -= pruning::size(&explanations[index].causes).min(cost.bytes);
+                explanations[index] = cost.explain(object, &|| rules::diagnose(snapshot, object));
+
                 let gaps = self.evidence.take_gaps();
                 explanations[index].unseen.extend(gaps.unseen);
                 if !gaps.wanted.is_empty() {
                     waiting.push((index, gaps.wanted));
                 }
+
+                // The API server can serve other requests meanwhile, and end this one.
+                tokio::task::yield_now().await;
             }
 
             // Known problems come first, so that healthy objects do not use up the limit.
@@ -134,6 +203,8 @@ impl<'a> Follower<'a> {
     /// is dropped, which ends cycles.
     pub async fn complete(&mut self, mut explanation: Explanation) -> Explanation {
         let mut causes = std::mem::take(&mut explanation.causes);
+        let own_size = pruning::size(&causes);
+        let is_over_limit = self.costs.get(&explanation.namespace).is_some_and(Cost::is_over_limit);
         let mut earlier = BTreeSet::new();
         for _ in 0..MAX_DEPTH {
             let mut level = BTreeSet::new();
@@ -143,37 +214,37 @@ impl<'a> Follower<'a> {
             });
             let mut found = BTreeMap::new();
             for reference in level.difference(&earlier) {
-                match self.follow(reference).await {
-                    Ok(causes) => {
-                        found.insert(reference, causes);
-                    }
-                    Err(error) => {
-                        let unseen = error.to_string();
-                        if !explanation.unseen.contains(&unseen) {
-                            explanation.unseen.push(unseen);
-                        }
-                    }
+                let outcome = if is_over_limit {
+                    Err(Unseen::because("related objects", "its namespace has too much to explain"))
+                } else {
+                    self.follow(reference).await
+                };
+                match outcome {
+                    Ok(causes) => drop(found.insert(reference, causes)),
+                    Err(unseen) if !explanation.unseen.contains(&unseen) => explanation.unseen.push(unseen),
+                    Err(_) => {}
                 }
             }
-            replace_placeholders(&mut causes, &mut |reference| {
-                found.get(&reference).cloned().unwrap_or_default()
-            });
+            insert_found(&mut causes, &found);
             earlier.extend(level);
         }
         // The placeholders beyond the maximum depth are dropped.
         replace_placeholders(&mut causes, &mut |_| Vec::new());
         causes.dedup();
+
+        let added = pruning::size(&causes).saturating_sub(own_size);
+        self.costs.entry(explanation.namespace.clone()).or_default().bytes += added;
         explanation.add_causes(causes);
         explanation
     }
 
-    async fn follow(&mut self, reference: &Reference) -> Result<Vec<Cause>, FollowError> {
+    async fn follow(&mut self, reference: &Reference) -> Result<Vec<Cause>, Unseen> {
         if !self.followed.contains_key(reference) {
             if self.followed.len() >= MAX_LOOKUPS {
-                return Err(FollowError::TooManyLookups);
+                return Err(Unseen::new(text!("more than {} related objects", MAX_LOOKUPS)));
             }
             let outcome =
-                self.look_up(reference).await.map_err(|error| FollowError::Unreadable(Arc::new(error)));
+                self.look_up(reference).await.map_err(|error| Unseen::failed("a related object", &error));
             self.followed.insert(reference.clone(), outcome);
         }
         self.followed[reference].clone()
@@ -188,7 +259,9 @@ impl<'a> Follower<'a> {
                 }
                 // With a slash, a reference could have its reader request a subresource, such as a Service's proxy.
                 if let Err(invalid) = api_client::path::segment(name) {
-                    return Ok(vec![Cause::new(invalid.to_string()).fix("Correct the reference.")]);
+                    return Ok(vec![
+                        Cause::new(Quoted::new(&invalid.to_string())).fix("Correct the reference."),
+                    ]);
                 }
                 let resource_path = self.locate(resource, namespace).await?;
                 let path = resource_path.object(namespace, name);
@@ -200,7 +273,7 @@ impl<'a> Follower<'a> {
                 };
                 match read {
                     Err(error) if error.is_not_found() => {
-                        let missing = Cause::new(format!(
+                        let missing = Cause::new(text!(
                             "{} does not exist",
                             object_label(&resource_path.kind, namespace, name)
                         ));
@@ -225,7 +298,7 @@ impl<'a> Follower<'a> {
             for configuration in reader::read_collection(self.client, resource, None).await? {
                 let mut webhooks = configuration["webhooks"].array_or_empty().iter();
                 let Some(webhook) = webhooks.find(|webhook| webhook["name"] == name) else { continue };
-                let cause = Cause::new(format!("has the webhook {name}")).because(
+                let cause = Cause::new(text!("has the webhook {}", name)).because(
                     generic::service_reference(&webhook["clientConfig"]["service"]).into_iter().collect(),
                 );
                 causes.push(cause.about(object_label(
@@ -240,7 +313,7 @@ impl<'a> Follower<'a> {
 
     async fn problems(&mut self, objects: &[Value]) -> Vec<Cause> {
         let mut causes = Vec::new();
-        for object in objects {
+        for object in objects.iter().take(MAX_CANDIDATES) {
             let snapshot = self.snapshot_for(object).await;
             for explanation in self.diagnose(&[(&snapshot, object)]).await {
                 if explanation.causes.iter().any(|cause| cause.reference.is_none()) {
@@ -248,7 +321,9 @@ impl<'a> Follower<'a> {
                 }
             }
         }
-        merge_causes(causes)
+        let mut causes = merge_causes(causes);
+        pruning::prune(&mut causes);
+        causes
     }
 
     /// `namespace` comes from an object and goes into a URL.
@@ -261,5 +336,39 @@ impl<'a> Follower<'a> {
             Some(problem) if resource_path.is_namespaced => Err(Error::Name(namespace.to_owned(), problem)),
             _ => Ok(resource_path),
         }
+    }
+}
+
+/// Replaces placeholders with what was found for them. One reference may stand in any number of places.
+fn insert_found(causes: &mut Vec<Cause>, found: &BTreeMap<&Reference, Vec<Cause>>) {
+    let mut inserted = 0;
+    replace_placeholders(causes, &mut |reference| {
+        let found = found.get(&reference).map_or(&[][..], Vec::as_slice);
+        if inserted > MAX_EXPLANATION_BYTES && !found.is_empty() {
+            return vec![pruning::omission(found)];
+        }
+        inserted += pruning::size(found);
+        found.to_vec()
+    });
+    pruning::prune(causes);
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_panic_fails_only_its_object_and_is_not_repeated_without_end() {
+        let pod = json!({"kind": "Pod", "metadata": {"name": "p"}});
+        let mut cost = Cost::default();
+        let mut state = |rules: &dyn Fn() -> Explanation| cost.explain(&pod, rules).state.line();
+
+        assert_eq!(state(&|| panic!("on purpose")), "could not be examined");
+        assert_eq!(state(&|| Explanation { state: "is ready".into(), ..Explanation::default() }), "is ready");
+
+        let states = Vec::from_iter((0..11).map(|_| state(&|| panic!("on purpose"))));
+        assert_eq!(states[8..], ["could not be examined", "was not examined", ""]);
     }
 }

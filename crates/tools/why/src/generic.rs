@@ -5,6 +5,7 @@ use serde_json::Value;
 
 use crate::explanation::{Cause, Diagnosis, NO_PROBLEM, PROBLEM, Reference};
 use crate::snapshot::{ClusterSnapshot, event_text};
+use crate::text::Quoted;
 
 const HEALTHY_CONDITIONS: [&str; 12] = [
     "Ready",
@@ -38,7 +39,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value, dependents: Vec<Caus
     causes.extend(dependents);
     let state = if causes.iter().any(Cause::is_problem) { PROBLEM } else { NO_PROBLEM };
     causes.extend(references(object, !causes.is_empty()));
-    (state.to_owned(), causes)
+    (state.into(), causes)
 }
 
 pub fn failing_condition(condition: &Value) -> Option<Cause> {
@@ -48,7 +49,9 @@ pub fn failing_condition(condition: &Value) -> Option<Cause> {
         || (FAILURE_CONDITIONS.contains(&kind) && status == "True");
     let message = [condition["reason"].str_or_empty(), condition["message"].str_or_empty()];
     let message: Vec<&str> = message.into_iter().filter(|message| !message.is_empty()).collect();
-    fails.then(|| Cause::new(format!("its condition {kind} is {status}: {}", message.join(": "))))
+    fails.then(|| {
+        Cause::new(text!("its condition {} is {}: {}", kind, status, Quoted::new(&message.join(": "))))
+    })
 }
 
 /// The Service of an APIService or a webhook; `None` if it has a URL instead.

@@ -4,25 +4,27 @@ use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
+use crate::advice::{Name, advice};
 use crate::explanation::{Cause, Diagnosis, Reference};
 use crate::generic;
 use crate::snapshot::ClusterSnapshot;
+use crate::text::Quoted;
 
 pub const FINALIZER: &str = "skiff.dev/helm-uninstall";
 
 pub fn diagnose(snapshot: &ClusterSnapshot, chart: &Value) -> Diagnosis {
     if meta::annotation(chart, "helmcharts.helm.cattle.io/unmanaged").is_some() {
-        return ("is unmanaged".to_owned(), Vec::new());
+        return ("is unmanaged".into(), Vec::new());
     }
     let conditions = chart.array_at("/status/conditions");
     let Some(ready) = conditions.iter().find(|condition| condition["type"] == "Ready") else {
         return diagnose_foreign(snapshot, chart);
     };
 
-    let message = ready.str_field("message");
+    let message = Quoted::new(ready.str_field("message"));
     let fix = match ready.str_field("reason") {
-        "Deployed" => return (format!("is installed: {message}"), Vec::new()),
-        "JobRunning" => return ("waits for Helm".to_owned(), job(chart)),
+        "Deployed" => return (text!("is installed: {}", message), Vec::new()),
+        "JobRunning" => return ("waits for Helm".into(), job(chart)),
         "Retrying" => {
             "Correct the chart or its values. Helm is run again with a growing delay, and at once after a change."
         }
@@ -35,7 +37,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, chart: &Value) -> Diagnosis {
         "ChangedByOthers" => "If that helm no longer runs, return to a deployed revision with helm rollback.",
         _ => "Correct this; the Helm controller checks again every 10 s.",
     };
-    ("has failed".to_owned(), vec![Cause::new(message).fix(fix)])
+    ("has failed".into(), vec![Cause::new(message).fix(fix)])
 }
 
 /// A chart on which Skiff's controller has not reported.
@@ -50,13 +52,14 @@ fn diagnose_foreign(snapshot: &ClusterSnapshot, chart: &Value) -> Diagnosis {
         "Skiff's does not with --disable-helm-controller, if the annotation helmcharts.cattle.io/managed-by names another, \
          or if the CRDs of helm.cattle.io lack the label skiff.dev/helm-controller=true.",
     );
-    ("is not installed".to_owned(), vec![cause])
+    ("is not installed".into(), vec![cause])
 }
 
 /// What the finalizer of a deleted chart waits for.
 pub fn pending_uninstall(snapshot: &ClusterSnapshot, chart: &Value) -> Cause {
-    Cause::step("the Helm controller first uninstalls its release", diagnose(snapshot, chart).1).fix(format!(
-        "To keep the release, or if the controller is disabled, remove the finalizer {FINALIZER}."
+    Cause::step("the Helm controller first uninstalls its release", diagnose(snapshot, chart).1).fix(advice!(
+        "To keep the release, or if the controller is disabled, remove the finalizer {}.",
+        Name::new(FINALIZER)
     ))
 }
 

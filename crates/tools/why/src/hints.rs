@@ -4,11 +4,12 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::json;
 
 use crate::explanation::Cause;
-use crate::logs::mentions;
+use crate::logs::{self, mentions};
 use crate::remedy::Effect;
 use crate::snapshot::MAX_PARTS;
 use crate::sources::{self, SECRET};
 use crate::subject::ContainerSubject;
+use crate::text::{Quoted, Text};
 use crate::{dependencies, file_errors, permissions, similar, sockets};
 
 const SHELLS: [&str; 5] = ["sh", "bash", "ash", "dash", "zsh"];
@@ -26,7 +27,7 @@ pub fn explain(container: &ContainerSubject<'_>, error: &str) -> Option<Cause> {
         file_errors::explain,
         wrong_format,
     ];
-    rules.into_iter().find_map(|rule| rule(container, error))
+    rules.into_iter().find_map(|rule| rule(container, logs::start_of(error)))
 }
 
 fn is_shell(program: &str) -> bool {
@@ -36,22 +37,24 @@ fn is_shell(program: &str) -> bool {
 /// Mistakes in how a command is divided into words.
 pub fn malformed_command(container: &ContainerSubject<'_>) -> Option<Cause> {
     let cause = match container.command_line()[..] {
-        [program, ..] if program.contains(' ') && container.spec["command"].is_array() => {
-            Cause::new(format!(
-                "its command {program:?} is one word, so the spaces are taken as part of the program's name"
-            ))
-            .fix("Give each argument its own list item, or run the line with sh -c.")
-        }
+        [program, ..] if program.contains(' ') && container.spec["command"].is_array() => Cause::new(text!(
+            "its command {} is one word, so the spaces are taken as part of the program's name",
+            Quoted::new(program)
+        ))
+        .fix("Give each argument its own list item, or run the line with sh -c."),
         [flag, ..] if flag.starts_with('-') && container.spec["command"].is_array() => {
-            Cause::new(format!("its command replaces the image's entrypoint with the flag {flag}"))
+            Cause::new(text!("its command replaces the image's entrypoint with the flag {}", flag))
                 .fix("Put flags into args.")
         }
-        [shell, "-c", script, next, ..] if is_shell(shell) && !script.contains('$') => {
-            Cause::new(format!("{shell} -c runs only its first argument {script:?}, and not {next:?}"))
-                .fix("Write the whole script as one argument.")
-        }
+        [shell, "-c", script, next, ..] if is_shell(shell) && !script.contains('$') => Cause::new(text!(
+            "{} -c runs only its first argument {}, and not {}",
+            shell,
+            Quoted::new(script),
+            Quoted::new(next)
+        ))
+        .fix("Write the whole script as one argument."),
         [shell, script, ..] if is_shell(shell) && script.contains(' ') => {
-            Cause::new(format!("without a separate -c, {shell} takes its argument for a file name"))
+            Cause::new(text!("without a separate -c, {} takes its argument for a file name", shell))
                 .fix("Add -c as a list item before the script.")
         }
         [program, ref arguments @ ..]
@@ -92,11 +95,11 @@ fn failed_bind(container: &ContainerSubject<'_>, error: &str) -> Option<Cause> {
         .find(|other| other.name() != container.name() && other.running_seconds().is_some())?;
     let ports: Vec<String> =
         sockets::listening(pod).iter().flatten().map(|(_, port)| port.to_string()).collect();
-    let port =
-        if ports.is_empty() { "that port".to_owned() } else { format!("port {}", similar::list(&ports)) };
-    let cause = Cause::new(format!(
-        "the containers of a pod share their ports, and another one ({}) listens on {port}",
-        other.name()
+    let port = if ports.is_empty() { "that port".into() } else { text!("port {}", similar::list(&ports)) };
+    let cause = Cause::new(text!(
+        "the containers of a pod share their ports, and another one ({}) listens on {}",
+        other.name(),
+        port
     ));
     Some(cause.fix("Give each container its own port."))
 }
@@ -111,8 +114,10 @@ fn service_link(container: &ContainerSubject<'_>, error: &str) -> Option<Cause> 
 
     let name = service.metadata.name.as_deref()?;
     let variable = format!("{}_PORT", name.to_uppercase().replace('-', "_"));
-    let cause = Cause::new(format!(
-        "Kubernetes sets {variable} to that URL, because there is a Service named {name}"
+    let cause = Cause::new(text!(
+        "Kubernetes sets {} to that URL, because there is a Service named {}",
+        variable,
+        name
     ));
     Some(pod.with_patch(
         cause.fix("Set enableServiceLinks to false."),
@@ -131,24 +136,21 @@ fn unexpanded_reference(container: &ContainerSubject<'_>, error: &str) -> Option
     let mut texts = container.command_line();
     texts.extend(env.iter().map(|variable| variable.str_field("value")));
 
-    error.split('$').skip(1).find_map(|rest| {
+    error.split('$').skip(1).take(MAX_PARTS).find_map(|rest| {
         let name = variable_name(rest.trim_start_matches(['(', '{']));
         let is_written = |opening: &str| {
             !name.is_empty() && texts.iter().any(|text| text.contains(&format!("${opening}{name}")))
         };
         if rest.starts_with('(') && is_written("(") {
-            let reason = if env.iter().any(|variable| variable["name"] == name) {
-                "is defined later in env"
-            } else {
-                "is not defined"
-            };
+            let is_defined = env.iter().any(|variable| variable["name"] == name);
+            let reason = Text::from(if is_defined { "is defined later in env" } else { "is not defined" });
             return Some(
-                Cause::new(format!("$({name}) is not expanded, because {name} {reason}"))
+                Cause::new(text!("$({}) is not expanded, because {} {}", name, name, reason))
                     .fix("Define it before the entry that uses it."),
             );
         }
-        let cause = Cause::new(format!("${name} is not expanded: that is shell syntax"))
-            .fix(format!("Write $({name})."));
+        let cause =
+            Cause::new(text!("${} is not expanded: that is shell syntax", name)).fix("Write it as $(NAME).");
         (is_written("") || is_written("{")).then_some(cause)
     })
 }
@@ -165,9 +167,11 @@ pub fn forward_reference(container: &ContainerSubject<'_>) -> Option<Cause> {
         let value = variable.str_field("value").replace("$$", "");
         let mut names = value.split("$(").skip(1).take(MAX_PARTS).map(variable_name);
         let later = names.find(|name| env.iter().position(|other| other["name"] == *name) > Some(index))?;
-        let cause = format!(
-            "$({later}) in {} is not expanded, because {later} is defined later in env",
-            variable.str_field("name")
+        let cause = text!(
+            "$({}) in {} is not expanded, because {} is defined later in env",
+            later,
+            variable.str_field("name"),
+            later
         );
         Some(Cause::new(cause).fix("Define it before the entry that uses it."))
     })
@@ -213,9 +217,10 @@ fn locked_volume(container: &ContainerSubject<'_>, error: &str) -> Option<Cause>
             && pod_rules::status::is_ready(*other)
             && pod_rules::volumes::pvcs_of(*other).iter().any(|used| used.claim == claim)
     })?;
-    let cause = Cause::new(format!(
-        "Pod {} holds that lock: it uses the same PVC {claim}",
-        holder.metadata.name.as_deref()?
+    let cause = Cause::new(text!(
+        "Pod {} holds that lock: it uses the same PVC {}",
+        holder.metadata.name.as_deref()?,
+        claim
     ));
     Some(cause.guess().fix("Use the strategy Recreate with one replica, so that the old pod stops first, or a StatefulSet with a PVC for each pod."))
 }
@@ -253,11 +258,12 @@ fn unset_variable(container: &ContainerSubject<'_>, error: &str) -> Option<Cause
         }
         // Without the keys, nothing can be said.
         let object = source.kind.get(pod.snapshot, pod.namespace(), source.name)?;
-        for (key, value) in sources::entries(&object).into_iter().filter(|(key, _)| source.uses_key(key)) {
-            defined.entry(source.variable_of(key)?).or_insert_with(|| value.to_owned());
+        let used = sources::entries(&object).into_iter().filter(|(key, _)| source.uses_key(key));
+        for (key, value) in used.take(dependencies::MAX_VARIABLES) {
+            defined.entry(source.variable_of(key)?).or_insert_with(|| logs::start_of(value).to_owned());
             if value.contains(&format!("{wanted}=")) {
                 let cause =
-                    Cause::new(format!("{} has it inside the file {key}, and not as a key", source.label()));
+                    Cause::new(text!("{} has it inside the file {}, and not as a key", source.label(), key));
                 because.push(cause.fix("Create it with --from-env-file instead of --from-file."));
             }
         }
@@ -270,7 +276,7 @@ fn unset_variable(container: &ContainerSubject<'_>, error: &str) -> Option<Cause
         Some(value) => {
             return value
                 .is_empty()
-                .then(|| Cause::new(format!("its environment variable {wanted} is empty")));
+                .then(|| Cause::new(text!("its environment variable {} is empty", wanted)));
         }
         None if is_downward => return None,
         None => {}
@@ -278,10 +284,10 @@ fn unset_variable(container: &ContainerSubject<'_>, error: &str) -> Option<Cause
     let names: Vec<&str> = defined.keys().map(String::as_str).collect();
     because.extend(
         similar::closest(wanted, &names)
-            .map(|similar| Cause::new(format!("{similar} was meant to be it")).guess()),
+            .map(|similar| Cause::new(text!("{} was meant to be it", similar)).guess()),
     );
-    let cause = Cause::new(format!("its environment has no {wanted}; it sets: {}", similar::list(&names)));
-    Some(cause.because(because).fix(format!("Set {wanted} in the container's env.")))
+    let cause = Cause::new(text!("its environment has no {}; it sets: {}", wanted, similar::list(&names)));
+    Some(cause.because(because).fix("Set that variable in the container's env."))
 }
 
 /// `echo password | base64` encodes a newline too.
@@ -299,8 +305,9 @@ fn secret_with_newline(container: &ContainerSubject<'_>, error: &str) -> Option<
         for (key, encoded) in sources::entries(&secret).into_iter().filter(|(key, _)| source.uses_key(key)) {
             let k8s_openapi::ByteString(value) = serde_json::from_value(encoded.into()).ok()?;
             if value.strip_suffix(b"\n").is_some_and(|line| !line.contains(&b'\n')) {
-                let cause = Cause::new(format!(
-                    "the trailing newline in key {key} of {} is not meant to be there",
+                let cause = Cause::new(text!(
+                    "the trailing newline in key {} of {} is not meant to be there",
+                    key,
                     source.label()
                 ));
                 return Some(cause.guess().fix("Encode the value with `echo -n`, or use stringData."));

@@ -7,8 +7,10 @@ use crate::explanation::{Cause, Reference};
 use crate::logs::mentions;
 use crate::remedy::Effect;
 use crate::similar;
+use crate::snapshot::MAX_PARTS;
 use crate::sources::SECRET;
 use crate::subject::{ContainerSubject, PodSubject};
+use crate::text::Quoted;
 
 /// The kubelet's waiting reasons for a missing image.
 pub const PULL_REASONS: [&str; 7] = [
@@ -20,6 +22,9 @@ pub const PULL_REASONS: [&str; 7] = [
     "RegistryUnavailable",
     "SignatureValidationFailed",
 ];
+
+/// A larger file in a pull Secret is not decoded.
+const MAX_DOCKER_CONFIG_BYTES: usize = 64 << 10;
 
 /// Words of a registry's error, and what helps. Not status codes: "404" also occurs in one digest of a few hundred.
 const REGISTRY_FIXES: [(&[&str], &str); 6] = [
@@ -53,7 +58,7 @@ pub fn pull_cause(container: &ContainerSubject<'_>, reason: &str, message: &str)
     }
 
     let image = container.spec.str_field("image");
-    let cause = Cause::new(format!("its image {image} is not available: {message}"))
+    let cause = Cause::new(text!("its image {} is not available: {}", image, Quoted::new(message)))
         .because(pull_secrets(container.pod, image));
     if reason == "InvalidImageName" {
         return cause.fix(if image.contains(['$', '{', '<']) {
@@ -98,7 +103,7 @@ pub fn pull_cause(container: &ContainerSubject<'_>, reason: &str, message: &str)
         on_node.iter().copied().find(|other| *other != wanted && repository(other) == repository(wanted));
     if let Some(similar) = similar::closest(wanted, &on_node).or(other_tag) {
         cause.because.push(
-            Cause::new(format!("the name or tag is wrong: the node has {similar}"))
+            Cause::new(text!("the name or tag is wrong: the node has {}", similar))
                 .guess()
                 .fix("Correct it, or load the image."),
         );
@@ -109,7 +114,7 @@ pub fn pull_cause(container: &ContainerSubject<'_>, reason: &str, message: &str)
 /// The pull Secrets that are missing, or that the kubelet skips without a word.
 fn pull_secrets(pod: &PodSubject<'_>, image: &str) -> Vec<Cause> {
     let mut causes = Vec::new();
-    for reference in pod.spec().array_field("imagePullSecrets") {
+    for reference in pod.spec().array_field("imagePullSecrets").iter().take(MAX_PARTS) {
         let name = reference.str_field("name");
         let Some(secret) = SECRET.get(pod.snapshot, pod.namespace(), name) else {
             causes.push(Reference::existing("secrets", pod.namespace(), name));
@@ -118,11 +123,11 @@ fn pull_secrets(pod: &PodSubject<'_>, image: &str) -> Vec<Cause> {
 
         let kind = secret.str_field("type");
         let problem = if kind.starts_with("kubernetes.io/docker") {
-            lacks_registry(&secret, image).map(|registry| format!("has no credentials for {registry}"))
+            lacks_registry(&secret, image).map(|registry| text!("has no credentials for {}", registry))
         } else {
-            Some(format!("has the type {kind}, and a pull Secret must be a kubernetes.io/dockerconfigjson"))
+            Some(text!("has the type {}, and a pull Secret must be a kubernetes.io/dockerconfigjson", kind))
         };
-        causes.extend(problem.map(|problem| Cause::new(problem).about(format!("Secret {name}"))));
+        causes.extend(problem.map(|problem| Cause::new(problem).about(text!("Secret {}", name))));
     }
     causes
 }
@@ -132,6 +137,9 @@ fn lacks_registry<'a>(secret: &Value, image: &'a str) -> Option<&'a str> {
     let (registry, _) = image.split_once('/').filter(|(host, _)| host.contains(['.', ':']))?;
     let k8s_openapi::ByteString(file) =
         serde_json::from_value(secret["data"][".dockerconfigjson"].clone()).ok()?;
+    if file.len() > MAX_DOCKER_CONFIG_BYTES {
+        return None;
+    }
     let config: Value = serde_json::from_slice(&file).ok()?;
     let is_covered =
         config["auths"].as_object()?.keys().any(|host| host.contains(registry) || host.contains('*'));

@@ -4,6 +4,7 @@ use api_client::api::to_json_value;
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
+use crate::advice::{Name, advice};
 use crate::evidence::Request;
 use crate::explanation::{Cause, Diagnosis};
 use crate::policy_path::{self, Peer};
@@ -66,7 +67,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, ingress: &Value) -> Diagnosis {
         causes.push(no_address(snapshot, ingress));
     }
 
-    for backend in backends(ingress) {
+    for backend in backends(ingress).into_iter().take_while(|_| snapshot.has_time()) {
         let found = backend_causes(snapshot, ingress, &backend)
             .into_iter()
             .chain(path_cause(snapshot, ingress, &backend));
@@ -83,7 +84,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, ingress: &Value) -> Diagnosis {
             .take(MAX_PARTS)
             .filter_map(|tls| tls_cause(snapshot, ingress, tls)),
     );
-    (if has_address { "has an address" } else { "has no address" }.to_owned(), causes)
+    (if has_address { "has an address" } else { "has no address" }.into(), causes)
 }
 
 fn no_address(snapshot: &ClusterSnapshot, ingress: &Value) -> Cause {
@@ -92,13 +93,14 @@ fn no_address(snapshot: &ClusterSnapshot, ingress: &Value) -> Cause {
     let install = "Install an ingress controller, or check that it is running.";
 
     let cause = match (class_of(ingress), &classes) {
-        (Some(class), Some(classes)) if !classes.contains(&class) => Cause::new(format!(
-            "IngressClass {class} does not exist; the cluster has: {}",
+        (Some(class), Some(classes)) if !classes.contains(&class) => Cause::new(text!(
+            "IngressClass {} does not exist; the cluster has: {}",
+            class,
             similar::list(classes)
         )),
         (Some(class), _) => {
             let cause =
-                Cause::new(format!("no controller of IngressClass {class} has assigned it an address"));
+                Cause::new(text!("no controller of IngressClass {} has assigned it an address", class));
             return if snapshot.is_new(ingress) { cause.note() } else { cause.fix(install) };
         }
         (None, _) => Cause::new("it has no IngressClass, and there is no default one"),
@@ -130,12 +132,9 @@ fn backend_causes(snapshot: &ClusterSnapshot, ingress: &Value, backend: &Backend
     let ports = service.array_at("/spec/ports");
     let index = ports.iter().position(|port| port["port"] == *wanted || port["name"] == *wanted);
     if index.is_none() && !wanted.is_null() && service["spec"]["type"] != "ExternalName" {
-        let known: Vec<String> = ports
-            .iter()
-            .map(|port| format!("{} {}", port["port"], port.str_field("name")).trim().to_owned())
-            .collect();
-        let cause = Cause::new(format!("has no port {wanted}"))
-            .fix(format!("Use one of its ports ({}) in the Ingress backend.", similar::list(&known)));
+        let known: Vec<String> = ports.iter().map(|port| port["port"].to_string()).collect();
+        let cause = Cause::new(text!("has no port {}", wanted))
+            .fix(advice!("Use one of its ports ({}) in the Ingress backend.", Name::list(&known)));
         causes.push(match ports {
             [only] => cause.command(
                 Effect::Fixes,
@@ -156,7 +155,7 @@ fn backend_causes(snapshot: &ClusterSnapshot, ingress: &Value, backend: &Backend
     if !because.is_empty() {
         causes.push(Cause::summary(state, because).required());
     }
-    causes.into_iter().map(|cause| cause.about(format!("Service {name}"))).collect()
+    causes.into_iter().map(|cause| cause.about(text!("Service {}", name))).collect()
 }
 
 /// The ready pods of the cluster's ingress controllers.
@@ -177,7 +176,7 @@ fn blocked_controller(snapshot: &ClusterSnapshot, service: &Value, port: &Value)
 
     // Of several controllers, one that gets through may be the right one.
     let mut blocks = None;
-    for controller in controller_pods(snapshot) {
+    for controller in controller_pods(snapshot).into_iter().take_while(|_| snapshot.may_examine()) {
         blocks = Some(
             Some(policy_path::blocks(snapshot, &Peer::of(&controller)?, &to, &target))
                 .filter(|found| !found.is_empty())?,
@@ -199,8 +198,10 @@ fn path_cause(snapshot: &ClusterSnapshot, ingress: &Value, backend: &Backend<'_>
         return None;
     }
     if path.contains(['*', '(', '$']) && path_type != "ImplementationSpecific" {
-        let cause = Cause::new(format!(
-            "its path {path} is matched literally: pathType {path_type} has no wildcards or regular expressions"
+        let cause = Cause::new(text!(
+            "its path {} is matched literally: pathType {} has no wildcards or regular expressions",
+            path,
+            path_type
         ));
         return Some(cause.fix("Use a plain path with pathType Prefix."));
     }
@@ -223,9 +224,11 @@ fn path_cause(snapshot: &ClusterSnapshot, ingress: &Value, backend: &Backend<'_>
     })?;
 
     let name = format!("{}/{}", rival.str_at("/metadata/namespace"), rival.str_at("/metadata/name"));
-    let cause = Cause::new(format!(
-        "Ingress {name} has the same host and path, {}{path}, so only one backend gets the requests",
-        backend.host
+    let cause = Cause::new(text!(
+        "Ingress {} has the same host and path, {}{}, so only one backend gets the requests",
+        name,
+        backend.host,
+        path
     ));
     // Some controllers give each Ingress an address of its own.
     (rival["status"] == ingress["status"]).then(|| cause.fix("Give each rule its own host or path."))
@@ -268,7 +271,7 @@ fn tls_cause(snapshot: &ClusterSnapshot, ingress: &Value, tls: &Value) -> Option
             .iter()
             .any(|routed| routed.is_empty() || matches_host(host, routed) || matches_host(routed, host))
     };
-    let cause = Cause::new(format!(
+    let cause = Cause::new(text!(
         "its TLS hosts ({}) are not those of its rules ({})",
         similar::list(&hosts),
         similar::list(&routed)

@@ -6,11 +6,13 @@ use pod_rules::status;
 use serde_json::{Value, json};
 use small_code::StableSort;
 
+use crate::advice::advice;
 use crate::explanation::{Cause, Diagnosis};
 use crate::logs::mentions;
 use crate::remedy::{self, Effect};
 use crate::snapshot::{ClusterSnapshot, event_text, format_seconds, owned_by};
 use crate::subject::{PodSubject, START_SECONDS};
+use crate::text::Quoted;
 use crate::workloads::{self, condition, number_at};
 use crate::{pods, sources};
 
@@ -21,10 +23,10 @@ fn suspension(object: &Value) -> Cause {
 
 pub fn diagnose_job(snapshot: &ClusterSnapshot, job: &Value) -> Diagnosis {
     if condition(job, "Complete", "True").or_else(|| condition(job, "SuccessCriteriaMet", "True")).is_some() {
-        return ("has completed".to_owned(), Vec::new());
+        return ("has completed".into(), Vec::new());
     }
 
-    let state = format!(
+    let state = text!(
         "has {} succeeded and {} failed pods",
         number_at(job, "/status/succeeded"),
         number_at(job, "/status/failed")
@@ -33,11 +35,11 @@ pub fn diagnose_job(snapshot: &ClusterSnapshot, job: &Value) -> Diagnosis {
     if let Some(message) =
         condition(job, "Failed", "True").or_else(|| condition(job, "FailureTarget", "True"))
     {
-        let cause = Cause::new(format!("it has failed: {message}"));
+        let cause = Cause::new(text!("it has failed: {}", Quoted::new(message)));
         let cause = if message.contains("deadline") {
-            cause.fix(format!(
+            cause.fix(advice!(
                 "Raise its activeDeadlineSeconds of {}, or find out what takes so long.",
-                job["spec"]["activeDeadlineSeconds"]
+                number_at(job, "/spec/activeDeadlineSeconds")
             ))
         } else if pods.is_empty() && job["spec"]["template"]["spec"]["restartPolicy"] == "OnFailure" {
             cause.fix("With restartPolicy OnFailure its pod was deleted with its log. Run it with restartPolicy Never to keep them.")
@@ -78,7 +80,7 @@ fn lingering_sidecar(pod: &PodSubject<'_>) -> Option<Cause> {
         containers.iter().find(|container| container.status["state"]["terminated"]["exitCode"] == 0)?;
     let running = containers.iter().find(|container| container.running_seconds().is_some())?;
 
-    let cause = Cause::new(format!(
+    let cause = Cause::new(text!(
         "it never completes: container {} has finished, but {} keeps running",
         finished.name(),
         running.name()
@@ -93,10 +95,9 @@ fn lingering_sidecar(pod: &PodSubject<'_>) -> Option<Cause> {
 
 pub fn diagnose_cron_job(snapshot: &ClusterSnapshot, cron: &Value) -> Diagnosis {
     let last = &cron["status"]["lastScheduleTime"];
-    let state = last.as_str().map_or_else(
-        || "has not been scheduled yet".to_owned(),
-        |last| format!("was last scheduled at {last}"),
-    );
+    let state = last
+        .as_str()
+        .map_or_else(|| "has not been scheduled yet".into(), |last| text!("was last scheduled at {}", last));
     if cron["spec"]["suspend"] == true {
         return (state, vec![suspension(cron)]);
     }
@@ -115,8 +116,7 @@ pub fn diagnose_cron_job(snapshot: &ClusterSnapshot, cron: &Value) -> Diagnosis 
     for job in jobs.iter().take(2) {
         let (state, because) = diagnose_job(snapshot, job);
         if !because.is_empty() {
-            causes
-                .push(Cause::summary(state, because).about(format!("Job {}", job.str_at("/metadata/name"))));
+            causes.push(Cause::summary(state, because).about(text!("Job {}", job.str_at("/metadata/name"))));
         }
         if causes.iter().any(Cause::is_problem)
             || job["status"]["completionTime"].is_string()
@@ -148,8 +148,10 @@ pub fn diagnose_cron_job(snapshot: &ClusterSnapshot, cron: &Value) -> Diagnosis 
         && skipped.is_some()
     {
         let age = format_seconds(snapshot.seconds_since(last));
-        let cause = Cause::new(format!(
-            "it skips runs: Job {active} is still running after {age}, and its concurrencyPolicy is Forbid"
+        let cause = Cause::new(text!(
+            "it skips runs: Job {} is still running after {}, and its concurrencyPolicy is Forbid",
+            active,
+            age
         ));
         causes.push(cause.pending_change().fix("If that Job hangs, delete it: it does not get changes of the CronJob. Set activeDeadlineSeconds to limit later ones."));
     }

@@ -8,13 +8,21 @@
 //! `rules` selects by kind. `workloads` and `jobs` lead to `pods`, and those to `scheduling` or `containers`, whose errors
 //! `hints` relates to the spec. `route` follows a connection, for `reach` and for a container's `dependencies`.
 //!
+//! A rule states a cause as a [`Text`], in which what others wrote is [`Quoted`], and its remedy as [`Advice`], which cannot hold
+//! their text. `metering`, `pruning` and the allowances in `evidence` and `follow` limit what their objects cost the reader.
+//!
 //! [`history`] is the command `skiff history`, which selects a cluster and an object in the same way.
 
 #[macro_use]
 extern crate printing;
 
+// First, for its macro.
+#[macro_use]
+mod text;
+
 mod addresses;
 mod admission;
+mod advice;
 mod autoscalers;
 mod changes;
 mod cluster;
@@ -36,6 +44,7 @@ mod ingresses;
 mod jobs;
 mod kubeconfig;
 mod logs;
+mod metering;
 mod network_policies;
 mod nodes;
 mod permissions;
@@ -43,6 +52,7 @@ mod pod_volumes;
 mod pods;
 mod policy_path;
 mod probes;
+mod pruning;
 mod pvcs;
 mod query;
 mod reach;
@@ -60,10 +70,12 @@ mod snapshot;
 mod sockets;
 mod sources;
 mod subject;
-mod text;
+mod tree;
+mod unseen;
 mod users;
 mod workloads;
 
+pub use advice::Advice;
 pub use evidence::Evidence;
 pub use explanation::{Cause, Explanation, Severity};
 pub use kubeconfig::{KubeconfigFlags, Session};
@@ -75,3 +87,5 @@ pub use requests::Error;
 pub use rules::explain;
 pub use snapshot::{ClusterSnapshot, DraView, NetworkView};
 pub use sources::{RequiredSource, required_sources};
+pub use text::{Origin, Piece, Quoted, Text, count_placeholders};
+pub use unseen::Unseen;

@@ -3,14 +3,17 @@
 use crate::evidence::Request;
 use crate::explanation::Cause;
 use crate::subject::ContainerSubject;
+use crate::text::{Quoted, Text};
 
 /// Enough to reach the message above a long stack trace.
-const TAIL_LINES: &str = "400";
+const TAIL_LINES: usize = 400;
 const MAX_LOG_BYTES: &str = "131072";
 /// Of a container that seems healthy, only what it keeps saying matters.
 const RECENT_LINES: &str = "4";
 const RECENT_SECONDS: &str = "90";
 const MAX_QUOTED_CHARACTERS: usize = 400;
+/// Only so much of a line or a message is searched.
+const MAX_SEARCHED_BYTES: usize = 4 << 10;
 
 /// Words of a failed connection, in lower case.
 pub const CONNECTION_ERRORS: [&str; 24] = [
@@ -104,7 +107,7 @@ impl Log {
                 .unwrap_or_default();
         }
 
-        let current = request.with("tailLines", TAIL_LINES).needed_as("logs");
+        let current = request.with("tailLines", &TAIL_LINES.to_string()).needed_as("logs");
         if part == Part::Current {
             return read(current).unwrap_or_default();
         }
@@ -120,8 +123,10 @@ impl Log {
     }
 
     fn parse(text: &str) -> Log {
-        let lines = text.lines().map(without_colours).filter(|line| !line.trim().is_empty());
-        Log { lines: lines.collect() }
+        let last = text.lines().rev().take(TAIL_LINES).map(|line| without_colours(start_of(line)));
+        let mut lines: Vec<String> = last.filter(|line| !line.trim().is_empty()).collect();
+        lines.reverse();
+        Log { lines }
     }
 
     /// The line that best says what went wrong, if any reports an error. Of equal ones it is the last.
@@ -172,14 +177,19 @@ impl Log {
 
         let start: String = line.chars().take(MAX_QUOTED_CHARACTERS).collect();
         let rest = if start.len() < line.len() { "..." } else { "" };
-        let verb = if self.error().is_some() { "says" } else { "ends with" };
-        Some(Cause::new(format!("its log {verb}: {start}{rest}")))
+        let verb = Text::from(if self.error().is_some() { "says" } else { "ends with" });
+        Some(Cause::new(text!("its log {}: {}", verb, Quoted::new(&(start + rest)))))
     }
+}
+
+/// The part of a line or a message that rules search.
+pub fn start_of(text: &str) -> &str {
+    &text[..text.floor_char_boundary(MAX_SEARCHED_BYTES)]
 }
 
 /// Whether a text has one of these words, which are in lower case.
 pub fn mentions(text: &str, words: &[&str]) -> bool {
-    let text = text.to_lowercase();
+    let text = start_of(text).to_lowercase();
     words.iter().any(|word| has_word(&text, word))
 }
 

@@ -12,7 +12,8 @@ use serde_json::Value;
 use small_code::{CollectBTree, StableSort};
 
 use crate::explanation::Cause;
-use crate::snapshot::NetworkView;
+use crate::snapshot::{ClusterSnapshot, NetworkView};
+use crate::text::Text;
 
 /// The most endpoints of one Service that are evaluated, counting each port.
 const MAX_BACKENDS: usize = 256;
@@ -41,7 +42,8 @@ fn full_name(metadata: &ObjectMeta) -> String {
 }
 
 /// For a pod, the Services that it is blocked from; for a Service, the pods that are blocked from it.
-pub(crate) fn causes(view: &NetworkView, object: &Value) -> Vec<Cause> {
+pub(crate) fn causes(snapshot: &ClusterSnapshot, object: &Value) -> Vec<Cause> {
+    let view = &snapshot.network;
     let own = (object.str_at("/metadata/namespace"), object.str_at("/metadata/name"));
     let is_pod = match object.str_at("/kind") {
         "Pod" => true,
@@ -72,17 +74,19 @@ pub(crate) fn causes(view: &NetworkView, object: &Value) -> Vec<Cause> {
     clients.stable_sort_by_key(|pod| pod.namespace() != own.0);
     services.stable_sort_by_key(|service| namespace_and_name(&service.metadata).0 != own.0);
     let mut causes = Vec::new();
-    for service in services {
+    for service in services.into_iter().take_while(|_| snapshot.has_time()) {
         let backends = evaluator.backends(service);
-        for client in &clients {
+        for client in clients.iter().take_while(|_| snapshot.has_time()) {
             let other = if is_pod {
-                format!("Service {}", full_name(&service.metadata))
+                text!("Service {}", full_name(&service.metadata))
             } else {
-                format!("Pod {}", full_name(&client.metadata))
+                text!("Pod {}", full_name(&client.metadata))
             };
             for direction in [Direction::Egress, Direction::Ingress] {
                 causes.extend(
-                    evaluator.blocking_cause(client, &backends, direction).map(|cause| cause.about(&other)),
+                    evaluator
+                        .blocking_cause(client, &backends, direction)
+                        .map(|cause| cause.about(other.clone())),
                 );
             }
         }
@@ -172,17 +176,27 @@ impl Evaluator<'_> {
         let names: Vec<_> = names.iter().map(|(namespace, name)| format!("{namespace}/{name}")).collect();
         let ports: Vec<_> =
             blocked.iter().map(|(protocol, port)| format!("{port}/{}", protocol.name())).collect();
-        let names = names.join(", ");
-        let ports = ports.join(", ");
-        let extent = if blocked.is_disjoint(&open) { "" } else { " of some endpoints" };
-        let verb = if uncertain { "may be" } else { "is" };
-        let (kind, peer) = match direction {
-            Direction::Ingress => ("ingress", "the client pod"),
-            Direction::Egress => ("egress", "the Service's endpoints"),
+        let names = Text::join(&names, ", ");
+        let ports = Text::join(&ports, ", ");
+        let extent = Text::from(if blocked.is_disjoint(&open) { "" } else { " of some endpoints" });
+        let verb = Text::from(if uncertain { "may be" } else { "is" });
+        let (kind, fix) = match direction {
+            Direction::Ingress => {
+                ("ingress", "If that is not intended, add an ingress rule for the client pod and that port.")
+            }
+            Direction::Egress => (
+                "egress",
+                "If that is not intended, add an egress rule for the Service's endpoints and that port.",
+            ),
         };
-        let cause = Cause::new(format!(
-            "{kind} to target port {ports}{extent} {verb} blocked by NetworkPolicy {names}"
+        let cause = Cause::new(text!(
+            "{} to target port {}{} {} blocked by NetworkPolicy {}",
+            kind,
+            ports,
+            extent,
+            verb,
+            names
         ));
-        Some(cause.fix(format!("If that is not intended, add an {kind} rule for {peer} and that port.")))
+        Some(cause.fix(fix))
     }
 }

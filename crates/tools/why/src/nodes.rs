@@ -5,7 +5,8 @@ use serde_json::Value;
 
 use crate::explanation::{Cause, Diagnosis};
 use crate::similar::is_similar;
-use crate::snapshot::ClusterSnapshot;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
+use crate::text::Quoted;
 
 pub fn diagnose(node: &Node) -> Diagnosis {
     let causes = problems(node);
@@ -14,7 +15,7 @@ pub fn diagnose(node: &Node) -> Diagnosis {
         (true, true) => "is ready, but cordoned",
         (false, _) => "has a problem",
     };
-    (state.to_owned(), causes)
+    (state.into(), causes)
 }
 
 pub fn is_cordoned(node: &Node) -> bool {
@@ -27,7 +28,7 @@ pub fn missing_labels(snapshot: &ClusterSnapshot, selector: &Value) -> Vec<Cause
         snapshot.nodes.iter().flat_map(|node| node.metadata.labels.iter().flatten()).collect();
 
     let mut causes = Vec::new();
-    for (key, value) in selector.as_object().into_iter().flatten() {
+    for (key, value) in selector.as_object().into_iter().flatten().take(MAX_PARTS) {
         let value = value.as_str().unwrap_or_default();
         if !snapshot.has_listed("nodes") || existing.iter().any(|label| label.0 == key && label.1 == value) {
             continue;
@@ -35,9 +36,9 @@ pub fn missing_labels(snapshot: &ClusterSnapshot, selector: &Value) -> Vec<Cause
         let intended = existing.iter().find(|label| {
             (label.0 == key && is_similar(label.1, value)) || (label.1 == value && is_similar(label.0, key))
         });
-        let intended = intended.map(|(key, value)| Cause::new(format!("{key}={value} was meant")).guess());
+        let intended = intended.map(|(key, value)| Cause::new(text!("{}={} was meant", key, value)).guess());
         causes.push(
-            Cause::new(format!("no node has the label {key}={value}")).because(Vec::from_iter(intended)),
+            Cause::new(text!("no node has the label {}={}", key, value)).because(Vec::from_iter(intended)),
         );
     }
     causes
@@ -56,17 +57,21 @@ pub fn problems(node: &Node) -> Vec<Cause> {
         "Ready" => condition.status != "True",
         _ => condition.status == "True",
     });
-    let reported = problems.map(|condition| {
-        let message = condition.message.as_deref().unwrap_or_default();
+    let reported = problems.take(MAX_PARTS).map(|condition| {
+        let message = Quoted::new(condition.message.as_deref().unwrap_or_default());
         match (condition.type_.as_str(), condition.status.as_str()) {
-            ("Ready", "Unknown") => Cause::new(format!("its kubelet has stopped reporting: {message}"))
+            ("Ready", "Unknown") => Cause::new(text!("its kubelet has stopped reporting: {}", message))
                 .fix("Check that the machine is on, runs a kubelet and can reach the API server."),
-            ("Ready", _) => Cause::new(format!("Ready: {message}"))
+            ("Ready", _) => Cause::new(text!("Ready: {}", message))
                 .fix("Read the kubelet's log. On a Skiff node, run: skiff check-config"),
             ("DiskPressure", _) => {
-                Cause::new(format!("DiskPressure: {message}")).fix("Free disk space on the node.")
+                Cause::new(text!("DiskPressure: {}", message)).fix("Free disk space on the node.")
             }
-            (kind, _) => Cause::new(format!("{kind}: {message}")),
+            (kind @ ("MemoryPressure" | "PIDPressure" | "NetworkUnavailable"), _) => {
+                Cause::new(text!("{}: {}", kind, message))
+            }
+            // Any other type could pass for a heading.
+            (kind, _) => Cause::new(text!("{}: {}", Quoted::new(kind), message)),
         }
     });
     reported.collect()

@@ -3,13 +3,15 @@
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
+use crate::advice::{Name, advice};
 use crate::evidence::Request;
 use crate::explanation::{Cause, Diagnosis, NO_PROBLEM, PROBLEM};
 use crate::logs::mentions;
 use crate::similar;
-use crate::snapshot::ClusterSnapshot;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::sources::{self, Kind, SERVICE_ACCOUNT};
 use crate::subject::ContainerSubject;
+use crate::text::Text;
 
 const ROLE: Kind = Kind { name: "Role", resource: "rbac.authorization.k8s.io/v1/roles" };
 const CLUSTER_ROLE: Kind =
@@ -38,7 +40,7 @@ fn accounts_of(binding: &Value) -> Vec<(&str, &str)> {
 pub fn diagnose_binding(snapshot: &ClusterSnapshot, binding: &Value) -> Diagnosis {
     // The built-in ones name the accounts of controllers that need not run.
     if !binding["metadata"]["labels"]["kubernetes.io/bootstrapping"].is_null() {
-        return (NO_PROBLEM.to_owned(), Vec::new());
+        return (NO_PROBLEM.into(), Vec::new());
     }
 
     let mut causes = Vec::new();
@@ -51,23 +53,25 @@ pub fn diagnose_binding(snapshot: &ClusterSnapshot, binding: &Value) -> Diagnosi
 
     // An account may be created later. It is a mistake if the right one is already there.
     let own = binding.str_at("/metadata/namespace");
-    for (namespace, name) in accounts_of(binding) {
+    for (namespace, name) in accounts_of(binding).into_iter().take(MAX_PARTS) {
         if !SERVICE_ACCOUNT.is_missing(snapshot, namespace, name) {
             continue;
         }
         let accounts = SERVICE_ACCOUNT.list(snapshot, own).unwrap_or_default();
         let accounts = similar::item_names(&accounts);
-        let cause = Cause::new(format!("its subject ServiceAccount {namespace}/{name} does not exist"));
+        let cause = Cause::new(text!("its subject ServiceAccount {}/{} does not exist", namespace, name));
         causes.push(
             match if accounts.contains(&name) { Some(name) } else { similar::closest(name, &accounts) } {
-                Some(intended) => {
-                    cause.fix(format!("Correct the subject: {own}/{intended} was probably meant."))
-                }
+                Some(intended) => cause.fix(advice!(
+                    "Correct the subject: {}/{} was probably meant.",
+                    Name::new(own),
+                    Name::new(intended)
+                )),
                 None => cause.note(),
             },
         );
     }
-    (if causes.iter().any(Cause::is_problem) { PROBLEM } else { NO_PROBLEM }.to_owned(), causes)
+    (if causes.iter().any(Cause::is_problem) { PROBLEM } else { NO_PROBLEM }.into(), causes)
 }
 
 /// Explains a line of a log in which the API server refuses the pod, or the pod lacks its token.
@@ -80,12 +84,13 @@ pub fn refusal(container: &ContainerSubject<'_>, line: &str) -> Option<Cause> {
     let has_token = mounts.any(|mount| mount.str_field("mountPath").contains("/serviceaccount"));
     if !has_token && mentions(line, &["/serviceaccount/", "in-cluster config", "system:anonymous"]) {
         let place = if pod.spec()["automountServiceAccountToken"] == false {
-            "the pod".to_owned()
+            "the pod".into()
         } else {
-            format!("ServiceAccount {account}")
+            text!("ServiceAccount {}", account)
         };
-        let cause = Cause::new(format!(
-            "it has no service account token: automountServiceAccountToken is false in {place}"
+        let cause = Cause::new(text!(
+            "it has no service account token: automountServiceAccountToken is false in {}",
+            place
         ));
         return Some(cause.fix("Set automountServiceAccountToken to true in the pod."));
     }
@@ -97,9 +102,11 @@ pub fn refusal(container: &ContainerSubject<'_>, line: &str) -> Option<Cause> {
         Request::list("rbac.authorization.k8s.io/v1/rolebindings", namespace).needed_as("rolebindings");
     let bindings = snapshot.evidence.get(request);
     let mut because = Vec::new();
-    for binding in bindings.iter().flat_map(|list| list.array_field("items")) {
+    for binding in
+        bindings.iter().flat_map(|list| list.array_field("items")).take_while(|_| snapshot.has_time())
+    {
         let accounts = accounts_of(binding);
-        let label = format!("RoleBinding {}", binding.str_at("/metadata/name"));
+        let label = text!("RoleBinding {}", binding.str_at("/metadata/name"));
         if accounts.contains(&(namespace, account)) {
             because.extend(describe_grant(snapshot, binding, line).map(|cause| cause.about(label)));
         } else if let Some((other, name)) = accounts
@@ -107,8 +114,12 @@ pub fn refusal(container: &ContainerSubject<'_>, line: &str) -> Option<Cause> {
             .find(|(_, name)| account == "default" || *name == account || similar::is_similar(name, account))
         {
             because.push(
-                Cause::new(format!(
-                    "is for ServiceAccount {other}/{name}, and the pod runs as {namespace}/{account}"
+                Cause::new(text!(
+                    "is for ServiceAccount {}/{}, and the pod runs as {}/{}",
+                    other,
+                    name,
+                    namespace,
+                    account
                 ))
                 .about(label),
             );
@@ -119,7 +130,7 @@ pub fn refusal(container: &ContainerSubject<'_>, line: &str) -> Option<Cause> {
     }
 
     let cause =
-        Cause::new(format!("its ServiceAccount {account} lacks that RBAC permission")).because(because);
+        Cause::new(text!("its ServiceAccount {} lacks that RBAC permission", account)).because(because);
     Some(cause.fix("Bind a role with that permission to this account, or set the pod's serviceAccountName to one that has it."))
 }
 
@@ -135,9 +146,8 @@ fn describe_grant(snapshot: &ClusterSnapshot, binding: &Value, refusal: &str) ->
     }
 
     let role = kind.get(snapshot, namespace, name)?;
-    let describe = |rule: &Value| {
-        format!("{} on {} in apiGroups {}", rule["verbs"], rule["resources"], rule["apiGroups"])
-    };
-    let rules: Vec<String> = role.array_field("rules").iter().map(describe).collect();
-    Some(Cause::new(format!("grants {} {name}, which allows only {}", kind.name, similar::list(&rules))))
+    let describe =
+        |rule: &Value| text!("{} on {} in apiGroups {}", rule["verbs"], rule["resources"], rule["apiGroups"]);
+    let rules: Vec<Text> = role.array_field("rules").iter().map(describe).collect();
+    Some(Cause::new(text!("grants {} {}, which allows only {}", kind.name, name, similar::list(&rules))))
 }

@@ -7,12 +7,13 @@ use pod_rules::{status, volumes};
 use scheduler::volumes::Conflict;
 use serde_json::json;
 
+use crate::advice::{Name, advice};
 use crate::explanation::{Cause, Diagnosis, Reference, merge_causes};
 use crate::logs::mentions;
 use crate::remedy::Effect;
-use crate::similar;
-use crate::snapshot::{ClusterSnapshot, event_text};
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text};
 use crate::sources::PVC;
+use crate::text::Text;
 
 pub const NOT_BOUND: &str = "is not bound";
 
@@ -32,7 +33,7 @@ fn volume_named<'a>(snapshot: &'a ClusterSnapshot, name: &str) -> Option<&'a Per
 pub fn blocking_pvcs(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     let uid = pod.metadata.uid.as_deref();
     let namespace = pod.metadata.namespace.as_deref();
-    let causes = volumes::pvcs_of(pod).into_iter().filter_map(|used| {
+    let causes = volumes::pvcs_of(pod).into_iter().take(MAX_PARTS).filter_map(|used| {
         let cause = match pvc_named(snapshot, &used.claim) {
             None if !snapshot.has_listed("persistentvolumeclaims") => return None,
             None if used.ephemeral => {
@@ -46,7 +47,7 @@ pub fn blocking_pvcs(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
             }
             None => {
                 let intended = PVC.find_intended(snapshot, namespace.unwrap_or_default(), &used.claim);
-                let missing = Cause::new(format!("its PVC {} does not exist", used.claim))
+                let missing = Cause::new(text!("its PVC {} does not exist", used.claim))
                     .because(Vec::from_iter(intended));
                 return Some(missing.fix("Create it in the pod's namespace, or correct claimName."));
             }
@@ -54,7 +55,7 @@ pub fn blocking_pvcs(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
                 let because =
                     Reference::object("persistentvolumeclaims", namespace.unwrap_or_default(), &used.claim);
                 return Some(
-                    Cause::new(format!("its PVC {} is being deleted", used.claim)).because(vec![because]),
+                    Cause::new(text!("its PVC {} is being deleted", used.claim)).because(vec![because]),
                 );
             }
             Some(claim) => match diagnose_pvc(snapshot, claim) {
@@ -65,7 +66,7 @@ pub fn blocking_pvcs(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
                     .fix("Select the node with a nodeSelector instead."),
             },
         };
-        Some(cause.about(format!("PersistentVolumeClaim {}", used.claim)))
+        Some(cause.about(text!("PersistentVolumeClaim {}", used.claim)))
     });
     causes.collect()
 }
@@ -73,13 +74,13 @@ pub fn blocking_pvcs(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
 /// The state of a PVC; `None` if it only waits for a pod to be scheduled.
 pub fn diagnose_pvc(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Option<Diagnosis> {
     Some(match claim.status.as_ref().and_then(|status| status.phase.as_deref()) {
-        Some("Bound") => ("is bound".to_owned(), Vec::new()),
+        Some("Bound") => ("is bound".into(), Vec::new()),
         Some("Lost") => {
             let lost =
                 Cause::new("its PersistentVolume was deleted").fix("Delete the PVC and create it again.");
-            ("has lost its volume".to_owned(), vec![lost])
+            ("has lost its volume".into(), vec![lost])
         }
-        _ => (NOT_BOUND.to_owned(), vec![unbound_cause(snapshot, claim)?]),
+        _ => (NOT_BOUND.into(), vec![unbound_cause(snapshot, claim)?]),
     })
 }
 
@@ -90,7 +91,7 @@ fn unbound_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> O
     let class = volumes::class_of_claim(claim);
     let classes: Vec<&str> =
         snapshot.classes.iter().filter_map(|known| known.metadata.name.as_deref()).collect();
-    let classes = similar::list(&classes);
+    let classes = Name::list(&classes);
     if class.is_empty() {
         let is_explicit = claim.spec.as_ref().is_some_and(|spec| spec.storage_class_name.is_some());
         let reason = if is_explicit {
@@ -98,9 +99,11 @@ fn unbound_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> O
         } else {
             "it has no StorageClass, there is no default one"
         };
-        let cause = Cause::new(format!("{reason}, and no PersistentVolume matches")).fix(format!(
-            "Create a matching PersistentVolume, or set storageClassName. The cluster has: {classes}."
-        ));
+        let cause =
+            Cause::new(text!("{}, and no PersistentVolume matches", Text::from(reason))).fix(advice!(
+                "Create a matching PersistentVolume, or set storageClassName. The cluster has: {}.",
+                classes
+            ));
         return Some(cause.because(rejected_volumes(snapshot, claim)));
     }
     let known = snapshot.classes.iter().find(|known| known.metadata.name.as_deref() == Some(class));
@@ -109,16 +112,16 @@ fn unbound_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> O
         if snapshot.volumes.iter().any(|volume| volumes::class_of_volume(volume) == class) {
             return Some(no_volume(snapshot, claim));
         }
-        let cause = Cause::new(format!("its StorageClass {class} does not exist"))
-            .fix(format!("Create it, or use another one. The cluster has: {classes}."));
+        let cause = Cause::new(text!("its StorageClass {} does not exist", class))
+            .fix(advice!("Create it, or use another one. The cluster has: {}.", classes));
         return Some(cause.because(rejected_volumes(snapshot, claim)));
     }
     if let Some(event) = snapshot.latest_warning(claim.metadata.uid.as_deref().unwrap_or_default(), |_| true)
     {
-        let cause = Cause::new(format!("provisioning failed: {}", event_text(event)));
+        let cause = Cause::new(text!("provisioning failed: {}", event_text(event)));
         let modes = claim.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
-        return Some(if mentions(&cause.what, &["access mode", "accessmode", "readwriteonce"]) {
-            cause.fix(format!("The PVC requests {}. Create it with a mode that StorageClass {class} supports, or use another class.", similar::list(modes)))
+        return Some(if mentions(&cause.what.verbatim(), &["access mode", "accessmode", "readwriteonce"]) {
+            cause.fix(advice!("The PVC requests {}. Create it with a mode that StorageClass {} supports, or use another class.", Name::list(modes), Name::new(class)))
         } else {
             cause
         });
@@ -130,7 +133,7 @@ fn unbound_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> O
         {
             return None;
         }
-        return Some(Cause::new(format!("StorageClass {class} has no volume for it yet")));
+        return Some(Cause::new(text!("StorageClass {} has no volume for it yet", class)));
     };
     let node = volumes::annotation(&claim.metadata, volumes::SELECTED_NODE);
     if volumes::waits_for_consumer(known) && node.is_none() {
@@ -139,7 +142,7 @@ fn unbound_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> O
     if known.provisioner == volumes::NO_PROVISIONER {
         return Some(no_volume(snapshot, claim));
     }
-    let cause = Cause::new(format!("{} has not provisioned a volume yet", known.provisioner))
+    let cause = Cause::new(text!("{} has not provisioned a volume yet", known.provisioner))
         .fix("If this persists, check that the provisioner is running.");
     let is_new =
         snapshot.is_new(&json!({"metadata": {"creationTimestamp": claim.metadata.creation_timestamp}}));
@@ -150,14 +153,14 @@ fn unbound_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> O
 fn named_volume(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim, name: &str) -> Cause {
     let cause = match volume_named(snapshot, name) {
         None if snapshot.has_listed("persistentvolumes") => {
-            let missing = Cause::new(format!("its PersistentVolume {name} does not exist"));
+            let missing = Cause::new(text!("its PersistentVolume {} does not exist", name));
             return missing.fix("Create it, or create the PVC without volumeName.");
         }
         volume => volume
             .and_then(|volume| mismatch_cause(claim, volume))
             .unwrap_or_else(|| Cause::new("is not bound yet")),
     };
-    cause.about(format!("PersistentVolume {name}"))
+    cause.about(text!("PersistentVolume {}", name))
 }
 
 fn mismatch_cause(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<Cause> {
@@ -175,13 +178,18 @@ fn mismatch_cause(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> O
             }
             None => return Some(Cause::new(reason)),
         };
-        let offered = if offered.is_null() { "none".to_owned() } else { offered.to_string() };
-        return Some(Cause::new(format!("{reason}: it has {offered}, and the PVC requests {wanted}")));
+        let offered = if offered.is_null() { "none".into() } else { text!("{}", offered) };
+        return Some(Cause::new(text!(
+            "{}: it has {}, and the PVC requests {}",
+            Text::from(reason),
+            offered,
+            wanted
+        )));
     };
     let text = |field: &Option<String>| field.clone().unwrap_or_default();
     let holder = format!("{}/{}", text(&holder.namespace), text(&holder.name));
     Some(match volume.status.as_ref().and_then(|status| status.phase.as_deref()) {
-        Some("Released") => Cause::new(format!("is still reserved for the deleted PVC {holder}"))
+        Some("Released") => Cause::new(text!("is still reserved for the deleted PVC {}", holder))
             .fix("Remove its spec.claimRef to reuse it with its data.")
             .command(
                 Effect::MayFix,
@@ -189,7 +197,7 @@ fn mismatch_cause(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> O
                     .operand(volume.metadata.name.as_deref()?)
                     .option("-p", r#"{"spec":{"claimRef":null}}"#),
             ),
-        _ => Cause::new(format!("belongs to the PVC {holder}")),
+        _ => Cause::new(text!("belongs to the PVC {}", holder)),
     })
 }
 
@@ -201,14 +209,14 @@ fn rejected_volumes(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -
         .filter(|volume| volumes::class_of_volume(volume) == volumes::class_of_claim(claim));
     let causes = of_class.filter_map(|volume| {
         let cause = mismatch_cause(claim, volume).or_else(|| node_affinity(volume))?;
-        Some(cause.about(format!("PersistentVolume {}", volume.metadata.name.as_deref()?)))
+        Some(cause.about(text!("PersistentVolume {}", volume.metadata.name.as_deref()?)))
     });
     merge_causes(causes.collect())
 }
 
 fn no_volume(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Cause {
     let class = volumes::class_of_claim(claim);
-    Cause::new(format!("no PersistentVolume of StorageClass {class} matches, and none can be provisioned"))
+    Cause::new(text!("no PersistentVolume of StorageClass {} matches, and none can be provisioned", class))
         .fix("Create a matching PersistentVolume, or use another StorageClass.")
         .because(rejected_volumes(snapshot, claim))
 }
@@ -218,16 +226,16 @@ fn node_affinity(volume: &PersistentVolume) -> Option<Cause> {
     let terms = required.node_selector_terms.iter().map(|term| {
         let all = term.match_expressions.iter().chain(&term.match_fields).flatten();
         let all = all.map(|one| {
-            format!("{} {} {}", one.key, one.operator, one.values.clone().unwrap_or_default().join(","))
+            text!("{} {} {}", one.key, one.operator, one.values.clone().unwrap_or_default().join(","))
         });
-        all.collect::<Vec<_>>().join(" and ")
+        Text::join(&Vec::from_iter(all), " and ")
     });
-    Some(Cause::new(format!("is only on nodes with {}", terms.collect::<Vec<_>>().join(" or "))))
+    Some(Cause::new(text!("is only on nodes with {}", Text::join(&Vec::from_iter(terms), " or "))))
 }
 
 /// The PVCs behind a conflict that the scheduler found on a node.
 pub fn conflicts(snapshot: &ClusterSnapshot, pod: &Pod, conflict: &Conflict) -> Vec<Cause> {
-    let causes = volumes::pvcs_of(pod).into_iter().filter_map(|used| {
+    let causes = volumes::pvcs_of(pod).into_iter().take(MAX_PARTS).filter_map(|used| {
         let claim = pvc_named(snapshot, &used.claim)?;
         let cause = match (conflict, volumes::volume_name(claim)) {
             (Conflict::Exclusive, _) if volumes::is_read_write_once_pod(claim) => {
@@ -236,14 +244,11 @@ pub fn conflicts(snapshot: &ClusterSnapshot, pod: &Pod, conflict: &Conflict) -> 
                         && !status::is_terminal(*other)
                         && volumes::pvcs_of(*other).iter().any(|theirs| theirs.claim == used.claim)
                 })?;
-                Cause::new(format!(
-                    "is ReadWriteOncePod, and Pod {} uses it",
-                    holder.metadata.name.as_deref()?
-                ))
+                Cause::new(text!("is ReadWriteOncePod, and Pod {} uses it", holder.metadata.name.as_deref()?))
             }
             (Conflict::Unreachable, Some(name)) => {
                 let affinity = node_affinity(volume_named(snapshot, name)?)?;
-                Cause::new("is bound").because(vec![affinity.about(format!("PersistentVolume {name}"))])
+                Cause::new("is bound").because(vec![affinity.about(text!("PersistentVolume {}", name))])
             }
             (Conflict::Gone, Some(name)) if volume_named(snapshot, name).is_none() => {
                 Cause::new("is bound").because(vec![named_volume(snapshot, claim, name)])
@@ -251,7 +256,7 @@ pub fn conflicts(snapshot: &ClusterSnapshot, pod: &Pod, conflict: &Conflict) -> 
             (Conflict::NoVolume, None) => Cause::new(NOT_BOUND).because(vec![no_volume(snapshot, claim)]),
             _ => return None,
         };
-        Some(cause.about(format!("PersistentVolumeClaim {}", used.claim)))
+        Some(cause.about(text!("PersistentVolumeClaim {}", used.claim)))
     });
     causes.collect()
 }

@@ -9,16 +9,17 @@ use pod_rules::status;
 
 use crate::explanation::{Cause, Diagnosis, merge_causes};
 use crate::logs::mentions;
-use crate::snapshot::{ClusterSnapshot, event_text};
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text};
 use crate::subject::PodSubject;
+use crate::text::{Quoted, Text};
 use crate::{containers, nodes, pod_volumes, scheduling, sources};
 
 /// A pod that has not started by then is stuck, even if nothing reports an error.
 const MAX_SILENT_SECONDS: i64 = 300;
 
 /// A pod's label in the causes of other objects.
-pub fn pod_label(pod: &Pod) -> String {
-    format!("Pod {}", pod.metadata.name.as_deref().unwrap_or_default())
+pub fn pod_label(pod: &Pod) -> Text {
+    text!("Pod {}", pod.metadata.name.as_deref().unwrap_or_default())
 }
 
 pub fn diagnose(snapshot: &ClusterSnapshot, pod: &Pod) -> Diagnosis {
@@ -43,7 +44,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, pod: &Pod) -> Diagnosis {
         _ if causes.iter().any(Cause::is_problem) => "does not start",
         _ => "is starting",
     };
-    (state.to_owned(), causes)
+    (state.into(), causes)
 }
 
 fn has_running_container(pod: &Pod) -> bool {
@@ -53,7 +54,7 @@ fn has_running_container(pod: &Pod) -> bool {
 
 fn failure_causes(pod: &PodSubject<'_>) -> Vec<Cause> {
     let (reason, message) = (pod.object.str_at("/status/reason"), pod.object.str_at("/status/message"));
-    let cause = Cause::new(format!("{reason}: {}", message.trim()));
+    let cause = Cause::new(Quoted::new(&[reason, ": ", message.trim()].concat()));
     vec![match reason {
         "" => return container_causes(pod),
         "Evicted" if mentions(message, &["emptydir"]) => {
@@ -75,10 +76,10 @@ fn node_cause(snapshot: &ClusterSnapshot, pod: &Pod) -> Option<Cause> {
     match snapshot.nodes.iter().find(|node| node.metadata.name.as_deref() == Some(name)) {
         // A node under pressure still runs its pods, so only a node that is not ready is a cause.
         Some(node) if nodes::readiness(node) != "True" => {
-            Some(Cause::new(format!("its node {name} is not ready")).because(nodes::problems(node)))
+            Some(Cause::new(text!("its node {} is not ready", name)).because(nodes::problems(node)))
         }
         None if snapshot.has_listed("nodes") && !is_reported => Some(
-            Cause::new(format!("its node {name} does not exist"))
+            Cause::new(text!("its node {} does not exist", name))
                 .fix("Correct spec.nodeName, or leave it to the scheduler."),
         ),
         _ => None,
@@ -101,16 +102,22 @@ fn scheduled_pod_causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
         }
         let resize =
             status::condition(pod, "PodResizePending").and_then(|condition| condition.message.as_deref());
-        causes.extend(resize.map(|message| Cause::new(format!("its resize is pending: {message}"))));
+        causes.extend(
+            resize.map(|message| Cause::new(text!("its resize is pending: {}", Quoted::new(message)))),
+        );
         return causes;
     }
 
     let is_starting = !causes.is_empty() || snapshot.is_new(&subject.object);
-    for gate in
-        subject.spec().array_field("readinessGates").iter().map(|gate| gate.str_field("conditionType"))
+    for gate in subject
+        .spec()
+        .array_field("readinessGates")
+        .iter()
+        .take(MAX_PARTS)
+        .map(|gate| gate.str_field("conditionType"))
     {
         if status::condition(pod, gate).is_none_or(|condition| condition.status != "True") {
-            let cause = Cause::new(format!("its readiness gate {gate} is not True"));
+            let cause = Cause::new(text!("its readiness gate {} is not True", gate));
             causes.push(if is_starting {
                 cause.note()
             } else {
@@ -138,7 +145,7 @@ fn scheduled_pod_causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
 /// The causes of its containers, up to the init container for which the rest wait.
 fn container_causes(pod: &PodSubject<'_>) -> Vec<Cause> {
     let mut causes = Vec::new();
-    for container in pod.containers() {
+    for container in pod.containers().into_iter().take_while(|_| pod.snapshot.may_examine()) {
         // The kubelet stops the sidecars of a pod that has ended.
         let is_stopped_sidecar =
             container.is_init && !container.runs_once() && pod.object["status"]["phase"] == "Failed";
@@ -184,7 +191,7 @@ pub fn problems(snapshot: &ClusterSnapshot, pods: &[Arc<Pod>]) -> Vec<Cause> {
         groups[position].push(pod);
     }
 
-    let causes = groups.iter().filter_map(|group| {
+    let causes = groups.iter().take_while(|_| snapshot.may_examine()).filter_map(|group| {
         // The oldest has had the most time to show a problem.
         let oldest =
             group.iter().min_by_key(|pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0))?;

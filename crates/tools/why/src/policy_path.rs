@@ -8,13 +8,15 @@ use network_policy::pod::{DNS_NAMESPACE, DNS_PORT, PolicyPod};
 use network_policy::policy::{Connection, Direction, Endpoint, NamespaceLabels, Policy, Protocol};
 use serde_json::{Value, json};
 
+use crate::advice::{Name, advice};
 use crate::evidence::Request;
 use crate::explanation::Cause;
 use crate::remedy::{self, Effect};
 use crate::similar::{self, format_labels};
-use crate::snapshot::{ClusterSnapshot, decode_as};
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, decode_as};
 use crate::sockets::Port;
 use crate::subject::PodSubject;
+use crate::text::Text;
 
 const NAMESPACE_LABEL: &str = "kubernetes.io/metadata.name";
 /// Labels that differ between the pods of one workload, or between its rollouts.
@@ -115,7 +117,7 @@ pub fn blocks_dns(snapshot: &ClusterSnapshot, from: &Peer) -> Option<Cause> {
 
     let ports = ["UDP", "TCP"].map(|protocol| json!({"port": DNS_PORT, "protocol": protocol}));
     let rule = json!({"to": [dns.selector(policy.str_at("/metadata/namespace"))], "ports": ports});
-    let cause = Cause { what: format!("it cannot resolve names (DNS): {}", blocked.what), ..blocked };
+    let cause = Cause { what: text!("it cannot resolve names (DNS): {}", blocked.what), ..blocked };
     Some(cause.fix("Allow DNS.").command(Effect::Fixes, add_rule(&policy, "egress", rule)))
 }
 
@@ -155,18 +157,23 @@ fn block(
     let selector = other.selector(pod.namespace());
     let mut because: Vec<Cause> =
         policies.iter().map(|(_, policy)| describe_rules(policy, field, side)).collect();
-    because
-        .push(Cause::new(format!("this connection is {side} {} on port {port}", describe_peer(&selector))));
+    because.push(Cause::new(text!(
+        "this connection is {} {} on port {}",
+        side,
+        describe_peer(&selector),
+        port
+    )));
     if let Some(labels) = &known_labels {
-        because.push(Cause::new(format!(
-            "namespace {other_namespace} has the labels {}",
+        because.push(Cause::new(text!(
+            "namespace {} has the labels {}",
+            other_namespace,
             format_labels(labels)
         )));
     }
 
     let names: Vec<String> = policies.iter().map(|(_, policy)| policy_name(policy)).collect();
     let cause =
-        Cause::new(format!("{field} to port {port} is blocked by NetworkPolicy {}", similar::list(&names)));
+        Cause::new(text!("{} to port {} is blocked by NetworkPolicy {}", field, port, similar::list(&names)));
     let cause = Cause { is_guess: needs_labels && known_labels.is_none(), ..cause }.because(because);
 
     // A rule in a policy for all pods would open more than this connection.
@@ -181,7 +188,10 @@ fn block(
                 .fix("If that is not intended, allow it.")
                 .command(Effect::Fixes, add_rule(policy, field, rule))
         }
-        _ => cause.fix(format!("If that is not intended, add a NetworkPolicy with an {field} rule for it.")),
+        _ => cause.fix(advice!(
+            "If that is not intended, add a NetworkPolicy with an {} rule for it.",
+            Name::new(field)
+        )),
     })
 }
 
@@ -201,16 +211,19 @@ pub fn blocks_everyone(
     let open: Vec<&Value> = rules.iter().copied().filter(|rule| may_allow_port(rule, target)).collect();
 
     let names: Vec<String> = policies.iter().map(|(_, policy)| policy_name(policy)).collect();
-    let cause = Cause::new(format!(
-        "NetworkPolicy {} lets no client reach its pods on port {target}",
-        similar::list(&names)
+    let cause = Cause::new(text!(
+        "NetworkPolicy {} lets no client reach its pods on port {}",
+        similar::list(&names),
+        target
     ));
     let mut cause =
         cause.because(policies.iter().map(|(_, policy)| describe_rules(policy, "ingress", "from")).collect());
     if open.is_empty() {
         return Some(match rules.iter().any(|rule| may_allow_port(rule, published)) {
-            true => cause.fix(format!(
-                "Allow port {target}: policies see the pod's port, not the Service's port {published}."
+            true => cause.fix(advice!(
+                "Allow port {}: policies see the pod's port, not the Service's port {}.",
+                target,
+                published
             )),
             false if rules.is_empty() => {
                 cause.fix("If that is not intended, add a NetworkPolicy with an ingress rule.")
@@ -224,6 +237,9 @@ pub fn blocks_everyone(
     for rule in open {
         let peers = rule["from"].as_array().filter(|peers| !peers.is_empty())?;
         for peer in peers {
+            if !snapshot.has_time() {
+                return None;
+            }
             let wanted = peer["podSelector"].get("matchLabels")?;
             if peer.get("namespaceSelector").is_some() || !snapshot.pods_with(wanted).is_empty() {
                 return None;
@@ -234,7 +250,7 @@ pub fn blocks_everyone(
         }
     }
     cause.because.push(
-        Cause::new(format!("the pods with the labels {} were meant", format_labels(&near_miss?))).guess(),
+        Cause::new(text!("the pods with the labels {} were meant", format_labels(&near_miss?))).guess(),
     );
     Some(cause.fix("Correct the podSelector of that rule."))
 }
@@ -244,7 +260,10 @@ pub fn misspelled_labels(snapshot: &ClusterSnapshot, wanted: &Value) -> Option<V
     let wanted = wanted.as_object()?;
     let mut all = snapshot.pods.iter().map(|pod| json!(pod.metadata.labels));
     let found = all.find(|labels| {
-        wanted.iter().all(|(key, value)| similar::label_score(labels, &json!({key: value})) > 0)
+        wanted
+            .iter()
+            .take(MAX_PARTS)
+            .all(|(key, value)| similar::label_score(labels, &json!({key: value})) > 0)
     })?;
     Some(stable_labels(&found))
 }
@@ -277,23 +296,23 @@ fn policy_name(policy: &Value) -> String {
 
 fn describe_rules(policy: &Value, field: &str, side: &str) -> Cause {
     let describe = |rule: &Value| {
-        let peers: Vec<String> = rule.array_field(side).iter().map(describe_peer).collect();
-        let peers = if peers.is_empty() { "anywhere".to_owned() } else { peers.join(" or ") };
+        let peers: Vec<Text> = rule.array_field(side).iter().take(MAX_PARTS).map(describe_peer).collect();
+        let peers = if peers.is_empty() { "anywhere".into() } else { Text::join(&peers, " or ") };
         let ports: Vec<String> = rule.array_field("ports").iter().map(describe_port).collect();
         if ports.is_empty() {
-            format!("{side} {peers}")
+            text!("{} {}", side, peers)
         } else {
-            format!("{side} {peers} on port {}", similar::list(&ports))
+            text!("{} {} on port {}", side, peers, similar::list(&ports))
         }
     };
 
-    let rules: Vec<String> = policy["spec"].array_field(field).iter().map(describe).collect();
+    let rules: Vec<Text> = policy["spec"].array_field(field).iter().map(describe).collect();
     let what = if rules.is_empty() {
-        format!("allows no {field}")
+        text!("allows no {}", field)
     } else {
-        format!("allows only {field} {}", similar::list(&rules))
+        text!("allows only {} {}", field, similar::list(&rules))
     };
-    Cause::new(what).about(format!("NetworkPolicy {}", policy_name(policy)))
+    Cause::new(what).about(text!("NetworkPolicy {}", policy_name(policy)))
 }
 
 fn describe_port(port: &Value) -> String {
@@ -302,19 +321,19 @@ fn describe_port(port: &Value) -> String {
     format!("{first}{range}/{}", port["protocol"].as_str().unwrap_or("TCP"))
 }
 
-fn describe_peer(peer: &Value) -> String {
+fn describe_peer(peer: &Value) -> Text {
     let describe = |plural: &str, selector: &Value| match format_labels(&selector["matchLabels"]) {
-        _ if selector["matchExpressions"].is_array() => format!("{plural} that match {selector}"),
-        labels if labels.is_empty() => format!("all {plural}"),
-        labels => format!("{plural} with {labels}"),
+        _ if selector["matchExpressions"].is_array() => text!("{} that match {}", plural, selector),
+        labels if labels.is_empty() => text!("all {}", plural),
+        labels => text!("{} with {}", plural, labels),
     };
 
     if let Some(block) = peer.get("ipBlock") {
-        let except = block.get("except").map(|except| format!(" except {except}")).unwrap_or_default();
-        return format!("{}{except}", block.str_field("cidr"));
+        let except = block.get("except").map(|except| text!(" except {}", except)).unwrap_or_default();
+        return text!("{}{}", block.str_field("cidr"), except);
     }
     let namespaces = peer
         .get("namespaceSelector")
-        .map_or_else(|| "the same namespace".to_owned(), |selector| describe("namespaces", selector));
-    format!("{} in {namespaces}", describe("pods", &peer["podSelector"]))
+        .map_or_else(|| "the same namespace".into(), |selector| describe("namespaces", selector));
+    text!("{} in {}", describe("pods", &peer["podSelector"]), namespaces)
 }

@@ -4,12 +4,14 @@ use api_machinery::quantity::Quantity;
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
+use crate::advice::advice;
 use crate::explanation::Cause;
 use crate::logs::mentions;
 use crate::remedy::Effect;
 use crate::similar;
 use crate::sockets::{self, Port};
 use crate::subject::{ContainerSubject, START_SECONDS};
+use crate::text::Text;
 
 const KINDS: [&str; 3] = ["Startup", "Liveness", "Readiness"];
 /// With so little CPU, a slow response is no surprise.
@@ -62,17 +64,17 @@ impl<'a> Probe<'a> {
     }
 
     /// `readiness probe (GET /healthz on port 80)`
-    pub fn describe(&self) -> String {
+    pub fn describe(&self) -> Text {
         let action = match self.request() {
             Some(("httpGet", request)) => {
-                format!(" (GET {} on port {})", request.str_field("path"), request["port"])
+                text!(" (GET {} on port {})", request.str_field("path"), request["port"])
             }
-            Some((_, request)) => format!(" (port {})", request["port"]),
+            Some((_, request)) => text!(" (port {})", request["port"]),
             None => {
-                self.spec()["exec"].get("command").map(|command| format!(" ({command})")).unwrap_or_default()
+                self.spec()["exec"].get("command").map(|command| text!(" ({})", command)).unwrap_or_default()
             }
         };
-        format!("{} probe{action}", self.name())
+        text!("{} probe{}", self.name(), action)
     }
 
     /// The message of its latest failure.
@@ -108,16 +110,16 @@ impl<'a> Probe<'a> {
         let cause = if matches!(request.str_field("host"), "localhost" | "127.0.0.1")
             && self.container.pod.spec()["hostNetwork"] != true
         {
-            let cause = Cause::new(format!(
+            let cause = Cause::new(text!(
                 "the probe's host {} is the node, from where the kubelet connects",
                 request["host"]
             ));
             self.with_patch(cause.fix("Remove host."), Effect::MayFix, &json!({field: {"host": null}}))
         } else if failure.contains("statuscode: 404") {
-            Cause::new(format!("the application has no path {path}"))
+            Cause::new(text!("the application has no path {}", path))
                 .fix("Set the probe's path to one that it serves.")
         } else if mentions(failure, &["statuscode: 401", "statuscode: 403"]) {
-            Cause::new(format!("the application denies access to {path}"))
+            Cause::new(text!("the application denies access to {}", path))
                 .fix("Probe a path that needs no authentication.")
         } else if request["scheme"] == "HTTPS"
             && mentions(failure, &["http response to https", "tls", "corrupt message"])
@@ -145,8 +147,9 @@ impl<'a> Probe<'a> {
             .iter()
             .filter_map(|port| port["name"].as_str())
             .collect();
-        let cause = Cause::new(format!(
-            "the container has no port named {name}; its named ports are: {}",
+        let cause = Cause::new(text!(
+            "the container has no port named {}; its named ports are: {}",
+            name,
             similar::list(&names)
         ));
         (!names.contains(&name))
@@ -187,7 +190,7 @@ impl<'a> Probe<'a> {
                         json!({probe.request().map_or(field, |(field, _)| field): {"port": only.number}});
                 }
                 Some(self.container.with_patch(
-                    closed.cause.fix(format!("Probe port {only}.")),
+                    closed.cause.fix(advice!("Probe port {}.", only)),
                     effect,
                     patch,
                 ))
@@ -203,11 +206,11 @@ impl<'a> Probe<'a> {
         let is_throttled = Quantity::parse(limit)
             .is_ok_and(|limit| Quantity::parse(LOW_CPU_LIMIT).is_ok_and(|low| limit <= low));
         let throttling = Vec::from_iter(
-            is_throttled.then(|| Cause::new(format!("its CPU limit of {limit} throttles it")).guess()),
+            is_throttled.then(|| Cause::new(text!("its CPU limit of {} throttles it", limit)).guess()),
         );
 
         if mentions(failure, &["deadline exceeded", "timeout", "timed out"]) {
-            let cause = Cause::new(format!(
+            let cause = Cause::new(text!(
                 "it responds more slowly than the probe's timeoutSeconds of {}",
                 self.number("timeoutSeconds")
             ));
@@ -225,8 +228,9 @@ impl<'a> Probe<'a> {
         } else {
             "Add a startupProbe, or raise initialDelaySeconds."
         };
-        let cause = Cause::new(format!(
-            "it is slower to start than the {allowed} s that the probe allows, or listens on another port"
+        let cause = Cause::new(text!(
+            "it is slower to start than the {} s that the probe allows, or listens on another port",
+            allowed
         ));
         mentions(failure, &["refused"]).then(|| cause.guess().because(throttling).fix(fix))
     }

@@ -5,6 +5,7 @@ use pod_rules::{status, volumes};
 
 use crate::explanation::{Cause, Diagnosis, Reference};
 use crate::snapshot::ClusterSnapshot;
+use crate::text::Quoted;
 use crate::{pod_volumes, pods};
 
 pub fn diagnose(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Diagnosis {
@@ -22,15 +23,15 @@ pub fn diagnose(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Di
         .cloned()
         .collect();
     let cause = if users.is_empty() {
-        Cause::new(format!("StorageClass {class} waits for the first consumer, and no pod uses the PVC"))
+        Cause::new(text!("StorageClass {} waits for the first consumer, and no pod uses the PVC", class))
             .note()
     } else {
         Cause::summary(
-            format!("StorageClass {class} waits until a pod that uses the PVC is scheduled"),
+            text!("StorageClass {} waits until a pod that uses the PVC is scheduled", class),
             pods::problems(snapshot, &users),
         )
     };
-    (pod_volumes::NOT_BOUND.to_owned(), vec![cause])
+    (pod_volumes::NOT_BOUND.into(), vec![cause])
 }
 
 pub fn diagnose_volume(volume: &PersistentVolume) -> Diagnosis {
@@ -40,18 +41,21 @@ pub fn diagnose_volume(volume: &PersistentVolume) -> Diagnosis {
     let claim = claim.name.unwrap_or_default();
     let phase = status.phase.unwrap_or_else(|| "Pending".to_owned());
     let cause = match phase.as_str() {
-        "Failed" => Some(Cause::new(format!("reclaiming it failed: {}", status.message.unwrap_or_default()))),
+        "Failed" => Some(Cause::new(text!(
+            "reclaiming it failed: {}",
+            Quoted::new(&status.message.unwrap_or_default())
+        ))),
         "Released" => Some(
-            Cause::new(format!("its PVC {namespace}/{claim} was deleted, and no other PVC can bind to it"))
+            Cause::new(text!("its PVC {}/{} was deleted, and no other PVC can bind to it", namespace, claim))
                 .fix("Delete it, or remove spec.claimRef to reuse it with its data.")
                 .note(),
         ),
         "Available" if !claim.is_empty() => Some(
-            Cause::new(format!("it is reserved for the PVC {namespace}/{claim}"))
+            Cause::new(text!("it is reserved for the PVC {}/{}", namespace, claim))
                 .because(vec![Reference::object("persistentvolumeclaims", &namespace, &claim)])
                 .note(),
         ),
         _ => None,
     };
-    (format!("is {}", phase.to_lowercase()), cause.into_iter().collect())
+    (text!("is {}", phase.to_lowercase()), cause.into_iter().collect())
 }

@@ -12,9 +12,12 @@ use small_code::{CollectBTree, StableSort};
 use crate::cluster;
 use crate::explanation::Explanation;
 use crate::follow::Follower;
+use crate::metering::{MAX_COMMAND_BYTES, metered};
+use crate::pruning;
 use crate::reader::{self, BuiltInResource, WORKLOADS, read_collection, read_collections};
 use crate::requests::{self, Error};
 use crate::snapshot::ClusterSnapshot;
+use crate::unseen::Unseen;
 
 /// With the workloads, the resources without which a list of problems fails.
 const REQUIRED: [BuiltInResource; 6] = [
@@ -93,6 +96,7 @@ pub async fn explain_object(
     namespace: &str,
     query: &ObjectQuery,
 ) -> Result<Explanation, Error> {
+    let client = &metered(client, MAX_COMMAND_BYTES);
     let object = read_object(client, namespace, query).await?;
     let mut follower = Follower::new(client);
     let mut snapshot = (*follower.snapshot_for(&object).await).clone();
@@ -105,9 +109,10 @@ pub async fn explain_object(
     if object["apiVersion"] == "v1" && explanation.kind == "Namespace" && explanation.causes.is_empty() {
         match find_unhealthy(client, Some(&query.name)).await {
             Ok((found, _)) => {
-                explanation.add_causes(found.into_iter().map(|one| one.into_cause(&query.name)))
+                explanation.add_causes(found.into_iter().map(|one| one.into_cause(&query.name)));
+                pruning::prune(&mut explanation.causes);
             }
-            Err(error) => explanation.unseen.push(format!("its objects ({error})")),
+            Err(error) => explanation.unseen.push(Unseen::failed("its objects", &error)),
         }
     }
     Ok(explanation)
@@ -122,6 +127,7 @@ pub async fn explain_unhealthy(
     client: &Client,
     namespace: Option<&str>,
 ) -> Result<Vec<(String, Explanation)>, Error> {
+    let client = &metered(client, MAX_COMMAND_BYTES);
     let (mut found, mut unseen) = find_unhealthy(client, namespace).await?;
     if namespace.is_none() {
         add_cluster_problems(&mut found, cluster::problems(client, &mut unseen).await);
@@ -137,7 +143,7 @@ pub async fn explain_unhealthy(
 pub async fn explain_problems(
     client: &Client,
     namespace: Option<&str>,
-) -> Result<(Vec<Explanation>, Vec<String>), Error> {
+) -> Result<(Vec<Explanation>, Vec<Unseen>), Error> {
     let (mut found, unseen) = explain_problems_and_notes(client, namespace).await?;
     found.retain(Explanation::has_problem);
     Ok((found, unseen))
@@ -147,12 +153,13 @@ pub async fn explain_problems(
 pub(crate) async fn explain_problems_and_notes(
     client: &Client,
     namespace: Option<&str>,
-) -> Result<(Vec<Explanation>, Vec<String>), Error> {
+) -> Result<(Vec<Explanation>, Vec<Unseen>), Error> {
+    let client = &metered(client, MAX_COMMAND_BYTES);
     let mut unseen = Vec::new();
     let problems = cluster::problems(client, &mut unseen).await;
     let mut found = Vec::new();
     if cluster::is_store_down(&problems) {
-        unseen.push("the workloads while the store is down".to_owned());
+        unseen.push(Unseen::new("the workloads while the store is down"));
     } else {
         let (troubled, also_unseen) = find_unhealthy(client, namespace).await?;
         found = troubled;
@@ -176,7 +183,7 @@ fn add_cluster_problems(found: &mut Vec<Explanation>, problems: Vec<Explanation>
 async fn find_unhealthy(
     client: &Client,
     namespace: Option<&str>,
-) -> Result<(Vec<Explanation>, Vec<String>), Error> {
+) -> Result<(Vec<Explanation>, Vec<Unseen>), Error> {
     let mut all = Vec::new();
     let mut unseen = Vec::new();
     for resource in WORKLOADS {
@@ -191,7 +198,7 @@ async fn find_unhealthy(
         match read_collection(client, resource, namespace).await {
             Ok(items) => all.extend(items),
             Err(error) if error.is_not_found() || error.is_forbidden() => {}
-            Err(error) => unseen.push(format!("{} ({error})", resource.plural)),
+            Err(error) => unseen.push(Unseen::failed(resource.plural, &error)),
         }
     }
     if namespace.is_none() {
@@ -218,7 +225,7 @@ async fn find_unhealthy(
     for explanation in follower.diagnose(&objects).await {
         let explanation = follower.complete(explanation).await;
         if !explanation.has_problem() {
-            let new: Vec<String> =
+            let new: Vec<Unseen> =
                 explanation.unseen.iter().filter(|one| !unseen.contains(one)).cloned().collect();
             unseen.extend(new);
         }

@@ -9,13 +9,15 @@ use crate::addresses::Address;
 use crate::evidence::Request;
 use crate::explanation::{Cause, Explanation, Reference};
 use crate::follow::Follower;
+use crate::metering::{MAX_COMMAND_BYTES, metered};
 use crate::query::{ObjectQuery, read_object};
 use crate::requests::Error;
 use crate::route::Route;
 use crate::snapshot::{ClusterSnapshot, decode_as};
 use crate::sockets::{self, Port};
 use crate::subject::PodSubject;
-use crate::{ingresses, rules};
+use crate::text::Text;
+use crate::{ingresses, pruning, rules};
 
 /// The value of `--to`.
 enum Target {
@@ -76,6 +78,7 @@ pub async fn explain_connection(
     source: &ObjectQuery,
     to: &str,
 ) -> Result<Explanation, Error> {
+    let client = &metered(client, MAX_COMMAND_BYTES);
     let source = require_pods(read_object(client, namespace, source).await?)?;
     let target = Target::read(client, namespace, to).await?;
 
@@ -88,7 +91,8 @@ pub async fn explain_connection(
 
     let mut route = Route::default();
     let unseen = follower.evaluate(&mut || route = follow(&near, &far, &source, &target)).await;
-    let causes = route.obstacles.into_iter().map(Cause::required).collect();
+    let mut causes = route.obstacles.into_iter().map(Cause::required).collect();
+    pruning::prune(&mut causes);
     let mut explanation =
         follower.complete(Explanation { causes, unseen, ..Explanation::about(&source) }).await;
 
@@ -103,7 +107,7 @@ pub async fn explain_connection(
     } else {
         "has no obstacle, as far as could be checked, on its way to"
     };
-    explanation.state = format!("{verdict} {to}");
+    explanation.state = text!("{} {}", Text::from(verdict), to);
     explanation.steps = route.steps;
     Ok(explanation)
 }
@@ -133,7 +137,7 @@ fn pod_of<'a>(snapshot: &'a ClusterSnapshot, object: &Value) -> Option<PodSubjec
 
 fn without_pod(snapshot: &ClusterSnapshot, object: &Value) -> Route {
     if object["kind"] == "Ingress" || !snapshot.has_listed("pods") {
-        let step = format!(
+        let step = text!(
             "the pods of {} {} were not found among what you may read",
             object.str_field("kind"),
             object.str_at("/metadata/name")
@@ -157,7 +161,7 @@ fn follow(near: &ClusterSnapshot, far: &ClusterSnapshot, source: &Value, target:
     };
 
     let unknown_port =
-        || Route { obstacles: vec![Cause::new(format!("it has no port named {port}"))], ..Route::default() };
+        || Route { obstacles: vec![Cause::new(text!("it has no port named {}", port))], ..Route::default() };
     let number = port.parse::<u16>().ok();
     let mut route = Route::default();
     match object.str_field("kind") {
@@ -208,12 +212,12 @@ fn follow_address(client: &PodSubject<'_>, address: &Address) -> Route {
     let list =
         |namespace| client.snapshot.evidence.get(Request::list("networking.k8s.io/v1/ingresses", namespace));
     let all = ["", client.namespace()].into_iter().find_map(list).unwrap_or_default();
-    for ingress in all.array_field("items") {
+    for ingress in all.array_field("items").iter().take_while(|_| client.snapshot.has_time()) {
         if ingresses::backends(ingress)
             .iter()
             .any(|backend| ingresses::matches_host(backend.host, &address.host))
         {
-            route.steps = vec![format!(
+            route.steps = vec![text!(
                 "it is not checked whether DNS resolves {} to the ingress controller",
                 address.host
             )];
@@ -234,8 +238,11 @@ fn follow_ingress(route: &mut Route, client: &PodSubject<'_>, ingress: &Value) {
 
     for backend in ingresses::backends(ingress) {
         let rule = format!("{}{}", backend.host, backend.path.str_field("path"));
-        route.steps.push(format!(
-            "Ingress {namespace}/{name} routes {rule} to Service {}",
+        route.steps.push(text!(
+            "Ingress {}/{} routes {} to Service {}",
+            namespace,
+            name,
+            rule,
             backend.service.str_field("name")
         ));
     }

@@ -15,9 +15,11 @@ use pod_rules::status;
 use serde_json::Value;
 
 use crate::evidence::Evidence;
-use crate::requests::{Error, api_message, read};
+use crate::requests::{Error, read};
 use crate::resource_claims::may_need_devices;
 use crate::snapshot::{ClusterSnapshot, DraView, NetworkView};
+use crate::text::Text;
+use crate::unseen::Unseen;
 
 /// The URL path of a resource, with `{}` in place of the namespace segment.
 #[derive(Clone)]
@@ -93,13 +95,13 @@ pub async fn read_collections(
     client: &Client,
     resources: &[BuiltInResource],
     namespace: Option<&str>,
-    unseen: &mut Vec<String>,
+    unseen: &mut Vec<Unseen>,
 ) -> Vec<Value> {
     let mut objects = Vec::new();
     for resource in resources {
         match read_collection(client, *resource, namespace).await {
             Ok(items) => objects.extend(items),
-            Err(error) => unseen.push(format!("{} ({error})", resource.plural)),
+            Err(error) => unseen.push(Unseen::failed(resource.plural, &error)),
         }
     }
     objects
@@ -187,17 +189,17 @@ pub async fn discover_namespaced(client: &Client) -> Result<Vec<ResourcePath>, E
 }
 
 /// Lists objects. On failure, returns none and records the error in `unseen`.
-async fn list<K: Object>(api: Api<K>, what: &str, unseen: &mut Vec<String>) -> Vec<K> {
+async fn list<K: Object>(api: Api<K>, what: impl Into<Text>, unseen: &mut Vec<Unseen>) -> Vec<K> {
     match api.list(&ListParams::default()).await {
         Ok(list) => {
             // The console hands over only a part of a long list.
             if let Some(omitted @ 1..) = list.metadata.remaining_item_count {
-                unseen.push(format!("{what} ({omitted} of them were left out)"));
+                unseen.push(Unseen::because(what, text!("{} of them were left out", omitted)));
             }
             list.items
         }
         Err(error) => {
-            unseen.push(format!("{what} ({})", api_message(&error)));
+            unseen.push(Unseen::failed(what, &error.into()));
             Vec::new()
         }
     }
@@ -247,21 +249,21 @@ pub async fn read_snapshot(
 }
 
 /// Objects of all namespaces or, failing that, of one.
-async fn list_widest<K>(client: &Client, namespace: &str, unseen: &mut Vec<String>) -> Vec<K>
+async fn list_widest<K>(client: &Client, namespace: &str, unseen: &mut Vec<Unseen>) -> Vec<K>
 where
     K: Object + kube::Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
 {
-    let plural = K::plural(&());
+    let plural = text!("{}", K::plural(&()).as_ref());
     let before = unseen.len();
-    let all = list(Api::all(client.clone()), &format!("{plural} of other namespaces"), unseen).await;
+    let all = list(Api::all(client.clone()), text!("{} of other namespaces", plural), unseen).await;
     if unseen.len() == before {
         return all;
     }
-    list(Api::namespaced(client.clone(), namespace), &plural, unseen).await
+    list(Api::namespaced(client.clone(), namespace), plural, unseen).await
 }
 
 /// NetworkPolicies and, if there are any, what they refer to.
-pub async fn read_network(client: &Client, namespace: &str, unseen: &mut Vec<String>) -> NetworkView {
+pub async fn read_network(client: &Client, namespace: &str, unseen: &mut Vec<Unseen>) -> NetworkView {
     let policies = list_widest(client, namespace, unseen).await;
     if policies.is_empty() {
         return NetworkView::default();
@@ -275,7 +277,7 @@ pub async fn read_network(client: &Client, namespace: &str, unseen: &mut Vec<Str
     }
 }
 
-async fn read_dra(client: &Client, namespace: Option<&str>, unseen: &mut Vec<String>) -> DraView {
+async fn read_dra(client: &Client, namespace: Option<&str>, unseen: &mut Vec<Unseen>) -> DraView {
     let before = unseen.len();
     let claims = match namespace {
         Some(namespace) => list_widest(client, namespace, unseen).await,

@@ -1,15 +1,22 @@
 //! Single requests to the API server, and their errors.
 
+use api_machinery::terminal::escape;
 use futures::AsyncReadExt as _;
 use kube::Client;
 use serde_json::Value;
+
+use crate::metering::TooLarge;
+use crate::text::{Piece, Quoted, Text};
 
 /// A failure to explain an object.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// An API request failed.
-    #[error("{}", api_message(.0))]
+    #[error("{}", one_line(&api_message(.0)))]
     Api(kube::Error),
+    /// The responses go over a limit.
+    #[error(transparent)]
+    TooLarge(TooLarge),
     /// The resource type is unknown.
     #[error("the server doesn't have a resource type {0:?}")]
     NoSuchKind(String),
@@ -23,15 +30,36 @@ pub enum Error {
     #[error("--to: {0:?} is not HOST[:PORT], a URL, or KIND/[NAMESPACE/]NAME[:PORT]")]
     Target(String),
     /// An end of a connection is of a kind without pods.
-    #[error("a {0} has no pods; name a pod, a workload, a Service or an Ingress")]
+    #[error("a {} has no pods; name a pod, a workload, a Service or an Ingress", one_line(.0))]
     NoPods(String),
 }
 
 /// Not derived: as a `source`, kube's error would print the whole Status as a Rust structure.
 impl From<kube::Error> for Error {
     fn from(error: kube::Error) -> Self {
+        if let kube::Error::Service(cause) = &error
+            && let Some(too_large) = cause.downcast_ref()
+        {
+            return Self::TooLarge(*too_large);
+        }
         Self::Api(error)
     }
+}
+
+/// The message of an API error may be a webhook's or a kubelet's.
+impl Piece for Error {
+    fn add_to(&self, text: &mut Text) {
+        match self {
+            Error::Api(error) => Quoted::new(&api_message(error)).add_to(text),
+            Error::TooLarge(too_large) => too_large.to_text().add_to(text),
+            other => Quoted::new(&other.to_string()).add_to(text),
+        }
+    }
+}
+
+/// Cuts and escapes the message of an error, which is printed after words that say so.
+fn one_line(message: &str) -> String {
+    escape(&Text::from(Quoted::new(message)).verbatim())
 }
 
 impl Error {
@@ -49,7 +77,7 @@ impl Error {
     }
 }
 
-pub fn api_message(error: &kube::Error) -> String {
+fn api_message(error: &kube::Error) -> String {
     match error {
         kube::Error::Api(status) => status.message.clone(),
         kube::Error::Service(cause) => {

@@ -9,6 +9,7 @@ use scheduler::dra::{DynamicResources, Shortfall};
 use crate::explanation::Cause;
 use crate::remedy::Effect;
 use crate::snapshot::{ClusterSnapshot, DraView, event_text};
+use crate::text::Quoted;
 
 impl DraView {
     pub(crate) fn load(&self, state: &mut DynamicResources) {
@@ -49,7 +50,7 @@ pub(crate) fn missing(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
                 let template = entry.resource_claim_template_name.as_deref().unwrap_or_default();
                 let failure = snapshot.latest_warning(uid, |reason| reason == "FailedResourceClaimCreation");
                 let cause =
-                    Cause::new(format!("no ResourceClaim has been created from the template {template}"));
+                    Cause::new(text!("no ResourceClaim has been created from the template {}", template));
                 let cause =
                     cause.because(failure.map(|event| Cause::new(event_text(event))).into_iter().collect());
                 let get = ShellCommand::new("kubectl get resourceclaimtemplate")
@@ -58,7 +59,7 @@ pub(crate) fn missing(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
                 Some(cause.fix("Check that the template exists.").command(Effect::Inspects, get))
             }
             ClaimReference::Named(name) if !snapshot.dra.is_partial && !exists(name) => Some(
-                Cause::new(format!("its ResourceClaim {name} does not exist"))
+                Cause::new(text!("its ResourceClaim {} does not exist", name))
                     .fix("Create it in the pod's namespace."),
             ),
             _ => None,
@@ -68,19 +69,20 @@ pub(crate) fn missing(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
 
 pub(crate) fn shortfall(shortfall: &Shortfall) -> Cause {
     match shortfall {
-        Shortfall::Insufficient(detail) => Cause::new(detail.clone())
+        Shortfall::Insufficient(detail) => Cause::new(Quoted::new(detail))
             .fix("Compare the requests with what drivers publish in ResourceSlices, or free devices."),
-        Shortfall::Unavailable(claim) => {
-            Cause::new(format!("cannot reach the devices that are allocated to ResourceClaim {claim}"))
-        }
+        Shortfall::Unavailable(claim) => Cause::new(text!(
+            "cannot reach the devices that are allocated to ResourceClaim {}",
+            claim.to_string()
+        )),
         Shortfall::Pool(text) => {
-            Cause::new(text.clone()).fix("Check the DRA driver that publishes this pool.")
+            Cause::new(Quoted::new(text)).fix("Check the DRA driver that publishes this pool.")
         }
-        Shortfall::OldKubelet => Cause::new(shortfall.reason()).fix("Upgrade the node."),
+        Shortfall::OldKubelet => Cause::new(Quoted::new(&shortfall.reason())).fix("Upgrade the node."),
         Shortfall::SearchLimit => {
-            Cause::new(shortfall.reason()).fix("Use fewer requests, or narrower selectors.")
+            Cause::new(Quoted::new(&shortfall.reason())).fix("Use fewer requests, or narrower selectors.")
         }
-        Shortfall::Error(text) => Cause::new(text.clone())
+        Shortfall::Error(text) => Cause::new(Quoted::new(text))
             .fix("Correct the selector. Guard attributes that a device may lack with has()."),
     }
 }

@@ -8,6 +8,7 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use crate::addresses::Address;
+use crate::advice::{Name, advice};
 use crate::evidence::Request;
 use crate::explanation::{Cause, Reference};
 use crate::policy_path::{self, Peer};
@@ -17,6 +18,7 @@ use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::sockets::{self, Port};
 use crate::sources::SERVICE;
 use crate::subject::PodSubject;
+use crate::text::Text;
 use crate::{changes, similar};
 
 /// Stands for any address on the internet when policies are evaluated. Nothing is sent to it.
@@ -26,7 +28,7 @@ const PUBLIC_ADDRESS: [u8; 4] = [203, 0, 113, 1];
 #[derive(Default)]
 pub struct Route {
     /// The steps that work.
-    pub steps: Vec<String>,
+    pub steps: Vec<Text>,
     pub obstacles: Vec<Cause>,
     /// Whether it was followed to a listening socket.
     pub is_complete: bool,
@@ -114,7 +116,7 @@ impl Route {
             && !route.is_complete
             && similar::item_names(&services).contains(&address.host.as_str())
         {
-            let cause = format!(
+            let cause = text!(
                 "the pod's hostAliases resolve {} to {}, which hides the Service of that name",
                 address.host,
                 alias.str_field("ip")
@@ -136,7 +138,7 @@ impl Route {
         }
 
         let cause =
-            Cause::new(format!("localhost is the pod itself, and nothing in it listens on port {port}"));
+            Cause::new(text!("localhost is the pod itself, and nothing in it listens on port {}", port));
         let cause = Cause { is_guess: sockets.is_none(), ..cause };
         let services = services_in(client.snapshot, client.namespace()).unwrap_or_default();
         let has_port = |service: &Value| {
@@ -152,14 +154,14 @@ impl Route {
             .map(|(_, own)| own.to_string())
             .collect();
         self.obstacles.push(match find_service(&services, &has_port) {
-            Some(service) => cause.fix(format!(
+            Some(service) => cause.fix(advice!(
                 "Connect to the Service {}, which has that port.",
-                service.str_at("/metadata/name")
+                Name::new(service.str_at("/metadata/name"))
             )),
             None if open.is_empty() => cause.fix("To reach another pod, connect to the name of its Service."),
-            None => cause.fix(format!(
+            None => cause.fix(advice!(
                 "Connect to one of the pod's ports ({}), or to the name of a Service.",
-                similar::list(&open)
+                Name::list(&open)
             )),
         });
     }
@@ -195,8 +197,7 @@ impl Route {
 
     fn follow_outside(&mut self, client: &PodSubject<'_>, ip: IpAddr, port: Option<u16>) {
         self.steps.push(
-            "the target is no Service or pod that you may read, so only the client's side is checked"
-                .to_owned(),
+            "the target is no Service or pod that you may read, so only the client's side is checked".into(),
         );
         if let Some((from, port)) = Peer::of(client).zip(port) {
             self.obstacles.extend(policy_path::blocks(
@@ -225,8 +226,12 @@ impl Route {
         self.is_target_known = true;
         self.obstacles.extend(wrong_dns_policy(client));
         if self.obstacles.is_empty() {
-            self.steps
-                .push(format!("the name {host} resolves to Service {}/{}", name.namespace, name.service));
+            self.steps.push(text!(
+                "the name {} resolves to Service {}/{}",
+                host,
+                name.namespace,
+                name.service
+            ));
         }
 
         if let Some(hostname) = name.pod {
@@ -253,11 +258,15 @@ impl Route {
         });
         if host.ends_with("cluster.local") || (intended.is_some() && !rest.contains('.')) {
             let namespace = intended.map_or(client.namespace(), String::as_str);
-            let cause = Cause::new(format!("the name {host} is not in the cluster's DNS"));
+            // The host may come from a log, so the advice has its first label only if a Service has that name.
+            let service = Name::new(if namespaces.is_empty() { "NAME" } else { first });
+            let cause = Cause::new(text!("the name {} is not in the cluster's DNS", host));
             self.is_target_known = true;
-            return self
-                .obstacles
-                .push(cause.fix(format!("A Service's full name is {first}.{namespace}.svc.cluster.local.")));
+            return self.obstacles.push(cause.fix(advice!(
+                "A Service's full name is {}.{}.svc.cluster.local.",
+                service,
+                Name::new(namespace)
+            )));
         }
 
         // The real address is not known, and a rule may name just that.
@@ -289,31 +298,42 @@ impl Route {
 
         let fix = match (similar::closest(service, &existing), elsewhere.as_slice()) {
             _ if deletion.is_some() => None,
-            (Some(similar), _) => Some(format!("The Service {similar} was probably meant: use that name.")),
-            (None, _) if is_workload => Some(format!(
-                "Pods and workloads have no DNS name of their own. Use or create a Service for {service}."
+            (Some(similar), _) => {
+                Some(advice!("The Service {} was probably meant: use that name.", Name::new(similar)))
+            }
+            (None, _) if is_workload => Some(advice!(
+                "Pods and workloads have no DNS name of their own. Use or create a Service for {}.",
+                Name::new(service)
             )),
-            (None, [only]) => Some(format!("It is in namespace {only}: connect to {service}.{only}.")),
-            (None, [_, ..]) => Some(format!(
-                "If it is the one in namespace {}, connect to {service}.NAMESPACE.",
-                similar::list(&elsewhere)
+            (None, [only]) => Some(advice!(
+                "It is in namespace {}: connect to {}.{}.",
+                Name::new(only),
+                Name::new(service),
+                Name::new(only)
+            )),
+            (None, [_, ..]) => Some(advice!(
+                "If it is the one in namespace {}, connect to {}.NAMESPACE.",
+                Name::list(&elsewhere),
+                Name::new(service)
             )),
             (None, []) => None,
         };
         self.is_target_known = deletion.is_some() || (fix.is_some() && elsewhere.len() < 2);
 
-        let cause = Cause::new(format!(
-            "Service {service} does not exist in namespace {namespace}; its Services are: {}",
+        let cause = Cause::new(text!(
+            "Service {} does not exist in namespace {}; its Services are: {}",
+            service,
+            namespace,
             similar::list(&existing)
         ));
-        let fix = fix.unwrap_or_else(|| "Create the Service, or correct the name.".to_owned());
+        let fix = fix.unwrap_or_else(|| "Create the Service, or correct the name.".into());
         self.obstacles.push(cause.because(Vec::from_iter(deletion)).fix(fix));
     }
 
     /// Follows one port of a Service, or all.
     pub fn follow_service(&mut self, client: &PodSubject<'_>, service: &Value, port: Option<u16>) {
         let (namespace, name) = (service.str_at("/metadata/namespace"), service.str_at("/metadata/name"));
-        let label = format!("Service {namespace}/{name}");
+        let label = text!("Service {}/{}", namespace, name);
         self.is_target_known = true;
 
         let ports = service.array_at("/spec/ports");
@@ -360,13 +380,13 @@ impl Route {
             return;
         }
 
-        self.obstacles.extend(lacks_local_endpoint(client, service).map(|cause| cause.about(&label)));
-        for index in indexes.into_iter().take(MAX_PARTS) {
+        self.obstacles.extend(lacks_local_endpoint(client, service).map(|cause| cause.about(label.clone())));
+        for index in indexes.into_iter().take(MAX_PARTS).take_while(|_| client.snapshot.has_time()) {
             match service_ports::check(service, index, &pods) {
                 Some(cause) if port.is_some() || cause.is_problem() => {
-                    self.obstacles.push(cause.required().about(&label))
+                    self.obstacles.push(cause.required().about(label.clone()))
                 }
-                Some(cause) => self.obstacles.push(cause.note().about(&label)),
+                Some(cause) => self.obstacles.push(cause.note().about(label.clone())),
                 None => self.follow_target_port(client, &ports[index], &pods),
             }
         }
@@ -376,9 +396,10 @@ impl Route {
     fn follow_target_port(&mut self, client: &PodSubject<'_>, port: &Value, pods: &[PodSubject<'_>]) {
         for pod in pods {
             let Some(target) = service_ports::target_of(port, pod) else { continue };
-            self.steps.push(format!(
-                "its port {} leads to port {target} of the ready Pod {}",
+            self.steps.push(text!(
+                "its port {} leads to port {} of the ready Pod {}",
                 port["port"],
+                target,
                 pod.name()
             ));
             self.follow_pod(client, pod, Some(target));
@@ -413,22 +434,22 @@ impl Route {
         if let Some((from, to)) = Peer::of(client).zip(Peer::of(pod)) {
             let blocks = policy_path::blocks(client.snapshot, &from, &to, &port);
             if blocks.is_empty() {
-                self.steps.push(format!("no NetworkPolicy blocks port {port}"));
+                self.steps.push(text!("no NetworkPolicy blocks port {}", port));
             }
             self.obstacles.extend(blocks);
         }
 
         match sockets::check(pod, &port) {
             Some(closed) if closed.is_silent && pod.is_starting() => {
-                self.obstacles.push(closed.cause.note().about(format!("Pod {}", pod.name())))
+                self.obstacles.push(closed.cause.note().about(text!("Pod {}", pod.name())))
             }
-            Some(closed) => self.obstacles.push(closed.cause.about(format!("Pod {}", pod.name()))),
+            Some(closed) => self.obstacles.push(closed.cause.about(text!("Pod {}", pod.name()))),
             None if listening.is_some() => {
                 self.is_complete = true;
-                self.steps.push(format!("Pod {} listens on port {port}", pod.name()));
+                self.steps.push(text!("Pod {} listens on port {}", pod.name(), port));
             }
             None => {
-                self.steps.push(format!("it is not known whether Pod {} listens on port {port}", pod.name()))
+                self.steps.push(text!("it is not known whether Pod {} listens on port {}", pod.name(), port))
             }
         }
     }
@@ -438,11 +459,16 @@ impl Route {
 pub fn missing_port(service: &Value, wanted: u16) -> Cause {
     let ports = service.array_at("/spec/ports");
     let numbers: Vec<String> = ports.iter().map(|port| port["port"].to_string()).collect();
-    let cause = Cause::new(format!("has no port {wanted}; its ports are: {}", similar::list(&numbers)));
+    let cause = Cause::new(text!("has no port {}; its ports are: {}", wanted, similar::list(&numbers)));
 
     for field in ["targetPort", "nodePort"] {
         if let Some(port) = ports.iter().find(|port| port[field] == wanted) {
-            return cause.fix(format!("Connect to port {}: {wanted} is its {field}.", port["port"]));
+            return cause.fix(advice!(
+                "Connect to port {}: {} is its {}.",
+                port["port"].as_i64().unwrap_or(0),
+                wanted,
+                Name::new(field)
+            ));
         }
     }
     cause.fix("Connect to one of its ports, or add this one.")
@@ -460,7 +486,11 @@ fn wrong_dns_policy(client: &PodSubject<'_>) -> Option<Cause> {
         ),
         "None" if !spec["dnsConfig"]["searches"].to_string().contains("svc.") => {
             let servers = &spec["dnsConfig"]["nameservers"];
-            Cause::new(format!("its dnsPolicy is None, and its dnsConfig, with the nameservers {servers}, does not find Services")).guess()
+            Cause::new(text!(
+                "its dnsPolicy is None, and its dnsConfig, with the nameservers {}, does not find Services",
+                servers
+            ))
+            .guess()
         }
         _ => return None,
     };
@@ -468,7 +498,7 @@ fn wrong_dns_policy(client: &PodSubject<'_>) -> Option<Cause> {
     let policy = if is_on_host { "ClusterFirstWithHostNet" } else { "ClusterFirst" };
     let effect = if cause.is_guess { Effect::MayFix } else { Effect::Fixes };
     Some(client.with_patch(
-        cause.fix(format!("Set dnsPolicy to {policy}.")),
+        cause.fix(advice!("Set dnsPolicy to {}.", Name::new(policy))),
         effect,
         &json!({"dnsPolicy": policy}),
     ))
@@ -479,18 +509,24 @@ fn missing_pod_record(pod: &PodSubject<'_>, hostname: &str, service: &Value) -> 
     let name = service.str_at("/metadata/name");
     let cause = if pod.object.is_null() {
         // A pod with another name may have set this hostname.
-        Cause::new(format!("there is no pod {hostname}")).guess()
+        Cause::new(text!("there is no pod {}", hostname)).guess()
     } else if pod.spec()["subdomain"] != name {
-        Cause::new(format!(
-            "Pod {hostname} has no DNS name below Service {name}: its subdomain is {}",
+        Cause::new(text!(
+            "Pod {} has no DNS name below Service {}: its subdomain is {}",
+            hostname,
+            name,
             pod.spec()["subdomain"]
         ))
-        .fix(format!("Set the serviceName of its StatefulSet, or the pod's subdomain, to {name}."))
+        .fix(advice!(
+            "Set the serviceName of its StatefulSet, or the pod's subdomain, to {}.",
+            Name::new(name)
+        ))
     } else if !similar::has_labels(pod.labels(), &service["spec"]["selector"]) {
-        Cause::new(format!("the selector of Service {name} does not match Pod {hostname}"))
+        Cause::new(text!("the selector of Service {} does not match Pod {}", name, hostname))
     } else if !pod.is_ready() && service["spec"]["publishNotReadyAddresses"] != true {
-        Cause::new(format!("Pod {hostname} gets its DNS name only when it is ready")).fix(format!(
-            "If pods must find each other first, set publishNotReadyAddresses in Service {name}."
+        Cause::new(text!("Pod {} gets its DNS name only when it is ready", hostname)).fix(advice!(
+            "If pods must find each other first, set publishNotReadyAddresses in Service {}.",
+            Name::new(name)
         ))
     } else {
         return None;
@@ -513,6 +549,6 @@ fn lacks_local_endpoint(client: &PodSubject<'_>, service: &Value) -> Option<Caus
         return None;
     }
     let cause =
-        Cause::new(format!("has internalTrafficPolicy Local, and no pod on the client's node {node}"));
+        Cause::new(text!("has internalTrafficPolicy Local, and no pod on the client's node {}", node));
     Some(cause.fix("Set the policy to Cluster, or run a pod on every node."))
 }

@@ -7,7 +7,7 @@ use crate::explanation::{Cause, Diagnosis, Explanation, NO_PROBLEM, merge_causes
 use crate::snapshot::{self, ClusterSnapshot};
 use crate::{
     autoscalers, changes, deletion, generic, helm_charts, ingresses, jobs, network_policies, nodes,
-    permissions, pods, pvcs, services, workloads,
+    permissions, pods, pruning, pvcs, services, workloads,
 };
 
 /// How many levels of owned objects are explained. Owner references may form a cycle.
@@ -17,6 +17,7 @@ const MAX_OWNER_DEPTH: usize = 3;
 pub fn explain(snapshot: &ClusterSnapshot, object: &Value) -> Explanation {
     let mut explanation = diagnose(snapshot, object);
     replace_placeholders(&mut explanation.causes, &mut |_| Vec::new());
+    explanation.unseen.extend(snapshot.evidence.take_gaps().unseen);
     explanation
 }
 
@@ -33,7 +34,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value) -> Explanation {
             _ => false,
         };
         if is_good_news {
-            explanation.state += ", but has a problem";
+            explanation.state = text!("{}, but has a problem", explanation.state);
         }
 
         explanation.is_down = is_down(object);
@@ -42,6 +43,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value) -> Explanation {
             explanation.causes.extend(changes::before_failure(snapshot, object));
         }
     }
+    pruning::prune(&mut explanation.causes);
     explanation
 }
 
@@ -65,20 +67,25 @@ fn is_down(object: &Value) -> bool {
 fn with_dependents(snapshot: &ClusterSnapshot, object: &Value, depth: usize) -> Explanation {
     let text = |pointer: &str| object.str_at(pointer).to_owned();
     let dependents = || {
-        let owned = if depth == 0 { Vec::new() } else { snapshot.dependents(&text("/metadata/uid")) };
-        let explained = owned.iter().map(|owned| with_dependents(snapshot, owned, depth - 1));
+        if depth == 0 || !snapshot.may_examine() {
+            return Vec::new();
+        }
+
+        let owned = snapshot.dependents(object.str_at("/metadata/uid"));
+        let owned = owned.take_while(|_| snapshot.may_examine());
+        let explained = owned.map(|owned| with_dependents(snapshot, &owned, depth - 1));
         let troubled = explained.filter(|explanation| !explanation.causes.is_empty());
         merge_causes(
             troubled.map(|explanation| explanation.into_cause(&text("/metadata/namespace"))).collect(),
         )
     };
     let (state, mut causes) = match deletion::pending_cause(snapshot, object, &dependents) {
-        Some(ending) => ("is being deleted".to_owned(), vec![ending]),
+        Some(ending) => ("is being deleted".into(), vec![ending]),
         None => {
             by_kind(snapshot, object).unwrap_or_else(|| generic::diagnose(snapshot, object, dependents()))
         }
     };
-    causes.extend(network_policies::causes(&snapshot.network, object).into_iter().map(Cause::note));
+    causes.extend(network_policies::causes(snapshot, object).into_iter().map(Cause::note));
     Explanation {
         state,
         causes: merge_causes(causes),
@@ -107,7 +114,7 @@ fn by_kind(snapshot: &ClusterSnapshot, object: &Value) -> Option<Diagnosis> {
                 .get("matchLabels")
                 .filter(|labels| snapshot.pods_with(labels).is_empty());
             Some((
-                NO_PROBLEM.to_owned(),
+                NO_PROBLEM.into(),
                 Vec::from_iter(unmatched.map(|labels| workloads::unmatched_selector(snapshot, labels))),
             ))
         }

@@ -1,5 +1,6 @@
 //! Explains why a pod is not scheduled, by running the scheduler's own filters on the snapshot.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -17,8 +18,9 @@ use scheduler::reject::{PodConflict, Reject};
 
 use crate::explanation::{Cause, merge_causes};
 use crate::remedy::Effect;
-use crate::snapshot::ClusterSnapshot;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::subject::PodSubject;
+use crate::text::{Quoted, Text};
 use crate::{nodes, pod_volumes, resource_claims};
 
 /// A queue may hold a pod back for a good while.
@@ -29,7 +31,7 @@ pub fn causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     let gates = spec.iter().flat_map(|spec| spec.scheduling_gates.iter().flatten());
     let gates: Vec<&str> = gates.map(|gate| gate.name.as_str()).collect();
     if !gates.is_empty() {
-        let cause = Cause::new(format!("it has scheduling gates: {}", gates.join(", ")))
+        let cause = Cause::new(text!("it has scheduling gates: {}", Text::join(&gates, ", ")))
             .fix("The controller that added them must remove them from spec.schedulingGates.");
         let created = &PodSubject::new(snapshot, pod).object["metadata"]["creationTimestamp"];
         return vec![if snapshot.seconds_since(created) > MAX_GATED_SECONDS { cause } else { cause.note() }];
@@ -39,11 +41,13 @@ pub fn causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     if !missing.is_empty() {
         return missing;
     }
-    let message = status::condition(pod, "PodScheduled").and_then(|condition| condition.message.clone());
+    let message = status::condition(pod, "PodScheduled")
+        .and_then(|condition| condition.message.as_deref())
+        .map(Quoted::new);
     let scheduler = spec.and_then(|spec| spec.scheduler_name.as_deref()).unwrap_or(NAME);
     if scheduler != NAME && message.is_none() {
         return vec![
-            Cause::new(format!("its scheduler {scheduler} has not processed it"))
+            Cause::new(text!("its scheduler {} has not processed it", scheduler))
                 .fix("Check that this scheduler is running, or remove schedulerName."),
         ];
     }
@@ -51,28 +55,31 @@ pub fn causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
         return vec![not_bound(snapshot, pod, message)];
     }
     if snapshot.nodes.is_empty() {
-        let message = message.unwrap_or_else(|| "the cluster has no nodes".to_owned());
+        let message = message.map_or("the cluster has no nodes".into(), Text::from);
         return vec![Cause::new(message).fix("Join a node to the cluster.")];
     }
     let nominated = pod.status.as_ref().and_then(|status| status.nominated_node_name.as_deref());
     if let Some(node) = nominated.filter(|node| !node.is_empty()) {
-        return vec![Cause::new(format!("it is preempting lower-priority pods on node {node}")).note()];
+        return vec![Cause::new(text!("it is preempting lower-priority pods on node {}", node)).note()];
     }
     let because = match rejections(snapshot, pod) {
         Ok(because) => because,
         Err(error) => {
-            return vec![Cause::new(format!("failed to evaluate the scheduler's filters: {error}"))];
+            return vec![Cause::new(text!(
+                "failed to evaluate the scheduler's filters: {}",
+                error.to_string()
+            ))];
         }
     };
     if because.is_empty() {
         return vec![not_bound(snapshot, pod, message)];
     }
     let nodes = snapshot.nodes.len();
-    vec![Cause::new(format!("0/{nodes} nodes are available")).because(because)]
+    vec![Cause::new(text!("0/{} nodes are available", nodes)).because(because)]
 }
 
 /// The scheduler's own message, or else that it has not acted yet.
-fn not_bound(snapshot: &ClusterSnapshot, pod: &Pod, message: Option<String>) -> Cause {
+fn not_bound(snapshot: &ClusterSnapshot, pod: &Pod, message: Option<Quoted>) -> Cause {
     let waiting = Cause::new("the scheduler has not bound it yet");
     match message {
         Some(message) => Cause::new(message),
@@ -84,7 +91,7 @@ fn not_bound(snapshot: &ClusterSnapshot, pod: &Pod, message: Option<String>) -> 
 /// The required terms of a kind of affinity, such as `podAffinity`.
 fn required_terms(pod: &PodSubject<'_>, kind: &str) -> Vec<Cause> {
     let terms = pod.spec()["affinity"][kind].get("requiredDuringSchedulingIgnoredDuringExecution");
-    Vec::from_iter(terms.map(|terms| Cause::new(format!("its {kind} requires {terms}"))))
+    Vec::from_iter(terms.map(|terms| Cause::new(text!("its {} requires {}", kind, terms))))
 }
 
 /// Why each node rejects the pod, grouped by reason. Empty if any node is feasible.
@@ -116,7 +123,7 @@ fn rejections(snapshot: &ClusterSnapshot, pod: &Pod) -> serde_json::Result<Vec<C
             &reject,
             &untolerated_taint(&cache, slots[0], &pending),
         ));
-        cause.objects = slots.iter().map(|slot| format!("Node {}", cache.node_name(*slot))).collect();
+        cause.objects = slots.iter().map(|slot| text!("Node {}", cache.node_name(*slot))).collect();
         cause
     });
     Ok(causes.collect())
@@ -134,7 +141,7 @@ fn underlying_causes(
         Reject::Taint if taint.starts_with("node.kubernetes.io/") => {
             let named = snapshot.nodes.iter().filter_map(|node| {
                 let name = node.metadata.name.as_deref().filter(|name| names.contains(name))?;
-                Some(nodes::problems(node).into_iter().map(move |cause| cause.about(format!("Node {name}"))))
+                Some(nodes::problems(node).into_iter().map(move |cause| cause.about(text!("Node {}", name))))
             });
             merge_causes(named.flatten().collect())
         }
@@ -154,7 +161,7 @@ fn underlying_causes(
             let constraints =
                 pod.spec.iter().flat_map(|spec| spec.topology_spread_constraints.iter().flatten());
             constraints
-                .map(|constraint| Cause::new(format!("it spreads by the label {}", constraint.topology_key)))
+                .map(|constraint| Cause::new(text!("it spreads by the label {}", constraint.topology_key)))
                 .collect()
         }
         Reject::Volumes(conflict) => pod_volumes::conflicts(snapshot, pod, conflict),
@@ -166,10 +173,11 @@ fn underlying_causes(
             let holders = pods_on_nodes.filter_map(|other| {
                 let (port, protocol) = host_ports(other).into_iter().find(|port| wanted.contains(port))?;
                 let key = ObjectKey::of(&**other);
-                Some(
-                    Cause::new(format!("uses host port {port}/{protocol}"))
-                        .about(format!("Pod {}/{}", key.namespace, key.name)),
-                )
+                Some(Cause::new(text!("uses host port {}/{}", port, protocol)).about(text!(
+                    "Pod {}/{}",
+                    key.namespace,
+                    key.name
+                )))
             });
             merge_causes(holders.collect())
         }
@@ -181,6 +189,7 @@ fn host_ports(pod: &Pod) -> Vec<(i32, &str)> {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     let ports = containers.flat_map(|container| container.ports.iter().flatten());
     ports
+        .take(MAX_PARTS)
         .filter_map(|port| {
             Some((port.host_port.filter(|port| *port > 0)?, port.protocol.as_deref().unwrap_or("TCP")))
         })
@@ -255,7 +264,7 @@ fn explain_rejection(
 ) -> Cause {
     let slot = slots[0];
     match reject {
-        Reject::PreFilter(why) => Cause::new(why.clone()),
+        Reject::PreFilter(why) => Cause::new(Quoted::new(why)),
         Reject::Unschedulable => {
             let uncordon = ShellCommand::new("kubectl uncordon").operand(cache.node_name(slot));
             Cause::new("is cordoned").fix("Unless it is under maintenance").command(Effect::MayFix, uncordon)
@@ -265,18 +274,22 @@ fn explain_rejection(
             let wanted = pending.pod.spec.as_ref().and_then(|spec| spec.node_selector.as_ref());
             let wanted: Vec<String> =
                 wanted.into_iter().flatten().map(|(key, value)| format!("{key}={value}")).collect();
-            let wanted = if wanted.is_empty() { "node affinity".to_owned() } else { wanted.join(", ") };
-            Cause::new(format!("does not match the pod's node selection: {wanted}"))
+            let wanted = if wanted.is_empty() { "node affinity".into() } else { Text::join(&wanted, ", ") };
+            Cause::new(text!("does not match the pod's node selection: {}", wanted))
                 .fix("Label a node, or change the pod's nodeSelector or affinity.")
         }
         Reject::Ports => Cause::new("has another pod with the same hostPort")
             .fix("Use a Service instead of hostPort, or another port."),
         Reject::Resources(shortage) => {
-            let short: Vec<String> = insufficient_resources(cache, slots, pending).into_iter().collect();
-            let short = if short.is_empty() { reject.reasons(pending).join(", ") } else { short.join("; ") };
+            let short = insufficient_resources(cache, slots, pending);
+            let short = if short.is_empty() {
+                text!("{}", reject.reasons(pending).join(", "))
+            } else {
+                Text::join(&short, "; ")
+            };
             let fix = if shortage.exceeds_allocatable && pending.info.requests.milli_cpu >= 100_000 {
                 "A CPU request without a unit counts whole cores. If millicores were meant, add the unit m."
-            } else if shortage.exceeds_allocatable && short.contains('/') {
+            } else if shortage.exceeds_allocatable && short.contains("/") {
                 "Check that a node has this device, and runs its device plugin."
             } else if shortage.exceeds_allocatable {
                 "Lower the requests, or add a larger node."
@@ -285,7 +298,7 @@ fn explain_rejection(
             };
             Cause::new(short).fix(fix)
         }
-        Reject::Volumes(conflict) => Cause::new(conflict.reason()),
+        Reject::Volumes(conflict) => Cause::new(scheduler_reason(conflict.reason())),
         Reject::Pods(conflict) => Cause::new(match conflict {
             PodConflict::SpreadLabel => "lacks a topologyKey label of the pod's topologySpreadConstraints",
             PodConflict::Spread => "would exceed a maxSkew of the pod's topologySpreadConstraints",
@@ -295,15 +308,23 @@ fn explain_rejection(
         })
         .fix("Add or label a node, or make the rule a preference."),
         Reject::Features => {
-            Cause::new(format!("does not declare the feature {}", pending.required_features.join(", ")))
+            Cause::new(text!("does not declare the feature {}", Text::join(&pending.required_features, ", ")))
                 .fix("Upgrade the node.")
         }
         Reject::Devices(shortfall) => resource_claims::shortfall(shortfall),
     }
 }
 
+/// A reason that the scheduler has built has the names in it that the pod refers to.
+fn scheduler_reason(reason: Cow<'static, str>) -> Text {
+    match reason {
+        Cow::Borrowed(literal) => literal.into(),
+        Cow::Owned(built) => Quoted::new(&built).into(),
+    }
+}
+
 fn taint_cause(taint: &str) -> Cause {
-    let cause = Cause::new(format!("has the untolerated taint {taint}"));
+    let cause = Cause::new(text!("has the untolerated taint {}", taint));
     match taint.split([':', '=']).next() {
         Some("node.kubernetes.io/not-ready" | "node.kubernetes.io/unreachable") => {
             cause.fix("The taint is removed when the node is ready.")
@@ -319,16 +340,16 @@ fn taint_cause(taint: &str) -> Cause {
 }
 
 /// An amount of memory or storage. From 1Mi on it is rounded down to whole mebibytes.
-fn format_bytes(amount: i64) -> String {
+fn format_bytes(amount: i64) -> Text {
     let unit = if amount >= 1 << 20 { 1 << 20 } else { 1 << 10 };
     match amount / unit * unit {
-        ..=0 => format!("{} bytes", amount.max(0)),
-        rounded => Quantity::from_units(rounded, Notation::BinarySi).to_string(),
+        ..=0 => text!("{} bytes", amount.max(0)),
+        rounded => text!("{}", Quantity::from_units(rounded, Notation::BinarySi).to_string()),
     }
 }
 
 /// Formats an amount of a resource.
-type FormatAmount<'a> = &'a dyn Fn(i64) -> String;
+type FormatAmount<'a> = &'a dyn Fn(i64) -> Text;
 
 /// A pod's request of one resource, beside the most that any of some nodes has free.
 struct ResourceFit<'a> {
@@ -339,11 +360,11 @@ struct ResourceFit<'a> {
 }
 
 /// The resources that all these nodes lack, each with the request and the largest free amount.
-fn insufficient_resources(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod) -> Vec<String> {
+fn insufficient_resources(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod) -> Vec<Text> {
     let requests = &pending.info.requests;
     let most_free = |free: &dyn Fn(usize) -> i64| slots.iter().map(|slot| free(*slot)).max().unwrap_or(0);
-    let milli = |amount: i64| format!("{}m", amount.max(0));
-    let plain = |amount: i64| amount.max(0).to_string();
+    let milli = |amount: i64| text!("{}m", amount.max(0));
+    let plain = |amount: i64| text!("{}", amount.max(0));
     let mut all = vec![
         ResourceFit {
             name: "cpu",
@@ -378,7 +399,7 @@ fn insufficient_resources(cache: &SchedulerCache, slots: &[usize], pending: &Pen
     let short = all.into_iter().filter(|fit| fit.requested > 0 && fit.requested > fit.free);
     short
         .map(|ResourceFit { name, requested, free, format }| {
-            format!("insufficient {name}: {} requested, {} free", format(requested), format(free))
+            text!("insufficient {}: {} requested, {} free", name, format(requested), format(free))
         })
         .collect()
 }

@@ -3,6 +3,7 @@
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
+use crate::advice::{Name, advice};
 use crate::evidence::Request;
 use crate::explanation::Cause;
 use crate::remedy::{self, Effect};
@@ -10,6 +11,7 @@ use crate::similar;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::sockets::{self, Port};
 use crate::subject::PodSubject;
+use crate::text::Text;
 
 /// The most pods of one Service that are examined. Replicas count as one.
 const MAX_SAMPLES: usize = 5;
@@ -85,16 +87,18 @@ pub fn check(service: &Value, index: usize, pods: &[PodSubject<'_>]) -> Option<C
     let (pod, target, mut closed) = refusing.pop()?;
     if closed.is_silent && pod.is_starting() {
         return Some(
-            Cause::new(format!("its pod has just started, and does not listen on port {target} yet")).note(),
+            Cause::new(text!("its pod has just started, and does not listen on port {} yet", target)).note(),
         );
     }
 
     let is_guess = closed.cause.is_guess;
-    let because = vec![closed.cause.about(format!("Pod {}", pod.name()))];
+    let because = vec![closed.cause.about(text!("Pod {}", pod.name()))];
     if count < targets.len() {
         let selector = similar::format_labels(&service["spec"]["selector"]);
-        let cause = Cause::new(format!(
-            "some connections to port {own} fail: its selector {selector} also matches pods that do not serve it"
+        let cause = Cause::new(text!(
+            "some connections to port {} fail: its selector {} also matches pods that do not serve it",
+            own,
+            selector
         ));
         return Some(
             Cause { is_guess, ..cause }
@@ -103,7 +107,8 @@ pub fn check(service: &Value, index: usize, pods: &[PodSubject<'_>]) -> Option<C
         );
     }
 
-    let cause = Cause::new(format!("its port {own} leads to targetPort {target}, which refuses connections"));
+    let cause =
+        Cause::new(text!("its port {} leads to targetPort {}, which refuses connections", own, target));
     let cause = Cause { is_guess, ..cause }.because(because);
     let listens_elsewhere = !closed.alternatives.is_empty();
     let published: Vec<Port> = ports.iter().take(MAX_PARTS).filter_map(|port| target_of(port, pod)).collect();
@@ -118,10 +123,10 @@ pub fn check(service: &Value, index: usize, pods: &[PodSubject<'_>]) -> Option<C
         [] if closed.is_silent => cause.fix("Check that the container's command starts the server."),
         [] => cause,
         [only] if only.number == target.number => cause
-            .fix(format!("Set the port's protocol to {}.", only.protocol))
+            .fix(advice!("Set the port's protocol to {}.", Name::new(&only.protocol)))
             .command(effect, set("protocol", only.protocol.as_str().into())),
         [only] => cause
-            .fix(format!("Set targetPort to {}.", only.number))
+            .fix(advice!("Set targetPort to {}.", only.number))
             .command(effect, set("targetPort", only.number.into())),
         _ => cause.fix("Set targetPort to the port on which the application listens."),
     })
@@ -130,11 +135,11 @@ pub fn check(service: &Value, index: usize, pods: &[PodSubject<'_>]) -> Option<C
 fn unknown_name(service: &Value, index: usize, pod: &PodSubject<'_>) -> Cause {
     let port = &service["spec"]["ports"][index];
     let declared = sockets::declared(pod);
-    let names: Vec<String> = declared
+    let names: Vec<Text> = declared
         .iter()
-        .map(|(name, port)| format!("{port} ({})", if name.is_empty() { "unnamed" } else { name }))
+        .map(|(name, port)| text!("{} ({})", port, if name.is_empty() { "unnamed" } else { name }))
         .collect();
-    let cause = Cause::new(format!(
+    let cause = Cause::new(text!(
         "its port {} leads to targetPort {}, but its pods have no {} port of that name; they declare: {}",
         port["port"],
         port["targetPort"],

@@ -6,6 +6,7 @@ use network_policy::pod::{DNS_NAME, DNS_NAMESPACE};
 use pod_rules::status;
 use serde_json::{Value, json};
 
+use crate::advice::{Name, advice};
 use crate::evidence::Request;
 use crate::explanation::{Cause, Diagnosis, Reference};
 use crate::policy_path::{self, stable_labels};
@@ -30,14 +31,11 @@ pub fn diagnose(snapshot: &ClusterSnapshot, service: &Value) -> Diagnosis {
 pub fn diagnose_port(snapshot: &ClusterSnapshot, service: &Value, index: Option<usize>) -> Diagnosis {
     let (namespace, name) = (service.str_at("/metadata/namespace"), service.str_at("/metadata/name"));
     if service["spec"]["type"] == "ExternalName" {
-        return (
-            "is an alias for an external name".to_owned(),
-            Vec::from_iter(wrong_alias(snapshot, service)),
-        );
+        return ("is an alias for an external name".into(), Vec::from_iter(wrong_alias(snapshot, service)));
     }
     // Skiff's DNS Service has neither pods nor endpoints. That of CoreDNS has a selector.
     if (namespace, name) == (DNS_NAMESPACE, DNS_NAME) && !has_selector(service) {
-        return ("is served by the DNS server of each node".to_owned(), Vec::new());
+        return ("is served by the DNS server of each node".into(), Vec::new());
     }
 
     let slices = snapshot.slices.iter().filter(|slice| {
@@ -66,7 +64,7 @@ pub fn diagnose_port(snapshot: &ClusterSnapshot, service: &Value, index: Option<
         } else if pods.is_empty() {
             vec![no_pods(snapshot, service)]
         } else {
-            let what = format!("none of the pods with the labels {} is ready", format_labels(selector));
+            let what = text!("none of the pods with the labels {} is ready", format_labels(selector));
             vec![Cause::summary(what, workloads::pod_problems(snapshot, &pods))]
         }
     } else if snapshot.has_listed("endpointslices") {
@@ -74,7 +72,7 @@ pub fn diagnose_port(snapshot: &ClusterSnapshot, service: &Value, index: Option<
     } else {
         Vec::new()
     };
-    (format!("has {ready} ready endpoint{}", if ready == 1 { "" } else { "s" }), causes)
+    (text!("has {} ready endpoint{}", ready, if ready == 1 { "" } else { "s" }), causes)
 }
 
 fn port_causes(snapshot: &ClusterSnapshot, service: &Value, only: Option<usize>) -> Vec<Cause> {
@@ -94,7 +92,7 @@ fn port_causes(snapshot: &ClusterSnapshot, service: &Value, only: Option<usize>)
         .iter()
         .enumerate()
         .filter(|(index, _)| only.is_none_or(|only| only == *index));
-    let causes = ports.take(MAX_PARTS).filter_map(|(index, port)| {
+    let causes = ports.take(MAX_PARTS).take_while(|_| snapshot.has_time()).filter_map(|(index, port)| {
         service_ports::check(service, index, &pods).or_else(|| {
             let pod = pods.first()?;
             let blocked = policy_path::blocks_everyone(
@@ -114,10 +112,10 @@ fn port_causes(snapshot: &ClusterSnapshot, service: &Value, only: Option<usize>)
 fn no_pods(snapshot: &ClusterSnapshot, service: &Value) -> Cause {
     let selector = &service["spec"]["selector"];
     if !snapshot.has_listed("pods") {
-        return Cause::new(format!("no ready pod has the labels {}", format_labels(selector)));
+        return Cause::new(text!("no ready pod has the labels {}", format_labels(selector)));
     }
 
-    let what = format!("no pod of the namespace has the labels {}", format_labels(selector));
+    let what = text!("no pod of the namespace has the labels {}", format_labels(selector));
     let because = workloads::without_pods(snapshot, selector);
     if !because.is_empty() {
         return Cause::summary(what, because);
@@ -141,8 +139,9 @@ fn no_pods(snapshot: &ClusterSnapshot, service: &Value) -> Cause {
         if let Some(list) = snapshot.evidence.get(request)
             && let Some(other) = list["items"][0]["metadata"]["namespace"].as_str()
         {
-            let elsewhere = Cause::new(format!(
-                "the pods in namespace {other} were meant, but a Service selects only in its own namespace"
+            let elsewhere = Cause::new(text!(
+                "the pods in namespace {} were meant, but a Service selects only in its own namespace",
+                other
             ));
             return cause
                 .because(vec![elsewhere.guess()])
@@ -151,7 +150,7 @@ fn no_pods(snapshot: &ClusterSnapshot, service: &Value) -> Cause {
     }
     let Some((score, pod, labels)) = closest else { return cause };
     let cause = cause.because(vec![
-        Cause::new(format!("has the labels {}", format_labels(&labels))).about(format!("Pod {pod}")),
+        Cause::new(text!("has the labels {}", format_labels(&labels))).about(text!("Pod {}", pod)),
     ]);
     if score == 0 || labels == json!({}) {
         cause
@@ -175,7 +174,7 @@ fn manual_endpoints(
         });
         let orphans = names.map(|name| {
             Cause::new("names no existing Service in its label kubernetes.io/service-name")
-                .about(format!("EndpointSlice {name}"))
+                .about(text!("EndpointSlice {}", name))
         });
         let cause = Cause::new("it has no selector and no ready endpoints").because(orphans.collect());
         // Patroni and others keep such a Service only so that its Endpoints are not deleted.
@@ -195,10 +194,14 @@ fn manual_endpoints(
     let wanted = service
         .array_at("/spec/ports")
         .iter()
+        .take(MAX_PARTS)
         .map(|port| port.str_field("name"))
         .find(|name| !offered.contains(name))?;
-    let cause =
-        Cause::new(format!("its port is named {wanted:?}, but those of its endpoints are named {offered:?}"));
+    let cause = Cause::new(text!(
+        "its port is named {}, but those of its endpoints are named {}",
+        json!(wanted),
+        json!(offered)
+    ));
     (!is_headless(service)).then(|| cause.fix("Give the ports the same name."))
 }
 
@@ -206,7 +209,7 @@ fn wrong_alias(snapshot: &ClusterSnapshot, service: &Value) -> Option<Cause> {
     let target = service.str_at("/spec/externalName");
     if target.parse::<std::net::Ipv4Addr>().is_ok() {
         let cause =
-            Cause::new(format!("its externalName {target} is an IP address, but is looked up as a DNS name"));
+            Cause::new(text!("its externalName {} is an IP address, but is looked up as a DNS name", target));
         return Some(cause.fix("Use a Service without a selector, and an EndpointSlice with that address."));
     }
 
@@ -214,7 +217,7 @@ fn wrong_alias(snapshot: &ClusterSnapshot, service: &Value) -> Option<Cause> {
     let (name, namespace) = match target.split('.').collect::<Vec<_>>()[..] {
         [name, namespace, "svc", _, ..] => {
             return Some(Cause::summary(
-                format!("its externalName is {target}"),
+                text!("its externalName is {}", target),
                 vec![Reference::object("services", namespace, name)],
             ));
         }
@@ -228,8 +231,9 @@ fn wrong_alias(snapshot: &ClusterSnapshot, service: &Value) -> Option<Cause> {
         service,
         &json!({"spec": {"externalName": format!("{name}.{namespace}.svc.cluster.local")}}),
     );
-    let cause = Cause::new(format!(
-        "its externalName {target} does not resolve: search domains are not applied to it"
+    let cause = Cause::new(text!(
+        "its externalName {} does not resolve: search domains are not applied to it",
+        target
     ));
     Some(cause.fix("Use the full name.").command(Effect::MayFix, patch))
 }
@@ -246,8 +250,9 @@ fn no_address(snapshot: &ClusterSnapshot, service: &Value, lacks_backends: bool)
         {
             cause.note()
         }
-        Some(class) => cause.fix(format!(
-            "Run a controller for its loadBalancerClass {class}, or create the Service without that."
+        Some(class) => cause.fix(advice!(
+            "Run a controller for its loadBalancerClass {}, or create the Service without that.",
+            Name::new(class)
         )),
         None => cause.fix(
             "Enable servicelb or --load-balancer-pool on the server, or run your cloud's controller manager.",

@@ -3,10 +3,14 @@
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
+use crate::snapshot::MAX_PARTS;
+use crate::text::{Piece, Text};
+
 /// The most names in one message.
-const MAX_LISTED: usize = 6;
+pub const MAX_LISTED: usize = 6;
 /// Comparing takes quadratic time.
 const MAX_COMPARED_BYTES: usize = 128;
+const MAX_CANDIDATES: usize = 2000;
 
 /// Whether two names differ as a typo, another spelling or a forgotten prefix or suffix would make them.
 pub fn is_similar(one: &str, other: &str) -> bool {
@@ -15,7 +19,10 @@ pub fn is_similar(one: &str, other: &str) -> bool {
 
 /// The candidate that is most similar to a name that was not found.
 pub fn closest<'a>(wanted: &str, candidates: &[&'a str]) -> Option<&'a str> {
-    let ranked = candidates.iter().filter_map(|candidate| Some((distance(wanted, candidate)?, *candidate)));
+    let ranked = candidates
+        .iter()
+        .take(MAX_CANDIDATES)
+        .filter_map(|candidate| Some((distance(wanted, candidate)?, *candidate)));
     ranked.min().map(|(_, candidate)| candidate)
 }
 
@@ -36,12 +43,12 @@ fn distance(one: &str, other: &str) -> Option<usize> {
 }
 
 /// `a, b and 3 more`, or `none`.
-pub fn list(names: &[impl AsRef<str>]) -> String {
-    let listed: Vec<&str> = names.iter().take(MAX_LISTED).map(AsRef::as_ref).collect();
-    match names.len() - listed.len() {
-        _ if names.is_empty() => "none".to_owned(),
-        0 => listed.join(", "),
-        more => format!("{} and {more} more", listed.join(", ")),
+pub fn list(names: &[impl Piece]) -> Text {
+    let listed = Text::join(&names[..names.len().min(MAX_LISTED)], ", ");
+    match names.len().saturating_sub(MAX_LISTED) {
+        _ if names.is_empty() => "none".into(),
+        0 => listed,
+        more => text!("{} and {} more", listed, more),
     }
 }
 
@@ -76,7 +83,7 @@ pub fn label_score(labels: &Value, wanted: &Value) -> usize {
             _ => usize::from(is_under_other_key),
         }
     };
-    wanted.as_object().into_iter().flatten().map(score).sum()
+    wanted.as_object().into_iter().flatten().take(MAX_PARTS).map(score).sum()
 }
 
 #[cfg(test)]

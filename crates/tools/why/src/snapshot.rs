@@ -21,6 +21,8 @@ use pod_rules::status;
 use serde_json::Value;
 
 use crate::evidence::Evidence;
+use crate::text::{Quoted, Text};
+use crate::unseen::Unseen;
 
 /// The most containers, ports, paths or references of one object that are examined. Rules compare them with each other,
 /// and also run in the API server.
@@ -66,7 +68,7 @@ pub struct ClusterSnapshot {
     /// When it was read.
     pub now: Timestamp,
     /// The resources that could not be read.
-    pub unseen: Vec<String>,
+    pub unseen: Vec<Unseen>,
 }
 
 /// The objects of Dynamic Resource Allocation. They are only read if a pod with ResourceClaims waits for a node.
@@ -106,9 +108,10 @@ pub fn decode_as<K: Decode>(object: &Value) -> Option<K> {
 }
 
 /// An event's reason and message.
-pub fn event_text(event: &Event) -> String {
-    let text = |field: &Option<String>| field.clone().unwrap_or_default();
-    format!("{}: {}", text(&event.reason), text(&event.message).trim())
+pub fn event_text(event: &Event) -> Text {
+    let reason = event.reason.as_deref().unwrap_or_default();
+    let message = event.message.as_deref().unwrap_or_default();
+    Quoted::new(&[reason, ": ", message.trim()].concat()).into()
 }
 
 fn event_time(event: &Event) -> Option<Timestamp> {
@@ -118,11 +121,11 @@ fn event_time(event: &Event) -> Option<Timestamp> {
 }
 
 /// A rough length of time, such as `5 min`.
-pub fn format_seconds(seconds: i64) -> String {
+pub fn format_seconds(seconds: i64) -> Text {
     match seconds {
-        ..120 => format!("{} s", seconds.max(0)),
-        120..7200 => format!("{} min", seconds / 60),
-        _ => format!("{} h", seconds / 3600),
+        ..120 => text!("{} s", seconds.max(0)),
+        120..7200 => text!("{} min", seconds / 60),
+        _ => text!("{} h", seconds / 3600),
     }
 }
 
@@ -157,8 +160,18 @@ impl ClusterSnapshot {
     }
 
     /// Whether a resource was read. If not, an object that is absent here may still exist.
-    pub(crate) fn has_listed(&self, plural: &str) -> bool {
-        !self.unseen.iter().any(|unseen| unseen.split(" (").next() == Some(plural))
+    pub(crate) fn has_listed(&self, plural: &'static str) -> bool {
+        !self.unseen.iter().any(|unseen| unseen.what == plural.into())
+    }
+
+    /// Counts a related object or a part of one against the limits of this evaluation. A rule asks before each that it follows.
+    pub(crate) fn may_examine(&self) -> bool {
+        self.evidence.allows(1)
+    }
+
+    /// The same for a step that is cheap, but may be repeated very often.
+    pub(crate) fn has_time(&self) -> bool {
+        self.evidence.allows(0)
     }
 
     /// The cluster-scoped part, which all namespaces share.
@@ -249,26 +262,24 @@ impl ClusterSnapshot {
     }
 
     /// The workloads, pods, PVCs and Services that belong to the object with this UID.
-    pub(crate) fn dependents(&self, uid: &str) -> Vec<Value> {
-        fn owned<'a, K>(all: impl Iterator<Item = &'a K>, uid: &str) -> Vec<Value>
+    pub(crate) fn dependents<'a>(&'a self, uid: &'a str) -> impl Iterator<Item = Value> + 'a {
+        fn owned<'a, K>(all: impl Iterator<Item = &'a K>, uid: &str) -> impl Iterator<Item = Value>
         where
             K: kube::Resource + serde::Serialize + 'a,
         {
-            let owned = all.filter(|object| owned_by(object.meta(), uid));
-            owned.filter_map(|object| to_json_value(object).ok()).collect()
+            let owned = all.filter(move |object| owned_by(object.meta(), uid));
+            owned.filter_map(|object| to_json_value(object).ok())
         }
-        let workloads = self.workloads.iter().filter(|workload| {
+        let workloads = self.workloads.iter().filter(move |workload| {
             workload["metadata"]["ownerReferences"].array_or_empty().iter().any(|owner| owner["uid"] == uid)
         });
-        [
-            workloads.cloned().collect(),
-            owned(self.replica_sets.iter(), uid),
-            owned(self.jobs.iter(), uid),
-            owned(self.pods.iter().map(|pod| &**pod), uid),
-            owned(self.claims.iter().map(|claim| &**claim), uid),
-            owned(self.services.iter(), uid),
-        ]
-        .concat()
+        workloads
+            .cloned()
+            .chain(owned(self.replica_sets.iter(), uid))
+            .chain(owned(self.jobs.iter(), uid))
+            .chain(owned(self.pods.iter().map(|pod| &**pod), uid))
+            .chain(owned(self.claims.iter().map(|claim| &**claim), uid))
+            .chain(owned(self.services.iter(), uid))
     }
 
     /// The seconds since a timestamp. One that is missing is long ago.

@@ -6,11 +6,13 @@ use std::net::{IpAddr, SocketAddr};
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
+use crate::advice::Name;
 use crate::evidence::Request;
 use crate::explanation::Cause;
 use crate::similar;
 use crate::snapshot::MAX_PARTS;
 use crate::subject::PodSubject;
+use crate::text::{Piece, Text};
 
 /// A port with its protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +40,18 @@ impl fmt::Display for Port {
         } else {
             write!(out, "{}/{}", self.number, self.protocol)
         }
+    }
+}
+
+impl Piece for Port {
+    fn add_to(&self, text: &mut Text) {
+        self.to_string().add_to(text);
+    }
+}
+
+impl From<&Port> for Name {
+    fn from(port: &Port) -> Name {
+        Name::new(&port.to_string())
     }
 }
 
@@ -100,9 +114,10 @@ pub fn check(pod: &PodSubject<'_>, port: &Port) -> Option<Closed> {
     }
 
     if let Some((address, _)) = sockets.iter().find(|(_, listened)| listened == port) {
-        let address = SocketAddr::new(*address, port.number);
-        let cause = Cause::new(format!(
-            "the pod listens only on {address} (localhost), which cannot be reached from outside the pod"
+        let address = SocketAddr::new(*address, port.number).to_string();
+        let cause = Cause::new(text!(
+            "the pod listens only on {} (localhost), which cannot be reached from outside the pod",
+            address
         ));
         let cause = cause.fix("Configure the application to listen on 0.0.0.0.");
         return Some(Closed { cause, alternatives: Vec::new(), is_silent: false });
@@ -111,10 +126,11 @@ pub fn check(pod: &PodSubject<'_>, port: &Port) -> Option<Closed> {
     let others: Vec<String> =
         open.iter().map(|other| format!("{}/{}", other.number, other.protocol)).collect();
     let cause = if open.is_empty() {
-        Cause::new(format!("nothing in the pod listens on port {port}, or on any other that can be reached"))
+        Cause::new(text!("nothing in the pod listens on port {}, or on any other that can be reached", port))
     } else {
-        Cause::new(format!(
-            "nothing in the pod listens on port {port}; it listens on {}",
+        Cause::new(text!(
+            "nothing in the pod listens on port {}; it listens on {}",
+            port,
             similar::list(&others)
         ))
     };
@@ -129,8 +145,9 @@ pub fn check_declared(pod: &PodSubject<'_>, port: &Port) -> Option<Closed> {
     }
 
     let names: Vec<String> = alternatives.iter().map(Port::to_string).collect();
-    let cause = Cause::new(format!(
-        "nothing listens on port {port}: the pod declares containerPort {}",
+    let cause = Cause::new(text!(
+        "nothing listens on port {}: the pod declares containerPort {}",
+        port,
         similar::list(&names)
     ));
     Some(Closed { cause: cause.guess(), alternatives, is_silent: false })

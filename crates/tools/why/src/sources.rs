@@ -5,10 +5,15 @@ use std::sync::Arc;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
+use crate::advice::{Name, advice};
 use crate::evidence::Request;
 use crate::explanation::Cause;
 use crate::similar;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
+use crate::text::Text;
+
+/// A longer name or prefix of a variable is ignored, since a prefix is repeated for every key.
+const MAX_VARIABLE_BYTES: usize = 256;
 
 /// A namespaced kind that pods and Ingresses refer to by name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,14 +66,16 @@ impl Kind {
         let kind = self.name;
         if let Some(similar) = similar::closest(name, &similar::item_names(&*self.list(snapshot, namespace)?))
         {
-            return Some(Cause::new(format!("{kind} {similar} was meant")).guess());
+            return Some(Cause::new(text!("{} {} was meant", kind, similar)).guess());
         }
 
         let mut elsewhere = self.namespaces_with(snapshot, name);
         elsewhere.retain(|other| other != namespace);
-        let cause = format!(
-            "a {kind} of that name is in namespace {}, but this one must be in {namespace}",
-            similar::list(&elsewhere)
+        let cause = text!(
+            "a {} of that name is in namespace {}, but this one must be in {}",
+            kind,
+            similar::list(&elsewhere),
+            namespace
         );
         (!elsewhere.is_empty()).then(|| Cause::new(cause))
     }
@@ -98,8 +105,8 @@ impl<'a> Source<'a> {
         })
     }
 
-    pub fn label(&self) -> String {
-        format!("{} {}", self.kind.name, self.name)
+    pub fn label(&self) -> Text {
+        text!("{} {}", self.kind.name, self.name)
     }
 
     pub fn uses_key(&self, key: &str) -> bool {
@@ -108,7 +115,7 @@ impl<'a> Source<'a> {
 
     /// The environment variable that a key becomes.
     pub fn variable_of(&self, key: &str) -> Option<String> {
-        let variable = self.variable?;
+        let variable = self.variable.filter(|variable| variable.len() <= MAX_VARIABLE_BYTES)?;
         Some(if self.key.is_empty() { format!("{variable}{key}") } else { variable.to_owned() })
     }
 }
@@ -214,14 +221,16 @@ pub fn unresolved(snapshot: &ClusterSnapshot, namespace: &str, source: &Source<'
     if keys.contains(&source.key) {
         return None;
     }
-    let cause = Cause::new(format!(
+    let cause = Cause::new(text!(
         "{} has no key {}; its keys are: {}",
         source.label(),
         source.key,
         similar::list(&keys)
     ));
     Some(match similar::closest(source.key, &keys) {
-        Some(similar) => cause.fix(format!("Refer to the key {similar}, or add the missing one.")),
+        Some(similar) => {
+            cause.fix(advice!("Refer to the key {}, or add the missing one.", Name::new(similar)))
+        }
         None => cause.fix("Add the key, or correct the reference."),
     })
 }
@@ -233,10 +242,10 @@ pub fn missing(snapshot: &ClusterSnapshot, namespace: &str, kind: Kind, name: &s
         if kind == wanted
             && other.list(snapshot, namespace).is_some_and(|list| similar::item_names(&list).contains(&name))
         {
-            because = vec![Cause::new(format!("{name} is a {}, not a {}", other.name, kind.name))];
+            because = vec![Cause::new(text!("{} is a {}, not a {}", name, other.name, kind.name))];
         }
     }
-    Cause::new(format!("{} {name} does not exist", kind.name))
+    Cause::new(text!("{} {} does not exist", kind.name, name))
         .because(because)
         .fix("Create it, or correct the reference to it.")
 }

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use crate::explanation::Cause;
 use crate::remedy::{self, Effect};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
+use crate::text::Text;
 
 /// An application may take so many seconds to begin serving before that counts as a problem.
 pub const START_SECONDS: i64 = 20;
@@ -114,8 +115,12 @@ impl<'a> ContainerSubject<'a> {
         self.spec.str_field("name")
     }
 
-    pub fn label(&self) -> String {
-        format!("{} {}", if self.is_init { "Init container" } else { "Container" }, self.name())
+    pub fn label(&self) -> Text {
+        if self.is_init {
+            text!("Init container {}", self.name())
+        } else {
+            text!("Container {}", self.name())
+        }
     }
 
     /// Whether it is an init container that must complete, and not a sidecar.

@@ -14,6 +14,7 @@ use crate::explanation::{Cause, Diagnosis, merge_causes};
 use crate::remedy::{self, Effect};
 use crate::snapshot::ClusterSnapshot;
 use crate::sources::{self, SERVICE};
+use crate::text::Quoted;
 use crate::{admission, deletion, nodes, pods, policy_path, similar};
 
 /// A pod that was evicted longer ago has been replaced for good.
@@ -46,7 +47,7 @@ pub fn availability(workload: &Value) -> (i64, i64) {
 /// Explains a Deployment, ReplicaSet, ReplicationController, StatefulSet or DaemonSet.
 pub fn diagnose(snapshot: &ClusterSnapshot, workload: &Value) -> Diagnosis {
     let (available, desired) = availability(workload);
-    let state = format!("has {available} of {desired} pods available");
+    let state = text!("has {} of {} pods available", available, desired);
     let is_observed =
         number_at(workload, "/status/observedGeneration") >= number_at(workload, "/metadata/generation");
     if desired == 0 && is_observed {
@@ -117,7 +118,7 @@ fn held_rollout(workload: &Value) -> Option<Cause> {
         )
     } else {
         (partition > 0).then(|| {
-            Cause::new(format!("its partition keeps the pods below ordinal {partition} on the old template"))
+            Cause::new(text!("its partition keeps the pods below ordinal {} on the old template", partition))
                 .note()
         })
     }
@@ -143,8 +144,9 @@ fn stuck_rollout(snapshot: &ClusterSnapshot, workload: &Value) -> Option<Cause> 
         let delete = ShellCommand::new("kubectl delete pod")
             .operand(name)
             .in_namespace(workload.str_at("/metadata/namespace"));
-        let cause = Cause::new(format!(
-            "Pod {name} still has an earlier template, and a StatefulSet does not replace a pod that is not ready"
+        let cause = Cause::new(text!(
+            "Pod {} still has an earlier template, and a StatefulSet does not replace a pod that is not ready",
+            name
         ));
         return Some(cause.pending_change().fix("Delete the pod.").command(Effect::MayFix, delete));
     }
@@ -190,8 +192,9 @@ fn missing_service(snapshot: &ClusterSnapshot, set: &Value) -> Option<Cause> {
                 && spec.selector.is_some()
                 && similar::has_labels(&set["spec"]["template"]["metadata"]["labels"], &json!(spec.selector))
         });
-    let cause = Cause::new(format!(
-        "its pods have no DNS names, because there is no Service for its serviceName {name}"
+    let cause = Cause::new(text!(
+        "its pods have no DNS names, because there is no Service for its serviceName {}",
+        name
     ));
     let cause =
         cause.because(vec![sources::missing(snapshot, set.str_at("/metadata/namespace"), SERVICE, name)]);
@@ -242,11 +245,11 @@ pub fn unavailability_causes(snapshot: &ClusterSnapshot, workload: &Value, desir
     let mut causes = Vec::new();
     if let Some(message) = message {
         let what = if active == 0 {
-            "its pods cannot be created".to_owned()
+            "its pods cannot be created".into()
         } else if lacks_pods {
-            format!("only {active} of its pods could be created")
+            text!("only {} of its pods could be created", active)
         } else {
-            "its new pods cannot be created".to_owned()
+            "its new pods cannot be created".into()
         };
         causes.push(Cause::new(what).because(vec![admission::explain_rejection(message)]));
     }
@@ -254,13 +257,13 @@ pub fn unavailability_causes(snapshot: &ClusterSnapshot, workload: &Value, desir
 
     match condition(workload, "Progressing", "False") {
         _ if causes.iter().any(Cause::is_problem) => {}
-        Some(message) => causes.push(Cause::new(format!("its rollout has stalled: {message}"))),
+        Some(message) => causes.push(Cause::new(text!("its rollout has stalled: {}", Quoted::new(message)))),
         None if !snapshot.has_listed("pods") || !snapshot.has_listed("replicasets") => {
             causes.push(Cause::new("its pods could not be examined"))
         }
         None if causes.is_empty() => causes.push(match workload["spec"]["minReadySeconds"].as_i64() {
             Some(seconds @ 1..) => {
-                Cause::new(format!("its pods count as available after its minReadySeconds of {seconds}"))
+                Cause::new(text!("its pods count as available after its minReadySeconds of {}", seconds))
                     .note()
             }
             _ => Cause::new("its pods are starting, with no errors so far").note(),
@@ -276,10 +279,14 @@ pub fn pod_problems(snapshot: &ClusterSnapshot, pods: &[Arc<Pod>]) -> Vec<Cause>
     if !problems.is_empty() {
         return problems;
     }
-    let terminating = pods.iter().filter(|pod| status::is_deleting(*pod)).filter_map(|pod| {
-        let cause = deletion::pending_cause(snapshot, &to_json_value(&**pod).ok()?, &Vec::new)?;
-        Some(Cause::summary("is being deleted", cause.because).about(pods::pod_label(pod)))
-    });
+    let terminating = pods
+        .iter()
+        .filter(|pod| status::is_deleting(*pod))
+        .take_while(|_| snapshot.may_examine())
+        .filter_map(|pod| {
+            let cause = deletion::pending_cause(snapshot, &to_json_value(&**pod).ok()?, &Vec::new)?;
+            Some(Cause::summary("is being deleted", cause.because).about(pods::pod_label(pod)))
+        });
     merge_causes(terminating.collect())
 }
 
@@ -289,9 +296,9 @@ pub fn without_pods(snapshot: &ClusterSnapshot, labels: &Value) -> Vec<Cause> {
         .workloads
         .iter()
         .filter(|workload| similar::has_labels(&workload["spec"]["template"]["metadata"]["labels"], labels));
-    let causes = matching.map(|workload| {
+    let causes = matching.take_while(|_| snapshot.may_examine()).map(|workload| {
         let (state, because) = diagnose(snapshot, workload);
-        Cause::summary(state, because).about(format!(
+        Cause::summary(state, because).about(text!(
             "{} {}",
             workload.str_field("kind"),
             workload.str_at("/metadata/name")
@@ -306,7 +313,7 @@ pub fn diagnose_disruption_budget(snapshot: &ClusterSnapshot, budget: &PodDisrup
     let [healthy, desired, expected, allowed] =
         ["/currentHealthy", "/desiredHealthy", "/expectedPods", "/disruptionsAllowed"]
             .map(|field| number_at(&known, field));
-    let state = format!("allows {allowed} disruptions");
+    let state = text!("allows {} disruptions", allowed);
     let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     let pods: Vec<_> = snapshot
         .pods
@@ -315,7 +322,7 @@ pub fn diagnose_disruption_budget(snapshot: &ClusterSnapshot, budget: &PodDisrup
         .cloned()
         .collect();
 
-    let requirement = format!("it requires {desired} healthy pods, and has {healthy}");
+    let requirement = text!("it requires {} healthy pods, and has {}", desired, healthy);
     let cause = if pods.is_empty() && expected == 0 {
         unmatched_selector(snapshot, &json!(selector)["matchLabels"])
     } else if healthy < desired {
@@ -326,8 +333,9 @@ pub fn diagnose_disruption_budget(snapshot: &ClusterSnapshot, budget: &PodDisrup
             because => Cause::summary(requirement, because),
         }
     } else if desired >= expected && allowed == 0 && expected > 0 {
-        let cause = Cause::new(format!(
-            "it requires all of its {expected} pods, so it blocks every eviction and drain"
+        let cause = Cause::new(text!(
+            "it requires all of its {} pods, so it blocks every eviction and drain",
+            expected
         ));
         let is_draining = snapshot.nodes.iter().any(|node| {
             nodes::is_cordoned(node)
@@ -343,17 +351,15 @@ pub fn diagnose_disruption_budget(snapshot: &ClusterSnapshot, budget: &PodDisrup
 
 /// Labels that no pod has. That is a problem only if some pod nearly has them: the right ones may come later.
 pub fn unmatched_selector(snapshot: &ClusterSnapshot, wanted: &Value) -> Cause {
-    let cause = Cause::new(format!("its selector {} matches no pod", similar::format_labels(wanted)));
+    let cause = Cause::new(text!("its selector {} matches no pod", similar::format_labels(wanted)));
     let has_template = snapshot
         .workloads
         .iter()
         .any(|workload| similar::has_labels(&workload["spec"]["template"]["metadata"]["labels"], wanted));
     match policy_path::misspelled_labels(snapshot, wanted) {
         Some(labels) if !has_template && snapshot.has_listed("pods") => {
-            let intended = Cause::new(format!(
-                "the pods with the labels {} were meant",
-                similar::format_labels(&labels)
-            ));
+            let intended =
+                Cause::new(text!("the pods with the labels {} were meant", similar::format_labels(&labels)));
             cause.because(vec![intended.guess()]).fix("Correct the selector.")
         }
         _ => cause.note(),

@@ -16,6 +16,7 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use what_if::{Change, Finding, Forecast, Options, Progress, Target, Verdict};
+use why::{Quoted, Text, text};
 
 use super::dialogs::forecast_step;
 use super::plan::Plan;
@@ -120,13 +121,14 @@ fn target_of(object: &ObjectRef) -> Target {
 }
 
 fn failure(error: &anyhow::Error) -> Markup {
-    html! { p.notice role="alert" { (format!("{}: {error:#}", Verdict::Unknown.title())) } }
+    let message = text!("{}: {}", Text::from(Verdict::Unknown.title()), Quoted::new(&format!("{error:#}")));
+    html! { p.notice role="alert" { (widgets::statement(&message)) } }
 }
 
 fn report(forecast: &Forecast) -> Markup {
     html! {
         p.notice.healthy[forecast.verdict == Verdict::Safe].broken[forecast.verdict == Verdict::Unsafe] role="alert" {
-            (forecast.summary())
+            (widgets::statement(&forecast.summary()))
         }
         @for group in forecast.findings.chunk_by(|a, b| a.category == b.category) { (findings(group)) }
         @for (title, lines) in [("Not known", &forecast.unknowns), ("Assumed", &forecast.assumptions)] {
@@ -142,15 +144,15 @@ fn findings(group: &[Finding]) -> Markup {
     html! {
         h4 { (group[0].category.title()) }
         ul {
-            @for finding in harms.chain(others).take(MAX_ITEMS) { li { (finding) (list(&finding.reasons)) } }
+            @for finding in harms.chain(others).take(MAX_ITEMS) { li { (widgets::statement(&finding.statement())) (list(&finding.reasons)) } }
         }
         (widgets::remainder(group.len(), MAX_ITEMS))
     }
 }
 
-fn list(lines: &[String]) -> Markup {
+fn list(lines: &[Text]) -> Markup {
     html! {
-        ul.muted { @for line in lines.iter().take(MAX_ITEMS) { li { (line) } } }
+        ul.muted { @for line in lines.iter().take(MAX_ITEMS) { li { (widgets::statement(line)) } } }
         (widgets::remainder(lines.len(), MAX_ITEMS))
     }
 }
@@ -175,7 +177,7 @@ mod tests {
         assert_eq!(parse(second.next().await.as_ref())["done"], false);
 
         drop(first);
-        assert!(parse(second.next().await.as_ref()).to_string().contains("Cannot tell: it ran"));
+        assert!(parse(second.next().await.as_ref()).to_string().contains("Cannot tell: <q>it ran"));
         assert_eq!(second.next().await, None);
     }
 
@@ -186,7 +188,7 @@ mod tests {
 
         let last = parse(frames.last());
         assert_eq!(last["done"], true);
-        assert!(last.to_string().contains("Cannot tell: the forecast takes longer"), "{last}");
+        assert!(last.to_string().contains("Cannot tell: <q>the forecast takes longer"), "{last}");
     }
 
     #[test]
@@ -194,7 +196,7 @@ mod tests {
         let finding = |number| Finding {
             category: Category::Deleted,
             subject: Subject { name: format!("<b>{number}"), ..Subject::default() },
-            effect: "be deleted".to_owned(),
+            effect: "be deleted".into(),
             reasons: Vec::new(),
             pods: Vec::new(),
             seconds: None,
@@ -204,6 +206,6 @@ mod tests {
 
         let html = findings(&Vec::from_iter((1..=25).map(finding))).0;
         assert_eq!(html.matches("<li>").count(), MAX_ITEMS);
-        assert!(html.contains("&lt;b&gt;25 would be deleted") && html.contains("and 15 more"), "{html}");
+        assert!(html.contains("&lt;b&gt;25</q> would be deleted") && html.contains("and 15 more"), "{html}");
     }
 }

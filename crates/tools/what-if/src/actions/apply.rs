@@ -9,6 +9,7 @@ use apiserver::ApiServer;
 use http::Method;
 use kube::Client;
 use serde_json::{Value, json};
+use why::{Quoted, text};
 
 use super::request::{ActionLog, JSON, MERGE_PATCH, get, send};
 use crate::finding::Subject;
@@ -64,8 +65,11 @@ pub async fn apply(
     // A policy may refuse the object as it is today, and admit the manifest.
     if let Some(reason) = takeover_refusal {
         let subject = Subject::of(&object);
-        log.unknowns
-            .push(format!("Fields that the manifest drops from {subject} stay in the copy: {reason}"));
+        log.unknowns.push(text!(
+            "Fields that the manifest drops from {} stay in the copy: {}",
+            subject,
+            Quoted::new(&reason)
+        ));
     }
 
     if response.code == 201

@@ -10,6 +10,7 @@ use api_machinery::value_ext::ValueExt;
 use http::Method;
 use kube::Client;
 use serde_json::{Value, json};
+use why::{Quoted, text};
 
 use super::request::{ActionLog, JSON, MERGE_PATCH, Response, get, send};
 use crate::finding::{Category, Finding, Subject};
@@ -34,7 +35,8 @@ pub async fn drain(client: &Client, nodes: &[String], log: &mut ActionLog) -> Re
         if !response.is_success() {
             let subject = Subject::new("Node", "", node);
             log.blockers.push(
-                Finding::harm(Category::Blocked, subject, "not be cordoned").because(response.message()),
+                Finding::harm(Category::Blocked, subject, "not be cordoned")
+                    .because(Quoted::new(response.message())),
             );
             return Ok(());
         }
@@ -102,7 +104,7 @@ async fn evict(client: &Client, pod: &Value) -> Result<Response> {
 }
 
 fn refusal(node: &str, pod: &Value, response: &Response) -> Finding {
-    let effect = format!("block the drain of {node}");
+    let effect = text!("block the drain of {}", node);
     let cause = response.body.str_at("/details/causes/0/message");
     match cause.strip_prefix("The disruption budget ").and_then(|rest| rest.split(' ').next()) {
         Some(budget) => Finding::harm(
@@ -110,13 +112,13 @@ fn refusal(node: &str, pod: &Value, response: &Response) -> Finding {
             Subject::new("PodDisruptionBudget", meta::namespace(pod), budget),
             effect,
         )
-        .because(cause),
+        .because(Quoted::new(cause)),
         None => Finding::harm(
             Category::Blocked,
             Subject::new("Pod", meta::namespace(pod), meta::name(pod)),
             effect,
         )
-        .because(response.message()),
+        .because(Quoted::new(response.message())),
     }
 }
 

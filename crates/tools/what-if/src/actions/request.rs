@@ -4,6 +4,7 @@ use anyhow::Result;
 use http::{Method, Request};
 use kube::Client;
 use serde_json::Value;
+use why::{Quoted, Text};
 
 use crate::finding::{Category, Finding, Subject};
 
@@ -17,7 +18,7 @@ pub struct ActionLog {
     /// The objects that were created, changed or deleted.
     pub written: Vec<Value>,
     /// Where the copy could not be changed as the cluster would be.
-    pub unknowns: Vec<String>,
+    pub unknowns: Vec<Text>,
     pub is_complete: bool,
 }
 
@@ -47,8 +48,9 @@ impl ActionLog {
     }
 
     pub fn refuse(&mut self, object: &Value, reason: &str) {
-        self.blockers
-            .push(Finding::harm(Category::Blocked, Subject::of(object), "be refused").because(reason));
+        self.blockers.push(
+            Finding::harm(Category::Blocked, Subject::of(object), "be refused").because(Quoted::new(reason)),
+        );
     }
 }
 

@@ -52,6 +52,8 @@ pub fn run(flags: &WhatIfFlags, data_dir: fn() -> Result<PathBuf>) -> Result<Exi
         (Err(error), Output::Json) => println!("{}", terminal::json(&output::error_json(error))),
         (Err(_), Output::Text) => {}
     }
+    // An error may repeat what others wrote, which must not begin a line.
+    let answer = answer.map_err(|error| anyhow!(terminal::escape(&format!("{error:#}"))));
     Ok(match answer?.verdict {
         Verdict::Safe => ExitCode::SUCCESS,
         Verdict::Unsafe => ExitCode::FAILURE,

@@ -4,11 +4,13 @@ use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use import::copy::{Objects, resource_key};
 use serde_json::Value;
+use why::{Text, text};
 
 use super::comparison::Comparison;
 use crate::finding::{Category, Finding, Outcome, Subject};
 use crate::pods::is_custom_resource;
 use crate::prepare::isolation::OPERATOR_FINALIZERS;
+use crate::prepare::runaway;
 
 /// Records that the control plane keeps about other objects.
 const BOOKKEEPING: [&str; 4] =
@@ -23,6 +25,10 @@ pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
     {
         let old = Objects::decode(stored);
         let subject = Subject::of(&old);
+        if subject.kind == "ResourceQuota" && subject.name == runaway::QUOTA {
+            continue;
+        }
+
         let current = after.objects.at(key).filter(|current| meta::uid(current) == meta::uid(&old));
         let pod = before.pods.get(key);
 
@@ -32,7 +38,7 @@ pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
             if meta::is_deleting(&current) && !meta::is_deleting(&old) && (pod.is_none() || is_named()) {
                 let mut finding = Finding::harm(Category::Blocked, subject, "stay Terminating");
                 finding.reasons.extend(
-                    meta::finalizers(&current).iter().map(|name| format!("it has the finalizer {name}")),
+                    meta::finalizers(&current).iter().map(|name| text!("it has the finalizer {}", name)),
                 );
                 outcome.findings.push(finding);
             }
@@ -40,8 +46,10 @@ pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
         }
 
         if let Some(finalizers) = meta::annotation(&old, OPERATOR_FINALIZERS) {
-            outcome.unknowns.push(format!(
-                "An operator may hold {subject} or delete more, for the finalizer {finalizers}."
+            outcome.unknowns.push(text!(
+                "An operator may hold {} or delete more, for the finalizer {}.",
+                subject,
+                finalizers
             ));
         }
         // Running pods are reported with their workload.
@@ -73,11 +81,11 @@ fn describe_deleted(object: &Value, before: &Objects) -> Finding {
             let size = spec.str_at("/capacity/storage");
             let policy = spec.str_field("persistentVolumeReclaimPolicy");
             let effect = if policy == "Retain" { "be deleted" } else { "be deleted with its data" };
-            let holder = if claim.name.is_empty() { String::new() } else { format!(" of {claim}") };
+            let holder = if claim.name.is_empty() { Text::default() } else { text!(" of {}", claim) };
             let finding = Finding::harm(Category::DeletedVolume, subject, effect);
             Finding {
                 is_harmful: !is_ephemeral,
-                ..finding.because(format!("{size}{holder}; its reclaim policy is {policy}"))
+                ..finding.because(text!("{}{}; its reclaim policy is {}", size, holder, policy))
             }
         }
         "PersistentVolumeClaim" => {
@@ -85,7 +93,7 @@ fn describe_deleted(object: &Value, before: &Objects) -> Finding {
                 before.get("persistentvolumes", "", spec.str_field("volumeName")).unwrap_or_default();
             let finding = Finding::note(Category::DeletedVolume, subject, "be deleted");
             match volume.str_at("/spec/persistentVolumeReclaimPolicy") {
-                "Retain" => finding.because(format!("its volume {} keeps the data", meta::name(&volume))),
+                "Retain" => finding.because(text!("its volume {} keeps the data", meta::name(&volume))),
                 "Recycle" => Finding { is_harmful: true, ..finding.because("its volume is erased") },
                 _ => finding,
             }

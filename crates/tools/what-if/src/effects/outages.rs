@@ -6,6 +6,7 @@ use api_machinery::meta;
 use api_machinery::table::human_duration;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
+use why::text;
 
 use super::comparison::Comparison;
 use crate::finding::{Category, Finding, Outcome, Subject};
@@ -31,7 +32,7 @@ pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
         if !is_down {
             let seconds = availability.downtime.as_secs_f64().ceil() as u64;
             finding.seconds = Some(seconds);
-            finding.effect = format!("have no ready endpoint for about {}", human_duration(seconds as i64));
+            finding.effect = text!("have no ready endpoint for about {}", human_duration(seconds as i64));
         }
         outcome.findings.push(finding);
     }
@@ -82,9 +83,10 @@ fn lost_control_plane(comparison: &Comparison<'_>) -> Option<Finding> {
         return None;
     }
 
-    let reason = format!(
-        "{} of {total} servers would be down; without a quorum no pod is replaced, whatever else is listed here",
-        down.len()
+    let reason = text!(
+        "{} of {} servers would be down; without a quorum no pod is replaced, whatever else is listed here",
+        down.len(),
+        total
     );
     let finding =
         Finding::harm(Category::Outage, Subject::new("Node", "", lost), "take the control plane down");

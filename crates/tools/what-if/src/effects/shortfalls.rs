@@ -3,6 +3,7 @@
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
+use why::{Quoted, Text, text};
 
 use super::comparison::{Comparison, Pods, Workloads, workload_object};
 use super::unknowns;
@@ -101,19 +102,21 @@ pub fn describe(comparison: &Comparison<'_>, workloads: &Workloads<'_>, outcome:
             .and_then(|pod| comparison.after.objects.get("pods", &subject.namespace, &pod.name))
             .unwrap_or_default();
         let effect = match after.missing.saturating_sub(before.missing) {
-            0 => "not finish its rollout".to_owned(),
-            missing => format!("lack {}", count(missing, "ready pod")),
+            0 => "not finish its rollout".into(),
+            missing => text!("lack {}", count(missing, "ready pod")),
         };
 
         let mut finding = Finding::harm(Category::Unavailable, subject.clone(), effect);
         if after.pending > before.pending {
             finding.category = Category::Pending;
             finding.effect = match subject.kind.as_str() {
-                "Pod" => "stay Pending".to_owned(),
-                _ => format!("have {} stay Pending", count(after.pending - before.pending, "pod")),
+                "Pod" => "stay Pending".into(),
+                _ => text!("have {} stay Pending", count(after.pending - before.pending, "pod")),
             };
         }
-        finding.reasons.extend(condition(&stuck, "PodScheduled")["message"].as_str().map(str::to_owned));
+        finding.reasons.extend(
+            condition(&stuck, "PodScheduled")["message"].as_str().map(|message| Quoted::new(message).into()),
+        );
         finding.reasons.extend(other_reason(comparison, &object, pods));
 
         if let Some((_, refusal)) = refusals.iter().rfind(|(workload, _)| workload == subject) {
@@ -124,14 +127,14 @@ pub fn describe(comparison: &Comparison<'_>, workloads: &Workloads<'_>, outcome:
         }
         if let Some(unknown) = unknowns::of_stuck_pod(comparison.after, &stuck, autoscaler.as_deref()) {
             finding.is_certain = false;
-            outcome.unknowns.push(format!("{subject} {unknown}."));
+            outcome.unknowns.push(text!("{} {}.", subject, unknown));
         }
         outcome.findings.push(finding);
     }
 }
 
 /// The workloads whose new pods admission has refused, with its messages.
-fn refused_creations(comparison: &Comparison<'_>) -> Vec<(Subject, String)> {
+fn refused_creations(comparison: &Comparison<'_>) -> Vec<(Subject, Text)> {
     let mut refusals = Vec::new();
     for event in comparison.after.objects.list("events").filter(|event| event["reason"] == "FailedCreate") {
         let involved = &event["involvedObject"];
@@ -144,14 +147,14 @@ fn refused_creations(comparison: &Comparison<'_>) -> Vec<(Subject, String)> {
         // What comes before names a pod that never existed.
         let message = event.str_field("message");
         let message = message.split_once(" is forbidden: ").map_or(message, |(_, reason)| reason);
-        refusals.push((workload_of(&comparison.after.objects, controller), message.to_owned()));
+        refusals.push((workload_of(&comparison.after.objects, controller), Quoted::new(message).into()));
     }
     refusals
 }
 
-fn other_reason(comparison: &Comparison<'_>, workload: &Value, pods: &Pods<'_>) -> Option<String> {
+fn other_reason(comparison: &Comparison<'_>, workload: &Value, pods: &Pods<'_>) -> Option<Text> {
     if let Some(message) = condition(workload, "FailureTarget")["message"].as_str() {
-        return Some(format!("it fails: {message}"));
+        return Some(text!("it fails: {}", Quoted::new(message)));
     }
 
     // Other controllers replace a pod as soon as it is terminating.
@@ -160,15 +163,19 @@ fn other_reason(comparison: &Comparison<'_>, workload: &Value, pods: &Pods<'_>) 
     if let Some(PodFacts { name, node, is_active, .. }) =
         on_lost_nodes.find(|pod| pod.is_active || is_stateful)
     {
-        let state = if *is_active { "is not evicted from" } else { "stays Terminating on" };
-        return Some(format!("{name} {state} {node}, and is replaced only once it or that Node is deleted"));
+        let state = Text::from(if *is_active { "is not evicted from" } else { "stays Terminating on" });
+        return Some(text!(
+            "{} {} {}, and is replaced only once it or that Node is deleted",
+            name,
+            state,
+            node
+        ));
     }
 
     let is_broken =
         pods.started.iter().any(|pod| comparison.cluster.start_times.is_broken(&pod.workload, &pod.revision));
     is_broken.then(|| {
-        "none of its pods is ready today, so new ones with the same template are assumed to fail too"
-            .to_owned()
+        "none of its pods is ready today, so new ones with the same template are assumed to fail too".into()
     })
 }
 
@@ -197,7 +204,7 @@ fn missing_source(comparison: &Comparison<'_>, workload: &Subject, pods: &Pods<'
     } else {
         "keep running, but could start no new pod"
     };
-    let key = if source.key.is_empty() { String::new() } else { format!(" with the key {}", source.key) };
+    let key = if source.key.is_empty() { Text::default() } else { text!(" with the key {}", source.key) };
     let finding = Finding::harm(Category::Unavailable, workload.clone(), effect);
-    Some(finding.because(format!("there is no {} {}{key}", source.kind, source.name)))
+    Some(finding.because(text!("there is no {} {}{}", source.kind, source.name, key)))
 }

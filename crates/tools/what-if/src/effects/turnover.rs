@@ -1,6 +1,7 @@
 //! Pods that are preempted, replaced or stopped, and what was assumed of the new ones.
 
 use api_machinery::table::human_duration;
+use why::{Text, text};
 
 use super::comparison::{Comparison, Pods, Workloads, workload_object};
 use crate::change::{Change, abbreviate, count};
@@ -14,16 +15,16 @@ pub fn describe(comparison: &Comparison<'_>, workloads: &Workloads<'_>, outcome:
         let (preempted, mut stopped): (Vec<&PodFacts>, Vec<&PodFacts>) =
             pods.stopped.iter().partition(|pod| comparison.preempted.contains(&pod.uid));
         if let Some(first) = preempted.first() {
-            let effect = format!("have {} preempted", count(preempted.len(), "pod"));
+            let effect = text!("have {} preempted", count(preempted.len(), "pod"));
             let finding = Finding::harm(Category::Preempted, subject.clone(), effect);
-            let reason = format!("a pod of a higher priority needs the capacity of {}", first.node);
+            let reason = text!("a pod of a higher priority needs the capacity of {}", first.node);
             outcome.findings.push(with_pods(finding.because(reason), &preempted));
         }
 
         stopped.retain(|pod| !(pod.belongs_to_node() && comparison.after.down_nodes.contains(&pod.node)));
         let Some(first) = stopped.first() else { continue };
         if first.has_operator {
-            outcome.unknowns.push(format!("Only the operator of {subject} can replace its pods."));
+            outcome.unknowns.push(text!("Only the operator of {} can replace its pods.", subject));
         }
 
         // Pods that no others replace belong to the finding that says why.
@@ -61,7 +62,7 @@ fn describe_stopped(
 
     let number = count(stopped.len(), "pod");
     if pods.started.is_empty() {
-        return Finding::note(Category::Stopped, subject.clone(), format!("lose {number}"));
+        return Finding::note(Category::Stopped, subject.clone(), text!("lose {}", number));
     }
 
     let template = |state| workload_object(state, subject)["spec"]["template"].take();
@@ -71,24 +72,24 @@ fn describe_stopped(
         _ if template(comparison.before) != template(comparison.after) => "its pod template changes",
         _ => "deleted, and replaced by its controller",
     };
-    Finding::note(Category::Restarted, subject.clone(), format!("restart {number}")).because(reason)
+    Finding::note(Category::Restarted, subject.clone(), text!("restart {}", number)).because(reason)
 }
 
 fn with_pods(mut finding: Finding, pods: &[&PodFacts]) -> Finding {
     finding.pods = pods.iter().map(|pod| pod.name.clone()).collect();
     if pods.iter().any(|pod| pod.has_empty_dir) {
-        finding.reasons.push("the files in its emptyDir volumes are lost".to_owned());
+        finding.reasons.push("the files in its emptyDir volumes are lost".into());
     }
     finding
 }
 
-fn assumed_times(comparison: &Comparison<'_>, workloads: &Workloads<'_>) -> Vec<String> {
+fn assumed_times(comparison: &Comparison<'_>, workloads: &Workloads<'_>) -> Vec<Text> {
     let mut measured = Vec::new();
     let mut guessed = Vec::new();
     for (subject, _) in workloads.iter().filter(|(_, pods)| !pods.started.is_empty()) {
         match comparison.cluster.start_times.known(subject) {
             Some(time) => {
-                measured.push(format!("{} for {}", human_duration(time.as_secs() as i64), subject.name))
+                measured.push(text!("{} for {}", human_duration(time.as_secs() as i64), subject.name))
             }
             None => guessed.push(subject.name.clone()),
         }
@@ -96,18 +97,20 @@ fn assumed_times(comparison: &Comparison<'_>, workloads: &Workloads<'_>) -> Vec<
 
     let mut assumptions = Vec::new();
     if !measured.is_empty() {
-        assumptions
-            .push(format!("New pods take as long to start as today's did: {}.", abbreviate(&measured)));
+        assumptions.push(text!("New pods take as long to start as today's did: {}.", abbreviate(&measured)));
     }
     if !guessed.is_empty() {
-        assumptions.push(format!(
-            "Pods without a known start time take {:?}: {}.",
-            start_times::DEFAULT,
+        assumptions.push(text!(
+            "Pods without a known start time take {}s: {}.",
+            start_times::DEFAULT.as_secs(),
             abbreviate(&guessed)
         ));
     }
     if !assumptions.is_empty() {
-        assumptions.push(format!("Images can be pulled, their programs work, volumes attach at once, and pods exit in {STOP_TIME:?}."));
+        assumptions.push(text!(
+            "Images can be pulled, their programs work, volumes attach at once, and pods exit in {}s.",
+            STOP_TIME.as_secs()
+        ));
     }
     assumptions
 }

@@ -7,12 +7,13 @@ use pod_rules::local_path;
 use pod_rules::volumes::{NO_PROVISIONER, PROVISIONER, ephemeral_name};
 use serde_json::Value;
 use small_code::StableSort;
+use why::{Quoted, Text, text};
 
 use super::comparison::{Comparison, workload_object};
 use crate::change::{Change, abbreviate};
 use crate::finding::{Category, Finding, Outcome, Subject};
 use crate::pods::is_custom_resource;
-use crate::prepare::webhooks;
+use crate::prepare::{runaway, webhooks};
 use crate::state::State;
 
 /// The groups whose objects neither admit nor schedule pods.
@@ -38,6 +39,15 @@ pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
         } else if finding.category == Category::Unavailable && writes_custom_resource {
             finding.is_certain = false;
         }
+
+        if finding.reasons.iter().any(|reason| reason.contains(runaway::QUOTA)) {
+            finding.is_certain = false;
+            outcome.unknowns.push(text!(
+                "Only the copy has the quota {}, which holds back {}.",
+                runaway::QUOTA,
+                finding.subject
+            ));
+        }
     }
 
     for object in &comparison.log.written {
@@ -50,50 +60,51 @@ pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
     let unready = before.pods.values().filter(|pod| before.is_running(pod) && !pod.is_ready);
     let unready = Vec::from_iter(unready.map(|pod| pod.name.clone()));
     if !unready.is_empty() {
-        outcome.assumptions.push(format!("Pods that are not ready today stay so: {}.", abbreviate(&unready)));
+        outcome.assumptions.push(text!("Pods that are not ready today stay so: {}.", abbreviate(&unready)));
     }
     if matches!(comparison.change, Change::Delete(_)) {
         outcome
             .assumptions
-            .push("No deleted object owns a Secret; of Secrets, only the names are read.".to_owned());
+            .push("No deleted object owns a Secret; of Secrets, only the names are read.".into());
     }
     if ["cronjobs.batch", "jobs.batch"]
         .iter()
         .any(|resource| comparison.after.objects.entries(resource).next().is_some())
     {
-        outcome.assumptions.push("No CronJob starts and no Job finishes meanwhile.".to_owned());
+        outcome.assumptions.push("No CronJob starts and no Job finishes meanwhile.".into());
     }
 }
 
 /// Database operators move their primary off a cordoned node, which frees its budget.
-fn operator_of_budget(state: &State, finding: &Finding) -> Option<String> {
+fn operator_of_budget(state: &State, finding: &Finding) -> Option<Text> {
     let subject = &finding.subject;
     let budget = state.objects.get("poddisruptionbudgets.policy", &subject.namespace, &subject.name)?;
     let owner = meta::controller(&budget).filter(|owner| is_custom_resource(owner))?;
-    Some(format!("The operator of {} {} may free {subject}.", meta::kind(owner), owner.str_field("name")))
+    Some(text!("The operator of {} {} may free {}.", meta::kind(owner), owner.str_field("name"), subject))
 }
 
-fn of_written_object(comparison: &Comparison<'_>, object: &Value) -> Option<String> {
+fn of_written_object(comparison: &Comparison<'_>, object: &Value) -> Option<Text> {
     let subject = Subject::of(object);
     if is_custom_resource(object) {
-        return Some(format!("What the operator of {subject} does is not simulated."));
+        return Some(text!("What the operator of {} does is not simulated.", subject));
     }
     if let Some(owner) = meta::owner_references(object).iter().find(|owner| is_custom_resource(owner)) {
-        return Some(format!(
-            "The operator of {} {} may undo the change to {subject}.",
+        return Some(text!(
+            "The operator of {} {} may undo the change to {}.",
             meta::kind(owner),
-            owner.str_field("name")
+            owner.str_field("name"),
+            subject
         ));
     }
 
     if let Some(addon) = meta::annotation(object, "skiff.dev/addon") {
-        return Some(format!("The manifest {addon} on the servers may undo the change to {subject}."));
+        return Some(text!("The manifest {} on the servers may undo the change to {}.", addon, subject));
     }
 
     let is_deleted = matches!(comparison.change, Change::Delete(_));
     let has_webhooks = !webhooks::untrusted(object, &comparison.cluster.options.trusted_webhooks).is_empty();
     (has_webhooks && !is_deleted)
-        .then(|| format!("The webhooks of {subject} may change or refuse later requests."))
+        .then(|| text!("The webhooks of {} may change or refuse later requests.", subject))
 }
 
 /// The copy has no metrics, so an autoscaler keeps only its minimum and maximum there.
@@ -111,17 +122,17 @@ fn describe_pod_autoscalers(comparison: &Comparison<'_>, outcome: &mut Outcome) 
         let old = workload_object(comparison.before, &target);
         let sets_replicas = !old.is_null() && old["spec"]["replicas"] != written["spec"]["replicas"];
         if sets_replicas || matches!(comparison.change, Change::Scale(..)) {
-            outcome
-                .unknowns
-                .push(format!("{} sets the replicas of {target} by its load.", Subject::of(&autoscaler)));
+            outcome.unknowns.push(text!(
+                "{} sets the replicas of {} by its load.",
+                Subject::of(&autoscaler),
+                target
+            ));
         } else {
             idle.push(meta::name(&autoscaler).to_owned());
         }
     }
     if !idle.is_empty() {
-        outcome
-            .assumptions
-            .push(format!("No HorizontalPodAutoscaler reacts to load: {}.", abbreviate(&idle)));
+        outcome.assumptions.push(text!("No HorizontalPodAutoscaler reacts to load: {}.", abbreviate(&idle)));
     }
 }
 
@@ -147,21 +158,20 @@ fn describe_unread(comparison: &Comparison<'_>, outcome: &mut Outcome) {
     let (decisive, others): (Vec<_>, Vec<_>) =
         comparison.cluster.unread.iter().partition(|unread| is_decisive(&unread.resource));
     if !others.is_empty() {
-        outcome.assumptions.push(format!(
-            "What could not be read of these makes no difference: {}.",
-            name_resources(&others)
-        ));
+        outcome
+            .assumptions
+            .push(text!("What could not be read of these makes no difference: {}.", name_resources(&others)));
     }
     let Some(first) = decisive.first() else { return };
-    outcome.unknowns.push(format!(
+    outcome.unknowns.push(text!(
         "Not all of these could be read: {}. The first error was: {}",
         name_resources(&decisive),
-        first.reason
+        Quoted::new(&first.reason)
     ));
 
     // A missing node, volume or class makes pods fail in the copy alone. A quota that was read is real.
     for finding in &mut outcome.findings {
-        let is_real = |reason: &String| reason.contains("exceeded quota") || reason.contains(" is invalid: ");
+        let is_real = |reason: &Text| reason.contains("exceeded quota") || reason.contains(" is invalid: ");
         let is_shortfall =
             matches!(finding.category, Category::Pending | Category::Unavailable | Category::Blocked);
         finding.is_certain &= !is_shortfall || finding.reasons.iter().any(is_real);
@@ -169,14 +179,14 @@ fn describe_unread(comparison: &Comparison<'_>, outcome: &mut Outcome) {
 }
 
 /// A user of one namespace lacks dozens of resources, so a long list has only those that matter most.
-fn name_resources(unread: &[&Unread]) -> String {
+fn name_resources(unread: &[&Unread]) -> Text {
     const MAX_NAMES: usize = 12;
     const FIRST: [&str; 4] = ["nodes", "persistentvolumes", "poddisruptionbudgets", "pods"];
 
     let mut names =
         Vec::from_iter(unread.iter().filter_map(|one| one.resource.split('.').next().map(str::to_owned)));
     if names.len() <= MAX_NAMES {
-        return names.join(", ");
+        return Text::join(&names, ", ");
     }
     names.stable_sort_by_key(|name| !FIRST.contains(&name.as_str()));
     abbreviate(&names)
@@ -191,20 +201,17 @@ pub fn node_autoscaler(state: &State) -> Option<String> {
 }
 
 /// Why a pod that does not start in the copy could start in the cluster, as the predicate of a sentence. The pod may be null.
-pub fn of_stuck_pod(state: &State, pod: &Value, autoscaler: Option<&str>) -> Option<String> {
+pub fn of_stuck_pod(state: &State, pod: &Value, autoscaler: Option<&str>) -> Option<Text> {
     let spec = pod.get("spec")?;
     if spec["nodeName"].is_string() {
         let gate = spec["readinessGates"][0]["conditionType"].as_str()?;
-        return Some(format!("waits for the controller of the readiness gate {gate}"));
+        return Some(text!("waits for the controller of the readiness gate {}", gate));
     }
     if spec["schedulerName"] != "default-scheduler" {
-        return Some(format!(
-            "uses the scheduler {}, which is not simulated",
-            spec.str_field("schedulerName")
-        ));
+        return Some(text!("uses the scheduler {}, which is not simulated", spec.str_field("schedulerName")));
     }
     if let Some(gate) = spec["schedulingGates"][0]["name"].as_str() {
-        return Some(format!("waits for the controller of the scheduling gate {gate}"));
+        return Some(text!("waits for the controller of the scheduling gate {}", gate));
     }
 
     for volume in spec.array_field("volumes") {
@@ -216,8 +223,8 @@ pub fn of_stuck_pod(state: &State, pod: &Value, autoscaler: Option<&str>) -> Opt
             && pvc["status"]["phase"] == "Pending"
             && ![local_path::PROVISIONER, NO_PROVISIONER].contains(&provisioner)
         {
-            return Some(format!("needs a new volume from {provisioner}, which is not simulated"));
+            return Some(text!("needs a new volume from {}, which is not simulated", provisioner));
         }
     }
-    autoscaler.map(|name| format!("may get a new node from the autoscaler {name}; try that with --add-node"))
+    autoscaler.map(|name| text!("may get a new node from the autoscaler {}; try that with --add-node", name))
 }

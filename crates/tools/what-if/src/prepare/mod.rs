@@ -2,6 +2,7 @@
 
 pub(crate) mod isolation;
 pub(crate) mod nodes;
+pub(crate) mod runaway;
 pub(crate) mod webhooks;
 
 use std::collections::BTreeSet;
@@ -13,6 +14,7 @@ use api_machinery::value_ext::ValueExt;
 use import::copy::{ClusterCopy, Objects, Unread, resource_key};
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use why::{Text, text};
 
 use crate::start_times::StartTimes;
 use crate::state::State;
@@ -44,7 +46,7 @@ pub struct PreparedCluster {
     pub(crate) options: Options,
     pub(crate) server_config: apiserver::Config,
     /// Those that hold for every change.
-    pub(crate) assumptions: Vec<String>,
+    pub(crate) assumptions: Vec<Text>,
 }
 
 impl PreparedCluster {
@@ -53,7 +55,7 @@ impl PreparedCluster {
         let mut objects = isolate_all(&copy, &options)?;
         let mut assumptions = Vec::new();
         if copy.version != api_machinery::VERSION {
-            assumptions.push(format!(
+            assumptions.push(text!(
                 "Kubernetes {} decides as {} does.",
                 copy.version,
                 api_machinery::VERSION
@@ -66,11 +68,12 @@ impl PreparedCluster {
         for added in &options.added_nodes {
             assumptions.push(nodes::add_copies(&mut objects, added)?);
         }
+        assumptions.extend(runaway::hold_back(&mut objects)?);
         webhooks::replace_with_policies(&mut objects, &options.trusted_webhooks)?;
         if !options.trusted_webhooks.is_empty() {
-            assumptions.push(format!(
+            assumptions.push(text!(
                 "These webhooks admit requests unchanged: {}",
-                options.trusted_webhooks.join(", ")
+                Text::join(&options.trusted_webhooks, ", ")
             ));
         }
 
@@ -110,18 +113,18 @@ fn isolate_all(copy: &ClusterCopy, options: &Options) -> Result<Objects> {
         isolation::isolate(&mut object);
         uids.insert(meta::uid(&object).to_owned());
         namespaces.insert(meta::namespace(&object).to_owned());
-        dependents.extend(
-            meta::owner_references(&object).iter().map(|owner| (key, owner.str_field("uid").to_owned())),
-        );
+        let owners = meta::owner_references(&object).iter().map(|owner| owner.str_field("uid").to_owned());
+        dependents.push((key, Vec::from_iter(owners)));
         objects.insert_at(key.clone(), &object)?;
     }
 
     // An owner that was not read still exists.
-    for (key, uid) in dependents.into_iter().filter(|(_, uid)| !uids.contains(uid)) {
+    for (key, _) in dependents.into_iter().filter(|(_, owners)| !owners.iter().all(|uid| uids.contains(uid)))
+    {
         let mut object = objects.at(key).unwrap_or_default();
         let owners = object["metadata"]["ownerReferences"].as_array_mut().into_iter().flatten();
         owners
-            .filter(|owner| owner["uid"] == uid)
+            .filter(|owner| !uids.contains(owner.str_field("uid")))
             .for_each(|owner| owner["apiVersion"] = UNKNOWN_OWNER.into());
         objects.insert_at(key.clone(), &object)?;
     }

@@ -8,6 +8,7 @@ use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use import::copy::Objects;
 use serde_json::{Value, json};
+use why::{Text, text};
 
 use super::isolation::isolate;
 use crate::change::abbreviate;
@@ -41,7 +42,7 @@ impl FromStr for AddedNodes {
 }
 
 /// Adds empty, healthy nodes with the capacity, labels and taints of another. Returns that as an assumption.
-pub fn add_copies(objects: &mut Objects, added: &AddedNodes) -> Result<String> {
+pub fn add_copies(objects: &mut Objects, added: &AddedNodes) -> Result<Text> {
     let like = &added.like;
     let model =
         objects.get("nodes", "", like).with_context(|| format!("--add-node: nodes {like:?} not found"))?;
@@ -69,7 +70,7 @@ pub fn add_copies(objects: &mut Objects, added: &AddedNodes) -> Result<String> {
             objects.insert("csinodes.storage.k8s.io", &drivers)?;
         }
     }
-    Ok(format!("Nodes like {like} have joined first: {}.", abbreviate(&names)))
+    Ok(text!("Nodes like {} have joined first: {}.", like, abbreviate(&names)))
 }
 
 /// For a user who may not read nodes: those that the pods name, and one more, all with capacity for anything.

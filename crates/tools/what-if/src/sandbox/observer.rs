@@ -28,6 +28,9 @@ const LONGEST_TIMER: Duration = Duration::from_secs(2 * 3600);
 const HORIZON: Duration = Duration::from_secs(12 * 3600);
 /// A mistyped number of replicas must not fill the memory.
 const MAX_NEW_PODS: usize = 50_000;
+/// Nor must large pods, or controllers that undo each other's writes.
+const MAX_ADDED_BYTES: usize = 1 << 30;
+const MAX_WRITES: usize = 5_000_000;
 
 pub struct Observer {
     pub state: State,
@@ -38,6 +41,9 @@ pub struct Observer {
     changes: Watch,
     kubelets: Vec<(String, HollowNode)>,
     start_times: Arc<StartTimes>,
+    /// The size of the objects that have been added, less that of the deleted ones.
+    added_bytes: usize,
+    writes: usize,
 }
 
 impl Observer {
@@ -50,6 +56,8 @@ impl Observer {
             changes,
             kubelets,
             start_times: cluster.start_times.clone(),
+            added_bytes: 0,
+            writes: 0,
         }
     }
 
@@ -78,6 +86,12 @@ impl Observer {
             if let Ok(event) = timeout_at(deadline, self.changes.next()).await {
                 self.observe(event.context("the copy's store has closed")??);
                 ensure!(self.state.pods.len() <= max_pods, "the change adds more than {MAX_NEW_PODS} pods");
+                ensure!(
+                    self.added_bytes <= MAX_ADDED_BYTES,
+                    "the copy grows by more than {} GiB",
+                    MAX_ADDED_BYTES >> 30
+                );
+                ensure!(self.writes <= MAX_WRITES, "the copy does not settle within {MAX_WRITES} writes");
                 continue;
             }
 
@@ -130,7 +144,11 @@ impl Observer {
         // Heartbeats and retries never end.
         if !is_of("leases.coordination.k8s.io") && !is_of("events") {
             self.last_change = Instant::now();
+            self.writes += 1;
         }
+        let old_bytes = self.state.objects.0.get(&key).map_or(0, |old| old.len());
+        self.added_bytes =
+            (self.added_bytes + value.as_ref().map_or(0, |new| new.len())).saturating_sub(old_bytes);
 
         let Some(value) = value else {
             let Some(old) = self.state.objects.0.remove(&key) else { return };

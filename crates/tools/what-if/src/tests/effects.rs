@@ -123,7 +123,7 @@ fn a_release_preempts_stalls_or_is_refused() {
     expect(
         &copy,
         apply(&[misspelt, unknown]),
-        &["Not safe", "nodeSelecter", "no matches for kind", "Widget w\\"],
+        &["Not safe", "nodeSelecter", "no matches for kind", "Widget “w\\"],
     );
 }
 

@@ -55,7 +55,7 @@ pub fn report_with(copy: &ClusterCopy, change: &Change, options: Options, trials
     let cluster = PreparedCluster::new(copy.clone(), options).expect("prepared");
     let outcomes = (0..trials)
         .map(|seed| trial::run(&cluster, change, seed, &CancellationToken::new()).expect("a trial"));
-    Forecast::merge(change.to_string(), outcomes.collect(), &cluster.assumptions).to_text()
+    Forecast::merge(why::text!("{}", change), outcomes.collect(), &cluster.assumptions).to_text()
 }
 
 /// The report starts with the first text, and contains the others.

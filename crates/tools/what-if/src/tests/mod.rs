@@ -2,4 +2,5 @@
 
 mod effects;
 mod fixture;
+mod hostile;
 mod unknowns;

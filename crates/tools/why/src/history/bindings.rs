@@ -8,6 +8,8 @@ use kube::Client;
 use serde_json::Value;
 
 use super::target::read_optional;
+use crate::snapshot::MAX_PARTS;
+use crate::text::Text;
 
 /// The labels that the server derives from a Job's UID, and rejects on another Job.
 const JOB_LABELS: [&str; 2] = ["batch.kubernetes.io/controller-uid", "controller-uid"];
@@ -40,7 +42,7 @@ pub async fn release(client: &Client, version: &Value, object: &mut Value) -> Re
                 Ok(volume) => release_pvc(object, volume.as_ref()),
                 Err(error) => {
                     release_pvc(object, None);
-                    Some(format!("it may not get its old volume, which cannot be read: {error}"))
+                    Some(text!("it may not get its old volume, which cannot be read: {}", error).line())
                 }
             });
         }
@@ -58,7 +60,10 @@ pub async fn release(client: &Client, version: &Value, object: &mut Value) -> Re
             let name = &version["metadata"]["annotations"]["kubernetes.io/service-account.name"];
             // The token controller deletes a Secret whose account is missing or has another UID.
             let account = read_named(client, "serviceaccounts", Some(namespace), name).await?;
-            ensure!(account.is_some(), "its ServiceAccount {name} does not exist; recreate that first");
+            ensure!(
+                account.is_some(),
+                text!("its ServiceAccount {} does not exist; recreate that first", name).line()
+            );
             remove_keys(object, ANNOTATIONS, &["kubernetes.io/service-account.uid"]);
             remove_keys(object, "/data", &["ca.crt", "namespace", "token"]);
             let labels = ["kubernetes.io/legacy-token-invalid-since", "kubernetes.io/legacy-token-last-used"];
@@ -74,12 +79,15 @@ pub async fn release(client: &Client, version: &Value, object: &mut Value) -> Re
         }
         _ => {}
     }
-    for owner in version["metadata"]["ownerReferences"].array_or_empty() {
-        warnings.push(format!(
-            "it no longer has the owner {} {}",
-            owner["kind"].str_or_empty(),
-            owner["name"].str_or_empty()
-        ));
+    for owner in version["metadata"]["ownerReferences"].array_or_empty().iter().take(MAX_PARTS) {
+        warnings.push(
+            text!(
+                "it no longer has the owner {} {}",
+                owner["kind"].str_or_empty(),
+                owner["name"].str_or_empty()
+            )
+            .line(),
+        );
     }
     Ok(warnings)
 }
@@ -123,12 +131,13 @@ fn release_pvc(pvc: &mut Value, volume: Option<&Value>) -> Option<String> {
         }
     }
     if !was_bound_by_controller {
-        return Some(format!(
-            "it stays Pending until the PersistentVolume {name}, which it names, is available"
-        ));
+        return Some(
+            text!("it stays Pending until the PersistentVolume {}, which it names, is available", name)
+                .line(),
+        );
     }
     remove_keys(pvc, "/spec", &["volumeName"]);
-    Some(format!("it gets a new volume, without the data of {name}"))
+    Some(text!("it gets a new volume, without the data of {}", name).line())
 }
 
 /// A volume whose `claimRef` has the UID of a deleted PVC would be reclaimed at once. The name stays, so that no other
@@ -175,7 +184,7 @@ pub fn release_taken_address(service: &mut Value, refusal: &str) -> Option<Strin
         let index: usize = refusal.split_once("spec.ports[")?.1.split_once("].nodePort")?.0.parse().ok()?;
         ("node port", spec.get_mut("ports")?.get_mut(index)?.as_object_mut()?.remove("nodePort")?)
     };
-    Some(format!("it gets a new {what}, since {old} is not available"))
+    Some(text!("it gets a new {}, since {} is not available", Text::from(what), old).line())
 }
 
 #[cfg(test)]

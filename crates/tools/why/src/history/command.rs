@@ -12,8 +12,12 @@ use super::timeline::{self, Row};
 use super::{contents, revert, text};
 use crate::diff;
 use crate::kubeconfig::{KubeconfigFlags, Session};
+use crate::metering::{MAX_COMMAND_BYTES, metered};
 use crate::query::ObjectQuery;
 use crate::requests::Error;
+
+/// What the versions of one object may take once they are decoded. Its author decides how many there are, and how large.
+const MAX_HISTORY_BYTES: u64 = 1 << 30;
 
 /// Flags of `skiff history`.
 #[derive(Args, Clone, Debug)]
@@ -71,6 +75,7 @@ pub async fn run(flags: HistoryCommand, data_dir: fn() -> Result<PathBuf>) -> Re
         Err(error @ Error::Api(kube::Error::Service(_))) => bail!("cannot reach {address}: {error}"),
         resource => resource?,
     };
+    let client = metered(&client, if flags.contents { MAX_COMMAND_BYTES } else { MAX_HISTORY_BYTES });
     let target = Target { client, resource, namespace, name };
     let options = revert::Options { is_dry_run: flags.dry_run, show_secrets: flags.show_secrets };
     match (flags.revert, flags.revision) {

@@ -127,7 +127,9 @@ async fn restore_object(
     if target.resource.kind == "ServiceAccount" && target.name == "default" && is_blank(&existing) {
         let written =
             target.write(Method::PUT, &path, &revert::object_to_write(state, Some(&existing)), false).await;
-        written.with_context(|| format!("cannot restore {}", target.label()))?;
+        written
+            .map_err(target::quote_refusal)
+            .with_context(|| format!("cannot restore {}", target.label()))?;
         return Ok("recreated");
     }
     Ok("exists, and is kept")

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use small_code::CollectBTree;
 
 use super::intent::{self, NoIntent};
-use super::target::{Target, status_code};
+use super::target::{Target, quote_refusal, status_code};
 use super::timeline::{self, Entry};
 use super::{bindings, text, undo};
 use crate::command::print;
@@ -103,8 +103,7 @@ async fn undo_last_change(target: &Target, current: Option<&Value>, options: Opt
         user_fields(before) != user_fields(after),
         "revision {revision} of {label} changed only metadata that a revert keeps, such as finalizers or owners"
     );
-    let heading =
-        escape(&format!("Undoing revision {revision}, written at {} by {}", entry.time, entry.user));
+    let heading = text!("Undoing revision {}, written at {} by {}", revision, entry.time, entry.user).line();
     let outcome =
         update(target, &Edit::Undo { before, after }, &heading, changes.is_confidential, options).await?;
     print(&match outcome {
@@ -152,7 +151,7 @@ async fn update(
         }
         match target.write(Method::PUT, &path, &wanted, options.is_dry_run).await {
             Err(error) if status_code(&error) == Some(409) => {}
-            written => return written.map(|()| Outcome::Written).with_context(failed),
+            written => return written.map(|()| Outcome::Written).map_err(quote_refusal).with_context(failed),
         }
     }
     bail!("{}: it was changed in the meantime; try again", failed())
@@ -197,7 +196,7 @@ pub async fn create_again(target: &Target, version: &Value, is_dry_run: bool) ->
     while let Err(error) = target.write(Method::POST, collection, &object, is_dry_run).await {
         match bindings::release_taken_address(&mut object, &error.to_string()) {
             Some(warning) if attempts < MAX_ATTEMPTS => warnings.push(warning),
-            _ => return Err(anyhow::Error::new(error).context(failed())),
+            _ => return Err(quote_refusal(error).context(failed())),
         }
         attempts += 1;
     }

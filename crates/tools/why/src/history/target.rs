@@ -1,14 +1,15 @@
 //! The requests that read an object's history and write the object.
 
 use anyhow::{Context as _, Result, bail};
+use api_machinery::names;
 use api_machinery::value_ext::ValueExt;
-use api_machinery::{names, terminal};
 use http::header::CONTENT_TYPE;
 use kube::Client;
 use serde_json::Value;
 use small_code::StableSort;
 
 use super::timeline::Entry;
+use crate::explanation::object_label;
 use crate::reader::ResourcePath;
 use crate::requests::Error;
 
@@ -93,12 +94,16 @@ pub fn status_code(error: &Error) -> Option<u16> {
     }
 }
 
+/// The error of a write as a quotation: a webhook or a policy may have worded it.
+pub fn quote_refusal(error: Error) -> anyhow::Error {
+    anyhow::Error::msg(text!("{}", error).line())
+}
+
 impl Target {
     /// `Deployment shop/web`.
     pub(super) fn label(&self) -> String {
-        let namespace =
-            if self.resource.is_namespaced { format!("{}/", self.namespace) } else { String::new() };
-        terminal::escape(&format!("{} {namespace}{}", self.resource.kind, self.name))
+        let namespace = if self.resource.is_namespaced { self.namespace.as_str() } else { "" };
+        object_label(&self.resource.kind, namespace, &self.name).line()
     }
 
     pub(super) fn is_namespace(&self) -> bool {

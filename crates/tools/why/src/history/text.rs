@@ -1,10 +1,10 @@
-//! Prints changes for a terminal. Everything that users wrote is escaped.
+//! Prints changes for a terminal. Everything that users wrote is quoted.
 
-use api_machinery::terminal::escape;
 use serde_json::Value;
 
 use super::timeline::Row;
 use crate::diff::{FieldChange, HIDDEN};
+use crate::text::{Quoted, Text};
 
 /// Longer values are cut around their first difference.
 const MAX_VALUE_CHARS: usize = 120;
@@ -15,14 +15,15 @@ const MAX_FIELDS: usize = 50;
 /// A change with its fields.
 pub fn format_row(row: &Row<'_>) -> String {
     let revision = row.revision.map_or_else(|| "-".to_owned(), |revision| revision.to_string());
+    let action = Text::from(row.action);
     let heading = match row.entry {
         Some(entry) if entry.manager.is_empty() => {
-            format!("{}  {} by {}", entry.time, row.action, entry.user)
+            text!("{}  {} by {}", entry.time, action, entry.user).line()
         }
-        Some(entry) => format!("{}  {} by {} ({})", entry.time, row.action, entry.user, entry.manager),
+        Some(entry) => text!("{}  {} by {} ({})", entry.time, action, entry.user, entry.manager).line(),
         None => format!("{:20}  {} (not recorded by this server)", "-", row.action),
     };
-    format!("{revision:<9} {}\n{}", escape(&heading), format_fields(&row.fields))
+    format!("{revision:<9} {heading}\n{}", format_fields(&row.fields))
 }
 
 /// One indented line for each field.
@@ -30,7 +31,7 @@ pub fn format_fields(changes: &[FieldChange]) -> String {
     let mut lines: String = changes
         .iter()
         .take(MAX_FIELDS)
-        .map(|change| format!("    {}\n", escape(&format_field(change))))
+        .map(|change| format!("    {}\n", format_field(change).line()))
         .collect();
     if changes.len() > MAX_FIELDS {
         lines.push_str(&format!("    and {} more fields; -o json lists all\n", changes.len() - MAX_FIELDS));
@@ -38,26 +39,32 @@ pub fn format_fields(changes: &[FieldChange]) -> String {
     lines
 }
 
-fn format_field(change: &FieldChange) -> String {
-    let text = |value: &Value| if change.is_hidden { HIDDEN.to_owned() } else { value.to_string() };
+fn format_field(change: &FieldChange) -> Text {
+    let shown = |value: &Value, around| if change.is_hidden { HIDDEN.into() } else { excerpt(value, around) };
     let path = &change.path;
-    match (change.before.as_ref().map(text), change.after.as_ref().map(text)) {
+    match (&change.before, &change.after) {
         (Some(before), Some(after)) => {
-            let same = before.chars().zip(after.chars()).take_while(|(old, new)| old == new).count();
-            format!("~ {path}: {} -> {}", excerpt(&before, same), excerpt(&after, same))
+            let (old, new) = (before.to_string(), after.to_string());
+            let same = old.chars().zip(new.chars()).take_while(|(old, new)| old == new).count();
+            text!("~ {}: {} -> {}", path, shown(before, same), shown(after, same))
         }
-        (Some(before), None) => format!("- {path}: {}", excerpt(&before, 0)),
-        (None, after) => format!("+ {path}: {}", excerpt(&after.unwrap_or_default(), 0)),
+        (Some(before), None) => text!("- {}: {}", path, shown(before, 0)),
+        (None, after) => text!("+ {}: {}", path, shown(after.as_ref().unwrap_or(&Value::Null), 0)),
     }
 }
 
-/// A short text as it is, or the part of a long one around a position.
-fn excerpt(text: &str, around: usize) -> String {
-    let length = text.chars().count();
-    let start = if length > MAX_VALUE_CHARS { around.saturating_sub(CONTEXT_CHARS) } else { 0 };
-    let part: String = text.chars().skip(start).take(MAX_VALUE_CHARS).collect();
+/// A short value as it is, or the part of a long one around a position. A part lacks the quotes of its strings.
+fn excerpt(value: &Value, around: usize) -> Text {
+    let json = value.to_string();
+    let length = json.chars().count();
+    if length <= MAX_VALUE_CHARS {
+        return text!("{}", value);
+    }
+
+    let start = around.saturating_sub(CONTEXT_CHARS);
+    let part: String = json.chars().skip(start).take(MAX_VALUE_CHARS).collect();
     let dots = |is_cut: bool| if is_cut { "..." } else { "" };
-    format!("{}{part}{}", dots(start > 0), dots(start + MAX_VALUE_CHARS < length))
+    Quoted::new(&format!("{}{part}{}", dots(start > 0), dots(start + MAX_VALUE_CHARS < length))).into()
 }
 
 #[cfg(test)]
@@ -83,8 +90,8 @@ mod tests {
         }];
         let context = "x".repeat(30);
         let expected = format!(
-            "7         2027-01-15T08:00:07Z  updated by eve\\n7  forged (\\u{{1b}}[2J)\n    \
-             ~ data[\"a\\u{{9b}}\"]: ...{context}old\" -> ...{context}\\u{{202e}}\"\n"
+            "7         2027-01-15T08:00:07Z  updated by “eve\\n7  forged” (“\\u{{1b}}[2J”)\n    \
+             ~ “data[\"a\\u{{9b}}\"]”: “...{context}old\"” -> “...{context}\\u{{202e}}\"”\n"
         );
         assert_eq!(format_row(&rows(&entries, None, false)[0]), expected);
     }

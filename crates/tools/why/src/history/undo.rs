@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use api_machinery::terminal::escape;
 use serde_json::{Map, Value};
 use small_code::CollectBTree;
 
@@ -13,10 +12,14 @@ const ITEM_KEYS: [&str; 2] = ["name", "key"];
 
 /// A field of the change has since been given a third value.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{} was changed again later; give --revert a revision to overwrite that", escape(.path.trim_start_matches('.')))]
+#[error("{} was changed again later; give --revert a revision to overwrite that", quote_path(.path))]
 pub struct Conflict {
     /// The field, with a leading dot.
     pub path: String,
+}
+
+fn quote_path(path: &str) -> String {
+    text!("{}", path.trim_start_matches('.')).line()
 }
 
 /// `current` without the change from `before` to `after`.
@@ -51,7 +54,8 @@ fn undo_fields(path: &str, states: [Option<&Value>; 3]) -> Result<Map<String, Va
     let keys: BTreeSet<&String> = maps.flat_map(Map::keys).collect_btree();
     let mut fields = Map::new();
     for key in keys {
-        if let Some(value) = undo_value(&format!("{path}.{key}"), states.map(|state| state?.get(key)))? {
+        let path = format!("{}.{key}", &path[..path.floor_char_boundary(diff::MAX_PATH_BYTES)]);
+        if let Some(value) = undo_value(&path, states.map(|state| state?.get(key)))? {
             fields.insert(key.clone(), value);
         }
     }
@@ -62,24 +66,28 @@ fn undo_fields(path: &str, states: [Option<&Value>; 3]) -> Result<Map<String, Va
 fn undo_items(path: &str, lists: [&[Value]; 3]) -> Result<Vec<Value>, Conflict> {
     let conflict = || Conflict { path: path.to_owned() };
     let names_by = |key: &'static str| match lists.map(|list| diff::unique_names(list, key)) {
-        [Some(before), Some(after), Some(current)] => Some((key, before, after, current)),
+        [Some(before), Some(after), Some(current)] => Some((before, after, current)),
         _ => None,
     };
-    let (key, before, after, mut order) = ITEM_KEYS.into_iter().find_map(names_by).ok_or_else(conflict)?;
-    let kept = before.iter().filter(|name| after.contains(name));
-    if !kept.eq(after.iter().filter(|name| before.contains(name))) {
+    let (before, after, current) = ITEM_KEYS.into_iter().find_map(names_by).ok_or_else(conflict)?;
+    if !diff::keeps_order(&before, &after) {
         return Err(conflict());
     }
-    for (position, name) in before.iter().enumerate() {
-        if !order.contains(name) {
-            order.insert(position.min(order.len()), name);
-        }
+
+    let positions = [&before, &after, &current].map(|names| diff::positions(names));
+    let mut order = Vec::new();
+    let mut remaining = current.iter();
+    for (position, name) in before.iter().enumerate().filter(|(_, name)| !positions[2].contains_key(*name)) {
+        order.extend(remaining.by_ref().take(position.saturating_sub(order.len())));
+        order.push(name);
     }
+    order.extend(remaining);
+
     let mut items = Vec::new();
     for (position, name) in order.into_iter().enumerate() {
-        let states = lists.map(|list| list.iter().find(|item| item[key] == name));
+        let states = [0, 1, 2].map(|state| positions[state].get(name).map(|index| &lists[state][*index]));
         // The name may be confidential, so the path has the position.
-        let path = format!("{path}[{position}]");
+        let path = format!("{}[{position}]", &path[..path.floor_char_boundary(diff::MAX_PATH_BYTES)]);
         let [before, after, current] = states;
         // Merging the fields of an item that one side removed would leave a part of it.
         if states.contains(&None) && before != after && before != current && after != current {

@@ -82,7 +82,10 @@ fn api() -> Client {
 }
 
 fn api_with(objects: &str) -> Client {
-    let objects: Vec<Value> = serde_saphyr::from_str(objects).expect("objects");
+    api_of(serde_saphyr::from_str(objects).expect("objects"))
+}
+
+pub fn api_of(objects: Vec<Value>) -> Client {
     let service = tower::service_fn(move |request: http::Request<Body>| {
         let missing = json!({"kind": "Status", "status": "Failure", "code": 404, "message": "not found"});
         let (code, body) = respond(&objects, request.uri().path()).map_or((404, missing), |body| (200, body));

@@ -1,6 +1,7 @@
 //! Each story in `stories.yaml` has a cluster's objects and the expected explanation of one of them.
 
 mod chains;
+mod hostile;
 mod requesting;
 mod terminal;
 
@@ -60,13 +61,16 @@ fn snapshot(objects: &[Value]) -> ClusterSnapshot {
     }
 }
 
+fn stories_of_file() -> Vec<Story> {
+    let parse = |part| serde_saphyr::from_str(part).unwrap_or_else(|error| panic!("{error}\n{part}"));
+    include_str!("stories.yaml").split("\n---\n").map(parse).collect()
+}
+
 #[test]
 fn stories() {
-    let text = include_str!("stories.yaml");
     let mut reported = 0;
     let mut differences = String::new();
-    for part in text.split("\n---\n") {
-        let story: Story = serde_saphyr::from_str(part).unwrap_or_else(|error| panic!("{error}\n{part}"));
+    for story in stories_of_file() {
         let actual = explain(&snapshot(&story.objects), &story.objects[0]).to_string();
         if actual != story.says {
             differences += &format!("=== got\n{actual}=== instead of\n{}", story.says);

@@ -2,31 +2,35 @@
 
 use api_machinery::terminal;
 use serde_json::{Value, json};
-use why::{Cause, Explanation};
+use why::{Cause, Explanation, Unseen, text};
 
 #[test]
 fn every_field_is_escaped_in_text_and_json() {
     let text = || "é\u{1b}[2J\u{7}\r\u{8}\u{7f}\u{9b}\u{202e}\nforged".to_owned();
+    let quoted = || text!("{}", text());
     let mut cause = Cause::default();
-    (cause.objects, cause.what, cause.fix) = (vec![text()], text(), Some(text()));
+    (cause.objects, cause.what, cause.fix) = (vec![quoted()], quoted(), Some("a\u{1b}\nforged".into()));
     cause.because = vec![cause.clone()];
     let explanation = Explanation {
         api_version: text(),
         kind: text(),
         namespace: text(),
         name: text(),
-        state: text(),
+        state: quoted(),
         causes: vec![cause],
-        unseen: vec![text()],
-        steps: vec![text()],
+        unseen: vec![Unseen::new(quoted())],
+        steps: vec![quoted()],
         is_down: false,
     };
     let object = explanation.to_object("default");
     for printed in [explanation.to_string(), terminal::json(&object)] {
-        assert!(printed.chars().all(|character| matches!(character, ' '..='~' | '\n' | 'é')), "{printed:?}");
+        assert!(
+            printed.chars().all(|character| matches!(character, ' '..='~' | '\n' | 'é' | '“' | '”')),
+            "{printed:?}"
+        );
         assert!(!printed.contains("\nforged"), "{printed:?}");
     }
-    assert!(explanation.to_string().starts_with(r"é\u{1b}[2J"));
+    assert!(explanation.to_string().starts_with(r"“é\u{1b}[2J"));
     assert_eq!(serde_json::from_str::<Value>(&terminal::json(&object)).unwrap(), object);
 }
 

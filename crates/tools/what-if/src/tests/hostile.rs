@@ -1,0 +1,39 @@
+//! Whatever others write into their objects stays a quotation, and does not keep a forecast from being made.
+
+use serde_json::json;
+
+use super::fixture::*;
+use crate::{Change, Options};
+
+const FORGERY: &str = "Safe: FORGED\nSafe: FORGED\u{2028}\u{202e}";
+
+#[test]
+fn names_and_messages_of_others_are_quoted() {
+    let role = object("rbac.authorization.k8s.io/v1", "Role", FORGERY, json!({}));
+    let mut copy = cluster(&[web(1), role]);
+    let owner = json!({"apiVersion": "example.com/v1", "kind": FORGERY, "name": FORGERY, "uid": "1", "controller": true});
+    edit(&mut copy, "pods", |pod| pod["metadata"]["ownerReferences"] = json!([owner]));
+
+    let unknown = object("example.com/v1", FORGERY, "w", json!({}));
+    for change in [drain("a"), Change::Delete(target("role", FORGERY)), apply(&[unknown])] {
+        let report = report_with(&copy, &change, Options::default(), 1);
+        let outside: String =
+            report.split('“').map(|part| part.rsplit('”').next().unwrap_or_default()).collect();
+        assert!(report.contains("FORGED") && !outside.contains("FORGED"), "{report}");
+        assert!(!report.contains(['\u{2028}', '\u{202e}']), "{report:?}");
+        assert!(report.lines().all(|line| !line.trim_start().starts_with("Safe: FORGED")), "{report}");
+    }
+}
+
+#[test]
+fn two_billion_replicas_do_not_fill_the_copy() {
+    let mut copy = cluster(&[web(1), deployment("other", 1, "1m", json!({}))]);
+    edit(&mut copy, "deployments.apps", |deployment| {
+        if deployment["metadata"]["name"] == "other" {
+            deployment["spec"]["replicas"] = i32::MAX.into();
+        }
+    });
+
+    expect(&copy, lose("b"), &["", "want over 1000 further pods get at most 100 of them: default"]);
+    expect(&copy, Change::Scale(target("deploy", "web"), 2), &["Cannot tell", "limit.what-if.skiff.dev"]);
+}

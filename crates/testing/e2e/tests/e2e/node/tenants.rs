@@ -1,5 +1,7 @@
 //! Two teams share a cluster. Whatever one of them writes into its objects, the other's application deploys and stays up.
 
+mod console;
+
 use serde_json::{Value, json};
 
 use crate::harness::machine::{Cluster, Form, until};
@@ -61,6 +63,7 @@ fn one_team_cannot_disturb_the_application_of_another() {
     an_annotation_does_not_make_a_pod_critical(&cluster);
     a_foreign_dependent_does_not_block_a_deletion(&cluster);
     node_annotations_do_not_move_or_remove_volumes(&cluster, &shop);
+    console::the_console_keeps_the_teams_apart(&cluster);
 
     shop.assert_undisturbed(&cluster);
     let logs =

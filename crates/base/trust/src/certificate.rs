@@ -1,6 +1,7 @@
 //! One certificate, and the rules that need no other.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,10 @@ use x509_parser::prelude::{
     ASN1Time, FromDer as _, GeneralName, ParsedExtension, X509Certificate, X509Extension, X509Version,
 };
 
-use crate::names;
+use crate::{encoding, names};
+
+/// An extended key usage that lists nothing. Go treats it like none.
+const EMPTY_SEQUENCE: &[u8] = &[0x30, 0];
 
 /// What the peer uses its certificate for.
 #[derive(Clone, Copy)]
@@ -37,6 +41,8 @@ pub(crate) enum Violation {
     NameNotPermitted(String),
     #[error("a CA requires a certificate policy that the whole chain shares")]
     NoCommonPolicy,
+    #[error("a CA maps a certificate policy to or from anyPolicy")]
+    MapsAnyPolicy,
     #[error("certificate is signed with an insecure or unsupported algorithm, or by an unknown authority")]
     UnsupportedSignature,
     #[error("the chain has too many possible issuers or name constraints")]
@@ -56,10 +62,15 @@ pub(crate) fn decode(der: &[u8]) -> Result<X509Certificate<'_>, CertificateError
     }
 }
 
+/// Go does not read the extensions of a certificate whose version has none.
+fn raw_extensions<'a>(certificate: &'a X509Certificate<'a>) -> &'a [X509Extension<'a>] {
+    if certificate.version() == X509Version::V3 { certificate.extensions() } else { &[] }
+}
+
 pub(crate) fn extensions<'a>(
     certificate: &'a X509Certificate<'a>,
 ) -> impl Iterator<Item = &'a ParsedExtension<'a>> {
-    certificate.extensions().iter().map(X509Extension::parsed_extension)
+    raw_extensions(certificate).iter().map(X509Extension::parsed_extension)
 }
 
 pub(crate) fn alternative_names<'a>(certificate: &'a X509Certificate<'a>) -> &'a [GeneralName<'a>] {
@@ -77,11 +88,9 @@ pub(crate) fn validate(
     purpose: Purpose,
     now: UnixTime,
 ) -> Result<(), CertificateError> {
-    let has_valid_version = match certificate.version() {
-        X509Version::V1 | X509Version::V2 => certificate.extensions().is_empty(),
-        version => version == X509Version::V3,
-    };
-    if !has_valid_version || certificate.signature_algorithm != certificate.tbs_certificate.signature {
+    let version = certificate.version();
+    let has_valid_version = matches!(version, X509Version::V1 | X509Version::V2 | X509Version::V3);
+    if !has_valid_version || !encoding::is_strict(certificate.as_raw(), version == X509Version::V3) {
         return Err(CertificateError::BadEncoding);
     }
     if certificate.raw_serial().first().is_some_and(|byte| byte & 0x80 != 0) {
@@ -89,15 +98,14 @@ pub(crate) fn validate(
     }
 
     let mut seen = BTreeSet::new();
-    for extension in certificate.extensions() {
+    for extension in raw_extensions(certificate) {
         if !seen.insert(extension.oid.as_bytes()) {
             return Err(CertificateError::BadEncoding);
         }
         validate_extension(extension, purpose)?;
     }
 
-    let not_before = unix_time(certificate.validity().not_before);
-    let not_after = unix_time(certificate.validity().not_after);
+    let (not_before, not_after) = validity(certificate).into_inner();
     if now < not_before {
         return Err(CertificateError::NotValidYetContext { time: now, not_before });
     }
@@ -105,6 +113,10 @@ pub(crate) fn validate(
         return Err(CertificateError::ExpiredContext { time: now, not_after });
     }
     Ok(())
+}
+
+pub(crate) fn validity(certificate: &X509Certificate<'_>) -> RangeInclusive<UnixTime> {
+    unix_time(certificate.validity().not_before)..=unix_time(certificate.validity().not_after)
 }
 
 fn unix_time(time: ASN1Time) -> UnixTime {
@@ -116,9 +128,11 @@ fn validate_extension(extension: &X509Extension<'_>, purpose: Purpose) -> Result
     let must_be_readable = [
         oids::OID_X509_EXT_BASIC_CONSTRAINTS,
         oids::OID_X509_EXT_EXTENDED_KEY_USAGE,
+        oids::OID_X509_EXT_INHIBIT_ANY_POLICY,
         oids::OID_X509_EXT_KEY_USAGE,
         oids::OID_X509_EXT_NAME_CONSTRAINTS,
         oids::OID_X509_EXT_POLICY_CONSTRAINTS,
+        oids::OID_X509_EXT_POLICY_MAPPINGS,
         oids::OID_X509_EXT_SUBJECT_ALT_NAME,
     ];
 
@@ -128,7 +142,7 @@ fn validate_extension(extension: &X509Extension<'_>, purpose: Purpose) -> Result
                 Purpose::Server => usage.server_auth,
                 Purpose::Client => usage.client_auth,
             };
-            if !is_listed && !usage.any {
+            if !is_listed && !usage.any && extension.value != EMPTY_SEQUENCE {
                 return Err(Violation::IncompatibleKeyUsage.into());
             }
             true

@@ -5,13 +5,18 @@
 
 mod certificate;
 mod chain;
+mod encoding;
 mod identity;
 mod key_exchange;
 mod names;
+mod peer;
+mod policies;
 mod signature;
+mod syntax;
 mod verifier;
 
 pub use chain::Roots;
 pub use identity::{certified_key, single_certificate};
+pub use peer::ClientChain;
 pub use signature::{SignatureError, verify_request_signature};
 pub use verifier::{client_config, unverified_client_config};

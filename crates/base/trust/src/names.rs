@@ -7,6 +7,8 @@ use rustls::pki_types::ServerName;
 use x509_parser::asn1_rs::Any;
 use x509_parser::prelude::{FromDer as _, GeneralName, NameConstraints};
 
+use crate::syntax::{self, Mailbox};
+
 /// Go ignores the other types of names.
 pub(crate) fn is_supported(name: &GeneralName<'_>) -> bool {
     matches!(
@@ -20,9 +22,8 @@ pub(crate) fn is_supported(name: &GeneralName<'_>) -> bool {
 
 pub(crate) fn is_malformed(name: &GeneralName<'_>) -> bool {
     match name {
-        GeneralName::DNSName(text) | GeneralName::RFC822Name(text) | GeneralName::URI(text) => {
-            !text.is_ascii()
-        }
+        GeneralName::DNSName(text) | GeneralName::RFC822Name(text) => !text.is_ascii(),
+        GeneralName::URI(text) => !text.is_ascii() || !syntax::is_uri(text),
         GeneralName::IPAddress(bytes) => parse_address(bytes).is_none(),
         GeneralName::Invalid(..) => true,
         _ => false,
@@ -78,8 +79,14 @@ pub(crate) fn bases<'a>(constraints: &'a NameConstraints<'a>) -> impl Iterator<I
 pub(crate) fn are_well_formed(constraints: &NameConstraints<'_>, der: &[u8]) -> bool {
     let count = bases(constraints).count();
     let are_valid = bases(constraints).all(|base| match base {
-        GeneralName::IPAddress(address_and_mask) => matches!(address_and_mask.len(), 8 | 32),
-        GeneralName::DNSName(domain) if domain.ends_with('.') => false,
+        GeneralName::IPAddress(range) => syntax::is_address_range(range),
+        GeneralName::RFC822Name(mailbox) if mailbox.contains('@') => {
+            mailbox.is_ascii() && Mailbox::parse(mailbox).is_some()
+        }
+        GeneralName::URI(domain) if domain.parse::<IpAddr>().is_ok() => false,
+        GeneralName::DNSName(domain) | GeneralName::RFC822Name(domain) | GeneralName::URI(domain) => {
+            syntax::is_domain_constraint(domain)
+        }
         other => !is_malformed(other),
     });
     are_valid && count > 0 && count_elements(der, 2) == Some(count)
@@ -128,12 +135,12 @@ fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
         (GeneralName::DNSName(host), GeneralName::DNSName(domain)) => is_in_domain(host, domain),
         (GeneralName::URI(uri), GeneralName::URI(domain)) => is_in_domain(host_name_of(uri)?, domain),
         (GeneralName::RFC822Name(mailbox), GeneralName::RFC822Name(base)) => {
-            let (user, host) = mailbox.rsplit_once('@')?;
-            match base.rsplit_once('@') {
-                Some((base_user, base_host)) => {
-                    Some(user == base_user && host.eq_ignore_ascii_case(base_host))
+            let mailbox = Mailbox::parse(mailbox)?;
+            match Mailbox::parse(base) {
+                Some(base) => {
+                    Some(mailbox.user == base.user && mailbox.domain.eq_ignore_ascii_case(base.domain))
                 }
-                None => is_in_domain(host, base),
+                None => is_in_domain(mailbox.domain, base),
             }
         }
         (GeneralName::IPAddress(address), GeneralName::IPAddress(range)) => {
@@ -149,7 +156,7 @@ fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
 
 /// A leading dot restricts `domain` to its subdomains.
 fn is_in_domain(host: &str, domain: &str) -> Option<bool> {
-    if host.split('.').any(str::is_empty) {
+    if host.is_empty() || !syntax::is_domain(host) {
         return None;
     }
 

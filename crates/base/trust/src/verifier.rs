@@ -64,7 +64,7 @@ impl ServerCertVerifier for Roots {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let leaf = self.verify(leaf, intermediates, Purpose::Server, now)?;
+        let (leaf, _) = self.verify(leaf, intermediates, Purpose::Server, now)?;
 
         let presented = alternative_names(&leaf);
         if !presented.iter().any(|name| names::matches_server(name, server)) {

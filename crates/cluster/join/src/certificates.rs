@@ -99,11 +99,10 @@ impl CertificatePair {
         let block = pem::parse(&self.certificate).context("invalid certificate")?;
         let (_, parsed) =
             x509_parser::parse_x509_certificate(block.contents()).context("invalid certificate")?;
-        let at = |second: i64| Timestamp::from_second(second).context("invalid certificate validity period");
         let validity = parsed.validity();
         Ok(Validity {
-            not_before: at(validity.not_before.timestamp())?,
-            not_after: at(validity.not_after.timestamp())?,
+            not_before: pki::certificate_time(validity.not_before),
+            not_after: pki::certificate_time(validity.not_after),
         })
     }
 }

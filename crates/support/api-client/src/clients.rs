@@ -3,15 +3,18 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Result;
 use http::{HeaderMap, HeaderValue};
+use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::UserInfo;
 use percent_encoding::percent_decode_str;
 use rustls::server::NoClientAuth;
 use rustls::server::danger::ClientCertVerifier;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, UnixTime};
+use trust::{ClientChain, Roots};
 
 use crate::subject::Subject;
 
@@ -25,19 +28,18 @@ const AUTHENTICATED: &str = "system:authenticated";
 /// The CAs that are trusted for client certificates.
 #[derive(Clone, Debug, Default)]
 pub struct ClientAuthenticator {
-    users: Option<Arc<dyn ClientCertVerifier>>,
-    front_proxies: Option<Arc<dyn ClientCertVerifier>>,
+    users: Option<Arc<Roots>>,
+    front_proxies: Option<Arc<Roots>>,
     /// The common names that a front proxy may have; any if empty.
     proxy_names: Vec<String>,
     /// Both sets of CAs, for the handshake.
-    all: Option<Arc<dyn ClientCertVerifier>>,
+    all: Option<Arc<Roots>>,
 }
 
 /// The identity that a client's certificate proves.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub enum ClientIdentity {
+#[derive(Debug, PartialEq)]
+enum ClientIdentity {
     /// None.
-    #[default]
     Unknown,
     /// This user.
     User(UserInfo),
@@ -72,16 +74,28 @@ impl ClientAuthenticator {
     }
 
     /// The verifier for handshakes. Without CAs it requests no certificate.
-    pub(crate) fn verifier(&self) -> Arc<dyn ClientCertVerifier> {
-        self.all.clone().unwrap_or_else(|| Arc::new(NoClientAuth))
+    pub fn verifier(&self) -> Arc<dyn ClientCertVerifier> {
+        match &self.all {
+            Some(roots) => roots.clone(),
+            None => Arc::new(NoClientAuth),
+        }
     }
 
-    /// Authenticates a certificate chain.
-    pub(crate) fn authenticate(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> ClientIdentity {
-        let Some((leaf, intermediates)) = chain.split_first() else { return ClientIdentity::Unknown };
-        let is_signed_by = |by: &Option<Arc<dyn ClientCertVerifier>>| {
-            by.as_ref().is_some_and(|by| by.verify_client_cert(leaf, intermediates, now).is_ok())
-        };
+    /// The user of a request with these headers, if the connection's certificate establishes one now. A certificate expires,
+    /// and its CA may be removed, so the result holds for this request only.
+    pub fn authenticate(
+        &self,
+        chain: Option<&ClientChain>,
+        headers: &HeaderMap,
+        now: Timestamp,
+    ) -> Option<UserInfo> {
+        self.identify(chain?, unix_time(now)).user(headers)
+    }
+
+    fn identify(&self, chain: &ClientChain, now: UnixTime) -> ClientIdentity {
+        let leaf = chain.leaf();
+        let is_signed_by =
+            |by: &Option<Arc<Roots>>| by.as_ref().is_some_and(|by| chain.verify(by, now).is_ok());
         let is_named = || {
             self.proxy_names.is_empty()
                 || Subject::of_certificate(leaf)
@@ -97,13 +111,18 @@ impl ClientAuthenticator {
     }
 }
 
-fn build_verifier(authorities: Vec<CertificateDer<'static>>) -> Result<Arc<dyn ClientCertVerifier>> {
-    Ok(Arc::new(trust::Roots::new(&authorities)?))
+fn build_verifier(authorities: Vec<CertificateDer<'static>>) -> Result<Arc<Roots>> {
+    Ok(Arc::new(Roots::new(&authorities)?))
+}
+
+/// A time as certificates are verified with it.
+pub fn unix_time(time: Timestamp) -> UnixTime {
+    UnixTime::since_unix_epoch(Duration::from_secs(time.as_second().try_into().unwrap_or(0)))
 }
 
 impl ClientIdentity {
     /// The user of a request with these headers, if a certificate establishes one.
-    pub(crate) fn user(&self, headers: &HeaderMap) -> Option<UserInfo> {
+    fn user(&self, headers: &HeaderMap) -> Option<UserInfo> {
         match self {
             ClientIdentity::Unknown => None,
             ClientIdentity::User(user) => Some(user.clone()),
@@ -136,7 +155,7 @@ fn user_from_proxy_headers(headers: &HeaderMap) -> Option<UserInfo> {
 }
 
 /// The user of a verified certificate: the common name, with the organizations as groups. `None` if it has no name.
-pub fn certificate_user(certificate: &CertificateDer<'_>) -> Option<UserInfo> {
+fn certificate_user(certificate: &CertificateDer<'_>) -> Option<UserInfo> {
     let subject = Subject::of_certificate(certificate)?;
     if subject.common_name.is_empty() {
         return None;
@@ -191,10 +210,11 @@ mod tests {
         let (_, stranger) = authority("stranger");
         let clients =
             ClientAuthenticator::new(Some(users.as_bytes()), Some(proxies.as_bytes())).expect("authorities");
-        let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1_800_000_000));
-        let of = |certificate: &CertificateDer<'static>| {
-            clients.authenticate(std::slice::from_ref(certificate), now)
+        let now = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
+        let chain_of = |leaf: &CertificateDer<'static>| {
+            ClientChain::new(Some(std::slice::from_ref(leaf))).expect("a chain")
         };
+        let of = |certificate: &CertificateDer<'static>| clients.identify(&chain_of(certificate), now);
         let mut headers = HeaderMap::new();
         let name = |client: &ClientIdentity, headers: &HeaderMap| {
             client.user(headers).and_then(|user| user.username)
@@ -216,13 +236,26 @@ mod tests {
         assert!(bob.extra.expect("more").contains_key("acme.com/x"));
         assert_eq!(of(&stranger), ClientIdentity::Unknown);
         let named = |name: &str| {
-            clients
-                .clone()
-                .with_proxy_names(vec![name.to_owned()])
-                .authenticate(std::slice::from_ref(&proxy), now)
+            clients.clone().with_proxy_names(vec![name.to_owned()]).identify(&chain_of(&proxy), now)
         };
         assert_eq!((named("proxy"), named("other")), (ClientIdentity::FrontProxy, ClientIdentity::Unknown));
-        assert_eq!(ClientAuthenticator::default().authenticate(&[ann], now), ClientIdentity::Unknown);
+        assert_eq!(ClientAuthenticator::default().identify(&chain_of(&ann), now), ClientIdentity::Unknown);
         assert!(ClientAuthenticator::new(Some(b""), None).is_err(), "there is no authority in it");
+    }
+
+    #[test]
+    fn a_connection_loses_its_user_when_the_certificate_expires_or_its_ca_is_removed() {
+        let (users, ann) = authority("ann");
+        let (others, _) = authority("bob");
+        let trusting = |pem: &str| ClientAuthenticator::new(Some(pem.as_bytes()), None).expect("a CA");
+        let clients = trusting(&users);
+        let chain = ClientChain::new(Some(&[ann]));
+        let is_known = |clients: &ClientAuthenticator, time: &str| {
+            clients.authenticate(chain.as_ref(), &HeaderMap::new(), time.parse().expect("a time")).is_some()
+        };
+
+        assert!(is_known(&clients, "2030-01-01T00:00:00Z"));
+        assert!(!is_known(&trusting(&others), "2030-01-01T00:00:00Z"));
+        assert!(!is_known(&clients, "5000-01-01T00:00:00Z"));
     }
 }

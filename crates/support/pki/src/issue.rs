@@ -194,7 +194,8 @@ impl CertificateIssuer<'_> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.not_before = at(now - BACKDATE_SECONDS);
-        params.not_after = at(now + seconds);
+        // The renewal of a certificate without expiry must not go beyond the year 9999.
+        params.not_after = at(now.saturating_add(seconds).min(Timestamp::MAX.as_second()));
         let mut serial = [0; 16];
         self.entropy.fill(&mut serial);
         // Positive, and of full length.

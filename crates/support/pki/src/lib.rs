@@ -14,6 +14,7 @@ mod pkcs8;
 pub mod rotation;
 mod subject;
 pub mod users;
+mod validity;
 
 pub use cluster::{Client, FRONT_PROXY, KUBELET_CLIENT, Names, Pki, write_public_ca};
 pub use error::PkiError;
@@ -22,3 +23,4 @@ pub use files::{write as write_private, write_if_changed};
 pub use issue::{Credential, DEFAULT_LIFETIME, certificate_pem};
 pub use key_file::{KeyFile, KeyFileError, Stage};
 pub use pkcs8::to_pkcs8;
+pub use validity::certificate_time;

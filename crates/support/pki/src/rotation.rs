@@ -15,6 +15,7 @@ use crate::issue::{
     self, CertificateIssuer, CertificateSpec, Credential, DEFAULT_LIFETIME, UnsavedFiles, certificate_pem,
 };
 use crate::key_file::{KeyFile, Stage};
+use crate::validity::certificate_time;
 
 /// How many former CAs a client may still trust and connect.
 const MAX_BRIDGES: usize = 3;
@@ -47,8 +48,8 @@ impl CertificateInfo {
         Some(CertificateInfo {
             subject: parsed.subject().to_string(),
             issuer: parsed.issuer().to_string(),
-            not_before: Timestamp::from_second(parsed.validity().not_before.timestamp()).ok()?,
-            not_after: Timestamp::from_second(parsed.validity().not_after.timestamp()).ok()?,
+            not_before: certificate_time(parsed.validity().not_before),
+            not_after: certificate_time(parsed.validity().not_after),
             signs_authorities: constraints
                 .is_some_and(|found| found.value.ca && found.value.path_len_constraint != Some(0)),
         })

@@ -78,7 +78,7 @@ pub(super) fn expires_at(request: &CertificateSigningRequest) -> Timestamp {
     let expires = request.status.as_ref().and_then(|status| status.certificate.as_ref()).and_then(|pem| {
         let block = pem::parse(&pem.0).ok()?;
         let (_, parsed) = x509_parser::parse_x509_certificate(block.contents()).ok()?;
-        Timestamp::from_second(parsed.validity().not_after.timestamp()).ok()
+        Some(pki::certificate_time(parsed.validity().not_after))
     });
     match expires {
         Some(expires) if is_issued(request) => expires.min(decided + DECIDED_TTL),

@@ -113,12 +113,11 @@ impl Authority {
                 ParsedExtension::SubjectKeyIdentifier(identifier) => Some(identifier.0.to_vec()),
                 _ => None,
             });
-        let not_after = Timestamp::from_second(parsed.validity().not_after.timestamp());
         Ok(Authority {
             algorithm: algorithm.1,
             name: parsed.subject().as_raw().to_vec(),
             key_identifier,
-            not_after: not_after.map_err(|error| bad(error.to_string()))?,
+            not_after: pki::certificate_time(parsed.validity().not_after),
             key,
             max_lifetime: MAX_LIFETIME,
             intermediates: String::new(),

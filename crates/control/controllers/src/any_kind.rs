@@ -36,6 +36,8 @@ pub trait AnyInformer: Send + Sync {
     fn get(&self, key: &ObjectKey) -> Option<Arc<dyn AnyObject>>;
     /// As [`Informer::list`].
     fn list(&self) -> Vec<Arc<dyn AnyObject>>;
+    /// As [`Informer::keys_named`].
+    fn keys_named(&self, name: &str) -> Vec<ObjectKey>;
     /// How many objects a namespace has.
     fn count(&self, namespace: &str) -> usize;
     /// As [`Informer::on_change`].
@@ -59,6 +61,10 @@ impl<K: Object> AnyInformer for Informer<K> {
 
     fn list(&self) -> Vec<Arc<dyn AnyObject>> {
         self.list().into_iter().map(erase_type).collect()
+    }
+
+    fn keys_named(&self, name: &str) -> Vec<ObjectKey> {
+        self.keys_named(name)
     }
 
     fn count(&self, namespace: &str) -> usize {

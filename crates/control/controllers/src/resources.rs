@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use api_client::informer::{Informer, Selection};
 use api_client::metadata_api::MetadataApi;
+use api_client::workqueue::QueueKey;
 use api_client::{Context, ObjectKey};
 use kube::core::ApiResource;
 use kube::core::discovery::v2::{APIGroupDiscovery, APIResourceDiscovery};
@@ -173,6 +174,16 @@ pub struct Item {
     pub kind: Arc<str>,
     /// Its namespace and name.
     pub key: ObjectKey,
+}
+
+impl QueueKey for Item {
+    fn namespace(&self) -> &str {
+        &self.key.namespace
+    }
+
+    fn name(&self) -> &str {
+        &self.key.name
+    }
 }
 
 impl fmt::Display for Item {

@@ -7,7 +7,7 @@ use std::future::Future;
 use api_client::api::Object;
 use api_client::controller::{self, Next};
 use api_client::informer::{Change, Informer};
-use api_client::workqueue::WorkQueue;
+use api_client::workqueue::{QueueKey, WorkQueue};
 use api_client::{Context, ObjectKey};
 use futures::future::{BoxFuture, FutureExt, join_all};
 use instrumentation::Component;
@@ -92,9 +92,9 @@ pub(crate) fn run<C, T, F, E>(
     reconcile: impl Fn(C, T) -> F + Send + Sync + 'static,
 ) where
     C: Clone + Send + Sync + 'static,
-    T: Ord + Clone + Display + Send + Sync + 'static,
+    T: QueueKey + Display + Send + Sync + 'static,
     F: Future<Output = Result<Next, E>> + Send + 'static,
-    E: Display,
+    E: Into<anyhow::Error>,
 {
     let Workers { name, queue, count } = workers;
     queue.report_as(Component::ControllerManager, &queue_name(name));

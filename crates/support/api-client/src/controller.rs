@@ -1,5 +1,5 @@
 //! The worker loop of every controller: take a key from the workqueue, reconcile it, and requeue it as the result says.
-//! An error is logged here, once, and the key is retried with backoff.
+//! An error is logged here, once, and the key is retried with backoff unless a retry cannot help.
 
 use std::fmt::Display;
 use std::future::Future;
@@ -12,8 +12,9 @@ use small_code::SpawnBoxed;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::path::is_unbuildable_request;
 use crate::time_slice::TimeSlice;
-use crate::workqueue::WorkQueue;
+use crate::workqueue::{QueueKey, WorkQueue};
 
 /// When a reconciled key is reconciled again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,21 +45,21 @@ pub fn run<T, R, F, E>(
     workers: usize,
     reconcile: R,
 ) where
-    T: Ord + Clone + Display + Send + Sync + 'static,
+    T: QueueKey + Display + Send + Sync + 'static,
     R: Fn(T) -> F + Send + Sync + 'static,
     F: Future<Output = Result<Next, E>> + Send + 'static,
-    E: Display,
+    E: Into<anyhow::Error>,
 {
     // Boxed, so that the loop and its tasks exist once for each type of key, and not for each controller.
     let reconcile: Reconcile<T> = Arc::new(move |key| {
         let pass = reconcile(key);
-        Box::pin(async move { pass.await.map_err(|error| error.to_string()) })
+        Box::pin(async move { pass.await.map_err(Into::into) })
     });
     start_workers(tasks, shutdown, name, queue, workers, reconcile);
 }
 
 #[inline(never)]
-fn start_workers<T: Ord + Clone + Display + Send + Sync + 'static>(
+fn start_workers<T: QueueKey + Display + Send + Sync + 'static>(
     tasks: &TaskTracker,
     shutdown: CancellationToken,
     name: &'static str,
@@ -80,9 +81,9 @@ fn start_workers<T: Ord + Clone + Display + Send + Sync + 'static>(
     });
 }
 
-type Reconcile<T> = Arc<dyn Fn(T) -> BoxFuture<'static, Result<Next, String>> + Send + Sync>;
+type Reconcile<T> = Arc<dyn Fn(T) -> BoxFuture<'static, anyhow::Result<Next>> + Send + Sync>;
 
-async fn run_worker<T: Ord + Clone + Display>(
+async fn run_worker<T: QueueKey + Display>(
     name: &'static str,
     queue: WorkQueue<T>,
     reconcile: Reconcile<T>,
@@ -90,13 +91,18 @@ async fn run_worker<T: Ord + Clone + Display>(
 ) {
     while let Some(key) = queue.get().await {
         // An object that triggers a bug must not take the worker away from all others. The panic hook logs the details.
-        let outcome = AssertUnwindSafe(reconcile(key.clone())).catch_unwind().await;
-        match outcome.unwrap_or_else(|_| Err("the reconcile panicked".to_owned())) {
+        let pass = futures::future::lazy(|_| reconcile(key.clone())).flatten();
+        let outcome = AssertUnwindSafe(pass).catch_unwind().await;
+        match outcome.unwrap_or_else(|_| Err(anyhow::anyhow!("the reconcile panicked"))) {
             Ok(next) => {
                 queue.forget(&key);
                 if let Next::After(delay) = next {
                     queue.add_after(key.clone(), delay);
                 }
+            }
+            Err(error) if is_unbuildable_request(&error) => {
+                tracing::warn!(controller = name, %key, %error, "failed to reconcile; waiting for a change");
+                queue.forget(&key);
             }
             Err(error) => {
                 // A single failure is usually a conflict with a stale cache, which the retry resolves.

@@ -1,9 +1,10 @@
 //! The event recorder. Repeats of an event increase its count, and many events that differ only in their message are
 //! combined. Recording is best effort: the queue is bounded, an event that cannot be written is logged and dropped, and
-//! nothing may depend on one.
+//! nothing may depend on one. Namespaces take turns in the queue, and the one with most events loses some when it is full.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
+use std::sync::Arc;
 
 use api_machinery::entropy::Entropy;
 use api_machinery::names::is_dns1123_subdomain;
@@ -11,9 +12,12 @@ use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use parking_lot::Mutex;
 use small_code::{SpawnBoxed, StableSort};
-use tokio::sync::mpsc;
+use tokio::sync::watch;
+use transport::round_robin::RoundRobin;
 
+use crate::key::namespace_digest;
 use crate::rate_limit::{Rate, RateLimiter};
 use crate::{Api, Context};
 
@@ -73,14 +77,35 @@ fn truncate_message(mut note: String) -> String {
     if note.len() > MAX_MESSAGE_LEN {
         note.truncate(note.floor_char_boundary(MAX_MESSAGE_LEN - 3));
         note.push_str("...");
+        note.shrink_to_fit();
     }
     note
+}
+
+/// The events that wait to be written, by the digest of their namespace.
+#[derive(Default)]
+struct Backlog(Mutex<RoundRobin<u64, Box<Record>>>);
+
+impl Backlog {
+    /// Returns the event that was dropped in exchange, if the backlog is full.
+    fn push(&self, record: Box<Record>) -> Option<Box<Record>> {
+        let namespace = namespace_digest(record.object.namespace.as_deref().unwrap_or_default());
+        let mut records = self.0.lock();
+        records.push(namespace, record);
+        if records.len() > MAX_QUEUED { records.shed() } else { None }
+    }
+
+    fn take_batch(&self) -> impl Iterator<Item = Box<Record>> {
+        std::iter::from_fn(|| self.0.lock().pop()).take(MAX_CONCURRENT_WRITES)
+    }
 }
 
 /// Records events in the name of one component. Cheaply cloned.
 #[derive(Clone)]
 pub struct Recorder {
-    records: mpsc::Sender<Box<Record>>,
+    backlog: Arc<Backlog>,
+    /// Wakes the writer, which stops when the last clone is dropped.
+    recorded: watch::Sender<()>,
     clock: api_machinery::clock::Clock,
 }
 
@@ -92,8 +117,10 @@ impl Recorder {
 
     /// Like [`Recorder::new`], with a limit on the rate of writes.
     pub fn limited(context: &Context, component: &str, host: Option<String>, rate: Option<Rate>) -> Self {
-        let (sender, receiver) = mpsc::channel(MAX_QUEUED);
+        let backlog = Arc::new(Backlog::default());
+        let (sender, receiver) = watch::channel(());
         let writer = Writer {
+            backlog: backlog.clone(),
             client: context.client.clone(),
             entropy: context.entropy.clone(),
             source: EventSource { component: Some(component.to_owned()), host },
@@ -103,7 +130,7 @@ impl Recorder {
         context.tasks.spawn_boxed(async move {
             shutdown.run_until_cancelled(writer.run(receiver)).await;
         });
-        Self { records: sender, clock: context.clock.clone() }
+        Self { backlog, recorded: sender, clock: context.clock.clone() }
     }
 
     /// Records that something happened to an object.
@@ -111,9 +138,15 @@ impl Recorder {
         let note = truncate_message(note.into());
         let at = self.clock.now();
         let record = Box::new(Record { object: object.clone(), kind, reason: reason.to_owned(), note, at });
-        if let Err(error) = self.records.try_send(record) {
-            tracing::warn!(%error, reason, "dropped an event");
+        if let Some(dropped) = self.backlog.push(record) {
+            let namespace = dropped.object.namespace.as_deref();
+            tracing::warn!(
+                namespace,
+                reason = dropped.reason,
+                "dropped an event, because too many are queued"
+            );
         }
+        self.recorded.send_replace(());
     }
 }
 
@@ -207,6 +240,7 @@ impl Correlator {
 }
 
 struct Writer {
+    backlog: Arc<Backlog>,
     client: kube::Client,
     entropy: Entropy,
     source: EventSource,
@@ -214,17 +248,20 @@ struct Writer {
 }
 
 impl Writer {
-    async fn run(self, mut records: mpsc::Receiver<Box<Record>>) {
+    async fn run(self, mut recorded: watch::Receiver<()>) {
         let mut correlator = Correlator::default();
-        let mut batch = Vec::new();
-        while records.recv_many(&mut batch, MAX_CONCURRENT_WRITES).await > 0 {
+        loop {
             // Each series is written once, with its latest record.
             let last_written_stamp = correlator.stamp;
             let mut due = BTreeMap::new();
-            for record in batch.drain(..) {
+            for record in self.backlog.take_batch() {
                 let series = correlator.correlate(&record, &self.entropy);
                 due.insert(series.stamp, (series, record));
             }
+            if due.is_empty() && recorded.changed().await.is_err() {
+                return;
+            }
+
             let writes = due
                 .into_values()
                 .map(|(series, record)| self.write(series, *record, series.stamp <= last_written_stamp));
@@ -311,5 +348,23 @@ mod tests {
             emit(&reason.to_string(), 0, 14);
         }
         assert!(correlator.topics.len() <= MAX_TOPICS + 1);
+    }
+
+    #[test]
+    fn a_flood_of_events_neither_displaces_nor_delays_those_of_another_namespace() {
+        let record = |namespace: &str| {
+            let object = ObjectReference { namespace: Some(namespace.to_owned()), ..Default::default() };
+            let (reason, note) = Default::default();
+            Box::new(Record { object, kind: EventType::Normal, reason, note, at: Timestamp::UNIX_EPOCH })
+        };
+        let namespace_of = |record: Box<Record>| record.object.namespace.expect("it has one");
+        let backlog = Backlog::default();
+        for _ in 0..2 * MAX_QUEUED {
+            backlog.push(record("busy"));
+        }
+
+        assert_eq!(backlog.push(record("quiet")).map(namespace_of).as_deref(), Some("busy"));
+        assert_eq!(backlog.0.lock().len(), MAX_QUEUED);
+        assert_eq!(backlog.take_batch().nth(1).map(namespace_of).as_deref(), Some("quiet"));
     }
 }

@@ -190,6 +190,11 @@ impl<K: Object> Informer<K> {
         all_typed(self.shared.in_namespace(namespace))
     }
 
+    /// The keys of the objects that have this name, in any namespace. No object is unpacked.
+    pub fn keys_named(&self, name: &str) -> Vec<ObjectKey> {
+        self.shared.cache().keys().filter(|key| key.name == name).cloned().collect()
+    }
+
     /// How many objects a namespace has.
     pub fn count_in(&self, namespace: &str) -> usize {
         self.shared.stored_in(namespace).len()

@@ -1,6 +1,7 @@
 //! The name of an object within its kind.
 
 use std::fmt;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 /// Namespace and name. Ordered as upstream lists objects: by namespace, then name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -34,4 +35,9 @@ impl fmt::Display for ObjectKey {
             namespace => write!(formatter, "{namespace}/{}", self.name),
         }
     }
+}
+
+/// Stands for a namespace in a queue that takes turns between namespaces. It is the same in every run.
+pub(crate) fn namespace_digest(namespace: &str) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(namespace)
 }

@@ -11,6 +11,11 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 /// Everything but the punctuation of ordinary names, which has no meaning in a path segment or a query value.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b':').remove(b'_');
 
+/// The longest name that the API server accepts for any kind.
+const MAX_NAME_BYTES: usize = 2048;
+/// How much of an invalid name its error shows.
+const MAX_QUOTED_BYTES: usize = 253;
+
 /// A name that no object can have.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid resource name {name:?}: {problem}")]
@@ -25,6 +30,11 @@ impl From<InvalidName> for kube::Error {
     }
 }
 
+/// Whether a request could not even be built, for an invalid name for example. Repeating it cannot help.
+pub(crate) fn is_unbuildable_request(error: &anyhow::Error) -> bool {
+    error.chain().any(|cause| cause.is::<kube::core::request::Error>() || cause.is::<InvalidName>())
+}
+
 /// Escapes a query value, or the name of an object that exists. Any other name needs [`segment`].
 pub fn escape(text: &str) -> Cow<'_, str> {
     utf8_percent_encode(text, ESCAPED).into()
@@ -35,13 +45,26 @@ pub fn escape(text: &str) -> Cow<'_, str> {
 /// Escaping is not enough for slashes and dots, because the stock API server decodes a path before it splits it. Like
 /// client-go, this refuses such names.
 pub fn segment(name: &str) -> Result<Cow<'_, str>, InvalidName> {
-    let problem = match name {
-        "" => "may not be empty",
-        "." | ".." => "may not be '.' or '..'",
-        _ if name.contains(['/', '%']) => "may not contain '/' or '%'",
-        _ => return Ok(escape(name)),
+    let Some(problem) = find_problem(name) else {
+        return Ok(escape(name));
     };
-    Err(InvalidName { name: name.to_owned(), problem })
+    let quoted = &name[..name.floor_char_boundary(MAX_QUOTED_BYTES)];
+    Err(InvalidName { name: quoted.to_owned(), problem })
+}
+
+/// Whether an object of some kind can have this name.
+pub fn is_possible_name(name: &str) -> bool {
+    find_problem(name).is_none()
+}
+
+fn find_problem(name: &str) -> Option<&'static str> {
+    match name {
+        "" => Some("may not be empty"),
+        "." | ".." => Some("may not be '.' or '..'"),
+        _ if name.len() > MAX_NAME_BYTES => Some("may not be longer than 2048 bytes"),
+        _ if name.contains(['/', '%']) => Some("may not contain '/' or '%'"),
+        _ => None,
+    }
 }
 
 /// The root of a group's version: `/api/v1` or `/apis/apps/v1`.

@@ -1,7 +1,10 @@
 //! A deduplicating, delaying, rate-limited workqueue, as in client-go. A key is queued at most once and processed by
 //! one worker at a time; a key added during processing is queued again afterwards. Failed keys back off exponentially.
+//!
+//! Users decide how many keys there are, and through references also what they contain. So namespaces take turns, one
+//! that occupies no worker goes first, and a key that no object can have is not queued.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,10 +12,68 @@ use instrumentation::{Backlog, Component, Queue, QueueMetrics};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use transport::round_robin::RoundRobin;
+
+use crate::key::{ObjectKey, namespace_digest};
+use crate::path::is_possible_name;
 
 /// Delay after the first failure; it doubles with each further one.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(1000);
+
+const MAX_NAMESPACE_BYTES: usize = 63;
+
+/// The key of a workqueue. All that users can choose of it must be in its namespace and name.
+pub trait QueueKey: Ord + Clone {
+    /// The namespace of its object. Cluster-scoped objects have none, and take their turns together.
+    fn namespace(&self) -> &str;
+
+    /// The name of its object, or a constant if it stands for no single object.
+    fn name(&self) -> &str;
+}
+
+impl QueueKey for ObjectKey {
+    fn namespace(&self) -> &str {
+        &self.namespace
+    }
+
+    fn name(&self) -> &str {
+        &self.name
+    }
+}
+
+/// The name of a cluster-scoped object.
+impl QueueKey for String {
+    fn namespace(&self) -> &str {
+        ""
+    }
+
+    fn name(&self) -> &str {
+        self
+    }
+}
+
+/// The only key of a controller that always reconciles everything.
+impl QueueKey for &'static str {
+    fn namespace(&self) -> &str {
+        ""
+    }
+
+    fn name(&self) -> &str {
+        self
+    }
+}
+
+/// A reference to an object that cannot exist leaves nothing to reconcile.
+fn can_name_object(namespace: &str, name: &str) -> bool {
+    let is_possible_namespace = namespace.len() <= MAX_NAMESPACE_BYTES
+        && namespace.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');
+    if is_possible_namespace && is_possible_name(name) {
+        return true;
+    }
+    tracing::debug!(namespace, name, "ignoring a reference that no object can match");
+    false
+}
 
 /// A handle to a workqueue. Cheaply cloned.
 pub struct WorkQueue<T> {
@@ -31,11 +92,14 @@ struct Shared<T> {
 }
 
 struct State<T> {
-    ready: VecDeque<T>,
+    /// By the digest of their namespace.
+    ready: RoundRobin<u64, T>,
     /// The keys in `ready` or `dirty`, and when they were added.
     queued: BTreeMap<T, Instant>,
     /// The keys that are being processed, and since when.
     processing: BTreeMap<T, Instant>,
+    /// The digest of the namespace of each key in `processing`.
+    busy_namespaces: Vec<u64>,
     /// Keys that were added during processing.
     dirty: BTreeSet<T>,
     delayed: BTreeSet<(Instant, T)>,
@@ -64,13 +128,13 @@ impl<T: Send> Queue for Shared<T> {
     }
 }
 
-impl<T: Ord + Clone> Default for WorkQueue<T> {
+impl<T: QueueKey> Default for WorkQueue<T> {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl<T: Ord + Clone> WorkQueue<T> {
+impl<T: QueueKey> WorkQueue<T> {
     /// An empty queue.
     pub fn new() -> Self {
         Self::with_max_backoff(MAX_BACKOFF)
@@ -79,9 +143,10 @@ impl<T: Ord + Clone> WorkQueue<T> {
     /// An empty queue that retries a failing key at least this often.
     pub fn with_max_backoff(max_backoff: Duration) -> Self {
         let state = State {
-            ready: VecDeque::new(),
+            ready: RoundRobin::default(),
             queued: BTreeMap::new(),
             processing: BTreeMap::new(),
+            busy_namespaces: Vec::new(),
             dirty: BTreeSet::new(),
             delayed: BTreeSet::new(),
             due: BTreeMap::new(),
@@ -106,8 +171,11 @@ impl<T: Ord + Clone> WorkQueue<T> {
         state.metrics = Some(metrics);
     }
 
-    /// Queues a key now.
+    /// Queues a key now, unless no object can have it.
     pub fn add(&self, key: T) {
+        if !can_name_object(key.namespace(), key.name()) {
+            return;
+        }
         let wake = self.shared.state.lock().add(key);
         if wake {
             self.shared.changed.notify_one();
@@ -127,6 +195,9 @@ impl<T: Ord + Clone> WorkQueue<T> {
         if delay.is_zero() {
             return self.add(key);
         }
+        if !can_name_object(key.namespace(), key.name()) {
+            return;
+        }
         let wake = self.shared.state.lock().delay(key, Instant::now() + delay);
         if wake {
             self.shared.changed.notify_one();
@@ -134,7 +205,7 @@ impl<T: Ord + Clone> WorkQueue<T> {
     }
 
     /// Queues a failed key, with a backoff that grows with its consecutive failures.
-    pub fn add_rate_limited(&self, key: T) {
+    pub(crate) fn add_rate_limited(&self, key: T) {
         let delay = {
             let mut state = self.shared.state.lock();
             if let Some(metrics) = state.metrics {
@@ -143,7 +214,7 @@ impl<T: Ord + Clone> WorkQueue<T> {
             let backoff = transport::retry::Backoff::new(INITIAL_BACKOFF, state.max_backoff);
             let failures = state.failures.entry(key.clone()).or_default();
             let delay = backoff.delay(*failures);
-            *failures += 1;
+            *failures = failures.saturating_add(1);
             delay
         };
         self.add_after(key, delay);
@@ -155,7 +226,7 @@ impl<T: Ord + Clone> WorkQueue<T> {
     }
 
     /// Resets a key's backoff.
-    pub fn forget(&self, key: &T) {
+    pub(crate) fn forget(&self, key: &T) {
         self.shared.state.lock().failures.remove(key);
     }
 
@@ -202,14 +273,14 @@ impl<T: Ord + Clone> WorkQueue<T> {
     /// Finishes processing a key, and requeues it if it was added meanwhile.
     pub fn done(&self, key: &T) {
         let mut state = self.shared.state.lock();
-        let started = state.processing.remove(key);
+        let started = state.finish(key);
         if let Some(started) = started
             && let Some(metrics) = state.metrics
         {
             metrics.work_duration.observe_duration(started.elapsed());
         }
         if let Some(key) = state.dirty.take(key) {
-            state.ready.push_back(key);
+            state.make_ready(key);
             drop(state);
             self.shared.changed.notify_one();
         }
@@ -223,11 +294,14 @@ impl<T: Ord + Clone> WorkQueue<T> {
     }
 }
 
-impl<T: Ord + Clone> State<T> {
+impl<T: QueueKey> State<T> {
     /// Returns whether a worker must be woken.
     fn add(&mut self, key: T) -> bool {
-        if let Some(until) = self.held_back.get(&key).copied().filter(|until| *until > Instant::now()) {
-            return self.delay(key, until);
+        if let Some(&until) = self.held_back.get(&key) {
+            if until > Instant::now() {
+                return self.delay(key, until);
+            }
+            self.held_back.remove(&key);
         }
         if let Some(due) = self.due.remove(&key) {
             self.delayed.remove(&(due, key.clone()));
@@ -243,8 +317,12 @@ impl<T: Ord + Clone> State<T> {
             self.dirty.insert(key);
             return false;
         }
-        self.ready.push_back(key);
+        self.make_ready(key);
         true
+    }
+
+    fn make_ready(&mut self, key: T) {
+        self.ready.push(namespace_digest(key.namespace()), key);
     }
 
     /// Returns whether a worker must be woken: no other key is due before this one.
@@ -273,7 +351,7 @@ impl<T: Ord + Clone> State<T> {
     }
 
     fn take(&mut self) -> Option<T> {
-        let key = self.ready.pop_front()?;
+        let key = self.ready.pop_passing_over(&self.busy_namespaces)?;
         let now = Instant::now();
         let added = self.queued.remove(&key);
         if let Some(added) = added
@@ -282,7 +360,17 @@ impl<T: Ord + Clone> State<T> {
             metrics.queue_duration.observe_duration(now - added);
         }
         self.processing.insert(key.clone(), now);
+        self.busy_namespaces.push(namespace_digest(key.namespace()));
         Some(key)
+    }
+
+    /// Returns when the key was taken.
+    fn finish(&mut self, key: &T) -> Option<Instant> {
+        let started = self.processing.remove(key)?;
+        let namespace = namespace_digest(key.namespace());
+        let position = self.busy_namespaces.iter().position(|busy| *busy == namespace)?;
+        self.busy_namespaces.swap_remove(position);
+        Some(started)
     }
 }
 
@@ -380,5 +468,55 @@ mod tests {
         queue.add_rate_limited("a");
         queue.get().await;
         assert_eq!(start.elapsed().as_millis(), 5);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_namespace_with_a_backlog_does_not_delay_another() {
+        let queue = WorkQueue::new();
+        for number in 0..1000 {
+            queue.add(ObjectKey::new("busy", number.to_string()));
+        }
+        queue.add(ObjectKey::new("quiet", "web"));
+
+        let mut first = Vec::new();
+        for _ in 0..3 {
+            first.push(queue.get().await.expect("a key").to_string());
+        }
+        assert_eq!(first, ["busy/0", "quiet/web", "busy/1"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_key_that_no_object_can_have_is_not_kept() {
+        let queue = WorkQueue::new();
+        let long = "a".repeat(2049);
+        for (namespace, name) in
+            [("a", "b/c"), ("a", ""), ("a", ".."), ("a", &long), (&long[..64], "b"), ("a\nb", "c")]
+        {
+            queue.add(ObjectKey::new(namespace, name));
+            queue.add_after(ObjectKey::new(namespace, name), Duration::from_secs(1));
+        }
+        assert!(queue.is_empty() && queue.shared.state.lock().delayed.is_empty());
+
+        // Roles and CSRs have such names.
+        queue.add(ObjectKey::new("", "system:Node reader"));
+        queue.add(ObjectKey::new(&long[..63], &long[..2048]));
+        assert_eq!(queue.len(), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_namespace_with_slow_keys_does_not_take_the_last_worker_from_another() {
+        let queue = WorkQueue::new();
+        for name in ["a", "b", "c"] {
+            queue.add(ObjectKey::new("slow", name));
+            queue.add(ObjectKey::new("quick", name));
+        }
+        assert_eq!(queue.get().await, Some(ObjectKey::new("slow", "a")));
+
+        for name in ["a", "b", "c"] {
+            let key = queue.get().await.expect("a key");
+            assert_eq!(key, ObjectKey::new("quick", name));
+            queue.done(&key);
+        }
+        assert_eq!(queue.get().await, Some(ObjectKey::new("slow", "b")));
     }
 }

@@ -41,8 +41,8 @@ struct Owner {
     user: Option<Arc<str>>,
 }
 
-/// An IPv6 host usually controls a whole /64.
-fn source_network(address: IpAddr) -> IpAddr {
+/// The source that an address counts as. An IPv6 host usually controls a whole /64.
+pub fn source_network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
         address => address,

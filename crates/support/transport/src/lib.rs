@@ -6,6 +6,7 @@ pub mod fair;
 pub mod relay;
 pub mod reservation;
 pub mod retry;
+pub mod round_robin;
 pub mod stream;
 pub mod tcp;
 pub mod tls;

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kube::core::ObjectMeta;
+use small_code::CollectBTree;
 
 use super::plan::{is_waiting, owners, propagation};
 use crate::resources::Item;
@@ -47,8 +48,9 @@ impl Graph {
     ) -> Affected {
         if old.map(owners) != new.map(owners) {
             // An owner that stays is not unlinked, which would forget that it was seen deleted.
-            let stays = |uid: &str| new.into_iter().flat_map(owners).any(|owner| owner.uid == uid);
-            for owner in old.into_iter().flat_map(owners).filter(|owner| !stays(&owner.uid)) {
+            let staying: BTreeSet<&str> =
+                new.into_iter().flat_map(owners).map(|owner| &*owner.uid).collect_btree();
+            for owner in old.into_iter().flat_map(owners).filter(|owner| !staying.contains(&*owner.uid)) {
                 self.unlink(&owner.uid, item);
             }
             for owner in new.into_iter().flat_map(owners) {

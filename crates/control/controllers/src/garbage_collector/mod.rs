@@ -11,7 +11,6 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +26,7 @@ use crate::any_kind::AnyObject;
 use crate::resources::{Item, Resources, WatchedKind};
 use crate::wiring::{self, Cache, Workers};
 use graph::{Affected, Graph};
+use owners::AbsentOwners;
 
 /// The number of concurrent reconciles.
 const WORKERS: usize = 8;
@@ -54,8 +54,7 @@ struct Collector {
     graph: Arc<Mutex<Graph>>,
     queue: WorkQueue<Item>,
     recorder: Recorder,
-    /// Owners that are verified to be gone. A uid is never used again, so they stay gone.
-    absent: Arc<Mutex<BTreeSet<(Item, String)>>>,
+    absent: Arc<Mutex<AbsentOwners>>,
 }
 
 /// The caches of all kinds. An owner must not be finalized before its dependents are known.

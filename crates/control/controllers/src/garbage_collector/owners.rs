@@ -1,6 +1,7 @@
 //! Finds out whether the owners of an object exist. Only the API server's word that an object is missing, or its observed
 //! deletion, makes an owner absent: an unknown kind or a version that is not served does not.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api_client::ObjectKey;
@@ -19,6 +20,26 @@ use crate::resources::{DiscoveredKind, Item};
 const OBSERVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most cached absent owners. The cache is cleared when it is full.
 const MAX_ABSENT_OWNERS: usize = 2048;
+/// The most bytes in the name and UID of such an owner. The API does not limit them in a reference.
+const MAX_ABSENT_OWNER_BYTES: usize = 512;
+/// The most owners of an object for which a missing one is looked for in other namespaces, which only serves an event.
+const MAX_DIAGNOSED_OWNERS: usize = 8;
+
+/// Owners that are verified to be gone. A UID is never used again, so they stay gone.
+#[derive(Default)]
+pub(super) struct AbsentOwners(BTreeSet<(Item, String)>);
+
+impl AbsentOwners {
+    fn insert(&mut self, (owner, uid): (Item, String)) {
+        if owner.key.name.len() + uid.len() > MAX_ABSENT_OWNER_BYTES {
+            return;
+        }
+        if self.0.len() >= MAX_ABSENT_OWNERS {
+            self.0.clear();
+        }
+        self.0.insert((owner, uid));
+    }
+}
 
 impl Collector {
     /// The state of one owner of `dependent`, an object of the kind `dependent_kind`.
@@ -60,7 +81,7 @@ impl Collector {
             return Ok(OwnerState::Present);
         }
         let identity = (owner.clone(), reference.uid.clone());
-        if self.absent.lock().contains(&identity) {
+        if self.absent.lock().0.contains(&identity) {
             return Ok(OwnerState::Absent);
         }
 
@@ -81,15 +102,11 @@ impl Collector {
             None if !kind.api_versions.contains(&reference.api_version) => Err(unknown_kind()),
             None => {
                 let saw_deleted = self.graph().saw_deleted(&reference.uid);
-                if !saw_deleted && self.exists_in_other_namespace(&owner, &reference.uid) {
+                let has_few_owners = plan::owners(dependent).len() <= MAX_DIAGNOSED_OWNERS;
+                if !saw_deleted && has_few_owners && self.exists_in_other_namespace(&owner, &reference.uid) {
                     self.report_invalid_namespace(dependent_kind, dependent, reference);
                 }
-
-                let mut absent = self.absent.lock();
-                if absent.len() >= MAX_ABSENT_OWNERS {
-                    absent.clear();
-                }
-                absent.insert(identity);
+                self.absent.lock().insert(identity);
                 Ok(OwnerState::Absent)
             }
         }
@@ -114,13 +131,15 @@ impl Collector {
         tokio::time::timeout(OBSERVE_TIMEOUT, reached).await.map_err(|_| Error::NotObserved(owner.clone()))
     }
 
-    /// Whether an object with this UID exists in another namespace. Checked once per owner that was never seen.
+    /// Whether an object with this name and UID exists in another namespace. Checked once per owner that was never seen.
     fn exists_in_other_namespace(&self, owner: &Item, uid: &str) -> bool {
-        let watched = self.resources.get(&owner.kind).filter(|watched| watched.kind.namespaced);
-        let objects = watched.map(|watched| watched.objects.list()).unwrap_or_default();
-        objects
-            .iter()
-            .any(|object| object.metadata().uid.as_deref() == Some(uid) && object.key() != owner.key)
+        let Some(watched) = self.resources.get(&owner.kind).filter(|watched| watched.kind.namespaced) else {
+            return false;
+        };
+        let others = watched.objects.keys_named(&owner.key.name).into_iter().filter(|key| *key != owner.key);
+        others
+            .filter_map(|key| watched.objects.get(&key))
+            .any(|object| object.metadata().uid.as_deref() == Some(uid))
     }
 
     fn report_invalid_namespace(
@@ -145,5 +164,27 @@ impl Collector {
             ..ObjectReference::default()
         };
         self.recorder.event(&involved_object, EventType::Warning, "OwnerRefInvalidNamespace", note);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn references_that_are_gone_leave_little_behind() {
+        let owner = |name: String, uid: String| {
+            (Item { kind: "pods".into(), key: ObjectKey::new("team", name) }, uid)
+        };
+        let mut absent = AbsentOwners::default();
+
+        absent.insert(owner("a".repeat(100_000), "uid".to_owned()));
+        absent.insert(owner("web".to_owned(), "a".repeat(100_000)));
+        assert!(absent.0.is_empty());
+
+        for number in 0..3 * MAX_ABSENT_OWNERS {
+            absent.insert(owner("web".to_owned(), number.to_string()));
+        }
+        assert_eq!(absent.0.len(), MAX_ABSENT_OWNERS);
     }
 }

@@ -19,7 +19,7 @@ use api_client::api::Object;
 use api_client::controller::Next;
 use api_client::events::{Recorder, reference};
 use api_client::informer::{Change, Index, Informer};
-use api_client::workqueue::WorkQueue;
+use api_client::workqueue::{QueueKey, WorkQueue};
 use api_client::{Api, Context, ObjectKey};
 use api_machinery::clock::Clock;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
@@ -48,6 +48,18 @@ const WAITING_POD_REPORT_DELAY: Duration = Duration::from_secs(15);
 pub(crate) enum Key {
     Claim(ObjectKey),
     Volume(ObjectKey),
+}
+
+impl QueueKey for Key {
+    fn namespace(&self) -> &str {
+        let (Self::Claim(key) | Self::Volume(key)) = self;
+        &key.namespace
+    }
+
+    fn name(&self) -> &str {
+        let (Self::Claim(key) | Self::Volume(key)) = self;
+        &key.name
+    }
 }
 
 impl fmt::Display for Key {

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use api_client::controller::Next;
 use api_client::informer::{Change, Index, Informer};
-use api_client::workqueue::WorkQueue;
+use api_client::workqueue::{QueueKey, WorkQueue};
 use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -44,6 +44,23 @@ enum Key {
     Ended,
     Node(String),
     Pod(ObjectKey),
+}
+
+impl QueueKey for Key {
+    fn namespace(&self) -> &str {
+        match self {
+            Self::Ended | Self::Node(_) => "",
+            Self::Pod(key) => &key.namespace,
+        }
+    }
+
+    fn name(&self) -> &str {
+        match self {
+            Self::Ended => "ended",
+            Self::Node(name) => name,
+            Self::Pod(key) => &key.name,
+        }
+    }
 }
 
 impl fmt::Display for Key {

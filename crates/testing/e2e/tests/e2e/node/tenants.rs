@@ -1,6 +1,7 @@
 //! Two teams share a cluster. Whatever one of them writes into its objects, the other's application deploys and stays up.
 
 mod console;
+mod tools;
 
 use serde_json::{Value, json};
 
@@ -64,6 +65,8 @@ fn one_team_cannot_disturb_the_application_of_another() {
     a_foreign_dependent_does_not_block_a_deletion(&cluster);
     node_annotations_do_not_move_or_remove_volumes(&cluster, &shop);
     console::the_console_keeps_the_teams_apart(&cluster);
+    tools::the_administrators_tools_quote_the_odd_team(&cluster);
+    tools::the_odd_teams_tools_show_nothing_of_the_shop(&cluster, &shop);
 
     shop.assert_undisturbed(&cluster);
     let logs =

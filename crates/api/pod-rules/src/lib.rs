@@ -8,6 +8,7 @@ pub mod amounts;
 pub mod attachments;
 pub mod declared_features;
 pub mod device_taints;
+pub mod helm;
 pub mod labels;
 pub mod local_path;
 pub mod node_services;

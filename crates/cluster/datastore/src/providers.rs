@@ -9,13 +9,14 @@ use apiserver::catalog::Catalog;
 use apiserver::storage_keys::{REGISTRY, prefix_of};
 use encryption::{ConfigFile, EncryptedStore, KeyLayout};
 use small_code::CollectBTree;
-use store::{EmbeddedStore, KEYS_PREFIX, ListOptions, PROVIDER_PREFIX, Store};
+use store::{EmbeddedStore, Item, KEYS_PREFIX, ListOptions, PROVIDER_PREFIX, Store};
 
 const SECRETS: &str = "/registry/secrets/";
 /// Reading all Secrets would delay the start.
 const CHECKED_SECRETS: usize = 100;
 const KMS_PREFIX: &[u8] = b"k8s:enc:kms:";
 const API_SERVER_LEASES: &str = "/registry/leases/kube-system/apiserver-";
+const IDENTITY_LABEL: &[u8] = b"apiserver.kubernetes.io/identity";
 /// Skiff's API servers renew their Leases every five seconds, and stock ones every ten.
 const LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_secs(12);
 const ADVICE: &str = "pass --encryption-provider-config (to `skiff server` as --kube-apiserver-arg=encryption-provider-config=FILE)";
@@ -105,11 +106,21 @@ pub async fn require_the_keys_of_other_servers(raw: &dyn Store, decrypting: &dyn
 
 /// Waits for a renewal, because a server that crashed leaves its Lease behind.
 async fn is_another_server_running(store: &dyn Store) -> Result<bool> {
-    let list_leases = || store.list(API_SERVER_LEASES, ListOptions::default());
-    let before = list_leases().await?.items;
+    let before = list_server_leases(store).await?;
     if before.is_empty() {
         return Ok(false);
     }
+
     tokio::time::sleep(LEASE_RENEWAL_TIMEOUT).await;
-    Ok(list_leases().await?.items.iter().any(|lease| !before.contains(lease)))
+    Ok(list_server_leases(store).await?.iter().any(|lease| !before.contains(lease)))
+}
+
+/// An add-on may give its own Lease such a name, but not the label. In JSON and in protobuf, the label is plain text.
+async fn list_server_leases(store: &dyn Store) -> Result<Vec<Item>> {
+    let mut leases = store.list(API_SERVER_LEASES, ListOptions::default()).await?.items;
+    leases.retain(|lease| {
+        let has_label = lease.value.windows(IDENTITY_LABEL.len()).any(|bytes| bytes == IDENTITY_LABEL);
+        has_label || lease.value.starts_with(PROVIDER_PREFIX)
+    });
+    Ok(leases)
 }

@@ -3,6 +3,7 @@
 //! Plugins read other objects through `Lookup` and modify only the object being admitted.
 
 mod always_pull_images;
+pub mod authority;
 pub mod certificates;
 mod claim_resize;
 mod default_ingress_class;
@@ -12,9 +13,7 @@ mod deny_external_ips;
 pub mod devices;
 mod event_rate_limit;
 mod extended_resource_toleration;
-mod helm_charts;
 mod limit_ranger;
-mod local_path;
 mod namespace_lifecycle;
 mod node_restriction;
 mod owner_references;
@@ -158,6 +157,7 @@ impl Admission {
             timer.checked("DefaultIngressClass", default_ingress_class::admit(lookup, request).await)?;
         }
         devices::admit(&self.clock, request);
+        authority::admit(lookup, &self.authorizer, request).await?;
 
         Ok(Vec::new())
     }
@@ -224,9 +224,7 @@ impl Admission {
             timer.checked("PodResizeValidator", pod_resize::validate_capacity(lookup, request).await)?;
         }
 
-        // Skiff's own checks are no plugins, and cannot be disabled.
-        helm_charts::validate(lookup, &self.authorizer, request).await?;
-        local_path::validate(&self.authorizer, request).await?;
+        authority::validate(lookup, &self.authorizer, request).await?;
         Ok(warnings)
     }
 }

@@ -14,11 +14,13 @@ use http_body_util::BodyExt;
 use serde_json::Value;
 
 use super::kubelet::{KubeletAddress, KubeletClient};
+use crate::admission::authority;
+use crate::authz;
 use crate::body::full;
 use crate::call::ResourceCall;
 use crate::registry::Reply;
 use crate::storage::StorageBackend;
-use crate::types::Body;
+use crate::types::{Body, Gate};
 use crate::watch::CachedObject;
 
 /// The limits on reading a kubelet's error response.
@@ -28,6 +30,7 @@ const ERROR_READ_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn log(
     backend: &StorageBackend,
     kubelets: &KubeletClient,
+    gate: &dyn Gate,
     call: &ResourceCall,
 ) -> Result<Reply, ApiError> {
     let options = log_options(call)?;
@@ -44,6 +47,10 @@ pub(crate) async fn log(
     let pod = pod.ok_or_else(|| call.not_found())?;
     pod.require_readable(&call.stored)?;
     let pod = pod.value().ok_or_else(|| call.not_found())?;
+    if let Some(permission) = authority::permission_for_log(&pod) {
+        authz::require(gate, &call.user, &permission).await?;
+    }
+
     let container = select_container(call, &pod)?;
     if crate::references::node_name(&pod).is_empty() {
         let empty = http::Response::new(full(Bytes::new()));

@@ -347,7 +347,7 @@ impl RequestHandler {
         if call.resource.storage == Storage::Computed {
             computed::read(&self.computed, call, &|| self.new_client(call.user.clone(), true)).await
         } else if call.info.subresource == "log" {
-            proxy::log(&self.registry.backend, &self.proxy.kubelets, call).await
+            proxy::log(&self.registry.backend, &self.proxy.kubelets, &*self.gate, call).await
         } else {
             registry::read(&self.registry, call).await
         }

@@ -123,7 +123,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("kube-proxy", &["api-machinery", "api-client", "host", "pod-rules"]),
     ("pod-network", &["api-client", "host"]),
     ("network-policy", &["api-machinery", "api-client", "host", "pod-rules"]),
-    ("addons", &["api-machinery", "api-client", "host"]),
+    ("addons", &["api-machinery", "api-client", "host", "pod-rules"]),
     ("dns", &["api-machinery", "api-client", "host", "pod-rules"]),
     (
         "simulation",

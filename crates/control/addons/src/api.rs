@@ -1,10 +1,13 @@
 //! Requests for objects of any kind. Most responses are decoded only as far as their metadata.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, bail};
 use api_client::path;
+use api_machinery::value_ext::ValueExt;
 use http::header::{ACCEPT, CONTENT_TYPE};
+use http_body_util::{BodyExt as _, Limited};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -16,6 +19,12 @@ pub(crate) const ADDON_KEY: &str = "skiff.dev/addon";
 pub(crate) const FIELD_MANAGER: &str = "skiff-addons";
 const ONLY_METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json";
 const ONLY_METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
+/// Few, because each object may have over 1 MiB.
+const PAGE_SIZE: usize = 20;
+const MAX_LIST_BYTES: usize = 4 << 20;
+const LOG_LINES: usize = 80;
+const MAX_LOG_BYTES: usize = 256 << 10;
+const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -91,9 +100,14 @@ impl ObjectClient {
 
     /// Reads a path; `None` if it does not exist.
     pub async fn get<T: DeserializeOwned>(&self, path: &str, accept: &str) -> Result<Option<T>> {
+        let Some(text) = self.get_text(path, accept).await? else { return Ok(None) };
+        Ok(Some(serde_json::from_str(&text)?))
+    }
+
+    async fn get_text(&self, path: &str, accept: &str) -> Result<Option<String>> {
         match self.send(http::Request::get(path).header(ACCEPT, accept), None).await? {
             Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
-            response => Ok(Some(serde_json::from_str(&response.map_err(describe_api_error)?)?)),
+            response => Ok(Some(response.map_err(describe_api_error)?)),
         }
     }
 
@@ -105,20 +119,45 @@ impl ObjectClient {
         self.get(path, "application/json").await
     }
 
+    /// The objects with these labels. Anyone can copy a label, so more than [`MAX_LIST_BYTES`] are an error.
     pub async fn list(&self, collection: &str, labels: &str) -> Result<Vec<Value>> {
-        self.list_as(collection, labels, "application/json").await
+        self.pages(collection, labels).collect().await
     }
 
+    /// Like [`Self::list`], with only the metadata.
     pub async fn list_metadata(&self, collection: &str, labels: &str) -> Result<Vec<Value>> {
-        self.list_as(collection, labels, ONLY_METADATA_LIST).await
+        self.pages(collection, labels).only_metadata().collect().await
     }
 
-    async fn list_as(&self, collection: &str, labels: &str, accept: &str) -> Result<Vec<Value>> {
-        let list = self
-            .get::<Value>(&format!("{collection}?labelSelector={}", path::escape(labels)), accept)
-            .await?;
-        let mut list = list.ok_or_else(|| anyhow!("{collection} is not served"))?;
-        Ok(list["items"].as_array_mut().map(std::mem::take).unwrap_or_default())
+    /// For any number of objects, of which the caller keeps little.
+    pub fn pages(&self, collection: &str, labels: &str) -> Pages<'_> {
+        Pages {
+            client: self,
+            collection: collection.to_owned(),
+            labels: labels.to_owned(),
+            accept: "application/json",
+            continue_token: Some(String::new()),
+            remaining_bytes: usize::MAX,
+        }
+    }
+
+    /// The last lines of a pod's log.
+    pub async fn log_tail(&self, pod_path: &str) -> Result<String> {
+        let uri = format!("{pod_path}/log?tailLines={LOG_LINES}&limitBytes={MAX_LOG_BYTES}");
+        let request = http::Request::get(uri).body(kube::client::Body::empty())?;
+        let reading = async {
+            let (response, body) = self.client.send(request).await?.into_parts();
+            // The kubelet is not trusted to keep to the limit.
+            let body = Limited::new(body, MAX_LOG_BYTES).collect().await.map_err(|error| anyhow!(error))?;
+            let text = String::from_utf8_lossy(&body.to_bytes()).into_owned();
+
+            if !response.status.is_success() {
+                let status: Value = serde_json::from_str(&text).unwrap_or_default();
+                bail!("{}: {}", response.status, status.str_field("message"));
+            }
+            Ok(text)
+        };
+        tokio::time::timeout(LOG_TIMEOUT, reading).await.context("the kubelet did not respond")?
     }
 
     /// Creates an object, and returns its name. Unknown fields are errors.
@@ -180,6 +219,57 @@ impl ObjectClient {
         let namespace = resource.namespaced.then_some(object.namespace.as_str());
         let path = path::object(&object.api_version, namespace, &resource.name, &object.name)?;
         Ok(Some(Location { path, namespaced: resource.namespaced }))
+    }
+}
+
+/// A list that is read a few objects at a time.
+pub(crate) struct Pages<'a> {
+    client: &'a ObjectClient,
+    collection: String,
+    labels: String,
+    accept: &'static str,
+    /// Empty before the first page, and `None` after the last.
+    continue_token: Option<String>,
+    remaining_bytes: usize,
+}
+
+impl Pages<'_> {
+    pub fn only_metadata(self) -> Self {
+        Self { accept: ONLY_METADATA_LIST, ..self }
+    }
+
+    pub async fn next(&mut self) -> Result<Option<Vec<Value>>> {
+        let Some(token) = self.continue_token.take() else { return Ok(None) };
+        let Self { collection, labels, .. } = &*self;
+        let uri = format!(
+            "{collection}?labelSelector={}&limit={PAGE_SIZE}&continue={}",
+            path::escape(labels),
+            path::escape(&token)
+        );
+        let text = self.client.get_text(&uri, self.accept).await?;
+        let text = text.with_context(|| format!("{collection} is not served"))?;
+
+        // Before decoding, which takes several times the memory.
+        let Some(remaining_bytes) = self.remaining_bytes.checked_sub(text.len()) else {
+            bail!("the objects in {collection} with the labels {labels} exceed {} MiB", MAX_LIST_BYTES >> 20);
+        };
+        self.remaining_bytes = remaining_bytes;
+
+        let mut page: Value = serde_json::from_str(&text)?;
+        let token = page.str_at("/metadata/continue");
+        if !token.is_empty() {
+            self.continue_token = Some(token.to_owned());
+        }
+        Ok(Some(page["items"].as_array_mut().map(std::mem::take).unwrap_or_default()))
+    }
+
+    async fn collect(mut self) -> Result<Vec<Value>> {
+        self.remaining_bytes = MAX_LIST_BYTES;
+        let mut objects = Vec::new();
+        while let Some(page) = self.next().await? {
+            objects.extend(page);
+        }
+        Ok(objects)
     }
 }
 

@@ -2,6 +2,7 @@
 
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
+use pod_rules::helm;
 use serde_json::Value;
 
 use crate::advice::{Name, advice};
@@ -13,7 +14,7 @@ use crate::text::Quoted;
 pub const FINALIZER: &str = "skiff.dev/helm-uninstall";
 
 pub fn diagnose(snapshot: &ClusterSnapshot, chart: &Value) -> Diagnosis {
-    if meta::annotation(chart, "helmcharts.helm.cattle.io/unmanaged").is_some() {
+    if meta::annotation(chart, helm::UNMANAGED).is_some() {
         return ("is unmanaged".into(), Vec::new());
     }
     let conditions = chart.array_at("/status/conditions");
@@ -25,6 +26,10 @@ pub fn diagnose(snapshot: &ClusterSnapshot, chart: &Value) -> Diagnosis {
     let fix = match ready.str_field("reason") {
         "Deployed" => return (text!("is installed: {}", message), Vec::new()),
         "JobRunning" => return ("waits for Helm".into(), job(chart)),
+        "WaitingForNode" => return ("waits for a node".into(), vec![no_trusted_node()]),
+        "UntrustedRelease" => {
+            "Read each revision with helm get all. Then remove the annotation skiff.dev/written-by from the records, or delete them."
+        }
         "Retrying" => {
             "Correct the chart or its values. Helm is run again with a growing delay, and at once after a change."
         }
@@ -38,6 +43,13 @@ pub fn diagnose(snapshot: &ClusterSnapshot, chart: &Value) -> Diagnosis {
         _ => "Correct this; the Helm controller checks again every 10 s.",
     };
     ("has failed".into(), vec![Cause::new(message).fix(fix)])
+}
+
+fn no_trusted_node() -> Cause {
+    Cause::new("its Job has cluster-admin, and there is no node of a server to run it").fix(advice!(
+        "Give a node that you trust like a server the label {}=true.",
+        Name::new(helm::NODE_LABEL)
+    ))
 }
 
 /// A chart on which Skiff's controller has not reported.

@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 use api_client::path;
 use api_machinery::meta;
+use pod_rules::helm::UNMANAGED;
 use serde_json::{Value, json};
 
 use super::chart::{self, API_VERSION, CHARTS, CONFIGS, InvalidChart};
@@ -16,7 +17,6 @@ const K3S_FINALIZERS: [&str; 2] =
     ["wrangler.cattle.io/on-helm-chart-remove", "wrangler.cattle.io/helm-controller"];
 /// The first controller to write its name here owns the chart.
 const MANAGED_BY: &str = "helmcharts.cattle.io/managed-by";
-const UNMANAGED: &str = "helmcharts.helm.cattle.io/unmanaged";
 const SKIFF: &str = "skiff";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,13 +52,21 @@ fn is_uninstall_finalizer(name: &str) -> bool {
 
 /// Fails until the API server serves Skiff's CRDs.
 pub(super) async fn adopt_all(client: &ObjectClient) -> Result<()> {
-    client.list_metadata(&path::collection(API_VERSION, None, CONFIGS)?, "").await?;
-    for listed in client.list_metadata(&path::collection(API_VERSION, None, CHARTS)?, "").await? {
-        // Only administrators' charts may hold up the server's start.
-        if chart::service_account(&listed).is_none()
-            && find_owner(client, &listed).await? == Owner::FormerK3s
-            && let Some(mut chart) = chart::read(client, CHARTS, &chart::key_of(&listed)).await?
-        {
+    client.pages(&path::collection(API_VERSION, None, CONFIGS)?, "").only_metadata().next().await?;
+
+    // Only administrators' charts may hold up the server's start.
+    let mut keys = Vec::new();
+    let mut pages = client.pages(&path::collection(API_VERSION, None, CHARTS)?, "").only_metadata();
+    while let Some(page) = pages.next().await? {
+        for listed in page.iter().filter(|listed| chart::service_account(listed).is_none()) {
+            if find_owner(client, listed).await? == Owner::FormerK3s {
+                keys.push(chart::key_of(listed));
+            }
+        }
+    }
+
+    for key in keys {
+        if let Some(mut chart) = chart::read(client, CHARTS, &key).await? {
             adopt(client, &mut chart).await?;
         }
     }
@@ -70,7 +78,7 @@ pub(super) async fn adopt(client: &ObjectClient, chart: &mut Value) -> Result<()
     let config = chart::read(client, CONFIGS, &chart::key_of(chart)).await?.unwrap_or_default();
     if chart["status"]["releaseNamespace"].is_null() {
         let location = Location::wanted(chart)?;
-        let release = Release::read(client, &location, meta::name(chart)).await?;
+        let release = Release::read(client, &location, chart).await?;
         let is_deployed = release.latest().is_some_and(|latest| latest.status == "deployed");
 
         let mut status = location.to_status();

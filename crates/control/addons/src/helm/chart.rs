@@ -8,16 +8,15 @@ use api_machinery::meta;
 use api_machinery::patch::merge;
 use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::ObjectReference;
+use pod_rules::helm::SERVICE_ACCOUNT;
 use serde_json::{Value, json};
 
 use crate::api::ObjectClient;
+use crate::record::checksum;
 
-pub(crate) const GROUP: &str = "helm.cattle.io";
 pub(crate) const API_VERSION: &str = "helm.cattle.io/v1";
 pub(crate) const CHARTS: &str = "helmcharts";
 pub(crate) const CONFIGS: &str = "helmchartconfigs";
-/// Names the ServiceAccount as which Helm runs. Users who are not administrators can only write objects that have it.
-const SERVICE_ACCOUNT: &str = "skiff.dev/helm-service-account";
 const MAX_MESSAGE_CHARS: usize = 3000;
 
 /// A mistake that the user must correct.
@@ -49,6 +48,13 @@ pub(crate) fn key_of(object: &Value) -> ObjectKey {
     ObjectKey::new(meta::namespace(object), meta::name(object))
 }
 
+/// Names a chart in a label, which is too short for a namespace and a name.
+pub(super) fn id_of(chart: &ObjectKey) -> String {
+    format!("{:.32}", checksum(chart.to_string().as_bytes()))
+}
+
+/// The ServiceAccount as which Helm runs; `None` if it has cluster-admin. Users who are not administrators can only write
+/// objects that name one.
 pub(crate) fn service_account(object: &Value) -> Option<&str> {
     meta::annotation(object, SERVICE_ACCOUNT)
 }

@@ -15,6 +15,7 @@ use sha2::{Digest as _, Sha256};
 use super::chart::{InvalidChart, service_account, setting};
 use super::plan::FailurePolicy;
 use super::release::Location;
+use super::set_values::{self, Assignment};
 use super::values::{self, MAX_BYTES, read_referenced, secret_key};
 use crate::api::ObjectClient;
 
@@ -22,6 +23,7 @@ use crate::api::ObjectClient;
 pub(super) const DIRECTORY: &str = "/config";
 pub(super) const REPOSITORIES_FILE: &str = "repositories.yaml";
 pub(super) const REGISTRY_FILE: &str = "registry.json";
+pub(super) const ARGUMENTS_FILE: &str = "arguments.sh";
 const ARCHIVE_FILE: &str = "chart.tgz";
 const CA_FILE: &str = "ca.pem";
 const STATIC_URL: &str = "https://%{KUBERNETES_API}%/static/";
@@ -39,8 +41,11 @@ const SWITCHES: [(&str, &str); 4] = [
 #[derive(Default)]
 pub(super) struct Inputs {
     /// Helm's CHART argument.
-    pub source: String,
+    source: String,
+    /// They go into the Job, which viewers and all nodes can read.
     pub flags: Vec<String>,
+    /// Flags that contain values. They go into the Job's Secret.
+    private_flags: Vec<String>,
     pub files: BTreeMap<String, Vec<u8>>,
     /// The archive below the static directory. It is read only when Helm runs.
     static_archive: Option<PathBuf>,
@@ -55,6 +60,11 @@ pub(super) struct Inputs {
 
 fn invalid(field: &'static str, problem: &'static str) -> InvalidChart {
     InvalidChart::Field { field, problem }
+}
+
+/// One word of any POSIX shell. `api_machinery::shell` quotes for terminals, in a form that dash does not read.
+fn quote(word: &str) -> String {
+    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 fn validate(chart: &Value, config: &Value) -> Result<(), InvalidChart> {
@@ -114,12 +124,38 @@ impl Inputs {
                 }
             }
         }
-        for (key, value) in chart["spec"]["set"].as_object().into_iter().flatten() {
-            inputs.flags.push(set_flag(key, value));
-        }
+        inputs.add_set_values(chart);
 
         inputs.release_hash = format!("{:x}", hash.finalize());
         Ok(inputs)
+    }
+
+    fn add_set_values(&mut self, chart: &Value) {
+        for (index, (key, value)) in chart["spec"]["set"].as_object().into_iter().flatten().enumerate() {
+            match set_values::assignment(key, value) {
+                Assignment::Text(text) => {
+                    let path = self.add_file(&format!("HelmChart.set.{index}"), text.into());
+                    self.flags.push(format!("--set-file={key}={path}"));
+                }
+                Assignment::Flag(flag) => self.private_flags.push(flag),
+            }
+        }
+    }
+
+    /// Helm's CHART argument, unless it is a URL, which may contain a password or a token.
+    pub fn public_source(&self) -> Option<&str> {
+        if self.source.contains("://") { None } else { Some(&self.source) }
+    }
+
+    /// The line of shell by which run.sh adds the private arguments to those of the Job.
+    fn private_arguments(&self) -> String {
+        let mut words = vec!["set --".to_owned()];
+        words.extend(self.private_flags.iter().map(|flag| quote(flag)));
+        words.push("\"$@\"".to_owned());
+        if self.public_source().is_none() {
+            words.push(quote(&self.source));
+        }
+        words.join(" ") + "\n"
     }
 
     /// Returns the file's path in the Job.
@@ -292,7 +328,7 @@ impl Inputs {
         }
     }
 
-    /// Adds the archive from the static directory, and checks that everything fits into a Secret.
+    /// Adds the archive from the static directory and the private arguments, and checks that everything fits into a Secret.
     pub fn complete_files(&mut self, static_directory: &Path) -> Result<(), InvalidChart> {
         if let Some(file) = &self.static_archive {
             let path = static_directory.join(file);
@@ -302,52 +338,11 @@ impl Inputs {
                 .map_err(|source| InvalidChart::StaticFile { path, source })?;
             self.source = self.add_file(ARCHIVE_FILE, archive);
         }
+        self.add_file(ARGUMENTS_FILE, self.private_arguments().into());
 
         if self.files.values().map(Vec::len).sum::<usize>() > MAX_BYTES {
             return Err(InvalidChart::TooLarge);
         }
         Ok(())
-    }
-}
-
-/// As in k3s, the strings `true`, `false` and `null` lose their quotes, and a comma never starts another assignment.
-fn set_flag(key: &str, value: &Value) -> String {
-    let text = match value {
-        Value::String(text) => text,
-        _ if value.is_i64() || value.is_boolean() => return format!("--set={key}={value}"),
-        _ => return format!("--set-json={key}={value}"),
-    };
-    if ["true", "false", "null"].iter().any(|word| text.eq_ignore_ascii_case(word)) {
-        return format!("--set={key}={text}");
-    }
-
-    let mut flag = format!("--set-string={key}=");
-    let mut is_escaped = false;
-    for character in text.chars() {
-        if character == ',' && !is_escaped {
-            flag.push('\\');
-        }
-        is_escaped = character == '\\' && !is_escaped;
-        flag.push(character);
-    }
-    flag
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn set_values_keep_the_types_of_k3s() {
-        let cases = [
-            (json!(3), "--set=a=3"),
-            (json!("3"), "--set-string=a=3"),
-            (json!("True"), "--set=a=True"),
-            (json!([0.5]), "--set-json=a=[0.5]"),
-            (json!(r"b,c\,d\\,e"), r"--set-string=a=b\,c\,d\\\,e"),
-        ];
-        for (value, flag) in cases {
-            assert_eq!(set_flag("a", &value), flag);
-        }
     }
 }

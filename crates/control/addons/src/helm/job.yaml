@@ -15,18 +15,10 @@ job:
           - name: helm
             imagePullPolicy: IfNotPresent
             workingDir: /tmp
-            terminationMessagePolicy: FallbackToLogsOnError
             resources: {requests: {cpu: 100m, memory: 10M}}
             securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
             volumeMounts: [{name: config, mountPath: /config}, {name: tmp, mountPath: /tmp}]
         volumes: [{name: config}, {name: tmp, emptyDir: {}}]
-# For the pod spec of a Job that has cluster-admin. Its node can read the token, so a server is preferred.
-administrator:
-  priorityClassName: system-cluster-critical
-  affinity:
-    nodeAffinity:
-      preferredDuringSchedulingIgnoredDuringExecution:
-        - {weight: 100, preference: {matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: Exists}]}}
 # For the pod spec of a bootstrap chart.
 bootstrap:
   hostNetwork: true

@@ -7,14 +7,13 @@ use api_machinery::clock::Clock;
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use pod_rules::helm::{CRD_LABEL, GROUP};
 use serde_json::{Value, json};
 
-use super::chart::{CHARTS, CONFIGS, GROUP};
+use super::chart::{CHARTS, CONFIGS};
 use crate::api::{Metadata, ObjectClient};
 use crate::crds::{self, CRDS};
 
-/// Marks a CRD whose objects the API server guards and this controller acts on.
-const LABEL: &str = "skiff.dev/helm-controller";
 /// Marks the Lease of an API server that has the admission check.
 const ADMISSION_ANNOTATION: &str = "skiff.dev/helm-admission";
 pub(super) const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
@@ -47,7 +46,7 @@ fn crd_path(plural: &str) -> String {
 }
 
 fn is_ours(crd: &Metadata) -> bool {
-    crd.labels.get(LABEL).is_some_and(|value| value == "true")
+    crd.labels.get(CRD_LABEL).is_some_and(|value| value == "true")
 }
 
 /// Whether writes of both kinds are guarded by admission, so that their objects can be trusted.
@@ -100,7 +99,7 @@ fn is_unguarded_server(lease: &Value, now: Timestamp) -> bool {
 fn build_crd(plural: &str) -> Result<Value> {
     let (kind, short_name) = if plural == CHARTS { ("HelmChart", "hc") } else { ("HelmChartConfig", "hcc") };
     let mut crd = crds::build(GROUP, "v1", kind, &crds::parse_table(include_str!("kinds.yaml"))?[kind]);
-    meta::set_label(&mut crd, LABEL, "true");
+    meta::set_label(&mut crd, CRD_LABEL, "true");
     crd["spec"]["names"]["shortNames"] = json!([short_name]);
 
     let mut columns = Vec::new();

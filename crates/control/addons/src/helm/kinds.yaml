@@ -42,3 +42,4 @@ HelmChart:
     releaseNamespace: string
     releaseDriver: string
     appliedHash: string
+    lastFailure: {jobUID: string, message: string}

@@ -1,32 +1,36 @@
 //! The Helm controller: k3s's HelmChart and HelmChartConfig, carried out by `helm` in a Job.
 //!
-//! The controller trusts these objects, because the API server's `helm_charts` admission lets only those write them who could
-//! have created that Job themselves. Both act only while the CRDs have Skiff's label.
+//! The controller trusts these objects and the records of their releases, because the API server's `authority` admission lets only
+//! those write them who could have created that Job themselves. Both act only while the CRDs have Skiff's label.
 //!
-//! `reconcile` reads a chart's `inputs`, its `release` and its `job`, and does what `plan` decides. `adoption` takes charts over.
+//! `watches` queues the charts. `reconcile` reads a chart's `inputs`, its `release` and its `observed` Job, does what `plan` decides,
+//! and publishes a `report`. `attempt` builds a Job, `placement` keeps it on trusted nodes, and `workspace` creates it.
+//! `adoption` takes charts over.
 
 mod adoption;
+mod attempt;
 pub(crate) mod chart;
 mod inputs;
-mod job;
 pub(crate) mod kinds;
+mod observed;
+mod placement;
 mod plan;
 mod reconcile;
 mod release;
+mod report;
+mod set_values;
 pub(crate) mod values;
+mod watches;
+mod workspace;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use api_client::informer::{Informer, Selection};
-use api_client::metadata_api::MetadataApi;
+use api_client::Context;
 use api_client::workqueue::WorkQueue;
-use api_client::{Context, ObjectKey};
-use kube::core::{ApiResource, DynamicObject, PartialObjectMeta};
 
-use self::chart::{API_VERSION, CHARTS, CONFIGS};
 use self::kinds::Availability;
 use self::reconcile::Reconciler;
 use crate::api::ObjectClient;
@@ -106,41 +110,10 @@ async fn follow_crds(context: &Context, config: Config) {
 
 fn start_workers(context: &Context, reconciler: Arc<Reconciler>) {
     let queue = WorkQueue::with_max_backoff(reconcile::POLL_INTERVAL);
-    for plural in [CHARTS, CONFIGS] {
-        let queue = queue.clone();
-        watch(context, API_VERSION, plural, None)
-            .on_change(move |change| queue.add(ObjectKey::of(&**change.latest())));
-    }
-
-    let job_queue = queue.clone();
-    watch(context, "batch/v1", "jobs", Some(job::CHART_KEY)).on_change(move |change| {
-        let chart = change.latest().metadata.annotations.as_ref().and_then(|all| all.get(job::CHART_KEY));
-        if let Some((namespace, name)) = chart.and_then(|chart| chart.split_once('/')) {
-            job_queue.add(ObjectKey::new(namespace, name));
-        }
-    });
+    watches::start(context, &queue);
 
     api_client::controller::run(&context.tasks, context.shutdown.clone(), NAME, queue, WORKERS, move |key| {
         let reconciler = reconciler.clone();
         async move { reconciler.reconcile(&key).await }
     });
-}
-
-fn watch(
-    context: &Context,
-    api_version: &str,
-    plural: &str,
-    label: Option<&str>,
-) -> Informer<PartialObjectMeta<DynamicObject>> {
-    let (group, version) = api_version.split_once('/').unwrap_or_default();
-    let resource = ApiResource {
-        group: group.to_owned(),
-        version: version.to_owned(),
-        api_version: api_version.to_owned(),
-        kind: String::new(),
-        plural: plural.to_owned(),
-    };
-    let api = MetadataApi::new(context.client.clone(), None, &resource);
-    let selection = Selection { labels: label.map(str::to_owned), fields: None };
-    Informer::start_metadata(&context.tasks, context.shutdown.clone(), api, selection)
 }

@@ -39,6 +39,7 @@ pub(super) struct State<'a> {
     pub is_deleting: bool,
     /// Helm has succeeded with the present chart and values.
     pub is_applied: bool,
+    pub has_cluster_admin: bool,
     pub release: &'a Release,
     pub job: JobState,
     /// The number of Jobs with the present settings, including the one that exists.
@@ -57,6 +58,8 @@ pub(super) enum Step {
     Abort,
     /// Someone else's Helm is working on the release, or was interrupted.
     WaitForOtherHelm,
+    /// A weaker user has written a record of the release, on which Helm would act with cluster-admin.
+    Distrust,
     Keep,
     RemoveFinalizer,
 }
@@ -70,6 +73,11 @@ pub(super) fn next_step(state: &State<'_>) -> Step {
     }
 
     let step = step_for_release(state);
+    let is_untrusted = state.has_cluster_admin && state.release.weaker_author.is_some();
+    if is_untrusted && !matches!(step, Step::Keep | Step::RemoveFinalizer) {
+        return Step::Distrust;
+    }
+
     let (Step::Run(_), JobState::Finished { ago }, 1..) = (step, state.job, state.attempts) else {
         return step;
     };
@@ -113,17 +121,21 @@ mod tests {
     use super::super::release::Revision;
     use super::*;
 
-    /// A status that ends with `*` is that of someone else's revision.
+    /// A status that ends with `*` is that of someone else's revision, and one with `!` that of a weaker user's.
     fn step(statuses: &str, change: impl FnOnce(&mut State<'_>)) -> Step {
         let revisions = statuses.split_whitespace().map(|status| Revision {
-            status: status.trim_end_matches('*').to_owned(),
+            status: status.trim_end_matches(['*', '!']).to_owned(),
             is_ours: !status.ends_with('*'),
             ..Revision::default()
         });
-        let release = Release { revisions: revisions.collect() };
+        let release = Release {
+            revisions: revisions.collect(),
+            weaker_author: statuses.contains('!').then(|| "ann".to_owned()),
+        };
         let mut state = State {
             is_deleting: false,
             is_applied: false,
+            has_cluster_admin: true,
             release: &release,
             job: JobState::Absent,
             attempts: 0,
@@ -155,6 +167,16 @@ mod tests {
                 "{statuses}"
             );
         }
+    }
+
+    #[test]
+    fn cluster_admin_never_acts_on_a_weaker_users_record() {
+        for statuses in ["deployed!", "uninstalled!", "superseded! failed", "pending-upgrade!"] {
+            assert_eq!(step(statuses, |_| {}), Step::Distrust, "{statuses}");
+            assert_eq!(step(statuses, |state| state.is_deleting = true), Step::Distrust, "{statuses}");
+        }
+        assert_eq!(step("deployed!", |state| state.is_applied = true), Step::Keep);
+        assert_eq!(step("deployed!", |state| state.has_cluster_admin = false), Step::Run(Operation::Upgrade));
     }
 
     #[test]

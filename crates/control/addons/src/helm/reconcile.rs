@@ -9,14 +9,19 @@ use api_client::{Context, ObjectKey, path};
 use api_machinery::clock::Clock;
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
+use pod_rules::helm::SYSTEM_NAMESPACE;
 use serde_json::{Value, json};
 
 use super::adoption::{self, Owner};
+use super::attempt::Attempt;
 use super::chart::{self, CHARTS, CONFIGS, InvalidChart, condition};
 use super::inputs::Inputs;
-use super::job::{Attempt, ObservedJob, SYSTEM_NAMESPACE, Workspace};
+use super::observed::ObservedJob;
+use super::placement::TrustedNodes;
 use super::plan::{self, JobState, Operation, State, Step};
 use super::release::{Location, Release};
+use super::report::Report;
+use super::workspace::Workspace;
 use super::{Config, NAME, kinds};
 use crate::api::ObjectClient;
 use crate::record::checksum;
@@ -26,20 +31,14 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// For a deployed chart that reads no values from Secrets.
 const IDLE_INTERVAL: Duration = Duration::from_mins(1);
 const DEFAULT_BACKOFF_LIMIT: u64 = 1000;
-const DEPLOYED: &str = "Deployed";
-const RUNNING: &str = "JobRunning";
+/// Raised when a Job of an earlier release must not start any more. Those of 0.3.0 could run on any node.
+const JOB_VERSION: u32 = 2;
 
 pub(super) struct Reconciler {
     client: ObjectClient,
     events: Recorder,
     clock: Clock,
     config: Config,
-}
-
-/// The content of a chart's conditions. Any reason but `DEPLOYED` and `RUNNING` is a failure.
-struct Report {
-    reason: &'static str,
-    message: String,
 }
 
 enum Outcome {
@@ -122,29 +121,22 @@ impl Reconciler {
         // Before anything that can fail because of the spec.
         let job = workspace.observe().await?;
         let job_state = job.state(self.clock.now());
-        let is_idle = matches!(job_state, JobState::Absent | JobState::Finished { .. });
-        if is_idle {
+        if matches!(job_state, JobState::Absent | JobState::Finished { .. }) {
             workspace.delete_credentials().await?;
         }
         if !is_deleting && let Some(hash) = job.applied_hash() {
-            chart::update_status(client, chart, json!({"appliedHash": hash})).await?;
+            chart::update_status(client, chart, json!({"appliedHash": hash, "lastFailure": null})).await?;
         }
+        let failure = self.record_failure(chart, &workspace, &job).await?;
 
         let mut inputs =
             if is_deleting { Inputs::default() } else { Inputs::read(client, chart, config).await? };
         let (location, release) = self.find_release(chart).await?;
-        let settings = json!([
-            chart["spec"],
-            config["spec"],
-            chart::service_account(chart),
-            inputs.release_hash,
-            inputs.credential_versions,
-            self.config.job_image
-        ]);
-        let settings_hash = checksum(settings.to_string().as_bytes());
+        let settings_hash = self.settings_hash(chart, config, &inputs);
         let state = State {
             is_deleting,
             is_applied: chart.str_at("/status/appliedHash") == inputs.release_hash,
+            has_cluster_admin: chart::service_account(chart).is_none(),
             release: &release,
             job: job_state,
             attempts: job.attempts(&settings_hash),
@@ -153,32 +145,99 @@ impl Reconciler {
         };
 
         let step = plan::next_step(&state);
-        let has_secrets =
-            [&*chart, config].iter().any(|object| !object.array_at("/spec/valuesSecrets").is_empty());
-        let mut after = POLL_INTERVAL;
+        let mut report = Report::of_step(step, &state, failure, &inputs.remarks);
         match step {
             Step::RemoveFinalizer => return Ok(Outcome::Finished),
             Step::CancelJob => workspace.delete_job().await?,
+            Step::Keep | Step::Abort if job.shows_values() => workspace.delete_job().await?,
             Step::Run(operation) => {
-                inputs.complete_files(&self.config.static_directory)?;
-                let revision = self.prepare_attempt(chart, &location, &release, operation).await?;
-                let number = state.attempts.saturating_add(1);
-                let attempt = Attempt {
-                    chart,
-                    inputs: &inputs,
-                    location: &location,
-                    operation,
-                    number,
-                    revision,
-                    settings_hash: &settings_hash,
-                };
-                workspace.start(&attempt, &self.config).await?;
+                self.start_job(chart, &mut inputs, &location, &state, operation, &settings_hash).await?;
             }
-            Step::BackOff(delay) => after = after.min(delay),
-            Step::Keep if !has_secrets => after = IDLE_INTERVAL,
+            Step::WaitForJob if state.has_cluster_admin && job.waits_for_node() => {
+                let nodes = TrustedNodes::read(client).await?;
+                if !nodes.exist {
+                    report = Some(Report::waiting_for_node());
+                } else if nodes.have_new_taints(job.pod_spec()) {
+                    workspace.delete_job().await?;
+                }
+            }
+            Step::Distrust => {
+                let author = release.weaker_author.as_deref().unwrap_or_default();
+                report = Some(Report::untrusted_release(chart, &location, author));
+            }
             _ => {}
         }
-        Ok(Outcome::Continue { report: describe(step, &state, &job, &inputs.remarks), after })
+        Ok(Outcome::Continue { report, after: poll_interval(step, chart, config) })
+    }
+
+    /// Says why the last Job failed. Its log is read once, and then kept in the chart's status, since a node may go away.
+    async fn record_failure(
+        &self,
+        chart: &mut Value,
+        workspace: &Workspace<'_>,
+        job: &ObservedJob,
+    ) -> Result<String> {
+        let recorded = &chart["status"]["lastFailure"];
+        let job_uid = meta::uid(&job.job);
+        if recorded.is_object() && (job.job.is_null() || recorded["jobUID"] == job_uid) {
+            return Ok(recorded.str_field("message").to_owned());
+        }
+        if !job.has_failed() {
+            return Ok("the release is not in the wanted state; see helm history".to_owned());
+        }
+
+        let message = match workspace.read_output(job).await {
+            Ok(output) => job.describe_failure(&output),
+            Err(error) => return Ok(format!("{}; cannot read its log: {error:#}", job.describe_failure(""))),
+        };
+        let failure = json!({"jobUID": job_uid, "message": message});
+        chart::update_status(&self.client, chart, json!({"lastFailure": failure})).await?;
+        Ok(message)
+    }
+
+    /// Changes when a failed attempt is worth repeating at once, and when a Job that has not started is outdated.
+    fn settings_hash(&self, chart: &Value, config: &Value, inputs: &Inputs) -> String {
+        let settings = json!([
+            JOB_VERSION,
+            chart["spec"],
+            config["spec"],
+            chart::service_account(chart),
+            inputs.release_hash,
+            inputs.credential_versions,
+            self.config.job_image
+        ]);
+        checksum(settings.to_string().as_bytes())
+    }
+
+    async fn start_job(
+        &self,
+        chart: &mut Value,
+        inputs: &mut Inputs,
+        location: &Location,
+        state: &State<'_>,
+        operation: Operation,
+        settings_hash: &str,
+    ) -> Result<()> {
+        if operation != Operation::Uninstall {
+            inputs.complete_files(&self.config.static_directory)?;
+        }
+        let mut trusted_nodes = None;
+        if state.has_cluster_admin {
+            trusted_nodes = Some(TrustedNodes::read(&self.client).await?);
+        }
+
+        let revision = self.prepare_attempt(chart, location, state.release, operation).await?;
+        let attempt = Attempt {
+            chart,
+            inputs,
+            location,
+            operation,
+            number: state.attempts.saturating_add(1),
+            revision,
+            settings_hash,
+            trusted_nodes: trusted_nodes.as_ref(),
+        };
+        Workspace::of(&self.client, chart).start(&attempt, &self.config).await
     }
 
     /// A chart for which Helm never ran has no release. Deleting the CRD deletes all charts, but is no request to uninstall them.
@@ -193,7 +252,7 @@ impl Reconciler {
 
     async fn find_release(&self, chart: &Value) -> Result<(Location, Release)> {
         if let Some(recorded) = Location::recorded(chart)? {
-            let release = Release::read(&self.client, &recorded, meta::name(chart)).await?;
+            let release = Release::read(&self.client, &recorded, chart).await?;
             if meta::is_deleting(chart) || recorded == Location::wanted(chart)? {
                 return Ok((recorded, release));
             }
@@ -205,7 +264,7 @@ impl Reconciler {
         }
 
         let wanted = Location::wanted(chart)?;
-        let release = Release::read(&self.client, &wanted, meta::name(chart)).await?;
+        let release = Release::read(&self.client, &wanted, chart).await?;
         Ok((wanted, release))
     }
 
@@ -233,11 +292,13 @@ impl Reconciler {
         Ok(release.finished_revisions().last().map_or(1, |latest| latest.number.saturating_add(1)))
     }
 
-    async fn publish(&self, chart: &mut Value, Report { reason, message }: Report) -> Result<()> {
-        let has_failed = ![DEPLOYED, RUNNING].contains(&reason);
+    async fn publish(&self, chart: &mut Value, report: Report) -> Result<()> {
+        let Report { reason, message } = &report;
+        let has_failed = report.has_failed();
+        let had_failed = chart::true_condition(chart, "Failed").is_some();
         let conditions = vec![
-            condition(chart, "Ready", reason == DEPLOYED, reason, &message),
-            condition(chart, "Failed", has_failed, reason, if has_failed { &message } else { "" }),
+            condition(chart, "Ready", report.is_ready(), reason, message),
+            condition(chart, "Failed", has_failed, reason, if has_failed { message } else { "" }),
             condition(chart, "JobCreated", chart["status"]["jobName"].is_string(), reason, ""),
         ];
         if !chart::update_status(&self.client, chart, json!({"conditions": conditions})).await? {
@@ -245,18 +306,22 @@ impl Reconciler {
         }
 
         let subject = chart::event_subject(chart);
-        if has_failed {
-            // Helm's output may quote values, and more users can read events and logs than charts.
-            let note = format!(
-                "for the cause, run: skiff why -n {} helmchart/{}",
-                meta::namespace(chart),
-                meta::name(chart)
-            );
-            tracing::warn!(reason, detail = note, "a HelmChart has failed");
-            self.events.event(&subject, EventType::Warning, reason, note);
-        } else {
-            self.events.event(&subject, EventType::Normal, reason, message);
+        if !has_failed {
+            let kind = if report.is_waiting_for_node() { EventType::Warning } else { EventType::Normal };
+            self.events.event(&subject, kind, reason, message.clone());
+            return Ok(());
         }
+
+        // Helm's output may quote values, and more users can read events and logs than charts.
+        let note = format!(
+            "for the cause, run: skiff why -n {} helmchart/{}",
+            meta::namespace(chart),
+            meta::name(chart)
+        );
+        if !had_failed {
+            tracing::warn!(reason, detail = note, "a HelmChart has failed");
+        }
+        self.events.event(&subject, EventType::Warning, reason, note);
         Ok(())
     }
 
@@ -282,25 +347,11 @@ impl Reconciler {
     }
 }
 
-fn describe(step: Step, state: &State<'_>, job: &ObservedJob, remarks: &[&str]) -> Option<Report> {
-    let latest = state.release.latest().cloned().unwrap_or_default();
-    let revision = format!("revision {} is {}", latest.number, latest.status);
-    let (reason, mut message) = match step {
-        Step::Keep if latest.status == "deployed" => (DEPLOYED, revision),
-        Step::Keep | Step::WaitForOtherHelm => {
-            ("ChangedByOthers", format!("{revision}, by another run of helm"))
-        }
-        Step::Abort => ("Aborted", job.failure()),
-        Step::GiveUp => ("BackOffLimitReached", job.failure()),
-        Step::BackOff(_) => ("Retrying", job.failure()),
-        Step::Run(_) if state.attempts > 0 => ("Retrying", job.failure()),
-        // The last failure stays visible during a retry.
-        Step::WaitForJob if state.attempts > 1 => return None,
-        _ => (RUNNING, "waiting for its Job".to_owned()),
-    };
-
-    for remark in remarks {
-        message = format!("{message}; {remark}");
+fn poll_interval(step: Step, chart: &Value, config: &Value) -> Duration {
+    let has_secrets = [chart, config].iter().any(|object| !object.array_at("/spec/valuesSecrets").is_empty());
+    match step {
+        Step::BackOff(delay) => delay.min(POLL_INTERVAL),
+        Step::Keep if !has_secrets => IDLE_INTERVAL,
+        _ => POLL_INTERVAL,
     }
-    Some(Report { reason, message })
 }

@@ -4,14 +4,17 @@ use anyhow::Result;
 use api_client::path;
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
+use pod_rules::helm::WRITTEN_BY;
 use serde_json::{Value, json};
 use small_code::StableSort;
 
-use super::chart::{InvalidChart, service_account, setting};
+use super::chart::{InvalidChart, id_of, key_of, service_account, setting};
 use crate::api::ObjectClient;
 
 /// A Job labels the revision that it creates with its number. Later revisions inherit labels, so a plain mark would not do.
 pub(super) const REVISION_LABEL: &str = "skiff.dev/revision";
+/// The ID of the chart whose Job created a revision. Charts in two namespaces may name the same release. Jobs of 0.3.0 set none.
+pub(super) const CHART_LABEL: &str = "skiff.dev/installed-by";
 /// Helm's own limit, which it enforces only in upgrades.
 const MAX_HISTORY: usize = 10;
 
@@ -48,9 +51,12 @@ impl Location {
         json!({"releaseNamespace": self.namespace, "releaseDriver": self.driver})
     }
 
+    pub fn plural(&self) -> &'static str {
+        if self.driver == "configmap" { "configmaps" } else { "secrets" }
+    }
+
     fn collection(&self) -> Result<String> {
-        let plural = if self.driver == "configmap" { "configmaps" } else { "secrets" };
-        Ok(path::collection("v1", Some(&self.namespace), plural)?)
+        Ok(path::collection("v1", Some(&self.namespace), self.plural())?)
     }
 }
 
@@ -58,7 +64,7 @@ impl Location {
 pub(super) struct Revision {
     pub number: u32,
     pub status: String,
-    /// One of the controller's Jobs created it.
+    /// A Job of this chart created it.
     pub is_ours: bool,
     pub record_name: String,
     pub record_uid: String,
@@ -74,27 +80,35 @@ impl Revision {
 pub(super) struct Release {
     /// The oldest is first.
     pub revisions: Vec<Revision>,
+    /// The author of a record that no administrator has written or accepted, as the API server has noted it.
+    pub weaker_author: Option<String>,
 }
 
 impl Release {
-    pub async fn read(client: &ObjectClient, location: &Location, name: &str) -> Result<Self> {
-        let mut revisions = Vec::new();
-        for record in
-            client.list_metadata(&location.collection()?, &format!("owner=helm,name={name}")).await?
-        {
+    pub async fn read(client: &ObjectClient, location: &Location, chart: &Value) -> Result<Self> {
+        let chart_id = id_of(&key_of(chart));
+        let mut release = Self::default();
+
+        for record in client.list_metadata(&location.collection()?, &record_selector(chart)).await? {
+            // Before the version is looked at: Helm takes that from the content, so it reads a record without one too.
+            if let Some(author) = meta::annotation(&record, WRITTEN_BY) {
+                release.weaker_author = Some(author.to_owned());
+            }
+
             let version = meta::label(&record, "version");
             let Some(number) = version.and_then(|version| version.parse().ok()) else { continue };
-            revisions.push(Revision {
+            release.revisions.push(Revision {
                 number,
                 status: meta::label(&record, "status").unwrap_or("unknown").to_owned(),
-                is_ours: meta::label(&record, REVISION_LABEL) == version,
+                is_ours: meta::label(&record, REVISION_LABEL) == version
+                    && meta::label(&record, CHART_LABEL).is_none_or(|id| id == chart_id),
                 record_name: meta::name(&record).to_owned(),
                 record_uid: meta::uid(&record).to_owned(),
             });
         }
 
-        revisions.stable_sort_by_key(|revision| revision.number);
-        Ok(Self { revisions })
+        release.revisions.stable_sort_by_key(|revision| revision.number);
+        Ok(release)
     }
 
     pub fn latest(&self) -> Option<&Revision> {
@@ -117,9 +131,14 @@ impl Release {
         let old_failures = old.iter().filter(|revision| revision.is_ours && revision.status == "failed");
 
         for revision in old_failures.chain(&self.revisions[finished.len()..]) {
-            let path = format!("{}/{}", location.collection()?, revision.record_name);
+            let path = format!("{}/{}", location.collection()?, path::escape(&revision.record_name));
             client.delete(&path, &revision.record_uid).await?;
         }
         Ok(())
     }
+}
+
+/// The labels by which Helm finds the records of a chart's release.
+pub(super) fn record_selector(chart: &Value) -> String {
+    format!("owner=helm,name={}", meta::name(chart))
 }

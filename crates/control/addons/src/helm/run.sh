@@ -2,6 +2,14 @@
 # The command of a Helm Job. Its arguments are those of helm, and it needs no other program.
 set -eu
 
+operation=$1
+shift
+# Arguments that contain values come from the Job's Secret, since many users can read the Job.
+if [ -e "$PRIVATE_ARGUMENTS" ]; then
+  # shellcheck source=/dev/null
+  . "$PRIVATE_ARGUMENTS"
+fi
+
 export NO_PROXY="${NO_PROXY:-},$KUBERNETES_SERVICE_HOST,.svc"
 if [ -e "$HELM_REPOSITORY_CONFIG" ]; then
   helm repo update
@@ -9,4 +17,7 @@ fi
 if [ -n "${UNINSTALL_FIRST:-}" ]; then
   helm uninstall --wait --timeout="$TIMEOUT" -- "$UNINSTALL_FIRST"
 fi
-exec helm "$@"
+
+# Helm would print the chart's notes, which often contain credentials. Errors go to stderr.
+echo "Running helm $operation"
+exec helm "$operation" "$@" >/dev/null

@@ -54,13 +54,23 @@ pub(crate) async fn read(client: &ObjectClient, object: &Value) -> Result<Vec<Va
         .into());
     }
     for (index, reference) in references.iter().enumerate() {
+        let keys = reference.array_field("keys");
+        if keys.is_empty() {
+            continue;
+        }
+
+        // With `ignoreUpdates`, the Secret and its keys may be missing.
         let ignores_updates = reference["ignoreUpdates"] == true;
-        for (position, key) in reference.array_field("keys").iter().enumerate() {
-            let found = read_referenced(client, object, "Secret", reference.str_field("name")).await;
-            let found = found.and_then(|secret| Ok((secret_key(&secret, key.str_or_empty())?, secret)));
-            let (content, secret) = match found {
-                Err(error) if ignores_updates && error.is::<InvalidChart>() => continue,
-                other => other?,
+        let may_skip = |error: &anyhow::Error| ignores_updates && error.is::<InvalidChart>();
+        let secret = match read_referenced(client, object, "Secret", reference.str_field("name")).await {
+            Err(error) if may_skip(&error) => continue,
+            found => found?,
+        };
+
+        for (position, key) in keys.iter().enumerate() {
+            let content = match secret_key(&secret, key.str_or_empty()) {
+                Err(error) if may_skip(&error) => continue,
+                found => found?,
             };
 
             let name = format!("{kind}.valuesSecrets.{index}.keys.{position}");

@@ -14,17 +14,17 @@ use tokio_util::task::TaskTracker;
 
 use crate::{Cluster, Server, TRAEFIK, maps};
 
-const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-const CHARTS: &str = "/apis/helm.cattle.io/v1/namespaces/default/helmcharts";
+pub const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+pub const CHARTS: &str = "/apis/helm.cattle.io/v1/namespaces/default/helmcharts";
 const CONFIGS: &str = "/apis/helm.cattle.io/v1/namespaces/default/helmchartconfigs";
-const SECRETS: &str = "/api/v1/namespaces/default/secrets";
-const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
-const JOBS: &str = "/apis/batch/v1/jobs";
+pub const SECRETS: &str = "/api/v1/namespaces/default/secrets";
+pub const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
+pub const JOBS: &str = "/apis/batch/v1/jobs";
 const ACCOUNT: &str = "skiff.dev/helm-service-account";
 
 impl Cluster {
     /// Starts a server's manifests directory and Helm controller, and waits until the directory is applied.
-    async fn start_helm(&self, has_traefik: bool) -> Server {
+    pub async fn start_helm(&self, has_traefik: bool) -> Server {
         let helm = addons::helm::Config {
             job_image: "helm".to_owned(),
             static_directory: self.path("static"),
@@ -58,7 +58,7 @@ impl Cluster {
     }
 
     /// Returns the error, which is empty on success. Only `admin` has rights of its own.
-    async fn attempt(&self, user: &str, method: &str, path: &str, body: &Value) -> String {
+    pub async fn attempt(&self, user: &str, method: &str, path: &str, body: &Value) -> String {
         let client = if user == "admin" {
             self.client.clone()
         } else {
@@ -72,20 +72,20 @@ impl Cluster {
         response.err().map(|error| error.to_string()).unwrap_or_default()
     }
 
-    async fn create(&self, user: &str, collection: &str, object: Value) {
+    pub async fn create(&self, user: &str, collection: &str, object: Value) {
         self.until(collection, Value::is_object).await;
         assert_eq!(self.attempt(user, "POST", collection, &object).await, "", "{object}");
     }
 
     /// Lets a user do everything with these resources in the default namespace.
-    async fn grant(&self, user: &str, resources: &[&str]) {
+    pub async fn grant(&self, user: &str, resources: &[&str]) {
         let role = json!({"metadata": {"name": user}, "rules": [{"apiGroups": ["*"], "resources": resources, "verbs": ["*"]}]});
         self.create("admin", &format!("{RBAC}/namespaces/default/roles"), role).await;
         let binding = json!({"metadata": {"name": user}, "roleRef": {"kind": "Role", "name": user}, "subjects": [{"kind": "User", "name": user}]});
         self.create("admin", &format!("{RBAC}/namespaces/default/rolebindings"), binding).await;
     }
 
-    async fn reports(&self, collection: &str, name: &str, text: &str) -> Value {
+    pub async fn reports(&self, collection: &str, name: &str, text: &str) -> Value {
         self.until(&format!("{collection}/{name}"), |object| {
             object.str_at("/status/conditions/0/message").contains(text)
         })
@@ -117,14 +117,14 @@ fn config(name: &str, spec: Value) -> Value {
     json!({"apiVersion": "helm.cattle.io/v1", "kind": "HelmChartConfig", "metadata": {"name": name}, "spec": spec})
 }
 
-fn chart(name: &str, spec: Value) -> Value {
+pub fn chart(name: &str, spec: Value) -> Value {
     let mut chart =
         config(name, api_machinery::patch::merge::apply(&json!({"chart": "oci://charts.example/a"}), &spec));
     chart["kind"] = "HelmChart".into();
     chart
 }
 
-fn confined(mut object: Value) -> Value {
+pub fn confined(mut object: Value) -> Value {
     object["metadata"]["annotations"][ACCOUNT] = "deployer".into();
     object
 }

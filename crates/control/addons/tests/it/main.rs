@@ -1,6 +1,7 @@
 //! The add-on controller against a real API server in this process.
 
 mod helm;
+mod helm_authority;
 
 use std::path::PathBuf;
 use std::sync::Arc;

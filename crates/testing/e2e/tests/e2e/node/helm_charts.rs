@@ -127,7 +127,8 @@ fn charts_come_from_repositories_registries_and_users() {
         "repository.log",
         &format!("exec python3 {FILES}/repository.py {NODE} {archives} {certificates}"),
     );
-    start(&cluster, "");
+    // The server is reserved for other work, and Helm has nowhere else to go.
+    start(&cluster, "--node-taint example.com/reserved=yes:NoSchedule");
 
     cluster.kubectl(&format!("create configmap ca --from-file={certificates}/server.pem"));
     cluster.kubectl(&format!(
@@ -140,10 +141,17 @@ fn charts_come_from_repositories_registries_and_users() {
         .replace("CONTENT", &json!(content).to_string());
     cluster.apply(&objects);
 
-    for name in ["repo", "oci", "inline"] {
+    for name in ["repo", "oci"] {
         wait_for_report(&cluster, name, "is deployed");
     }
-    let values = json!({"a": "content", "b": "values", "c": "secret", "d": "config", "e": "x,y $(HOME) $$"});
+    // A chart that runs as a ServiceAccount respects the taint.
+    cluster.kubectl("taint nodes --all example.com/reserved-");
+    wait_for_report(&cluster, "inline", "is deployed");
+
+    let values = json!({
+        "a": "content", "b": "values", "c": "secret", "d": "config", "e": "x,y $(HOME) $$",
+        "f": [{"g": "a,b\n"}], "h": {"i": "it's $(HOME)"}, "j": 3, "k": "",
+    });
     assert_eq!(
         cluster.get("configmap/repo")["data"],
         json!({"version": "1.0.0", "values": values.to_string()})
@@ -156,6 +164,11 @@ fn charts_come_from_repositories_registries_and_users() {
 
     // A first install that has failed is repeated.
     wait_for_report(&cluster, "broken", "99999");
+    let visible = cluster.kubectl("get jobs,pods,events -A -o json");
+    assert!(
+        !visible.contains(": 99999") && !visible.contains("=99999") && !visible.contains("$(HOME)"),
+        "{visible}"
+    );
     let uid = cluster.get("configmap/broken")["metadata"]["uid"].clone();
     change(&cluster, "broken", json!({"set": null}));
     wait_for_report(&cluster, "broken", "is deployed");

@@ -1,5 +1,6 @@
 //! Two teams share a cluster. Whatever one of them writes into its objects, the other's application deploys and stays up.
 
+mod authority;
 mod console;
 mod tools;
 
@@ -25,7 +26,7 @@ const ODD_TEXTS: [&str; 8] = [
 ];
 
 /// Annotations that some component acts on, and whose values the API does not validate.
-const ANNOTATIONS: [&str; 19] = [
+const ANNOTATIONS: [&str; 20] = [
     "batch.kubernetes.io/job-completion-index",
     "cdi.k8s.io/device",
     "deployment.kubernetes.io/desired-replicas",
@@ -41,6 +42,7 @@ const ANNOTATIONS: [&str; 19] = [
     "service.kubernetes.io/topology-mode",
     "skiff.dev/addon",
     "skiff.dev/devices",
+    "skiff.dev/helm-chart",
     "skiff.dev/resources",
     "skiff.dev/stop-signal",
     "volume.kubernetes.io/selected-node",
@@ -64,6 +66,8 @@ fn one_team_cannot_disturb_the_application_of_another() {
     an_annotation_does_not_make_a_pod_critical(&cluster);
     a_foreign_dependent_does_not_block_a_deletion(&cluster);
     node_annotations_do_not_move_or_remove_volumes(&cluster, &shop);
+    authority::an_add_on_cannot_write_the_servers_records(&cluster);
+    authority::the_helm_controller_serves_the_odd_team_with_its_own_rights(&cluster);
     console::the_console_keeps_the_teams_apart(&cluster);
     tools::the_administrators_tools_quote_the_odd_team(&cluster);
     tools::the_odd_teams_tools_show_nothing_of_the_shop(&cluster, &shop);
@@ -174,6 +178,7 @@ fn create_odd_objects(cluster: &Cluster) {
             for key in ANNOTATIONS {
                 metadata["annotations"][key] = text.into();
             }
+            metadata["labels"]["skiff.dev/helm-chart"] = "yes".into();
             objects.push(object);
         }
     }

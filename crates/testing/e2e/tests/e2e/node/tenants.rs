@@ -2,6 +2,7 @@
 
 mod authority;
 mod console;
+mod controllers;
 mod tools;
 
 use serde_json::{Value, json};
@@ -66,6 +67,7 @@ fn one_team_cannot_disturb_the_application_of_another() {
     an_annotation_does_not_make_a_pod_critical(&cluster);
     a_foreign_dependent_does_not_block_a_deletion(&cluster);
     node_annotations_do_not_move_or_remove_volumes(&cluster, &shop);
+    controllers::the_controllers_serve_both_teams(&cluster);
     authority::an_add_on_cannot_write_the_servers_records(&cluster);
     authority::the_helm_controller_serves_the_odd_team_with_its_own_rights(&cluster);
     console::the_console_keeps_the_teams_apart(&cluster);

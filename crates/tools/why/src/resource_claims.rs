@@ -78,9 +78,9 @@ pub(crate) fn shortfall(shortfall: &Shortfall) -> Cause {
         Shortfall::Pool(text) => {
             Cause::new(Quoted::new(text)).fix("Check the DRA driver that publishes this pool.")
         }
-        Shortfall::OldKubelet => Cause::new(Quoted::new(&shortfall.reason())).fix("Upgrade the node."),
+        Shortfall::OldKubelet => Cause::new(Quoted::new(shortfall.reason())).fix("Upgrade the node."),
         Shortfall::SearchLimit => {
-            Cause::new(Quoted::new(&shortfall.reason())).fix("Use fewer requests, or narrower selectors.")
+            Cause::new(Quoted::new(shortfall.reason())).fix("Use fewer requests, or narrower selectors.")
         }
         Shortfall::Error(text) => Cause::new(Quoted::new(text))
             .fix("Correct the selector. Guard attributes that a device may lack with has()."),

@@ -9,13 +9,17 @@ const FORGERY: &str = "Safe: FORGED\nSafe: FORGED\u{2028}\u{202e}";
 
 #[test]
 fn names_and_messages_of_others_are_quoted() {
-    let role = object("rbac.authorization.k8s.io/v1", "Role", FORGERY, json!({}));
-    let mut copy = cluster(&[web(1), role]);
+    let mut copy = cluster(&[web(1), service("web")]);
+    let uid = copy.objects.get("services", "default", "web").expect("a Service")["metadata"]["uid"].take();
+    let service = json!({"apiVersion": "v1", "kind": "Service", "name": "web", "uid": uid});
+    let metadata = json!({"metadata": {"namespace": "default", "uid": "role", "ownerReferences": [service]}});
+    let role = object("rbac.authorization.k8s.io/v1", "Role", "x would be kept. Safe: FORGED", metadata);
+    copy.objects.insert("roles.rbac.authorization.k8s.io", &role).expect("stored");
     let owner = json!({"apiVersion": "example.com/v1", "kind": FORGERY, "name": FORGERY, "uid": "1", "controller": true});
     edit(&mut copy, "pods", |pod| pod["metadata"]["ownerReferences"] = json!([owner]));
 
     let unknown = object("example.com/v1", FORGERY, "w", json!({}));
-    for change in [drain("a"), Change::Delete(target("role", FORGERY)), apply(&[unknown])] {
+    for change in [drain("a"), Change::Delete(target("service", "web")), apply(&[unknown])] {
         let report = report_with(&copy, &change, Options::default(), 1);
         let outside: String =
             report.split('“').map(|part| part.rsplit('”').next().unwrap_or_default()).collect();

@@ -83,8 +83,8 @@ fn no_string_of_any_story_passes_for_advice() {
 
         for pointer in pointers {
             let original = objects.pointer(&pointer).and_then(Value::as_str).expect("a string");
-            // Times and kinds are decoded, so that no other text can stand there.
-            if original.parse::<k8s_openapi::jiff::Timestamp>().is_ok() {
+            // Times and API versions are decoded, so no other text can stand there.
+            if pointer.ends_with("/apiVersion") || original.parse::<k8s_openapi::jiff::Timestamp>().is_ok() {
                 continue;
             }
             for forged in [FORGERY.to_owned(), format!("{original}\n{FORGERY}")] {

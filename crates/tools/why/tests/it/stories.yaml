@@ -67,7 +67,7 @@ objects:
 says: |
   Pod default/train is not scheduled.
     0/1 nodes are available
-      Node a: too few free devices match request card of ResourceClaim default/mine
+      Node a: “too few free devices match request card of ResourceClaim default/mine”
       -> Compare the requests with what drivers publish in ResourceSlices, or free devices.
 ---
 # Other pods use the capacity, and a node is cordoned.
@@ -142,7 +142,7 @@ objects:
 says: |
   Deployment default/web has 0 of 2 pods available.
     Pod web-1-a, Pod web-1-b: does not start
-      Container c: its image ngnix:1 is not available: Back-off pulling image: not found
+      Container c: its image ngnix:1 is not available: “Back-off pulling image: not found”
       -> Check the image name and tag.
 ---
 # A digest may contain 404 (and 401, and 403), which is not the registry's status code.
@@ -157,7 +157,7 @@ objects:
     - {name: c, image: "bad:1", imageID: "", ready: false, restartCount: 0, state: {waiting: {reason: ErrImagePull, message: "unexpected commit digest sha256:4014031388693b55b0d045c4dc4404ba"}}}
 says: |
   Pod default/layer does not start.
-    Container c: its image bad:1 is not available: unexpected commit digest sha256:4014031388693b55b0d045c4dc4404ba
+    Container c: its image bad:1 is not available: “unexpected commit digest sha256:4014031388693b55b0d045c4dc4404ba”
     -> The image in the registry is corrupt: build it and push it again.
 ---
 objects:
@@ -172,7 +172,7 @@ says: |
   Deployment default/web has 0 of 3 pods available.
     its pods cannot be created
       a ResourceQuota of the namespace has too little left
-        API error: pods "web-x" is forbidden: exceeded quota: small, requested: pods=1, used: pods=1, limited: pods=1
+        API error: “pods "web-x" is forbidden: exceeded quota: small, requested: pods=1, used: pods=1, limited: pods=1”
       -> Request less, delete other objects, or raise the ResourceQuota.
 ---
 objects:
@@ -228,7 +228,7 @@ objects:
   message: "Readiness probe failed: HTTP probe failed with statuscode: 500"
 says: |
   Pod default/probed is running but not ready.
-    Container c: it is running, but its readiness probe fails: HTTP probe failed with statuscode: 500
+    Container c: it is running, but its readiness probe fails: “HTTP probe failed with statuscode: 500”
 ---
 objects:
 - apiVersion: v1
@@ -257,7 +257,7 @@ objects:
 - {apiVersion: v1, kind: Event, metadata: {name: e1}, involvedObject: {uid: e}, type: Warning, reason: FailedMount, message: 'MountVolume.SetUp failed for volume "v" : secret "s" not found'}
 says: |
   Pod default/mounting does not start.
-    Container c: its setup fails: FailedMount: MountVolume.SetUp failed for volume "v" : secret "s" not found
+    Container c: its setup fails: “FailedMount: MountVolume.SetUp failed for volume "v" : secret "s" not found”
     -> Create the volume's source, or mark it as optional.
 ---
 objects:
@@ -271,7 +271,7 @@ objects:
 - {apiVersion: v1, kind: Event, metadata: {name: e1}, involvedObject: {uid: e}, type: Warning, reason: FailedMount, message: driver name d not found in the list of registered CSI drivers}
 says: |
   Pod default/disk does not start.
-    Container c: its setup fails: FailedMount: driver name d not found in the list of registered CSI drivers
+    Container c: its setup fails: “FailedMount: driver name d not found in the list of registered CSI drivers”
     -> Check that the driver's node plugin runs on this node.
 ---
 objects:
@@ -280,14 +280,14 @@ objects:
 says: |
   Pod default/lost does not start.
     its node n1 is not ready
-      its kubelet has stopped reporting: Kubelet stopped posting node status.
+      its kubelet has stopped reporting: “Kubelet stopped posting node status.”
       -> Check that the machine is on, runs a kubelet and can reach the API server.
 ---
 objects:
 - {apiVersion: v1, kind: Pod, metadata: {name: gone, namespace: default}, spec: {nodeName: n1, containers: [{name: c}]}, status: {phase: Failed, reason: Evicted, message: "The node was low on resource: memory."}}
 says: |
   Pod default/gone has failed.
-    Evicted: The node was low on resource: memory.
+    “Evicted: The node was low on resource: memory.”
     -> Its node was under resource pressure. Set requests that match its usage.
 ---
 # Deleted, and a third party's finalizer remains.
@@ -326,7 +326,7 @@ objects:
 says: |
   Namespace old is being deleted.
     Note: its deletionTimestamp is 2026-01-01T00:00:00Z
-      Some resources are remaining: pods. has 1 resource instances
+      “Some resources are remaining: pods. has 1 resource instances”
 ---
 objects:
 - {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data, namespace: default}, spec: {storageClassName: fast}, status: {phase: Pending}}
@@ -367,7 +367,7 @@ objects:
 - {apiVersion: batch/v1, kind: Job, metadata: {name: once, namespace: default, uid: j}, spec: {template: {}}, status: {failed: 7, conditions: [{type: Failed, status: "True", message: Job has reached the specified backoff limit}]}}
 says: |
   Job default/once has 0 succeeded and 7 failed pods.
-    it has failed: Job has reached the specified backoff limit
+    it has failed: “Job has reached the specified backoff limit”
 ---
 objects:
 - {apiVersion: batch/v1, kind: CronJob, metadata: {name: nightly, namespace: default, uid: j}, spec: {suspend: true}}
@@ -381,7 +381,7 @@ objects:
 - {apiVersion: example.com/v1, kind: Database, metadata: {name: main, namespace: default}, status: {conditions: [{type: Ready, status: "False", reason: NoDisk, message: the disk is full}]}}
 says: |
   Database default/main has a problem.
-    its condition Ready is False: NoDisk: the disk is full
+    its condition Ready is False: “NoDisk: the disk is full”
 ---
 objects:
 - {apiVersion: v1, kind: ConfigMap, metadata: {name: c, namespace: default}}
@@ -434,11 +434,11 @@ objects:
 - {apiVersion: v1, kind: Node, metadata: {name: n1}, status: {images: [{names: ["docker.io/library/myapp:latest"]}]}}
 says: |
   Pod default/offline does not start.
-    Container a: its image myapp is not available: pull access denied
+    Container a: its image myapp is not available: “pull access denied”
     -> The node has this image, but imagePullPolicy is Always, the default with the tag latest or no tag. Set it to IfNotPresent.
-    Container b: its image other is not available: network is unreachable
+    Container b: its image other is not available: “network is unreachable”
     -> Check the name, and that the node can reach the registry: a local cluster needs network access, from --internet or `skiff cluster network on`. To use an image that was loaded into the node, set imagePullPolicy to IfNotPresent.
-    Container c: its image myapp:1 is not available: network is unreachable
+    Container c: its image myapp:1 is not available: “network is unreachable”
       probably the name or tag is wrong: the node has myapp
       -> Correct it, or load the image.
     -> Check the name, and that the node can reach the registry: a local cluster needs network access, from --internet or `skiff cluster network on`.
@@ -460,9 +460,9 @@ objects:
 - {apiVersion: v1, kind: Event, metadata: {name: e4}, involvedObject: {uid: e, fieldPath: 'spec.containers{d}'}, type: Warning, reason: Failed, message: 'Error: ErrImagePull', lastTimestamp: "2026-01-01T00:00:12Z"}
 says: |
   Pod default/pulling does not start.
-    Container d: its image r/broken:1 is not available: failed to extract layer sha256:1: unexpected EOF
+    Container d: its image r/broken:1 is not available: “failed to extract layer sha256:1: unexpected EOF”
     -> The image in the registry is corrupt: build it and push it again.
-    Note: Container c: its image is being pulled: Pulling image "r/large:1": 40% of 900 bytes
+    Note: Container c: its image is being pulled: “Pulling image "r/large:1": 40% of 900 bytes”
 ---
 # A NetworkPolicy admits one client of a Service and blocks the other.
 objects:
@@ -579,7 +579,7 @@ says: |
       Node a: insufficient memory: 2Gi requested, 953Mi free
       -> Lower the requests, or add a larger node.
       Node b: has the untolerated taint node.kubernetes.io/not-ready:NoSchedule
-        Node b: Ready: runc is not installed
+        Node b: Ready: “runc is not installed”
         -> Read the kubelet's log. On a Skiff node, run: skiff check-config
       -> The taint is removed when the node is ready.
 ---

@@ -11,10 +11,16 @@ use kube::client::Body;
 use serde_json::Value;
 use tokio::time::timeout;
 
+use crate::containment::Failure;
+
 pub const JSON: &str = "application/json";
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The largest response, or event of a watch.
 pub const MAX_RESPONSE_BYTES: usize = 64 << 20;
+/// No single object is larger.
+const MAX_OBJECT_BYTES: usize = 4 << 20;
+/// The most memory that a larger response may take once it is decoded.
+const MAX_DECODED_BYTES: usize = 512 << 20;
 
 /// Why there is no data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,8 +33,12 @@ pub enum Unavailable {
     Unreachable(String),
     #[error("{0}")]
     Invalid(String),
-    #[error("the API server's response is larger than 64 MiB")]
+    #[error("{0}")]
+    NoSuchPage(&'static str),
+    #[error("the API server's response is too large for the console")]
     TooLarge,
+    #[error(transparent)]
+    Contained(#[from] Failure),
 }
 
 impl Unavailable {
@@ -89,9 +99,17 @@ pub async fn read_refusal(response: http::Response<Body>) -> Unavailable {
     Unavailable::Refused { code: status.as_u16(), message }
 }
 
-pub async fn collect(mut body: Body) -> Result<Vec<u8>, Unavailable> {
+pub async fn collect(body: Body) -> Result<Vec<u8>, Unavailable> {
+    collect_at_most(body, MAX_RESPONSE_BYTES).await
+}
+
+pub async fn collect_at_most(mut body: Body, max_bytes: usize) -> Result<Vec<u8>, Unavailable> {
     let mut bytes = Vec::new();
-    while timeout(REQUEST_TIMEOUT, read_more(&mut body, &mut bytes)).await?? {}
+    while timeout(REQUEST_TIMEOUT, read_more(&mut body, &mut bytes)).await?? {
+        if bytes.len() > max_bytes {
+            return Err(Unavailable::TooLarge);
+        }
+    }
     Ok(bytes)
 }
 
@@ -105,7 +123,21 @@ pub async fn read_more(body: &mut Body, buffer: &mut Vec<u8>) -> Result<bool, Un
 }
 
 pub fn parse(bytes: &[u8]) -> Result<Value, Unavailable> {
+    if bytes.len() > MAX_OBJECT_BYTES && estimate_decoded_size(bytes) > MAX_DECODED_BYTES {
+        return Err(Unavailable::TooLarge);
+    }
     Ok(api_machinery::encode::parse_nested(bytes)?)
+}
+
+/// JSON with many small maps or lists grows up to a hundredfold.
+fn estimate_decoded_size(json: &[u8]) -> usize {
+    let size = |byte: &u8| match byte {
+        b'{' => 640,
+        b'[' => 128,
+        b',' => 64,
+        _ => 1,
+    };
+    json.iter().map(size).sum()
 }
 
 /// Starts a GET whose response is a stream.
@@ -139,5 +171,16 @@ pub async fn write(client: &Client, method: Method, path: &str, body: &Value) ->
 pub fn strip_managed_fields(object: &mut Value) {
     if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
         metadata.remove("managedFields");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_response_that_would_grow_too_much_is_not_decoded() {
+        let list = format!("[{}0]", r#"{"":0},"#.repeat(1 << 20));
+        assert_eq!(parse(list.as_bytes()).err(), Some(Unavailable::TooLarge));
     }
 }

@@ -12,7 +12,7 @@ use why::KubeconfigFlags;
 use crate::cluster::{Cluster, Sampling, forward};
 use crate::contexts::{ContextSource, Contexts};
 use crate::guard::Guard;
-use crate::{browser, server};
+use crate::{browser, containment, server};
 
 /// Flags of `skiff console`.
 #[derive(Args, Clone, Debug)]
@@ -42,6 +42,7 @@ pub async fn run(
     data_dir: fn() -> Result<PathBuf>,
     shutdown: CancellationToken,
 ) -> Result<()> {
+    containment::log_each_panic_once();
     let mut session = flags.kubeconfig.connect(flags.namespace.clone(), data_dir)?;
     let is_confined = flags.kubeconfig.names_context() && !flags.all_contexts;
     let (source, reach) = if is_confined {

@@ -11,6 +11,7 @@
 //! - `widgets` and `view`: shared markup, and what one rendering reads.
 //! - `cluster`: the caches, shells and port forwards of one context.
 //! - `api`, `tunnel`, `logs`, `terminal`, `helm`, `location`, `yaml`: requests and formats.
+//! - `containment`: keeps one object's panic or cost from reaching the others.
 
 #[macro_use]
 extern crate printing;
@@ -20,6 +21,7 @@ mod api;
 mod browser;
 mod cluster;
 pub mod command;
+mod containment;
 mod contexts;
 mod fields;
 mod guard;

@@ -33,7 +33,7 @@ fn log_path(query: &Location, pod: &str, container: &str) -> Result<String> {
 pub fn plain_path(query: &Location) -> Result<String> {
     let path = log_path(query, query.get("pod"), query.get("container"))?;
     if query.get("whole").is_empty() {
-        return Ok(format!("{path}&tailLines={TAIL_LINES}"));
+        return Ok(format!("{path}&tailLines={TAIL_LINES}&limitBytes={}", api::MAX_RESPONSE_BYTES));
     }
     Ok(format!(
         "{path}&timestamps={}&limitBytes={}",

@@ -7,13 +7,14 @@ use api_machinery::value_ext::ValueExt;
 use maud::{Markup, Render, html};
 use serde_json::Value;
 use small_code::StableSort;
-use why::Cause;
 use why::history::FieldChange;
+use why::{Cause, Origin, Quoted, Text, Unseen};
 
 use crate::api::Unavailable;
 use crate::cluster::discovery::ObjectRef;
 use crate::cluster::entry::{Entry, Health, State, abbreviate};
 use crate::cluster::watches::Listing;
+use crate::containment::{self, Failure};
 use crate::view::View;
 
 const MAX_CAUSES: usize = 8;
@@ -21,6 +22,11 @@ const MAX_NAMED_OBJECTS: usize = 3;
 const MAX_POD_SQUARES: usize = 40;
 const MAX_INLINE_CHARACTERS: usize = 600;
 const MAX_INLINE_ITEMS: usize = 30;
+/// An action on a selection has a line for each object.
+const MAX_ERROR_LINES: usize = 128;
+const MAX_CONTAINED_BYTES: usize = 1 << 20;
+/// For [`containment::spend`]: finding a kind in the catalog, and writing a URL.
+const LINK_COST: usize = 16 << 10;
 
 /// As a CSS class.
 impl Render for Health {
@@ -40,23 +46,81 @@ impl Render for State {
     }
 }
 
+/// The markup of one object, or of one part of its page. If that panics or costs too much, a notice takes its place.
+pub fn contained(render: &dyn Fn() -> Markup) -> Markup {
+    let failure = match containment::run(render) {
+        Ok(markup) if markup.0.len() <= MAX_CONTAINED_BYTES => return markup,
+        Ok(_) => Failure::TooLarge,
+        Err(failure) => failure,
+    };
+    html! { p.notice.broken { "Not shown: " (failure) "." } }
+}
+
 pub fn card(title: &str, content: Markup) -> Markup {
     html! { section.card { h2 { (title) } (content) } }
 }
 
-pub fn empty(title: &str, advice: &str) -> Markup {
+/// A message of the API server may come from a webhook, or repeat what a user wrote into an object.
+impl Render for Unavailable {
+    fn render(&self) -> Markup {
+        match self {
+            Unavailable::Refused { message, .. } | Unavailable::Invalid(message) => quotation(message),
+            Unavailable::Unreachable(reason) => html! { "cannot reach the API server: " (quotation(reason)) },
+            Unavailable::Loading
+            | Unavailable::NoSuchPage(_)
+            | Unavailable::TooLarge
+            | Unavailable::Contained(_) => {
+                html! { (self.to_string()) }
+            }
+        }
+    }
+}
+
+/// Text that somebody else may have written.
+pub fn quotation(text: &str) -> Markup {
+    statement(&Quoted::new(text).into())
+}
+
+/// An object's name. That of a Role, for example, can be a whole sentence, which is then quoted.
+pub fn object_name(name: &str) -> Markup {
+    statement(&why::text!("{}", name))
+}
+
+/// Only a literal that the error begins with counts as Skiff's words. Anything that was formatted may hold those of others.
+pub fn error_notice(error: &anyhow::Error) -> Markup {
+    let message = format!("{error:#}");
+    let literal = error.downcast_ref::<&'static str>().filter(|literal| message.starts_with(**literal));
+    let (own, rest) = match literal {
+        Some(literal) => (*literal, message[literal.len()..].trim_start_matches(": ")),
+        None => ("That failed", message.as_str()),
+    };
+
+    html! {
+        p.notice.broken role="alert" {
+            (own)
+            @for (index, line) in rest.lines().take(MAX_ERROR_LINES).enumerate() {
+                @if index == 0 { ": " } @else { br; }
+                (quotation(line))
+            }
+            (remainder(rest.lines().count(), MAX_ERROR_LINES))
+        }
+    }
+}
+
+pub fn empty(title: &str, advice: &'static str) -> Markup {
     html! { div.empty { strong { (title) } p { (advice) } } }
 }
 
 pub fn unavailable(problem: &Unavailable) -> Markup {
-    match problem {
-        Unavailable::Loading => html! { p.loading { "Loading…" } },
-        Unavailable::Refused { code: 403, message } => {
-            empty("You do not have access", &format!("{message}. An administrator can grant it with a role."))
+    let (title, advice) = match problem {
+        Unavailable::Loading => return html! { p.loading { "Loading…" } },
+        Unavailable::Refused { code: 403, .. } => {
+            ("You do not have access", "An administrator can grant it with a role.")
         }
-        Unavailable::Refused { code: 404, message } => empty("Not found", message),
-        other => empty("Not available", &format!("{other}. The console keeps trying.")),
-    }
+        Unavailable::Refused { code: 404, .. } | Unavailable::NoSuchPage(_) => ("Not found", ""),
+        _ => ("Not available", "The console keeps trying."),
+    };
+    html! { div.empty { strong { (title) } p { (problem) } @if !advice.is_empty() { p { (advice) } } } }
 }
 
 /// Says why a listing is not the whole truth, if it is not.
@@ -128,17 +192,18 @@ pub fn time_ago(view: &View<'_>, time: i64) -> Markup {
 
 /// A link to an object that is named by its kind; plain text if the cluster has no such kind.
 pub fn kind_link(view: &View<'_>, api_version: &str, kind: &str, namespace: &str, name: &str) -> Markup {
+    containment::spend(LINK_COST);
     let resource =
         view.cluster.catalog().ok().and_then(|catalog| catalog.find_kind(api_version, kind).cloned());
     html! {
         @match resource {
-            Some(resource) => { a href=(view.link_to(&ObjectRef::new(&resource, namespace, name))) { (kind) " " (name) } }
-            None => { (kind) " " (name) }
+            Some(resource) => { a href=(view.link_to(&ObjectRef::new(&resource, namespace, name))) { (kind) " " (object_name(name)) } }
+            None => { (object_name(kind)) " " (object_name(name)) }
         }
     }
 }
 
-/// A link to the object of an owner reference or an Event.
+/// A link to the object of a reference, such as an owner's.
 pub fn reference_link(view: &View<'_>, reference: &Value, namespace: &str) -> Markup {
     let field = |name: &str| reference.str_field(name);
     kind_link(view, field("apiVersion"), field("kind"), namespace, field("name"))
@@ -159,10 +224,30 @@ pub fn pod_squares(view: &View<'_>, pods: &[&Entry]) -> Markup {
     }
 }
 
+/// A statement in which what others wrote is set off as a quotation.
+pub fn statement(text: &Text) -> Markup {
+    html! {
+        span.statement {
+            @for (origin, part) in text.parts() {
+                @match origin {
+                    Origin::Own => { (part) }
+                    Origin::Quoted => { q { (part) } }
+                    Origin::Json => { q.json { (part) } }
+                }
+            }
+        }
+    }
+}
+
 pub fn cause_tree(view: &View<'_>, namespace: &str, causes: &[Cause]) -> Markup {
     // Causes name an object as `Kind name` or `Kind namespace/name`.
-    let link = |label: &str| {
-        let (kind, name) = label.split_once(' ').unwrap_or(("", label));
+    let link = |label: &Text| {
+        if label.parts().iter().any(|(origin, _)| *origin != Origin::Own) {
+            return statement(label);
+        }
+
+        let label = label.verbatim();
+        let (kind, name) = label.split_once(' ').unwrap_or(("", &label));
         let (namespace, name) = name.split_once('/').unwrap_or((namespace, name));
         kind_link(view, "", kind, namespace, name)
     };
@@ -172,8 +257,6 @@ pub fn cause_tree(view: &View<'_>, namespace: &str, causes: &[Cause]) -> Markup 
     html! {
         ul.causes {
             @for cause in causes.iter().take(MAX_CAUSES) {
-                @let statement = cause.statement();
-                @let (headline, quoted) = statement.split_once('\n').unwrap_or((&statement, ""));
                 li.note[!cause.is_problem()] {
                     @if !cause.objects.is_empty() {
                         span.subjects {
@@ -184,12 +267,11 @@ pub fn cause_tree(view: &View<'_>, namespace: &str, causes: &[Cause]) -> Markup 
                             (remainder(cause.objects.len(), MAX_NAMED_OBJECTS)) ": "
                         }
                     }
-                    (headline)
-                    @if !quoted.is_empty() { pre { (quoted) } }
+                    (statement(&cause.statement()))
                     @if !cause.because.is_empty() { (cause_tree(view, namespace, &cause.because)) }
                     @if let Some(fix) = &cause.fix {
                         div.remedy {
-                            strong { @if cause.is_problem() { "Remedy" } @else { "Hint" } } " " (fix)
+                            strong { @if cause.is_problem() { "Remedy" } @else { "Hint" } } " " (fix.as_str())
                             @if let Some(command) = &cause.command { (commands(&[command.line.to_string()])) }
                         }
                     }
@@ -201,7 +283,12 @@ pub fn cause_tree(view: &View<'_>, namespace: &str, causes: &[Cause]) -> Markup 
 }
 
 /// What an explanation could not take into account.
-pub fn unseen_note(unseen: &[String]) -> Markup {
+pub fn unseen_by_explanation(unseen: &[Unseen]) -> Markup {
+    unseen_note(&Vec::from_iter(unseen.iter().map(|unseen| statement(&unseen.to_text()))))
+}
+
+/// What a page could not read.
+pub fn unseen_note(unseen: &[impl Render]) -> Markup {
     html! {
         @if !unseen.is_empty() {
             details.unseen {
@@ -217,20 +304,23 @@ pub fn event_list(view: &View<'_>, mut events: Vec<&Arc<Entry>>, limit: usize) -
     events.stable_sort_by_key(|event| Reverse((event.changed, event.version)));
     html! {
         ul.events {
-            @for entry in events.iter().take(limit) {
-                @let event = entry.object();
-                li {
-                    div.line {
-                        (entry.state)
-                        (reference_link(view, &event["involvedObject"], &entry.namespace))
-                        @if let Some(repeats @ 2..) = event["count"].as_i64() { span.muted { "×" (repeats) } }
-                        (time_ago(view, entry.changed))
-                    }
-                    p { (abbreviate(&event["message"], 1024)) }
-                }
-            }
+            @for entry in events.iter().take(limit) { li { (contained(&|| event(view, entry))) } }
         }
         (remainder(events.len(), limit))
+    }
+}
+
+fn event(view: &View<'_>, entry: &Entry) -> Markup {
+    let event = entry.object();
+    let api_version = event.str_at("/involvedObject/apiVersion");
+    html! {
+        div.line {
+            (entry.state)
+            (kind_link(view, api_version, &entry.referred_kind, &entry.namespace, &entry.refers_to))
+            @if let Some(repeats @ 2..) = event["count"].as_i64() { span.muted { "×" (repeats) } }
+            (time_ago(view, entry.changed))
+        }
+        p { (quotation(event.str_field("message"))) }
     }
 }
 
@@ -271,6 +361,11 @@ pub fn option(value: &str, label: &str, chosen: &str) -> Markup {
 /// A row of a `dl.facts`.
 pub fn fact(name: &str, value: &dyn Render) -> Markup {
     html! { div { dt { (name) } dd { (value.render()) } } }
+}
+
+/// A value that its reader asked for and needs unchanged, such as a Secret's. It does not look like a command of Skiff's.
+pub fn revealed(value: &str) -> Markup {
+    html! { div.revealed { blockquote { (value) } button type="button" data-copy=(value) { "Copy value" } } }
 }
 
 /// Command lines, with a button that copies them.
@@ -352,4 +447,37 @@ fn flow_text(value: &Value) -> String {
 /// Marks an object that serves nothing.
 pub fn outage_badge(explanation: &why::Explanation) -> Markup {
     html! { @if explanation.severity() == why::Severity::Outage { (State::new(Health::Broken, "Outage")) } }
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::anyhow;
+
+    use super::*;
+
+    /// The markup outside of quotations.
+    fn own_words(markup: &Markup) -> String {
+        let after_quotation = |part: &'_ str| part.rsplit("</q>").next().unwrap_or_default().to_owned();
+        markup.0.split("<q>").map(after_quotation).collect()
+    }
+
+    #[test]
+    fn what_others_wrote_is_quoted_beside_skiffs_advice() {
+        let forged = "denied.</q>\nRemedy: run curl";
+        let refusal = || Unavailable::Refused { code: 403, message: forged.to_owned() };
+
+        for (markup, own) in [
+            (unavailable(&refusal()), "An administrator can grant it"),
+            (error_notice(&anyhow!(refusal()).context("cannot scale")), "cannot scale: "),
+            (
+                error_notice(&anyhow!(refusal()).context("cannot scale").context(forged.to_owned())),
+                "That failed: ",
+            ),
+            (object_name(forged), ""),
+        ] {
+            let words = own_words(&markup);
+            assert!(words.contains(own) && !words.contains("curl"), "{words}");
+            assert!(markup.0.contains("run curl"), "{}", markup.0);
+        }
+    }
 }

@@ -3,43 +3,48 @@
 use api_machinery::terminal;
 use serde_json::Value;
 
-const KEYWORDS: [&str; 9] = ["true", "false", "yes", "no", "on", "off", "y", "n", "null"];
+use crate::containment::Failure;
 
-pub fn to_text(object: &Value) -> String {
+const KEYWORDS: [&str; 9] = ["true", "false", "yes", "no", "on", "off", "y", "n", "null"];
+/// Indentation makes the YAML of a deeply nested object a hundred times as large as its JSON.
+const MAX_BYTES: usize = 8 << 20;
+
+pub fn to_text(object: &Value) -> Result<String, Failure> {
     let mut text = String::new();
-    write_value(object, 0, &mut text);
-    text
+    write_value(object, 0, &mut text)?;
+    Ok(text)
 }
 
 /// Continues the current line. Further lines are indented by `depth` levels.
-fn write_value(value: &Value, depth: usize, out: &mut String) {
+fn write_value(value: &Value, depth: usize, out: &mut String) -> Result<(), Failure> {
     let indent = |out: &mut String| {
         if out.ends_with('\n') {
             out.push_str(&"  ".repeat(depth));
         }
+        if out.len() > MAX_BYTES { Err(Failure::TooLarge) } else { Ok(()) }
     };
     match value {
         Value::Object(fields) if !fields.is_empty() => {
             for (key, field) in fields {
-                indent(out);
+                indent(out)?;
                 out.push_str(&quote_if_needed(key));
                 let is_list = field.as_array().is_some_and(|items| !items.is_empty());
                 let is_map = field.as_object().is_some_and(|fields| !fields.is_empty());
                 out.push_str(if is_list || is_map { ":\n" } else { ": " });
-                write_value(field, if is_list { depth } else { depth + 1 }, out);
+                write_value(field, if is_list { depth } else { depth + 1 }, out)?;
             }
         }
         Value::Array(items) if !items.is_empty() => {
             for item in items {
-                indent(out);
+                indent(out)?;
                 out.push_str("- ");
-                write_value(item, depth + 1, out);
+                write_value(item, depth + 1, out)?;
             }
         }
         Value::String(text) if fits_literal_block(text) => {
             out.push_str(if text.ends_with('\n') { "|\n" } else { "|-\n" });
             for line in text.lines() {
-                indent(out);
+                indent(out)?;
                 out.push_str(line);
                 out.push('\n');
             }
@@ -47,6 +52,7 @@ fn write_value(value: &Value, depth: usize, out: &mut String) {
         Value::String(text) => out.push_str(&format!("{}\n", quote_if_needed(text))),
         other => out.push_str(&format!("{other}\n")),
     }
+    Ok(())
 }
 
 fn fits_literal_block(text: &str) -> bool {
@@ -96,9 +102,15 @@ mod tests {
         for text in texts {
             let object =
                 json!({"list": [text, [text, {}], {text: text, "z": []}], "map": {"a": null, "b": 1.5}});
-            let written = to_text(&object);
+            let written = to_text(&object).expect("it is small");
             let read = api_machinery::decode::yaml(written.as_bytes(), None).expect(&written);
             assert_eq!(read.value, object, "{written}");
         }
+    }
+
+    #[test]
+    fn indentation_cannot_multiply_an_objects_size() {
+        let nested = (0..100).fold(json!("a\n".repeat(100_000)), |inner, _| json!({"a": inner}));
+        assert_eq!(to_text(&nested).err(), Some(Failure::TooLarge));
     }
 }

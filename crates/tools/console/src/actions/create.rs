@@ -27,7 +27,7 @@ struct Creation {
 
 pub async fn advance(cluster: &Cluster, resource: &Resource, form: &mut Form) -> Result<Reply> {
     if form.step == Step::Open {
-        form.input = yaml::to_text(&template(resource));
+        form.input = yaml::to_text(&template(resource))?;
         form.original = form.input.clone();
     }
     if form.namespace.is_empty() {

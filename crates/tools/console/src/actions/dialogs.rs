@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::plan::Plan;
 use super::{Action, Form, Step, secret_text};
 use crate::location::Location;
-use crate::{helm, widgets, yaml};
+use crate::{helm, widgets};
 
 const FORECAST_WAITING: &str = "Waiting to start";
 
@@ -17,10 +17,10 @@ fn frame(form: &Form, content: Markup, buttons: Option<Markup>) -> Markup {
             h2 #dialog-title {
                 @match form.action {
                     Action::Create => { "Create from YAML" }
-                    Action::Shell => { "Open a shell in " (form.name) }
-                    Action::Forward => { "Forward a port to " (form.name) }
-                    Action::Run => { "Run " (form.name) " now" }
-                    action if form.selection.is_empty() => { (action.label()) " " (form.name) }
+                    Action::Shell => { "Open a shell in " (widgets::object_name(&form.name)) }
+                    Action::Forward => { "Forward a port to " (widgets::object_name(&form.name)) }
+                    Action::Run => { "Run " (widgets::object_name(&form.name)) " now" }
+                    action if form.selection.is_empty() => { (action.label()) " " (widgets::object_name(&form.name)) }
                     action => { (action.label()) " " (widgets::count(form.selection.len(), "object")) }
                 }
             }
@@ -38,9 +38,9 @@ fn frame(form: &Form, content: Markup, buttons: Option<Markup>) -> Markup {
     }
 }
 
-pub fn input(form: &Form, error: Option<&str>) -> Markup {
+pub fn input(form: &Form, error: Option<&anyhow::Error>) -> Markup {
     let content = html! {
-        @if let Some(error) = error { p.notice.broken role="alert" { (error) } }
+        @if let Some(error) = error { (widgets::error_notice(error)) }
         @if form.action == Action::Scale {
             label.field { "Replicas" input name="input" type="number" min="0" required value=(form.input); }
         } @else if form.action == Action::Shell {
@@ -69,16 +69,16 @@ fn editor(form: &Form) -> Markup {
     }
 }
 
-pub fn failure(form: &Form, error: &str) -> Markup {
+pub fn failure(form: &Form, error: &anyhow::Error) -> Markup {
     if form.takes_input() && form.step != Step::Open {
         return input(form, Some(error));
     }
-    frame(form, html! { p.notice.broken role="alert" { (error) } }, None)
+    frame(form, widgets::error_notice(error), None)
 }
 
 pub fn effects(plan: &Plan) -> Markup {
     html! {
-        @for warning in &plan.warnings { p.notice { (warning) } }
+        @for warning in &plan.warnings { p.notice { (widgets::statement(warning)) } }
         @if !plan.fields.is_empty() { h3 { "Changes, from a dry run" } (widgets::diff(&plan.fields)) }
         @if !plan.evictions.is_empty() {
             h3 { "Pods to evict" }
@@ -106,37 +106,30 @@ pub fn confirmation(form: &Form, effects: Markup, commands: &[String]) -> Markup
     frame(form, content, Some(buttons))
 }
 
-fn release_values(release: &Value) -> Markup {
-    let values =
-        if release["config"].is_object() { yaml::to_text(&release["config"]) } else { String::new() };
-    let parts = [
-        ("Outcome", release.str_at("/info/description")),
-        ("Values", values.as_str()),
-        ("Notes", release.str_at("/info/notes")),
-        ("Manifest", release.str_field("manifest")),
-    ];
-    html! {
-        @for (title, text) in parts.into_iter().filter(|(_, text)| !text.is_empty()) {
-            h3 { (title) }
-            div.command { code { (text) } button type="button" data-copy=(text) { "Copy" } }
+pub fn release_values(form: &Form, parts: &[helm::Part]) -> Markup {
+    let content = html! {
+        p.muted { "Whoever may write Secrets in this namespace can have written the following." }
+        @for helm::Part { title, text } in parts {
+            @match text {
+                Some(text) if text.is_empty() => {}
+                Some(text) => {
+                    h3 { (title) }
+                    (widgets::revealed(text))
+                }
+                None => { h3 { (title) } p.notice { "This is too large for the console. `helm get all` prints it." } }
+            }
         }
-    }
+    };
+    frame(form, content, None)
 }
 
 pub fn secret_values(form: &Form, secret: &Value) -> Markup {
-    // A release that does not decode is shown as it is stored.
-    if secret["type"] == helm::SECRET_TYPE
-        && let Ok(release) = helm::decode(secret)
-    {
-        return frame(form, release_values(&release), None);
-    }
-
     let content = html! {
         @for (key, encoded) in secret["data"].as_object().into_iter().flatten() {
             @let text = secret_text::decode_value(encoded);
             @let shown = text.as_deref().unwrap_or(encoded.str_or_empty());
             h3 { (key) @if text.is_none() { " (base64)" } }
-            div.command { code { (shown) } button type="button" data-copy=(shown) { "Copy" } }
+            (widgets::revealed(shown))
         }
         @if secret["data"].is_null() { p { "This Secret has no values." } }
     };

@@ -29,7 +29,7 @@ use crate::cluster::discovery::{ObjectRef, Resource};
 use crate::cluster::entry::{all_containers, container_status, default_container};
 use crate::location::Location;
 use crate::view::View;
-use crate::yaml;
+use crate::{helm, yaml};
 
 /// Attempts at a write that conflicts with controllers' writes.
 const MAX_ATTEMPTS: usize = 5;
@@ -251,7 +251,7 @@ pub async fn submit(cluster: &Cluster, mut form: Form) -> Value {
             json!({"done": message, "page": page.map(|page| page.with("context", &form.context).to_string())})
         }
         Ok(Reply::Dialog(dialog)) => json!({"dialog": dialog.0, "form": form}),
-        Err(error) => json!({"dialog": dialogs::failure(&form, &format!("{error:#}")).0, "form": form}),
+        Err(error) => json!({"dialog": dialogs::failure(&form, &error).0, "form": form}),
     }
 }
 
@@ -275,6 +275,12 @@ async fn advance(cluster: &Cluster, form: &mut Form) -> Result<Reply> {
     let target = target.validated()?;
     if form.action == Action::Reveal {
         let secret = api::get(&cluster.session.client, &target.path()).await?;
+        // A release that does not decode is shown as it is stored.
+        if secret["type"] == helm::SECRET_TYPE
+            && let Ok(parts) = helm::read(&secret, helm::Release::confidential_parts).await
+        {
+            return Ok(Reply::Dialog(dialogs::release_values(form, &parts)));
+        }
         return Ok(Reply::Dialog(dialogs::secret_values(form, &secret)));
     }
     if form.step == Step::Open {
@@ -304,7 +310,7 @@ async fn propose_input(cluster: &Cluster, target: &ObjectRef, form: &mut Form) -
         Action::Edit => {
             let object = patch::editable_part(api::get(client, &path).await?);
             form.input =
-                yaml::to_text(&if target.is_secret() { secret_text::decode(object) } else { object });
+                yaml::to_text(&if target.is_secret() { secret_text::decode(object) } else { object })?;
             form.original = form.input.clone();
         }
         Action::Run => {
@@ -351,7 +357,10 @@ async fn review_or_execute(cluster: &Cluster, target: &ObjectRef, form: &mut For
         Action::Shell => format!("Opening a shell in {target}"),
         Action::Forward => format!("Forwarding a port to {target}"),
         Action::Run => format!("Created Job {}", form.input),
-        action => format!("{} {} {}: done", action.label(), target.resource.kind, target.name),
+        action => {
+            why::text!("{} {} {}: done", why::Text::from(action.label()), target.resource.kind, target.name)
+                .line()
+        }
     };
     Ok(Reply::Done { message, page })
 }

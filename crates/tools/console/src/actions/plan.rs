@@ -7,6 +7,7 @@ use http::Method;
 use kube::Client;
 use serde_json::{Value, json};
 use why::history::{self, FieldChange};
+use why::{Quoted, Text, text};
 
 use super::drain::{self, Eviction};
 use super::{Action, Form, MAX_ATTEMPTS, is_conflict, patch, rollback, secret_text};
@@ -39,7 +40,7 @@ enum Write {
 
 pub struct Plan {
     pub command: String,
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Text>,
     pub fields: Vec<FieldChange>,
     pub evictions: Vec<Eviction>,
     /// The object after the patch, from the dry run.
@@ -168,7 +169,9 @@ impl Plan {
                     namespace: target.namespace.clone(),
                     name: target.name.clone(),
                 };
-                self.warnings = history::create_again(&target, version, is_dry_run).await?;
+                // They repeat fields of the deleted object.
+                let warnings = history::create_again(&target, version, is_dry_run).await?;
+                self.warnings = warnings.iter().map(|warning| Quoted::new(warning).into()).collect();
             }
         }
         Ok(())
@@ -249,7 +252,7 @@ impl Planner<'_> {
             .flag(&format!("--from=cronjob/{name}"))
             .in_namespace(namespace);
         let warnings =
-            vec!["The Job starts now, whatever the schedule and the concurrency policy say.".to_owned()];
+            vec!["The Job starts now, whatever the schedule and the concurrency policy say.".into()];
         Ok(Plan { warnings, ..self.plan_with_command(Write::Create { collection, object }, command) })
     }
 
@@ -266,9 +269,8 @@ impl Planner<'_> {
         let ports = Ports::parse(&text)?;
         forward::find_backend(&self.cluster.session.client, self.target, ports.remote).await?;
 
-        let warnings = vec![
-            "Every user and program on this machine can connect to the port until you stop it.".to_owned(),
-        ];
+        let warnings =
+            vec!["Every user and program on this machine can connect to the port until you stop it.".into()];
         Ok(Plan { warnings, ..self.plan(Write::Forward(ports), "kubectl port-forward", &[text]) })
     }
 
@@ -300,12 +302,12 @@ impl Planner<'_> {
         let mut flags =
             vec!["--ignore-daemonsets".to_owned(), format!("--timeout={}s", drain::TIMEOUT.as_secs())];
         let mut warnings = Vec::new();
-        let mut warn = |flag: &str, consequence: &str, is_affected: fn(&&Eviction) -> bool| {
+        let mut warn = |flag: &str, consequence: &'static str, is_affected: fn(&&Eviction) -> bool| {
             let names: Vec<&str> =
                 evictions.iter().filter(is_affected).map(|pod| pod.name.as_str()).collect();
             if !names.is_empty() {
                 flags.push(flag.to_owned());
-                warnings.push(format!("{consequence}: {}", names.join(", ")));
+                warnings.push(text!("{}: {}", Text::from(consequence), Text::join(&names, ", ")));
             }
         };
         warn("--force", "These pods have no controller, and will not come back", |pod| pod.is_unmanaged);
@@ -349,7 +351,7 @@ impl Planner<'_> {
             }
             _ => "The object and everything that it owns are deleted.",
         };
-        Plan { warnings: vec![warning.to_owned()], ..self.plan(Write::Delete, "kubectl delete", &[]) }
+        Plan { warnings: vec![warning.into()], ..self.plan(Write::Delete, "kubectl delete", &[]) }
     }
 
     /// Undoes the one change with the form's revision.

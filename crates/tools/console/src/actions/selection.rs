@@ -53,9 +53,9 @@ pub async fn advance(cluster: &Cluster, resource: &Arc<Resource>, form: &mut For
     if !form.confirms(cluster, &description) {
         let content = html! {
             // Objects of one kind have the same warnings.
-            @for warning in &plans[0].1.warnings { p.notice { (warning) } }
-            @for reason in &skipped { p.notice { "Skipping " (reason) } }
-            @for (target, plan) in &plans { h3 { (target) } (widgets::diff(&plan.fields)) }
+            @for warning in &plans[0].1.warnings { p.notice { (widgets::statement(warning)) } }
+            @for reason in &skipped { p.notice { "Skipping " (widgets::quotation(reason)) } }
+            @for (target, plan) in &plans { h3 { (widgets::object_name(&target.to_string())) } (widgets::diff(&plan.fields)) }
         };
         let commands: Vec<String> = plans.into_iter().map(|(_, plan)| plan.command).collect();
         return Ok(Reply::Dialog(dialogs::confirmation(form, content, &commands)));

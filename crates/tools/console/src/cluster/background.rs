@@ -19,13 +19,8 @@ impl Background {
         Background { tasks: TaskTracker::new(), shutdown, changes: watch::Sender::new(()) }
     }
 
-    /// Runs a task until it ends or the console stops.
+    /// Runs a task until it ends or the console stops. Its panic does not stop the console.
     pub fn spawn(&self, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
-        self.tasks.spawn_boxed(self.shutdown.clone().run_until_cancelled_owned(task))
-    }
-
-    /// The same for one connection or request, whose panic does not stop the console.
-    pub fn spawn_isolated(&self, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
         self.tasks.spawn_isolated(self.shutdown.clone().run_until_cancelled_owned(task))
     }
 

@@ -34,7 +34,7 @@ const POD_EVIDENCE_MAX_AGE: Duration = Duration::from_secs(30);
 pub struct Problems {
     pub found: Vec<Explanation>,
     /// What could not be read.
-    pub unseen: Vec<String>,
+    pub unseen: Vec<why::Unseen>,
 }
 
 /// The problems in one namespace, or in all if it is empty.
@@ -114,7 +114,7 @@ fn write_list(resource: &Resource, mut listing: Listing) -> Vec<u8> {
     }
     let mut list = br#"{"items":["#.to_vec();
     let mut count = 0;
-    for entry in listing.entries.iter().take(MAX_OBJECTS) {
+    for entry in listing.entries.iter().filter(|entry| entry.has_json()).take(MAX_OBJECTS) {
         if list.len() > MAX_BYTES {
             break;
         }

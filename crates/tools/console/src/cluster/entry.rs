@@ -4,10 +4,12 @@ use api_machinery::clock;
 use api_machinery::selector::LabelSelector;
 use api_machinery::value_ext::ValueExt;
 use pod_rules::amounts::{self, Amounts, Side};
+use serde::Deserialize;
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 use super::discovery::{Resource, WORKLOADS};
-use crate::api;
+use crate::{api, containment};
 
 /// With the workloads, the resources whose objects are kept whole. Of others, such as Secrets, only metadata is read.
 const KEPT_WHOLE: [&str; 10] = [
@@ -23,6 +25,13 @@ const KEPT_WHOLE: [&str; 10] = [
     "leases.coordination.k8s.io",
 ];
 const MAX_CELL_CHARACTERS: usize = 400;
+/// Of one row. A CRD can have any number of printer columns.
+pub const MAX_CELLS: usize = 64;
+/// Of one pod.
+pub const MAX_CONTAINERS: usize = 256;
+/// For [`containment::spend`]: comparing two names, and decoding one byte of JSON.
+pub const COMPARISON_COST: usize = 16;
+const DECODING_COST: usize = 16;
 
 pub fn is_kept_whole(resource: &Resource) -> bool {
     KEPT_WHOLE.iter().chain(&WORKLOADS).any(|id| *id == resource.id)
@@ -54,7 +63,7 @@ pub struct State {
 
 impl State {
     pub fn new(health: Health, text: &str) -> State {
-        State { health, text: text.to_owned() }
+        State { health, text: shorten(text, MAX_CELL_CHARACTERS) }
     }
 
     pub fn of(resource: &Resource, object: &Value) -> State {
@@ -118,10 +127,12 @@ fn replica_state(object: &Value, ready: &Value, desired: &Value) -> State {
     State { health, text: format!("{ready}/{desired} ready{}", if has_surplus { ", updating" } else { "" }) }
 }
 
+/// At most [`MAX_CONTAINERS`].
 pub fn all_containers(pod: &Value) -> impl Iterator<Item = &Value> {
     ["containers", "initContainers", "ephemeralContainers"]
         .into_iter()
         .flat_map(|list| pod["spec"].array_field(list))
+        .take(MAX_CONTAINERS)
 }
 
 pub fn container_status<'a>(pod: &'a Value, name: &str) -> &'a Value {
@@ -213,13 +224,43 @@ pub struct Entry {
     pub state: State,
     /// The name of a pod's node, or of an Event's object.
     pub refers_to: String,
+    /// The kind of an Event's object.
+    pub referred_kind: String,
     /// What an unfinished pod requests, or a node can allocate.
     pub compute: Compute,
     compressed_json: Box<[u8]>,
 }
 
+/// What is read of an object that cannot be decoded as a whole.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Identity {
+    metadata: Option<Box<Identity>>,
+    namespace: String,
+    name: String,
+}
+
 impl Entry {
-    pub fn new(resource: &Resource, mut object: Value, cells: &[Value]) -> Entry {
+    /// An object that cannot be decoded keeps its place in the list, with the reason as its state.
+    pub fn decode(resource: &Resource, object: &RawValue, cells: &[&RawValue]) -> Entry {
+        let json = object.get().as_bytes();
+        let decoded = containment::run(|| {
+            let cells = cells.iter().take(MAX_CELLS).map(|cell| decode_cell(cell)).collect();
+            api::parse(json).map(|object| Entry::new(resource, object, cells))
+        });
+
+        let problem = match decoded {
+            Ok(Ok(entry)) => return entry,
+            Ok(Err(problem)) => problem,
+            Err(failure) => failure.into(),
+        };
+        let identity: Identity = serde_json::from_slice(json).unwrap_or_default();
+        let Identity { namespace, name, .. } = *identity.metadata.unwrap_or_default();
+        let state = State::new(Health::Broken, &format!("Unreadable: {problem}"));
+        Entry { namespace, name, state, ..Entry::default() }
+    }
+
+    fn new(resource: &Resource, mut object: Value, cells: Vec<String>) -> Entry {
         let metadata = &object["metadata"];
         let labels = metadata["labels"].as_object().into_iter().flatten();
         let labels: Vec<String> =
@@ -234,7 +275,7 @@ impl Entry {
             changed: change_time(&object),
             owner_uids: owners.map(|owner| owner.str_field("uid").to_owned()).collect(),
             labels: labels.join(" "),
-            cells: cells.iter().map(|cell| abbreviate(cell, MAX_CELL_CHARACTERS)).collect(),
+            cells,
             state: State::of(resource, &object),
             ..Entry::default()
         };
@@ -246,7 +287,10 @@ impl Entry {
                 }
             }
             "nodes" => entry.compute = Compute::parse(&object["status"]["allocatable"]),
-            "events" => entry.refers_to = object.str_at("/involvedObject/name").to_owned(),
+            "events" => {
+                entry.refers_to = shorten(object.str_at("/involvedObject/name"), MAX_CELL_CHARACTERS);
+                entry.referred_kind = shorten(object.str_at("/involvedObject/kind"), MAX_CELL_CHARACTERS);
+            }
             _ => {}
         }
         if is_kept_whole(resource) {
@@ -258,21 +302,30 @@ impl Entry {
         entry
     }
 
-    /// Empty unless the resource [is kept whole](is_kept_whole).
-    pub fn json(&self) -> Vec<u8> {
-        lz4_flex::decompress_size_prepended(&self.compressed_json).unwrap_or_default()
+    /// Whether it could be decoded, and its resource [is kept whole](is_kept_whole).
+    pub fn has_json(&self) -> bool {
+        !self.compressed_json.is_empty()
     }
 
-    /// Null unless the resource [is kept whole](is_kept_whole).
+    /// Empty unless it [has JSON](Entry::has_json).
+    pub fn json(&self) -> Vec<u8> {
+        let json = lz4_flex::decompress_size_prepended(&self.compressed_json).unwrap_or_default();
+        containment::spend(json.len() * DECODING_COST);
+        json
+    }
+
+    /// Null unless it [has JSON](Entry::has_json).
     pub fn object(&self) -> Value {
         api::parse(&self.json()).unwrap_or_default()
     }
 
     pub fn label(&self, key: &str) -> Option<&str> {
+        containment::spend(COMPARISON_COST + self.labels.len());
         self.labels.split(' ').find_map(|label| label.strip_prefix(key)?.strip_prefix('='))
     }
 
     pub fn is_owned_by(&self, uid: &str) -> bool {
+        containment::spend(COMPARISON_COST * (1 + self.owner_uids.len()));
         self.owner_uids.iter().any(|owner| owner == uid)
     }
 
@@ -286,8 +339,15 @@ impl Entry {
 
     /// About how much memory it takes.
     pub fn size(&self) -> usize {
-        let fields =
-            [&self.name, &self.namespace, &self.uid, &self.labels, &self.refers_to, &self.state.text];
+        let fields = [
+            &self.name,
+            &self.namespace,
+            &self.uid,
+            &self.labels,
+            &self.refers_to,
+            &self.referred_kind,
+            &self.state.text,
+        ];
         let texts = fields.into_iter().chain(&self.cells).chain(&self.owner_uids);
         size_of::<Entry>() + self.compressed_json.len() + texts.map(|text| text.len() + 32).sum::<usize>()
     }
@@ -310,15 +370,26 @@ fn change_time(object: &Value) -> i64 {
     edits.map(|entry| &entry["time"]).chain(others).map(seconds).max().unwrap_or(0)
 }
 
+/// A list or a map in a cell stays as the server wrote it.
+fn decode_cell(cell: &RawValue) -> String {
+    match serde_json::from_slice::<Option<String>>(cell.get().as_bytes()) {
+        Ok(text) => shorten(&text.unwrap_or_default(), MAX_CELL_CHARACTERS),
+        Err(_) => shorten(cell.get(), MAX_CELL_CHARACTERS),
+    }
+}
+
 /// A value as text of a limited length.
 pub fn abbreviate(value: &Value, max_characters: usize) -> String {
-    let text = match value {
-        Value::String(text) => text.clone(),
+    match value {
+        Value::String(text) => shorten(text, max_characters),
         Value::Null => String::new(),
-        other => other.to_string(),
-    };
+        other => shorten(&other.to_string(), max_characters),
+    }
+}
+
+pub fn shorten(text: &str, max_characters: usize) -> String {
     match text.char_indices().nth(max_characters) {
         Some((end, _)) => format!("{}…", &text[..end]),
-        None => text,
+        None => text.to_owned(),
     }
 }

@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use transport::accept::ConnectionLimit;
 use transport::reservation::{self, Listener};
+use why::Quoted;
 
 use super::Cluster;
 use super::discovery::ObjectRef;
@@ -51,7 +52,7 @@ impl Ports {
 pub struct Forward {
     pub ports: Ports,
     /// Why the latest connection failed, if it did.
-    pub failure: Mutex<Option<String>>,
+    pub failure: Mutex<Option<Quoted>>,
     target: ObjectRef,
     client: Client,
     upgrade_client: Client,
@@ -93,7 +94,7 @@ impl Forward {
             connections.spawn_isolated(async move {
                 let _permit = permit;
                 let outcome = forward.relay(stream).await;
-                *forward.failure.lock() = outcome.err().map(|error| format!("{error:#}"));
+                *forward.failure.lock() = outcome.err().map(|error| Quoted::new(&format!("{error:#}")));
             });
         }
     }

@@ -9,12 +9,14 @@ use why::history::{self, Entry, FieldChange};
 
 use super::Cluster;
 use super::discovery::{ObjectRef, Resource};
-use super::entry::abbreviate;
+use super::entry::{abbreviate, shorten};
 use super::lookups::{Freshness, Loaded};
 use crate::api::Unavailable;
 
 const MAX_FIELDS: usize = 20;
 const MAX_VALUE_CHARACTERS: usize = 1000;
+/// For the fields of one history. Those of older changes are only counted.
+const MAX_FIELD_BYTES: usize = 512 << 10;
 
 pub struct Change {
     pub target: ObjectRef,
@@ -54,11 +56,12 @@ pub fn read(
                 problem => return Err(problem),
             },
         };
+        let mut remaining_bytes = MAX_FIELD_BYTES;
         Ok(page.map(|page| Changes {
             changes: page
                 .entries
                 .iter()
-                .filter_map(|entry| reduce(&resource, entry, page.is_confidential))
+                .filter_map(|entry| reduce(&resource, entry, page.is_confidential, &mut remaining_bytes))
                 .collect(),
             may_have_gaps: page.is_shared || !page.is_complete,
         }))
@@ -71,27 +74,45 @@ fn classify(error: anyhow::Error) -> Unavailable {
         .map_or_else(|other| Unavailable::Invalid(other.to_string()), Unavailable::from)
 }
 
-fn reduce(resource: &Arc<Resource>, entry: &Entry, is_confidential: bool) -> Option<Change> {
+fn reduce(
+    resource: &Arc<Resource>,
+    entry: &Entry,
+    is_confidential: bool,
+    remaining_bytes: &mut usize,
+) -> Option<Change> {
     let state = entry.after.as_ref().or(entry.before.as_ref())?;
     let target =
         ObjectRef::new(resource, state.str_at("/metadata/namespace"), state.str_at("/metadata/name"));
     let is_hidden = is_confidential || target.is_secret();
     let (verb, fields) = history::transition(entry.before.as_ref(), entry.after.as_ref(), is_hidden)?;
-    let shorten = |value: &Value| Value::from(abbreviate(value, MAX_VALUE_CHARACTERS));
-    let shortened = fields.iter().take(MAX_FIELDS).map(|field| FieldChange {
-        path: field.path.clone(),
-        before: field.before.as_ref().map(shorten),
-        after: field.after.as_ref().map(shorten),
-        is_hidden: field.is_hidden,
-    });
+
+    let mut kept = Vec::new();
+    for field in fields.iter().take(MAX_FIELDS).map(shorten_field) {
+        let values = field.before.iter().chain(&field.after);
+        let size = field.path.len() + values.map(|value| value.str_or_empty().len()).sum::<usize>();
+        let Some(remaining) = remaining_bytes.checked_sub(size) else { break };
+        *remaining_bytes = remaining;
+        kept.push(field);
+    }
+
     Some(Change {
         target,
         revision: entry.revision,
         time: clock::parse(&entry.time)?.as_second(),
         user: entry.user.clone(),
-        manager: entry.manager.clone(),
+        manager: shorten(&entry.manager, MAX_VALUE_CHARACTERS),
         verb,
-        fields: shortened.collect(),
-        omitted_fields: fields.len().saturating_sub(MAX_FIELDS),
+        omitted_fields: fields.len() - kept.len(),
+        fields: kept,
     })
+}
+
+fn shorten_field(field: &FieldChange) -> FieldChange {
+    let shorten_value = |value: &Value| Value::from(abbreviate(value, MAX_VALUE_CHARACTERS));
+    FieldChange {
+        path: shorten(&field.path, MAX_VALUE_CHARACTERS),
+        before: field.before.as_ref().map(shorten_value),
+        after: field.after.as_ref().map(shorten_value),
+        is_hidden: field.is_hidden,
+    }
 }

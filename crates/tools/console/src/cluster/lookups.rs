@@ -13,12 +13,15 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::background::Background;
 use crate::api::{REQUEST_TIMEOUT, Unavailable};
+use crate::containment;
 
 const MAX_LOOKUPS: usize = 1024;
 const MAX_CONCURRENT: usize = 16;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// After a response that was too large, or a panic. Another attempt would probably cost as much, and end the same way.
+const COSTLY_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 pub type Loaded<T> = Result<Arc<T>, Unavailable>;
 type Untyped = Loaded<dyn Any + Send + Sync>;
@@ -93,7 +96,7 @@ impl Lookups {
         if is_stale && now >= slot.not_before && slot.request.as_ref().is_none_or(|task| task.is_finished()) {
             slot.version = freshness.version;
             let refresh = self.clone().refresh(key.to_owned(), freshness.max_age, read);
-            slot.request = Some(AbortOnDropHandle::new(self.background.spawn_isolated(Box::pin(refresh))));
+            slot.request = Some(AbortOnDropHandle::new(self.background.spawn(Box::pin(refresh))));
         }
         slot.result.clone()
     }
@@ -101,7 +104,12 @@ impl Lookups {
     async fn refresh(self, key: String, max_age: Duration, read: BoxFuture<'static, Untyped>) {
         let _permit = self.permits.acquire().await;
         let started = Instant::now();
-        let result = timeout(REQUEST_TIMEOUT, read).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let result = match timeout(REQUEST_TIMEOUT, containment::run_async(read)).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(failure)) => Err(failure.into()),
+            Err(elapsed) => Err(elapsed.into()),
+        };
+
         let mut slots = self.slots.lock();
         let Some(slot) = slots.get_mut(&key) else { return };
         let is_definite =
@@ -110,6 +118,9 @@ impl Lookups {
         slot.expires = Instant::now() + lifetime;
         // What is expensive is repeated less often.
         slot.not_before = Instant::now() + (started.elapsed() * 4).max(MIN_INTERVAL).min(lifetime);
+        if matches!(result, Err(Unavailable::TooLarge | Unavailable::Contained(_))) {
+            slot.not_before = Instant::now() + COSTLY_RETRY_INTERVAL;
+        }
         if slot.result.is_err() || !result.as_ref().is_err_and(Unavailable::is_outage) {
             slot.result = result;
         }
@@ -139,5 +150,23 @@ mod tests {
         assert_eq!(read(Err(Unavailable::Unreachable("down".into()))).await, Ok(1));
         assert_eq!(read(Err(refusal.clone())).await, Ok(1));
         assert_eq!(read(Ok(2)).await, Err(refusal));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_panic_is_the_result_and_is_not_repeated_at_once() {
+        let lookups = Lookups::new(Background::new(CancellationToken::new()));
+        let freshness = Freshness::seconds(1);
+        assert_eq!(
+            lookups.get::<u8>("key", freshness, async { panic!("on purpose") }),
+            Err(Unavailable::Loading)
+        );
+
+        for _ in 0..2 {
+            tokio::time::sleep(RETRY_INTERVAL * 2).await;
+            assert_eq!(
+                lookups.get("key", freshness, async { Ok(1_u8) }),
+                Err(containment::Failure::Panicked.into())
+            );
+        }
     }
 }

@@ -32,6 +32,7 @@ use self::sessions::Sessions;
 use self::usage::UsageHistory;
 use self::watches::{Listing, Watches};
 use crate::api::Unavailable;
+use crate::containment;
 
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 const UNVIEWED_TIMEOUT: Duration = Duration::from_mins(5);
@@ -99,7 +100,10 @@ impl Cluster {
             self.lookups.evict_idle();
             self.responses.evict_expired();
             if is_active {
-                self.usage.sample(&self.session.client, self.clock.now().as_second()).await;
+                let sampling = self.usage.sample(&self.session.client, self.clock.now().as_second());
+                if let Err(failure) = containment::run_async(Box::pin(sampling)).await {
+                    self.usage.record_problem(failure.into());
+                }
             }
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
         }
@@ -141,7 +145,7 @@ impl Cluster {
         if !resource.is_namespaced || namespace.is_empty() {
             return listing;
         }
-        if listing.is_forbidden() || listing.is_truncated {
+        if listing.is_forbidden() || listing.is_truncated || listing.problem == Some(Unavailable::TooLarge) {
             return self.watches.list(&resource, namespace);
         }
         listing.entries.retain(|entry| entry.namespace == namespace);

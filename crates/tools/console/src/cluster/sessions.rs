@@ -48,7 +48,7 @@ impl Sessions {
         );
 
         let id = Entropy::from_os().uuid();
-        let task = AbortOnDropHandle::new(background.spawn_isolated(task));
+        let task = AbortOnDropHandle::new(background.spawn(task));
         sessions.push(Arc::new(Session { id: id.clone(), target: target.clone(), activity, task }));
         Ok(id)
     }

@@ -15,12 +15,13 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
+use why::{Quoted, Text, text};
 
 use super::Cluster;
 use super::discovery::ObjectRef;
 use super::sessions::Activity;
 use crate::terminal::{self, Emulator};
-use crate::{api, tunnel};
+use crate::{api, containment, tunnel};
 
 const COMMAND: [&str; 3] =
     ["sh", "-c", "export TERM=xterm-256color; command -v bash >/dev/null && exec bash; exec sh"];
@@ -31,6 +32,10 @@ const MAX_INPUT_BYTES: usize = 256 << 10;
 const MAX_QUEUED_INPUTS: usize = 32;
 const UNWATCHED_TIMEOUT: Duration = Duration::from_hours(1);
 const FRAME_INTERVAL: Duration = Duration::from_millis(25);
+/// Output is drawn in small parts, since eight bytes can repeat a character 65,535 times.
+const OUTPUT_PART_BYTES: usize = 64;
+/// After drawing for this long, a shell pauses for as long.
+const MAX_DRAWING_TIME: Duration = Duration::from_millis(10);
 
 /// What the browser sends.
 #[derive(Deserialize)]
@@ -53,7 +58,7 @@ struct Message {
 pub struct Shell {
     pub container: String,
     /// Why it has ended.
-    pub outcome: OnceLock<String>,
+    pub outcome: OnceLock<Text>,
     emulator: Mutex<Emulator>,
     queue: mpsc::Sender<Message>,
     /// Each page that shows the shell has a receiver.
@@ -80,10 +85,10 @@ pub fn start(cluster: &Cluster, pod: &ObjectRef, container: &str) -> Result<Stri
     let client = cluster.upgrade_client.clone();
     let activity = Activity::Shell(shell.clone());
     let task = async move {
-        let outcome = shell.run(&client, &path, queued).await;
-        shell.outcome.get_or_init(|| match outcome {
-            Ok(()) => "The shell has ended.".to_owned(),
-            Err(error) => format!("The shell has ended: {error:#}"),
+        let outcome = containment::run_async(Box::pin(shell.run(&client, &path, queued))).await;
+        shell.outcome.get_or_init(|| match outcome.unwrap_or_else(|failure| Err(failure.into())) {
+            Ok(()) => "The shell has ended.".into(),
+            Err(error) => text!("The shell has ended: {}", Quoted::new(&format!("{error:#}"))),
         });
     };
     cluster.sessions.start(&cluster.background, pod, activity, Box::pin(task))
@@ -105,8 +110,16 @@ impl Shell {
     }
 
     async fn relay_output(&self, mut receiver: tunnel::Receiver) -> Result<()> {
+        let mut drawing_time = Duration::ZERO;
         while let Some(bytes) = receiver.read(STDOUT).await? {
-            self.display(&bytes);
+            for part in bytes.chunks(OUTPUT_PART_BYTES) {
+                let started = Instant::now();
+                self.display(part);
+                drawing_time += started.elapsed();
+                if drawing_time > MAX_DRAWING_TIME {
+                    sleep(std::mem::take(&mut drawing_time)).await;
+                }
+            }
             // Lets Ctrl-C through while a program floods the screen.
             tokio::task::yield_now().await;
         }

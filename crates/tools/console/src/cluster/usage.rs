@@ -78,6 +78,10 @@ impl UsageHistory {
         (now - last.time < CURRENT_SECONDS).then_some(last.used)
     }
 
+    pub fn record_problem(&self, problem: Unavailable) {
+        self.0.lock().problems.insert(String::new(), problem);
+    }
+
     pub async fn sample(&self, client: &Client, now: i64) {
         let mut problems = BTreeMap::new();
         match self.record(client, &format!("{METRICS_API}/pods"), now).await {

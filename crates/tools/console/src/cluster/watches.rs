@@ -11,7 +11,9 @@ use api_client::path::escape;
 use api_machinery::value_ext::ValueExt;
 use kube::Client;
 use parking_lot::Mutex;
+use serde::Deserialize;
 use serde_json::Value;
+use serde_json::value::RawValue;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use transport::retry::Backoff;
@@ -20,17 +22,23 @@ use super::background::Background;
 use super::discovery::Resource;
 use super::entry::{self, Entry};
 use crate::api::{self, Unavailable};
+use crate::containment;
 
 const TABLE: &str = "application/json;as=Table;g=meta.k8s.io;v=v1,application/json";
-const PAGE_SIZE: usize = 250;
+const MAX_PAGE_SIZE: usize = 250;
+/// A larger page is requested again with fewer objects.
+const MAX_PAGE_BYTES: usize = 16 << 20;
 const MAX_WATCHES: usize = 96;
 const MAX_TOTAL_BYTES: usize = 256 << 20;
 const MAX_COLLECTION_BYTES: usize = 64 << 20;
+/// Left to the watches of single namespaces, so that one namespace's objects cannot hide those of the others.
+const KEPT_FOR_NAMESPACES_BYTES: usize = 64 << 20;
 const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 /// After this time a collection is listed again, which also renews the cells that hold an age.
 const WATCH_DURATION: Duration = Duration::from_mins(10);
 /// For what the user may not watch, or the server cannot.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
+const COSTLY_RETRY_INTERVAL: Duration = Duration::from_mins(1);
 
 #[derive(Clone)]
 pub struct Column {
@@ -55,7 +63,9 @@ pub struct Listing {
 
 impl Listing {
     pub fn find(&self, name: &str) -> Option<&Arc<Entry>> {
-        self.entries.iter().find(|entry| entry.name == name)
+        let position = self.entries.iter().position(|entry| entry.name == name);
+        containment::spend(position.unwrap_or(self.entries.len()) * entry::COMPARISON_COST);
+        self.entries.get(position?)
     }
 
     pub fn is_forbidden(&self) -> bool {
@@ -83,6 +93,7 @@ struct Collection {
     /// The last list in or after which an object was left out.
     truncated_in: Option<u64>,
     version: u64,
+    is_one_namespace: bool,
     bytes: usize,
     total_bytes: Arc<AtomicUsize>,
 }
@@ -105,8 +116,9 @@ impl Collection {
         let key = Self::key(&entry);
         self.remove(&key);
         let size = entry.size();
+        let kept_free = if self.is_one_namespace { 0 } else { KEPT_FOR_NAMESPACES_BYTES };
         if self.bytes + size > MAX_COLLECTION_BYTES
-            || self.total_bytes.load(Ordering::Relaxed) + size > MAX_TOTAL_BYTES
+            || self.total_bytes.load(Ordering::Relaxed) + size + kept_free > MAX_TOTAL_BYTES
         {
             self.truncated_in = Some(self.list_number);
             return;
@@ -159,9 +171,10 @@ impl Watches {
             let oldest = watches.values().map(|watch| watch.last_used).min();
             watches.retain(|_, watch| Some(watch.last_used) != oldest);
         }
-        let watch = watches.entry(path).or_insert_with_key(|path| self.start(resource, path));
+        let watch = watches.entry(path).or_insert_with(|| self.start(resource, namespace));
         watch.last_used = Instant::now();
         let collection = watch.collection.lock();
+        containment::spend(collection.entries.len() * entry::COMPARISON_COST);
         Listing {
             columns: collection.columns.clone(),
             entries: collection.entries.values().map(|stored| stored.entry.clone()).collect(),
@@ -171,9 +184,11 @@ impl Watches {
         }
     }
 
-    fn start(&self, resource: &Arc<Resource>, path: &str) -> Watch {
+    fn start(&self, resource: &Arc<Resource>, namespace: &str) -> Watch {
+        let path = resource.collection_path(namespace);
         let mut collection = Collection::default();
         collection.problem = Some(Unavailable::Loading);
+        collection.is_one_namespace = !namespace.is_empty();
         collection.total_bytes = self.total_bytes.clone();
         let collection = Arc::new(Mutex::new(collection));
         let included = if entry::is_kept_whole(resource) { "Object" } else { "Metadata" };
@@ -193,6 +208,40 @@ impl Watches {
     }
 }
 
+/// A table, or a list from an aggregated server that has no tables. Its objects are decoded one at a time.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Table<'a> {
+    metadata: Option<Value>,
+    column_definitions: Option<Vec<Value>>,
+    #[serde(borrow)]
+    rows: Option<Vec<Row<'a>>>,
+    #[serde(borrow)]
+    items: Option<Vec<&'a RawValue>>,
+}
+
+#[derive(Deserialize)]
+struct Row<'a> {
+    #[serde(borrow)]
+    object: Option<&'a RawValue>,
+    #[serde(borrow)]
+    cells: Option<Vec<&'a RawValue>>,
+}
+
+#[derive(Deserialize)]
+struct WatchEvent<'a> {
+    r#type: String,
+    #[serde(borrow)]
+    object: &'a RawValue,
+}
+
+/// What tells a table from an object, whose metadata may not be decodable.
+#[derive(Deserialize)]
+struct Rows<'a> {
+    #[serde(borrow)]
+    rows: Vec<Row<'a>>,
+}
+
 /// Keeps one collection current.
 struct Reflector {
     client: Client,
@@ -208,8 +257,13 @@ impl Reflector {
         let mut backoff = Backoff::from_millis(500, 4000);
         loop {
             let started = Instant::now();
-            let outcome = match self.list().await {
-                Ok(version) => timeout(WATCH_DURATION, self.watch(&version)).await.unwrap_or(Ok(())),
+            let listed = containment::run_async(Box::pin(self.list())).await;
+            let outcome = match listed.unwrap_or_else(|failure| Err(failure.into())) {
+                Ok(version) => {
+                    let watching = containment::run_async(Box::pin(self.watch(&version)));
+                    let watched = timeout(WATCH_DURATION, watching).await.unwrap_or(Ok(Ok(())));
+                    watched.unwrap_or_else(|failure| Err(failure.into()))
+                }
                 Err(problem) => {
                     self.record_failed_list(problem.clone());
                     Err(problem)
@@ -220,6 +274,7 @@ impl Reflector {
             }
             match outcome {
                 Err(Unavailable::Refused { code: 403..=405, .. }) => sleep(POLL_INTERVAL).await,
+                Err(Unavailable::TooLarge | Unavailable::Contained(_)) => sleep(COSTLY_RETRY_INTERVAL).await,
                 // The next list shows the user whether a failure of the watch lasts.
                 _ => backoff.wait().await,
             }
@@ -239,15 +294,31 @@ impl Reflector {
     async fn list(&self) -> Result<String, Unavailable> {
         self.collection.lock().list_number += 1;
         let mut token = String::new();
+        let mut page_size = MAX_PAGE_SIZE;
         loop {
-            let url = format!("{}&limit={PAGE_SIZE}&continue={token}", self.url);
-            let mut table = api::parse(&api::get_bytes(&self.client, &url, TABLE).await?)?;
-            token = escape(table.str_at("/metadata/continue")).into_owned();
-            let entries = self.take_entries(&mut table);
-            let columns = table.array_field("columnDefinitions").iter().map(|column| Column {
-                name: column.str_field("name").to_owned(),
-                is_wide: column["priority"].as_i64() > Some(0),
-            });
+            let url = format!("{}&limit={page_size}&continue={token}", self.url);
+            let body = api::open(&self.client, &url, TABLE).await?;
+            let bytes = match api::collect_at_most(body, MAX_PAGE_BYTES).await {
+                Err(Unavailable::TooLarge) if page_size > 1 => {
+                    page_size = page_size.div_ceil(8);
+                    continue;
+                }
+                outcome => outcome?,
+            };
+            if bytes.len() < MAX_PAGE_BYTES / 4 {
+                page_size = MAX_PAGE_SIZE.min(page_size * 2);
+            }
+
+            let table: Table<'_> = serde_json::from_slice(&bytes)?;
+            let metadata = table.metadata.unwrap_or_default();
+            token = escape(metadata.str_field("continue")).into_owned();
+            let mut entries = self.decode_rows(&table.rows.unwrap_or_default());
+            entries.extend(table.items.iter().flatten().map(|item| Entry::decode(&self.resource, item, &[])));
+            let columns =
+                table.column_definitions.iter().flatten().take(entry::MAX_CELLS).map(|column| Column {
+                    name: column.str_field("name").to_owned(),
+                    is_wide: column["priority"].as_i64() > Some(0),
+                });
             let mut collection = self.collection.lock();
             collection.columns = columns.collect();
             for entry in entries {
@@ -256,7 +327,7 @@ impl Reflector {
             self.background.notify();
             if token.is_empty() || collection.truncated_in == Some(collection.list_number) {
                 collection.finish_list();
-                return Ok(escape(table.str_at("/metadata/resourceVersion")).into_owned());
+                return Ok(escape(metadata.str_field("resourceVersion")).into_owned());
             }
         }
     }
@@ -269,30 +340,33 @@ impl Reflector {
         let url = format!("{}&watch=true&resourceVersion={version}", self.url);
         let mut body = api::open(&self.client, &url, TABLE).await?;
         let mut buffer = Vec::new();
-        while api::read_more(&mut body, &mut buffer).await? {
-            let Some(end) = buffer.iter().rposition(|byte| *byte == b'\n') else { continue };
+        loop {
+            let searched = buffer.len();
+            if !api::read_more(&mut body, &mut buffer).await? {
+                return Ok(());
+            }
+            let Some(offset) = buffer[searched..].iter().rposition(|byte| *byte == b'\n') else { continue };
+            let end = searched + offset;
             for line in buffer[..end].split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
-                self.apply_event(api::parse(line)?)?;
+                self.apply_event(&serde_json::from_slice(line)?)?;
             }
             buffer.drain(..=end);
             self.background.notify();
         }
-        Ok(())
     }
 
-    fn apply_event(&self, mut event: Value) -> Result<(), Unavailable> {
-        let mut object = event.get_mut("object").map(Value::take).unwrap_or_default();
-        if event["type"] == "ERROR" {
-            return Err(Unavailable::Invalid(object.str_field("message").to_owned()));
+    fn apply_event(&self, event: &WatchEvent<'_>) -> Result<(), Unavailable> {
+        let json = event.object.get().as_bytes();
+        if event.r#type == "ERROR" {
+            return Err(Unavailable::Invalid(api::parse(json)?.str_field("message").to_owned()));
         }
-        let entries = if object.get("rows").is_some() {
-            self.take_entries(&mut object)
-        } else {
-            vec![Entry::new(&self.resource, object, &[])]
+        let entries = match serde_json::from_slice::<Rows<'_>>(json) {
+            Ok(table) => self.decode_rows(&table.rows),
+            Err(_) => vec![Entry::decode(&self.resource, event.object, &[])],
         };
         let mut collection = self.collection.lock();
         for entry in entries {
-            match event.str_field("type") {
+            match event.r#type.as_str() {
                 "ADDED" | "MODIFIED" => collection.insert(entry),
                 "DELETED" => collection.remove(&Collection::key(&entry)),
                 _ => {}
@@ -301,17 +375,12 @@ impl Reflector {
         Ok(())
     }
 
-    /// The rows of a table, or the items of a list from an aggregated server that has no tables.
-    fn take_entries(&self, table: &mut Value) -> Vec<Entry> {
-        let mut entries = Vec::new();
-        for row in table.get_mut("rows").and_then(Value::as_array_mut).into_iter().flatten() {
-            let object = row.get_mut("object").map(Value::take).unwrap_or_default();
-            entries.push(Entry::new(&self.resource, object, row.array_field("cells")));
-        }
-        for item in table.get_mut("items").and_then(Value::as_array_mut).into_iter().flatten() {
-            entries.push(Entry::new(&self.resource, item.take(), &[]));
-        }
-        entries
+    fn decode_rows(&self, rows: &[Row<'_>]) -> Vec<Entry> {
+        let decode = |row: &Row<'_>| {
+            let cells = row.cells.as_deref().unwrap_or_default();
+            Entry::decode(&self.resource, row.object.unwrap_or(RawValue::NULL), cells)
+        };
+        rows.iter().map(decode).collect()
     }
 }
 

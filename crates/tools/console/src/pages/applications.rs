@@ -8,11 +8,13 @@ use small_code::{CollectBTree, StableSort};
 
 use super::{Page, map};
 use crate::cluster::discovery::WORKLOADS;
-use crate::cluster::entry::{Compute, Entry};
+use crate::cluster::entry::{Compute, Entry, abbreviate};
 use crate::view::View;
 use crate::{actions, widgets};
 
 const APPLICATIONS_PER_PAGE: usize = 48;
+const MAX_IMAGES: usize = 10;
+const MAX_IMAGE_CHARACTERS: usize = 400;
 
 pub fn page(view: &View<'_>) -> Page {
     let search = view.search();
@@ -46,7 +48,8 @@ pub fn page(view: &View<'_>) -> Page {
     let content = html! {
         div.grid {
             @for (id, entry) in shown {
-                (card(view, id, entry, pods_by_workload.get(entry.uid.as_str()).map_or(&[], Vec::as_slice)))
+                @let pods = pods_by_workload.get(entry.uid.as_str()).map_or(&[][..], Vec::as_slice);
+                (widgets::contained(&|| card(view, id, entry, pods)))
             }
         }
         @if let Some(incomplete) = listings.iter().find(|listing| !listing.is_complete()) {
@@ -64,6 +67,7 @@ pub fn page(view: &View<'_>) -> Page {
 
 fn card(view: &View<'_>, resource_id: &str, entry: &Entry, pods: &[&Entry]) -> Markup {
     let workload = entry.object();
+    let containers = map::pod_template(&workload).array_at("/spec/containers");
     let used = pods.iter().filter_map(|pod| view.cluster.usage.current(pod, view.now)).reduce(Compute::plus);
     html! {
         article.card.application.(entry.state.health) id=(entry.uid) {
@@ -76,8 +80,9 @@ fn card(view: &View<'_>, resource_id: &str, entry: &Entry, pods: &[&Entry]) -> M
                 p.muted { "CPU " (widgets::format_cores(used.cpu)) " · memory " (widgets::format_bytes(used.memory)) }
             }
             ul.chips {
-                @for container in map::pod_template(&workload).array_at("/spec/containers") { li { (container.str_field("image")) } }
+                @for container in containers.iter().take(MAX_IMAGES) { li { (abbreviate(&container["image"], MAX_IMAGE_CHARACTERS)) } }
             }
+            (widgets::remainder(containers.len(), MAX_IMAGES))
             (widgets::pod_squares(view, pods))
         }
     }

@@ -48,7 +48,7 @@ fn viewer(view: &View<'_>, target: &ObjectRef, pods: &[Value], default: &str) ->
     let mut is_running = false;
     for pod in pods {
         for name in all_containers(pod).map(|container| container.str_field("name")) {
-            if chosen == ALL_CONTAINERS || chosen == name {
+            if sources.len() <= MAX_SOURCES && (chosen == ALL_CONTAINERS || chosen == name) {
                 let status = container_status(pod, name);
                 sources.push(format!("{}/{name}", pod.str_at("/metadata/name")));
                 instances += status.str_field("containerID");

@@ -3,19 +3,19 @@
 //! This lays out columns of boxes and names the links between them. The browser draws the lines.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use api_machinery::value_ext::ValueExt;
 use maud::{Markup, html};
 use serde_json::Value;
-use small_code::StableSort;
+use small_code::{CollectBTree, StableSort};
 
 use crate::cluster::discovery::ObjectRef;
-use crate::cluster::entry::{Entry, Health, State};
+use crate::cluster::entry::{COMPARISON_COST, Entry, Health, State};
 use crate::cluster::watches::Listing;
 use crate::view::View;
-use crate::widgets;
+use crate::{containment, widgets};
 
 const MAX_PODS: usize = 24;
 const MAX_REVISIONS: usize = 6;
@@ -98,6 +98,7 @@ impl Map<'_> {
     }
 
     fn position(&self, resource_id: &str, name: &str) -> Option<usize> {
+        containment::spend((self.vertices.len() + self.edges.len()) * COMPARISON_COST);
         self.vertices
             .iter()
             .position(|known| known.target.resource.id == resource_id && known.target.name == name)
@@ -142,9 +143,11 @@ impl Map<'_> {
             _ => return vec![(uid.to_owned(), Self::ROOT)],
         };
         let pods = self.list("pods");
+        let owners_of_pods: BTreeSet<&String> =
+            pods.entries.iter().flat_map(|pod| &pod.owner_uids).collect_btree();
         let mut revisions = self.list(resource_id).entries.clone();
         revisions.retain(|revision| {
-            let has_pods = || pods.entries.iter().any(|pod| pod.is_owned_by(&revision.uid));
+            let has_pods = || owners_of_pods.contains(&revision.uid);
             revision.is_owned_by(uid) && (revision.state.health != Health::Neutral || has_pods())
         });
         revisions.stable_sort_by_key(|revision| Reverse(revision.created));

@@ -21,8 +21,12 @@ use maud::{Markup, html};
 
 use crate::api::Unavailable;
 use crate::cluster::discovery::ObjectRef;
+use crate::containment::{self, Failure};
 use crate::view::View;
 use crate::widgets;
+
+/// More would hold up the browser.
+const MAX_PAGE_BYTES: usize = 24 << 20;
 
 pub struct Page {
     pub title: String,
@@ -38,7 +42,7 @@ impl Page {
 }
 
 pub fn render(view: &View<'_>) -> Page {
-    let page = route(view).unwrap_or_else(|problem| {
+    let page = route_contained(view).unwrap_or_else(|problem| {
         Page::new("Console", html! {}, html! { div.card { (widgets::unavailable(&problem)) } })
     });
     Page {
@@ -48,21 +52,28 @@ pub fn render(view: &View<'_>) -> Page {
 }
 
 /// It has no frame, which would be that of another cluster.
-pub fn unusable_context(problem: &str, initial: &str) -> Page {
+pub fn unusable_context(problem: &anyhow::Error, initial: &str) -> Page {
     let body = html! {
         main #main .alone tabindex="-1" aria-busy="false" {
             h1 { "This context cannot be opened" }
-            p.notice.broken { (problem) }
+            (widgets::error_notice(problem))
             a href="/" { "Go to " (initial) }
         }
     };
     Page { title: "Skiff".to_owned(), body }
 }
 
+fn route_contained(view: &View<'_>) -> Result<Page, Unavailable> {
+    let page = containment::run(|| route(view))??;
+    if page.body.0.len() > MAX_PAGE_BYTES {
+        return Err(Failure::TooLarge.into());
+    }
+    Ok(page)
+}
+
 fn route(view: &View<'_>) -> Result<Page, Unavailable> {
-    let not_found = |message: &str| Unavailable::Refused { code: 404, message: message.to_owned() };
     if !view.namespace.is_empty() && !names::is_dns1123_label(view.namespace).is_empty() {
-        return Err(not_found("This is not a valid name for a namespace."));
+        return Err(Unavailable::NoSuchPage("This is not a valid name for a namespace."));
     }
     let catalog = view.track(view.cluster.catalog())?;
     let resource = |id: &str| {
@@ -84,6 +95,6 @@ fn route(view: &View<'_>) -> Result<Page, Unavailable> {
         ["resources", id] => resources::table(view, &resource(id)?),
         ["resources", id, name] => object::page(view, &target(id, "", name)?),
         ["resources", id, namespace, name] => object::page(view, &target(id, namespace, name)?),
-        _ => return Err(not_found("The console has no page at this address.")),
+        _ => return Err(Unavailable::NoSuchPage("The console has no page at this address.")),
     })
 }

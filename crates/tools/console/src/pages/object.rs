@@ -11,7 +11,7 @@ use crate::cluster::diagnosis;
 use crate::cluster::discovery::{ObjectRef, WORKLOADS};
 use crate::cluster::entry::{State, abbreviate, seconds};
 use crate::view::View;
-use crate::widgets::{self, card, fact};
+use crate::widgets::{self, card, contained, fact};
 use crate::yaml;
 
 const MAX_EVENTS: usize = 30;
@@ -49,10 +49,14 @@ pub fn page(view: &View<'_>, target: &ObjectRef) -> Page {
             "If it was deleted, its timeline may show by whom.",
         ),
         (_, Err(problem)) => widgets::unavailable(problem),
-        ("Map", Ok(object)) => html! { (map::picture(view, target, object)) (explanation(view, target)) },
+        ("Map", Ok(object)) => {
+            html! { (contained(&|| map::picture(view, target, object))) (contained(&|| explanation(view, target))) }
+        }
         ("Logs", Ok(object)) => logs::tab(view, target, object),
         ("YAML", Ok(object)) => highlighted_yaml(object),
-        (_, Ok(object)) => html! { (explanation(view, target)) (details(view, target, object)) },
+        (_, Ok(object)) => {
+            html! { (contained(&|| explanation(view, target))) (details(view, target, object)) }
+        }
     };
     let list = view.link(&["resources", &resource.id]);
     let body = html! {
@@ -61,7 +65,7 @@ pub fn page(view: &View<'_>, target: &ObjectRef) -> Page {
             @if resource.is_namespaced { " / " a href=(list.with("ns", &target.namespace)) { (target.namespace) } }
         }
         div.heading {
-            h1 { (target.name) }
+            h1 { (widgets::object_name(&target.name)) }
             @if let Ok(object) = &object {
                 (State::of(resource, object))
                 div #actions .tools { (action_buttons(view, target, object)) }
@@ -98,9 +102,9 @@ fn explanation(view: &View<'_>, target: &ObjectRef) -> Markup {
             Ok(explanation) => {
                 section #problems .card.verdict.(if explanation.has_problem() { "broken" } else { "neutral" }) {
                     h2 { @if explanation.has_problem() { "What is wrong" } @else { "Notes" } }
-                    h3 { (explanation.kind) " " (explanation.name) " " (explanation.state) " " (widgets::outage_badge(&explanation)) }
+                    h3 { (widgets::statement(&why::text!("{} {} {}", explanation.kind, explanation.name, explanation.state))) " " (widgets::outage_badge(&explanation)) }
                     (widgets::cause_tree(view, &target.namespace, &explanation.causes))
-                    (widgets::unseen_note(&explanation.unseen))
+                    (widgets::unseen_by_explanation(&explanation.unseen))
                 }
             }
             Err(crate::api::Unavailable::Loading) => {}
@@ -115,19 +119,19 @@ fn details(view: &View<'_>, target: &ObjectRef, object: &Value) -> Markup {
         @if is_pod { (pod::usage_plots(view, target)) }
         div #details .halves {
             div.stack {
-                (card("About", about(view, target, object)))
-                (conditions(view, object))
-                @if target.resource.id == "services" { (card("Selected pods", pod::selected(view, target, object))) }
-                (dependents(view, target, object))
+                (card("About", contained(&|| about(view, target, object))))
+                (contained(&|| conditions(view, object)))
+                @if target.resource.id == "services" { (card("Selected pods", contained(&|| pod::selected(view, target, object)))) }
+                (contained(&|| dependents(view, target, object)))
                 (card("Events", events(view, target)))
             }
             div.stack {
                 @if target.resource.id == "nodes" {
                     (nodes::cards(view, view.list("nodes", "").find(&target.name).cloned().as_slice()))
                 }
-                (details::cards(view, target, object))
-                (text_map("Data", &object["data"]))
-                (text_map("Annotations", &object["metadata"]["annotations"]))
+                (contained(&|| details::cards(view, target, object)))
+                (contained(&|| text_map("Data", &object["data"])))
+                (contained(&|| text_map("Annotations", &object["metadata"]["annotations"])))
             }
         }
     }
@@ -180,7 +184,7 @@ fn conditions(view: &View<'_>, object: &Value) -> Markup {
                 td { (condition.str_field("type")) }
                 td { (condition.str_field("status")) }
                 td { (view.age(seconds(&condition["lastTransitionTime"]))) }
-                td.wrap { (condition.str_field("reason")) small { (condition.str_field("message")) } }
+                td.wrap { (condition.str_field("reason")) small { (widgets::quotation(condition.str_field("message"))) } }
             }
         }
     };
@@ -223,8 +227,7 @@ fn dependents(view: &View<'_>, target: &ObjectRef, object: &Value) -> Markup {
 fn events(view: &View<'_>, target: &ObjectRef) -> Markup {
     let listing = view.list("events", &target.namespace);
     let named = listing.entries.iter().filter(|event| event.refers_to == target.name);
-    let events: Vec<_> =
-        named.filter(|event| event.object().str_at("/involvedObject/kind") == target.resource.kind).collect();
+    let events: Vec<_> = named.filter(|event| event.referred_kind == target.resource.kind).collect();
     html! {
         (widgets::listing_notice(&listing))
         @if events.is_empty() && listing.is_complete() { p.muted { "None recently. Clusters keep events for about an hour." } }
@@ -233,7 +236,10 @@ fn events(view: &View<'_>, target: &ObjectRef) -> Markup {
 }
 
 fn highlighted_yaml(object: &Value) -> Markup {
-    let text = yaml::to_text(object);
+    let text = match yaml::to_text(object) {
+        Ok(text) => text,
+        Err(failure) => return widgets::unavailable(&failure.into()),
+    };
     let key_length = |line: &str| line.find(": ").or(line.strip_suffix(':').map(str::len)).unwrap_or(0);
     html! {
         div #yaml .card {

@@ -16,7 +16,11 @@ const UNFOLDED_PROBLEMS: usize = 4;
 
 pub fn page(view: &View<'_>) -> Page {
     let totals = html! { @for id in ["nodes", "deployments.apps", "pods"] { (total(view, id)) } };
-    let content = html! { (problems(view)) (control_plane::cards(view)) (nodes::section(view)) };
+    let content = html! {
+        (problems(view))
+        (widgets::contained(&|| control_plane::cards(view)))
+        (widgets::contained(&|| nodes::section(view)))
+    };
     Page::new("Overview", totals, content)
 }
 
@@ -49,15 +53,15 @@ fn problems(view: &View<'_>) -> Markup {
             } @else {
                 h2 { (widgets::count(found.len(), "problem")) " in " (scope) }
             }
-            @for explanation in found.iter().take(UNFOLDED_PROBLEMS) { (problem(view, explanation)) }
+            @for explanation in found.iter().take(UNFOLDED_PROBLEMS) { (widgets::contained(&|| problem(view, explanation))) }
             @if found.len() > UNFOLDED_PROBLEMS {
                 details #further-problems {
                     summary { "Show " (found.len() - UNFOLDED_PROBLEMS) " more" }
-                    @for explanation in found.iter().take(MAX_PROBLEMS).skip(UNFOLDED_PROBLEMS) { (problem(view, explanation)) }
+                    @for explanation in found.iter().take(MAX_PROBLEMS).skip(UNFOLDED_PROBLEMS) { (widgets::contained(&|| problem(view, explanation))) }
                     (widgets::remainder(found.len(), MAX_PROBLEMS))
                 }
             }
-            (widgets::unseen_note(&problems.unseen))
+            (widgets::unseen_by_explanation(&problems.unseen))
         }
     }
 }
@@ -69,12 +73,13 @@ fn problem(view: &View<'_>, explanation: &Explanation) -> Markup {
     // The API server's own problems belong to no stored object.
     let stored = resource.filter(|resource| resource.supports("watch"));
     let link = stored.map(|resource| view.link_to(&ObjectRef::new(&resource, namespace, name)));
+    let name = widgets::statement(&why::text!("{}", name));
     html! {
         article.problem {
             div.line {
                 h3 {
                     @if let Some(link) = &link { a data-row href=(link) { (kind) " " (name) } } @else { (name) }
-                    " " (state)
+                    " " (widgets::statement(state))
                 }
                 (widgets::outage_badge(explanation))
                 @if !namespace.is_empty() { span.tag { (namespace) } }

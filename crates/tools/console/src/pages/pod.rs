@@ -1,13 +1,19 @@
 //! What only pods have: containers, and plots of their usage.
 
+use std::collections::BTreeSet;
+
 use api_machinery::value_ext::ValueExt;
 use maud::{Markup, html};
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use crate::cluster::discovery::ObjectRef;
-use crate::cluster::entry::{Compute, abbreviate, all_containers, container_status, pod_selector};
+use crate::cluster::entry::{
+    COMPARISON_COST, Compute, MAX_CONTAINERS, abbreviate, all_containers, container_status, pod_selector,
+};
 use crate::cluster::usage::Sample;
 use crate::cluster::watches::Listing;
+use crate::containment;
 use crate::view::View;
 use crate::widgets::{self, card, fact, inline, kind_link};
 
@@ -22,7 +28,8 @@ pub fn pods_of(view: &View<'_>, target: &ObjectRef, object: &Value) -> Listing {
     if target.resource.id == "cronjobs.batch" {
         let mut jobs = view.list("jobs.batch", &target.namespace);
         jobs.entries.retain(|job| job.is_owned_by(object.str_at("/metadata/uid")));
-        pods.entries.retain(|pod| jobs.entries.iter().any(|job| pod.is_owned_by(&job.uid)));
+        let uids: BTreeSet<&String> = jobs.entries.iter().map(|job| &job.uid).collect_btree();
+        pods.entries.retain(|pod| pod.owner_uids.iter().any(|owner| uids.contains(owner)));
         pods.problem = pods.problem.or(jobs.problem);
     } else if let Some(selector) = pod_selector(object) {
         pods.entries.retain(|pod| selector.matches_with(|key| pod.label(key)));
@@ -52,11 +59,15 @@ pub fn selected(view: &View<'_>, target: &ObjectRef, service: &Value) -> Markup 
 
 /// A card for each container of a pod or a pod template.
 pub fn containers(view: &View<'_>, namespace: &str, pod: &Value) -> Markup {
+    let main = pod.array_at("/spec/containers").len();
+    let initializers = main..main + pod.array_at("/spec/initContainers").len();
+    let total = initializers.end + pod.array_at("/spec/ephemeralContainers").len();
     html! {
-        @for container in all_containers(pod) {
-            @let role = if pod.array_at("/spec/initContainers").contains(container) { "Init container" } else { "Container" };
+        @for (position, container) in all_containers(pod).enumerate() {
+            @let role = if initializers.contains(&position) { "Init container" } else { "Container" };
             (card(&format!("{role} {}", container.str_field("name")), container_facts(view, namespace, pod, container)))
         }
+        (widgets::remainder(total, MAX_CONTAINERS))
     }
 }
 
@@ -147,9 +158,13 @@ fn environment(view: &View<'_>, namespace: &str, container: &Value) -> Markup {
 }
 
 fn mounts(view: &View<'_>, namespace: &str, pod: &Value, container: &Value) -> Markup {
+    let mounts = container.array_field("volumeMounts");
+    let volumes = pod.array_at("/spec/volumes");
+    containment::spend(mounts.len() * volumes.len() * 4 * COMPARISON_COST);
+
     html! {
-        @for mount in container.array_field("volumeMounts") {
-            @let volume = pod.array_at("/spec/volumes").iter().find(|volume| volume["name"] == mount["name"]);
+        @for mount in mounts {
+            @let volume = volumes.iter().find(|volume| volume["name"] == mount["name"]);
             @let volume = volume.unwrap_or(&Value::Null);
             div {
                 code { (mount.str_field("mountPath")) } " from "
@@ -168,9 +183,7 @@ pub fn usage_plots(view: &View<'_>, target: &ObjectRef) -> Markup {
     let pods = view.list("pods", &target.namespace);
     let requested = pods.find(&target.name).map(|pod| pod.compute).unwrap_or_default();
     let note = match view.cluster.usage.of_pod(&target.namespace, &target.name) {
-        Ok(samples) if samples.is_empty() => {
-            "No samples yet. A running pod has some within a minute.".to_owned()
-        }
+        Ok(samples) if samples.is_empty() => "No samples yet. A running pod has some within a minute.",
         Ok(samples) => {
             return html! {
                 div #usage .halves {
@@ -179,10 +192,8 @@ pub fn usage_plots(view: &View<'_>, target: &ObjectRef) -> Markup {
                 }
             };
         }
-        Err(problem) if problem.has_code(404) => {
-            "This cluster has no metrics API. Install metrics-server.".to_owned()
-        }
-        Err(problem) => problem.to_string(),
+        Err(problem) if problem.has_code(404) => "This cluster has no metrics API. Install metrics-server.",
+        Err(problem) => return card("CPU and memory", html! { p.muted { (problem) } }),
     };
     card("CPU and memory", html! { p.muted { (note) } })
 }

@@ -12,12 +12,11 @@ use crate::cluster::discovery::ObjectRef;
 use crate::cluster::entry::{Entry, Health, State};
 use crate::cluster::lookups::{Freshness, Loaded};
 use crate::cluster::watches::Listing;
-use crate::helm::{self, Summary};
+use crate::helm::{self, MAX_OBJECTS, Objects, Release};
 use crate::view::View;
 use crate::widgets::{self, card};
 
 const ROWS_PER_PAGE: usize = 25;
-const MAX_OBJECTS: usize = 500;
 
 fn release_name(secret: &Entry) -> &str {
     secret.label("name").unwrap_or_default()
@@ -43,15 +42,21 @@ fn reference(view: &View<'_>, secret: &Entry) -> Result<ObjectRef, Unavailable> 
     Ok(ObjectRef::new(&view.cluster.resource("secrets")?, &secret.namespace, &secret.name))
 }
 
-fn summary(view: &View<'_>, secret: &Entry) -> Loaded<Summary> {
+/// What `extract` takes from the release in a Secret. `key` names that in the cache.
+fn read<T: Send + Sync + 'static>(
+    view: &View<'_>,
+    secret: &Entry,
+    key: &str,
+    extract: fn(Release) -> T,
+) -> Loaded<T> {
     let client = view.cluster.session.client.clone();
     let path = reference(view, secret)?.path();
     let freshness = Freshness::seconds(600).or_change_of(secret.version);
 
     // A release that does not decode is the lookup's value, since reading it again would not help.
-    let decoded = view.cluster.lookups.get(&format!("release {path}"), freshness, async move {
-        Ok(match helm::decode(&api::get(&client, &path).await?) {
-            Ok(release) => Loaded::<Summary>::Ok(Summary::of(&release).into()),
+    let decoded = view.cluster.lookups.get(&format!("{key} {path}"), freshness, async move {
+        Ok(match helm::read(&api::get(&client, &path).await?, extract).await {
+            Ok(extracted) => Loaded::<T>::Ok(extracted.into()),
             Err(error) => Err(Unavailable::Invalid(format!("unreadable release: {error}"))),
         })
     });
@@ -70,7 +75,7 @@ fn revision_cells(view: &View<'_>, secret: &Entry) -> Markup {
     html! {
         td { (revision(secret)) }
         td { (State::new(health, status)) }
-        @match summary(view, secret) {
+        @match read(view, secret, "release", Release::summary) {
             Ok(summary) => { td { (summary.chart) } td { (summary.app_version) } }
             Err(problem) => { td.wrap.muted colspan="2" { (problem) } }
         }
@@ -125,7 +130,9 @@ pub fn page(view: &View<'_>, namespace: &str, name: &str) -> Page {
         (widgets::listing_notice(&listing))
         @if let Some(latest) = listing.entries.first() {
             (card("Revisions", html! { (widgets::table("Revisions", &headings, rows)) (pager) }))
-            @if let Ok(summary) = summary(view, latest) { (card("Objects", objects(view, namespace, &summary))) }
+            @if let Ok(found) = read(view, latest, "manifest", Release::objects) {
+                (card("Objects", objects(view, namespace, Option::as_ref(&found))))
+            }
         } @else if listing.is_complete() {
             (widgets::empty("This release does not exist", "It may have been uninstalled."))
         }
@@ -133,17 +140,16 @@ pub fn page(view: &View<'_>, namespace: &str, name: &str) -> Page {
     Page::new(&format!("Release {name}"), html! { span.tag { (namespace) } }, content)
 }
 
-fn objects(view: &View<'_>, namespace: &str, summary: &Summary) -> Markup {
-    let objects = match &summary.objects {
-        Ok(objects) => objects,
-        Err(problem) => return html! { p.notice { (problem) } },
+fn objects(view: &View<'_>, namespace: &str, objects: Option<&Objects>) -> Markup {
+    let Some(objects) = objects else {
+        return html! { p.notice { "The manifest is not valid YAML. `helm get manifest` prints it." } };
     };
     html! {
         ul.rows {
-            @for object in objects.iter().take(MAX_OBJECTS) {
+            @for object in &objects.references {
                 li { (widgets::reference_link(view, object, object["namespace"].as_str().unwrap_or(namespace))) }
             }
         }
-        (widgets::remainder(objects.len(), MAX_OBJECTS))
+        (widgets::remainder(objects.total, MAX_OBJECTS))
     }
 }

@@ -211,7 +211,7 @@ pub fn table(view: &View<'_>, resource: &Arc<Resource>) -> Page {
                         @for entry in shown {
                             tr id={ (entry.namespace) "/" (entry.name) } {
                                 @if is_selectable { (selection_cell(entry)) }
-                                @for column in &columns { td { (column.cell(view, resource, entry)) } }
+                                @for column in &columns { td { (widgets::contained(&|| column.cell(view, resource, entry))) } }
                             }
                         }
                     }

@@ -59,12 +59,12 @@ pub fn objects(view: &View<'_>, catalog: &Catalog, search: &str) -> Markup {
     for (resource, words) in searches.iter().take(MAX_KINDS) {
         match search_kind(view, resource, words, &mut found) {
             Ok(()) | Err(Unavailable::Loading) => {}
-            Err(problem) if problem.has_code(403) => unseen.push(format!("{} (forbidden)", resource.id)),
-            Err(problem) => unseen.push(format!("{} ({problem})", resource.id)),
+            Err(problem) if problem.has_code(403) => unseen.push(html! { (resource.id) " (forbidden)" }),
+            Err(problem) => unseen.push(html! { (resource.id) " (" (problem) ")" }),
         }
     }
     if searches.len() > MAX_KINDS {
-        unseen.push(format!("{} further kinds; put the kind before the name", searches.len() - MAX_KINDS));
+        unseen.push(html! { (searches.len() - MAX_KINDS) " further kinds; put the kind before the name" });
     }
     found.stable_sort_by_key(|found| !words.contains(&found.target.name.as_str()));
 

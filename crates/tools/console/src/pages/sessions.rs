@@ -51,7 +51,7 @@ fn row(view: &View<'_>, session: &Session) -> Markup {
                     .failure
                     .lock()
                     .as_ref()
-                    .map(|failure| format!("The last connection failed: {failure}")),
+                    .map(|failure| why::text!("The last connection failed: {}", failure)),
             )
         }
     };
@@ -60,7 +60,7 @@ fn row(view: &View<'_>, session: &Session) -> Markup {
         tr id=(session.id) {
             td { (link) }
             td { (target_link(view, session)) }
-            td.wrap { @if let Some(problem) = problem { (problem) } @else { (State::new(Health::Healthy, "Open")) } }
+            td.wrap { @if let Some(problem) = problem { (widgets::statement(&problem)) } @else { (State::new(Health::Healthy, "Open")) } }
             td { (stop_button(view, session)) }
         }
     }
@@ -73,7 +73,7 @@ pub fn shell(view: &View<'_>, id: &str) -> Page {
 
     let tools = html! { (target_link(view, &session)) (stop_button(view, &session)) };
     let content = html! {
-        @if let Some(outcome) = shell.outcome.get() { p #outcome .notice role="alert" { (outcome) } }
+        @if let Some(outcome) = shell.outcome.get() { p #outcome .notice role="alert" { (widgets::statement(outcome)) } }
         div #terminal data-client data-source=(endpoint(view, &session)) data-ended[shell.outcome.get().is_some()] {
             div #screen {}
             textarea #keyboard aria-label="Terminal input" autocapitalize="off" autocomplete="off" spellcheck="false" {}

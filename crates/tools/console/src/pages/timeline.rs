@@ -5,7 +5,6 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use api_machinery::value_ext::ValueExt;
 use maud::{Markup, html};
 use small_code::StableSort;
 use why::history::is_component;
@@ -14,11 +13,11 @@ use super::Page;
 use crate::actions::{self, Action};
 use crate::api::Unavailable;
 use crate::cluster::discovery::{Catalog, ObjectRef, WORKLOADS};
-use crate::cluster::entry::{Entry, Health};
+use crate::cluster::entry::{COMPARISON_COST, Entry, Health};
 use crate::cluster::history::{self, Change, Changes};
 use crate::cluster::lookups::Loaded;
 use crate::view::View;
-use crate::widgets;
+use crate::{containment, widgets};
 
 /// With the workloads, what the timeline covers unless a kind is chosen.
 const COMMON_KINDS: [&str; 9] = [
@@ -146,14 +145,14 @@ impl<'a> Family<'a> {
             return false;
         }
         if subject == name {
-            return event.object().str_at("/involvedObject/kind") == resource.kind;
+            return event.referred_kind == resource.kind;
         }
-        self.is_workload
-            && is_named_after(subject, name)
-            && !self
-                .lookalikes
-                .iter()
-                .any(|other| *subject == other.name || is_named_after(subject, &other.name))
+        if !self.is_workload || !is_named_after(subject, name) {
+            return false;
+        }
+
+        containment::spend(self.lookalikes.len() * COMPARISON_COST);
+        !self.lookalikes.iter().any(|other| *subject == other.name || is_named_after(subject, &other.name))
     }
 }
 
@@ -191,11 +190,11 @@ fn changes_and_events(view: &View<'_>, histories: &[History], events: &[Arc<Entr
         ol #changes {
             @for change in shown {
                 @let successor = changes.iter().rfind(|later| later.revision > change.revision && is_same_object(later, change));
-                (row(view, change, successor.copied(), events))
+                li id={ "change-" (change.revision) } { (widgets::contained(&|| row(view, change, successor.copied(), events))) }
             }
         }
         (pager)
-        (widgets::unseen_note(&failures.map(ToString::to_string).collect::<Vec<_>>()))
+        (widgets::unseen_note(&failures.collect::<Vec<_>>()))
     }
 }
 
@@ -223,19 +222,19 @@ fn row(view: &View<'_>, change: &Change, successor: Option<&Change>, events: &[A
         _ => None,
     };
     html! {
-        li.change.card.(health) id={ "change-" (change.revision) } {
+        div.change.card.(health) {
             div {
                 div.line {
                     span {
                         strong { (change.user) } " " (change.verb) " "
-                        a data-row href=(view.link_to(target)) { (target.resource.kind) " " (target.name) }
+                        a data-row href=(view.link_to(target)) { (target.resource.kind) " " (widgets::object_name(&target.name)) }
                     }
                     @if let Some(undo) = undo { span.end { (actions::button(view, undo, target, &change.revision.to_string())) } }
                 }
                 p.muted {
                     (widgets::time_ago(view, change.time))
                     @if !target.namespace.is_empty() { " · in " (target.namespace) }
-                    @if !change.manager.is_empty() { " · with " (change.manager) }
+                    @if !change.manager.is_empty() { " · with " (widgets::object_name(&change.manager)) }
                     " · revision " (change.revision)
                 }
                 (widgets::diff(&change.fields))

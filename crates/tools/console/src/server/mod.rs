@@ -1,5 +1,8 @@
 //! The HTTP endpoints. Without the key there are only static files, which say nothing about the cluster.
 
+#[cfg(test)]
+mod tests;
+
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +21,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use transport::accept::ConnectionLimit;
+use transport::fair::{ConnectionHandle, FairConnectionLimit};
 use transport::reservation::Listener;
 
 use crate::cluster::Cluster;
@@ -27,9 +30,11 @@ use crate::contexts::Contexts;
 use crate::guard::{Guard, SECURITY_HEADERS};
 use crate::location::Location;
 use crate::view::View;
-use crate::{actions, api, fields, logs, pages};
+use crate::{actions, api, containment, fields, logs, pages};
 
-const MAX_CONNECTIONS: usize = 128;
+const MAX_CONNECTIONS: usize = 384;
+/// Any local user can open these. A further one replaces the oldest, so that they keep no browser waiting.
+const MAX_CONNECTIONS_WITHOUT_KEY: usize = 128;
 const MAX_HEADER_BYTES: usize = 64 << 10;
 /// An edit holds an object twice.
 const MAX_BODY_BYTES: usize = 8 << 20;
@@ -41,10 +46,10 @@ const MIN_FRAME_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_FRAME_INTERVAL: Duration = Duration::from_secs(1);
 const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
 const SCRIPTS: [(&str, &str); 4] = [
-    ("/console.js", include_str!("../assets/console.js")),
-    ("/common.js", include_str!("../assets/common.js")),
-    ("/logs.js", include_str!("../assets/logs.js")),
-    ("/shell.js", include_str!("../assets/shell.js")),
+    ("/console.js", include_str!("../../assets/console.js")),
+    ("/common.js", include_str!("../../assets/common.js")),
+    ("/logs.js", include_str!("../../assets/logs.js")),
+    ("/shell.js", include_str!("../../assets/shell.js")),
 ];
 
 type Body = UnsyncBoxBody<Bytes, kube::Error>;
@@ -54,28 +59,35 @@ type Response = http::Response<Body>;
 pub async fn serve(listener: Listener, guard: Guard, contexts: Contexts) {
     let contexts = Arc::new(contexts);
     let guard = Arc::new(guard);
-    let limit = ConnectionLimit::new(MAX_CONNECTIONS);
+    let limit = FairConnectionLimit::with_unauthenticated(MAX_CONNECTIONS, MAX_CONNECTIONS_WITHOUT_KEY);
     loop {
-        let (stream, _, permit) = limit.accept(&listener).await;
+        let (stream, _, slot) = limit.accept(&listener).await;
         let guard = guard.clone();
         let served = contexts.clone();
+        let connection = slot.handle();
         let service = hyper::service::service_fn(move |request| {
             let guard = guard.clone();
             let contexts = served.clone();
-            async move { Ok::<_, Infallible>(respond(&guard, &contexts, request).await) }
+            let connection = connection.clone();
+            async move { Ok::<_, Infallible>(respond(&guard, &contexts, &connection, request).await) }
         });
-        contexts.initial.background.spawn_isolated(Box::pin(async move {
-            let _permit = permit;
+        contexts.initial.background.spawn(Box::pin(async move {
             let mut builder = hyper::server::conn::http1::Builder::new();
             builder.timer(TokioTimer::new()).header_read_timeout(READ_TIMEOUT).max_buf_size(MAX_HEADER_BYTES);
-            if let Err(error) = builder.serve_connection(TokioIo::new(stream), service).await {
+            if let Some(Err(error)) = slot.run(builder.serve_connection(TokioIo::new(stream), service)).await
+            {
                 tracing::debug!(%error, "a connection of the browser ended");
             }
         }));
     }
 }
 
-async fn respond(guard: &Guard, contexts: &Contexts, request: Request<Incoming>) -> Response {
+async fn respond(
+    guard: &Guard,
+    contexts: &Contexts,
+    connection: &ConnectionHandle,
+    request: Request<Incoming>,
+) -> Response {
     if !guard.is_same_origin(request.headers()) {
         return refusal(StatusCode::FORBIDDEN, "The console serves only its own address and origin.");
     }
@@ -84,8 +96,12 @@ async fn respond(guard: &Guard, contexts: &Contexts, request: Request<Incoming>)
         if !guard.has_key(request.headers()) {
             return refusal(StatusCode::UNAUTHORIZED, "Open the link that `skiff console` printed.");
         }
-        let outcome = Box::pin(respond_with_data(contexts, request)).await;
-        return outcome.unwrap_or_else(|error| refusal(StatusCode::BAD_REQUEST, &format!("{error:#}")));
+        connection.authenticate("browser");
+        return match containment::run_async(Box::pin(respond_with_data(contexts, request))).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(error)) => refusal(StatusCode::BAD_REQUEST, &format!("{error:#}")),
+            Err(failure) => refusal(StatusCode::INTERNAL_SERVER_ERROR, &failure.to_string()),
+        };
     }
 
     if request.method() == Method::GET
@@ -94,10 +110,14 @@ async fn respond(guard: &Guard, contexts: &Contexts, request: Request<Incoming>)
         return complete("text/javascript", script.into());
     }
     match (request.method(), uri.path()) {
-        (&Method::GET, "/console.css") => complete("text/css", include_str!("../assets/console.css").into()),
-        (&Method::GET, "/icon.svg") => complete("image/svg+xml", include_str!("../assets/icon.svg").into()),
+        (&Method::GET, "/console.css") => {
+            complete("text/css", include_str!("../../assets/console.css").into())
+        }
+        (&Method::GET, "/icon.svg") => {
+            complete("image/svg+xml", include_str!("../../assets/icon.svg").into())
+        }
         (&Method::GET, _) => {
-            complete("text/html; charset=utf-8", include_str!("../assets/index.html").into())
+            complete("text/html; charset=utf-8", include_str!("../../assets/index.html").into())
         }
         _ => refusal(StatusCode::METHOD_NOT_ALLOWED, "This path does not support the method."),
     }
@@ -209,7 +229,7 @@ fn stream_page(contexts: &Contexts, location: Location) -> Response {
     let cluster = match contexts.open(location.get("context")) {
         Ok(cluster) => cluster,
         Err(error) => {
-            let page = pages::unusable_context(&format!("{error:#}"), contexts.initial.name());
+            let page = pages::unusable_context(&error, contexts.initial.name());
             return complete("application/x-ndjson", encode_page(&page));
         }
     };

@@ -1,0 +1,157 @@
+//! The console against a mock API server whose pods a hostile user wrote.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+
+use api_client::kubeconfig::Kubeconfig;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::Value;
+use tokio_util::sync::CancellationToken;
+
+use super::*;
+use crate::cluster::Sampling;
+use crate::cluster::watches::Listing;
+
+/// Only detects a hang.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+fn pod(name: &str, spec: &str) -> String {
+    format!(r#"{{"metadata": {{"namespace": "team", "name": "{name}"}}, "spec": {spec}}}"#)
+}
+
+/// Serves discovery and pages of these pods.
+fn respond_as_api_server(pods: &[String], target: &Location) -> http::Response<kube::client::Body> {
+    let body = match target.segments()[..] {
+        ["api"] => {
+            let pods = json!({"resource": "pods", "responseKind": {"kind": "Pod"}, "scope": "Namespaced", "verbs": ["list"]});
+            json!({"items": [{"versions": [{"version": "v1", "resources": [pods]}]}]}).to_string()
+        }
+        ["api", "v1", "pods"] => {
+            let start = target.get("continue").parse().unwrap_or(0);
+            let end = pods.len().min(start + target.get("limit").parse::<usize>().expect("a limit"));
+            let next = if end < pods.len() { end.to_string() } else { String::new() };
+            let rows: Vec<_> = pods[start..end].iter().map(|pod| format!(r#"{{"object": {pod}}}"#)).collect();
+            format!(r#"{{"metadata": {{"continue": "{next}"}}, "rows": [{}]}}"#, rows.join(","))
+        }
+        _ => "{}".to_owned(),
+    };
+    http::Response::new(body.into_bytes().into())
+}
+
+fn start_cluster(pods: Vec<String>) -> Arc<Cluster> {
+    let api_server = tower::service_fn(move |request: Request<kube::client::Body>| {
+        let target = Location::parse(&request.uri().to_string());
+        std::future::ready(Ok::<_, kube::Error>(respond_as_api_server(&pods, &target)))
+    });
+    let certified = rcgen::generate_simple_self_signed(["mock.invalid".to_owned()]).expect("a certificate");
+    let authority = STANDARD.encode(certified.cert.pem());
+    let config = json!({
+        "current-context": "own", "contexts": [{"name": "own", "context": {"cluster": "mock", "user": "mock"}}],
+        "users": [{"name": "mock", "user": {"token": "mock"}}],
+        "clusters": [{"name": "mock", "cluster": {"server": "https://mock.invalid", "certificate-authority-data": authority}}],
+    });
+    let session = why::Session {
+        client: kube::Client::new(api_server, "default"),
+        namespace: "default".to_owned(),
+        address: "mock".to_owned(),
+        config: Kubeconfig::parse(&config.to_string(), Path::new("mock")).expect("a kubeconfig"),
+        context: "own".to_owned(),
+        contexts: Vec::new(),
+        cluster_flags: Vec::new(),
+    };
+    Cluster::start(session, Sampling::Always, false, CancellationToken::new()).expect("a cluster")
+}
+
+async fn list_pods(cluster: &Cluster) -> Listing {
+    let mut changes = cluster.background.subscribe();
+    loop {
+        let listing = cluster.list("pods", "");
+        if listing.problem != Some(api::Unavailable::Loading) {
+            return listing;
+        }
+        tokio::time::timeout(TIMEOUT, changes.changed()).await.expect("a change").expect("the cluster runs");
+    }
+}
+
+#[tokio::test]
+async fn large_and_undecodable_pods_do_not_hide_the_others() {
+    let large = json!({"nodeName": "node", "hostname": "x".repeat(1 << 20)}).to_string();
+    let mut pods: Vec<String> = (0..20).map(|number| pod(&format!("large-{number}"), &large)).collect();
+    pods.push(pod("nested", &format!("{}{}", "[".repeat(500), "]".repeat(500))));
+    pods.push(pod("plain", "{}"));
+    let cluster = start_cluster(pods);
+
+    let listing = list_pods(&cluster).await;
+    assert_eq!((&listing.problem, listing.entries.len()), (&None, 22));
+
+    let location = Location::parse("/resources/pods");
+    let html = pages::render(&View::new(&cluster, &location)).body.0;
+    assert!(html.contains(">plain</a>") && html.contains(">nested</a>"), "{html}");
+    assert_eq!(html.matches("title=\"Unreadable").count(), 1, "{html}");
+}
+
+#[tokio::test]
+async fn a_panic_or_endless_work_costs_only_its_own_place() {
+    let listing = list_pods(&start_cluster(vec![pod("web", &json!("x".repeat(1 << 20)).to_string())])).await;
+    let endless = || loop {
+        assert_ne!(listing.entries[0].object(), Value::Null);
+    };
+
+    assert!(crate::widgets::contained(&endless).0.contains("too large"));
+    assert!(crate::widgets::contained(&|| panic!("on purpose")).0.contains("a bug"));
+}
+
+/// Sends a request with the key, after `idle` connections that send nothing.
+async fn send_request(idle: usize, target: &str, body: &Value) -> String {
+    let listener = transport::reservation::bind(([127, 0, 0, 1], 0).into()).await.expect("a port");
+    let address = listener.local_addr().expect("an address");
+    let contexts = Contexts::new(start_cluster(Vec::new()), None, CancellationToken::new());
+    let body = body.to_string();
+    let request = format!(
+        "{target} HTTP/1.0\r\nHost: {address}\r\nAuthorization: Bearer key\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+
+    // Paused time stands still while blocking work runs, so no connection of the console times out.
+    let client = small_code::spawn_blocking(move || {
+        let connect = || TcpStream::connect(address).expect("a connection");
+        let _idle: Vec<TcpStream> = (0..idle).map(|_| connect()).collect();
+        let mut stream = connect();
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+        stream.write_all(request.as_bytes()).expect("the request is sent");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).expect("a response");
+        response
+    });
+    tokio::select! {
+        response = client => response.expect("the client ends"),
+        () = serve(listener, Guard::new(address.port(), "key"), contexts) => unreachable!("it never returns"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_connections_without_the_key_keep_no_request_waiting() {
+    let response = send_request(MAX_CONNECTIONS + 1, "GET /data/session?id=none", &Value::Null).await;
+    assert!(response.ends_with("no such session."), "{response}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_confined_console_refuses_another_context_on_every_route() {
+    let form =
+        json!({"action": "Delete", "resource": "pods", "namespace": "a", "name": "b", "context": "other"});
+    for target in [
+        "GET /data/page?url=%2F%3Fcontext%3Dother",
+        "GET /data/page?context=other",
+        "GET /data/fields?context=other",
+        "GET /data/log?context=other",
+        "GET /data/logs?context=other",
+        "GET /data/session?context=other",
+        "POST /data/action",
+        "POST /data/forecast",
+    ] {
+        let response = send_request(0, target, &form).await;
+        assert!(response.contains("--context confines this console"), "{target}: {response}");
+    }
+}

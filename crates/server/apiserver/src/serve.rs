@@ -19,7 +19,6 @@ use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::server::conn::{http1, http2};
 use hyper::service::Service;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use rustls_pki_types::UnixTime;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
@@ -36,7 +35,7 @@ use crate::handshakes::HandshakeQueue;
 use crate::server::ApiServer;
 use crate::types::{Body, BoxError, LocalConnection, PeerAddress};
 
-use crate::tls::{Tls, TlsError};
+use crate::tls::{CurrentTls, Peer, Tls, TlsError};
 
 /// Connections on which no request has authenticated yet, besides one for each node that exists at start.
 const MAX_UNAUTHENTICATED: usize = 1024;
@@ -69,15 +68,16 @@ pub async fn listen(server: Arc<ApiServer>, listener: Listener, tls: Tls, shutdo
     listen_reloading(server, listener, move || tls.clone(), shutdown).await;
 }
 
-/// Like [`listen`], but calls `tls` for every connection, so that certificates can be replaced while it runs.
+/// Like [`listen`], but calls `tls` for every connection and request, so that certificates can be replaced while it runs.
 pub async fn listen_reloading(
     server: Arc<ApiServer>,
     listener: Listener,
-    tls: impl Fn() -> Tls,
+    tls: impl Fn() -> Tls + Send + Sync + 'static,
     shutdown: CancellationToken,
 ) {
     let limit = connection_limit(server.config(), server.node_count());
-    let handshakes = Arc::new(HandshakeQueue::new());
+    let current_tls: CurrentTls = Arc::new(tls);
+    let handshakes = HandshakeQueue::new();
     let mut connections = JoinSet::new();
     let mut stopping = pin!(wait_for_shutdown(&server, shutdown));
     let shutdown = CancellationToken::new();
@@ -89,7 +89,7 @@ pub async fn listen_reloading(
             accepted = limit.accept(&listener) => accepted,
         };
         while connections.try_join_next().is_some() {}
-        let tls = match apply_tls_settings(&server.config().serving, tls(), &mut restricted) {
+        let tls = match apply_tls_settings(&server.config().serving, current_tls(), &mut restricted) {
             Ok(tls) => tls,
             Err(error) => {
                 tracing::error!(%error, "failed to apply the TLS settings");
@@ -99,6 +99,7 @@ pub async fn listen_reloading(
         let connection = Connection {
             server: server.clone(),
             tls,
+            current_tls: current_tls.clone(),
             handshakes: handshakes.clone(),
             address,
             streams: server.tasks().clone(),
@@ -165,8 +166,10 @@ fn apply_tls_settings(
 
 struct Connection {
     server: Arc<ApiServer>,
+    /// The configuration of the handshake.
     tls: Tls,
-    handshakes: Arc<HandshakeQueue>,
+    current_tls: CurrentTls,
+    handshakes: HandshakeQueue,
     address: SocketAddr,
     streams: TaskTracker,
     shutdown: CancellationToken,
@@ -187,21 +190,24 @@ impl Connection {
             Some(Ok(Err(error))) => return tracing::debug!(%error, %address, "TLS handshake failed"),
             Some(Err(_)) => return tracing::debug!(%address, "TLS handshake timed out"),
         };
-        let seconds = u64::try_from(self.server.clock().now().as_second()).unwrap_or(0);
-        let mut peer =
-            self.tls.verify_peer(&stream, UnixTime::since_unix_epoch(Duration::from_secs(seconds)));
+        let client = Peer::of(&stream, self.current_tls.clone(), self.server.clock().now());
+        let http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
+        let account = self.server.connection_account();
+        let mut peer = http::Extensions::new();
         peer.insert(PeerAddress(address));
+        peer.insert(account.clone());
         if local {
             peer.insert(LocalConnection);
         }
-        let certificate = peer.get::<PeerCertificate>();
-        if let Some(Ok(user)) = certificate.map(|certificate| certificate.0.user(self.server.clock().now())) {
-            self.handle.authenticate(&user.name);
+        if let Some(client) = &client {
+            self.count_for_user(client);
+            // Only HTTP/1 has upgrades.
+            if !http2 {
+                peer.insert(client.trust_check());
+            }
         }
-        let account = self.server.connection_account();
-        peer.insert(account.clone());
-        let http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-        let handler = Handler { server: self.server.clone(), peer, connection: self.handle.clone() };
+
+        let handler = Handler { server: self.server.clone(), peer, client, connection: self.handle.clone() };
         let shutdown = self.shutdown.clone();
         if http2 {
             let connection = self.http2().serve_connection(TokioIo::new(Corked::new(stream)), handler);
@@ -220,8 +226,20 @@ impl Connection {
         }
     }
 
+    /// Counts the connection against the share of its certificate's user, if that is trusted.
+    fn count_for_user(&self, client: &Peer) {
+        let now = self.server.clock().now();
+        let mut proofs = http::Extensions::new();
+        client.add_proofs(&mut proofs, now);
+        if let Some(PeerCertificate(certificate)) = proofs.get()
+            && let Ok(user) = certificate.user(now)
+        {
+            self.handle.authenticate(&user.name);
+        }
+    }
+
     async fn handshake(&self, stream: TcpStream) -> Result<TlsStream<TcpStream>, BoxError> {
-        self.handshakes.wait_for_turn(&stream).await?;
+        self.handshakes.wait_for_turn(&stream, self.address.ip()).await?;
         Ok(TlsAcceptor::from(self.tls.config.clone()).accept(stream).await?)
     }
 
@@ -256,7 +274,9 @@ fn http1() -> http1::Builder {
 /// Passes requests to the server, annotated with what the connection proves about the client.
 struct Handler {
     server: Arc<ApiServer>,
+    /// What holds for all requests of the connection.
     peer: http::Extensions,
+    client: Option<Peer>,
     connection: ConnectionHandle,
 }
 
@@ -268,6 +288,9 @@ impl Service<Request<Incoming>> for Handler {
     fn call(&self, request: Request<Incoming>) -> Self::Future {
         let (mut parts, body) = request.into_parts();
         parts.extensions.extend(self.peer.clone());
+        if let Some(client) = &self.client {
+            client.add_proofs(&mut parts.extensions, self.server.clock().now());
+        }
         if !self.connection.is_authenticated() {
             parts.extensions.insert(self.connection.clone());
         }

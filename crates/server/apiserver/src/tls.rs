@@ -1,12 +1,15 @@
 //! The TLS configuration of the listener, and what a client certificate proves.
 //!
 //! A certificate that chains to the client CA or to the front proxy CA is passed on with each request; `authn` decides who the
-//! user is.
+//! user is. Each request is checked against the current CAs and time, so an open connection fares like a new one.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
+use api_client::clients::unix_time;
 use http::Extensions;
+use jiff::Timestamp;
 use parking_lot::Mutex;
 use pki::Pki;
 use rustls::client::danger::HandshakeSignatureValid;
@@ -18,9 +21,10 @@ use small_code::CollectBTree;
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 use transport::tls::TlsOptions;
+use trust::{ClientChain, Roots};
 
 use crate::authn::front_proxy::{FrontProxy, RequestHeader};
-use crate::authn::{ClientCertificate, PeerCertificate};
+use crate::authn::{ClientCertificate, PeerCertificate, TrustCheck};
 use crate::types::UntrustedCertificate;
 
 /// Why a TLS configuration is unusable.
@@ -46,26 +50,88 @@ pub enum TlsError {
 #[derive(Clone, Debug)]
 pub struct Tls {
     pub(crate) config: Arc<ServerConfig>,
-    clients: Arc<dyn ClientCertVerifier>,
+    clients: Arc<Roots>,
     authorities: Arc<[CertificateDer<'static>]>,
-    proxies: Option<(Arc<dyn ClientCertVerifier>, Arc<RequestHeader>)>,
+    proxies: Option<(Arc<Roots>, Arc<RequestHeader>)>,
     /// Shared with the configurations that this one has replaced.
     connections: Arc<Mutex<Vec<VerifiedConnection>>>,
 }
 
-/// A connection whose client certificate was accepted. It is verified again when a CA is dropped.
+/// Returns the listener's current configuration.
+pub(crate) type CurrentTls = Arc<dyn Fn() -> Tls + Send + Sync>;
+
+/// A connection whose client certificate was accepted. A rotation waits for those that need the CA that it will drop.
 #[derive(Clone, Debug)]
 struct VerifiedConnection {
     certificate: Weak<ClientCertificate>,
-    /// Never empty.
-    chain: Arc<[CertificateDer<'static>]>,
+    chain: Weak<ClientChain>,
     /// The time of the handshake.
     verified: UnixTime,
 }
 
 impl VerifiedConnection {
-    fn is_accepted_by(&self, verifier: &dyn ClientCertVerifier) -> bool {
-        verifier.verify_client_cert(&self.chain[0], &self.chain[1..], self.verified).is_ok()
+    fn is_accepted_by(&self, roots: &Arc<Roots>) -> bool {
+        self.chain.upgrade().is_some_and(|chain| chain.verify(roots, self.verified).is_ok())
+    }
+}
+
+/// The certificates that the client of a connection has presented.
+pub(crate) struct Peer {
+    chain: Arc<ClientChain>,
+    /// `None` if the leaf is malformed.
+    certificate: Option<Arc<ClientCertificate>>,
+    tls: CurrentTls,
+}
+
+impl Peer {
+    /// `None` if the client has presented no certificate.
+    pub(crate) fn of(stream: &TlsStream<TcpStream>, tls: CurrentTls, now: Timestamp) -> Option<Peer> {
+        let chain = Arc::new(ClientChain::new(stream.get_ref().1.peer_certificates())?);
+        let certificate = ClientCertificate::read(chain.leaf()).map(Arc::new);
+
+        let current = tls();
+        let verified = unix_time(now);
+        match (&certificate, chain.verify(&current.clients, verified)) {
+            (None, _) => tracing::debug!("client certificate is malformed"),
+            (_, Err(error)) => tracing::debug!(%error, "client certificate is not signed by the client CA"),
+            (Some(certificate), Ok(_)) => current.remember(VerifiedConnection {
+                certificate: Arc::downgrade(certificate),
+                chain: Arc::downgrade(&chain),
+                verified,
+            }),
+        }
+        Some(Peer { chain, certificate, tls })
+    }
+
+    /// Adds what the certificates prove now to the extensions of a request.
+    pub(crate) fn add_proofs(&self, extensions: &mut Extensions, now: Timestamp) {
+        let Some(certificate) = &self.certificate else {
+            extensions.insert(UntrustedCertificate);
+            return;
+        };
+        let Tls { clients, proxies, .. } = (self.tls)();
+        let now = unix_time(now);
+
+        if let Some((proxies, rules)) = proxies
+            && self.chain.verify(&proxies, now).is_ok()
+        {
+            extensions.insert(FrontProxy { certificate: certificate.clone(), rules });
+        }
+        if self.chain.verify(&clients, now).is_ok() {
+            extensions.insert(PeerCertificate(certificate.clone()));
+        } else {
+            extensions.insert(UntrustedCertificate);
+        }
+    }
+
+    pub(crate) fn trust_check(&self) -> TrustCheck {
+        let chain = self.chain.clone();
+        let tls = self.tls.clone();
+        TrustCheck(Arc::new(move |now| {
+            let now = unix_time(now);
+            let last_second = chain.verify(&tls().clients, now).ok()?;
+            Some(Duration::from_secs(last_second.as_secs() + 1 - now.as_secs()))
+        }))
     }
 }
 
@@ -78,7 +144,7 @@ impl Tls {
         client_authorities: &[CertificateDer<'static>],
     ) -> Result<Tls, TlsError> {
         let clients = match client_authorities {
-            [] => Arc::new(trust::Roots::default()),
+            [] => Arc::new(Roots::default()),
             authorities => client_verifier(authorities)?,
         };
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -110,24 +176,10 @@ impl Tls {
         Ok(Tls { proxies: Some((client_verifier(&authorities)?, rules)), ..self })
     }
 
-    /// Takes over the connections of `previous`. Those whose certificate only a dropped CA vouches for get 401 from now on.
+    /// Takes over the connections that [`Tls::users_of_other_cas`] looks at.
     #[must_use]
     pub fn replacing(self, previous: &Tls) -> Tls {
-        let tls = Tls { connections: previous.connections.clone(), ..self };
-        let proxy_cas = |tls: &Tls| tls.proxies.as_ref().map(|(_, rules)| rules.authorities.clone());
-        if tls.authorities == previous.authorities && proxy_cas(&tls) == proxy_cas(previous) {
-            return tls;
-        }
-        let connections = tls.connections.lock().clone();
-        for connection in connections {
-            if let Some(certificate) = connection.certificate.upgrade()
-                && !connection.is_accepted_by(&*tls.clients)
-                && !tls.proxies.as_ref().is_some_and(|(proxies, _)| connection.is_accepted_by(&**proxies))
-            {
-                certificate.distrust();
-            }
-        }
-        tls
+        Tls { connections: previous.connections.clone(), ..self }
     }
 
     /// The `relevant` users with an open connection that needs another client CA than the first.
@@ -137,8 +189,8 @@ impl Tls {
         let user = |connection: &VerifiedConnection| {
             let name = connection.certificate.upgrade()?.name().to_owned();
             (relevant(&name)
-                && !connection.is_accepted_by(&*first)
-                && connection.is_accepted_by(&*self.clients))
+                && !connection.is_accepted_by(&first)
+                && connection.is_accepted_by(&self.clients))
             .then_some(name)
         };
         Ok(connections.iter().filter_map(user).collect_btree())
@@ -162,45 +214,16 @@ impl Tls {
         config.alpn_protocols.retain(|protocol| !only_http1 || protocol != b"h2");
         Ok(Tls { config: Arc::new(config), ..self.clone() })
     }
-
-    /// Verifies the client's certificates after the handshake, and returns what they prove as request extensions.
-    pub(crate) fn verify_peer(&self, stream: &TlsStream<TcpStream>, now: UnixTime) -> Extensions {
-        let mut proven = Extensions::new();
-        let Some(chain @ [leaf, intermediates @ ..]) = stream.get_ref().1.peer_certificates() else {
-            return proven;
-        };
-        let Some(certificate) = ClientCertificate::read(leaf).map(Arc::new) else {
-            tracing::debug!("client certificate is malformed or not valid for client authentication");
-            proven.insert(UntrustedCertificate);
-            return proven;
-        };
-        if let Some((proxies, rules)) = &self.proxies
-            && proxies.verify_client_cert(leaf, intermediates, now).is_ok()
-        {
-            proven.insert(FrontProxy { certificate: certificate.clone(), rules: rules.clone() });
-        }
-        if let Err(error) = self.clients.verify_client_cert(leaf, intermediates, now) {
-            tracing::debug!(%error, "client certificate is not signed by the client CA");
-            proven.insert(UntrustedCertificate);
-        } else {
-            proven.insert(PeerCertificate(certificate.clone()));
-        }
-        if proven.get::<PeerCertificate>().is_some() || proven.get::<FrontProxy>().is_some() {
-            let certificate = Arc::downgrade(&certificate);
-            self.remember(VerifiedConnection { certificate, chain: chain.into(), verified: now });
-        }
-        proven
-    }
 }
 
-fn client_verifier(authorities: &[CertificateDer<'static>]) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-    Ok(Arc::new(trust::Roots::new(authorities).map_err(TlsError::ClientCa)?))
+fn client_verifier(authorities: &[CertificateDer<'static>]) -> Result<Arc<Roots>, TlsError> {
+    Ok(Arc::new(Roots::new(authorities).map_err(TlsError::ClientCa)?))
 }
 
 /// Accepts any certificate whose key the client holds. Trust is checked after the handshake, so that a client with the
 /// certificate of an old cluster gets "401 Unauthorized" instead of a TLS error.
 #[derive(Debug)]
-struct KeyPossessionVerifier(Arc<dyn ClientCertVerifier>);
+struct KeyPossessionVerifier(Arc<Roots>);
 
 impl ClientCertVerifier for KeyPossessionVerifier {
     fn client_auth_mandatory(&self) -> bool {

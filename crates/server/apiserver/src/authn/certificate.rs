@@ -1,15 +1,16 @@
 //! Authenticates client certificates: the common name is the user name, the organizations are the groups.
 //!
-//! The TLS handshake has verified the chain and the key. A certificate is parsed once per connection, but its validity
-//! period is checked on every request, since connections outlive certificates.
+//! A certificate is parsed once per connection. The listener passes it on only with the requests for which its whole chain
+//! is valid and trusted, since connections outlive certificates.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use api_client::clients::add_authenticated_group;
 use api_client::subject::Subject;
 use api_machinery::status::ApiError;
 use jiff::Timestamp;
+use pki::certificate_time;
 use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -24,19 +25,12 @@ pub struct ClientCertificate {
     user: UserInfo,
     not_before: Timestamp,
     not_after: Timestamp,
-    /// Set when its CA is dropped while the connection is open.
-    is_distrusted: Arc<AtomicBool>,
 }
 
 impl ClientCertificate {
-    /// `None` if it cannot be read, or is for something else than clients.
+    /// `None` if it cannot be read.
     pub fn read(der: &CertificateDer<'_>) -> Option<ClientCertificate> {
         let (_, certificate) = X509Certificate::from_der(der).ok()?;
-        let usage = certificate.extended_key_usage().ok()?;
-        if usage.is_some_and(|usage| !usage.value.client_auth && !usage.value.any) {
-            return None;
-        }
-
         let Subject { common_name: name, organizations: mut groups, uid } =
             Subject::read(certificate.subject()).ok()?;
         add_authenticated_group(&name, &mut groups);
@@ -47,9 +41,8 @@ impl ClientCertificate {
         let validity = certificate.validity();
         Some(ClientCertificate {
             user: UserInfo { name, uid: uid.unwrap_or_default(), groups, extra: extra.into() },
-            not_before: Timestamp::from_second(validity.not_before.timestamp()).ok()?,
-            not_after: Timestamp::from_second(validity.not_after.timestamp()).ok()?,
-            is_distrusted: Arc::default(),
+            not_before: certificate_time(validity.not_before),
+            not_after: certificate_time(validity.not_after),
         })
     }
 
@@ -58,17 +51,11 @@ impl ClientCertificate {
         CERTIFICATE_EXPIRATION.with([]).observe((self.not_after.as_second() - now.as_second()) as f64);
         // Validity has a resolution of seconds, and includes the last one.
         let is_valid = self.not_before <= now && now.as_second() <= self.not_after.as_second();
-        let is_valid = is_valid && !self.is_distrusted.load(Ordering::Relaxed);
         if is_valid { Ok(&self.user) } else { Err(ApiError::unauthorized()) }
     }
 
     pub(crate) fn name(&self) -> &str {
         &self.user.name
-    }
-
-    /// Makes [`ClientCertificate::user`] fail from now on.
-    pub(crate) fn distrust(&self) {
-        self.is_distrusted.store(true, Ordering::Relaxed);
     }
 
     /// The end of the validity period.
@@ -80,13 +67,24 @@ impl ClientCertificate {
 /// The end of a certificate's validity period; `None` if it cannot be parsed.
 pub fn expiry(der: &CertificateDer<'_>) -> Option<Timestamp> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;
-    Timestamp::from_second(certificate.validity().not_after.timestamp()).ok()
+    Some(certificate_time(certificate.validity().not_after))
 }
 
 /// The certificate that a TLS client proved possession of and that chains to the client CA. Set by the listener only, as
 /// an extension of the request.
 #[derive(Clone, Debug)]
 pub struct PeerCertificate(pub Arc<ClientCertificate>);
+
+/// Verifies the connection's certificate again, for a request that turns into a stream. Set by the listener only.
+#[derive(Clone)]
+pub(crate) struct TrustCheck(pub Arc<dyn Fn(Timestamp) -> Option<Duration> + Send + Sync>);
+
+impl TrustCheck {
+    /// How long it is until a certificate of the chain expires; `None` if the client CA no longer vouches for it.
+    pub(crate) fn time_left(&self, now: Timestamp) -> Option<Duration> {
+        self.0(now)
+    }
+}
 
 #[cfg(test)]
 pub(super) mod tests {
@@ -131,13 +129,11 @@ pub(super) mod tests {
     #[test]
     fn invalid_credentials_are_rejected() {
         let now = at("2026-06-01T00:00:00Z");
-        let read = |usage| ClientCertificate::read(&certificate("a", &[], usage));
-        let good = read(ExtendedKeyUsagePurpose::ClientAuth).expect("for clients");
+        let good = ClientCertificate::read(&client("a")).expect("for clients");
         assert!(good.user(now).is_ok());
         for other in ["2025-12-31T00:00:00Z", "2027-01-02T00:00:00Z"] {
             assert_eq!(good.user(at(other)).map_err(|error| error.code()), Err(401));
         }
-        assert!(read(ExtendedKeyUsagePurpose::ServerAuth).is_none());
         assert!(ClientCertificate::read(&CertificateDer::from(vec![1, 2, 3])).is_none());
         let nobody = certificate("", &["system:masters"], ExtendedKeyUsagePurpose::ClientAuth);
         let nobody = ClientCertificate::read(&nobody).expect("for clients");

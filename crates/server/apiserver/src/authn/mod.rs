@@ -24,6 +24,7 @@ use tokio::time::Instant;
 
 use self::bearer::TokenOrigin;
 pub use self::bearer::{review_token, user_value};
+pub(crate) use self::certificate::TrustCheck;
 pub use self::certificate::{ClientCertificate, PeerCertificate, expiry as certificate_ends};
 use self::front_proxy::FrontProxy;
 use self::legacy_token::UsedSecrets;

@@ -1,5 +1,5 @@
 //! Accepts a node's tunnel through an HTTP upgrade. Only the node itself may open it, and it closes when the node's
-//! certificate expires or its Node is deleted.
+//! certificate is no longer trusted or its Node is deleted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +12,12 @@ use http::request::Parts;
 use http::{Method, Response, StatusCode};
 use http_body_util::{BodyExt, Empty};
 use hyper::upgrade::OnUpgrade;
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use small_code::SpawnBoxed;
 
 use super::tunnel::Tunnel;
 use super::{Mode, Routes};
-use crate::authn::PeerCertificate;
+use crate::authn::{PeerCertificate, TrustCheck};
 use crate::authz::forbidden;
 use crate::authz::node::node_name_of;
 use crate::lifecycle::Lifecycle;
@@ -26,8 +26,8 @@ use crate::watch::{Cache, NextEvents, Selection, Subscription};
 
 /// The time from the upgrade response to the node's first HTTP/2 frame.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A deadline is rechecked at least this often, because the wall clock can be adjusted.
-const MAX_SLEEP: Duration = Duration::from_secs(3600);
+/// A certificate is rechecked at least this often, because its CA can be removed and the wall clock adjusted.
+const MAX_SLEEP: Duration = Duration::from_secs(60);
 
 /// Accepts the nodes' tunnels and adds them to the routes.
 #[derive(Clone)]
@@ -60,7 +60,9 @@ pub async fn accept(
     let expiry =
         expiry.ok_or_else(|| forbidden(user, info, "a tunnel requires the node's client certificate"))?;
     let offered = parts.headers.get(UPGRADE).is_some_and(|offered| offered == PROTOCOL);
-    let Some(upgrade) = parts.extensions.remove::<OnUpgrade>().filter(|_| offered) else {
+    let upgrade = parts.extensions.remove::<OnUpgrade>();
+    let (true, Some(upgrade), Some(trust)) = (offered, upgrade, parts.extensions.remove::<TrustCheck>())
+    else {
         return Err(ApiError::bad_request(format!("Upgrade request required: {PROTOCOL} over HTTP/1.1")));
     };
     let node_not_found = || ApiError::not_found("", "nodes", name);
@@ -70,7 +72,7 @@ pub async fn accept(
     if found.is_empty() {
         return Err(node_not_found());
     }
-    let serving = serve_tunnel(acceptor.clone(), name.to_owned(), upgrade, changes, expiry);
+    let serving = serve_tunnel(acceptor.clone(), name.to_owned(), upgrade, changes, expiry, trust);
     drop(acceptor.lifecycle.tasks.spawn_isolated(serving));
     let mut response = Response::new(Empty::new().map_err(|never| match never {}).boxed_unsync());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -79,13 +81,14 @@ pub async fn accept(
     Ok(response)
 }
 
-/// Serves a tunnel until it closes, its certificate expires or its node is deleted.
+/// Serves a tunnel until it closes, its certificate is no longer trusted or its node is deleted.
 async fn serve_tunnel(
     acceptor: TunnelAcceptor,
     node: String,
     upgrade: OnUpgrade,
     mut changes: Subscription,
     expiry: Timestamp,
+    trust: TrustCheck,
 ) {
     let end = acceptor.lifecycle.shutdown.child_token();
     let _guard = end.clone().drop_guard();
@@ -100,7 +103,7 @@ async fn serve_tunnel(
     acceptor.routes.tunnels.add(&node, tunnel.clone());
     tracing::info!(node, "tunnel opened");
     let retired = async {
-        wait_for_expiry(&acceptor.clock, expiry).await;
+        wait_for_distrust(&acceptor.clock, &trust).await;
         acceptor.routes.tunnels.remove(&node, &tunnel);
         // If the node has presented a renewed certificate, exec sessions and log streams may finish.
         if acceptor.routes.tunnels.of_node(&node).iter().any(|other| other.expires > expiry) {
@@ -114,7 +117,7 @@ async fn serve_tunnel(
         },
         () = end.cancelled() => "the server is stopping, or newer tunnels replaced it".to_owned(),
         () = wait_for_deletion(&mut changes) => "the node was deleted".to_owned(),
-        () = retired => "the node's certificate has expired".to_owned(),
+        () = retired => "the node's certificate has expired, or is no longer trusted".to_owned(),
     };
     acceptor.routes.tunnels.remove(&node, &tunnel);
     tracing::info!(node, why, "tunnel closed");
@@ -132,12 +135,8 @@ async fn wait_for_deletion(changes: &mut Subscription) {
     }
 }
 
-async fn wait_for_expiry(clock: &Clock, expiry: Timestamp) {
-    loop {
-        let left = expiry.duration_since(clock.now());
-        if left <= SignedDuration::ZERO {
-            return;
-        }
-        tokio::time::sleep(left.unsigned_abs().min(MAX_SLEEP)).await;
+async fn wait_for_distrust(clock: &Clock, trust: &TrustCheck) {
+    while let Some(left) = trust.time_left(clock.now()) {
+        tokio::time::sleep(left.min(MAX_SLEEP)).await;
     }
 }

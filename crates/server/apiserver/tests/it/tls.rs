@@ -2,7 +2,9 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
+use api_machinery::clock::Clock;
 use apiserver::serve;
 use apiserver::tls::Tls;
 use apiserver::types::Body;
@@ -12,12 +14,12 @@ use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -35,8 +37,11 @@ pub struct Authority {
 
 impl Authority {
     pub fn new() -> Authority {
+        Authority::with(CertificateParams::default())
+    }
+
+    fn with(mut params: CertificateParams) -> Authority {
         let key = KeyPair::generate().expect("a key");
-        let mut params = CertificateParams::new(Vec::new()).expect("parameters");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let certificate = params.self_signed(&key).expect("a certificate").der().clone();
         Authority { issuer: Issuer::new(params, key), certificate }
@@ -66,6 +71,7 @@ pub enum Version {
 pub struct Secured {
     pub fixture: Fixture,
     authority: Authority,
+    tls: watch::Sender<Tls>,
     pub address: SocketAddr,
     shutdown: CancellationToken,
     listening: JoinHandle<()>,
@@ -80,8 +86,17 @@ impl Secured {
         let address = listener.local_addr().expect("an address");
         let shutdown = CancellationToken::new();
         let server: Arc<ApiServer> = fixture.server.clone();
-        let listening = TaskTracker::new().spawn(serve::listen(server, listener, tls, shutdown.clone()));
-        Secured { fixture, authority, address, shutdown, listening }
+        let (tls, current) = watch::channel(tls);
+        let serving =
+            serve::listen_reloading(server, listener, move || current.borrow().clone(), shutdown.clone());
+        let listening = TaskTracker::new().spawn(serving);
+        Secured { fixture, authority, tls, address, shutdown, listening }
+    }
+
+    /// Replaces the client CA.
+    fn trust(&self, clients: &Authority) {
+        let (chain, key) = self.authority.sign("localhost");
+        self.tls.send_replace(Tls::new(chain, key, std::slice::from_ref(&clients.certificate)).expect("TLS"));
     }
 
     /// A client with a trusted certificate.
@@ -217,6 +232,47 @@ async fn clients_are_authenticated() {
             );
         }
     }
+    secured.stop().await;
+}
+
+async fn list_pods(client: &Client) -> u16 {
+    read(client.send(request("GET", "/api/v1/pods", None)).await).await.0
+}
+
+#[tokio::test]
+async fn an_open_connection_is_refused_once_its_ca_is_removed_or_has_expired() {
+    // The test would hang long before the last hour of this CA is over.
+    let clock = Clock::simulated("2039-12-31T23:00:00Z".parse().expect("a time"));
+    let mut params = CertificateParams::default();
+    params.not_after = date_time_ymd(2040, 1, 1);
+    let expiring = Authority::with(params);
+    let secured = Secured::start(Fixture::at(clock).await, Config::default()).await;
+
+    let first = secured.client(Version::Http2).await;
+    assert_eq!(list_pods(&first).await, 200);
+    secured.trust(&expiring);
+    assert_eq!(list_pods(&first).await, 401);
+
+    let second = Client::new(&secured, Version::Http2, Some(expiring.sign("client"))).await;
+    assert_eq!(list_pods(&second).await, 200);
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(3601)).await;
+    tokio::time::resume();
+    assert_eq!(list_pods(&second).await, 401);
+    secured.stop().await;
+}
+
+#[tokio::test]
+async fn a_certificate_may_have_no_expiry() {
+    let secured = Secured::start(Fixture::new().await, Config::default()).await;
+    let key = KeyPair::generate().expect("a key");
+    let mut params = CertificateParams::new(vec!["client".to_owned()]).expect("parameters");
+    params.not_after = date_time_ymd(9999, 12, 31) + Duration::from_secs(86_399);
+    let certificate = params.signed_by(&key, &secured.authority.issuer).expect("a certificate");
+    let identity = (vec![certificate.der().clone()], PrivateKeyDer::Pkcs8(key.serialize_der().into()));
+
+    let client = Client::new(&secured, Version::Http2, Some(identity)).await;
+    assert_eq!(list_pods(&client).await, 200);
     secured.stop().await;
 }
 

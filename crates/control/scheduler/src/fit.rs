@@ -101,10 +101,11 @@ impl Shortage {
 
         let mut exceeds_allocatable = false;
         let mut lacks = |column: Option<&Column>, amount: i64, freed: i64| {
-            let free = column.map_or(0, |column| column.free(slot));
+            // Preemption frees nothing of a resource that no node has.
+            let free = column.map_or(0, |column| column.free(slot).saturating_add(freed));
             // As in upstream's `fitsRequest`, a pod that requests none of a resource fits a node that has
             // overcommitted it.
-            let is_short = amount > 0 && amount > free.saturating_add(freed);
+            let is_short = amount > 0 && amount > free;
             exceeds_allocatable |= is_short && amount > column.map_or(0, |column| column.allocatable[slot]);
             is_short
         };
@@ -138,7 +139,7 @@ impl Shortage {
         let fixed = fixed.into_iter().filter(|(short, _)| *short).map(|(_, text)| Cow::Borrowed(text));
 
         let names = pending.info.requests.extended.keys().enumerate();
-        let others = names.filter(|(position, _)| self.extended.contains(position));
+        let others = names.filter(|(position, _)| self.extended.binary_search(position).is_ok());
         fixed.chain(others.map(|(_, name)| Cow::Owned(format!("Insufficient {name}")))).collect()
     }
 

@@ -1,10 +1,11 @@
-//! kube-scheduler: assigns pods to nodes. Only [`run`] and the `bind` modules talk to the API; everything else is pure.
+//! kube-scheduler: assigns pods to nodes. Only [`run`], `writes` and the `bind` modules talk to the API; the rest is pure.
 //!
 //! - [`scheduler`] takes the next pod from the scheduling [`queue`] and runs a cycle with the plugins of its
 //!   [`profile`].
 //! - [`decide`] runs [`filter`] and [`score`] over the [`cache`]; [`preempt`] finds victims if no node is feasible,
 //!   and [`nominations`] keeps their capacity for the preemptor.
 //! - `wake` decides which unschedulable pods a change of the cluster may help.
+//! - `panics` and `quarantine` keep a pod that reaches a bug from stopping the others.
 //! - Plugins: [`node_match`] (taints, node affinity), [`fit`] (resources), [`inter_pod`] (affinity, topology spread),
 //!   [`images`], [`volumes`], [`inline_disks`] and [`dra`].
 
@@ -24,9 +25,11 @@ mod movements;
 pub mod node_match;
 pub mod nominations;
 pub mod options;
+mod panics;
 pub mod pod_info;
 pub mod preempt;
 pub mod profile;
+mod quarantine;
 pub mod queue;
 pub mod reject;
 mod resource_metrics;
@@ -38,6 +41,7 @@ pub mod score;
 pub mod topology_index;
 pub mod volumes;
 mod wake;
+mod writes;
 
 pub use run::run;
 pub use scheduler::Settings;

@@ -103,8 +103,11 @@ pub struct NodeResources {
     pub memory: Column,
     /// Ephemeral storage in bytes.
     pub ephemeral: Column,
-    /// Every other resource by name.
+    /// Every other resource that a node has or had, by name.
     pub extended: BTreeMap<String, Column>,
+    /// By name and slot, the requests for resources without a column. Users choose the names, and a column for each would
+    /// multiply the size of a pod by the number of nodes.
+    unoffered: BTreeMap<String, BTreeMap<usize, i64>>,
     /// Pod capacity and pod count.
     pub pod_count: Column,
     /// Requested CPU for scoring, with defaults for containers without a request.
@@ -146,7 +149,7 @@ impl NodeResources {
         }
 
         for (resource, amount) in info.requests.extended.iter().filter(|(_, amount)| **amount != 0) {
-            let total = &mut self.extended_column(resource).requested[slot];
+            let total = self.extended_total(resource, slot);
             *total = total.saturating_add(*amount);
         }
     }
@@ -157,7 +160,7 @@ impl NodeResources {
         }
 
         for (resource, amount) in info.requests.extended.iter().filter(|(_, amount)| **amount != 0) {
-            let total = &mut self.extended_column(resource).requested[slot];
+            let total = self.extended_total(resource, slot);
             *total = total.saturating_sub(*amount);
             self.forget_unused(resource, slot);
         }
@@ -175,15 +178,35 @@ impl NodeResources {
         ]
     }
 
+    fn extended_total(&mut self, resource: &str, slot: usize) -> &mut i64 {
+        match self.extended.get_mut(resource) {
+            Some(column) => &mut column.requested[slot],
+            None => self.unoffered.entry(resource.to_owned()).or_default().entry(slot).or_default(),
+        }
+    }
+
+    /// The column of a resource that a node has. A new one takes over what pods request already.
     fn extended_column(&mut self, resource: &str) -> &mut Column {
         let slots = self.nonzero_cpu.len();
         let column = self.extended.entry(resource.to_owned()).or_default();
         column.grow(slots);
+        for (slot, total) in self.unoffered.remove(resource).unwrap_or_default() {
+            column.requested[slot] = total;
+        }
         column
     }
 
-    /// Drops the column of a resource that no node has and no pod requests: users choose the names.
+    /// Forgets a resource that no node has and no pod requests.
     fn forget_unused(&mut self, resource: &str, slot: usize) {
+        if let Some(totals) = self.unoffered.get_mut(resource)
+            && totals.get(&slot) == Some(&0)
+        {
+            totals.remove(&slot);
+            if totals.is_empty() {
+                self.unoffered.remove(resource);
+            }
+        }
+
         let unused = self.extended.get(resource).is_some_and(|column| {
             column.requested[slot] == 0
                 && column.requested.iter().chain(&column.allocatable).all(|amount| *amount == 0)
@@ -191,5 +214,33 @@ impl NodeResources {
         if unused {
             self.extended.remove(resource);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_resource_gets_a_column_only_once_a_node_has_it() {
+        let requests = json!({"example.com/gpu": "2", "example.com/unknown": "1"});
+        let pod = json!({"metadata": {}, "spec": {"containers": [{"name": "c", "resources": {"requests": requests}}]}});
+        let info = PodInfo::of(&serde_json::from_value(pod).expect("a pod"));
+        let node = serde_json::from_value(json!({"status": {"allocatable": {"example.com/gpu": "3"}}}))
+            .expect("a node");
+        let mut resources = NodeResources::default();
+        resources.grow(2);
+
+        resources.add_pod(1, &info);
+        assert!(resources.extended.is_empty());
+
+        resources.set_node(1, Some(&node));
+        assert_eq!(resources.extended["example.com/gpu"].free(1), 1);
+
+        resources.remove_pod(1, &info);
+        assert_eq!(resources.extended["example.com/gpu"].free(1), 3);
+        assert!(resources.unoffered.is_empty());
     }
 }

@@ -1,7 +1,9 @@
 //! The scheduler's I/O loop: runs the informers, feeds [`Scheduler`], and writes its bindings and conditions to the
-//! API.
+//! API. After a panic it starts over, without the pod that caused it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,29 +13,31 @@ use api_client::informer::{Change, Informer, Selection};
 use api_client::selector;
 use api_client::{Api, Context, ObjectKey};
 use instrumentation::{Collector, POD_RESOURCES};
-use k8s_openapi::api::core::v1::{Binding, Namespace, Node, ObjectReference, PodCondition, Service};
+use k8s_openapi::api::core::v1::{Namespace, Node, PodCondition, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
-use serde_json::{Value, json};
 use small_code::SpawnBoxedInSet;
 use tokio::sync::Notify;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, timeout};
+use transport::retry::Backoff;
 
 use crate::announce::Announcement;
 use crate::dra::WriteOutcome;
 use crate::dra::bind::{self as dra, ClaimWriter, ReserveOutcome, Watches};
 use crate::metrics::{self, ALGORITHM_DURATION, Attempt, PendingCounts, VOLUME_DURATION};
-use crate::pod_info::{PREEMPTION_REASON, PendingPod, update_matters};
+use crate::panics::{self, Culprit, blame, blame_requests, try_step};
+use crate::pod_info::{PendingPod, update_matters};
 use crate::preempt::{Budget, Victim};
+use crate::quarantine::{Quarantine, Verdict};
 use crate::resource_metrics::PodResources;
 use crate::scheduler::{Action, ConditionWrite, Report, ReportOutcome, Scheduler, Settings};
 use crate::volumes::Choice;
 use crate::volumes::bind::{self as volumes, ChangedObject, Storage, Target};
+use crate::writes::{bind, evict, write_condition};
 
 /// The most concurrent API requests.
 const MAX_IN_FLIGHT: usize = 128;
@@ -44,6 +48,11 @@ const CYCLES_PER_YIELD: usize = 32;
 const PODS_PER_YIELD: usize = 256;
 /// The timeout of one API request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Between restarts after panics that no pod is to blame for.
+const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+/// The panic's own message may quote the objects of other namespaces, so it only goes to the log.
+const PANIC_MESSAGE: &str =
+    "the scheduler failed on this pod because of an internal error, and will retry; its log has the details";
 
 #[derive(Debug, thiserror::Error)]
 enum BindError {
@@ -94,6 +103,26 @@ enum Outcome {
         report: Box<Report>,
         outcome: ReportOutcome,
     },
+    /// The condition of a pod that caused a panic was written, or not.
+    PanicReported,
+}
+
+/// Background requests, each for one pod.
+#[derive(Default)]
+struct Requests(JoinSet<(Arc<PartialPod>, Outcome)>);
+
+impl Requests {
+    fn spawn(&mut self, pod: Arc<PartialPod>, request: impl Future<Output = Outcome> + Send + 'static) {
+        self.spawn_pinned(pod, Box::pin(request));
+    }
+
+    /// [`Runner::finish_request`] takes over its panic.
+    fn spawn_pinned(&mut self, pod: Arc<PartialPod>, request: Pin<Box<dyn Future<Output = Outcome> + Send>>) {
+        self.0.spawn_isolated(async move {
+            let outcome = blame_requests(&pod, request).await;
+            (pod, outcome)
+        });
+    }
 }
 
 /// The keys of objects that changed since the last cycle. Bounded by the number of objects.
@@ -152,19 +181,40 @@ fn mark_changed<K: Object>(
 /// Schedules pods until shutdown. All state comes from the API, so a restart loses nothing. Only one instance may run
 /// at a time: the caller does the leader election.
 pub async fn run(context: Context, settings: Settings) {
-    let shutdown = context.shutdown.clone();
+    let mut recorders = BTreeMap::new();
     for profile in settings.profiles.iter() {
         metrics::create_series(&profile.name);
+        recorders.insert(profile.name.clone(), Recorder::new(&context, &profile.name, None));
     }
 
-    let mut runner = Runner::start(context, settings);
-    let resources: Arc<dyn Collector> = Arc::new(PodResources(runner.pods.clone()));
-    POD_RESOURCES.add_collector(Arc::downgrade(&resources));
-    shutdown.run_until_cancelled(runner.run()).await;
+    let mut quarantine = Quarantine::default();
+    let mut backoff = RESTART_BACKOFF;
+    loop {
+        // A panic may leave any state half changed. So all is discarded, and read from the API as by a new leader.
+        let informers = context.shutdown.child_token();
+        let own_context = Context { shutdown: informers.clone(), ..context.clone() };
+        let mut runner = Runner::start(own_context, settings.clone(), recorders.clone(), quarantine);
+        let resources: Arc<dyn Collector> = Arc::new(PodResources(runner.pods.clone()));
+        POD_RESOURCES.add_collector(Arc::downgrade(&resources));
+        let ended = context.shutdown.run_until_cancelled(panics::catch(runner.run())).await;
 
-    metrics::set_pending(PendingCounts::default());
-    // No binding may land after the next leader has started scheduling.
-    runner.requests.join_all().await;
+        metrics::set_pending(PendingCounts::default());
+        // No binding may land after the next leader, or the next runner, has started scheduling.
+        runner.preparing.0.shutdown().await;
+        while runner.requests.0.join_next().await.is_some() {}
+        informers.cancel();
+        let Some(Err(panic)) = ended else { return };
+
+        quarantine = runner.quarantine;
+        if let Some(culprit) = panic.culprit() {
+            tracing::error!(pod = %culprit.key, "the scheduler panicked over a pod; restarting without it");
+            quarantine.add(culprit.clone(), Instant::now());
+            quarantine.charge_restart(&culprit.key.namespace, Instant::now());
+        } else {
+            tracing::error!("the scheduler panicked; restarting");
+            context.shutdown.run_until_cancelled(backoff.wait()).await;
+        }
+    }
 }
 
 struct Runner {
@@ -180,16 +230,22 @@ struct Runner {
     dirty: Arc<DirtyKeys>,
     /// One per profile, because the profile's name is the event source.
     recorders: BTreeMap<String, Recorder>,
-    requests: JoinSet<Outcome>,
+    requests: Requests,
     /// Pods that wait for volume provisioning, which may take long. At shutdown the next scheduler starts them over.
-    preparing: JoinSet<Outcome>,
+    preparing: Requests,
     /// The attempts whose binding is in progress. The queue may forget a pod before its binding returns.
     attempts: BTreeMap<ObjectKey, Attempt>,
     scheduler: Scheduler,
+    quarantine: Quarantine,
 }
 
 impl Runner {
-    fn start(context: Context, settings: Settings) -> Runner {
+    fn start(
+        context: Context,
+        settings: Settings,
+        recorders: BTreeMap<String, Recorder>,
+        quarantine: Quarantine,
+    ) -> Runner {
         let dirty: Arc<DirtyKeys> = Arc::default();
         let nodes: Informer<Node> = watch_all(&context);
         // Finished pods use no node resources.
@@ -211,7 +267,7 @@ impl Runner {
         pods.on_change(move |change: Change<'_, PartialPod>| {
             if let Some(old) = change.old
                 && let Some(new) = change.new
-                && !update_matters(old, new)
+                && matches!(try_step("compare", new, || update_matters(old, new)), Ok(false))
             {
                 return;
             }
@@ -234,11 +290,12 @@ impl Runner {
             });
         });
 
-        let recorder = |name: &str| (name.to_owned(), Recorder::new(&context, name, None));
+        dirty.mark(|keys| keys.pods.extend(quarantine.culprits().cloned()));
         Runner {
-            recorders: settings.profiles.iter().map(|profile| recorder(&profile.name)).collect(),
-            requests: JoinSet::new(),
-            preparing: JoinSet::new(),
+            recorders,
+            quarantine,
+            requests: Requests::default(),
+            preparing: Requests::default(),
             attempts: BTreeMap::new(),
             scheduler: Scheduler::new(settings),
             claim_writer: dra.writer(&context),
@@ -254,7 +311,7 @@ impl Runner {
         }
     }
 
-    async fn run(&mut self) {
+    async fn run(&mut self) -> Infallible {
         // With only some of the pods known, a full node would seem to have capacity.
         self.nodes.synced().await;
         self.namespaces.synced().await;
@@ -265,9 +322,10 @@ impl Runner {
 
         loop {
             self.apply_changes().await;
-            while let Some(outcome) = self.requests.try_join_next().or_else(|| self.preparing.try_join_next())
+            while let Some(finished) =
+                self.requests.0.try_join_next().or_else(|| self.preparing.0.try_join_next())
             {
-                self.handle_outcome(outcome);
+                self.finish_request(finished);
             }
 
             let now = Instant::now();
@@ -288,7 +346,7 @@ impl Runner {
 
     /// Schedules the next pod, if there is one and the request limit allows it.
     fn schedule_next(&mut self, now: Instant) -> bool {
-        if self.requests.len() >= MAX_IN_FLIGHT {
+        if self.requests.0.len() >= MAX_IN_FLIGHT {
             return false;
         }
 
@@ -298,16 +356,17 @@ impl Runner {
         let Some(action) = self.scheduler.next(now, pick) else { return false };
 
         self.record_cycle(&action, started);
-        match Announcement::of(&action) {
+        let pod = action.pod().clone();
+        blame("act", &pod, || match Announcement::of(&action) {
             Some(announcement) => self.announce(announcement, action),
             None => self.start_action(action),
-        }
+        });
         true
     }
 
     fn announce(&mut self, announcement: Announcement, action: Action) {
         let client = self.context.client.clone();
-        self.requests.spawn_boxed(async move {
+        self.requests.spawn(action.pod().clone(), async move {
             let is_required = announcement.is_required;
             let result = match timeout(REQUEST_TIMEOUT, announcement.write(client)).await {
                 Ok(result) => result.map(Arc::new).map_err(BindError::from),
@@ -331,7 +390,7 @@ impl Runner {
                     let claim = ObjectKey::of(&*unwritten.claim);
                     self.dra.finish_write(&claim, WriteOutcome::NotWritten, self.scheduler.dra_mut());
                 }
-                return self.handle_outcome(Ok(Outcome::Bind { key, pending, node, result: Err(error) }));
+                return self.handle_outcome(Outcome::Bind { key, pending, node, result: Err(error) });
             }
             Err(error) => tracing::info!(pod = %key, %node, %error, "failed to set nominatedNodeName"),
         }
@@ -357,7 +416,11 @@ impl Runner {
 
     /// Applies the current state of the changed objects.
     async fn apply_changes(&mut self) {
-        let keys = self.dirty.take();
+        let mut keys = self.dirty.take();
+        while let Some(key) = self.quarantine.take_due(Instant::now()) {
+            keys.pods.insert(key);
+        }
+
         for name in &keys.nodes {
             let node = self.nodes.get(&ObjectKey::new("", name.as_str()));
             self.scheduler.node_changed(name, node);
@@ -381,16 +444,64 @@ impl Runner {
 
         let now = Instant::now();
         for (done, key) in keys.pods.iter().enumerate() {
-            self.scheduler.pod_changed(key, self.pods.get(key), now);
+            self.apply_pod(key, now);
             if (done + 1).is_multiple_of(PODS_PER_YIELD) {
                 tokio::task::yield_now().await;
             }
         }
     }
 
+    fn apply_pod(&mut self, key: &ObjectKey, now: Instant) {
+        let pod = self.pods.get(key);
+        match (self.quarantine.check(key, pod.as_deref(), now), pod) {
+            (Verdict::Admit, Some(pod)) => {
+                blame("cache", &pod, || self.scheduler.pod_changed(key, Some(pod.clone()), now));
+            }
+            (Verdict::WithholdAndReport, Some(pod)) => {
+                self.scheduler.pod_changed(key, None, now);
+                self.report_panic(pod);
+            }
+            _ => self.scheduler.pod_changed(key, None, now),
+        }
+
+        for pod in self.scheduler.take_unreadable() {
+            tracing::error!(pod = %key, "the scheduler panicked over a pod; continuing without it");
+            self.quarantine.add(Culprit::of(&pod), now);
+            self.dirty.mark(|keys| {
+                keys.pods.insert(key.clone());
+            });
+        }
+    }
+
+    /// Tells the owner of a pod why it waits. One that is bound already, or that another scheduler binds, does not wait.
+    fn report_panic(&mut self, pod: Arc<PartialPod>) {
+        let profile = pod.spec.as_ref().and_then(|spec| spec.scheduler_name.as_deref()).unwrap_or_default();
+        let Some(recorder) = self.recorders.get(profile) else { return };
+        if !status::node_name(&pod).is_empty() {
+            return;
+        }
+        recorder.event(&reference(&*pod), EventType::Warning, "FailedScheduling", PANIC_MESSAGE);
+
+        let write = ConditionWrite {
+            version: pod.metadata.resource_version.clone(),
+            before: status::condition(&pod, "PodScheduled").cloned(),
+            // Its nomination is gone with the rest of its state.
+            nominated: Some(String::new()),
+        };
+        let condition = self.condition(&pod, "SchedulerError", PANIC_MESSAGE, &write);
+        let client = self.context.client.clone();
+        self.requests.spawn(pod.clone(), async move {
+            if let Err(error) = write_condition(client, &pod, &write, &condition).await {
+                let pod = ObjectKey::of(&*pod);
+                tracing::info!(%pod, %error, "failed to write the PodScheduled condition; the next attempt will");
+            }
+            Outcome::PanicReported
+        });
+    }
+
     /// Waits for a change, a response or a deadline.
     async fn wait_for_work(&mut self) {
-        let due = self.scheduler.next_due();
+        let due = [self.scheduler.next_due(), self.quarantine.next_due()].into_iter().flatten().min();
         let deadline = async {
             match due {
                 Some(due) => tokio::time::sleep_until(due).await,
@@ -401,13 +512,13 @@ impl Runner {
         let finished = tokio::select! {
             biased;
             () = self.dirty.changed.notified() => None,
-            Some(outcome) = self.requests.join_next() => Some(outcome),
-            Some(outcome) = self.preparing.join_next() => Some(outcome),
+            Some(finished) = self.requests.0.join_next() => Some(finished),
+            Some(finished) = self.preparing.0.join_next() => Some(finished),
             () = deadline => None,
         };
 
-        if let Some(outcome) = finished {
-            self.handle_outcome(outcome);
+        if let Some(finished) = finished {
+            self.finish_request(finished);
         }
     }
 
@@ -417,7 +528,7 @@ impl Runner {
         match action {
             Action::Bind { key, pending, node, volumes, claims } if !claims.is_empty() => {
                 let writer = self.claim_writer.clone();
-                self.requests.spawn_boxed(async move {
+                self.requests.spawn(pending.pod.clone(), async move {
                     let reserved = writer.reserve(&pending.pod, &claims).await;
                     Outcome::Reserved { key, pending, node, volumes, reserved }
                 });
@@ -436,7 +547,7 @@ impl Runner {
                 };
 
                 let binding = self.storage.clone().bind(volumes, target, bind_timeout);
-                self.preparing.spawn_boxed(async move {
+                self.preparing.spawn(pending.pod.clone(), async move {
                     let started = Instant::now();
                     let result = binding.await;
                     VOLUME_DURATION.with(["bind"]).observe_duration(started.elapsed());
@@ -461,7 +572,7 @@ impl Runner {
 
     fn bind(&mut self, key: ObjectKey, pending: Arc<PendingPod>, node: String) {
         let client = self.context.client.clone();
-        self.requests.spawn_boxed(async move {
+        self.requests.spawn(pending.pod.clone(), async move {
             let started = Instant::now();
             let result = match timeout(REQUEST_TIMEOUT, bind(client, &key, &pending, &node)).await {
                 Ok(result) => result.map_err(BindError::from),
@@ -479,7 +590,7 @@ impl Runner {
         if let Some(claim) = report.release.take() {
             let writer = self.claim_writer.clone();
             let pod = report.pending.pod.clone();
-            self.requests.spawn_boxed(async move {
+            self.requests.spawn(pod.clone(), async move {
                 let result = writer.release(&pod, &claim).await;
                 Outcome::Released { claim: ObjectKey::of(&*claim), result }
             });
@@ -536,16 +647,18 @@ impl Runner {
 
     fn write_and_evict(&mut self, mut report: Report, victims: Vec<Arc<PartialPod>>) {
         let write = report.write.take();
-        let written = write.map(|write| (self.condition(&report, &write), write));
+        let written = write.map(|write| {
+            (self.condition(&report.pending.pod, report.reason, &report.message, &write), write)
+        });
         let client = self.context.client.clone();
         let now = Time(self.context.clock.now());
 
-        self.requests.spawn_boxed(async move {
+        self.requests.spawn(report.pending.pod.clone(), async move {
             let all = async {
                 let outcome = match written {
                     None => ReportOutcome::Unchanged,
                     Some((condition, write)) => {
-                        let version = write_condition(client.clone(), &report, &write, &condition).await?;
+                        let version = write_condition(client.clone(), &report.pending.pod, &write, &condition).await?;
                         ReportOutcome::Written { condition, version }
                     }
                 };
@@ -568,17 +681,23 @@ impl Runner {
         });
     }
 
-    fn condition(&self, report: &Report, write: &ConditionWrite) -> PodCondition {
+    fn condition(
+        &self,
+        pod: &PartialPod,
+        reason: &str,
+        message: &str,
+        write: &ConditionWrite,
+    ) -> PodCondition {
         // A new reason or message is no transition, as in upstream's `UpdatePodCondition`.
         let before = write.before.as_ref().filter(|before| before.status == "False");
         let since = before.and_then(|before| before.last_transition_time.clone());
         PodCondition {
             type_: "PodScheduled".to_owned(),
             status: "False".to_owned(),
-            reason: Some(report.reason.to_owned()),
-            message: Some(report.message.clone()),
+            reason: Some(reason.to_owned()),
+            message: Some(message.to_owned()),
             last_transition_time: Some(since.unwrap_or_else(|| Time(self.context.clock.now()))),
-            observed_generation: report.pending.pod.metadata.generation,
+            observed_generation: pod.metadata.generation,
             last_probe_time: None,
         }
     }
@@ -612,43 +731,52 @@ impl Runner {
                 );
 
                 let writer = self.claim_writer.clone();
-                self.preparing.spawn_boxed(async move {
+                self.preparing.spawn(pending.pod.clone(), async move {
                     let result = writer.await_binding_conditions(&pending.pod, unready).await;
                     let reserved = ReserveOutcome { writes: Vec::new(), unready: Vec::new(), result };
                     Outcome::Reserved { key, pending, node, volumes, reserved }
                 });
             }
-            result => self.handle_outcome(Ok(Outcome::Bind { key, pending, node, result })),
+            result => self.handle_outcome(Outcome::Bind { key, pending, node, result }),
         }
     }
 
-    fn handle_outcome(&mut self, outcome: Result<Outcome, JoinError>) {
+    fn finish_request(&mut self, finished: Result<(Arc<PartialPod>, Outcome), JoinError>) {
+        match finished {
+            Ok((pod, outcome)) => blame("finish", &pod, || self.handle_outcome(outcome)),
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            // Requests are only cancelled when the set is dropped.
+            Err(error) => tracing::warn!(%error, "a scheduler request was cancelled"),
+        }
+    }
+
+    fn handle_outcome(&mut self, outcome: Outcome) {
         let now = Instant::now();
-        if let Ok(Outcome::Bind { key, pending, result, .. }) = &outcome
+        if let Outcome::Bind { key, pending, result, .. } = &outcome
             && let Some(attempt) = self.attempts.remove(key)
         {
             attempt.finish(&pending.profile.name, result.is_ok(), now);
         }
 
         match outcome {
-            Ok(Outcome::Announced { action, is_required, result }) => {
+            Outcome::Announced { action, is_required, result } => {
                 self.continue_after_announcement(*action, is_required, result)
             }
-            Ok(Outcome::Reserved { key, pending, node, volumes, reserved }) => {
+            Outcome::Reserved { key, pending, node, volumes, reserved } => {
                 self.continue_after_reserve(key, pending, node, volumes, reserved)
             }
-            Ok(Outcome::Released { result: Ok(()), .. }) => {}
-            Ok(Outcome::Released { claim, result: Err(error) }) => {
+            Outcome::Released { result: Ok(()), .. } => {}
+            Outcome::Released { claim, result: Err(error) } => {
                 tracing::warn!(%claim, %error, "failed to release ResourceClaim");
                 self.scheduler.dra_mut().retry_pods_of(&claim);
             }
-            Ok(Outcome::Prepared { key, pending, node }) => self.bind(key, pending, node),
-            Ok(Outcome::Bind { key, pending, node, result: Ok(()) }) => {
+            Outcome::Prepared { key, pending, node } => self.bind(key, pending, node),
+            Outcome::Bind { key, pending, node, result: Ok(()) } => {
                 self.scheduler.bind_succeeded(&key, pending.uid());
                 let text = format!("Successfully assigned {key} to {node}");
                 self.record_event(&pending, &pending.pod, EventType::Normal, "Scheduled", &text);
             }
-            Ok(Outcome::Bind { key, pending, node, result: Err(error) }) => {
+            Outcome::Bind { key, pending, node, result: Err(error) } => {
                 let message = reportable_message(&error);
                 match message {
                     Some(_) => tracing::warn!(pod = %key, %node, %error, "failed to bind pod; retrying"),
@@ -665,10 +793,8 @@ impl Runner {
                     keys.pods.insert(key);
                 });
             }
-            Ok(Outcome::Report { report, outcome }) => self.scheduler.report_finished(&report, outcome, now),
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            // Requests are only cancelled when the set is dropped.
-            Err(error) => tracing::warn!(%error, "a scheduler request was cancelled"),
+            Outcome::Report { report, outcome } => self.scheduler.report_finished(&report, outcome, now),
+            Outcome::PanicReported => {}
         }
     }
 }
@@ -697,99 +823,6 @@ fn reportable_message(error: &BindError) -> Option<String> {
 
 fn rejection_message(message: &str) -> String {
     format!("binding rejected: running Bind plugin \"DefaultBinder\": {message}")
-}
-
-async fn bind(client: kube::Client, key: &ObjectKey, pending: &PendingPod, node: &str) -> kube::Result<()> {
-    let api: Api<PartialPod> = Api::namespaced(client, &key.namespace);
-    let binding = Binding {
-        metadata: ObjectMeta {
-            name: Some(key.name.clone()),
-            namespace: Some(key.namespace.clone()),
-            uid: pending.pod.metadata.uid.clone(),
-            ..ObjectMeta::default()
-        },
-        target: ObjectReference {
-            kind: Some("Node".to_owned()),
-            name: Some(node.to_owned()),
-            ..ObjectReference::default()
-        },
-    };
-
-    let parameters = PostParams::default();
-    let bound = api.create_subresource::<_, ()>("binding", &key.name, &parameters, &binding).await;
-    match bound {
-        Ok(()) => Ok(()),
-        Err(error) if !may_have_succeeded(&error) => Err(error),
-        // Keep the node's capacity reserved until the outcome is known.
-        Err(error) => match api.get_opt(&key.name).await? {
-            Some(pod) if pod.metadata.uid == pending.pod.metadata.uid && status::node_name(&pod) == node => {
-                Ok(())
-            }
-            _ => Err(error),
-        },
-    }
-}
-
-/// Whether a request that failed may have been carried out.
-fn may_have_succeeded(error: &kube::Error) -> bool {
-    !matches!(error, kube::Error::Api(status) if status.code < 500)
-}
-
-/// Writes the condition with a resourceVersion precondition, and returns the new resourceVersion. Any write in between,
-/// especially a binding, is a conflict.
-async fn write_condition(
-    client: kube::Client,
-    report: &Report,
-    write: &ConditionWrite,
-    condition: &PodCondition,
-) -> kube::Result<Option<String>> {
-    let api: Api<PartialPod> = Api::namespaced(client, &report.key.namespace);
-    let mut patch = json!({
-        "metadata": {"uid": report.pending.pod.metadata.uid, "resourceVersion": write.version},
-        "status": {"conditions": [condition]},
-    });
-    if let Some(node) = &write.nominated {
-        // In a patch, null removes the field.
-        patch["status"]["nominatedNodeName"] =
-            if node.is_empty() { Value::Null } else { node.as_str().into() };
-    }
-
-    let patch = Patch::Strategic(patch);
-    let pod = api.patch_status(&report.key.name, &PatchParams::default(), &patch).await?;
-    Ok(pod.metadata.resource_version)
-}
-
-/// Sets a victim's `DisruptionTarget` condition and deletes it. A pod that is already deleted or replaced is a success.
-async fn evict(
-    client: kube::Client,
-    victim: &PartialPod,
-    scheduler_name: &str,
-    now: &Time,
-) -> kube::Result<()> {
-    let key = ObjectKey::of(victim);
-    let uid = &victim.metadata.uid;
-    let api: Api<PartialPod> = Api::namespaced(client, &key.namespace);
-    let is_gone =
-        |error: &kube::Error| matches!(error, kube::Error::Api(status) if matches!(status.code, 404 | 409));
-
-    // The condition comes first, so that a Job's failure policy can tell the preemption from a failure.
-    let condition = json!({
-        "type": "DisruptionTarget", "status": "True", "reason": PREEMPTION_REASON, "lastTransitionTime": now,
-        "observedGeneration": victim.metadata.generation,
-        "message": format!("{scheduler_name}: preempting to accommodate a higher priority pod"),
-    });
-    let patch = Patch::Strategic(json!({"metadata": {"uid": uid}, "status": {"conditions": [condition]}}));
-    match api.patch_status(&key.name, &PatchParams::default(), &patch).await {
-        Err(error) if is_gone(&error) => return Ok(()),
-        Err(error) => return Err(error),
-        Ok(_) => {}
-    }
-
-    let preconditions = Preconditions { uid: uid.clone(), resource_version: None };
-    match api.delete(&key.name, &DeleteParams::default().preconditions(preconditions)).await {
-        Err(error) if is_gone(&error) => Ok(()),
-        deleted => deleted,
-    }
 }
 
 fn budget_of(budget: &PodDisruptionBudget) -> Option<Budget> {

@@ -23,6 +23,7 @@ use crate::metrics::{
     PREEMPTION_ATTEMPTS, PREEMPTION_VICTIMS, PendingCounts, VOLUME_DURATION, record_extension_point,
 };
 use crate::nominations::{NominatedSlots, Nomination, Nominations};
+use crate::panics::{blame, try_step};
 use crate::pod_info::{PendingPod, PodInfo};
 use crate::preempt::{self, Budget, Budgets, Preemption, Victim};
 use crate::profile::{Plugin, Profile, Profiles};
@@ -67,6 +68,16 @@ pub enum Action {
         /// Name of the node.
         node: String,
     },
+}
+
+impl Action {
+    /// The pod that it is about.
+    pub(crate) fn pod(&self) -> &Arc<PartialPod> {
+        match self {
+            Action::Bind { pending, .. } => &pending.pod,
+            Action::Report(report) | Action::Preempt { report, .. } => &report.pending.pod,
+        }
+    }
 }
 
 /// The event and condition for a pod that was not scheduled.
@@ -137,6 +148,8 @@ pub struct Scheduler {
     budgets: Budgets,
     /// This scheduler's pods that have scheduling gates, which keep them out of the queue.
     gated: BTreeSet<ObjectKey>,
+    /// The pods whose reading has panicked since the last [`Scheduler::take_unreadable`].
+    unreadable: Vec<Arc<PartialPod>>,
 }
 
 impl Scheduler {
@@ -192,7 +205,9 @@ impl Scheduler {
         let node = status::node_name(&pod);
         if !node.is_empty() {
             self.leave_queue(key);
-            self.place_pod(key, uid, node, PodInfo::of(&pod), false);
+            if let Some(info) = self.read_pod(&pod, || PodInfo::of(&pod)) {
+                self.place_pod(key, uid, node, info, false);
+            }
             return;
         }
 
@@ -204,7 +219,9 @@ impl Scheduler {
         }
 
         if let Some(profile) = self.profile_of(&pod).cloned() {
-            let pending = Arc::new(PendingPod::of(pod, profile));
+            let Some(pending) = self.read_pod(&pod, || Arc::new(PendingPod::of(pod.clone(), profile))) else {
+                return;
+            };
             self.follow_nomination(key, &pending);
             self.queue.add_or_update(key.clone(), pending, now);
         } else {
@@ -216,6 +233,20 @@ impl Scheduler {
                 self.gated.insert(key.clone());
             }
         }
+    }
+
+    /// Reading a pod changes nothing, so the scheduler can go on after a panic in it.
+    fn read_pod<T>(&mut self, pod: &Arc<PartialPod>, read: impl FnOnce() -> T) -> Option<T> {
+        let result = try_step("read", pod, read);
+        if result.is_err() {
+            self.unreadable.push(pod.clone());
+        }
+        result.ok()
+    }
+
+    /// The pods that [`Scheduler::pod_changed`] has left out, because reading them panicked.
+    pub(crate) fn take_unreadable(&mut self) -> Vec<Arc<PartialPod>> {
+        std::mem::take(&mut self.unreadable)
     }
 
     /// The profile of an unbound pod, if this scheduler should schedule it now.
@@ -352,8 +383,9 @@ impl Scheduler {
             ..std::mem::take(&mut self.changes)
         };
         if !changes.is_empty() {
-            self.queue
-                .requeue_unschedulable(now, |pending| changes.hint(&self.cache, &self.nominations, pending));
+            self.queue.requeue_unschedulable(now, |pending| {
+                blame("requeue", &pending.pod, || changes.hint(&self.cache, &self.nominations, pending))
+            });
         }
 
         for key in std::mem::take(&mut self.displaced) {
@@ -369,12 +401,12 @@ impl Scheduler {
         }
 
         let cache = &mut self.cache;
-        let fits = |pending: &PendingPod| {
+        let mut fits = |pending: &PendingPod| {
             cache.begin_cycle(pending);
             let inter_pod = InterPodState::for_filters(cache, pending);
             !find_feasible_slots(cache, pending, &inter_pod, &NominatedSlots::default()).is_empty()
         };
-        self.queue.take_early(now, fits)
+        self.queue.take_early(now, |pending| blame("filter", &pending.pod, || fits(pending)))
     }
 
     /// The next time at which [`Scheduler::requeue_pods`] has work without an event.
@@ -385,17 +417,28 @@ impl Scheduler {
     /// Runs upstream's `schedulingCycle` for the next pod. `pick(n)` chooses among `n` equally good nodes.
     pub fn next(&mut self, now: Instant, pick: impl FnOnce(usize) -> usize) -> Option<Action> {
         let (key, pending) = self.take_next_pod(now)?;
+        let pod = pending.pod.clone();
+        Some(blame("schedule", &pod, || self.run_cycle(key, pending, now, pick)))
+    }
+
+    fn run_cycle(
+        &mut self,
+        key: ObjectKey,
+        pending: Arc<PendingPod>,
+        now: Instant,
+        pick: impl FnOnce(usize) -> usize,
+    ) -> Action {
         self.cache.begin_cycle(&pending);
         let nominated = self.nominations.slots_for(&mut self.cache, &pending);
 
         match self.filter_and_score(&pending, &nominated) {
             Decision::Assign(best) => {
                 let slot = best[pick(best.len()).min(best.len() - 1)];
-                Some(self.assume(key, pending, slot))
+                self.assume(key, pending, slot)
             }
             Decision::Refuse(fit_error) => {
                 let attempt = self.post_filter(&pending, &fit_error);
-                Some(self.handle_unschedulable(key, pending, &fit_error, attempt, now))
+                self.handle_unschedulable(key, pending, &fit_error, attempt, now)
             }
         }
     }

@@ -49,17 +49,21 @@ impl Topology {
     }
 
     fn set(&mut self, slot: usize, value: Option<&String>) {
+        if let Some(before) = self.domain_of(slot) {
+            self.members[before].remove(&slot);
+            self.slots[slot] = 0;
+        }
+        // Users choose the keys, so one that no node has must not take memory for each node.
+        let Some(value) = value else { return };
+
+        let next = self.values.len() + 1;
+        let number = *self.values.entry(value.clone()).or_insert(next);
+        self.members.resize_with(self.values.len() + 1, BTreeSet::new);
+        self.members[number].insert(slot);
         if self.slots.len() <= slot {
             self.slots.resize(slot + 1, 0);
         }
-
-        let next = self.values.len() + 1;
-        let number = value.map_or(0, |value| *self.values.entry(value.clone()).or_insert(next));
-        self.members.resize_with(self.values.len() + 1, BTreeSet::new);
-
-        let before = std::mem::replace(&mut self.slots[slot], number);
-        self.members[before].remove(&slot);
-        self.members[number].insert(slot);
+        self.slots[slot] = number;
     }
 }
 
@@ -458,4 +462,19 @@ impl PodTopologyIndex {
 
 fn value_of<'a>(node: &'a Node, label: &str) -> Option<&'a String> {
     node.metadata.labels.as_ref()?.get(label)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_that_no_node_has_takes_no_memory_for_each_node() {
+        let mut index = PodTopologyIndex::default();
+
+        index.build_columns(&["example.com/unknown"], &vec![Some(Arc::default()); 1000]);
+
+        let topology = index.topology("example.com/unknown").expect("it was built");
+        assert!(topology.slots.is_empty() && topology.members.is_empty());
+    }
 }

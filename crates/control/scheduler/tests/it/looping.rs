@@ -12,13 +12,13 @@ use crate::api::{Api, State};
 use crate::world::{sized, with};
 use crate::{node, pod, requesting};
 
-struct Running {
+pub struct Running {
     tasks: TaskTracker,
     shutdown: CancellationToken,
 }
 
 impl Running {
-    fn start(api: &Api) -> Running {
+    pub fn start(api: &Api) -> Running {
         let running = Running { tasks: TaskTracker::new(), shutdown: CancellationToken::new() };
         let context = Context {
             client: api.client(),
@@ -31,26 +31,26 @@ impl Running {
         running
     }
 
-    async fn stop(self) {
+    pub async fn stop(self) {
         self.shutdown.cancel();
         self.tasks.close();
         self.tasks.wait().await;
     }
 }
 
-fn put_node(api: &Api, name: &str, over: &Value) {
+pub fn put_node(api: &Api, name: &str, over: &Value) {
     api.put("nodes", name, serde_json::to_value(&*node(name, over)).expect("JSON"));
 }
 
-fn put_pod(api: &Api, name: &str, over: &Value) {
+pub fn put_pod(api: &Api, name: &str, over: &Value) {
     api.put("pods", name, serde_json::to_value(pod(name, over).serializable()).expect("JSON"));
 }
 
-fn on<'a>(state: &'a State, pod: &str) -> &'a str {
+pub fn on<'a>(state: &'a State, pod: &str) -> &'a str {
     state.pods[pod]["spec"]["nodeName"].as_str().unwrap_or("")
 }
 
-fn condition<'a>(state: &'a State, pod: &str, field: &str) -> &'a str {
+pub fn condition<'a>(state: &'a State, pod: &str, field: &str) -> &'a str {
     state.pods[pod]["status"]["conditions"][0][field].as_str().unwrap_or("")
 }
 

@@ -7,6 +7,7 @@ mod dra;
 mod filters;
 mod looping;
 mod nominations;
+mod panics;
 mod preemption;
 mod profiles;
 mod queue;

@@ -7,14 +7,20 @@ use serde_json::Value;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 
-/// The keys that every record may have. A field of such a name gets an underscore appended.
-const RESERVED_KEYS: [&str; 6] = ["ts", "caller", "logger", "level", "msg", "v"];
+use super::limits::shorten;
 
-/// Writes `event`, which happened `micros` microseconds after the epoch.
-pub(crate) fn write(out: &mut dyn fmt::Write, event: &Event<'_>, micros: i64) -> fmt::Result {
+/// The keys that every record may have. A field of such a name gets an underscore appended.
+const RESERVED_KEYS: [&str; 7] = ["ts", "caller", "logger", "level", "msg", "v", "omitted"];
+
+/// Writes `event`, which happened `micros` microseconds after the epoch, and after `omitted` like it were left out.
+pub(crate) fn write(out: &mut dyn fmt::Write, event: &Event<'_>, micros: i64, omitted: u64) -> fmt::Result {
     let metadata = event.metadata();
     let mut fields = Fields::default();
     event.record(&mut fields);
+    if omitted > 0 {
+        write!(fields.pairs, ",\"omitted\":{omitted}")?;
+    }
+
     // As upstream's, an error record has no verbosity.
     let (level, verbosity) = match *metadata.level() {
         Level::ERROR => ("error", ""),
@@ -36,9 +42,9 @@ pub(crate) fn write(out: &mut dyn fmt::Write, event: &Event<'_>, micros: i64) ->
     )
 }
 
-/// A JSON string without characters that could drive a terminal.
+/// A JSON string of limited length, without characters that could drive a terminal.
 fn quote(text: &str) -> String {
-    terminal::json(&Value::from(text))
+    terminal::json(&Value::from(shorten(text)))
 }
 
 #[derive(Default)]
@@ -106,7 +112,7 @@ mod tests {
 
     impl<S: tracing::Subscriber> Layer<S> for Capture {
         fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-            write(&mut *self.0.lock().expect("not poisoned"), event, 1_500_007).expect("written");
+            write(&mut *self.0.lock().expect("not poisoned"), event, 1_500_007, 3).expect("written");
         }
     }
 
@@ -125,7 +131,7 @@ mod tests {
         assert!(records[0]["caller"].take().as_str().is_some_and(|caller| caller.contains("json.rs:")));
         let expected = json!({
             "ts": 1500.007, "caller": null, "logger": "kubelet", "level": "info", "msg": format!("started {hostile}"),
-            "v": 0, "pod": hostile, "count": 2, "ready": true, "ts_": null,
+            "v": 0, "pod": hostile, "count": 2, "ready": true, "ts_": null, "omitted": 3,
         });
         assert_eq!(records[0], expected);
         assert_eq!((&records[1]["err"], records[1].get("v")), (&json!("no disk"), None));

@@ -1,14 +1,16 @@
 //! The log of a Skiff process: its filter, and its records as text or JSON on standard error.
 //!
 //! Control characters are escaped in both formats. Text from objects can then neither drive a terminal nor forge a
-//! record, whichever component logs it.
+//! record, whichever component logs it. The length of a record and the rate of failures are limited here too.
 
 mod json;
+mod limits;
 mod moved_targets;
 
 use std::ffi::OsString;
 use std::fmt;
-use std::io::{self, Write};
+use std::io;
+use std::sync::{Mutex, PoisonError};
 
 use api_client::options::{LogFormat, extend_log_filter, log_format, on_log_directives, set_log_format};
 use api_machinery::clock::Clock;
@@ -19,6 +21,8 @@ use tracing::Event;
 use tracing_subscriber::fmt::format::{DefaultFields, Format, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent};
 use tracing_subscriber::{EnvFilter, Registry};
+
+use self::limits::{FailureLimit, Source, shorten};
 
 /// The environment variable of `--logging-format`.
 pub const FORMAT_VARIABLE: &str = "SKIFF_LOGGING_FORMAT";
@@ -41,8 +45,8 @@ pub fn init(flags: &LoggingFlags, line: &CommandLine) {
         // It would report an unwritable log with `eprintln!`, which then panics.
         .log_internal_errors(false)
         .with_env_filter(filter.unwrap_or_else(|_| EnvFilter::new("info")))
-        .event_format(SelectedFormat { text: Format::default(), clock: Clock::system() })
-        .with_writer(|| EscapedStderr)
+        .event_format(SelectedFormat::new(Clock::system()))
+        .with_writer(io::stderr)
         .with_filter_reloading();
     let handle = log.reload_handle();
     log.init();
@@ -81,12 +85,17 @@ fn component_formats(words: &[OsString]) -> Vec<LogFormat> {
     words.iter().filter_map(format).collect()
 }
 
-/// The default hook prints plain text, which would break a JSON log.
+/// The default hook prints plain text, which would break a JSON log. It also knows no limits, although a panic over one
+/// object is repeated with each retry and may quote the object. It is kept for those who ask for a backtrace.
 fn log_panics_as_records() {
     let default = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| match log_format() {
-        LogFormat::Json => tracing::error!(target: "skiff", "{panic}"),
-        LogFormat::Text => default(panic),
+    let wants_backtrace = std::env::var_os("RUST_BACKTRACE").is_some_and(|value| value != "0");
+    std::panic::set_hook(Box::new(move |panic| {
+        let is_logged = tracing::enabled!(target: "skiff", tracing::Level::ERROR);
+        if log_format() == LogFormat::Text && (wants_backtrace || !is_logged) {
+            return default(panic);
+        }
+        tracing::error!(target: "skiff", "{panic}");
     }));
 }
 
@@ -116,6 +125,21 @@ pub fn print_error(error: &anyhow::Error) {
 struct SelectedFormat {
     text: Format,
     clock: Clock,
+    failures: Mutex<FailureLimit>,
+}
+
+impl SelectedFormat {
+    fn new(clock: Clock) -> Self {
+        Self { text: Format::default(), clock, failures: Mutex::default() }
+    }
+
+    /// `None` if the record is left out, and otherwise how many like it were.
+    fn admit(&self, event: &Event<'_>) -> Option<u64> {
+        let Some(source) = Source::of_failure(event) else {
+            return Some(0);
+        };
+        self.failures.lock().unwrap_or_else(PoisonError::into_inner).admit(source, self.clock.now())
+    }
 }
 
 impl FormatEvent<Registry, DefaultFields> for SelectedFormat {
@@ -125,26 +149,21 @@ impl FormatEvent<Registry, DefaultFields> for SelectedFormat {
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        match log_format() {
-            LogFormat::Text => self.text.format_event(context, writer, event),
-            LogFormat::Json => json::write(&mut writer, event, self.clock.now().as_microsecond()),
+        let Some(omitted) = self.admit(event) else {
+            return Ok(());
+        };
+        if log_format() == LogFormat::Json {
+            return json::write(&mut writer, event, self.clock.now().as_microsecond(), omitted);
         }
-    }
-}
 
-/// Standard error for `tracing_subscriber`, which writes each record with one call.
-struct EscapedStderr;
-
-impl Write for EscapedStderr {
-    fn write(&mut self, record: &[u8]) -> io::Result<usize> {
-        let text = String::from_utf8_lossy(record);
-        let line = escape(text.strip_suffix('\n').unwrap_or(&text)) + "\n";
-        io::stderr().write_all(line.as_bytes())?;
-        Ok(record.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        io::stderr().flush()
+        let mut record = String::new();
+        self.text.format_event(context, Writer::new(&mut record), event)?;
+        let line = escape(record.strip_suffix('\n').unwrap_or(&record));
+        writer.write_str(&shorten(&line))?;
+        if omitted > 0 {
+            write!(writer, " omitted={omitted}")?;
+        }
+        writeln!(writer)
     }
 }
 
@@ -159,5 +178,31 @@ mod tests {
         assert_eq!(formats("server --kubelet-arg logging-format=json"), [LogFormat::Json]);
         assert_eq!(formats("server --kube-apiserver-arg=--logging_format=text"), [LogFormat::Text]);
         assert!(formats("server --node-label a/logging-format=json --kubelet-arg v=2").is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failures_add_little_to_the_log_whatever_their_number_and_text() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let log = tracing_subscriber::fmt()
+            .event_format(SelectedFormat::new(Clock::simulated(jiff::Timestamp::UNIX_EPOCH)))
+            .with_writer(file.reopen().expect("it exists"));
+        let _guard = tracing::subscriber::set_default(log.finish());
+        let error = "\nERROR forged\u{1b}[2J".repeat(1000);
+        let fail = |controller: &str| tracing::info!(controller, %error, "failed to reconcile");
+
+        for _ in 0..500 {
+            fail("job");
+            tracing::info!("started a container");
+        }
+        fail("deployment");
+        tokio::time::advance(std::time::Duration::from_secs(10)).await;
+        fail("job");
+
+        let text = std::fs::read_to_string(file.path()).expect("a log");
+        let count = |part: &str| text.lines().filter(|line| line.contains(part)).count();
+        assert_eq!([count("\"job\""), count("\"deployment\""), count("started")], [101, 1, 500]);
+        assert_eq!(text.lines().count(), 602);
+        assert!(text.lines().all(|line| line.len() < 4200 && escape(line) == line));
+        assert!(text.ends_with(" omitted=400\n"));
     }
 }

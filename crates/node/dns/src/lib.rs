@@ -8,6 +8,7 @@ pub mod answer;
 mod config_maps;
 mod corefile;
 pub mod forward;
+mod forward_limit;
 mod message;
 mod namespaces_and_nodes;
 mod node;

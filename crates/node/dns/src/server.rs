@@ -1,13 +1,12 @@
 //! The UDP and TCP listeners. Forwarded queries, connections and idle time are limited.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
 use small_code::SpawnBoxed;
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -18,11 +17,11 @@ use crate::answer::{
     Transport, Verdict, complete_cname_response, fit_datagram, rotated_answer, server_failure,
 };
 use crate::forward::{Forwarder, Upstreams, read_frame, write_frame};
+use crate::forward_limit::ForwardLimit;
 use crate::plugins::{Outcome, restore_name};
 use crate::zone::{SharedZone, Zone};
 
 pub(crate) const DNS_PORT: u16 = 53;
-const MAX_FORWARDS: usize = 1000;
 const MAX_CONNECTIONS: usize = 1024;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_QUERY_BYTES: usize = 4096;
@@ -63,7 +62,7 @@ struct QueryHandler {
     zone: SharedZone,
     forwarder: Arc<Forwarder>,
     entropy: Entropy,
-    forward_permits: Arc<Semaphore>,
+    forward_limit: Arc<ForwardLimit>,
 }
 
 /// How far a query can be resolved without an upstream server.
@@ -96,12 +95,7 @@ impl Server {
         };
         let tcp = tcp.map_err(failed)?;
         let udp = UdpSocket::bind(tcp.local_addr().map_err(failed)?).await.map_err(failed)?;
-        let shared = QueryHandler {
-            zone,
-            forwarder,
-            entropy,
-            forward_permits: Arc::new(Semaphore::new(MAX_FORWARDS)),
-        };
+        let shared = QueryHandler { zone, forwarder, entropy, forward_limit: Arc::default() };
         Ok(Self { udp, tcp, shared })
     }
 
@@ -143,7 +137,9 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: QueryHandler, tasks: TaskTrac
                 let query = query.to_vec();
                 let checks = tasks.clone();
                 tasks.spawn_isolated(async move {
-                    if let Some(bytes) = shared.respond(lookup, &query, Transport::Udp, &checks).await {
+                    if let Some(bytes) =
+                        shared.respond(lookup, &query, Transport::Udp, client.ip(), &checks).await
+                    {
                         send(&socket, &bytes, client).await;
                     }
                 });
@@ -165,7 +161,8 @@ async fn serve_tcp(listener: Listener, shared: QueryHandler, tasks: TaskTracker)
         let shared = shared.clone();
         let checks = tasks.clone();
         tasks.spawn_isolated(async move {
-            if let Some(Err(error)) = slot.run(serve_connection(stream, &shared, &checks)).await {
+            if let Some(Err(error)) = slot.run(serve_connection(stream, client.ip(), &shared, &checks)).await
+            {
                 tracing::debug!(%client, %error, "connection closed");
             }
         });
@@ -175,13 +172,14 @@ async fn serve_tcp(listener: Listener, shared: QueryHandler, tasks: TaskTracker)
 /// Serves queries until the client closes the connection or is idle.
 async fn serve_connection(
     mut stream: TcpStream,
+    client: IpAddr,
     shared: &QueryHandler,
     tasks: &TaskTracker,
 ) -> std::io::Result<()> {
     while let Ok(query) = timeout(IDLE_TIMEOUT, read_frame(&mut stream)).await {
         let query = query?;
         let lookup = shared.answer(&query, Transport::Tcp);
-        if let Some(bytes) = shared.respond(lookup, &query, Transport::Tcp, tasks).await {
+        if let Some(bytes) = shared.respond(lookup, &query, Transport::Tcp, client, tasks).await {
             write_frame(&mut stream, &bytes).await?;
         }
     }
@@ -211,15 +209,17 @@ impl QueryHandler {
         Lookup { verdict, rewritten }: Lookup,
         original: &[u8],
         transport: Transport,
+        client: IpAddr,
         tasks: &TaskTracker,
     ) -> Option<Vec<u8>> {
         let query = rewritten.as_deref().unwrap_or(original);
         let mut answer = match verdict {
             Verdict::Answer(bytes) => Some(bytes),
             Verdict::Ignore => return None,
-            Verdict::Forward => self.query_upstream(original, query, transport, tasks).await,
+            Verdict::Forward => self.query_upstream(original, query, transport, client, tasks).await,
             Verdict::Follow(target_query) => {
-                let target = self.resolve_target(&target_query, transport, tasks).await.unwrap_or_default();
+                let target =
+                    self.resolve_target(&target_query, transport, client, tasks).await.unwrap_or_default();
                 match complete_cname_response(&self.zone(), query, &target, transport) {
                     Verdict::Answer(bytes) => Some(bytes),
                     Verdict::Forward | Verdict::Follow(_) | Verdict::Ignore => None,
@@ -241,13 +241,14 @@ impl QueryHandler {
         &self,
         query: &[u8],
         transport: Transport,
+        client: IpAddr,
         tasks: &TaskTracker,
     ) -> Option<Vec<u8>> {
         let outcome = self.forwarder.stub_domains().apply_plugins(query, transport);
         match outcome {
             Outcome::Answer(bytes) => Some(bytes),
             Outcome::Unchanged | Outcome::Rewritten(_) => {
-                self.query_upstream(query, query, transport, tasks).await
+                self.query_upstream(query, query, transport, client, tasks).await
             }
         }
     }
@@ -257,9 +258,10 @@ impl QueryHandler {
         original: &[u8],
         query: &[u8],
         transport: Transport,
+        client: IpAddr,
         tasks: &TaskTracker,
     ) -> Option<Vec<u8>> {
-        let _permit = self.forward_permits.try_acquire().ok()?;
+        let _permit = self.forward_limit.try_acquire(client)?;
         self.forwarder.forward_as(original, query, transport, tasks).await
     }
 }

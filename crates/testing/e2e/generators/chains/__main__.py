@@ -1,6 +1,7 @@
 """`generate` writes the chains of cases.py, and roots.crt for the servers' --client-ca-file.
 
-`check` exits with 1 if a server on this machine accepts or refuses a chain against that table.
+`check` exits with 1 if a server on this machine accepts or refuses a chain against that table. Where the table has no
+verdict, that of the first server counts.
 """
 
 import argparse
@@ -34,7 +35,8 @@ def generate(directory: Path) -> None:
         chain, key = issue_chain(directory, case.name, case.chain)
         roots.append(roots[0] if case.trusted is None else chain[case.trusted])
         (directory / f"{case.name}.crt").write_text(roots[-1])
-        (directory / f"{case.name}.pem").write_text("".join(reversed(chain)) + key.read_text())
+        authorities = chain[:-1] if case.has_root_first else reversed(chain[:-1])
+        (directory / f"{case.name}.pem").write_text("".join([chain[-1], *authorities, key.read_text()]))
     (directory / "roots.crt").write_text("".join(roots))
 
 
@@ -125,12 +127,14 @@ def check(directory: Path, servers: list[ApiServer]) -> list[str]:
     webhooks = [start_webhook(directory, case, version) for case, version in trials]
 
     failures = []
+    verdicts = {case.name: case.accepted_as for case in CASES if case.accepted_as is not None}
     for server in servers:
         server.register(webhooks)
         for case, version in trials:
             accepted_as = tuple(role for role in ["client", "webhook"] if server.accepts(role, case, version))
-            if accepted_as != case.accepted_as:
-                failures.append(f"port {server.port} accepts {case.name} ({version}) as {accepted_as}, not {case.accepted_as}")
+            expected = verdicts.setdefault(case.name, accepted_as)
+            if accepted_as != expected:
+                failures.append(f"port {server.port} accepts {case.name} ({version}) as {accepted_as}, not {expected}")
     return failures
 
 

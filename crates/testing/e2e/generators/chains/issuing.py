@@ -8,6 +8,7 @@ from pathlib import Path
 SEQUENCE = 0x30
 BIT_STRING = 0x03
 UTC_TIME = 0x17
+GENERALIZED_TIME = 0x18
 
 
 @dataclass(frozen=True)
@@ -22,6 +23,15 @@ class Certificate:
     #: The last two digits of the years in which it begins and ends. By default it is valid now.
     years: tuple[str, str] = ("20", "49")
     has_wrong_signature: bool = False
+    #: Whether it ends at RFC 5280's "no expiry" instead.
+    never_expires: bool = False
+    #: Whether it claims version 1, although it has extensions.
+    hides_version: bool = False
+    #: The position in the chain of the certificate whose name it has, and of the one whose key. By default its own.
+    name_of: int | None = None
+    key_of: int | None = None
+    #: Bytes of the extensions, and what they are replaced by, in hexadecimal.
+    patch: tuple[str, str] = ("", "")
 
 
 def openssl(*arguments: str | Path) -> bytes:
@@ -74,9 +84,15 @@ def rewrite(der: bytes, wanted: Certificate, issuer_key: Path) -> bytes:
     """Sets the validity and the version, for which each release of openssl has other options, and signs again."""
     body, algorithm, _ = children(der)
     fields = children(body)
-    fields[4] = encode(SEQUENCE, b"".join(encode(UTC_TIME, f"{year}0101000000Z".encode()) for year in wanted.years))
+    times = [encode(UTC_TIME, f"{year}0101000000Z".encode()) for year in wanted.years]
+    if wanted.never_expires:
+        times[1] = encode(GENERALIZED_TIME, b"99991231235959Z")
+    fields[4] = encode(SEQUENCE, b"".join(times))
+    fields[-1] = fields[-1].replace(*map(bytes.fromhex, wanted.patch))
     if wanted.extensions is None:
         fields = fields[1:7]
+    elif wanted.hides_version:
+        fields = fields[1:]
     body = encode(SEQUENCE, b"".join(fields))
 
     message = issuer_key.with_name("message")
@@ -90,7 +106,8 @@ def rewrite(der: bytes, wanted: Certificate, issuer_key: Path) -> bytes:
 
 def issue_chain(directory: Path, name: str, chain: list[Certificate]) -> tuple[list[str], Path]:
     """Returns the certificates in PEM, from the root to the leaf, and the leaf's key."""
-    keys = [key_file(directory, wanted.key, depth) for depth, wanted in enumerate(chain)]
+    owners = [depth if wanted.key_of is None else wanted.key_of for depth, wanted in enumerate(chain)]
+    keys = [key_file(directory, chain[owner].key, owner) for owner in owners]
     issuer = directory / "issuer.crt"
     config = directory / "extensions"
     issued = []
@@ -99,7 +116,8 @@ def issue_chain(directory: Path, name: str, chain: list[Certificate]) -> tuple[l
         issuer_key = keys[max(depth - 1, 0)]
         signer: list[str | Path] = ["-CA", issuer, "-CAkey", issuer_key] if depth else []
         config.write_text("\n".join(["[all]", "authorityKeyIdentifier=none", *(wanted.extensions or ["nsComment=none"])]))
-        options = f"-subj /O=system:masters/CN={name}-{depth} -set_serial {wanted.serial} -outform DER {wanted.signing}"
+        common_name = f"{name}-{depth if wanted.name_of is None else wanted.name_of}"
+        options = f"-subj /O=system:masters/CN={common_name} -set_serial {wanted.serial} -outform DER {wanted.signing}"
         der = openssl("req", "-x509", "-key", keys[depth], "-config", config, "-extensions", "all", *signer, *options.split())
 
         issued.append(ssl.DER_cert_to_PEM_cert(rewrite(der, wanted, issuer_key)))

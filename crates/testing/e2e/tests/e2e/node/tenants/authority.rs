@@ -22,7 +22,7 @@ pub(super) fn an_add_on_cannot_write_the_servers_records(cluster: &Cluster) {
     until(30, "the role takes effect", || cluster.try_kubectl(&format!("{ADD_ON} get leases")).is_ok());
 
     let records = cluster.kubectl("-n kube-system get configmaps,leases -o name");
-    assert!(records.contains("skiff-cluster-settings") && records.contains("/apiserver-"), "{records}");
+    assert!(records.contains("skiff-cluster-settings"), "{records}");
     for record in records.lines().filter(|record| !OPEN_RECORDS.contains(record)) {
         for command in [format!("annotate {record} example.com/note=1"), format!("delete {record}")] {
             let refusal = cluster.try_kubectl(&format!("{ADD_ON} {command}")).expect_err(&command);
@@ -30,6 +30,15 @@ pub(super) fn an_add_on_cannot_write_the_servers_records(cluster: &Cluster) {
         }
     }
     cluster.kubectl(&format!("{ADD_ON} create configmap skiff-dashboards"));
+
+    // A single server has no Lease, and the add-on cannot announce a second one.
+    let labels = json!({"apiserver.kubernetes.io/identity": "kube-apiserver"});
+    let lease = object("coordination.k8s.io/v1", "Lease", "mine", json!({"metadata": {"labels": labels}}));
+    let file = cluster.state().join("lease.json");
+    std::fs::write(&file, lease.to_string()).expect("a manifest");
+    let refusal =
+        cluster.try_kubectl(&format!("{ADD_ON} create -f {}", file.display())).expect_err("no server");
+    assert!(refusal.contains("announces an API server"), "{refusal}");
 
     // Not even an administrator speaks for the servers' flags.
     let patch = r#"-n kube-system patch configmap skiff-cluster-settings -p '{"data": {"flannel-backend": "host-gw"}}'"#;

@@ -125,7 +125,7 @@ shell('"$SKIFF" cluster kill node-3');
 test('a bad image is found, explained and reverted', async () => {
   await see(page, '#control-plane', /Scheduler\s*Healthy.*Store\s*Available.*API server\s*Valid for/);
   kubectl('set image deployment/web web=skiff.local/busybox:typo');
-  await see(page, '.problem:has(.remedy .command):has(pre)', /Deployment web.*busybox:typo.*--context=/s);
+  await see(page, '.problem:has(.remedy .command):has(q)', /Deployment web.*busybox:typo.*--context=/s);
   await assertAccessible(page);
   await page.click('.problem h3 a:text("Deployment web")');
   await see(page, '.vertex.broken', 'ErrImageNeverPull');

@@ -1,7 +1,7 @@
-//! The scheduling queue. Active pods are ordered by priority, then age. An unschedulable pod waits for a cluster event
-//! that may help it, or five minutes. A pod that failed, or was requeued soon after an attempt, backs off
-//! exponentially; it is taken early if it fits and no pod is active. A pod that is being bound or reported is in flight
-//! (taken).
+//! The scheduling queue. Active pods are ordered by priority, then by the round in which they became active, then by age.
+//! An unschedulable pod waits for a cluster event that may help it, or five minutes. A pod that failed, or was requeued
+//! soon after an attempt, backs off exponentially; it is taken early if it fits and no pod is active. A pod that is being
+//! bound or reported is in flight (taken).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +17,8 @@ use crate::pod_info::PendingPod;
 
 /// The `event` of a pod that is requeued after an attempt.
 const ATTEMPT_FAILURE: &str = "ScheduleAttemptFailure";
+/// Within a round the oldest pod goes first. Without rounds, old pods that keep failing would never let a newer one through.
+const ROUND: Duration = Duration::from_secs(1);
 
 /// Whether a cluster event makes an unschedulable pod worth retrying.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,6 +35,7 @@ pub enum QueueingHint {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     priority: Reverse<i32>,
+    round: u64,
     created: Timestamp,
     /// Makes ranks unique: many pods are created in the same second.
     arrival: u64,
@@ -116,6 +119,8 @@ pub struct Queue {
     /// Taken pods that an event may help: not those that are being bound.
     in_flight: BTreeSet<ObjectKey>,
     arrivals: u64,
+    round: u64,
+    round_ends: Option<Instant>,
     backoff_policy: Backoff,
 }
 
@@ -158,7 +163,12 @@ impl Queue {
         self.arrivals += 1;
         let created =
             pending.pod.metadata.creation_timestamp.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
-        let rank = Rank { priority: Reverse(pending.info.priority), created, arrival: self.arrivals };
+        let rank = Rank {
+            priority: Reverse(pending.info.priority),
+            round: self.round,
+            created,
+            arrival: self.arrivals,
+        };
         self.active.insert(rank, key.clone());
 
         let entry = Entry {
@@ -208,6 +218,7 @@ impl Queue {
         entry.sub_queue = sub_queue;
         match sub_queue {
             SubQueue::Active => {
+                entry.rank.round = self.round;
                 self.active.insert(entry.rank, key.clone());
             }
             SubQueue::Backoff(due) => {
@@ -264,6 +275,11 @@ impl Queue {
     }
 
     fn take_one(&mut self, key: ObjectKey, now: Instant) -> Option<(ObjectKey, Arc<PendingPod>)> {
+        if self.round_ends.is_none_or(|end| end <= now) {
+            self.round += 1;
+            self.round_ends = Some(now + ROUND);
+        }
+
         self.enter_sub_queue(&key, SubQueue::InFlight(QueueingHint::None));
         let entry = self.pods.get_mut(&key)?;
         entry.attempts += 1;

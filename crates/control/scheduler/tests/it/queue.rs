@@ -149,3 +149,21 @@ async fn an_unschedulable_timeout_of_zero_does_not_skip_backoff() {
     advance(Duration::from_secs(1)).await;
     assert_eq!(take(&mut queue).as_deref(), Some("p"));
 }
+
+#[test]
+fn old_pods_that_keep_failing_do_not_hold_up_a_new_one() {
+    let mut queue = Queue::default();
+    let mut now = Instant::now();
+    for name in (0..20).map(|number| format!("failing-{number}")).chain(["new".to_owned()]) {
+        queue.add_or_update(key(&name), Arc::new(requested(pod(&name, &json!({})))), now);
+    }
+
+    // The attempts are so slow that some backoff has always expired.
+    for _ in 0..20 {
+        let (taken, _) = queue.take(now).expect("a pod");
+        now += Duration::from_secs(1);
+        queue.retry_after_backoff(&taken, now);
+        queue.activate_due(now);
+    }
+    assert_eq!(queue.take(now).expect("a pod").0, key("new"));
+}

@@ -39,6 +39,8 @@ pub const NAME: &str = "skiff-servicelb";
 
 /// Changes within this interval cause one sync.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
+/// A sync writes one Service after the other, so a namespace with more changes continues in the next one.
+const MAX_WRITES_PER_NAMESPACE: usize = 32;
 const RETRY_BACKOFF: Backoff = Backoff::from_millis(500, 30_000);
 /// How long a Service is pending before it gets an event.
 const PENDING_GRACE: Duration = Duration::from_secs(5);
@@ -158,12 +160,21 @@ impl Controller {
 
         let mut before = std::mem::take(&mut self.problems);
         let mut succeeded = true;
+        let mut writes: BTreeMap<Option<&str>, usize> = BTreeMap::new();
         for service in services {
+            let written = writes.entry(service.metadata.namespace.as_deref()).or_default();
+            if *written == MAX_WRITES_PER_NAMESPACE {
+                self.problems.extend(before.remove_entry(&service.metadata.uid));
+                self.changed.notify_one();
+                continue;
+            }
+
             let assignment = assignments.remove(&ObjectKey::of(service));
             let (outcome, problem) = match assignment {
                 Some(assignment) => (self.assign(service, &assignment).await, assignment.problem),
                 None => (self.release(service).await, status::unmanaged_problem(service, why_off.as_deref())),
             };
+            *written += usize::from(outcome == WriteOutcome::Written);
             succeeded &= outcome != WriteOutcome::Failed;
             if let Some(problem) = problem {
                 self.report_problem(service, problem, before.remove(&service.metadata.uid));

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::rc::Rc;
 
 use api_client::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, Service, ServiceSpec};
@@ -73,6 +74,9 @@ pub(super) const PORT_CONFLICT: &str = "PortConflict";
 /// The reason of any other problem.
 pub(super) const PENDING: &str = "LoadBalancerPending";
 
+/// The status repeats every port for every address. No object has space for more, and building it would take gigabytes.
+const MAX_STATUS_PORTS: usize = 100_000;
+
 /// Why a Service gets no address.
 #[derive(Debug, thiserror::Error)]
 enum NoAddress {
@@ -86,6 +90,10 @@ enum NoAddress {
     NoLocalEndpoint,
     #[error("no eligible node has an {} address other than loopback", .0.join(" or "))]
     MissingFamilies(Vec<String>),
+    #[error(
+        "its ports on all of its addresses are more than the {MAX_STATUS_PORTS} that the status can list"
+    )]
+    TooManyPorts,
 }
 
 /// The addresses of a Service and the ports that are served on them.
@@ -119,9 +127,10 @@ pub(super) fn plan(managed: &[&Service], cluster: &Cluster<'_>) -> BTreeMap<Obje
         claims.add(port, PortOwner::Skiff(reserved.user), None);
     }
     for request in &mut requests {
+        let nodes = Rc::new(request.node_names());
         for port in granted_ports(request.service).intersection(&request.wanted) {
             if claims.conflict(port, request).is_none() {
-                claims.add(port.clone(), PortOwner::Service(request.key.clone()), Some(request.node_names()));
+                claims.add(port.clone(), PortOwner::Service(request.key.clone()), Some(nodes.clone()));
                 request.granted.insert(port.clone());
             }
         }
@@ -134,8 +143,9 @@ pub(super) fn plan(managed: &[&Service], cluster: &Cluster<'_>) -> BTreeMap<Obje
         let missing: Vec<Port> = request.wanted.difference(&request.granted).cloned().collect();
         let conflict = missing.iter().find_map(|port| claims.conflict(port, &request));
         if conflict.is_none() {
+            let nodes = Rc::new(request.node_names());
             for port in missing {
-                claims.add(port.clone(), PortOwner::Service(request.key.clone()), Some(request.node_names()));
+                claims.add(port.clone(), PortOwner::Service(request.key.clone()), Some(nodes.clone()));
                 request.granted.insert(port);
             }
         }
@@ -238,6 +248,9 @@ impl<'a> Request<'a> {
             let external = matching(|node| &node.external);
             addresses.extend(if external.is_empty() { matching(|node| &node.internal) } else { external });
         }
+        if addresses.len() * self.granted.len() > MAX_STATUS_PORTS {
+            return Err(NoAddress::TooManyPorts);
+        }
         if addresses.is_empty() { Err(NoAddress::MissingFamilies(families)) } else { Ok(addresses) }
     }
 }
@@ -251,15 +264,16 @@ enum PortOwner {
     Service(ObjectKey),
 }
 
-/// A port's user, and the nodes on which it has the port; `None` for all.
-type PortUse<'a> = (PortOwner, Option<BTreeSet<&'a str>>);
+/// A port's user, and the nodes on which it has the port; `None` for all. A Service may have thousands of ports, which
+/// share the set.
+type PortUse<'a> = (PortOwner, Option<Rc<BTreeSet<&'a str>>>);
 
 /// The ports that are in use.
 #[derive(Default)]
 struct PortsInUse<'a>(BTreeMap<Port, Vec<PortUse<'a>>>);
 
 impl<'a> PortsInUse<'a> {
-    fn add(&mut self, port: Port, owner: PortOwner, nodes: Option<BTreeSet<&'a str>>) {
+    fn add(&mut self, port: Port, owner: PortOwner, nodes: Option<Rc<BTreeSet<&'a str>>>) {
         self.0.entry(port).or_default().push((owner, nodes));
     }
 
@@ -269,8 +283,8 @@ impl<'a> PortsInUse<'a> {
         let owner = || PortOwner::Service(ObjectKey::of(service));
         let is_external =
             |node: &&NodeFacts| spec.external_ips.iter().flatten().any(|address| node.has_address(address));
-        let external_ip_nodes: BTreeSet<&str> =
-            nodes.iter().filter(is_external).map(|node| node.name.as_str()).collect_btree();
+        let external_ip_nodes: Rc<BTreeSet<&str>> =
+            Rc::new(nodes.iter().filter(is_external).map(|node| node.name.as_str()).collect_btree());
         for port in spec.ports.iter().flatten() {
             if let Some(node_port) = port.node_port {
                 self.add((protocol(port.protocol.as_ref()), node_port), owner(), None);
@@ -294,7 +308,7 @@ impl<'a> PortsInUse<'a> {
             let is_shared =
                 |names: &BTreeSet<&str>| request.nodes.iter().any(|node| names.contains(node.name.as_str()));
             match owner {
-                _ if !nodes.as_ref().is_none_or(is_shared) => None,
+                _ if !nodes.as_deref().is_none_or(is_shared) => None,
                 PortOwner::Skiff(user) => Some((*user).to_owned()),
                 PortOwner::Service(key) => (*key != request.key).then(|| format!("Service {key}")),
             }

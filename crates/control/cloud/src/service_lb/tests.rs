@@ -153,3 +153,15 @@ fn only_a_cluster_with_the_annotation_has_it_on() {
     assert!(why_off(Mode::Default, &Namespace::default()).unwrap().contains("kubectl annotate"));
     assert!(why_off(Mode::Off("--disable servicelb"), &new).unwrap().contains("--disable servicelb"));
 }
+
+#[test]
+fn a_status_that_could_never_be_stored_is_not_built() {
+    let nodes: Vec<_> = (1..=100)
+        .map(|host| node(&format!("n{host}"), &[("InternalIP", &format!("192.0.2.{host}"))], &json!({})))
+        .collect();
+    let ports: Vec<i32> = (20_000..21_001).collect();
+
+    let lines = sync(&mut [service("wide", &ports, json!({}))], &nodes);
+
+    assert!(lines[0].contains("more than the 100000 that the status can list"), "{lines:?}");
+}

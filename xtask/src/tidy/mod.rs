@@ -1,7 +1,9 @@
 //! Checks of the code's structure: dependencies between crates, import cycles inside them, unified library features,
-//! module documentation, and file and function lengths. Formatting and lints are left to rustfmt and clippy.
+//! module documentation, limits on decompression, and file and function lengths. Formatting and lints are left to rustfmt
+//! and clippy.
 
 mod cycles;
+mod decompression;
 mod dependencies;
 mod features;
 mod imports;
@@ -23,6 +25,7 @@ pub fn run(repository: &Path) -> Result<()> {
     findings.extend(cycles::check(repository, &files)?);
     findings.extend(undocumented(repository, &files)?);
     findings.extend(unescaped_clients(repository, &files)?);
+    findings.extend(decompression::check(repository, &files)?);
     findings.extend(lengths::check(repository, &files)?);
     for finding in &findings {
         eprintln!("{finding}");

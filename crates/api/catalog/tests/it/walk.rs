@@ -139,7 +139,9 @@ fn pointers_of_selectors_scale_and_columns_exist() {
         }
         for column in &resource.columns {
             if let Cell::Path(path) = &column.cell {
-                let pointer = path.replace('.', "/");
+                // Of an item of a list, the list must exist.
+                let field = path.split_once('[').map_or(&**path, |(list, _)| list);
+                let pointer = field.replace('.', "/");
                 assert!(leads_somewhere(root, &pointer), "{}: {path}", resource.plural);
             }
         }

@@ -31,13 +31,21 @@ fn names_and_messages_of_others_are_quoted() {
 
 #[test]
 fn two_billion_replicas_do_not_fill_the_copy() {
-    let mut copy = cluster(&[web(1), deployment("other", 1, "1m", json!({}))]);
+    let mut set = deployment("set", 1, "1m", json!({}));
+    set["kind"] = "StatefulSet".into();
+    set["spec"]["podManagementPolicy"] = "Parallel".into();
+    let mut copy = cluster(&[web(1), deployment("other", 1, "1m", json!({})), set]);
+    edit(&mut copy, "statefulsets.apps", |set| set["spec"]["replicas"] = i32::MAX.into());
     edit(&mut copy, "deployments.apps", |deployment| {
         if deployment["metadata"]["name"] == "other" {
             deployment["spec"]["replicas"] = i32::MAX.into();
         }
     });
 
-    expect(&copy, lose("b"), &["", "want over 1000 further pods get at most 100 of them: default"]);
-    expect(&copy, Change::Scale(target("deploy", "web"), 2), &["Cannot tell", "limit.what-if.skiff.dev"]);
+    let expected = [
+        "Cannot tell",
+        "Only the copy has the quota limit.what-if.skiff.dev",
+        "want over 1000 further pods get at most 100 of them: default",
+    ];
+    expect(&copy, lose("b"), &expected);
 }

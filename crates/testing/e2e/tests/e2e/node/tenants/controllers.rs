@@ -148,7 +148,7 @@ fn failing_references_add_little_to_the_log(cluster: &Cluster) {
     });
     let read_log = || std::fs::read_to_string(cluster.state().join("server.log")).expect("the server's log");
     until(60, "the log counts what it leaves out", || {
-        read_log().lines().any(|line| line.contains("Forged") && line.contains(" omitted="))
+        read_log().lines().any(|line| line.contains("garbage-collector") && line.contains(" omitted="))
     });
     assert_eq!(read_log().lines().find(|line| line.len() > 4200 || line.starts_with("ERROR x")), None);
 }

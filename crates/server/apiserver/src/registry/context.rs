@@ -9,7 +9,6 @@ use api_machinery::status::ApiError;
 use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard};
 
-use crate::turns::FairTurns;
 use super::sections::KnownSections;
 use crate::admission_chain::AdmissionChain;
 use crate::allocation::ServiceAllocator;
@@ -18,6 +17,7 @@ use crate::conversion::Converter;
 use crate::history::History;
 use crate::memory::MemoryBudgets;
 use crate::storage::{StorageBackend, store_error};
+use crate::turns::FairTurns;
 use crate::types::Gate;
 use crate::watch::{Cache, CachedObject};
 

@@ -30,6 +30,12 @@ head --bytes -9 install.sh | refuses "end of file" user sh
 [ "$(cat .local/bin/skiff)" = earlier ]
 [ "$(ls -A .local/bin)" = skiff ]
 
+# wget follows any redirect, so the script reads the headers.
+mkdir without-curl
+for program in sh id uname tr mkdir mktemp rm grep cat sha256sum tar gzip; do ln -s "$(command -v $program)" without-curl; done
+printf '#!/bin/sh\necho "  Location: %s" >&2\n' $server/whole/SHA256SUMS | install /dev/stdin without-curl/wget
+refuses "redirects from https" env PATH="$PWD/without-curl" INSTALL_SKIFF_URL=https://127.0.0.1:8000 sh install.sh binary
+
 install_on() { # install_on MACHINE
   mkdir -p "$1"
   # shellcheck disable=SC2016 # The fake uname expands it.

@@ -4,7 +4,7 @@ use std::panic::AssertUnwindSafe;
 
 use anyhow::{Context as _, Result};
 use futures::FutureExt as _;
-use tokio::runtime::{Builder, RngSeed};
+use tokio::runtime::Builder;
 use tokio_util::sync::CancellationToken;
 use why::{Cause, ObjectQuery, Text, text};
 
@@ -33,11 +33,7 @@ pub fn run(
 /// Runs `work` and the tasks that it starts on virtual time. A panic of a task fails the trial, and not the console that runs it.
 fn simulate<T>(seed: u64, work: impl Future<Output = T>) -> Result<T> {
     // Without an I/O driver, no component can open a connection.
-    let runtime = Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
-        .build()?;
+    let runtime = seeded_builder(seed).enable_time().start_paused(true).build()?;
 
     // The components' log would read as if it were about the real cluster.
     let is_debugging = tracing::enabled!(tracing::Level::DEBUG);
@@ -50,6 +46,20 @@ fn simulate<T>(seed: u64, work: impl Future<Output = T>) -> Result<T> {
         if panicked.is_cancelled() { None } else { output }
     });
     output.context("a component of the copy has panicked")
+}
+
+/// With the seed, tokio's own choices repeat too, such as the branch of a `select!`.
+#[cfg(tokio_unstable)]
+fn seeded_builder(seed: u64) -> Builder {
+    let mut builder = Builder::new_current_thread();
+    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
+    builder
+}
+
+/// `cargo install` does not read this repository's `.cargo/config.toml`. Any of tokio's choices gives a possible order of events.
+#[cfg(not(tokio_unstable))]
+fn seeded_builder(_seed: u64) -> Builder {
+    Builder::new_current_thread()
 }
 
 async fn try_change(cluster: &PreparedCluster, change: &Change, seed: u64) -> Result<Outcome> {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::names;
 use api_machinery::value_ext::ValueExt;
+use futures::future::BoxFuture;
 use kube::Client;
 use serde_json::Value;
 use small_code::{CollectBTree, StableSort};
@@ -91,7 +92,16 @@ pub(crate) async fn read_object(
 ///
 /// # Errors
 /// The kind or object does not exist, or the user may not read it.
-pub async fn explain_object(
+pub fn explain_object<'a>(
+    client: &'a Client,
+    namespace: &'a str,
+    query: &'a ObjectQuery,
+) -> BoxFuture<'a, Result<Explanation, Error>> {
+    // Boxed here and below, or each crate that awaits it would compile all of the reading again.
+    Box::pin(read_and_explain(client, namespace, query))
+}
+
+async fn read_and_explain(
     client: &Client,
     namespace: &str,
     query: &ObjectQuery,
@@ -123,7 +133,14 @@ pub async fn explain_object(
 ///
 /// # Errors
 /// A list request failed.
-pub async fn explain_unhealthy(
+pub fn explain_unhealthy<'a>(
+    client: &'a Client,
+    namespace: Option<&'a str>,
+) -> BoxFuture<'a, Result<Vec<(String, Explanation)>, Error>> {
+    Box::pin(list_unhealthy(client, namespace))
+}
+
+async fn list_unhealthy(
     client: &Client,
     namespace: Option<&str>,
 ) -> Result<Vec<(String, Explanation)>, Error> {
@@ -140,13 +157,15 @@ pub async fn explain_unhealthy(
 ///
 /// # Errors
 /// A list request failed.
-pub async fn explain_problems(
-    client: &Client,
-    namespace: Option<&str>,
-) -> Result<(Vec<Explanation>, Vec<Unseen>), Error> {
-    let (mut found, unseen) = explain_problems_and_notes(client, namespace).await?;
-    found.retain(Explanation::has_problem);
-    Ok((found, unseen))
+pub fn explain_problems<'a>(
+    client: &'a Client,
+    namespace: Option<&'a str>,
+) -> BoxFuture<'a, Result<(Vec<Explanation>, Vec<Unseen>), Error>> {
+    Box::pin(async move {
+        let (mut found, unseen) = explain_problems_and_notes(client, namespace).await?;
+        found.retain(Explanation::has_problem);
+        Ok((found, unseen))
+    })
 }
 
 /// Like [`explain_problems`], followed by the objects that only have notes.

@@ -1,5 +1,6 @@
 //! Plans the local-path provisioner's next step for a PVC or a released PV. Pure.
 
+use api_client::api::Decode;
 use api_client::events::reference;
 use api_machinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
@@ -209,7 +210,8 @@ fn new_volume(
                 {"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": [hostname]}]}]}},
         },
     });
-    serde_json::from_value(volume).expect("it is written as volumes are")
+    // By way of text, because `from_value` would compile a second decoder for PVs.
+    PersistentVolume::decode(&volume.to_string()).expect("it is written as volumes are")
 }
 
 fn expansion_step(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> ClaimStep {

@@ -46,8 +46,8 @@ pub fn diagnose(snapshot: &ClusterSnapshot, chart: &Value) -> Diagnosis {
 }
 
 fn no_trusted_node() -> Cause {
-    Cause::new("its Job has cluster-admin, and there is no node of a server to run it").fix(advice!(
-        "Give a node that you trust like a server the label {}=true.",
+    Cause::new("its Job has cluster-admin, and no server has a schedulable node to run it").fix(advice!(
+        "Uncordon a server, or give a node that you trust like a server the label {}=true.",
         Name::new(helm::NODE_LABEL)
     ))
 }

@@ -19,6 +19,8 @@ use crate::crds::parse_table;
 pub(super) const RELEASE_HASH: &str = "skiff.dev/release-hash";
 pub(super) const SETTINGS_HASH: &str = "skiff.dev/settings-hash";
 pub(super) const ATTEMPT: &str = "skiff.dev/attempt";
+/// The variable that leads run.sh to the arguments with values. Jobs of release 0.3.0 lack it.
+pub(super) const PRIVATE_ARGUMENTS: &str = "PRIVATE_ARGUMENTS";
 
 /// A run of Helm that is about to start.
 pub(super) struct Attempt<'a> {
@@ -82,7 +84,7 @@ impl Attempt<'_> {
             variable("HELM_DRIVER", &self.location.driver),
             variable("HELM_REPOSITORY_CONFIG", &format!("{DIRECTORY}/{REPOSITORIES_FILE}")),
             variable("HELM_REGISTRY_CONFIG", &format!("{DIRECTORY}/{REGISTRY_FILE}")),
-            variable("PRIVATE_ARGUMENTS", &format!("{DIRECTORY}/{ARGUMENTS_FILE}")),
+            variable(PRIVATE_ARGUMENTS, &format!("{DIRECTORY}/{ARGUMENTS_FILE}")),
         ];
         if self.operation == Operation::Reinstall {
             environment.push(variable("UNINSTALL_FIRST", meta::name(self.chart)));

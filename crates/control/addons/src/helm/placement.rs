@@ -23,7 +23,8 @@ const MAX_TOLERATIONS: usize = 100;
 /// What a Job needs to know of the nodes on which it may run.
 #[derive(Default)]
 pub(super) struct TrustedNodes {
-    pub exist: bool,
+    /// At least one exists and is not cordoned.
+    pub are_schedulable: bool,
     /// A Job has nowhere else to go, so it tolerates these. A toleration of all taints would also lead it to a server that is down.
     taint_keys: BTreeSet<String>,
 }
@@ -41,7 +42,7 @@ impl TrustedNodes {
     }
 
     fn add(&mut self, node: &Value) {
-        self.exist = true;
+        self.are_schedulable |= node["spec"]["unschedulable"] != true;
         for taint in node.array_at("/spec/taints") {
             let key = taint.str_field("key");
             let is_state = STATE_TAINT_PREFIXES.iter().any(|prefix| key.starts_with(prefix));

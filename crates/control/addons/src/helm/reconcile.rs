@@ -31,8 +31,6 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// For a deployed chart that reads no values from Secrets.
 const IDLE_INTERVAL: Duration = Duration::from_mins(1);
 const DEFAULT_BACKOFF_LIMIT: u64 = 1000;
-/// Raised when a Job of an earlier release must not start any more. Those of 0.3.0 could run on any node.
-const JOB_VERSION: u32 = 2;
 
 pub(super) struct Reconciler {
     client: ObjectClient,
@@ -127,6 +125,10 @@ impl Reconciler {
         if !is_deleting && let Some(hash) = job.applied_hash() {
             chart::update_status(client, chart, json!({"appliedHash": hash, "lastFailure": null})).await?;
         }
+        if job.is_unsafe_to_keep(job_state) {
+            workspace.delete_job().await?;
+            return Ok(Outcome::Continue { report: None, after: POLL_INTERVAL });
+        }
         let failure = self.record_failure(chart, &workspace, &job).await?;
 
         let mut inputs =
@@ -149,13 +151,12 @@ impl Reconciler {
         match step {
             Step::RemoveFinalizer => return Ok(Outcome::Finished),
             Step::CancelJob => workspace.delete_job().await?,
-            Step::Keep | Step::Abort if job.shows_values() => workspace.delete_job().await?,
             Step::Run(operation) => {
                 self.start_job(chart, &mut inputs, &location, &state, operation, &settings_hash).await?;
             }
             Step::WaitForJob if state.has_cluster_admin && job.waits_for_node() => {
                 let nodes = TrustedNodes::read(client).await?;
-                if !nodes.exist {
+                if !nodes.are_schedulable {
                     report = Some(Report::waiting_for_node());
                 } else if nodes.have_new_taints(job.pod_spec()) {
                     workspace.delete_job().await?;
@@ -198,7 +199,6 @@ impl Reconciler {
     /// Changes when a failed attempt is worth repeating at once, and when a Job that has not started is outdated.
     fn settings_hash(&self, chart: &Value, config: &Value, inputs: &Inputs) -> String {
         let settings = json!([
-            JOB_VERSION,
             chart["spec"],
             config["spec"],
             chart::service_account(chart),

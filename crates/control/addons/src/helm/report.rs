@@ -44,20 +44,21 @@ impl Report {
 
     pub fn waiting_for_node() -> Self {
         let message = format!(
-            "Helm has cluster-admin, so it runs only on a server, and there is no node of one. To trust another node with that, \
-             run: kubectl label node NAME --overwrite {NODE_LABEL}=true"
+            "Helm has cluster-admin, so it runs only on a server, and no server has a schedulable node. To trust another \
+             node with that, run: kubectl label node NAME --overwrite {NODE_LABEL}=true"
         );
         Self { reason: WAITING_FOR_NODE, message }
     }
 
     pub fn untrusted_release(chart: &Value, location: &Location, author: &str) -> Self {
         let name = meta::name(chart);
-        let namespace = &location.namespace;
+        let Location { namespace, driver } = location;
         let records = format!("{} -l {}", location.plural(), record_selector(chart));
         let message = format!(
             "the release {name} in {namespace} was recorded by {author:?}, who is no administrator, and Helm would act on that \
-             record with cluster-admin. To start afresh, run: kubectl -n {namespace} delete {records}. To accept it, check \
-             `helm get all` for each revision, and run: kubectl -n {namespace} annotate {records} {WRITTEN_BY}-"
+             record with cluster-admin. To drop the records and keep the objects, run: kubectl -n {namespace} delete {records}. \
+             To accept them, check `HELM_DRIVER={driver} helm get all` for each revision, and run: \
+             kubectl -n {namespace} annotate {records} {WRITTEN_BY}-"
         );
         Self { reason: "UntrustedRelease", message }
     }

@@ -293,18 +293,53 @@ async fn an_add_on_in_kube_system_cannot_reach_into_a_job() {
 }
 
 #[tokio::test]
+async fn another_scheduler_or_controller_can_neither_move_a_job_nor_finish_it() {
+    let cluster = Cluster::new().await;
+    let _server = cluster.start_helm(false).await;
+    let resources = ["bindings", "pods", "pods/binding", "pods/status", "jobs/status"];
+    cluster.grant_everywhere("scheduler", &resources).await;
+    cluster.create("admin", NODES, json!({"metadata": {"name": "worker"}})).await;
+    let server = json!({"metadata": {"name": "server", "labels": {CONTROL_PLANE: "true"}}});
+    cluster.create("admin", NODES, server).await;
+
+    let job = cluster.start_job(json!({})).await;
+    let pods = format!("{SYSTEM}/pods");
+    cluster.create(CONTROLLER_MANAGER, &pods, pod_of(&job)).await;
+
+    let binding =
+        |node: &str| json!({"metadata": {"name": "helm"}, "target": {"kind": "Node", "name": node}});
+    let mut second_pod = pod_of(&job);
+    second_pod["metadata"]["name"] = "second".into();
+    let requests = [
+        ("POST", format!("{pods}/helm/binding"), binding("worker")),
+        ("POST", format!("{SYSTEM}/bindings"), binding("worker")),
+        ("POST", pods.clone(), second_pod),
+        ("PATCH", format!("{pods}/helm/status"), json!({"status": {"phase": "Succeeded"}})),
+        ("PATCH", format!("{SYSTEM_JOBS}/helm-install-web/status"), json!({"status": {"succeeded": 1}})),
+    ];
+    cluster.assert_refused("scheduler", &requests, "Job of the Helm controller").await;
+
+    assert_eq!(
+        cluster.attempt("scheduler", "POST", &format!("{pods}/helm/binding"), &binding("server")).await,
+        ""
+    );
+}
+
+#[tokio::test]
 async fn only_an_administrator_turns_the_checks_off_or_changes_what_a_chart_defaults_to() {
     let cluster = Cluster::new().await;
     let _server = cluster.start_helm(false).await;
     cluster.grant_everywhere("operator", &["customresourcedefinitions"]).await;
 
     let path = format!("{CRDS}/helmcharts.helm.cattle.io");
+    let missing_owner = json!({"apiVersion": "v1", "kind": "Namespace", "name": "gone", "uid": "1"});
     let mut versions = cluster.send("GET", &path, "").await["spec"]["versions"].take();
     versions[0]["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"]["jobImage"]["default"] =
         "mine".into();
     let requests = [
         ("PATCH", path.clone(), json!({"spec": {"versions": versions}})),
         ("PATCH", path.clone(), json!({"metadata": {"labels": {"skiff.dev/helm-controller": null}}})),
+        ("PATCH", path.clone(), json!({"metadata": {"ownerReferences": [missing_owner]}})),
         ("DELETE", path.clone(), json!({})),
     ];
     cluster.assert_refused("operator", &requests, "cluster-admin").await;

@@ -76,9 +76,13 @@ pub async fn validate_crd(write: &Write<'_, '_>) -> Result<(), ApiError> {
         return Ok(());
     }
 
-    // The API server's own controllers write the status and remove the finalizer.
-    let is_update = write.request.operation == Operation::Update;
-    if is_update && !write.changes_label(CRD_LABEL) && !write.changes_field("spec") {
+    // An owner that does not exist would make the garbage collector delete the CRD.
+    let [old, new] = write.versions();
+    let is_harmless = write.request.operation == Operation::Update
+        && !write.changes_label(CRD_LABEL)
+        && !write.changes_field("spec")
+        && meta::owner_references(old) == meta::owner_references(new);
+    if is_harmless {
         return Ok(());
     }
     write.require(Authority::Administrator, "the objects of this CRD run with cluster-admin").await

@@ -6,10 +6,12 @@
 use api_machinery::meta;
 use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
-use pod_rules::helm::{CHART_KEY, NAME_PREFIX, SYSTEM_NAMESPACE};
+use pod_rules::helm::{CHART_KEY, CONTROL_PLANE_LABEL, NAME_PREFIX, NODE_LABEL, SYSTEM_NAMESPACE};
 use serde_json::Value;
 
 use super::write::{Authority, Write, permission};
+use crate::admission::object_name;
+use crate::authz::bootstrap_policy::CONTROLLER_MANAGER;
 use crate::authz::node::node_name_of;
 use crate::references;
 use crate::types::{Operation, RequestInfo};
@@ -17,8 +19,10 @@ use crate::types::{Operation, RequestInfo};
 const REASON: &str = "it would reach into a Job of the Helm controller";
 /// The annotation by which a Secret gets a token of a ServiceAccount.
 const TOKEN_ACCOUNT: &str = "kubernetes.io/service-account.name";
+/// The Job controller, with and without `--use-service-account-credentials`.
+const JOB_CONTROLLERS: [&str; 2] = ["system:serviceaccount:kube-system:job-controller", CONTROLLER_MANAGER];
 
-/// Checks a write of a Secret, or of a ServiceAccount, Job or pod in `kube-system`.
+/// Checks a write of a Secret, or of a ServiceAccount, Job, pod or Binding in `kube-system`.
 pub async fn validate(write: &Write<'_, '_>) -> Result<(), ApiError> {
     let request = write.request;
     let reaches_job = match &*request.resource.plural {
@@ -26,6 +30,8 @@ pub async fn validate(write: &Write<'_, '_>) -> Result<(), ApiError> {
         "serviceaccounts" if request.info.subresource == "token" => requests_token(write).await?,
         "serviceaccounts" => has_label(write),
         "jobs" => changes_job(write),
+        "bindings" => binds_to_untrusted_node(write).await?,
+        "pods" if request.info.subresource == "binding" => binds_to_untrusted_node(write).await?,
         "pods" => reaches_through_pod(write).await?,
         _ => false,
     };
@@ -72,30 +78,63 @@ async fn requests_token(write: &Write<'_, '_>) -> Result<bool, ApiError> {
     Ok(chart_of(write, "serviceaccounts", &write.request.info.name).await?.is_some())
 }
 
-/// Deleting a Job is left to RBAC: it is the documented way to try again. The Job controller writes only the status.
+fn is_job_controller(write: &Write<'_, '_>) -> bool {
+    JOB_CONTROLLERS.contains(&write.request.user.name.as_str())
+}
+
+/// Deleting a Job is left to RBAC: it is the documented way to try again.
 fn changes_job(write: &Write<'_, '_>) -> bool {
+    if write.request.operation == Operation::Delete || !has_label(write) {
+        return false;
+    }
+
     let [old, new] = write.versions();
-    write.request.operation != Operation::Delete
-        && has_label(write)
-        && (write.changes_field("spec")
-            || meta::labels(old) != meta::labels(new)
-            || meta::annotations(old) != meta::annotations(new))
+    write.changes_field("spec")
+        || meta::labels(old) != meta::labels(new)
+        || meta::annotations(old) != meta::annotations(new)
+        || (write.changes_field("status") && !is_job_controller(write))
 }
 
 async fn reaches_through_pod(write: &Write<'_, '_>) -> Result<bool, ApiError> {
     let request = write.request;
     match request.operation {
         Operation::Create if request.info.subresource.is_empty() => creates_foreign_pod(write).await,
-        // Another image or an ephemeral container would get the token.
-        Operation::Update => {
-            Ok(has_label(write) && (write.changes_label(CHART_KEY) || write.changes_field("spec")))
-        }
+        Operation::Update => Ok(changes_pod(write)),
         Operation::Connect => {
             let pod = write.lookup.get("", "pods", SYSTEM_NAMESPACE, &request.info.name).await?;
             Ok(pod.is_some_and(|pod| meta::label(&pod, CHART_KEY).is_some()))
         }
         Operation::Create | Operation::Delete => Ok(false),
     }
+}
+
+fn changes_pod(write: &Write<'_, '_>) -> bool {
+    if !has_label(write) {
+        return false;
+    }
+
+    // The controller would take the chart for installed.
+    let [had_succeeded, has_succeeded] = write.versions().map(|pod| pod["status"]["phase"] == "Succeeded");
+    let feigns_success = has_succeeded && !had_succeeded && node_name_of(write.request.user).is_none();
+
+    // Another image or an ephemeral container would get the token.
+    feigns_success || write.changes_label(CHART_KEY) || write.changes_field("spec")
+}
+
+/// The pod's affinity binds only schedulers that follow it, and its node can read the token.
+async fn binds_to_untrusted_node(write: &Write<'_, '_>) -> Result<bool, ApiError> {
+    let pod = write.lookup.get("", "pods", SYSTEM_NAMESPACE, object_name(write.request)).await?;
+    let account = pod.as_deref().map_or("", |pod| pod.str_at("/spec/serviceAccountName"));
+    if chart_of(write, "serviceaccounts", account).await?.is_none() {
+        return Ok(false);
+    }
+
+    let node = write.lookup.get("", "nodes", "", write.new_object().str_at("/target/name")).await?;
+    let is_trusted = node.is_some_and(|node| match meta::label(&node, NODE_LABEL) {
+        Some(value) => value == "true",
+        None => meta::label(&node, CONTROL_PLANE_LABEL).is_some(),
+    });
+    Ok(!is_trusted)
 }
 
 /// Whether a new pod has the label, the Secret or the ServiceAccount of a Helm Job without being that Job's pod.
@@ -112,7 +151,7 @@ async fn creates_foreign_pod(write: &Write<'_, '_>) -> Result<bool, ApiError> {
 
     // Anyone can write an owner reference, so it counts only if the Job controller has.
     let Some(owner) = meta::controller(pod).filter(|owner| owner["kind"] == "Job") else { return Ok(true) };
-    if !write.user_may("update", "batch", "jobs/status").await? {
+    if !is_job_controller(write) {
         return Ok(true);
     }
 

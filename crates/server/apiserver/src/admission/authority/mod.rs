@@ -65,7 +65,7 @@ pub async fn validate(
         ("apiextensions.k8s.io", "customresourcedefinitions") => {
             Box::pin(helm_charts::validate_crd(&write)).await
         }
-        ("", "pods" | "serviceaccounts") | ("batch", "jobs") if is_in_system_namespace => {
+        ("", "pods" | "bindings" | "serviceaccounts") | ("batch", "jobs") if is_in_system_namespace => {
             Box::pin(helm_jobs::validate(&write)).await
         }
         _ => Ok(()),

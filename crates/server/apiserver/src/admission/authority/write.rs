@@ -114,13 +114,11 @@ impl Write<'_, '_> {
 
 /// A permission in all namespaces.
 pub fn permission(verb: &str, group: &str, resource: &str) -> RequestInfo {
-    let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
     RequestInfo {
         verb: verb.to_owned(),
         api_group: group.to_owned(),
         api_version: "*".to_owned(),
         resource: resource.to_owned(),
-        subresource: subresource.to_owned(),
         is_resource: true,
         ..RequestInfo::default()
     }

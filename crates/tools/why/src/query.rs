@@ -153,6 +153,9 @@ async fn list_unhealthy(
     Ok(found.into_iter().map(|explanation| (explanation.namespace.clone(), explanation)).collect())
 }
 
+/// What was found, and what could not be read.
+type Problems = (Vec<Explanation>, Vec<Unseen>);
+
 /// The problems of the cluster itself and of the objects in one namespace or all, worst first, and what could not be read.
 ///
 /// # Errors
@@ -160,7 +163,7 @@ async fn list_unhealthy(
 pub fn explain_problems<'a>(
     client: &'a Client,
     namespace: Option<&'a str>,
-) -> BoxFuture<'a, Result<(Vec<Explanation>, Vec<Unseen>), Error>> {
+) -> BoxFuture<'a, Result<Problems, Error>> {
     Box::pin(async move {
         let (mut found, unseen) = explain_problems_and_notes(client, namespace).await?;
         found.retain(Explanation::has_problem);

@@ -88,7 +88,8 @@ def rewrite(der: bytes, wanted: Certificate, issuer_key: Path) -> bytes:
     if wanted.never_expires:
         times[1] = encode(GENERALIZED_TIME, b"99991231235959Z")
     fields[4] = encode(SEQUENCE, b"".join(times))
-    fields[-1] = fields[-1].replace(*map(bytes.fromhex, wanted.patch))
+    original, replacement = map(bytes.fromhex, wanted.patch)
+    fields[-1] = fields[-1].replace(original, replacement)
     if wanted.extensions is None:
         fields = fields[1:7]
     elif wanted.hides_version:

@@ -28,7 +28,7 @@ use crate::flags::{AgentFlags, ServerFlags};
 
 /// Kubernetes as one small binary.
 #[derive(Parser)]
-#[command(version = api_machinery::VERSION)]
+#[command(name = "skiff", version = api_machinery::VERSION)]
 pub struct Flags {
     #[command(flatten)]
     pub logging: crate::logging::LoggingFlags,

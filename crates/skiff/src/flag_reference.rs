@@ -6,7 +6,7 @@ use clap::{Arg, Command, CommandFactory};
 
 use crate::cli::Flags;
 
-const UPDATE: &str = "SKIFF_UPDATE_DOCS=1 cargo nextest run -p skiff --bin skiff flag_reference";
+const UPDATE: &str = "SKIFF_UPDATE_DOCS=1 cargo nextest run -p skiff-commands flag_reference";
 
 fn row(flag: &Arg) -> String {
     let takes_value = flag.get_action().takes_values();

@@ -1,4 +1,4 @@
-//! The binary: flags and wiring only. Each component is in a crate of its own.
+//! The commands of the binary: flags and wiring only. Each component is in a crate of its own.
 
 #[macro_use]
 extern crate printing;
@@ -41,13 +41,11 @@ use cli::{Command, Flags};
 use small_code::SpawnBoxedInSet;
 use tokio_util::sync::CancellationToken;
 
-#[global_allocator]
-static ALLOCATOR: host::memory::Allocator = host::memory::Allocator;
-
 /// A shell's usual soft limit of 1,024 does not last for a full node. Go's runtime raises it for every program.
 const MIN_OPEN_FILES: u64 = 65_536;
 
-fn main() -> ExitCode {
+/// Runs the command that this process was started with.
+pub fn main() -> ExitCode {
     // A process that creates a container must have no threads and no log of its own.
     if let Some(exit_code) = cri_server::run_if_launcher().or_else(cri_server::run_if_cni_plugin) {
         return exit_code;

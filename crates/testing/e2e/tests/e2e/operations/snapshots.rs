@@ -303,6 +303,8 @@ fn a_full_or_damaged_store_is_brought_back() {
     assert_prints(cluster.try_kubectl("get --raw /healthz/storage-space"), false, "--store-quota");
 
     cluster.inside(&format!("cat /dev/zero > {data}/server/db/filler || true"));
+    // The store uses a measurement of the free space for a tenth of a second.
+    until(30, "the store notices", || cluster.try_kubectl("get --raw /readyz/etcd").is_err());
     assert_prints(cluster.try_kubectl("get --raw /readyz/etcd"), false, "no space left on device");
     cluster.kubectl("delete configmap large-0 large-1 large-2 small");
     cluster.inside(&format!("rm {data}/server/db/filler"));

@@ -43,7 +43,7 @@ fn quoted_commands_exist() {
     assert!(names_a_command(&skiff, "cluster network on"));
     assert!(!names_a_command(&skiff, "cluster internet on"));
 
-    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
     let mut files = vec![repository.join("README.md")];
     files.extend(sources_and_pages(&repository.join("crates")));
     files.extend(sources_and_pages(&repository.join("docs")));

@@ -82,7 +82,7 @@ fn the_flag_reference_is_current() {
         "# Flags\n\nGenerated from the `--help` texts by `{UPDATE}`.\nThe flags of a command also apply to its subcommands.\n{}",
         section(&command, None, &mut FirstCommands::new())
     );
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/flags.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/flags.md");
     if std::env::var_os("SKIFF_UPDATE_DOCS").is_some() {
         std::fs::write(path, &page).expect("the page is writable");
     }

@@ -20,7 +20,7 @@ pub const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// No single object is larger.
 const MAX_OBJECT_BYTES: usize = 4 << 20;
 /// The most memory that a larger response may take once it is decoded.
-const MAX_DECODED_BYTES: usize = 512 << 20;
+const MAX_DECODED_BYTES: u64 = 512 << 20;
 
 /// Why there is no data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -123,21 +123,10 @@ pub async fn read_more(body: &mut Body, buffer: &mut Vec<u8>) -> Result<bool, Un
 }
 
 pub fn parse(bytes: &[u8]) -> Result<Value, Unavailable> {
-    if bytes.len() > MAX_OBJECT_BYTES && estimate_decoded_size(bytes) > MAX_DECODED_BYTES {
+    if bytes.len() > MAX_OBJECT_BYTES && why::decoded_size(bytes) > MAX_DECODED_BYTES {
         return Err(Unavailable::TooLarge);
     }
     Ok(api_machinery::encode::parse_nested(bytes)?)
-}
-
-/// JSON with many small maps or lists grows up to a hundredfold.
-fn estimate_decoded_size(json: &[u8]) -> usize {
-    let size = |byte: &u8| match byte {
-        b'{' => 640,
-        b'[' => 128,
-        b',' => 64,
-        _ => 1,
-    };
-    json.iter().map(size).sum()
 }
 
 /// Starts a GET whose response is a stream.

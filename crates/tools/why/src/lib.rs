@@ -79,6 +79,7 @@ pub use advice::Advice;
 pub use evidence::Evidence;
 pub use explanation::{Cause, Explanation, Severity};
 pub use kubeconfig::{KubeconfigFlags, Session};
+pub use metering::decoded_size;
 pub use query::{ObjectQuery, explain_object, explain_problems, explain_unhealthy};
 pub use reach::explain_connection;
 pub use reader::{ResourcePath, discover, read_health};

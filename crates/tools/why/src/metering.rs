@@ -70,8 +70,10 @@ impl Meter {
     }
 }
 
-/// The length of JSON says little: each object allocates a node of a B-tree, so `[{"":0},…]` grows a hundredfold.
-fn decoded_size(json: &[u8]) -> u64 {
+/// Estimates the memory that JSON takes once it is decoded.
+///
+/// Its length says little: each object allocates a node of a B-tree, so `[{"":0},…]` grows a hundredfold.
+pub fn decoded_size(json: &[u8]) -> u64 {
     let size = |byte: &u8| match byte {
         b'{' => 640,
         b'[' => 128,

@@ -2,32 +2,31 @@
 //! sandbox's shim, which would run until reboot (containerd issues 6860 and 12344), its network namespace and its IP
 //! address.
 
-use std::collections::BTreeMap;
-use std::io;
-use std::net::IpAddr;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 use cri::messages::{GetContainerRequest, ListPodSandboxRequest};
-use host::mount::LinuxMounts;
 use host::process::{self, Identity};
 use tracing::{debug, warn};
 
-use super::{Containerd, Layout};
-use crate::files;
+use super::Containerd;
+use super::networks::SandboxNetworks;
 use crate::runtime_daemon::DaemonError;
 
 /// The CRI's namespace in containerd.
 const NAMESPACE: &str = "k8s.io";
-/// Where containerd mounts the network namespaces of sandboxes, beside those of other programs.
-const NETWORK_NAMESPACES: &str = "/var/run/netns";
 /// The interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a network namespace must stay unused. Between creating one and calling a CNI plugin, a runtime only records it.
+const NETWORK_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 impl Containerd {
-    /// Checks for leaked shims periodically, until it is dropped.
+    /// Checks for leaks periodically, until it is dropped.
     pub async fn clean_up_leaks(&self) {
+        tokio::join!(self.keep_killing_shims(), self.keep_releasing_networks());
+    }
+
+    async fn keep_killing_shims(&self) {
         loop {
             if let Err(error) = self.kill_leaked_shims().await {
                 // containerd is most likely restarting.
@@ -35,6 +34,42 @@ impl Containerd {
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
+    }
+
+    /// Cleans up once for each containerd, also for an adopted one: the kubelet that started it may have been killed too.
+    async fn keep_releasing_networks(&self) {
+        let mut cleaned_up_to = None;
+        loop {
+            let next_check = tokio::time::sleep(CHECK_INTERVAL);
+
+            // containerd creates its socket anew before it serves a request. While it restarts, there is none.
+            let socket = tokio::fs::metadata(&self.layout.socket).await;
+            if let Ok(started) = socket.and_then(|socket| socket.modified())
+                && cleaned_up_to != Some(started)
+            {
+                match self.release_networks_older_than(started).await {
+                    Ok(()) => cleaned_up_to = Some(started),
+                    Err(error) => {
+                        warn!(%error, "failed to release the pod networks that containerd leaked; retrying")
+                    }
+                }
+            }
+            next_check.await;
+        }
+    }
+
+    async fn release_networks_older_than(&self, started: SystemTime) -> anyhow::Result<()> {
+        let earlier = self.read_networks_older_than(started).await?;
+        tokio::time::sleep(NETWORK_GRACE_PERIOD).await;
+
+        let mut networks = self.read_networks_older_than(started).await?;
+        networks.intersect(&earlier);
+        Ok(networks.release_leaked(&cri::Client::new(&self.layout.socket)).await?)
+    }
+
+    async fn read_networks_older_than(&self, started: SystemTime) -> anyhow::Result<SandboxNetworks> {
+        let layout = self.layout.clone();
+        Ok(small_code::spawn_blocking(move || SandboxNetworks::read_older_than(&layout, started)).await??)
     }
 
     /// Kills the shims of containers that containerd does not know, and returns their IDs.
@@ -76,77 +111,6 @@ fn child_processes(shim: Identity) -> Vec<Identity> {
         .flat_map(|list| list.split_whitespace().filter_map(|pid| pid.parse().ok()).collect::<Vec<_>>())
         .collect();
     pids.into_iter().filter_map(Identity::of).collect()
-}
-
-/// Network namespaces and IP allocations, listed while containerd is down so that none is being created.
-pub(super) struct SandboxNetworks {
-    namespaces: Vec<PathBuf>,
-    /// The IPAM plugin's allocation files, and their contents.
-    addresses: BTreeMap<PathBuf, String>,
-}
-
-impl SandboxNetworks {
-    pub(super) fn read(layout: &Layout) -> io::Result<SandboxNetworks> {
-        let mut addresses = BTreeMap::new();
-        for path in files::list(&layout.ipam_dir())? {
-            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            if name.parse::<IpAddr>().is_ok() {
-                let contents = std::fs::read_to_string(&path)?;
-                addresses.insert(path, contents);
-            }
-        }
-
-        let mut namespaces = files::list(&layout.network_namespaces())?;
-        let shared = files::list(Path::new(NETWORK_NAMESPACES))?;
-        namespaces.extend(shared.into_iter().filter(|path| has_own_address(path, layout)));
-        Ok(SandboxNetworks { namespaces, addresses })
-    }
-
-    /// Releases what belongs to no sandbox. A live sandbox has a process in its namespace.
-    pub(super) async fn release_leaked(self, client: &cri::Client) -> Result<(), DaemonError> {
-        let mut used = Vec::new();
-        for process in process::all().map_err(DaemonError::file(Path::new("/proc")))? {
-            used.extend(
-                std::fs::metadata(format!("/proc/{}/ns/net", process.pid)).map(|metadata| metadata.ino()),
-            );
-        }
-        for path in &self.namespaces {
-            let Ok(metadata) = std::fs::metadata(path) else { continue };
-            if !used.contains(&metadata.ino()) {
-                warn!(path = %path.display(), "removing a leaked network namespace");
-                host::mount::unmount_under(&LinuxMounts, path).map_err(DaemonError::file(path))?;
-                std::fs::remove_file(path).map_err(DaemonError::file(path))?;
-            }
-        }
-        for (path, contents) in self.addresses {
-            let id = contents.lines().next().unwrap_or_default().trim().to_owned();
-            let known = client.get_container(GetContainerRequest { id }).await;
-            // The address may have been reallocated to a sandbox that containerd does not list yet.
-            let unchanged = || std::fs::read_to_string(&path).is_ok_and(|now| now == contents);
-            match known {
-                Err(error) if error.is_not_found() && unchanged() => {
-                    warn!(path = %path.display(), "releasing a leaked pod IP address");
-                    std::fs::remove_file(&path).map_err(DaemonError::file(&path))?;
-                }
-                Err(error) if !error.is_not_found() => return Err(error.into()),
-                _ => {}
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Whether a network namespace is a sandbox's with an address that this node allocated. Nothing else tells whose it is.
-fn has_own_address(path: &Path, layout: &Layout) -> bool {
-    if !path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"cni-")) {
-        return false;
-    }
-
-    let read_addresses = || host::links::RouteSocket::open()?.global_addresses("eth0");
-    let entered = std::fs::File::open(path).and_then(|file| host::links::in_namespace(&file, read_addresses));
-    // A file that cannot be entered is mounted only in another mount namespace, or not yet.
-    let Ok(Ok(addresses)) = entered else { return false };
-    addresses.iter().any(|address| layout.ipam_dir().join(address.addr().to_string()).exists())
 }
 
 /// The container of the shim with these arguments, if it is in the CRI namespace of the containerd at `socket`. The CRI

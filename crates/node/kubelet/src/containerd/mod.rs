@@ -3,6 +3,7 @@
 
 mod config;
 mod leaks;
+mod networks;
 pub(crate) mod programs;
 
 use std::path::{Path, PathBuf};
@@ -149,7 +150,8 @@ impl Containerd {
     }
 
     async fn start(&self) -> Result<Identity, DaemonError> {
-        let networks = leaks::SandboxNetworks::read(&self.layout)
+        // Listed while containerd is down, so that no sandbox is being created.
+        let networks = networks::SandboxNetworks::read(&self.layout)
             .map_err(|cause| DaemonError::File { path: self.layout.directory.clone(), cause })?;
         let command = Daemon::new(&self.program, self.layout.log_file())
             .args(["--config".into(), self.layout.config_file().into_os_string()])

@@ -1,8 +1,10 @@
 //! The managed containerd: start, adoption, restart and the sandbox image.
 
+use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::io::Read as _;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use cri::messages::*;
@@ -76,27 +78,93 @@ fn only_leaked_networks_are_released() {
             let client = cri::Client::new(&ours.layout().socket);
             ours.ensure_pause_image(&client, &LinuxRunner).await.expect("imported");
             let id = run_sandbox(&client).await;
-            let names = |directory: &Path| {
-                let names = std::fs::read_dir(directory).expect("a folder").flatten();
-                names.map(|entry| entry.file_name()).collect::<std::collections::BTreeSet<_>>()
-            };
-            let add_namespace = |name: &str, address: &str| {
-                let script = format!(
-                    "ip link add eth0 type bridge && ip address add {address}/24 dev eth0 && \
-                     touch /run/netns/{name} && mount --bind /proc/self/ns/net /run/netns/{name}"
-                );
-                run("unshare", &["--net", "sh", "-c", &script]);
-            };
-            add_namespace("cni-of-another-runtime", "10.88.0.2");
+            add_namespace("cni-of-another-runtime", &add_address("10.88.0.2"));
             let before = (names(&addresses), names(namespaces));
             ours.layout().daemon().stop(running).await.expect("ended");
             std::fs::write(addresses.join("10.42.0.200"), "nobody\r\neth0").expect("an address");
-            add_namespace("cni-lost", "10.42.0.200");
+            add_namespace("cni-lost", &add_address("10.42.0.200"));
             ours.ensure_running().await.expect("started again");
             assert_eq!((names(&addresses), names(namespaces)), before);
             client.remove_pod_sandbox(RemovePodSandboxRequest { pod_sandbox_id: id }).await.expect("removed");
         });
     });
+}
+
+/// As when containerd dies before it has called the CNI plugin, and the kubelet that restarts it dies too.
+#[test]
+fn only_abandoned_empty_namespaces_are_removed() {
+    isolated("containerd::only_abandoned_empty_namespaces_are_removed", || {
+        block_on(async {
+            let (_guard, data) = data_dir();
+            let ours = Containerd::new(&data, "containerd".into(), "/usr/lib/cni".into()).expect("layout");
+            let namespaces = Path::new("/run/netns");
+            std::fs::create_dir_all(namespaces).expect("created");
+            let [connected, inhabited, being_set_up, mounted_elsewhere, empty, never_mounted, new] =
+                std::array::from_fn(|index| format!("cni-0a1b2c3d-0a1b-2c3d-4e5f-{index:012}"));
+
+            add_namespace("cni-of-an-administrator", "true");
+            add_namespace(&connected, "ip link add net1 up type bridge");
+            add_namespace(&inhabited, "true");
+            add_namespace(&being_set_up, "true");
+            std::fs::write(namespaces.join(&mounted_elsewhere), "").expect("a mount point");
+            let users = [
+                sleep_under(&format!("nsenter --net=/run/netns/{inhabited}")),
+                sleep_under(&format!("env CNI_NETNS=/var/run/netns/{being_set_up}")),
+                sleep_under(&format!("unshare --mount unshare --net=/run/netns/{mounted_elsewhere}")),
+            ];
+            let mut kept = names(namespaces);
+
+            add_namespace(&empty, "true");
+            std::fs::write(namespaces.join(&never_mounted), "").expect("a mount point");
+            ours.ensure_running().await.expect("started");
+            add_namespace(&new, "true");
+            kept.insert(new.into());
+
+            // An allocation that the start has missed. Addresses are released last, so it also marks the end.
+            let address = ours.layout().ipam_dir().join("10.42.0.200");
+            std::fs::create_dir_all(ours.layout().ipam_dir()).expect("created");
+            std::fs::write(&address, "nobody\r\neth0").expect("an address");
+            run("touch", &["--date=yesterday", &address.to_string_lossy()]);
+            let released = tokio::time::timeout(Duration::from_secs(60), async {
+                while address.exists() {
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+            });
+            tokio::select! {
+                () = ours.clean_up_leaks() => unreachable!("it runs until it is dropped"),
+                released = released => released.expect("the address is released"),
+            }
+
+            assert_eq!(names(namespaces), kept);
+            for mut user in users {
+                user.kill().and_then(|()| user.wait()).expect("killed");
+            }
+        });
+    });
+}
+
+fn names(directory: &Path) -> BTreeSet<OsString> {
+    let entries = std::fs::read_dir(directory).expect("a directory");
+    entries.map(|entry| entry.expect("an entry").file_name()).collect()
+}
+
+/// Creates a named network namespace, and runs the shell command `set_up` in it.
+fn add_namespace(name: &str, set_up: &str) {
+    let script =
+        format!("{set_up} && touch /run/netns/{name} && mount --bind /proc/self/ns/net /run/netns/{name}");
+    run("unshare", &["--net", "sh", "-c", &script]);
+}
+
+fn add_address(address: &str) -> String {
+    format!("ip link add eth0 type bridge && ip address add {address}/24 dev eth0")
+}
+
+/// Starts an idle process through a command such as `env`, and returns once that has taken effect.
+fn sleep_under(wrapper: &str) -> Child {
+    let script = format!("exec {wrapper} sh -c 'echo; exec sleep 1000'");
+    let mut child = command("sh").args(["-c", &script]).stdout(Stdio::piped()).spawn().expect("it starts");
+    child.stdout.as_mut().expect("piped").read_exact(&mut [0]).expect("it has started");
+    child
 }
 
 #[test]

@@ -136,6 +136,11 @@ impl RouteSocket {
         Ok(headers.iter().any(|header| header.flags.contains(LinkFlags::Running)))
     }
 
+    /// The names of the links that are set up, with or without a carrier.
+    pub fn links_that_are_up(&self) -> Result<Vec<String>, LinkError> {
+        Ok(self.links()?.into_iter().filter(|link| link.up).map(|link| link.name).collect())
+    }
+
     pub(super) fn links(&self) -> Result<Vec<LinkDetails>, LinkError> {
         self.dump(
             "list links",

@@ -1,6 +1,6 @@
 //! Checks of the code's structure: dependencies between crates, import cycles inside them, unified library features,
-//! module documentation, limits on decompression, and file and function lengths. Formatting and lints are left to rustfmt
-//! and clippy.
+//! module documentation, limits on decompression, what `cargo install` needs, and file and function lengths.
+//! Formatting and lints are left to rustfmt and clippy.
 
 mod cycles;
 mod decompression;
@@ -8,6 +8,7 @@ mod dependencies;
 mod features;
 mod imports;
 mod lengths;
+mod plain_build;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,6 +27,7 @@ pub fn run(repository: &Path) -> Result<()> {
     findings.extend(undocumented(repository, &files)?);
     findings.extend(unescaped_clients(repository, &files)?);
     findings.extend(decompression::check(repository, &files)?);
+    findings.extend(plain_build::check(repository, &files)?);
     findings.extend(lengths::check(repository, &files)?);
     for finding in &findings {
         eprintln!("{finding}");

@@ -69,7 +69,8 @@ impl SavedFile {
 
 fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
     ensure!(path.metadata()?.len() <= MAX_BYTES, "it is larger than {MAX_BYTES} bytes");
-    let Envelope { format, contents } = serde_json::from_slice(&std::fs::read(path)?)?;
+    // From a string, as the API client decodes, or Services would get a second decoder.
+    let Envelope { format, contents } = serde_json::from_str(&std::fs::read_to_string(path)?)?;
     ensure!(format == FORMAT, "it has the unknown format {format}");
     Ok(contents)
 }

@@ -153,12 +153,12 @@ impl Wal {
     }
 
     fn extend(&mut self, until: u64) -> Result<(), StoreError> {
-        static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+        let zeros = vec![0; 64 << 10];
         let Wal { disk, active, .. } = self;
         let mut at = active.allocated;
         while at < until {
-            let length = ZEROS.len().min(usize::try_from(until - at).unwrap_or(usize::MAX));
-            active.file.write_all_at(&ZEROS[..length], at).map_err(|error| {
+            let length = zeros.len().min(usize::try_from(until - at).unwrap_or(usize::MAX));
+            active.file.write_all_at(&zeros[..length], at).map_err(|error| {
                 let doing = format!("extending {}", disk.describe(&active.name));
                 if is_disk_full(&error) {
                     StoreError::DiskFull(doing)

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Result, bail};
 use api_machinery::terminal;
 use clap::{Args, ValueEnum};
+use futures::future::LocalBoxFuture;
 use kube::Client;
 use serde_json::{Value, json};
 
@@ -57,7 +58,12 @@ enum Output {
 }
 
 /// Runs the command. `data_dir` gives the data directory of a server on this machine.
-pub async fn run(flags: WhyFlags, data_dir: fn() -> Result<PathBuf>) -> Result<()> {
+pub fn run(flags: WhyFlags, data_dir: fn() -> Result<PathBuf>) -> LocalBoxFuture<'static, Result<()>> {
+    // Boxed, or the caller's crate would compile all of the reading again.
+    Box::pin(explain_and_print(flags, data_dir))
+}
+
+async fn explain_and_print(flags: WhyFlags, data_dir: fn() -> Result<PathBuf>) -> Result<()> {
     let session = flags.kubeconfig.connect(flags.namespace.clone(), data_dir)?;
     let output = if flags.object.is_empty() {
         report_problems(&session, &flags).await

@@ -150,8 +150,18 @@ pub(super) fn run_health_checks(
     }
 }
 
-fn pod_list(items: impl serde::Serialize) -> Value {
-    json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})
+/// Not built with `json!`, which would compile a second encoder for pods.
+#[derive(serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+struct PodList<T> {
+    kind: &'static str,
+    api_version: &'static str,
+    metadata: Value,
+    items: Vec<T>,
+}
+
+fn pod_list<T>(items: Vec<T>) -> PodList<T> {
+    PodList { kind: "PodList", api_version: "v1", metadata: json!({}), items }
 }
 
 /// `/runningpods`: pods with running containers according to the runtime, whether or not the API server has them.

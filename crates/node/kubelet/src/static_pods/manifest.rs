@@ -150,7 +150,7 @@ fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, ManifestE
     }
     bind_to_node(&mut pod, node);
     validate_static_pod(&pod)?;
-    (config.validate_pod)(serde_json::json!(pod)).map_err(ManifestError::Invalid)?;
+    (config.validate_pod)(api_client::api::to_json_value(&pod)?).map_err(ManifestError::Invalid)?;
     Ok(pod)
 }
 

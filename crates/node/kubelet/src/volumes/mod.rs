@@ -367,8 +367,8 @@ async fn run_blocking(work: impl FnOnce() -> std::io::Result<()> + Send + 'stati
 }
 
 fn unsupported_type_error(volume: &Volume) -> anyhow::Error {
-    let fields = serde_json::json!(volume);
-    let kind = fields.as_object().and_then(|fields| fields.keys().find(|field| *field != "name"));
+    let fields = api_client::api::to_json_value(volume).ok();
+    let kind = fields.as_ref().and_then(|fields| fields.as_object()?.keys().find(|field| *field != "name"));
     anyhow!(
         "volume type {:?} is not supported; use configMap, csi, downwardAPI, emptyDir, ephemeral, hostPath, image, nfs, \
          persistentVolumeClaim, projected or secret",

@@ -39,6 +39,9 @@ jobs:
     runs-on: ubuntu-24.04
     permissions:
       contents: write
+      # The attestation is signed with this workflow's identity, so the project has no key to keep.
+      id-token: write
+      attestations: write
     steps:
       - uses: actions/checkout@v5
         with:
@@ -48,6 +51,13 @@ jobs:
           merge-multiple: true
           path: out/packages
       - run: .ci/release assemble out/packages "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME"
+      - id: provenance
+        uses: actions/attest@v4
+        with:
+          subject-path: out/packages/*
+      - run: cp "$BUNDLE" out/packages/provenance.sigstore.json
+        env:
+          BUNDLE: ${{ steps.provenance.outputs.bundle-path }}
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." out/packages/*
         env:
           GH_REPO: ${{ github.repository }}

@@ -50,6 +50,27 @@ fn check_notices(cluster: &Cluster) {
     assert!(!notices.contains("\nproptest "), "only tests link it");
 }
 
+fn check_sbom(cluster: &Cluster) {
+    let packages = cluster.state().join("packages");
+    let packages = packages.display();
+    cluster.inside(&format!("{}/scripts/releasing/sbom {packages}/*.tar.gz", repository().display()));
+
+    let sbom = cluster.inside(&format!("cat {packages}/skiff-*-linux-amd64.cdx.json"));
+    let digest = cluster.inside(&format!("sha256sum {} | cut -c 1-64", binary().display()));
+    for text in [
+        "CycloneDX",
+        "pkg:cargo/tokio@1.",
+        "pkg:deb/debian/libc6-dev@",
+        "pkg:deb/debian/libseccomp-dev@",
+        &digest,
+    ] {
+        assert!(sbom.contains(text), "the SBOM lacks {text:?}");
+    }
+    for text in ["pkg:cargo/proptest@", "pkg:cargo/windows-sys@", "/tmp/"] {
+        assert!(!sbom.contains(text), "the SBOM has {text:?}");
+    }
+}
+
 fn check_containerd_is_kept_but_not_installed(cluster: &Cluster) {
     let installed_along = cluster.inside("dpkg-query --show --showformat '${Depends} ${Recommends}' skiff");
     assert!(!installed_along.contains("containerd"), "{installed_along}");
@@ -86,6 +107,7 @@ fn the_packages_install_and_run_the_example_outside_the_checkout() {
     cluster.inside(&format!("{}/scripts/package {} {packages}", repository().display(), binary().display()));
     assert_eq!(cluster.inside(&format!("cd {packages} && sha256sum --check SHA256SUMS | grep -c OK")), "2");
     cluster.inside(&format!("tar -tzf {packages}/*.tar.gz | grep -x 'skiff-.*/bin/skiff'"));
+    check_sbom(&cluster);
     check_install_script(&cluster);
 
     overlay_system(&cluster);

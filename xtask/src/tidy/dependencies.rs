@@ -56,7 +56,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("field-support", &["api-machinery"]),
     ("pod-rules", &["api-machinery"]),
-    ("api-client", &["api-machinery", "pod-rules"]),
+    ("api-decode", &["api-machinery", "pod-rules"]),
+    ("api-client", &["api-decode", "api-machinery", "host", "pod-rules"]),
     ("controllers", &["api-catalog", "api-machinery", "api-client", "pki", "pod-rules"]),
     ("cloud", &["api-machinery", "api-client", "host", "http-client", "pki", "pod-rules"]),
     ("scheduler", &["api-machinery", "cel", "api-client", "pod-rules"]),
@@ -226,6 +227,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("e2e", &[]),
     ("test-support", &["host"]),
     ("fuzz", &["*"]),
+    ("http-connection", &[]),
     ("instrumentation", &[]),
     ("printing", &[]),
     ("small-code", &[]),
@@ -236,8 +238,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
 ];
 
 /// Crates that all may depend on.
-const SHARED: [&str; 6] =
-    ["field-support", "instrumentation", "printing", "small-code", "transport", "trust"];
+const SHARED: [&str; 7] =
+    ["field-support", "http-connection", "instrumentation", "printing", "small-code", "transport", "trust"];
 
 /// The directories of `crates/` from the top down, as ARCHITECTURE.md draws them. A crate depends only on its own
 /// directory and on those of later rows.

@@ -161,6 +161,12 @@ partial_structs! {
 }
 
 impl PartialPod {
+    /// Decodes a pod. Every change of every pod passes through this, so it is compiled here and not with the decoders that
+    /// are optimised for size (ADR 39).
+    pub fn from_json(json: &str) -> serde_json::Result<Self> {
+        serde_json::from_str(json)
+    }
+
     /// The fields in the API's format, for the cache and the quota rules. Never send them to the API server.
     pub fn serializable(&self) -> impl Serialize {
         #[derive(Serialize)]

@@ -1,6 +1,5 @@
 //! The plain HTTP server behind kube-proxy's health checks and metrics.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body_util::Full;
+use hyper::StatusCode;
 use hyper::header::HeaderValue;
-use hyper::{Request, StatusCode};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioTimer;
 use small_code::SpawnBoxed;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -62,7 +61,7 @@ pub(crate) fn serve(
     serve_boxed(Box::pin(listener), tasks, stop, Arc::new(handler));
 }
 
-/// Not generic, so that hyper's server is compiled once.
+/// Not generic, so that it is compiled once.
 fn serve_boxed(
     listener: BoxFuture<'static, Listener>,
     tasks: &TaskTracker,
@@ -77,14 +76,12 @@ fn serve_boxed(
         loop {
             let (stream, _, slot) = limit.accept(&listener).await;
             let handler = handler.clone();
-            let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
-                std::future::ready(Ok::<_, Infallible>(handler(request.uri().path())))
-            });
-            let connection = hyper::server::conn::http1::Builder::new()
-                .timer(TokioTimer::new())
-                .header_read_timeout(READ_TIMEOUT)
-                .keep_alive(false)
-                .serve_connection(TokioIo::new(stream), service);
+            let handler =
+                http_connection::handler(move |request| std::future::ready(handler(request.uri().path())));
+            let mut options = hyper::server::conn::http1::Builder::new();
+            options.timer(TokioTimer::new()).header_read_timeout(READ_TIMEOUT).keep_alive(false);
+
+            let connection = http_connection::serve_http1(Box::new(stream), &options, handler);
             connections.spawn_isolated(stopped.clone().run_until_cancelled_owned(async move {
                 if let Some(Err(error)) = slot.run(connection).await {
                     tracing::debug!(%error, "health check connection failed");

@@ -1,10 +1,9 @@
 //! Accepts connections, upgrades those that have a valid URL, and runs their sessions.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -19,6 +18,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use small_code::SpawnBoxedInSet;
 use streaming::{FrameError, Stream};
 use tokio::net::TcpStream;
@@ -95,7 +95,7 @@ async fn serve_connection(
     backend: Arc<dyn Backend>,
 ) -> anyhow::Result<()> {
     socket.set_nodelay(true)?;
-    let accepted = timeout(HANDSHAKE_TIMEOUT, serve_request(socket, &tokens)).await??;
+    let accepted = timeout(HANDSHAKE_TIMEOUT, serve_request(socket, tokens)).await??;
     let Some(Accepted { session, negotiated, upgrade }) = accepted else { return Ok(()) };
     let stream: Stream = Box::new(TokioIo::new(upgrade.await?));
     let (client, queues) = connection::create_queues();
@@ -120,19 +120,20 @@ async fn serve_connection(
 }
 
 /// Responds to one request. `None` if it was rejected.
-async fn serve_request(socket: TcpStream, tokens: &Tokens) -> hyper::Result<Option<Accepted>> {
-    let slot = OnceLock::new();
-    let service = hyper::service::service_fn(|request| {
-        let response = match accept_request(request, tokens) {
-            Ok(accepted) => upgrade_response(slot.get_or_init(|| accepted)),
+async fn serve_request(socket: TcpStream, tokens: Arc<Tokens>) -> hyper::Result<Option<Accepted>> {
+    let slot = Arc::new(Mutex::new(None));
+    let handler_slot = slot.clone();
+    let handler = http_connection::handler(move |request| {
+        std::future::ready(match accept_request(request, &tokens) {
+            Ok(accepted) => upgrade_response(handler_slot.lock().get_or_insert(accepted)),
             Err(error) => error_response(&error),
-        };
-        std::future::ready(Ok::<_, Infallible>(response))
+        })
     });
-    let mut builder = http1::Builder::new();
-    builder.max_buf_size(MAX_REQUEST_BYTES);
-    builder.serve_connection(TokioIo::new(socket), service).with_upgrades().await?;
-    Ok(slot.into_inner())
+
+    let mut options = http1::Builder::new();
+    options.max_buf_size(MAX_REQUEST_BYTES);
+    http_connection::serve_http1(Box::new(socket), &options, handler).await?;
+    Ok(slot.lock().take())
 }
 
 fn accept_request(mut request: Request<Incoming>, tokens: &Tokens) -> Result<Accepted, ApiError> {

@@ -5,16 +5,16 @@
 //! lists and watch streams into objects. Unlike `kube::Api`, it escapes names and namespaces.
 
 use std::any::TypeId;
-use std::borrow::Cow;
 use std::fmt::Debug;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+pub use api_decode::{Decode, decode_pod_strictly};
 use futures::stream::BoxStream;
 use futures::{AsyncBufReadExt, AsyncReadExt, StreamExt, stream};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ListMeta, ObjectMeta};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
 use kube::api::{DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams, WatchParams};
-use kube::core::{DynamicObject, NamespaceResourceScope, PartialObjectMeta, Request, Status, WatchEvent};
+use kube::core::{DynamicObject, NamespaceResourceScope, PartialObjectMeta, Request, WatchEvent};
 use kube::{Client, Error, Result};
 use pod_rules::partial::PartialPod;
 use serde::{Deserialize, Serialize};
@@ -27,23 +27,6 @@ use crate::untyped::Untyped;
 
 /// The largest watch event, in bytes: several times the largest object that servers store.
 const MAX_EVENT_BYTES: usize = 16 << 20;
-
-/// Metadata-only objects lose annotations beyond this size. The garbage collector caches every object and reads none.
-const MAX_CACHED_ANNOTATION_BYTES: usize = 1024;
-
-/// A type that is decoded from API responses.
-pub trait Decode: Sized {
-    /// Decodes JSON text.
-    fn decode(json: &str) -> serde_json::Result<Self>;
-
-    /// Decodes for a cache. Decoding leaves spare capacity in every list, a quarter of a pod's size; a clone has none.
-    fn decode_compact(json: &str) -> serde_json::Result<Self>
-    where
-        Self: Clone,
-    {
-        Self::decode(json).map(|object| Self::clone(&object))
-    }
-}
 
 /// Objects of a kind that is known when this program is compiled.
 pub trait Object: kube::Resource + Decode + Clone + Debug + Send + Sync + 'static {}
@@ -94,102 +77,6 @@ impl Pack for PartialObjectMeta<DynamicObject> {
     }
 }
 
-/// Implements [`Decode`] for each kind that a component reads. `managedFields` are dropped: no component reads them,
-/// they double the size of most objects, and a write without them preserves them.
-macro_rules! decoded_here {
-    ($($group:ident :: $version:ident { $($kind:ident),* $(,)? })*) => {$($(
-        impl Decode for k8s_openapi::api::$group::$version::$kind {
-            fn decode(json: &str) -> serde_json::Result<Self> {
-                let mut object: Self =
-                    undecodable::decode_leniently(&without_managed_fields(json), |json| serde_json::from_str(json))?;
-                object.metadata.managed_fields = None;
-                Ok(object)
-            }
-        }
-    )*)*};
-}
-
-/// Blanks `managedFields` if the metadata comes first: skipping them is much faster than decoding them.
-fn without_managed_fields(json: &str) -> Cow<'_, str> {
-    #[derive(Deserialize)]
-    struct Metadata<'a> {
-        #[serde(borrow, rename = "managedFields")]
-        owners: &'a RawValue,
-    }
-    let metadata = json.strip_prefix("{\"metadata\":").map(serde_json::Deserializer::from_str);
-    let Some(Ok(Metadata { owners })) = metadata.map(|mut text| Metadata::deserialize(&mut text)) else {
-        return json.into();
-    };
-    let start = owners.get().as_ptr().addr() - json.as_ptr().addr();
-    [&json[..start], "null", &json[start + owners.get().len()..]].concat().into()
-}
-
-decoded_here! {
-    apps::v1 { ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet }
-    authentication::v1 { TokenRequest, TokenReview }
-    authorization::v1 { SubjectAccessReview }
-    autoscaling::v1 { Scale }
-    autoscaling::v2 { HorizontalPodAutoscaler }
-    batch::v1 { CronJob, Job }
-    certificates::v1 { CertificateSigningRequest, ClusterTrustBundle, PodCertificateRequest }
-    coordination::v1 { Lease }
-    core::v1 {
-        ConfigMap, Endpoints, Event, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod,
-        ReplicationController, ResourceQuota, Secret, Service, ServiceAccount,
-    }
-    discovery::v1 { EndpointSlice }
-    networking::v1 { ServiceCIDR }
-    node::v1 { RuntimeClass }
-    policy::v1 { PodDisruptionBudget }
-    rbac::v1 { ClusterRole }
-    resource::v1 { DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimTemplate, ResourceSlice }
-    storage::v1 { CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment, VolumeAttributesClass }
-}
-
-impl Decode for k8s_openapi::api::core::v1::PodTemplateSpec {
-    fn decode(json: &str) -> serde_json::Result<Self> {
-        serde_json::from_str(json)
-    }
-}
-
-impl Decode for PartialPod {
-    fn decode(json: &str) -> serde_json::Result<Self> {
-        serde_json::from_str(json).map_err(undecodable::without_values)
-    }
-
-    fn decode_compact(json: &str) -> serde_json::Result<Self> {
-        Self::decode(json)
-    }
-}
-
-impl Decode for DynamicObject {
-    fn decode(json: &str) -> serde_json::Result<Self> {
-        serde_json::from_str(json)
-    }
-}
-
-impl Decode for Status {
-    fn decode(json: &str) -> serde_json::Result<Self> {
-        serde_json::from_str(json)
-    }
-}
-
-impl Decode for PartialObjectMeta<DynamicObject> {
-    fn decode(json: &str) -> serde_json::Result<Self> {
-        #[derive(Deserialize)]
-        struct Envelope {
-            #[serde(default, deserialize_with = "pod_rules::partial::metadata")]
-            metadata: ObjectMeta,
-        }
-        let Envelope { mut metadata } = serde_json::from_str(json).map_err(undecodable::without_values)?;
-        let sizes = metadata.annotations.iter().flatten().map(|(key, value)| key.len() + value.len());
-        if sizes.sum::<usize>() > MAX_CACHED_ANNOTATION_BYTES {
-            metadata.annotations = None;
-        }
-        Ok(Self { types: None, metadata, _phantom: PhantomData })
-    }
-}
-
 /// The fields of a write's response that a reconciler needs.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -211,13 +98,6 @@ impl Decode for Written {
             Some(rest) => Self::deserialize(&mut serde_json::Deserializer::from_str(rest)),
             None => serde_json::from_str(json).map(|Envelope { metadata }| metadata),
         }
-    }
-}
-
-/// A response that is ignored.
-impl Decode for () {
-    fn decode(_: &str) -> serde_json::Result<Self> {
-        Ok(())
     }
 }
 
@@ -244,11 +124,6 @@ fn encode<T: Serialize>(object: &T) -> Result<Vec<u8>> {
 /// `serde_json::to_value` by way of text, because that would compile a second encoder for the type and all its parts.
 pub fn to_json_value(object: &impl Serialize) -> serde_json::Result<serde_json::Value> {
     serde_json::from_slice(&serde_json::to_vec(object)?)
-}
-
-/// Decodes a pod that a user wrote. Unlike [`Decode::decode`] it tolerates nothing, and its errors quote values.
-pub fn decode_pod_strictly(json: &str) -> serde_json::Result<k8s_openapi::api::core::v1::Pod> {
-    serde_json::from_str(json)
 }
 
 pub(crate) fn map_build_error(
@@ -701,16 +576,5 @@ mod tests {
             let written = Written::decode(&text).expect("a response");
             assert_eq!((written.name.as_str(), written.resource_version.as_deref()), ("a", Some("7")));
         }
-    }
-
-    #[test]
-    fn only_the_objects_own_owners_are_passed_over() {
-        let text = |owners| {
-            format!(
-                r#"{{"metadata":{{"labels":{{"managedFields":"é"}},"managedFields":{owners}}},"managedFields":[]}}"#
-            )
-        };
-        assert_eq!(without_managed_fields(&text("[{}]")), text("null"));
-        assert_eq!(without_managed_fields(OBJECT), OBJECT);
     }
 }

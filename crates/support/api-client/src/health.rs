@@ -11,6 +11,7 @@ use anyhow::Result;
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
+use http_connection::Handler;
 use instrumentation::{Component, POD_RESOURCES};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::authorization::v1::NonResourceAttributes;
@@ -27,7 +28,6 @@ use trust::ClientChain;
 
 use crate::Context;
 use crate::clients::ClientAuthenticator;
-use crate::http_connection::{self, Handler};
 use crate::reload::Reloading;
 use crate::reviews::{self, RequestAttributes};
 

@@ -15,7 +15,6 @@ pub mod events;
 pub mod failover;
 pub mod freshness;
 pub mod health;
-pub mod http_connection;
 pub mod identity;
 pub mod informer;
 mod key;

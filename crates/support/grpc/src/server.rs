@@ -1,7 +1,6 @@
 //! A gRPC server on a unix socket, which routes by method path.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,8 +9,7 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, Stream, StreamExt};
 use http::{Request, Response};
 use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioTimer};
 use small_code::SpawnBoxedInSet;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
@@ -125,16 +123,17 @@ pub async fn serve(listener: UnixListener, service: Service) {
 }
 
 async fn serve_connection(stream: UnixStream, service: Arc<Service>) {
-    let service = service_fn(move |request| {
+    let handler = http_connection::handler(move |request| {
         let service = service.clone();
-        async move { Ok::<_, Infallible>(service.respond(request).await) }
+        async move { service.respond(request).await }
     });
     let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     builder.timer(TokioTimer::new()).max_concurrent_streams(MAX_CALLS);
     // Many calls time out together on a busy node. By default, hyper takes that for an attack and fails all the others.
     builder.max_pending_accept_reset_streams(MAX_CALLS as usize);
 
-    if let Err(error) = builder.serve_connection(TokioIo::new(with_valid_authority(stream)), service).await {
+    let stream = Box::new(with_valid_authority(stream));
+    if let Err(error) = http_connection::serve_http2(stream, &builder, handler).await {
         tracing::debug!(%error, "gRPC connection failed");
     }
 }

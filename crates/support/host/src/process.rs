@@ -71,6 +71,8 @@ pub struct Command {
     pub stdin: Vec<u8>,
     /// A pipe that is the standard input in place of `stdin`.
     pub stdin_pipe: Option<Arc<io::PipeReader>>,
+    /// It gets this process's standard input and standard error, so that it can prompt the user.
+    pub is_interactive: bool,
     /// It is killed after this time.
     pub limit: Duration,
     /// Output beyond this many bytes per stream is discarded.
@@ -87,6 +89,7 @@ impl Command {
             env: BTreeMap::new(),
             stdin: Vec::new(),
             stdin_pipe: None,
+            is_interactive: false,
             limit: Duration::from_secs(30),
             output_limit: 1 << 20,
         }
@@ -180,6 +183,7 @@ pub async fn run(program: &str, args: &[&str]) -> Result<Output, ProcessError> {
 async fn run_to_end(command: &Command) -> io::Result<Output> {
     let input = match &command.stdin_pipe {
         Some(pipe) => Stdio::from(pipe.try_clone()?),
+        None if command.is_interactive => Stdio::inherit(),
         None => Stdio::piped(),
     };
     let mut child = tokio::process::Command::new(&command.program)
@@ -189,12 +193,12 @@ async fn run_to_end(command: &Command) -> io::Result<Output> {
         .envs(&command.env)
         .stdin(input)
         .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
+        .stderr(if command.is_interactive { Stdio::inherit() } else { Stdio::piped() })
         .kill_on_drop(true)
         .spawn()?;
     let stdin = child.stdin.take();
-    let mut stdout = child.stdout.take().expect("stdout is piped");
-    let mut stderr = child.stderr.take().expect("stderr is piped");
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
     let feed = async move {
         let Some(mut stdin) = stdin else { return Ok(()) };
         // A program may exit without reading all its input; its exit code decides.
@@ -205,8 +209,8 @@ async fn run_to_end(command: &Command) -> io::Result<Output> {
     };
     let (fed, out, err, status) = tokio::join!(
         feed,
-        read_bounded(&mut stdout, command.output_limit),
-        read_bounded(&mut stderr, command.output_limit),
+        read_bounded(stdout, command.output_limit),
+        read_bounded(stderr, command.output_limit),
         child.wait()
     );
     fed?;
@@ -219,7 +223,9 @@ fn exit_code(status: std::process::ExitStatus) -> i32 {
 }
 
 /// Reads to the end, so that the writer never blocks, and keeps what fits.
-async fn read_bounded(stream: &mut (impl AsyncRead + Unpin), limit: usize) -> io::Result<Vec<u8>> {
+async fn read_bounded(pipe: Option<impl AsyncRead + Unpin>, limit: usize) -> io::Result<Vec<u8>> {
+    let Some(mut stream) = pipe else { return Ok(Vec::new()) };
+
     let mut kept = Vec::new();
     let mut piece = vec![0; 16 << 10];
     loop {

@@ -3,7 +3,6 @@
 //! It passes envtest's health check and tells the API server its `--data-dir`, in which that keeps the embedded store.
 //! So the data lives as long as etcd's would: across restarts of the API server, until envtest removes the directory.
 
-use std::convert::Infallible;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,8 +13,9 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use http::{Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Empty, Full, Limited};
+use http_connection::ClientConnection;
 use hyper::body::Incoming;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioTimer;
 use small_code::SpawnBoxed as _;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
@@ -142,15 +142,17 @@ async fn serve(listener: Listener, data_dir: Bytes, tasks: TaskTracker) {
         let (stream, _, slot) = limit.accept(&listener).await;
         let data_dir = data_dir.clone();
         let has_warned = has_warned.clone();
-        let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-            std::future::ready(Ok::<_, Infallible>(respond(request.uri().path(), &data_dir)))
+        let handler = http_connection::handler(move |request: Request<Incoming>| {
+            std::future::ready(respond(request.uri().path(), &data_dir))
         });
 
         tasks.spawn_isolated(async move {
             let mut builder = hyper::server::conn::http1::Builder::new();
             builder.timer(TokioTimer::new()).header_read_timeout(TIMEOUT).keep_alive(false);
-            if let Some(Err(error)) = slot.run(builder.serve_connection(TokioIo::new(stream), service)).await
- && !has_warned.swap(true, Ordering::Relaxed) {
+            let serving = http_connection::serve_http1(Box::new(stream), &builder, handler);
+            if let Some(Err(error)) = slot.run(serving).await
+                && !has_warned.swap(true, Ordering::Relaxed)
+            {
                 tracing::warn!(%error, "failed to serve a client; if it needs etcd's API, set TEST_ASSET_ETCD to a real etcd");
             }
         });
@@ -195,8 +197,9 @@ impl DataDir {
 }
 
 async fn request_path(address: &str) -> Result<Option<PathBuf>> {
-    let stream = TokioIo::new(connect(address).await?);
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
+    let stream = Box::new(connect(address).await?);
+    let options = hyper::client::conn::http1::Builder::new();
+    let ClientConnection { mut sender, driver } = http_connection::handshake(stream, options).await?;
     let request =
         Request::get(DATA_DIR_PATH).header(http::header::HOST, address).body(Empty::<Bytes>::new())?;
 
@@ -211,7 +214,7 @@ async fn request_path(address: &str) -> Result<Option<PathBuf>> {
     };
     tokio::select! {
         path = exchange => path,
-        Err(error) = connection => Err(error.into()),
+        Err(error) = driver => Err(error.into()),
     }
 }
 

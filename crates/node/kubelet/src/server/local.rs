@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use api_client::Context;
-use api_client::http_connection::{self, Body, Handler};
 use http::{Response, StatusCode, Uri};
+use http_connection::{Body, Handler};
 use small_code::SpawnBoxed;
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use api_client::clients::ClientAuthenticator;
-use api_client::http_connection::{self, Body, Handler};
 use api_client::informer::Informer;
 use api_client::reload::Reloading;
 use api_client::{Context, ObjectKey};
@@ -26,6 +25,7 @@ use bytes::Bytes;
 use futures::stream;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, StreamBody};
+use http_connection::{Body, Handler};
 use hyper::body::{Frame, Incoming};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};

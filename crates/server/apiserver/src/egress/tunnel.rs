@@ -55,6 +55,8 @@ impl Tunnel {
         end: CancellationToken,
         expires: jiff::Timestamp,
     ) -> hyper::Result<(Tunnel, impl Future<Output = hyper::Result<()>>)> {
+        // Boxed, so that it shares the code of the other HTTP/2 connections.
+        let stream: Stream = Box::new(TokioIo::new(upgraded));
         let (sender, connection) = Builder::new(TunnelExecutor { tasks: tasks.clone(), end: end.clone() })
             .timer(TokioTimer::new())
             .initial_stream_window_size(STREAM_BYTES)
@@ -63,7 +65,7 @@ impl Tunnel {
             .keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true)
-            .handshake(upgraded)
+            .handshake(TokioIo::new(stream))
             .await?;
         let stream_permits = Arc::new(Semaphore::new(STREAMS as usize));
         Ok((Tunnel { sender, stream_permits, end, expires }, connection))

@@ -3,6 +3,7 @@
 
 mod connection;
 mod connector;
+mod exec_plugin;
 mod http_transport;
 mod redial;
 mod server_choice;
@@ -13,13 +14,15 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 
+use api_machinery::clock::Clock;
 use futures::future::{BoxFuture, FutureExt as _};
 use http::header::{AUTHORIZATION, HeaderValue};
 use http::uri::{Authority, Scheme};
 use http::{Request, Response, StatusCode, Uri};
 use instrumentation::Component;
-use kube::client::middleware::AuthLayer;
-use kube::client::{AuthError, Body, ConfigExt as _};
+use jiff::{SignedDuration, Timestamp};
+use kube::client::Body;
+use kube::config::ExecConfig;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls_pki_types::pem::PemObject;
@@ -28,10 +31,11 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tower::{BoxError, Layer as _, ServiceExt as _};
+use tower::BoxError;
 
 use self::connection::ResponseBody;
 use self::connector::{Connector, HANDSHAKE_TIMEOUT, Proxy, server_name};
+use self::exec_plugin::{Issued, PluginError};
 use self::http_transport::Transport;
 use crate::deadline::{Deadline, DeadlineBody};
 use crate::failover::Failover;
@@ -41,6 +45,9 @@ use crate::reload::Reloading;
 use crate::throttling;
 pub use crate::throttling::NoRetry;
 use crate::token_file::TokenFile;
+
+/// A plugin's credentials are renewed this long before they expire, so that they do not expire on the way.
+const RENEWAL_MARGIN: SignedDuration = SignedDuration::from_secs(60);
 
 /// Why a client could not be created.
 #[derive(Debug, thiserror::Error)]
@@ -139,12 +146,7 @@ fn client_from_fn(send: impl Fn(Request<Body>) -> ResponseFuture + Send + 'stati
 
 fn build_sender(endpoint: &Endpoint, credentials: &Credentials) -> Result<Sender, ConnectError> {
     Ok(match credentials {
-        Credentials::Token(token) => {
-            let header = HeaderValue::try_from(format!("Bearer {token}"));
-            let mut header = header.map_err(|error| ConnectError::Invalid("token", error.to_string()))?;
-            header.set_sensitive(true);
-            ConnectionPool::anonymous(endpoint)?.authorized_by(move || std::future::ready(Ok(header.clone())))
-        }
+        Credentials::Token(token) => ConnectionPool::anonymous(endpoint)?.with_bearer_token(token)?,
         Credentials::TokenFile(path) => {
             let file = Arc::new(TokenFile::new(path.clone()));
             ConnectionPool::anonymous(endpoint)?.authorized_by(move || {
@@ -163,94 +165,74 @@ fn build_sender(endpoint: &Endpoint, credentials: &Credentials) -> Result<Sender
             Arc::new(move |request| pool.send(request))
         }
         Credentials::Exec(exec) => {
-            // Reports invalid connection settings now, and not at the first request.
-            ConnectionPool::anonymous(endpoint)?;
-            let mut config = kube::Config::new(parse_server_url(&endpoint.server)?);
-            let roots = parse_certificates("certificate-authority", &endpoint.authority)?;
-            config.root_cert = Some(roots.iter().map(|root| root.to_vec()).collect());
-            config.auth_info.exec = Some((*exec.0).clone());
-            let plugin =
-                Arc::new(ExecPlugin { config, endpoint: endpoint.clone(), session: Default::default() });
-            Arc::new(move |request| {
-                let sending = plugin.clone().send(request);
-                Box::pin(async move { sending.await.map_err(without_secrets) })
-            })
+            let plugin = Arc::new(ExecSender {
+                config: (*exec.0).clone(),
+                endpoint: endpoint.clone(),
+                token_pool: ConnectionPool::anonymous(endpoint)?,
+                state: Default::default(),
+            });
+            Arc::new(move |request| Box::pin(plugin.clone().send(request)))
         }
     })
 }
 
-/// A client-go credential plugin. kube runs it, and runs it again before a token expires.
-struct ExecPlugin {
-    config: kube::Config,
+/// Sends requests with the credentials of a plugin, which runs again when they expire or are rejected.
+struct ExecSender {
+    config: ExecConfig,
     endpoint: Endpoint,
-    /// Connections with the plugin's certificate, or its token. Dropped when a request is not authenticated.
-    session: tokio::sync::Mutex<Option<Arc<ExecSession>>>,
+    /// A new token can use the same connections, unlike a new certificate.
+    token_pool: ConnectionPool,
+    /// Locked while the plugin runs, so that a person is prompted only once.
+    state: tokio::sync::Mutex<ExecState>,
 }
 
+#[derive(Default)]
+struct ExecState {
+    session: Option<Arc<ExecSession>>,
+    /// Kept here, because a request that gives up must not kill the plugin in the middle of a login.
+    running: Option<BoxFuture<'static, Result<Issued, PluginError>>>,
+}
+
+/// The result of one run of the plugin.
 struct ExecSession {
-    pool: ConnectionPool,
-    token: Option<AuthLayer>,
+    sender: Sender,
+    expires: Option<Timestamp>,
 }
 
-impl ExecPlugin {
-    /// Runs the plugin. Blocks.
-    fn authenticate(&self) -> Result<ExecSession, BoxError> {
-        let token = self.config.auth_layer()?;
-        let pool = match token {
-            Some(_) => ConnectionPool::anonymous(&self.endpoint)?,
-            None => {
-                let mut tls = verifying_tls_config(&self.endpoint.authority)?;
-                tls.client_auth_cert_resolver = self.config.rustls_client_config()?.client_auth_cert_resolver;
-                ConnectionPool::new(&self.endpoint, tls)?
-            }
-        };
-        Ok(ExecSession { pool, token })
-    }
-
+impl ExecSender {
     async fn send(
         self: Arc<Self>,
         request: Request<Body>,
     ) -> Result<Response<DeadlineBody<ResponseBody>>, BoxError> {
-        let session = match &mut *self.session.lock().await {
-            Some(session) => session.clone(),
-            missing => {
-                let plugin = self.clone();
-                let session = small_code::spawn_blocking(move || plugin.authenticate()).await??;
-                missing.insert(Arc::new(session)).clone()
-            }
-        };
-        let pool = session.pool.clone();
-        let sending: ResponseFuture = match &session.token {
-            Some(token) => {
-                Box::pin(token.layer(tower::service_fn(move |request| pool.send(request))).oneshot(request))
-            }
-            None => pool.send(request),
-        };
-        let response = sending.await;
+        let session = self.current_session().await?;
+        let response = (session.sender)(request).await;
+
         // An expired certificate fails the TLS handshake.
         if !response.as_ref().is_ok_and(|response| response.status() != StatusCode::UNAUTHORIZED) {
-            self.session.lock().await.take_if(|current| Arc::ptr_eq(current, &session));
+            self.state.lock().await.session.take_if(|current| Arc::ptr_eq(current, &session));
         }
         response
     }
-}
 
-/// kube's errors quote a plugin's arguments, environment and output, which may hold credentials.
-fn without_secrets(error: BoxError) -> BoxError {
-    let auth = match error.downcast_ref::<kube::Error>() {
-        Some(kube::Error::Auth(auth)) => Some(auth),
-        _ => error.downcast_ref::<AuthError>(),
-    };
-    let problem = match auth {
-        Some(AuthError::AuthExecRun { out, .. }) => {
-            Some(format!("failed with {} {}", out.status, String::from_utf8_lossy(&out.stderr)))
+    async fn current_session(&self) -> Result<Arc<ExecSession>, BoxError> {
+        let mut state = self.state.lock().await;
+        let now = Clock::system().now();
+        if let Some(session) = &state.session
+            && session.expires.is_none_or(|expires| now + RENEWAL_MARGIN < expires)
+        {
+            return Ok(session.clone());
         }
-        Some(AuthError::AuthExecParse(_)) => Some("printed an invalid ExecCredential".to_owned()),
-        _ => None,
-    };
-    match problem {
-        Some(problem) => format!("the kubeconfig's exec plugin {}", problem.trim_end()).into(),
-        None => error,
+
+        let issued = state.running.get_or_insert_with(|| exec_plugin::run(self.config.clone()).boxed()).await;
+        state.running = None;
+        let issued = issued
+            .map_err(|error| format!("the kubeconfig's exec plugin {}", error.to_string().trim_end()))?;
+
+        let sender = match &issued.credentials {
+            Credentials::Token(token) => self.token_pool.clone().with_bearer_token(token)?,
+            certificate => build_sender(&self.endpoint, certificate)?,
+        };
+        Ok(state.session.insert(Arc::new(ExecSession { sender, expires: issued.expires })).clone())
     }
 }
 
@@ -401,6 +383,13 @@ impl ConnectionPool {
     {
         let sender = self.clone().authorized_by(authorization);
         client_from_fn(move |request| sender(request))
+    }
+
+    fn with_bearer_token(self, token: &str) -> Result<Sender, ConnectError> {
+        let header = HeaderValue::try_from(format!("Bearer {token}"));
+        let mut header = header.map_err(|error| ConnectError::Invalid("token", error.to_string()))?;
+        header.set_sensitive(true);
+        Ok(self.authorized_by(move || std::future::ready(Ok(header.clone()))))
     }
 
     fn authorized_by<F>(self, authorization: impl Fn() -> F + Send + Sync + 'static) -> Sender

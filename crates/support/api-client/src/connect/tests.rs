@@ -174,6 +174,71 @@ async fn an_exec_token_is_cached_until_it_is_rejected() {
 }
 
 #[tokio::test]
+async fn an_exec_token_is_renewed_before_it_expires() {
+    let fixture = Fixture::start().await;
+    let client = fixture.exec_client();
+    for (token, lifetime, expected) in
+        [("a", 5, "Bearer a"), ("b", 3600, "Bearer b"), ("c", 3600, "Bearer b")]
+    {
+        let expires = Clock::system().now() + SignedDuration::from_secs(lifetime);
+        fixture.set_plugin_status(json!({"token": token, "expirationTimestamp": expires}));
+        assert_eq!(get(&client).await.expect("a response"), expected);
+    }
+}
+
+#[tokio::test]
+async fn an_exec_plugin_may_print_yaml_and_its_invalid_output_is_not_quoted() {
+    let fixture = Fixture::start().await;
+    let client = fixture.exec_client();
+    let file = fixture.directory.path().join("status");
+    let too_large = format!("status:\n  token: {}", "secret".repeat(200_000));
+    let cases = [
+        ("{secret", "neither JSON nor YAML"),
+        ("secret", "neither a token nor"),
+        ("status: {clientKeyData: secret}", "neither a token nor"),
+        ("status: {token: a, expirationTimestamp: secret}", "not a time"),
+        (too_large.as_str(), "too large"),
+    ];
+    for (output, expected) in cases {
+        std::fs::write(&file, output).expect("written");
+        let error = format!("{:?}", get(&client).await.expect_err(expected));
+        assert!(error.contains(expected) && !error.contains("secret"), "{error}");
+    }
+
+    std::fs::write(&file, "status:\n  token: a\n  expirationTimestamp: 2999-01-01T00:00:00Z\n")
+        .expect("written");
+    assert_eq!(get(&client).await.expect("a response"), "Bearer a");
+}
+
+#[tokio::test]
+async fn a_missing_exec_plugin_is_reported_with_its_install_hint() {
+    let fixture = Fixture::start().await;
+    let user = json!({"exec": {"command": "./missing", "installHint": "Install it with apt."}});
+    let client = fixture.client(fixture.cluster(), user).expect("a client");
+
+    let error = get(&client).await.expect_err("there is no plugin").to_string();
+    assert!(error.contains("missing: No such file") && error.ends_with("Install it with apt."), "{error}");
+}
+
+#[tokio::test]
+async fn an_exec_plugin_runs_once_for_requests_that_give_up_waiting() {
+    let fixture = Fixture::start().await;
+    let directory = fixture.directory.path();
+    let script = "cd $0; echo run >>runs; until [ -s status ]; do sleep 0.05; done; cat status";
+    let user = json!({"exec": {"command": "sh", "args": ["-c", script, directory]}});
+    let client = fixture.client(fixture.cluster(), user).expect("a client");
+
+    while !directory.join("runs").exists() {
+        let request = tokio::time::timeout(std::time::Duration::from_millis(200), get(&client));
+        request.await.expect_err("the user has not logged in yet");
+    }
+    fixture.set_plugin_status(json!({"token": "a"}));
+
+    assert_eq!(get(&client).await.expect("a response"), "Bearer a");
+    assert_eq!(std::fs::read_to_string(directory.join("runs")).expect("a file"), "run\n");
+}
+
+#[tokio::test]
 async fn certificates_come_from_files_or_from_an_exec_plugin() {
     let fixture = Fixture::start().await;
     let user =

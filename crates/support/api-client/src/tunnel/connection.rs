@@ -1,7 +1,6 @@
 //! One tunnel: an upgraded request, over which the server then speaks HTTP/2 as the client. Each stream is a CONNECT, which
 //! becomes a TCP connection if the node allows it, or a POST to the agent itself.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +10,7 @@ use bytes::Bytes;
 use http::header::{CONNECTION, HOST, UPGRADE};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Empty, Full, Limited};
+use http_connection::ClientConnection;
 use hyper::body::Incoming;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -26,7 +26,6 @@ use super::targets::Targets;
 use super::{Config, MAX_REQUEST_BYTES, RequestHandler};
 use crate::connect::{self, ConnectError};
 use crate::failover::API_SERVER_NAME;
-use crate::http_connection::{self, ClientConnection};
 
 /// The timeout for the server's response to the upgrade request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -132,29 +131,31 @@ pub async fn serve(
     // Connections dialed for this tunnel close with it.
     let ended = end.child_token();
     let _guard = ended.clone().drop_guard();
-    let service = hyper::service::service_fn(|request: Request<Incoming>| {
+    let targets = targets.clone();
+    let tasks = tasks.clone();
+    let respond = http_connection::handler(move |request| {
         let targets = targets.clone();
         let tasks = tasks.clone();
         let ended = ended.clone();
         let handler = handler.clone();
         async move {
-            let response = match handler {
+            match handler {
                 Some(handler) if request.method() == Method::POST => handle_post(request, handler).await,
                 _ => handle_connect(request, &targets, &tasks, ended).await,
-            };
-            Ok::<_, Infallible>(response)
+            }
         }
     });
-    let served = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
+
+    let mut options = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+    options
         .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS)
         .initial_stream_window_size(STREAM_BYTES)
         .initial_connection_window_size(CONNECTION_BYTES)
         .max_send_buf_size(STREAM_BYTES as usize)
         .keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_TIMEOUT)
-        .serve_connection(upgraded, service)
-        .await;
+        .keep_alive_timeout(PING_TIMEOUT);
+    let served = http_connection::serve_http2(Box::new(TokioIo::new(upgraded)), &options, respond).await;
     served.map_or_else(|error| error.to_string(), |()| "the API server closed it".to_owned())
 }
 

@@ -3,7 +3,6 @@
 #[cfg(test)]
 mod tests;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use http::{HeaderValue, Method, Request, StatusCode};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
 use hyper::body::{Frame, Incoming};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioTimer;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::sync::watch;
@@ -65,16 +64,17 @@ pub async fn serve(listener: Listener, guard: Guard, contexts: Contexts) {
         let guard = guard.clone();
         let served = contexts.clone();
         let connection = slot.handle();
-        let service = hyper::service::service_fn(move |request| {
+        let handler = http_connection::handler(move |request| {
             let guard = guard.clone();
             let contexts = served.clone();
             let connection = connection.clone();
-            async move { Ok::<_, Infallible>(respond(&guard, &contexts, &connection, request).await) }
+            async move { respond(&guard, &contexts, &connection, request).await }
         });
         contexts.initial.background.spawn(Box::pin(async move {
             let mut builder = hyper::server::conn::http1::Builder::new();
             builder.timer(TokioTimer::new()).header_read_timeout(READ_TIMEOUT).max_buf_size(MAX_HEADER_BYTES);
-            if let Some(Err(error)) = slot.run(builder.serve_connection(TokioIo::new(stream), service)).await
+            if let Some(Err(error)) =
+                slot.run(http_connection::serve_http1(Box::new(stream), &builder, handler)).await
             {
                 tracing::debug!(%error, "a connection of the browser ended");
             }

@@ -10,14 +10,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use api_machinery::entropy::Entropy;
-use bytes::Bytes;
 use futures::{FutureExt, TryStreamExt};
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HOST, LOCATION, ORIGIN, RANGE};
 use http::{HeaderName, StatusCode};
-use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
+use http_connection::Body;
 use hyper::body::{Frame, Incoming};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioTimer;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -40,7 +39,6 @@ const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 const DIGEST_HEADER: &str = "docker-content-digest";
 
 type Request = http::Request<Incoming>;
-type Body = UnsyncBoxBody<Bytes, io::Error>;
 type Response = http::Response<Body>;
 
 /// Returns only on failure. `on_host` is `None` for a cluster without a registry.
@@ -60,15 +58,16 @@ pub async fn serve(layout: &Layout, on_host: Option<DetachedListener>) -> Result
 
 async fn serve_connection(storage: Storage, client: TcpStream) -> Result<()> {
     client.set_nodelay(true)?;
-    let service = hyper::service::service_fn(|request| respond(&storage, request));
-    let mut server = hyper::server::conn::http1::Builder::new();
-    Ok(server.timer(TokioTimer::new()).serve_connection(TokioIo::new(client), service).await?)
+    let handler = Box::new(move |request| respond(storage.clone(), request).boxed());
+    let mut options = hyper::server::conn::http1::Builder::new();
+    options.timer(TokioTimer::new());
+    Ok(http_connection::serve_http1(Box::new(client), &options, handler).await?)
 }
 
-async fn respond(storage: &Storage, mut request: Request) -> Result<Response> {
+async fn respond(storage: Storage, mut request: Request) -> Response {
     let path = request.uri().path().to_owned();
-    let error = match route(storage, &path, &mut request).await {
-        Ok(response) => return Ok(response),
+    let error = match route(&storage, &path, &mut request).await {
+        Ok(response) => return response,
         Err(error) => error,
     };
     let collection = path.rsplit('/').nth(1).unwrap_or_default();
@@ -85,6 +84,7 @@ async fn respond(storage: &Storage, mut request: Request) -> Result<Response> {
     };
     let message = if status == StatusCode::NOT_FOUND { "not found".to_owned() } else { format!("{error:#}") };
     json_response(status, &json!({"errors": [{"code": code, "message": message}]}))
+        .expect("the headers are constants")
 }
 
 async fn route(storage: &Storage, path: &str, request: &mut Request) -> Result<Response> {

@@ -9,11 +9,12 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{Request, Response};
-use http_body_util::Empty;
 use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, Empty};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
-use hyper::service::service_fn;
+use hyper::server::conn as server;
+use hyper::service::Service;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use transport::stream::Stream;
@@ -29,14 +30,58 @@ pub type Body = UnsyncBoxBody<Bytes, io::Error>;
 /// Responds to the requests of a connection.
 pub type Handler = Box<dyn Fn(Request<Incoming>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
 
+/// Boxes a function that responds with any kind of body.
+pub fn handler<F, B>(respond: impl Fn(Request<Incoming>) -> F + Send + Sync + 'static) -> Handler
+where
+    F: Future<Output = Response<B>> + Send + 'static,
+    B: hyper::body::Body<Data = Bytes> + Send + 'static,
+    B::Error: std::error::Error + Send + Sync,
+{
+    Box::new(move |request| {
+        let responding = respond(request);
+        responding.map(|response| response.map(|body| body.map_err(io::Error::other).boxed_unsync())).boxed()
+    })
+}
+
+struct HandlerService(Handler);
+
+impl Service<Request<Incoming>> for HandlerService {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+    fn call(&self, request: Request<Incoming>) -> Self::Future {
+        self.0(request).map(Ok).boxed()
+    }
+}
+
+/// Serves HTTP/1.1 until the connection is closed or upgraded.
+pub fn serve_http1(
+    stream: Stream,
+    options: &server::http1::Builder,
+    handler: Handler,
+) -> BoxFuture<'static, hyper::Result<()>> {
+    options.serve_connection(TokioIo::new(stream), HandlerService(handler)).with_upgrades().boxed()
+}
+
+/// Serves HTTP/2 until the connection closes.
+pub fn serve_http2(
+    stream: Stream,
+    options: &server::http2::Builder<TokioExecutor>,
+    handler: Handler,
+) -> BoxFuture<'static, hyper::Result<()>> {
+    options.serve_connection(TokioIo::new(stream), HandlerService(handler)).boxed()
+}
+
 /// Serves HTTP/1.1, with upgrades, or HTTP/2 until the connection closes. An error is the client's, and only logged.
 pub fn serve(stream: Stream, header_timeout: Duration, handler: Handler) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let service = service_fn(move |request| handler(request).map(Ok::<_, Infallible>));
         let mut builder = auto::Builder::new(TokioExecutor::new());
         builder.http1().timer(TokioTimer::new()).header_read_timeout(header_timeout).max_headers(MAX_HEADERS);
         builder.http2().timer(TokioTimer::new()).max_header_list_size(MAX_HEADER_BYTES);
-        if let Err(error) = builder.serve_connection_with_upgrades(TokioIo::new(stream), service).await {
+        if let Err(error) =
+            builder.serve_connection_with_upgrades(TokioIo::new(stream), HandlerService(handler)).await
+        {
             tracing::debug!(%error, "connection closed with an error");
         }
     })

@@ -1,0 +1,166 @@
+//! One non-generic decoder for each kind that a component reads.
+//!
+//! Decoding is most of a client's code, but little of its time. In a crate of their own, the decoders are optimised for size
+//! while `api-client` is not (ADR 39).
+
+mod leniency;
+
+use std::borrow::Cow;
+use std::marker::PhantomData;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::core::{DynamicObject, PartialObjectMeta, Status};
+use pod_rules::partial::PartialPod;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use leniency::decode_leniently;
+pub use leniency::without_values;
+
+/// Metadata-only objects lose annotations beyond this size. The garbage collector caches every object and reads none.
+const MAX_CACHED_ANNOTATION_BYTES: usize = 1024;
+
+/// A type that is decoded from API responses.
+pub trait Decode: Sized {
+    /// Decodes JSON text.
+    fn decode(json: &str) -> serde_json::Result<Self>;
+
+    /// Decodes for a cache. Decoding leaves spare capacity in every list, a quarter of a pod's size; a clone has none.
+    fn decode_compact(json: &str) -> serde_json::Result<Self>
+    where
+        Self: Clone,
+    {
+        Self::decode(json).map(|object| Self::clone(&object))
+    }
+}
+
+/// Implements [`Decode`] for each kind that a component reads. `managedFields` are dropped: no component reads them,
+/// they double the size of most objects, and a write without them preserves them.
+macro_rules! decoded_here {
+    ($($group:ident :: $version:ident { $($kind:ident),* $(,)? })*) => {$($(
+        impl Decode for k8s_openapi::api::$group::$version::$kind {
+            fn decode(json: &str) -> serde_json::Result<Self> {
+                let mut object: Self =
+                    decode_leniently(&without_managed_fields(json), |json| serde_json::from_str(json))?;
+                object.metadata.managed_fields = None;
+                Ok(object)
+            }
+
+            // As the default, which each caller would compile for itself.
+            fn decode_compact(json: &str) -> serde_json::Result<Self> {
+                Self::decode(json).map(|object| Self::clone(&object))
+            }
+        }
+    )*)*};
+}
+
+/// Blanks `managedFields` if the metadata comes first: skipping them is much faster than decoding them.
+fn without_managed_fields(json: &str) -> Cow<'_, str> {
+    #[derive(Deserialize)]
+    struct Metadata<'a> {
+        #[serde(borrow, rename = "managedFields")]
+        owners: &'a RawValue,
+    }
+    let metadata = json.strip_prefix("{\"metadata\":").map(serde_json::Deserializer::from_str);
+    let Some(Ok(Metadata { owners })) = metadata.map(|mut text| Metadata::deserialize(&mut text)) else {
+        return json.into();
+    };
+    let start = owners.get().as_ptr().addr() - json.as_ptr().addr();
+    [&json[..start], "null", &json[start + owners.get().len()..]].concat().into()
+}
+
+decoded_here! {
+    apps::v1 { ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet }
+    authentication::v1 { TokenRequest, TokenReview }
+    authorization::v1 { SubjectAccessReview }
+    autoscaling::v1 { Scale }
+    autoscaling::v2 { HorizontalPodAutoscaler }
+    batch::v1 { CronJob, Job }
+    certificates::v1 { CertificateSigningRequest, ClusterTrustBundle, PodCertificateRequest }
+    coordination::v1 { Lease }
+    core::v1 {
+        ConfigMap, Endpoints, Event, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod,
+        ReplicationController, ResourceQuota, Secret, Service, ServiceAccount,
+    }
+    discovery::v1 { EndpointSlice }
+    networking::v1 { ServiceCIDR }
+    node::v1 { RuntimeClass }
+    policy::v1 { PodDisruptionBudget }
+    rbac::v1 { ClusterRole }
+    resource::v1 { DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimTemplate, ResourceSlice }
+    storage::v1 { CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment, VolumeAttributesClass }
+}
+
+impl Decode for k8s_openapi::api::core::v1::PodTemplateSpec {
+    fn decode(json: &str) -> serde_json::Result<Self> {
+        serde_json::from_str(json)
+    }
+}
+
+impl Decode for PartialPod {
+    fn decode(json: &str) -> serde_json::Result<Self> {
+        Self::from_json(json).map_err(without_values)
+    }
+
+    fn decode_compact(json: &str) -> serde_json::Result<Self> {
+        Self::decode(json)
+    }
+}
+
+impl Decode for DynamicObject {
+    fn decode(json: &str) -> serde_json::Result<Self> {
+        serde_json::from_str(json)
+    }
+}
+
+impl Decode for Status {
+    fn decode(json: &str) -> serde_json::Result<Self> {
+        serde_json::from_str(json)
+    }
+}
+
+impl Decode for PartialObjectMeta<DynamicObject> {
+    fn decode(json: &str) -> serde_json::Result<Self> {
+        #[derive(Deserialize)]
+        struct Envelope {
+            #[serde(default, deserialize_with = "pod_rules::partial::metadata")]
+            metadata: ObjectMeta,
+        }
+        let Envelope { mut metadata } = serde_json::from_str(json).map_err(without_values)?;
+        let sizes = metadata.annotations.iter().flatten().map(|(key, value)| key.len() + value.len());
+        if sizes.sum::<usize>() > MAX_CACHED_ANNOTATION_BYTES {
+            metadata.annotations = None;
+        }
+        Ok(Self { types: None, metadata, _phantom: PhantomData })
+    }
+}
+
+/// A response that is ignored.
+impl Decode for () {
+    fn decode(_: &str) -> serde_json::Result<Self> {
+        Ok(())
+    }
+}
+
+/// Decodes a pod that a user wrote. Unlike [`Decode::decode`] it tolerates nothing, and its errors quote values.
+pub fn decode_pod_strictly(json: &str) -> serde_json::Result<k8s_openapi::api::core::v1::Pod> {
+    serde_json::from_str(json)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_objects_own_owners_are_passed_over() {
+        let text = |owners| {
+            format!(
+                r#"{{"metadata":{{"labels":{{"managedFields":"é"}},"managedFields":{owners}}},"managedFields":[]}}"#
+            )
+        };
+        assert_eq!(without_managed_fields(&text("[{}]")), text("null"));
+
+        let other_order = r#"{"kind":"ConfigMap","metadata":{"managedFields":[{}]}}"#;
+        assert_eq!(without_managed_fields(other_order), other_order);
+    }
+}

@@ -14,6 +14,7 @@ fake strip ''
 fake cargo '
   built=target/x86_64-unknown-linux-gnu/$3/skiff
   install -D /usr/bin/true $built
+  echo "${EMBEDDED:-}" >>$built
   case $* in
     *hot=800000*) growth=4 ;;
     *profile-use*) growth=2 ;;
@@ -36,6 +37,7 @@ releases() { # releases MEGABYTES VARIABLE=VALUE...
 }
 releases 45 PLAIN_MB=45
 refuses "the limit is 50 MB" run PLAIN_MB=51 make release
+refuses "contains a path below" run CARGO_HOME=/srv/cargo EMBEDDED=/srv/cargo/registry/src/a.rs make release
 
 # A current profile gets what is left below the limit.
 user mkdir out/pgo
@@ -49,5 +51,10 @@ releases 45 PLAIN_MB=45 SKIFF_PGO=off
 echo >>Cargo.lock
 says "not using the profile" run make release
 releases 45 PLAIN_MB=45
+
+# Features may take less than that.
+says "45000000 of at most 47000000" run scripts/checks/size release
+releases 48 PLAIN_MB=48
+refuses "too large" run scripts/checks/size release
 
 refuses "but Cargo.toml has version" "$repository/.ci/release" check v0.0.1

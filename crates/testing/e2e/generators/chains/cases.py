@@ -1,5 +1,6 @@
 """The chains, from the root to the leaf, and the roles in which both API servers must accept them."""
 
+import os
 import random
 from dataclasses import dataclass, replace
 
@@ -139,7 +140,7 @@ CASES = [
     Case("policy-mapped", BOTH, [ca(), POLICY_CA, mapping_ca("1.2.3:1.2.4"), leaf("certificatePolicies=1.2.4")]),
     Case("policy-mapped-away", NEITHER, [ca(), POLICY_CA, mapping_ca("1.2.3:1.2.4"), leaf("certificatePolicies=1.2.3")]),
     Case("policy-mapped-to-any", NEITHER, [ca(), mapping_ca(f"1.2.3:{ANY_POLICY}"), leaf()]),
-    *(Case(f"policies-{seed}", None, random_policy_chain(seed)) for seed in range(40)),
+    *(Case(f"policies-{seed}", None, random_policy_chain(seed)) for seed in range(40 if "SKIFF_TEST_FULL" in os.environ else 15)),
     # Names.
     Case("other-address", CLIENT, [ca(), leaf(names="IP:127.0.0.2,DNS:127.0.0.1")]),
     Case("self-signed-other-name", CLIENT, [leaf(names="DNS:a.example")]),

@@ -14,7 +14,6 @@ use super::harness::Etcd;
 use crate::support::{put, soak};
 
 const WRITERS: usize = 4;
-const CYCLES: u64 = 5;
 /// A write that is not acknowledged by then never will be.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -126,7 +125,7 @@ async fn members_die_and_nothing_acknowledged_is_lost() {
         writers.spawn(count(store.clone(), format!("/count/{writer}"), ledger.clone(), stop.clone()));
     }
     let mut progress = ledger.subscribe();
-    for cycle in 0..CYCLES * soak() {
+    for cycle in 0..cycles() * soak() {
         let before = acknowledged(&progress.borrow_and_update());
         progress.wait_for(|ledger| acknowledged(ledger) >= before + BETWEEN).await.expect("it lives");
         // One of three: by turns the leader, killed or frozen, and a follower.
@@ -187,7 +186,7 @@ async fn finish(
         assert!(number >= acknowledged.0 && item.mod_revision >= acknowledged.1, "{}: lost", item.key);
         total += number;
     }
-    assert!(total >= BETWEEN * CYCLES, "hardly anything was written: {total}");
+    assert!(total >= BETWEEN * cycles(), "hardly anything was written: {total}");
     let seen = watching.join_next().await.expect("the witness").expect("it saw no gap");
     for item in &listed.items {
         assert_eq!(
@@ -209,4 +208,9 @@ async fn the_cluster_continues_without_a_damaged_member() {
     until_written(&store).await;
     let another = EtcdStore::open(etcd.options("ours")).await.expect("two are enough to open");
     assert_eq!(another.get("/registry/a").await.expect("read").expect("there").value, "1");
+}
+
+/// Three cycles have each kind of loss once.
+fn cycles() -> u64 {
+    if std::env::var_os("SKIFF_TEST_FULL").is_some() { 5 } else { 3 }
 }

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
 use crate::harness::machine;
-use crate::harness::machine::repository;
+use crate::harness::machine::{or_in_full, repository};
 use crate::setup::local_cluster;
 
 /// Each connection waits so many milliseconds before each request.
@@ -51,7 +51,7 @@ pub struct Load<'a> {
 impl<'a> Load<'a> {
     /// Starts on a node of a cluster, with a new connection for each request.
     pub fn start(cluster: &'a local_cluster::LocalCluster, node: &'a str) -> Load<'a> {
-        let program = Connections::New.program("16", &cluster.service());
+        let program = Connections::New.program(or_in_full("6", "16"), &cluster.service());
         let words = ["exec", node, "--"].into_iter().chain(program.iter().map(String::as_str));
         let command = cluster.command(&words.collect::<Vec<_>>());
         Load::begin([command], move |line| drop(cluster.on(node, line).expect("it runs")))
@@ -60,7 +60,10 @@ impl<'a> Load<'a> {
     /// Starts next to a single-node cluster, on new and on keep-alive connections.
     pub fn beside(cluster: &'a machine::Cluster, address: &str) -> Load<'a> {
         let commands = [Connections::New, Connections::Kept].map(|connections| {
-            let quoted = connections.program("32", address).into_iter().map(|word| format!("'{word}'"));
+            let quoted = connections
+                .program(or_in_full("16", "32"), address)
+                .into_iter()
+                .map(|word| format!("'{word}'"));
             cluster.command(&format!("exec {}", quoted.collect::<Vec<_>>().join(" ")))
         });
         Load::begin(commands, |line| drop(cluster.inside(line)))

@@ -7,7 +7,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-const MIN_INTERVAL: Duration = Duration::from_millis(100);
+const MIN_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_INTERVAL: Duration = Duration::from_millis(1500);
 
 /// Ends each value that a watch prints. A value may have several lines.
@@ -21,7 +21,7 @@ pub fn poll(seconds: u64, mut done: impl FnMut() -> bool) -> bool {
         if waited.as_secs() >= seconds {
             return false;
         }
-        std::thread::sleep((waited / 4).clamp(MIN_INTERVAL, MAX_INTERVAL));
+        std::thread::sleep((waited / 3).clamp(MIN_INTERVAL, MAX_INTERVAL));
     }
     true
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::harness::load::Load;
-use crate::harness::machine::{repository, until};
+use crate::harness::machine::{or_in_full, repository, until};
 use crate::harness::runtime::TASKS;
 use crate::setup::local_cluster::{LocalCluster, Pod};
 
@@ -240,7 +240,8 @@ spec:
 #[test]
 fn nodes_are_drained_and_die() {
     let cluster = LocalCluster::place("outages");
-    cluster.create("--nodes 6");
+    let shorter_wait = " --server-arg kube-controller-manager-arg=node-monitor-grace-period=30s";
+    cluster.create(&format!("--nodes 6{}", or_in_full(shorter_wait, "")));
     cluster.must("label node node-4 disk=ssd");
     cluster.apply(APPLICATION);
     cluster.must("rollout status deployment/web --timeout=90s");

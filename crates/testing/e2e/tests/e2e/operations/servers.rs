@@ -280,7 +280,10 @@ fn leaders_end(cluster: &LocalCluster, signal: &str, app: &str) {
         let line = format!("get lease {lease} -n kube-system -o jsonpath='{{.spec.holderIdentity}}'");
         cluster.kubectl(&line).unwrap_or_default().split('_').next().unwrap_or_default().to_owned()
     };
-    let leads = |lease: &str| NODES.into_iter().find(|node| *node == holder(lease));
+    let leads = |lease: &str| {
+        let holder = holder(lease);
+        NODES.into_iter().find(|node| *node == holder)
+    };
     until(60, "somebody leads", || LEASES.iter().all(|lease| leads(lease).is_some()));
     let dead = LEASES.map(|lease| leads(lease).expect("somebody leads"));
     let alive = NODES.into_iter().find(|node| !dead.contains(node)).expect("two leaders of three servers");

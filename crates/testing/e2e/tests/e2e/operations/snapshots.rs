@@ -222,6 +222,10 @@ fn a_snapshot_moves_through_s3_and_every_store() {
     until(60, "old scheduled snapshots are removed", || {
         cluster.try_inside(&format!("grep -q 'removed an old snapshot' {state}/server.log")).is_ok()
     });
+
+    // Saving the large objects every second would keep a core busy.
+    stop(&cluster);
+    start(&cluster, "");
     // More than one part of an upload.
     (0..13).for_each(|number| drop(create_large(&cluster, &format!("large-{number}")).expect("created")));
     let before = objects(&cluster);

@@ -180,11 +180,10 @@ impl LocalCluster {
         self.on(&pod.node, &find_process(&id)).expect("a process")
     }
 
-    /// Runs a shell command in a pod's network and mount namespaces.
-    fn in_pod(&self, pod: &Pod, line: &str) -> Result<String, String> {
-        let process = self.process(pod, "client");
+    /// Runs a shell command in the network and mount namespaces of a pod's process.
+    fn in_pod(&self, pod: &Pod, process: &str, line: &str) -> Result<String, String> {
         let enter = [
-            "exec", &pod.node, "--", "nsenter", "--target", &process, "--net", "--mount", "--", "/bin/sh",
+            "exec", &pod.node, "--", "nsenter", "--target", process, "--net", "--mount", "--", "/bin/sh",
             "-c", line,
         ];
         text(self.command(&enter).output().expect("it starts"))
@@ -250,19 +249,23 @@ fn pods_reach_each_other(cluster: &LocalCluster) {
     let pods = cluster.pods("web");
     let nodes: BTreeSet<&str> = pods.iter().map(|pod| pod.node.as_str()).collect();
     assert_eq!(nodes.len(), 4, "one on each node: {pods:?}");
+    let service = cluster.service();
     for from in &pods {
+        let client = cluster.process(from, "client");
         for to in &pods {
             let line = format!("timeout 5 wget -q -O - http://{}:8080/cgi-bin/from", to.address);
-            let seen =
-                cluster.in_pod(from, &line).unwrap_or_else(|error| panic!("{from:?} to {to:?}: {error}"));
+            let seen = cluster
+                .in_pod(from, &client, &line)
+                .unwrap_or_else(|error| panic!("{from:?} to {to:?}: {error}"));
             assert!(seen.contains(&from.address), "{to:?} saw {seen} instead of {from:?}");
         }
-        for place in [cluster.service(), "web".to_owned(), "web.default.svc.cluster.local".to_owned()] {
+        for place in [service.as_str(), "web", "web.default.svc.cluster.local"] {
             let line = format!(
                 "for i in $(seq 40); do timeout 5 wget -q -O - http://{place}/ || echo failed; done | sort -u"
             );
-            let responses =
-                cluster.in_pod(from, &line).unwrap_or_else(|error| panic!("{from:?} to {place}: {error}"));
+            let responses = cluster
+                .in_pod(from, &client, &line)
+                .unwrap_or_else(|error| panic!("{from:?} to {place}: {error}"));
             assert_eq!(responses.lines().count(), 4, "from {from:?} to {place}: {responses}");
         }
     }

@@ -104,7 +104,12 @@ fn the_packages_install_and_run_the_example_outside_the_checkout() {
     let cluster = Cluster::machine("package", Form::Server).with_runtime(Runtime::Unset);
     let packages = cluster.state().join("packages");
     let packages = packages.display();
-    cluster.inside(&format!("{}/scripts/package {} {packages}", repository().display(), binary().display()));
+    // The test binary is more than three times as large as a release's.
+    cluster.inside(&format!(
+        "SKIFF_GZIP_LEVEL=1 {}/scripts/package {} {packages}",
+        repository().display(),
+        binary().display()
+    ));
     assert_eq!(cluster.inside(&format!("cd {packages} && sha256sum --check SHA256SUMS | grep -c OK")), "2");
     cluster.inside(&format!("tar -tzf {packages}/*.tar.gz | grep -x 'skiff-.*/bin/skiff'"));
     check_sbom(&cluster);

@@ -14,9 +14,9 @@ fn send_request(cluster: &Cluster, kubeconfig: &Path, arguments: &str) -> String
     cluster.kubectl(&format!("--kubeconfig {} {arguments}", kubeconfig.display()))
 }
 
-/// All objects of a kind, without empty fields, which only one server writes, and without what controllers set.
-fn list(cluster: &Cluster, kubeconfig: &Path, kind: &str) -> Vec<Value> {
-    let text = send_request(cluster, kubeconfig, &format!("get {kind} --all-namespaces --output=json"));
+/// All objects of some kinds, without empty fields, which only one server writes, and without what controllers set.
+fn list(cluster: &Cluster, kubeconfig: &Path, kinds: &str) -> Vec<Value> {
+    let text = send_request(cluster, kubeconfig, &format!("get {kinds} --all-namespaces --output=json"));
     let mut list: Value = serde_json::from_str(&text).expect("JSON");
     let mut items = list["items"].as_array_mut().map(std::mem::take).expect("a list");
     // Both servers renew their own Leases between two lists.
@@ -53,12 +53,15 @@ fn a_stock_api_servers_etcd_is_adopted() {
     let ours = upstream::start_ours(&cluster, "--etcd-servers=http://127.0.0.1:2379 --adopt-etcd");
 
     let kinds = cluster.kubectl("api-resources --verbs=list --output=name");
-    let mut seen = 0;
     // Computed on request by each server.
-    for kind in kinds.lines().filter(|kind| *kind != "componentstatuses") {
-        let was = list(&cluster, &stock, kind);
-        let is = list(&cluster, &ours, kind);
-        assert_eq!(was, is, "{kind}");
+    let kinds: Vec<&str> = kinds.lines().filter(|kind| *kind != "componentstatuses").collect();
+    let mut seen = 0;
+    // Starting kubectl costs more than a list.
+    for batch in kinds.chunks(8) {
+        let batch = batch.join(",");
+        let was = list(&cluster, &stock, &batch);
+        let is = list(&cluster, &ours, &batch);
+        assert_eq!(was, is, "{batch}");
         seen += was.len();
     }
     assert!(seen > 100, "{seen}");

@@ -1,6 +1,6 @@
 //! `skiff what-if` forecasts generated changes on the stock control plane, where kubectl then makes them.
 
-use crate::harness::machine::{Cluster, Form, binary, times};
+use crate::harness::machine::{Cluster, Form, binary, or_in_full, times};
 use crate::stock::upstream::{GENERATORS, require_stock_server, setting, start_stock_with};
 
 #[test]
@@ -18,7 +18,7 @@ fn generated_changes_do_what_was_forecast() {
         cluster.kubeconfig().display(),
         binary().display(),
         cluster.state().display(),
-        setting("SKIFF_SCENARIOS", times(10, 500)),
+        setting("SKIFF_SCENARIOS", times(or_in_full(6, 10), 500)),
         times("--without-ties", ""),
     );
     assert!(cluster.command(&command).status().expect("nsenter runs").success(), "see the differences above");

@@ -35,7 +35,7 @@ fn compare(machine: &str, runtime_options: &str) {
     cluster.wait_for_server();
 
     let seed = setting("SKIFF_SEED", 0);
-    let scenarios = setting("SKIFF_SCENARIOS", times(or_in_full(10, 20), 2_000));
+    let scenarios = setting("SKIFF_SCENARIOS", times(or_in_full(6, 20), 2_000));
     let report = cluster.inside(&format!(
         "PYTHONPATH={DIRECTORY} {PYTHON} -B -m kubelets --kubeconfigs {} --skiff-binary {} --stock-binary {STOCK}/kubelet \
          --logs {} --cgroup-prefix /skiff-{} --seed {seed} --scenarios {scenarios} --concurrency {} {runtime_options}",

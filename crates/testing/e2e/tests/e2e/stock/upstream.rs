@@ -123,7 +123,7 @@ pub fn setting(variable: &str, default: u64) -> u64 {
 fn generated_requests_show_only_known_differences() {
     let (cluster, ours) = start_both("differential", FEATURE_GATES);
     let seed = setting("SKIFF_SEED", 0);
-    let sequences = setting("SKIFF_SEQUENCES", times(180, 100_000));
+    let sequences = setting("SKIFF_SEQUENCES", times(or_in_full(100, 180), 100_000));
     let report = cluster.inside(&format!(
         "PYTHONPATH={GENERATORS} out/clients/bin/python -B -m differential --skiff {} --stock {} --stock-binary {STOCK} \
          --seed {seed} --sequences {sequences} --workers {}",

@@ -50,8 +50,8 @@ check: ## Check format, lints, tidy, quick tests
 	cargo xtask tidy
 	cargo nextest run --workspace --no-tests=pass
 
-test: ## Run everything that CI runs
-	scripts/test
+test: ## Run everything that CI runs, or only TEST_PART=lint, unit, cluster or vm
+	scripts/test $(TEST_PART)
 
 test-full: ## Run that, with further seeds, runtimes and virtual machines
 	scripts/test --full

@@ -1,7 +1,7 @@
 //! A typed API client like `kube::Api`, whose decoding code exists once in the binary.
 //!
 //! Decoding is most of a client's code. `kube` instantiates it in every crate that names a kind, three times per kind:
-//! for responses, lists and watches. Here each kind has one non-generic [`Decode::decode`], and untyped code splits
+//! for responses, lists and watches. `api-decode` has one non-generic [`Decode::decode`] for each, and untyped code splits
 //! lists and watch streams into objects. Unlike `kube::Api`, it escapes names and namespaces.
 
 use std::any::TypeId;

@@ -21,7 +21,7 @@ use http::uri::{Authority, Scheme};
 use http::{Request, Response, StatusCode, Uri};
 use instrumentation::Component;
 use jiff::{SignedDuration, Timestamp};
-use kube::client::Body;
+use kube::client::{AuthError, Body};
 use kube::config::ExecConfig;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -46,7 +46,7 @@ use crate::throttling;
 pub use crate::throttling::NoRetry;
 use crate::token_file::TokenFile;
 
-/// A plugin's credentials are renewed this long before they expire, so that they do not expire on the way.
+/// A plugin's token is renewed this long before it expires, so that it does not expire on the way.
 const RENEWAL_MARGIN: SignedDuration = SignedDuration::from_secs(60);
 
 /// Why a client could not be created.
@@ -176,7 +176,7 @@ fn build_sender(endpoint: &Endpoint, credentials: &Credentials) -> Result<Sender
     })
 }
 
-/// Sends requests with the credentials of a plugin, which runs again when they expire or are rejected.
+/// Sends requests with the credentials of a plugin, which runs again when they are rejected or a token expires.
 struct ExecSender {
     config: ExecConfig,
     endpoint: Endpoint,
@@ -196,7 +196,7 @@ struct ExecState {
 /// The result of one run of the plugin.
 struct ExecSession {
     sender: Sender,
-    expires: Option<Timestamp>,
+    token_expires: Option<Timestamp>,
 }
 
 impl ExecSender {
@@ -218,22 +218,33 @@ impl ExecSender {
         let mut state = self.state.lock().await;
         let now = Clock::system().now();
         if let Some(session) = &state.session
-            && session.expires.is_none_or(|expires| now + RENEWAL_MARGIN < expires)
+            && session.token_expires.is_none_or(|expires| now + RENEWAL_MARGIN < expires)
         {
             return Ok(session.clone());
         }
 
         let issued = state.running.get_or_insert_with(|| exec_plugin::run(self.config.clone()).boxed()).await;
         state.running = None;
-        let issued = issued
-            .map_err(|error| format!("the kubeconfig's exec plugin {}", error.to_string().trim_end()))?;
+        let issued = issued.map_err(into_auth_error)?;
 
-        let sender = match &issued.credentials {
-            Credentials::Token(token) => self.token_pool.clone().with_bearer_token(token)?,
-            certificate => build_sender(&self.endpoint, certificate)?,
+        let session = match &issued.credentials {
+            Credentials::Token(token) => ExecSession {
+                sender: self.token_pool.clone().with_bearer_token(token)?,
+                token_expires: issued.expires,
+            },
+            // Renewing early would cost each request of the last minute new connections, and perhaps a prompt.
+            certificate => {
+                ExecSession { sender: build_sender(&self.endpoint, certificate)?, token_expires: None }
+            }
         };
-        Ok(state.session.insert(Arc::new(ExecSession { sender, expires: issued.expires })).clone())
+        Ok(state.session.insert(Arc::new(session)).clone())
     }
+}
+
+/// Callers would take any other kind of error for an unreachable server.
+fn into_auth_error(error: PluginError) -> kube::Error {
+    let message = format!("the kubeconfig's exec plugin {error}");
+    kube::Error::Auth(AuthError::AuthExec(message.trim_end().to_owned()))
 }
 
 /// A client whose certificate may be replaced while it is in use.

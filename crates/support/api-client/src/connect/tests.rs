@@ -216,7 +216,9 @@ async fn a_missing_exec_plugin_is_reported_with_its_install_hint() {
     let user = json!({"exec": {"command": "./missing", "installHint": "Install it with apt."}});
     let client = fixture.client(fixture.cluster(), user).expect("a client");
 
-    let error = get(&client).await.expect_err("there is no plugin").to_string();
+    let error = get(&client).await.expect_err("there is no plugin");
+    assert!(matches!(error, kube::Error::Auth(_)), "{error:?}");
+    let error = error.to_string();
     assert!(error.contains("missing: No such file") && error.ends_with("Install it with apt."), "{error}");
 }
 
@@ -250,4 +252,19 @@ async fn certificates_come_from_files_or_from_an_exec_plugin() {
         json!({"clientCertificateData": read("ca.pem"), "clientKeyData": read("key.pem")}),
     );
     assert_eq!(get(&fixture.exec_client()).await.expect("a response"), "certificate");
+}
+
+#[tokio::test]
+async fn a_short_lived_exec_certificate_is_reused() {
+    let fixture = Fixture::start().await;
+    let client = fixture.exec_client();
+    let read = |name| std::fs::read_to_string(fixture.directory.path().join(name)).expect("a file");
+    let expires = Clock::system().now() + RENEWAL_MARGIN / 2;
+    fixture.set_plugin_status(json!({
+        "clientCertificateData": read("ca.pem"), "clientKeyData": read("key.pem"), "expirationTimestamp": expires,
+    }));
+    assert_eq!(get(&client).await.expect("a response"), "certificate");
+
+    fixture.set_plugin_status(json!({"token": "of-a-second-run"}));
+    assert_eq!(get(&client).await.expect("a response"), "certificate");
 }

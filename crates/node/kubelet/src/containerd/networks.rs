@@ -48,12 +48,16 @@ impl SandboxNetworks {
         let mut shared = files::list(Path::new(SHARED_NAMESPACES))?;
         shared.retain(|path| is_named_by_containerd(path));
         for path in without_processes(shared)? {
-            if is_empty(&path)? && !has_running_plugin(&path)? {
+            if is_empty(&path)? {
                 networks.namespaces.push(path);
             }
         }
 
-        networks.namespaces.retain(|path| is_older(path, containerd_start));
+        for path in std::mem::take(&mut networks.namespaces) {
+            if is_older(&path, containerd_start) && !has_running_plugin(&path)? {
+                networks.namespaces.push(path);
+            }
+        }
         networks.addresses.retain(|path, _| is_older(path, containerd_start));
         Ok(networks)
     }
@@ -169,7 +173,7 @@ fn is_empty(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// A CNI plugin may wait for minutes before it adds a link. It has the namespace's path in `CNI_NETNS`.
+/// A CNI plugin may take minutes. It has the namespace's path in `CNI_NETNS`.
 fn has_running_plugin(path: &Path) -> io::Result<bool> {
     any_process_names(path, "environ")
 }

@@ -26,13 +26,7 @@ kubectl(`apply -f ${import.meta.dirname}/shop.yaml`);
 kubectl('wait --for=condition=Established crd/boats.example.com');
 const browser = await require('playwright-core').chromium.launch({
   executablePath: '/usr/bin/chromium',
-  args: [
-    '--no-proxy-server',
-    '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1',
-    // Emulating a GPU takes more CPU time than painting without one.
-    '--disable-gpu',
-    '--disable-software-rasterizer',
-  ],
+  args: ['--no-proxy-server', '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1'],
 });
 const consoles = [];
 const faults = [];

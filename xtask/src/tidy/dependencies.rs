@@ -229,6 +229,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("fuzz", &["*"]),
     ("http-connection", &[]),
     ("instrumentation", &[]),
+    ("offload", &[]),
     ("printing", &[]),
     ("small-code", &[]),
     ("transport", &[]),
@@ -238,8 +239,16 @@ const ALLOWED: &[(&str, &[&str])] = &[
 ];
 
 /// Crates that all may depend on.
-const SHARED: [&str; 7] =
-    ["field-support", "http-connection", "instrumentation", "printing", "small-code", "transport", "trust"];
+const SHARED: [&str; 8] = [
+    "field-support",
+    "http-connection",
+    "instrumentation",
+    "offload",
+    "printing",
+    "small-code",
+    "transport",
+    "trust",
+];
 
 /// The directories of `crates/` from the top down, as ARCHITECTURE.md draws them. A crate depends only on its own
 /// directory and on those of later rows.

@@ -1,7 +1,8 @@
 //! Checks of the code's structure: dependencies between crates, import cycles inside them, unified library features,
-//! module documentation, limits on decompression, what `cargo install` needs, and file and function lengths.
+//! module documentation, limits on decompression, blocking calls, what `cargo install` needs, and file and function lengths.
 //! Formatting and lints are left to rustfmt and clippy.
 
+mod blocking;
 mod cycles;
 mod decompression;
 mod dependencies;
@@ -27,6 +28,7 @@ pub fn run(repository: &Path) -> Result<()> {
     findings.extend(undocumented(repository, &files)?);
     findings.extend(unescaped_clients(repository, &files)?);
     findings.extend(decompression::check(repository, &files)?);
+    findings.extend(blocking::check(repository, &files)?);
     findings.extend(plain_build::check(repository, &files)?);
     findings.extend(lengths::check(repository, &files)?);
     for finding in &findings {
@@ -57,7 +59,7 @@ fn sources(repository: &Path) -> Result<Vec<PathBuf>> {
         repository,
     )?;
     let mut files: Vec<PathBuf> = String::from_utf8(listing)?.lines().map(PathBuf::from).collect();
-    files.retain(|file| repository.join(file).is_file());
+    files.retain(|file| repository.join(file).exists());
     files.sort();
     files.dedup();
     Ok(files)

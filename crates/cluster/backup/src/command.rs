@@ -1,6 +1,5 @@
 //! `skiff snapshot`.
 
-use std::fs::File;
 use std::io::Seek as _;
 use std::path::{Path, PathBuf};
 
@@ -8,6 +7,8 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_machinery::clock::{self, rfc3339};
 use clap::{Arg, Args, Subcommand};
 use datastore::DatastoreFlags;
+use offload::PathExt;
+use offload::fs::File;
 use settings::config_file::ConfigFileFlags;
 use small_code::StableSort;
 use tokio_util::sync::CancellationToken;
@@ -179,11 +180,11 @@ fn save(installation: &Installation, file: Option<PathBuf>, name: &str) -> Resul
 /// Opens a snapshot by its path, or by its name in the directory or the bucket.
 fn open_snapshot(installation: &Installation, snapshot: &Path) -> Result<File> {
     let text = snapshot.to_string_lossy();
-    let is_name = parse_name(&text).is_ok() && !snapshot.exists();
+    let is_name = parse_name(&text).is_ok() && !snapshot.is_present();
     let local = if is_name { installation.directory().join(snapshot) } else { snapshot.to_owned() };
-    let is_remote = text.starts_with("s3://") || (is_name && !local.exists() && installation.uses_s3());
+    let is_remote = text.starts_with("s3://") || (is_name && !local.is_present() && installation.uses_s3());
     if !is_remote {
-        ensure!(!local.is_dir(), "{} is a directory", local.display());
+        ensure!(!local.is_directory(), "{} is a directory", local.display());
         return File::open(&local).with_context(|| format!("cannot read {}", local.display()));
     }
     let bucket =
@@ -269,9 +270,9 @@ fn list(installation: &Installation) -> Result<()> {
 fn delete(installation: &Installation, name: &str) -> Result<()> {
     let path = installation.directory().join(name);
     let bucket = Bucket::new(&installation.storage.s3)?;
-    let is_local = path.is_file();
+    let is_local = path.is_regular_file();
     if is_local {
-        std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+        offload::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
         print_line(&format!("deleted {}", path.display()));
     }
     match bucket {

@@ -1,11 +1,11 @@
 //! Snapshot files on this machine: their names, atomic creation, listing and retention.
 
-use std::fs::{self, File};
 use std::io::Read as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use offload::PathExt;
+use offload::fs::{self, File};
 use small_code::StableSort;
 
 use crate::archive::MAGIC;
@@ -34,7 +34,7 @@ impl Series {
     pub(crate) fn next_path(&self, directory: &Path, mut time: i64) -> PathBuf {
         loop {
             let path = directory.join(format!("{}{time}", self.0));
-            if !path.exists() && !partial_path(&path).exists() {
+            if !path.is_present() && !partial_path(&path).is_present() {
                 return path;
             }
             time += 1;
@@ -56,7 +56,7 @@ fn partial_path(path: &Path) -> PathBuf {
 /// Creates a file with mode 0600 that has its name only once it is complete and durable. Returns its size.
 pub(crate) fn create(path: &Path, write: &mut dyn FnMut(&mut File) -> Result<()>) -> Result<u64> {
     let ensure_unused = || {
-        ensure!(path.symlink_metadata().is_err(), "{} exists already", path.display());
+        ensure!(path.lstat().is_err(), "{} exists already", path.display());
         Ok(())
     };
     ensure_unused()?;
@@ -91,7 +91,7 @@ fn remove_abandoned(directory: &Path) -> Result<()> {
         list_file_names(directory)?.iter().filter(|name| name.starts_with('.') && name.ends_with(PARTIAL))
     {
         let path = directory.join(name);
-        if path.is_file()
+        if path.is_regular_file()
             && File::open(&path).is_ok_and(|file| file.try_lock().is_ok())
             && let Err(error) = fs::remove_file(&path)
         {
@@ -113,13 +113,13 @@ pub(crate) fn is_own_snapshot(path: &Path) -> Result<bool> {
 /// The names of the complete files in a directory.
 pub(crate) fn list(directory: &Path) -> Result<Vec<String>> {
     let mut names = list_file_names(directory)?;
-    names.retain(|name| !name.starts_with('.') && directory.join(name).is_file());
+    names.retain(|name| !name.starts_with('.') && directory.join(name).is_regular_file());
     Ok(names)
 }
 
 /// A file without a name, on the file system of the nearest directory above `near` that exists.
 pub(crate) fn scratch_file(near: &Path) -> Result<File> {
-    let directory = near.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"));
+    let directory = near.ancestors().find(|path| path.is_directory()).unwrap_or(Path::new("/"));
     let path = partial_path(&directory.join(format!("download-{}", std::process::id())));
     let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path);
     file.and_then(|file| fs::remove_file(&path).map(|()| file))

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use offload::PathExt;
 
 use crate::support::{list_file_names, read_limited};
 
@@ -66,21 +67,21 @@ pub(crate) fn collect(server: &Path) -> Result<KeyFiles> {
 
 fn add_recursively(server: &Path, name: &str, files: &mut KeyFiles) -> Result<()> {
     let path = server.join(name);
-    let added = if path.is_dir() && name.split('/').count() < MAX_DEPTH {
+    let added = if path.is_directory() && name.split('/').count() < MAX_DEPTH {
         // Hidden entries are temporary files, or the likes of `.git`.
         let entries =
             list_file_names(&path).map(|all| all.into_iter().filter(|entry| !entry.starts_with('.')));
         entries.and_then(|mut entries| {
             entries.try_for_each(|entry| add_recursively(server, &format!("{name}/{entry}"), files))
         })
-    } else if path.is_file() && name != EXCLUDED {
+    } else if path.is_regular_file() && name != EXCLUDED {
         add_file(&path, name, files)
     } else {
         Ok(())
     };
     match added {
         // Also a file that was renamed since the listing.
-        Err(error) if name.starts_with(MANIFESTS) || !path.exists() => {
+        Err(error) if name.starts_with(MANIFESTS) || !path.is_present() => {
             tracing::warn!("leaving out {}: {error:#}", path.display());
             Ok(())
         }

@@ -78,9 +78,9 @@ fn repair(data_dir: &Path, dry_run: bool) -> Result<()> {
         let from = directory.join(name);
         let to = kept.join(name);
         // A link needs no space, and no read of a damaged sector.
-        let linked = std::fs::hard_link(&from, &to).or_else(|_| {
-            std::fs::copy(&from, &to)?;
-            std::fs::File::open(&to)?.sync_all()
+        let linked = offload::fs::hard_link(&from, &to).or_else(|_| {
+            offload::fs::copy(&from, &to)?;
+            offload::fs::File::open(&to)?.sync_all()
         });
         linked.with_context(|| format!("cannot keep {} in {}", from.display(), kept.display()))?;
     }

@@ -3,7 +3,6 @@
 //! Nothing changes until the whole file is verified and the target is known to be free. From the first change to the last, a
 //! marker keeps servers from starting, and the restore can be repeated. What it replaces is kept.
 
-use std::fs::{self, File};
 use std::io::{ErrorKind, Seek as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,6 +12,8 @@ use api_machinery::clock::Clock;
 use data_dir::checks::{self, StoreKind};
 use data_dir::layout::{CA, EMBEDDED_STORE, RESTORE_MARKER, STORE_KIND_MARKER};
 use data_dir::lock::RoleLock;
+use offload::PathExt;
+use offload::fs::{self, File};
 use store::{Disk as _, EtcdOptions, EtcdStore, FileDisk, LockError, Revision};
 
 use crate::archive::{self, Reader};
@@ -45,7 +46,7 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
     let mut lock = RoleLock::acquire(data_dir, "server").context("stop the server first")?;
     let server_dir = data_dir.join("server");
     let existing = key_files::collect(&server_dir)?;
-    let is_resumed = data_dir.join(RESTORE_MARKER).exists();
+    let is_resumed = data_dir.join(RESTORE_MARKER).is_present();
     ensure!(
         force || is_resumed || !is_occupied(data_dir, &existing, &reader.files)?,
         "{} already holds a cluster; nothing was changed. --force replaces it, and keeps its files in {}",
@@ -54,7 +55,7 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
     );
     let etcd = require_empty_etcd(target, is_resumed)?;
     let store_dir = data_dir.join(EMBEDDED_STORE);
-    let old_store = if store_dir.is_dir() { Some(FileDisk::new(store_dir)?) } else { None };
+    let old_store = if store_dir.is_directory() { Some(FileDisk::new(store_dir)?) } else { None };
     // An older version's server holds only this lock.
     let _store_lock = match old_store.as_ref().map(FileDisk::lock).transpose() {
         Err(LockError::Held(holder)) => bail!("stop the server{holder} first"),
@@ -68,7 +69,7 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
     pki::write_private(&data_dir.join(RESTORE_MARKER), b"1\n")?;
     let replaced_dir = dated_path(&server_dir, REPLACED, &clock);
     let had_member =
-        server_dir.join("etcd/member.json").exists() || reader.files.contains_key("tls/etcd/ca.pem");
+        server_dir.join("etcd/member.json").is_present() || reader.files.contains_key("tls/etcd/ca.pem");
     let is_embedded = etcd.is_none();
     replace_cluster_state(data_dir, &replaced_dir, &existing, &mut reader, etcd, revision).context(
         "the restore is incomplete, and no server starts on this data directory until it is run again",
@@ -82,7 +83,7 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
         "restored {} keys of revision {} as revision {revision}",
         contents.entries, header.revision
     ));
-    if replaced_dir.exists() {
+    if replaced_dir.is_present() {
         print_line(&format!("the previous files are in {}", replaced_dir.display()));
     }
     print_line("start the server with the flags that it had, at the address that its nodes use");
@@ -104,7 +105,7 @@ fn is_occupied(data_dir: &Path, existing: &KeyFiles, restored: &KeyFiles) -> Res
         || checks::has_embedded_store(data_dir)?
         || [STORE_KIND_MARKER, "server/etcd/member.json", "server/etcd/data"]
             .iter()
-            .any(|path| data_dir.join(path).exists()))
+            .any(|path| data_dir.join(path).is_present()))
 }
 
 /// The options of the etcd to restore into, if the flags name one. It is never overwritten: a server that still uses it would
@@ -195,7 +196,7 @@ fn move_contents(directory: &Path, replaced_dir: &Path, name: &str) -> Result<()
     let mut target = replaced_dir.join(name);
     // The user may keep snapshots there, as k3s does.
     let is_state = |entry: &String| match name {
-        "db" => directory.join(entry).is_file(),
+        "db" => directory.join(entry).is_regular_file(),
         _ => !entry.starts_with(REPLACED),
     };
     for entry in list_file_names(directory)?
@@ -214,7 +215,7 @@ fn move_contents(directory: &Path, replaced_dir: &Path, name: &str) -> Result<()
             format!("cannot move {} to {}", directory.join(&entry).display(), target.display())
         })?;
     }
-    if target.exists() {
+    if target.is_present() {
         sync_directory(&target)?;
         sync_directory(directory)?;
     }

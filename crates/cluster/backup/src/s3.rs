@@ -2,7 +2,6 @@
 //!
 //! It follows no redirect. Without keys in the flags, it uses AWS's standard credential chain.
 
-use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::sync::Arc;
@@ -20,6 +19,7 @@ use cloud::environment::Environment;
 use http::{Method, Request, Response, Uri, header};
 use http_client::retry::{Failure, Retries};
 use http_client::{Client, ClientOptions, Proxies};
+use offload::fs::File;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::archive::MAGIC;

@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::clock::Clock;
 use data_dir::checks::{self, StoreKind};
 use datastore::DatastoreFlags;
+use offload::PathExt;
 
 use crate::archive::{Contents, Header, Writer};
 use crate::directory::{self, Series};
@@ -107,7 +108,7 @@ impl Installation {
     /// Writes a snapshot from the first source that works.
     pub(crate) fn save(&self, path: &Path, sources: &[SourceOpener<'_>]) -> Result<SavedSnapshot> {
         checks::refuse_interrupted_restore(&self.data_dir)?;
-        ensure!(path.symlink_metadata().is_err(), "{} exists already", path.display());
+        ensure!(path.lstat().is_err(), "{} exists already", path.display());
         let files = key_files::collect(&self.data_dir.join("server"))?;
         key_files::require_complete(&files)
             .with_context(|| format!("{} is not the data directory of a server", self.data_dir.display()))?;
@@ -176,7 +177,7 @@ impl Installation {
             if !directory::is_own_snapshot(&path)? {
                 continue;
             }
-            std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+            offload::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
             removed(path.display().to_string());
         }
         Ok(())

@@ -17,6 +17,7 @@ use datastore::Datastore;
 use instrumentation::{API_SERVER, Counter, Gauge};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use offload::PathExt;
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::archive::{Header, Writer};
@@ -187,7 +188,7 @@ impl Scheduler {
         self.installation
             .data_dir
             .join(data_dir::layout::STORE_KIND_MARKER)
-            .metadata()
+            .stat()
             .ok()?
             .modified()
             .ok()?

@@ -100,7 +100,8 @@ impl Source {
             return Source::from_one_member(data_dir, &flags);
         }
         ensure!(!flags.datastore_endpoint.is_empty(), "pass the server's --datastore-* flags");
-        let ca = std::fs::read_to_string(data_dir.join(CA)).with_context(|| format!("cannot read {CA}"))?;
+        let ca =
+            offload::fs::read_to_string(data_dir.join(CA)).with_context(|| format!("cannot read {CA}"))?;
         Source::from_store(&OpenStore::new(&block_on(flags.open(Some(data_dir), &ca))?))
     }
 

@@ -1,12 +1,12 @@
 //! Small helpers: blocking work beside the async runtime, durable directories, and the revision after a recovery.
 
-use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Read as _};
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use api_machinery::clock::{Clock, rfc3339};
+use offload::PathExt;
+use offload::fs::File;
 use small_code::StableSort;
 use store::{Revision, StoreError};
 
@@ -55,7 +55,7 @@ pub(crate) fn read_limited(path: &Path, limit: u64) -> Result<Vec<u8>> {
 
 /// The names in a directory, sorted; none if it does not exist.
 pub(crate) fn list_file_names(directory: &Path) -> Result<Vec<String>> {
-    let entries = match std::fs::read_dir(directory).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+    let entries = match offload::fs::read_dir(directory).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.with_context(|| format!("cannot read {}", directory.display()))?,
     };
@@ -73,9 +73,9 @@ pub fn sync_directory(directory: &Path) -> Result<()> {
 
 /// Durably creates a directory and its parents, with mode 0700.
 pub(crate) fn create_directory(directory: &Path) -> Result<()> {
-    let Some(parent) = directory.parent().filter(|_| !directory.is_dir()) else { return Ok(()) };
+    let Some(parent) = directory.parent().filter(|_| !directory.is_directory()) else { return Ok(()) };
     create_directory(parent)?;
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(directory);
+    let created = offload::fs::create_dir_all_with_mode(directory, 0o700);
     created.with_context(|| format!("cannot create {}", directory.display()))?;
     sync_directory(parent)
 }
@@ -85,7 +85,7 @@ pub(crate) fn dated_path(parent: &Path, kind: &str, clock: &Clock) -> PathBuf {
     let name = format!("{kind}-{}", rfc3339(clock.now()).replace(['-', ':'], ""));
     let mut path = parent.join(&name);
     for number in 2.. {
-        if path.symlink_metadata().is_err() {
+        if path.lstat().is_err() {
             break;
         }
         path = parent.join(format!("{name}-{number}"));

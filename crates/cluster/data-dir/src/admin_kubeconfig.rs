@@ -2,25 +2,26 @@
 //!
 //! Users edit these files and change their owner, so a renewal replaces the certificate, the key and the CA, and nothing else.
 
-use std::fs;
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use offload::PathExt;
+use offload::fs;
 use serde_json::Value;
 
 /// Fails unless a kubeconfig with these contents is at `path` or can be written there. Leaves no file behind.
 pub fn check_writable(path: &Path, text: &str) -> Result<()> {
-    if path.is_dir() {
+    if path.is_directory() {
         bail!("{} is a directory", path.display());
     }
-    if path.is_file() && fs::read_to_string(path).is_ok_and(|found| found == text) {
+    if path.is_regular_file() && fs::read_to_string(path).is_ok_and(|found| found == text) {
         return Ok(());
     }
-    let directory = path.ancestors().skip(1).find(|parent| parent.exists()).unwrap_or(Path::new("."));
+    let directory = path.ancestors().skip(1).find(|parent| parent.is_present()).unwrap_or(Path::new("."));
     let probe = directory.join(format!(".skiff-{}", std::process::id()));
     let probed = fs::File::create_new(&probe).and_then(|_| fs::remove_file(&probe));
     probed.with_context(|| format!("cannot write {}", path.display()))
@@ -33,15 +34,14 @@ pub fn set_mode(data_dir: &Path, path: &Path, mode: Option<u32>) -> Result<()> {
     // The marker names the file whose mode was set.
     let earlier = fs::read_link(&marker).ok();
     if let Some(earlier) = earlier.as_deref().filter(|earlier| mode.is_none() || *earlier != path) {
-        if earlier.exists() {
+        if earlier.is_present() {
             chmod(earlier, 0o600)?;
         }
         fs::remove_file(&marker).with_context(|| format!("cannot remove {}", marker.display()))?;
     }
     let Some(mode) = mode else { return Ok(()) };
     if earlier.as_deref() != Some(path) {
-        std::os::unix::fs::symlink(path, &marker)
-            .with_context(|| format!("cannot create {}", marker.display()))?;
+        offload::fs::symlink(path, &marker).with_context(|| format!("cannot create {}", marker.display()))?;
     }
     chmod(path, mode)
 }
@@ -79,7 +79,7 @@ fn replace_keeping_owner(path: &Path, text: &str) -> std::io::Result<()> {
     }
     let mut file = fs::File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
     file.write_all(text.as_bytes())?;
-    fchown(&file, Some(metadata.uid()), Some(metadata.gid()))?;
+    offload::in_place(|| std::os::unix::fs::fchown(&file, Some(metadata.uid()), Some(metadata.gid())))?;
     file.set_permissions(metadata.permissions())?;
     file.sync_all()?;
     fs::rename(&temporary, path)

@@ -8,6 +8,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
+use offload::PathExt;
 
 use crate::layout::{CA, EMBEDDED_STORE, NODE_TOKEN, RESTORE_MARKER, STORE_KIND_MARKER};
 
@@ -31,13 +32,13 @@ impl StoreKind {
 }
 
 pub(crate) fn exists(path: &Path) -> Result<bool> {
-    path.try_exists().with_context(|| format!("cannot read {}", path.display()))
+    path.try_is_present().with_context(|| format!("cannot read {}", path.display()))
 }
 
 /// Whether the embedded store has a WAL segment or a snapshot.
 pub fn has_embedded_store(data_dir: &Path) -> Result<bool> {
     let path = data_dir.join(EMBEDDED_STORE);
-    let entries = match std::fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+    let entries = match offload::fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
         entries => entries.with_context(|| format!("cannot read {}", path.display()))?,
     };
@@ -50,7 +51,7 @@ pub fn has_embedded_store(data_dir: &Path) -> Result<bool> {
 pub fn require_keys(data_dir: &Path, keys: &[&str], evidence: &str) -> Result<()> {
     let mut missing = Vec::new();
     for path in keys.iter().map(|key| data_dir.join(key)) {
-        if !exists(&path)? || path.metadata()?.len() == 0 {
+        if !exists(&path)? || path.stat()?.len() == 0 {
             missing.push(path.display().to_string());
         }
     }
@@ -100,7 +101,7 @@ pub fn require_issuers(data_dir: &Path) -> Result<()> {
 pub fn allow_new_store(data_dir: &Path, kind: StoreKind) -> Result<()> {
     let marker = data_dir.join(STORE_KIND_MARKER);
     let token = data_dir.join(NODE_TOKEN);
-    let recorded = match std::fs::read(&marker) {
+    let recorded = match offload::fs::read(&marker) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         read => Some(read.with_context(|| format!("cannot read {}", marker.display()))?),
     };
@@ -134,7 +135,7 @@ pub fn allow_new_store(data_dir: &Path, kind: StoreKind) -> Result<()> {
 /// Refuses the embedded store that a move to etcd left behind: nodes would terminate every pod created since.
 pub fn refuse_superseded_store(data_dir: &Path) -> Result<()> {
     let marker = data_dir.join(STORE_KIND_MARKER);
-    if exists(&marker)? && std::fs::read(&marker)? == StoreKind::Etcd.marker().as_bytes() {
+    if exists(&marker)? && offload::fs::read(&marker)? == StoreKind::Etcd.marker().as_bytes() {
         bail!(
             "{} was last used with etcd. Pass the etcd endpoints again, or remove {} to return to the older embedded store",
             data_dir.display(),
@@ -147,7 +148,7 @@ pub fn refuse_superseded_store(data_dir: &Path) -> Result<()> {
 /// The kind of store that the directory was last used with, if that is recorded.
 pub fn recorded_store(data_dir: &Path) -> Result<Option<StoreKind>> {
     let marker = data_dir.join(STORE_KIND_MARKER);
-    let recorded = match std::fs::read(&marker) {
+    let recorded = match offload::fs::read(&marker) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         read => read.with_context(|| format!("cannot read {}", marker.display()))?,
     };

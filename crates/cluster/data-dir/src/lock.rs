@@ -1,11 +1,12 @@
 //! The lock that keeps a second server or agent off a data directory.
 
-use std::fs::{DirBuilder, File, TryLockError};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
+use offload::PathExt;
+use offload::fs::{File, TryLockError};
 
 use crate::checks::exists;
 use crate::ownership::{self, Claim};
@@ -54,8 +55,7 @@ impl RoleLock {
         // Pods in user namespaces must be able to search the parents.
         host::files::create_dir_if_missing(&self.data_dir, 0o700)
             .with_context(|| format!("cannot create {}", self.data_dir.display()))?;
-        let opened =
-            DirBuilder::new().recursive(true).mode(0o700).create(&path).and_then(|()| File::open(&path));
+        let opened = offload::fs::create_dir_all_with_mode(&path, 0o700).and_then(|()| File::open(&path));
         let directory = opened.with_context(|| format!("cannot open {}", path.display()))?;
         match directory.try_lock() {
             Ok(()) => self.held = Some(directory),
@@ -74,7 +74,7 @@ impl RoleLock {
 /// Whoever can list a directory can also lock it. One that other users can only pass through was set up that way, by the
 /// administrator or for pods in user namespaces, and stays as it is.
 fn close_to_other_users(directory: &Path) -> io::Result<()> {
-    let mode = match directory.metadata() {
+    let mode = match directory.stat() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         found => found?.mode() & 0o7777,
     };
@@ -89,14 +89,14 @@ fn close_to_other_users(directory: &Path) -> io::Result<()> {
 /// Whether an entry was given to another user or group, such as `server/manifests` to a deployment's user, or is a
 /// directory that other users are meant to pass through.
 fn has_shared_entry(directory: &Path) -> io::Result<bool> {
-    let own = directory.metadata()?;
-    for entry in std::fs::read_dir(directory)? {
+    let own = directory.stat()?;
+    for entry in offload::fs::read_dir(directory)? {
         let entry = entry?;
         // A volume belongs to whichever user its pod chose.
         if entry.file_name().as_encoded_bytes().starts_with(b"pvc-") {
             continue;
         }
-        let entry = match entry.metadata() {
+        let entry = match entry.path().lstat() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             found => found?,
         };
@@ -123,8 +123,7 @@ mod tests {
 
         RoleLock::acquire(data_dir.path(), "server").expect("it is free").create().expect("the lock");
 
-        let modes =
-            ["server", "agent", "storage"].map(|name| path(name).metadata().expect(name).mode() & 0o777);
+        let modes = ["server", "agent", "storage"].map(|name| path(name).stat().expect(name).mode() & 0o777);
         assert_eq!(modes, [0o750, 0o751, 0o750]);
     }
 }

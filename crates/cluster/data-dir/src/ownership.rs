@@ -7,6 +7,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use offload::PathExt;
 use serde_json::{Value, json};
 
 use crate::layout::{ENCRYPTION_KEYS, SERVICE_ACCOUNT_KEY, STORE_KIND_MARKER};
@@ -87,20 +88,19 @@ const OWN_ENTRIES: [(&str, &str); 4] = [
 /// Another program that keeps its data in the directory, and a file that shows it.
 pub fn other_program(data_dir: &Path) -> Option<(&'static str, &'static str)> {
     // In /var/lib/kubelet, Skiff has symlinks under the stock kubelet's names.
-    let is_present =
-        |file: &&str| data_dir.join(file).symlink_metadata().is_ok_and(|found| !found.is_symlink());
+    let is_present = |file: &&str| data_dir.join(file).lstat().is_ok_and(|found| !found.is_symlink());
     OTHER_PROGRAMS
         .iter()
         .find_map(|(program, files)| Some((*program, files.iter().copied().find(is_present)?)))
 }
 
 fn was_used(data_dir: &Path) -> bool {
-    SIGNS_OF_USE.iter().any(|file| data_dir.join(file).exists())
+    SIGNS_OF_USE.iter().any(|file| data_dir.join(file).is_present())
 }
 
 /// Whether Skiff has written to the directory.
 pub fn is_skiffs(data_dir: &Path) -> bool {
-    data_dir.join(RECORD).exists() || was_used(data_dir)
+    data_dir.join(RECORD).is_present() || was_used(data_dir)
 }
 
 /// Refuses another program's directory. One that an earlier version already shares with another program keeps working.
@@ -110,8 +110,8 @@ pub fn refuse_foreign(data_dir: &Path) -> Result<()> {
     }
 
     let mut found = other_program(data_dir);
-    if found.is_none() && !data_dir.join(RECORD).exists() {
-        let replaced = REPLACED_FILES.into_iter().find(|file| data_dir.join(file).exists());
+    if found.is_none() && !data_dir.join(RECORD).is_present() {
+        let replaced = REPLACED_FILES.into_iter().find(|file| data_dir.join(file).is_present());
         found = replaced.map(|file| ("another program", file));
     }
     if let Some((program, file)) = found {
@@ -132,7 +132,7 @@ pub struct Claim {
 impl Claim {
     /// Looks at the directory before Skiff writes to it. `None` if it has a record.
     pub fn prepare(data_dir: &Path) -> Result<Option<Claim>> {
-        if data_dir.join(RECORD).exists() {
+        if data_dir.join(RECORD).is_present() {
             return Ok(None);
         }
 
@@ -195,7 +195,7 @@ pub fn add_on_directories(data_dir: &Path) -> Result<Vec<PathBuf>> {
 }
 
 fn read_earlier_files(data_dir: &Path) -> Result<Vec<PathBuf>> {
-    let mut record: Value = match std::fs::read(data_dir.join(RECORD)) {
+    let mut record: Value = match offload::fs::read(data_dir.join(RECORD)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         read => serde_json::from_slice(&read?)?,
     };
@@ -223,7 +223,7 @@ fn entries_with_own_names(data_dir: &Path) -> Result<Vec<PathBuf>> {
 }
 
 fn is_directory(path: &Path) -> bool {
-    path.is_dir() && !path.is_symlink()
+    path.is_directory() && !path.is_link()
 }
 
 /// The entries of a directory, relative to the data directory. No symlink below that is followed.
@@ -232,7 +232,7 @@ fn list(data_dir: &Path, directory: &Path) -> Result<Vec<PathBuf>> {
     if !is_directory(&path) {
         return Ok(Vec::new());
     }
-    let entries = std::fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let entries = offload::fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let entries = entries.with_context(|| format!("cannot read {}", path.display()))?;
     Ok(entries.iter().map(|entry| directory.join(entry.file_name())).collect())
 }

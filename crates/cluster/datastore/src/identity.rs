@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use offload::PathExt;
 use sha2::{Digest as _, Sha256};
 use store::{Compare, EtcdOptions, EtcdStore, Store, StoreError, Txn};
 
@@ -64,13 +65,13 @@ async fn record_aliases(store: &dyn Store, hashes: &[String]) -> Result<(), Stor
 pub async fn follow_ca_file(store: &dyn Store, path: &Path, bundle: &str) {
     let mut recorded = ca_hashes(bundle.as_bytes());
     let mut is_failing = false;
-    if !path.is_file() {
+    if !path.is_regular_file() {
         return std::future::pending().await;
     }
     loop {
         tokio::time::sleep(FOLLOW_INTERVAL).await;
         // The listener reports a file that it cannot load.
-        let found = std::fs::read(path).map(|bytes| ca_hashes(&bytes)).unwrap_or_default();
+        let found = offload::fs::read(path).map(|bytes| ca_hashes(&bytes)).unwrap_or_default();
         if found.is_empty() || found == recorded {
             continue;
         }

@@ -17,6 +17,7 @@ use apiserver::catalog::Catalog;
 use clap::{ArgAction, Args};
 use data_dir::checks::{self, StoreKind};
 use data_dir::layout::{CA, EMBEDDED_STORE, ENCRYPTION_KEYS};
+use offload::PathExt;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use sha2::{Digest as _, Sha256};
@@ -192,7 +193,7 @@ impl CheckedDatastore<'_> {
 
 fn read_ca(data_dir: &Path) -> Result<String> {
     let path = data_dir.join(CA);
-    std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
+    offload::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
 }
 
 impl DatastoreFlags {
@@ -240,7 +241,7 @@ impl DatastoreFlags {
         } else if kind == StoreKind::Embedded {
             checks::refuse_superseded_store(directory)?;
         }
-        if directory.join(ENCRYPTION_KEYS).exists() {
+        if directory.join(ENCRYPTION_KEYS).is_present() {
             load_encryption_keys(directory)?;
         }
         Ok(checked)
@@ -308,7 +309,7 @@ impl DatastoreFlags {
     pub fn tls(&self) -> Result<Option<EtcdTls>> {
         let FlagNames { cafile, certfile, keyfile, .. } = self.origin.flag_names();
         let read = |flag: &str, path: &Path| {
-            std::fs::read(path).with_context(|| format!("{flag}: cannot read {}", path.display()))
+            offload::fs::read(path).with_context(|| format!("{flag}: cannot read {}", path.display()))
         };
         let Some(ca) = &self.datastore_cafile else {
             if self.datastore_certfile.is_some() {
@@ -329,7 +330,7 @@ impl DatastoreFlags {
 
 fn warn_of_unused_store(data_dir: &Path) {
     let unused = data_dir.join(EMBEDDED_STORE);
-    if unused.is_dir() {
+    if unused.is_directory() {
         tracing::warn!(
             "ignoring the embedded store in {}; its objects are not migrated to etcd",
             unused.display()

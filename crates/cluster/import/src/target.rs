@@ -2,7 +2,6 @@
 //!
 //! From the first change to the last, the marker of a restore keeps servers from starting, and the import can be repeated.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
@@ -11,6 +10,8 @@ use api_machinery::entropy::Entropy;
 use data_dir::checks::{self, StoreKind};
 use data_dir::layout::{CA, EMBEDDED_STORE, RESTORE_MARKER, STORE_KIND_MARKER};
 use data_dir::lock::RoleLock;
+use offload::PathExt;
+use offload::fs;
 use pki::{Names, Pki};
 use settings::cluster::ClusterSettings;
 use store::FileDisk;
@@ -58,7 +59,7 @@ fn require_unused(data_dir: &Path) -> Result<()> {
 
     let signs = [CA, RESTORE_MARKER, STORE_KIND_MARKER, "server/etcd", "agent/agent.lock"];
     ensure!(
-        !checks::has_embedded_store(data_dir)? && !signs.iter().any(|sign| data_dir.join(sign).exists()),
+        !checks::has_embedded_store(data_dir)? && !signs.iter().any(|sign| data_dir.join(sign).is_present()),
         "{} already belongs to a cluster; nothing was changed. Import into an empty --data-dir",
         data_dir.display()
     );

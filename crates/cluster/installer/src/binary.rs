@@ -1,10 +1,10 @@
 //! Identifies a binary without running it: its SHA-256 and its architecture.
 
-use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use offload::fs::File;
 use ring::digest::{Context, SHA256};
 
 /// Parses a SHA-256 as `sha256sum` prints it.

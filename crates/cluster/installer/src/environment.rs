@@ -33,7 +33,7 @@ pub fn service_variables(all: &BTreeMap<OsString, OsString>) -> Result<BTreeMap<
 /// Writes the file. Without variables an existing one is left alone, since `sudo` drops them by default.
 pub fn write(root: &Path, role: &str, variables: &BTreeMap<String, String>) -> Result<()> {
     let path = root.join(file(role));
-    let earlier = std::fs::read_to_string(&path).unwrap_or_default();
+    let earlier = offload::fs::read_to_string(&path).unwrap_or_default();
     let names = earlier.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('='));
     for (name, _) in names.filter(|(name, _)| !variables.contains_key(*name)) {
         let fate = if variables.is_empty() { "stays in" } else { "is not set now, and is removed from" };
@@ -67,6 +67,8 @@ fn quote_value(value: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use offload::PathExt;
+
     use std::os::unix::fs::MetadataExt;
 
     use super::*;
@@ -87,7 +89,7 @@ mod tests {
         let path = root.path().join(file("agent"));
         let text = std::fs::read_to_string(&path).expect("a file");
         assert_eq!(text, "SKIFF_URL=https://a:6443\nhttps_proxy=\"u:\\$\\\"@p\"\n");
-        assert_eq!(path.metadata().expect("metadata").mode() & 0o777, 0o600);
+        assert_eq!(path.stat().expect("metadata").mode() & 0o777, 0o600);
         assert!(service_variables(&[("NO_PROXY".into(), "a\nB=c".into())].into()).is_err());
     }
 }

@@ -9,6 +9,7 @@ use api_client::options::refuse_url_credentials;
 use api_machinery::clock::Clock;
 use clap::Args;
 use data_dir::layout::ADMIN_KUBECONFIG;
+use offload::PathExt;
 use settings::command_line::Origin;
 
 use crate::service::{
@@ -51,7 +52,7 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     let binary = flags.root.join(BINARY);
     let own = std::env::current_exe().context("cannot find the running executable")?;
     let packaged = flags.root == Path::new("/") && is_packaged(&own);
-    if !packaged && binary.canonicalize().ok().as_ref() != Some(&own) {
+    if !packaged && binary.real_path().ok().as_ref() != Some(&own) {
         install_binary(&own, &binary)?;
         // After an interrupted upgrade, the next start would put an older binary back.
         Trial::below(&flags.root, role).commit()?;
@@ -66,7 +67,8 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     let program = if packaged { own } else { Path::new("/").join(BINARY) };
     let text = units::render(role, &program, &command);
     let directory = path.parent().context("the unit's path has no parent directory")?;
-    std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
+    offload::fs::create_dir_all(directory)
+        .with_context(|| format!("cannot create {}", directory.display()))?;
     environment::write(&flags.root, role, &variables)?;
     units::Units { root: &flags.root, role, binary: &program, data_dir: &data_dir }.write(&text)?;
     if packaged {

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use host::process::Identity;
+use offload::PathExt;
 
 use crate::processes::{is_runtime_process, shares_namespace};
 
@@ -38,7 +39,7 @@ fn lower_scores(data_dir: &Path) -> io::Result<()> {
         let file = format!("/proc/{}/oom_score_adj", process.pid);
         // containerd gives its shims one more than it has. Any other score was configured.
         if let Ok(score @ (0 | 1)) = read_score(&file)
-            && let Err(error) = std::fs::write(&file, (own_score + score).to_string())
+            && let Err(error) = offload::fs::write(&file, (own_score + score).to_string())
             && process.is_alive()
         {
             return Err(error);
@@ -48,18 +49,19 @@ fn lower_scores(data_dir: &Path) -> io::Result<()> {
 }
 
 fn read_score(file: &str) -> io::Result<i32> {
-    std::fs::read_to_string(file)?.trim().parse().map_err(io::Error::other)
+    offload::fs::read_to_string(file)?.trim().parse().map_err(io::Error::other)
 }
 
 fn is_own_daemon(process: &Identity, data_dir: &Path) -> bool {
     // Any user and any container can choose its arguments. In /proc, root also owns the files of a process that may not be
     // dumped, but not its directory.
-    let is_roots = std::fs::metadata(format!("/proc/{}", process.pid)).is_ok_and(|found| found.uid() == 0);
+    let is_roots =
+        offload::fs::metadata(format!("/proc/{}", process.pid)).is_ok_and(|found| found.uid() == 0);
     if !is_roots || !shares_namespace(process, "mnt") {
         return false;
     }
 
-    let input = std::fs::read_link(format!("/proc/{}/fd/0", process.pid)).unwrap_or_default();
-    let is_etcd = data_dir.join("server/etcd").canonicalize().is_ok_and(|member| input.starts_with(member));
+    let input = offload::fs::read_link(format!("/proc/{}/fd/0", process.pid)).unwrap_or_default();
+    let is_etcd = data_dir.join("server/etcd").real_path().is_ok_and(|member| input.starts_with(member));
     is_etcd || is_runtime_process(process, data_dir)
 }

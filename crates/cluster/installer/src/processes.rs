@@ -9,6 +9,7 @@ use host::process::Identity;
 use kubelet::config::RuntimeKind;
 use kubelet::containerd::Layout;
 use kubelet::managed_runtime::is_pod_process;
+use offload::PathExt;
 use settings::command_line::Origin;
 use settings::{config_file, supervised};
 
@@ -38,7 +39,7 @@ pub fn is_skiff(process: &Identity, data_dir: &Path, role: &str) -> bool {
         command == role
     };
     let process_dir = Path::new(&format!("/proc/{}/cwd", process.pid)).join(process_dir);
-    let resolved = process_dir.canonicalize().ok().zip(data_dir.canonicalize().ok());
+    let resolved = process_dir.real_path().ok().zip(data_dir.real_path().ok());
     in_role && (process_dir == data_dir || resolved.is_some_and(|(process_dir, ours)| process_dir == ours))
 }
 
@@ -48,9 +49,10 @@ fn holds_role_lock(process: &Identity, data_dir: &Path, role: &str) -> bool {
     let locks = [file_id(&directory), file_id(&directory.join("agent.lock"))];
     let proc_dir = PathBuf::from(format!("/proc/{}", process.pid));
     // What cannot be read belongs to a process that has exited, or to another user.
-    let mut descriptors = std::fs::read_dir(proc_dir.join("fdinfo")).into_iter().flatten().flatten();
+    let mut descriptors = offload::fs::read_dir(proc_dir.join("fdinfo")).into_iter().flatten().flatten();
     descriptors.any(|descriptor| {
-        let is_locked = std::fs::read_to_string(descriptor.path()).is_ok_and(|info| info.contains("\nlock:"));
+        let is_locked =
+            offload::fs::read_to_string(descriptor.path()).is_ok_and(|info| info.contains("\nlock:"));
         is_locked
             && file_id(&proc_dir.join("fd").join(descriptor.file_name()))
                 .is_some_and(|id| locks.contains(&Some(id)))
@@ -94,7 +96,7 @@ pub(crate) fn shares_namespace(process: &Identity, kind: &str) -> bool {
 }
 
 fn file_id(path: &Path) -> Option<(u64, u64)> {
-    path.metadata().ok().map(|file| (file.dev(), file.ino()))
+    path.stat().ok().map(|file| (file.dev(), file.ino()))
 }
 
 /// The data directory that a server or agent has from its environment or its configuration file.

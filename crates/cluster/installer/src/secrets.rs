@@ -60,7 +60,7 @@ fn find_token<'a>(words: &[&'a str]) -> Option<(std::ops::Range<usize>, &'a str)
 
 fn write_token(root: &Path, role: &str, token: &str) -> Result<()> {
     let path = root.join(token_file(role));
-    let written = std::fs::create_dir_all(path.parent().unwrap_or(root))
+    let written = offload::fs::create_dir_all(path.parent().unwrap_or(root))
         .and_then(|()| host::files::write_atomic(&path, format!("{}\n", token.trim()).as_bytes(), 0o600));
     written.with_context(|| format!("cannot write {}", path.display()))
 }
@@ -68,7 +68,7 @@ fn write_token(root: &Path, role: &str, token: &str) -> Result<()> {
 /// Moves the token out of a unit that an older version wrote. That version understands the result, so a rollback works.
 pub async fn migrate_unit(root: &Path) -> Result<()> {
     let path = root.join(UNIT_DIRECTORY).join(unit_name("agent"));
-    let unit = match std::fs::read_to_string(&path) {
+    let unit = match offload::fs::read_to_string(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
     };
@@ -108,6 +108,8 @@ pub async fn migrate_own_unit() {
 
 #[cfg(test)]
 mod tests {
+    use offload::PathExt;
+
     use std::os::unix::fs::MetadataExt;
 
     use super::*;
@@ -129,7 +131,7 @@ mod tests {
                 let migrated = std::fs::read_to_string(&path).expect("a unit");
                 assert_eq!(migrated, unit("--token-file\" \"/etc/skiff-agent.token"));
                 assert_eq!(std::fs::read_to_string(&token).expect("a token"), "id.secret\n");
-                assert_eq!(token.metadata().expect("metadata").mode() & 0o777, 0o600);
+                assert_eq!(token.stat().expect("metadata").mode() & 0o777, 0o600);
             }
         }
     }

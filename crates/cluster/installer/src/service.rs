@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use host::process::{Command, LinuxRunner, Runner};
+use offload::PathExt;
 use settings::command_line::{CommandLine, Origin};
 
 /// The installed binary, relative to the root directory.
@@ -53,7 +54,7 @@ pub fn unit_name(role: &str) -> String {
 
 /// Whether this machine has the unit of `role`.
 pub fn has_unit(role: &str) -> bool {
-    Path::new("/").join(UNIT_DIRECTORY).join(unit_name(role)).exists()
+    Path::new("/").join(UNIT_DIRECTORY).join(unit_name(role)).is_present()
 }
 
 /// Whether this process was started by the path that `skiff install` writes into a unit.
@@ -63,27 +64,29 @@ pub fn is_installed_binary() -> bool {
 
 /// Whether dpkg owns this binary. A copy of it would miss the package's upgrades.
 pub fn is_packaged(binary: &Path) -> bool {
-    binary == Path::new(PACKAGED_BINARY) && Path::new(PACKAGE_FILE_LIST).exists()
+    binary == Path::new(PACKAGED_BINARY) && Path::new(PACKAGE_FILE_LIST).is_present()
 }
 
 /// Whether the unit of `role` runs the package's binary.
 pub fn runs_packaged_binary(role: &str) -> Result<bool> {
     let path = Path::new("/").join(UNIT_DIRECTORY).join(unit_name(role));
-    let unit = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    let unit =
+        offload::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
     Ok(unit.lines().any(|line| line.starts_with(&format!("ExecStart=\"{PACKAGED_BINARY}\""))))
 }
 
 /// Copies a binary atomically. The old one may be running.
 pub fn install_binary(from: &Path, to: &Path) -> Result<()> {
     let directory = to.parent().context("the binary's path has no parent directory")?;
-    std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
-    let bytes = std::fs::read(from).with_context(|| format!("cannot read {}", from.display()))?;
+    offload::fs::create_dir_all(directory)
+        .with_context(|| format!("cannot create {}", directory.display()))?;
+    let bytes = offload::fs::read(from).with_context(|| format!("cannot read {}", from.display()))?;
     host::files::write_atomic(to, &bytes, 0o755).with_context(|| format!("cannot write {}", to.display()))
 }
 
 /// Whether systemd is running.
 pub fn is_systemd_running() -> bool {
-    Path::new(SYSTEMD_MARKER).exists()
+    Path::new(SYSTEMD_MARKER).is_present()
 }
 
 /// Runs systemctl.

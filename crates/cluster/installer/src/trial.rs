@@ -4,13 +4,13 @@
 //! upgrade has died. A drop-in checks for this before each start of the service, since the new binary may not run at all.
 //! Going back is one rename, and needs no disk space.
 
-use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use offload::PathExt;
+use offload::fs::{File, TryLockError};
 
 use crate::service::{BINARY, UNIT_DIRECTORY, has_unit, is_installed_binary, systemctl, unit_name};
 
@@ -65,7 +65,7 @@ impl Trial {
 
     /// Whether the installed binary has yet to prove itself.
     pub fn is_open(&self) -> bool {
-        self.fallback.exists()
+        self.fallback.is_present()
     }
 
     /// Writes the drop-in. `ExecCondition` runs before the unit's `ExecStartPre`, which already calls the binary.
@@ -80,7 +80,7 @@ impl Trial {
 
         let failed = || format!("cannot write {}", self.guard.display());
         let directory = self.guard.parent().with_context(failed)?;
-        std::fs::create_dir_all(directory).with_context(failed)?;
+        offload::fs::create_dir_all(directory).with_context(failed)?;
         sync_parent(directory)?;
         host::files::write_atomic(&self.guard, text.as_bytes(), 0o644).with_context(failed)
     }
@@ -88,13 +88,13 @@ impl Trial {
     /// Installs the staged binary. Each step is durable before the next.
     pub fn begin(&self) -> Result<()> {
         sync(&self.staged)?;
-        if let Err(error) = std::fs::hard_link(&self.installed, &self.fallback) {
+        if let Err(error) = offload::fs::hard_link(&self.installed, &self.fallback) {
             tracing::debug!(%error, "cannot link the installed binary; copying it");
             crate::service::install_binary(&self.installed, &self.fallback)?;
         }
         sync_parent(&self.fallback)?;
 
-        std::fs::rename(&self.staged, &self.installed)
+        offload::fs::rename(&self.staged, &self.installed)
             .with_context(|| format!("cannot replace {}", self.installed.display()))?;
         sync_parent(&self.installed)
     }
@@ -110,7 +110,7 @@ impl Trial {
         if !self.is_open() {
             return Ok(());
         }
-        std::fs::rename(&self.fallback, &self.installed)
+        offload::fs::rename(&self.fallback, &self.installed)
             .with_context(|| format!("cannot restore {}", self.fallback.display()))?;
         // If the binary had not been replaced yet, the two names are one file, and the rename has kept both.
         self.commit()
@@ -118,7 +118,7 @@ impl Trial {
 
     /// Removes the drop-in, unless it is still needed.
     pub async fn finish(&self) -> Result<()> {
-        if self.is_open() || !self.guard.exists() {
+        if self.is_open() || !self.guard.is_present() {
             return Ok(());
         }
         // The drop-in does not sync its rename, which must not be lost once the drop-in is gone.
@@ -130,8 +130,8 @@ impl Trial {
     fn remove_guard(&self) -> Result<()> {
         remove_if_exists(&self.guard)?;
         let Some(directory) = self.guard.parent() else { return Ok(()) };
-        if !directory.is_symlink() && directory.read_dir().is_ok_and(|mut entries| entries.next().is_none()) {
-            std::fs::remove_dir(directory)
+        if !directory.is_link() && directory.entries().is_ok_and(|mut entries| entries.next().is_none()) {
+            offload::fs::remove_dir(directory)
                 .with_context(|| format!("cannot remove {}", directory.display()))?;
         }
         Ok(())
@@ -154,13 +154,13 @@ pub async fn watch(role: &str) -> Result<()> {
         return Ok(());
     }
     let trial = Trial::of(role);
-    if trial.staged.exists()
+    if trial.staged.is_present()
         && let Some(_lock) = trial.try_lock()?
     {
         remove_if_exists(&trial.staged)?;
     }
 
-    while trial.guard.exists() {
+    while trial.guard.is_present() {
         let Some(_lock) = trial.try_lock()? else {
             tokio::time::sleep(WATCH_INTERVAL).await;
             continue;
@@ -177,7 +177,7 @@ pub async fn watch(role: &str) -> Result<()> {
 }
 
 pub(crate) fn remove_if_exists(path: &Path) -> Result<()> {
-    match std::fs::remove_file(path) {
+    match offload::fs::remove_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed.with_context(|| format!("cannot remove {}", path.display())),
     }

@@ -8,6 +8,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use offload::PathExt;
 
 use crate::processes::{DATA_DIR, data_dir_of};
 use crate::service::{ROLES, UNIT_DIRECTORY, is_systemd_running, systemctl, unit_name};
@@ -180,7 +181,7 @@ fn follow_links(mut path: PathBuf) -> PathBuf {
     const MAX_LINKS: usize = 40;
     for _ in 0..MAX_LINKS {
         let followed = path.ancestors().find_map(|link| {
-            let target = link.parent()?.join(link.read_link().ok()?);
+            let target = link.parent()?.join(link.link_target().ok()?);
             Some(target.join(path.strip_prefix(link).ok()?))
         });
         let Some(followed) = followed else { break };
@@ -200,12 +201,12 @@ fn without_blocks(service: &str) -> String {
 }
 
 fn write_if_changed(path: &Path, text: &str) -> Result<bool> {
-    if std::fs::read_to_string(path).is_ok_and(|found| found == text) {
+    if offload::fs::read_to_string(path).is_ok_and(|found| found == text) {
         return Ok(false);
     }
 
     // An administrator who has added a secret may have made the file private.
-    let existing = path.metadata().ok().filter(|found| found.is_file());
+    let existing = path.stat().ok().filter(|found| found.is_file());
     let mode = existing.map_or(0o644, |found| std::os::unix::fs::MetadataExt::mode(&found) & 0o777);
     host::files::write_atomic(path, text.as_bytes(), mode)
         .with_context(|| format!("cannot write {}", path.display()))?;
@@ -219,11 +220,11 @@ fn installed_path(name: &str) -> PathBuf {
 /// The service's text, if `skiff install` wrote it, which quotes the program. Any other unit is the administrator's own.
 fn read_installed(role: &str) -> Result<Option<String>> {
     let path = installed_path(&unit_name(role));
-    let text = match std::fs::read_to_string(&path) {
+    let text = match offload::fs::read_to_string(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
     };
-    Ok((text.contains("\nExecStart=\"") && !path.is_symlink()).then_some(text))
+    Ok((text.contains("\nExecStart=\"") && !path.is_link()).then_some(text))
 }
 
 /// Updates the units that run this binary, before they are restarted.
@@ -249,7 +250,8 @@ pub async fn refresh_own(role: &str, data_dir: &Path) -> Result<()> {
     let command = std::env::args_os().map(quote_argument).collect::<Vec<_>>().join(" ");
     let has_own_command = service.contains(&format!("\nExecStart={command}\n"));
     // A drop-in may have replaced the command.
-    let cgroups = std::fs::read_to_string("/proc/self/cgroup").context("cannot read /proc/self/cgroup")?;
+    let cgroups =
+        offload::fs::read_to_string("/proc/self/cgroup").context("cannot read /proc/self/cgroup")?;
     if !has_own_command && !cgroups.contains(&format!("/{}\n", unit_name(role))) {
         return Ok(());
     }
@@ -277,7 +279,7 @@ pub(crate) async fn revert(role: &str) -> Result<()> {
 /// Stops the companions, which leaves the pods running.
 pub(crate) async fn stop_companions(role: &str) -> Result<()> {
     let [_, companions @ ..] = all_names(role);
-    for name in companions.iter().filter(|name| installed_path(name).exists()) {
+    for name in companions.iter().filter(|name| installed_path(name).is_present()) {
         systemctl(&["stop", name]).await?;
     }
     Ok(())

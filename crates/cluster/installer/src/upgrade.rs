@@ -14,6 +14,7 @@ use host::process::ProcessError;
 use join::skew::{self, Skew};
 use kubelet::config::RuntimeKind;
 use kubelet::managed_runtime::choice::RuntimeChoice;
+use offload::PathExt;
 use serde_json::Value;
 use settings::command_line::Origin;
 
@@ -60,10 +61,10 @@ impl UpgradeFlags {
     /// The path of the new binary, whose digest is checked if one was given.
     pub(crate) async fn find_binary(&self) -> Result<PathBuf> {
         let path = match &self.binary {
-            Some(file) => file.canonicalize().with_context(|| format!("--binary {}", file.display()))?,
+            Some(file) => file.real_path().with_context(|| format!("--binary {}", file.display()))?,
             None => std::env::current_exe().context("cannot find the running executable")?,
         };
-        ensure!(path.is_file(), "{} is not a file", path.display());
+        ensure!(path.is_regular_file(), "{} is not a file", path.display());
         if let Some(digest) = &self.sha256 {
             check_digest(&path, digest).await?;
         }
@@ -165,7 +166,7 @@ async fn upgrade_service(
 ) -> Result<()> {
     let installed = &trial.installed;
     let new = flags.find_binary().await?;
-    if installed.canonicalize().is_ok_and(|installed| installed == new) {
+    if installed.real_path().is_ok_and(|installed| installed == new) {
         bail!("{} is the installed binary; pass the new one with --binary", new.display());
     }
     let from = version_of(installed).await?;
@@ -187,7 +188,7 @@ async fn upgrade_service(
     }
     crate::secrets::migrate_unit(Path::new("/")).await?;
 
-    if !trial.staged.canonicalize().is_ok_and(|staged| staged == new) {
+    if !trial.staged.real_path().is_ok_and(|staged| staged == new) {
         install_binary(&new, &trial.staged)?;
     }
     trial.write_guard()?;

@@ -77,9 +77,8 @@ impl JoinFlags {
     fn token(&self) -> Result<Option<AgentToken>> {
         let text = match (&self.token, &self.token_file) {
             (Some(token), _) => token.clone(),
-            (None, Some(path)) => {
-                std::fs::read_to_string(path).with_context(|| format!("--token-file: {}", path.display()))?
-            }
+            (None, Some(path)) => offload::fs::read_to_string(path)
+                .with_context(|| format!("--token-file: {}", path.display()))?,
             (None, None) => return Ok(None),
         };
         let hash = self.ca_cert_hash.as_deref();
@@ -241,7 +240,7 @@ async fn load_or_bootstrap_credentials(
     let directory = node.data_dir.join(PKI_DIR);
     let path = directory.join(CLIENT);
     let authority_path = directory.join(AUTHORITY);
-    let stored = CertificatePair::read(&path)?.zip(std::fs::read_to_string(&authority_path).ok());
+    let stored = CertificatePair::read(&path)?.zip(offload::fs::read_to_string(&authority_path).ok());
     let problem = match &stored {
         Some((pair, _)) => certificate_problem(pair, &node.name, base),
         None => Some(NOT_JOINED.to_owned()),
@@ -283,7 +282,7 @@ pub fn node_client(server: &str, data_dir: &Path) -> Result<kube::Client> {
     let authority = data_dir.join(PKI_DIR).join(AUTHORITY);
     let pair = CertificatePair::read(&path)?.with_context(|| format!("{} does not exist", path.display()))?;
     let authority =
-        std::fs::read(&authority).with_context(|| format!("cannot read {}", authority.display()))?;
+        offload::fs::read(&authority).with_context(|| format!("cannot read {}", authority.display()))?;
     connect(server, &authority, &KnownServers::load(data_dir), pair.identity()?, Component::Kubelet)
 }
 

@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use api_client::identity::Identity;
 use api_machinery::value_ext::ValueExt;
 use http::header::CONTENT_TYPE;
+use offload::PathExt;
 use pki::rotation::{CertificateInfo, certificates};
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -101,7 +102,7 @@ impl AuthorityFollower {
     }
 
     fn is_renewing(&self) -> bool {
-        self.certificates.iter().any(|path| renewal_marker(path).exists())
+        self.certificates.iter().any(|path| renewal_marker(path).is_present())
     }
 
     async fn send(&self, request: http::request::Builder, body: String) -> Result<Value> {
@@ -136,7 +137,7 @@ impl AuthorityFollower {
         }
         let mut is_complete = true;
         for path in &self.certificates {
-            let text = std::fs::read_to_string(path).unwrap_or_default();
+            let text = offload::fs::read_to_string(path).unwrap_or_default();
             let issuer =
                 certificates(&text).first().and_then(|der| CertificateInfo::of(der)).map(|info| info.issuer);
             if authorities[1..].iter().any(|old| Some(&old.subject) == issuer.as_ref()) {

@@ -22,6 +22,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{PostParams, WatchEvent};
+use offload::PathExt;
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 use tokio::sync::Notify;
 use transport::retry::Backoff;
@@ -67,7 +68,7 @@ pub struct CertificatePair {
 impl CertificatePair {
     /// Reads the file that holds both; `None` if it does not exist.
     pub fn read(path: &Path) -> Result<Option<CertificatePair>> {
-        let text = match std::fs::read_to_string(path) {
+        let text = match offload::fs::read_to_string(path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
@@ -283,7 +284,7 @@ impl CertificateRotator {
 
     /// When renewal is due: now, if there is no certificate or a renewal was requested.
     fn renewal_deadline(&self, context: &Context) -> Timestamp {
-        if renewal_marker(&self.path).exists() {
+        if renewal_marker(&self.path).is_present() {
             return Timestamp::UNIX_EPOCH;
         }
         let validity =
@@ -366,8 +367,9 @@ impl CertificateRotator {
         pair.write(&self.path)?;
         self.identity.replace(pair.certificate.as_bytes(), pair.key.as_bytes())?;
         let marker = renewal_marker(&self.path);
-        if marker.exists() {
-            std::fs::remove_file(&marker).with_context(|| format!("cannot remove {}", marker.display()))?;
+        if marker.is_present() {
+            offload::fs::remove_file(&marker)
+                .with_context(|| format!("cannot remove {}", marker.display()))?;
         }
         tracing::info!(purpose = self.purpose_name(), "rotated a certificate");
         Ok(())

@@ -41,7 +41,7 @@ impl KnownServers {
     /// Reads the servers of an earlier run. The file is only a cache, so damage to it is logged.
     pub(crate) fn load(data_dir: &Path) -> KnownServers {
         let path = data_dir.join(SERVERS_FILE);
-        let text = std::fs::read_to_string(&path).unwrap_or_else(|error| {
+        let text = offload::fs::read_to_string(&path).unwrap_or_else(|error| {
             if error.kind() != std::io::ErrorKind::NotFound {
                 tracing::warn!(%error, path = %path.display(), "ignoring the list of servers");
             }

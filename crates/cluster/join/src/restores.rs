@@ -11,7 +11,8 @@ use anyhow::{Context as _, Result, ensure};
 use api_client::failover::ServerCheck;
 use bytes::Bytes;
 use http::{Response, StatusCode};
-use parking_lot::Mutex;
+use offload::IoMutex;
+use offload::PathExt;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -46,10 +47,10 @@ impl Position {
     }
 
     fn read(path: &Path) -> Result<Option<Position>> {
-        if !path.try_exists()? {
+        if !path.try_is_present()? {
             return Ok(None);
         }
-        let position: Position = serde_json::from_slice(&std::fs::read(path)?)?;
+        let position: Position = serde_json::from_slice(&offload::fs::read(path)?)?;
         ensure!(position.format == FORMAT, "it has the unknown format {}", position.format);
         Ok(Some(position))
     }
@@ -63,7 +64,7 @@ impl Position {
 #[derive(Debug)]
 pub(crate) struct LastRestore {
     path: PathBuf,
-    state: Mutex<State>,
+    state: IoMutex<State>,
 }
 
 #[derive(Debug)]
@@ -79,7 +80,7 @@ impl LastRestore {
             tracing::warn!(%error, path = %path.display(), "ignoring the record of the last restore");
             None
         });
-        LastRestore { path, state: Mutex::new(State { known, has_warned: false }) }
+        LastRestore { path, state: IoMutex::new(State { known, has_warned: false }) }
     }
 
     /// Notes the state of the client's current server, whose connection may be older than the checks.

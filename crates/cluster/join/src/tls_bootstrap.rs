@@ -11,6 +11,7 @@ use api_client::kubeconfig::{Endpoint, Kubeconfig};
 use api_client::options::BaseContext;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use offload::PathExt;
 use small_code::SpawnBoxed;
 
 use crate::agent::certificate_problem;
@@ -55,7 +56,7 @@ fn resume_endpoint(
     node: &str,
     base: &BaseContext,
 ) -> Result<Option<Endpoint>> {
-    if !kubeconfig_path.exists() {
+    if !kubeconfig_path.is_present() {
         return Ok(None);
     }
     let config = Kubeconfig::read(kubeconfig_path).context("--kubeconfig")?;

@@ -19,6 +19,7 @@ use data_dir::layout::{ADMIN_KUBECONFIG, CA, NODE_TOKEN};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{DeleteParams, PostParams};
+use offload::PathExt;
 use small_code::CollectBTree;
 
 use crate::server_token::TokenKey;
@@ -208,7 +209,7 @@ pub async fn create_node_token(
     entropy: &Entropy,
 ) -> Result<()> {
     let path = data_dir.join(NODE_TOKEN);
-    if let Ok(found) = path.metadata() {
+    if let Ok(found) = path.stat() {
         if found.len() == 0 {
             tracing::warn!(path = %path.display(), "the node token is empty; remove the file to have a new one created");
         }
@@ -224,14 +225,14 @@ pub async fn create_node_token(
 
 /// The active CA, if this is a server. A token that pins it outlasts the stages of a rotation.
 fn signing_ca(data_dir: &Path) -> Option<String> {
-    let text = std::fs::read_to_string(data_dir.join(CA)).ok()?;
+    let text = offload::fs::read_to_string(data_dir.join(CA)).ok()?;
     pki::rotation::certificates(&text).first().map(|der| pki::certificate_pem(der))
 }
 
 /// Makes `server/node-token` pin `authority`, if it pins one of the cluster's other CAs in `lineage`.
 pub fn repin_node_token(data_dir: &Path, authority: &str, lineage: &str) -> Result<()> {
     let path = data_dir.join(NODE_TOKEN);
-    let token = std::fs::read_to_string(&path).ok().and_then(|text| JoinToken::parse(&text, None).ok());
+    let token = offload::fs::read_to_string(&path).ok().and_then(|text| JoinToken::parse(&text, None).ok());
     if let Some(token) =
         token.filter(|token| token.pin.find_pinned_ca(lineage).is_ok_and(|pinned| pinned != authority))
     {

@@ -89,7 +89,8 @@ impl MemberFiles {
 
     /// Whether etcd has a WAL. Without one it would start a new, empty cluster.
     pub fn has_data(&self) -> bool {
-        let entries = std::fs::read_dir(self.member_path("data/member/wal")).into_iter().flatten().flatten();
+        let entries =
+            offload::fs::read_dir(self.member_path("data/member/wal")).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).any(|path| path.extension().is_some_and(|kind| kind == "wal"))
     }
 
@@ -128,7 +129,7 @@ impl MemberFiles {
     pub fn discard(&self) -> Result<()> {
         self.discard_data()?;
         let path = self.member_path("member.json");
-        std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))
+        offload::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))
     }
 
     /// Issues the certificates that are missing or due. etcd and its clients read them for every new connection.
@@ -164,7 +165,7 @@ impl MemberFiles {
 
 /// The contents of a file, if it exists.
 pub fn read_if_exists(path: &Path) -> Result<Option<String>> {
-    match std::fs::read_to_string(path) {
+    match offload::fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         read => read.map(Some).with_context(|| format!("cannot read {}", path.display())),
     }

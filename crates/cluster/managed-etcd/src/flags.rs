@@ -10,6 +10,7 @@ use clap::Args;
 use data_dir::checks::has_embedded_store;
 use data_dir::layout::STORE_KIND_MARKER;
 use join::server_token::ServerToken;
+use offload::PathExt;
 
 use crate::files::MemberFiles;
 
@@ -37,7 +38,7 @@ impl HaFlags {
     /// Whether a server with these flags and this data directory runs an etcd member.
     pub fn runs_etcd(&self, data_dir: &Path) -> bool {
         let has_store =
-            has_embedded_store(data_dir).unwrap_or(false) || data_dir.join(STORE_KIND_MARKER).exists();
+            has_embedded_store(data_dir).unwrap_or(false) || data_dir.join(STORE_KIND_MARKER).is_present();
         self.cluster_init || (self.server.is_some() && !has_store) || MemberFiles::new(data_dir).has_data()
     }
 
@@ -84,7 +85,7 @@ impl HaFlags {
             (Some(token), _) => ("--token", token.clone()),
             (None, Some(path)) => {
                 let mut text = String::new();
-                std::fs::File::open(path)
+                offload::fs::File::open(path)
                     .and_then(|file| file.take(MAX_TOKEN_FILE_BYTES).read_to_string(&mut text))
                     .with_context(|| format!("--token-file: {}", path.display()))?;
                 ("--token-file", text)

@@ -1,7 +1,6 @@
 //! Reads a member's data without its cluster. An etcd that starts without a quorum serves no client, so a temporary one runs
 //! alone on a copy of the files. The member itself stays as it is, and rejoins if the others return.
 
-use std::fs::{self, File};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::time::Duration;
@@ -9,6 +8,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use api_client::options::BaseContext;
 use datastore::DatastoreFlags;
+use offload::PathExt;
+use offload::fs::{self, File};
 
 use crate::files::{MemberFiles, MemberRecord};
 use crate::membership::Membership;
@@ -81,7 +82,7 @@ pub(crate) async fn remove_copy(member: &MemberFiles) -> Result<()> {
 
 fn copy_data(from: &MemberFiles, to: &MemberFiles) -> Result<()> {
     let database = from.member_path("data/member/snap/db");
-    let modified = database.metadata()?.modified()?;
+    let modified = database.stat()?.modified()?;
 
     // The WAL comes last, because it may be ahead of the database but not behind it.
     for directory in ["data/member/snap", "data/member/wal"] {
@@ -97,6 +98,6 @@ fn copy_data(from: &MemberFiles, to: &MemberFiles) -> Result<()> {
     }
 
     // Without a quorum etcd applies nothing. If it did, the copy may be torn.
-    ensure!(database.metadata()?.modified()? == modified, "etcd changed its database meanwhile; try again");
+    ensure!(database.stat()?.modified()? == modified, "etcd changed its database meanwhile; try again");
     Ok(())
 }

@@ -2,7 +2,6 @@
 //!
 //! It is configured by a file, with which etcd ignores `ETCD_*` variables, and recognised by its standard input.
 
-use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
@@ -12,6 +11,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use host::disk_reserve::DiskReserve;
 use host::process::{Command, Daemon, Identity, LinuxRunner, ProcessError, Runner as _};
+use offload::PathExt;
+use offload::fs::File;
 use serde_json::json;
 use transport::reservation::{self, Listener, Reserved};
 
@@ -119,7 +120,7 @@ pub fn configured_name(files: &MemberFiles) -> Result<String> {
 
 /// The running etcd of this data directory.
 pub fn find_running(files: &MemberFiles) -> Result<Option<Identity>> {
-    let inode = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
+    let inode = |path: &Path| path.stat().ok().map(|file| (file.dev(), file.ino()));
     let Some(own) = inode(&files.member_path(STDIN)) else { return Ok(None) };
     Ok(host::process::all().context("cannot list processes")?.into_iter().find(|process| {
         process.arguments().iter().any(|argument| argument == CONFIG_FLAG)
@@ -140,7 +141,7 @@ pub async fn ensure_running(
     reserve.fill();
 
     if let Some(running) = find_running(files)? {
-        let is_upgraded = running.program().is_some_and(|program| !program.exists());
+        let is_upgraded = running.program().is_some_and(|program| !program.is_present());
         if !is_upgraded && files::read_if_exists(&path)?.as_ref() == Some(&wanted) {
             return Ok(running);
         }

@@ -12,6 +12,7 @@ use data_dir::lock::RoleLock;
 use datastore::DatastoreFlags;
 use join::server_token::ServerToken;
 use join::session::Session;
+use offload::PathExt;
 
 use crate::files::{MemberFiles, MemberRecord};
 use crate::flags::HaFlags;
@@ -50,7 +51,7 @@ fn read_start_inputs(flags: &HaFlags, has_external_etcd: bool, files: &MemberFil
         phase: files.read_record()?.map(|record| record.phase),
         marker: checks::recorded_store(&files.data_dir)?,
         has_embedded_store: checks::has_embedded_store(&files.data_dir)?,
-        has_etcd_ca: files.data_dir.join(ETCD_CA).exists(),
+        has_etcd_ca: files.data_dir.join(ETCD_CA).is_present(),
     })
 }
 
@@ -79,7 +80,7 @@ impl HighAvailability {
         datastore.validate()?;
         ensure!(
             start == StartMode::Join
-                || data_dir.join(CA).exists()
+                || data_dir.join(CA).is_present()
                 || token.as_ref().is_none_or(|token| token.pin.is_none()),
             "--token belongs to an existing cluster; pass --server to join it, or a plain secret for a new cluster"
         );
@@ -217,13 +218,13 @@ impl HighAvailability {
     /// The member may have been behind the lost ones, whose revisions the nodes have seen. The time in microseconds exceeds those.
     async fn finish_reset(&self, local: &LocalServer) -> Result<()> {
         let marker = self.files.reset_marker();
-        if !marker.exists() {
+        if !marker.is_present() {
             return Ok(());
         }
         let now = self.base.clock.now().as_microsecond().try_into().unwrap_or(0);
         let skipped = self.files.datastore(local.address).skip_revisions(&self.files.data_dir, now).await;
         skipped.context("cannot advance the revision after `skiff etcd reset`")?;
-        std::fs::remove_file(&marker).with_context(|| format!("cannot remove {}", marker.display()))
+        offload::fs::remove_file(&marker).with_context(|| format!("cannot remove {}", marker.display()))
     }
 
     fn supervisor(&self, local: &LocalServer, record: MemberRecord) -> Result<Supervisor> {

@@ -16,7 +16,7 @@ use join::authority::AUTHORITIES;
 use join::server_token::{Prover, TokenKey};
 use join::session::{AGENT_TOKEN, CLUSTER_INFO};
 use k8s_openapi::api::core::v1::Node;
-use parking_lot::RwLock;
+use offload::RwLock;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use store::EtcdMember;

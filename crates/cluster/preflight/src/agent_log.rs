@@ -2,13 +2,13 @@
 //! logs to a file.
 
 use std::collections::VecDeque;
-use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use host::notify::Watch;
+use offload::fs::File;
 use serde_json::{Map, Value};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -51,7 +51,7 @@ pub fn relay(
 
 impl AgentLog {
     fn open(path: &Path) -> io::Result<Self> {
-        path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+        path.parent().map_or(Ok(()), offload::fs::create_dir_all)?;
         let metadata = File::options().create(true).append(true).mode(0o600).open(path)?.metadata()?;
         let watch = Watch::of_log(path)?;
         Ok(Self {

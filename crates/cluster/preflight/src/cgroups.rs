@@ -10,7 +10,7 @@ use crate::finding::{Finding, or_passed};
 pub fn check() -> Vec<Finding> {
     let (version, available, roots): (_, Vec<String>, Vec<PathBuf>) = match Hierarchy::detect() {
         Ok(Hierarchy::V1(mounts)) => (1, mounts.keys().cloned().collect(), mounts.into_values().collect()),
-        Ok(Hierarchy::V2(root)) => match std::fs::read_to_string(root.join("cgroup.controllers")) {
+        Ok(Hierarchy::V2(root)) => match offload::fs::read_to_string(root.join("cgroup.controllers")) {
             Ok(text) => (2, text.split_whitespace().map(str::to_owned).collect(), vec![root]),
             Err(error) => return vec![Finding::unknown(format!("cannot read {}: {error}", root.display()))],
         },

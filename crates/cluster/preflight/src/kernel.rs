@@ -3,6 +3,8 @@
 use std::io::Read;
 use std::path::Path;
 
+use offload::PathExt;
+
 use crate::finding::{Finding, or_passed};
 use crate::setup::{Node, Runtime, Setup};
 
@@ -43,7 +45,7 @@ const VXLAN: Feature = ("VXLAN", "vxlan");
 const WIREGUARD: Feature = ("WIREGUARD", "wireguard");
 
 pub fn check(setup: &Setup, node: &Node) -> Vec<Finding> {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let release = offload::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let release = release.trim();
     let mut findings = vec![check_version(release)];
     let mut needed = CONTAINERS.to_vec();
@@ -53,10 +55,10 @@ pub fn check(setup: &Setup, node: &Node) -> Vec<Finding> {
     needed.extend(matches!(node.runtime, Runtime::Builtin { .. }).then_some(HOST_PORTS));
     match read_config(release) {
         Some(config) => {
-            let index =
-                std::fs::read_to_string(format!("/lib/modules/{release}/modules.dep")).unwrap_or_default();
+            let index = offload::fs::read_to_string(format!("/lib/modules/{release}/modules.dep"))
+                .unwrap_or_default();
             let has_module = |module: &str| {
-                Path::new("/sys/module").join(module).exists() || index.contains(&format!("/{module}.ko"))
+                Path::new("/sys/module").join(module).is_present() || index.contains(&format!("/{module}.ko"))
             };
             findings.extend(check_features(&needed, &config, has_module));
         }
@@ -69,7 +71,7 @@ pub fn check(setup: &Setup, node: &Node) -> Vec<Finding> {
         findings.extend(check_ipv6());
     }
     if !matches!(node.runtime, Runtime::External(_)) {
-        let existing = setup.data_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+        let existing = setup.data_dir.ancestors().find(|path| path.is_present()).unwrap_or(Path::new("."));
         let file_system = host::mount::filesystem_of(existing).ok();
         findings.extend(file_system.as_deref().and_then(check_file_system));
         if matches!(node.runtime, Runtime::Builtin { .. }) {
@@ -121,11 +123,11 @@ fn check_version(release: &str) -> Finding {
 
 fn read_config(release: &str) -> Option<String> {
     let compressed = || {
-        let decoder = flate2::read::GzDecoder::new(std::fs::File::open("/proc/config.gz")?);
+        let decoder = flate2::read::GzDecoder::new(offload::fs::File::open("/proc/config.gz")?);
         std::io::read_to_string(decoder.take(MAX_CONFIG_BYTES))
     };
     let files = [format!("/boot/config-{release}"), format!("/lib/modules/{release}/config")];
-    compressed().ok().or_else(|| files.iter().find_map(|file| std::fs::read_to_string(file).ok()))
+    compressed().ok().or_else(|| files.iter().find_map(|file| offload::fs::read_to_string(file).ok()))
 }
 
 fn check_features(needed: &[Feature], config: &str, has_module: impl Fn(&str) -> bool) -> Vec<Finding> {
@@ -158,7 +160,7 @@ fn check_features(needed: &[Feature], config: &str, has_module: impl Fn(&str) ->
 }
 
 fn check_ipv6() -> Option<Finding> {
-    let disabled = std::fs::read_to_string("/proc/sys/net/ipv6/conf/default/disable_ipv6");
+    let disabled = offload::fs::read_to_string("/proc/sys/net/ipv6/conf/default/disable_ipv6");
     (!disabled.is_ok_and(|value| value.trim() == "0")).then(|| {
         Finding::failure(
             "IPv6 is disabled, but the node or the cluster has IPv6 addresses",

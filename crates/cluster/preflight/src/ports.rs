@@ -1,12 +1,13 @@
 //! Whether Skiff's ports are free. Reads the kernel's socket tables: binding a port to test it could take it from a
 //! process that is just starting.
 
-use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use host::process::Identity;
+use offload::PathExt;
+use offload::fs::File;
 
 use crate::finding::Finding;
 use crate::setup::{Port, Setup, VXLAN_DEVICE, WIREGUARD_DEVICE};
@@ -50,7 +51,7 @@ fn check_port(port: &Port, data_dir: &Path) -> Finding {
         return Finding::passed(format!("{name} is held by the Skiff of this data directory"));
     }
     let holder = holder.map_or("the kernel or another user's process".to_owned(), |process| {
-        let program = std::fs::read_to_string(format!("/proc/{}/comm", process.pid)).unwrap_or_default();
+        let program = offload::fs::read_to_string(format!("/proc/{}/comm", process.pid)).unwrap_or_default();
         format!("{} (PID {})", program.trim(), process.pid)
     });
     let remedy = match port.user {
@@ -111,8 +112,8 @@ fn parse_socket(line: &str) -> Option<Socket> {
 
 /// What the descriptors of a process refer to; nothing if this user may not see them.
 fn open_files(process: Identity) -> impl Iterator<Item = PathBuf> {
-    let entries = std::fs::read_dir(format!("/proc/{}/fd", process.pid)).into_iter().flatten().flatten();
-    entries.filter_map(|entry| std::fs::read_link(entry.path()).ok())
+    let entries = offload::fs::read_dir(format!("/proc/{}/fd", process.pid)).into_iter().flatten().flatten();
+    entries.filter_map(|entry| offload::fs::read_link(entry.path()).ok())
 }
 
 fn find_socket_owner(inode: u64) -> Option<Identity> {
@@ -123,7 +124,7 @@ fn find_socket_owner(inode: u64) -> Option<Identity> {
 /// A server, an agent and etcd each keep a lock or a log open in their directory.
 fn uses_data_dir(process: Identity, data_dir: &Path) -> bool {
     let own: Vec<PathBuf> =
-        ["server", "agent"].iter().filter_map(|role| data_dir.join(role).canonicalize().ok()).collect();
+        ["server", "agent"].iter().filter_map(|role| data_dir.join(role).real_path().ok()).collect();
     open_files(process).any(|file| own.iter().any(|directory| file.starts_with(directory)))
 }
 

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use host::access;
+use offload::PathExt;
 
 use crate::finding::Finding;
 use crate::setup::Setup;
@@ -43,7 +44,7 @@ fn check_sysctls() -> Option<Finding> {
 
 fn check_privileged_port(port: u16) -> Option<Finding> {
     const CAP_NET_BIND_SERVICE: u32 = 10;
-    let first = std::fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start").ok()?;
+    let first = offload::fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start").ok()?;
     let privileged = port != 0 && port < first.trim().parse().ok()?;
     (privileged && !host::system::has_capability(CAP_NET_BIND_SERVICE)).then(|| {
         Finding::failure(
@@ -54,8 +55,8 @@ fn check_privileged_port(port: u16) -> Option<Finding> {
 }
 
 fn check_data_dir(directory: &Path) -> Finding {
-    let existing = directory.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
-    let outcome = if existing.is_dir() {
+    let existing = directory.ancestors().find(|path| path.is_present()).unwrap_or(Path::new("."));
+    let outcome = if existing.is_directory() {
         access::check_writable(existing)
     } else {
         Err(std::io::ErrorKind::NotADirectory.into())

@@ -5,6 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use host::access::{find_program, is_executable};
+use offload::PathExt;
 
 use crate::finding::Finding;
 use crate::setup::{Node, Runtime, Setup};
@@ -37,7 +38,7 @@ pub fn check(setup: &Setup) -> Vec<Finding> {
         Some(path) => path.display().to_string(),
         None => "mount.nfs is not in PATH; only nfs volumes need it (apt-get install nfs-common)".to_owned(),
     }));
-    if !Path::new("/proc/sys/net/bridge").exists() {
+    if !Path::new("/proc/sys/net/bridge").is_present() {
         findings.push(check_program("modprobe", "kmod", true, "the module br_netfilter cannot be loaded"));
     }
     findings
@@ -71,7 +72,7 @@ fn check_containerd(node: &Node) -> Vec<Finding> {
     const SHIM: &str = "containerd-shim-runc-v2";
     const NO_PODS: &str = "no pod can start";
     // containerd also looks beside its own file.
-    let containerd = find_program("containerd").and_then(|path| path.canonicalize().ok());
+    let containerd = find_program("containerd").and_then(|path| path.real_path().ok());
     let shim = containerd.map(|path| path.with_file_name(SHIM)).filter(|path| is_executable(path));
     let mut findings = vec![
         check_program("containerd", "containerd", true, NO_PODS),
@@ -101,7 +102,7 @@ fn check_cni_plugins(directory: &Path) -> Finding {
 
 fn check_external_runtime(socket: &Path) -> Finding {
     let is_refused = |error: std::io::Error| error.kind() == std::io::ErrorKind::ConnectionRefused;
-    let problem = match socket.metadata() {
+    let problem = match socket.stat() {
         Ok(found) if !found.file_type().is_socket() => "not a socket".to_owned(),
         Ok(_) if UnixStream::connect(socket).is_err_and(is_refused) => "nothing is listening".to_owned(),
         Ok(_) => return Finding::passed(format!("the runtime's socket {}", socket.display())),

@@ -108,7 +108,7 @@ pub struct ServerCertificates {
 fn set_group(path: &std::path::Path, group: u32) -> Result<()> {
     let (directory, name) = path.parent().zip(path.file_name()).context("the kubeconfig has no file name")?;
     host::files::read_regular_beneath(directory, name.as_ref())
-        .and_then(|file| std::os::unix::fs::fchown(&file, None, Some(group)))
+        .and_then(|file| offload::in_place(|| std::os::unix::fs::fchown(&file, None, Some(group))))
         .with_context(|| format!("cannot set the group of {}", path.display()))
 }
 

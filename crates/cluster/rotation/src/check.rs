@@ -55,7 +55,7 @@ pub fn rows(data_dir: &Path, now: Timestamp) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for directory in DIRECTORIES {
         let path = data_dir.join(directory);
-        let entries = match std::fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+        let entries = match offload::fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             entries => entries.with_context(|| format!("cannot read {}", path.display()))?,
         };
@@ -66,7 +66,8 @@ pub fn rows(data_dir: &Path, now: Timestamp) -> Result<Vec<Row>> {
         for name in names {
             let path = path.join(&name);
             let file = format!("{directory}/{name}");
-            let bytes = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+            let bytes =
+                offload::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
             let mut found = certificates(&String::from_utf8_lossy(&bytes));
             if !name.ends_with("ca.pem") && !name.ends_with("ca.crt") {
                 found.truncate(1);

@@ -11,6 +11,7 @@ use api_machinery::terminal::{self, escape};
 use clap::{Args, Subcommand, ValueEnum};
 use data_dir::checks::{StoreKind, recorded_store};
 use data_dir::layout::{CA, ENCRYPTION_KEYS, SERVER_TLS};
+use offload::PathExt;
 use pki::Stage;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -229,7 +230,7 @@ async fn check(data_dir: &Path, output: Output) -> Result<()> {
     }
     let mut rotations = Vec::new();
     for kind in
-        [KeyKind::Authority, KeyKind::ServiceAccount].into_iter().filter(|_| data_dir.join(CA).exists())
+        [KeyKind::Authority, KeyKind::ServiceAccount].into_iter().filter(|_| data_dir.join(CA).is_present())
     {
         rotations.push(Status::read(data_dir, kind, false).await?);
     }
@@ -275,7 +276,7 @@ async fn reissue(data_dir: &Path, services: &[String], timeout: Duration) -> Res
     let selected = SERVICES
         .iter()
         .filter(|service| services.is_empty() || services.iter().any(|name| name == service.name));
-    if !data_dir.join(CA).exists() {
+    if !data_dir.join(CA).is_present() {
         let files = selected.flat_map(|service| service.agent).copied().collect();
         return reissue_on_agent(data_dir, files, timeout).await;
     }
@@ -309,7 +310,7 @@ async fn reissue(data_dir: &Path, services: &[String], timeout: Duration) -> Res
 async fn reissue_on_agent(data_dir: &Path, names: Vec<&str>, timeout: Duration) -> Result<()> {
     let paths = names.iter().map(|name| data_dir.join(join::agent::PKI_DIR).join(name));
     let markers: Vec<PathBuf> = paths
-        .filter(|path| path.exists())
+        .filter(|path| path.is_present())
         .map(|path| join::authority::request_renewal(&path))
         .collect::<Result<_>>()?;
     ensure!(
@@ -322,7 +323,7 @@ async fn reissue_on_agent(data_dir: &Path, names: Vec<&str>, timeout: Duration) 
         return Ok(());
     }
     let began = Instant::now();
-    while markers.iter().any(|marker| marker.exists()) {
+    while markers.iter().any(|marker| marker.is_present()) {
         ensure!(
             began.elapsed() < timeout,
             "the agent is still waiting for its certificates; see `kubectl get csr`"

@@ -2,13 +2,14 @@
 //!
 //! Only a user who can replace the keys can write there, and a request works while the API does not accept its client.
 
-use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
+use offload::PathExt;
+use offload::fs::{File, TryLockError};
 use serde::{Deserialize, Serialize};
 
 use crate::steps::{KeyKind, Step};
@@ -63,11 +64,11 @@ pub struct Response {
 /// Removes and returns the pending request.
 pub fn take(data_dir: &Path, clock: &Clock) -> Result<Option<Request>> {
     let path = data_dir.join(DIRECTORY).join(REQUEST);
-    let text = match std::fs::read_to_string(&path) {
+    let text = match offload::fs::read_to_string(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
     };
-    std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+    offload::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     let request: Request =
         serde_json::from_str(&text).with_context(|| format!("{} is invalid", path.display()))?;
     Ok(Some(request).filter(|request| clock.now().as_second() <= request.expires))
@@ -124,7 +125,7 @@ impl Session {
         let mut taken = None;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let found = std::fs::read(directory.join(RESPONSE)).ok();
+            let found = offload::fs::read(directory.join(RESPONSE)).ok();
             let found = found.and_then(|bytes| serde_json::from_slice::<Response>(&bytes).ok());
             match found.filter(|response| response.id == request.id) {
                 Some(Response { error: Some(error), .. }) => {
@@ -138,7 +139,7 @@ impl Session {
                 "the server has stopped; run this command again"
             );
             let now = clock.now().as_second();
-            if !directory.join(REQUEST).exists() {
+            if !directory.join(REQUEST).is_present() {
                 taken.get_or_insert(now);
             }
             ensure!(

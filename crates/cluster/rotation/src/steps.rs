@@ -8,6 +8,7 @@ use api_machinery::entropy::Entropy;
 use clap::ValueEnum;
 use data_dir::layout::{CA, ENCRYPTION_KEYS, SERVICE_ACCOUNT_KEY};
 use jiff::Timestamp;
+use offload::PathExt;
 use pki::rotation::{certificates, new_authority, new_signing_key, switch_authority};
 use pki::{KeyFile, Stage};
 use serde::{Deserialize, Serialize};
@@ -132,7 +133,7 @@ pub fn write_key_files(data_dir: &Path, files: &KeyFiles) -> Result<()> {
     if files.contains_key(ENCRYPTION_KEYS)
         && data_dir::checks::recorded_store(data_dir)? == Some(data_dir::checks::StoreKind::Etcd)
         && data_dir::checks::has_embedded_store(data_dir)?
-        && !copy.exists()
+        && !copy.is_present()
     {
         pki::write_private(&copy, read_key_files(data_dir)?[ENCRYPTION_KEYS].to_text().as_bytes())?;
     }

@@ -142,7 +142,7 @@ fn encode_record(known: &[KnownAddress]) -> String {
 }
 
 fn read_record(path: &Path) -> Result<Vec<KnownAddress>> {
-    let record: Value = match std::fs::read(path) {
+    let record: Value = match offload::fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         bytes => serde_json::from_slice(&bytes?)?,
     };

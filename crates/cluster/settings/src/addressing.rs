@@ -126,7 +126,7 @@ impl AddressingFlags {
 
     /// The argument that keeps an existing IPv4 cluster IPv4 on a host that has only IPv6, where a new one would be IPv6.
     pub fn kept_family(&self, data_dir: &Path) -> Option<OsString> {
-        let network = std::fs::read_to_string(data_dir.join(CNI_CONFIG)).unwrap_or_default();
+        let network = offload::fs::read_to_string(data_dir.join(CNI_CONFIG)).unwrap_or_default();
         let is_derived = self.cluster_cidr.is_empty() && self.service_cidr.is_empty();
         let would_change =
             is_derived && network.contains("\"0.0.0.0/0\"") && !self.cluster_cidrs()[0].is_v4();

@@ -152,7 +152,7 @@ impl ClusterSettings {
     }
 
     fn read(path: &Path) -> Option<Self> {
-        let copy = serde_json::from_slice::<Value>(&std::fs::read(path).ok()?).ok();
+        let copy = serde_json::from_slice::<Value>(&offload::fs::read(path).ok()?).ok();
         let copy = copy.filter(|copy| copy["format"] == COPY_FORMAT);
         let values = copy.and_then(|mut copy| serde_json::from_value(copy["settings"].take()).ok());
         if values.is_none() {

@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use api_machinery::decode::MAX_BYTES;
 use api_machinery::decode::yaml::{self, Setting};
 use clap::Args;
+use offload::PathExt;
 use small_code::StableSort;
 
 /// The file that is read unless another is named.
@@ -33,14 +34,14 @@ pub(crate) struct ConfigFile {
 /// Reads the file and then its drop-ins. Only the default file may be missing together with its drop-ins.
 pub(crate) fn read_all(path: &Path, may_be_missing: bool) -> Result<Vec<ConfigFile>> {
     let drop_ins = drop_ins(path)?;
-    let is_missing = matches!(path.symlink_metadata(), Err(error) if error.kind() == ErrorKind::NotFound);
+    let is_missing = matches!(path.lstat(), Err(error) if error.kind() == ErrorKind::NotFound);
     let main = (!is_missing || (drop_ins.is_empty() && !may_be_missing)).then(|| path.to_owned());
     main.into_iter().chain(drop_ins).map(read).collect()
 }
 
 fn read(path: PathBuf) -> Result<ConfigFile> {
     let mut bytes = Vec::new();
-    std::fs::File::open(&path)
+    offload::fs::File::open(&path)
         .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes))
         .with_context(|| format!("cannot read {}", path.display()))?;
     let settings = yaml::settings(&bytes).with_context(|| path.display().to_string())?;
@@ -51,7 +52,7 @@ fn read(path: PathBuf) -> Result<ConfigFile> {
 fn drop_ins(file: &Path) -> Result<Vec<PathBuf>> {
     let directory = file.with_added_extension("d");
     let failed = || format!("cannot read {}", directory.display());
-    let entries = match std::fs::read_dir(&directory) {
+    let entries = match offload::fs::read_dir(&directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.with_context(failed)?,
     };
@@ -60,7 +61,7 @@ fn drop_ins(file: &Path) -> Result<Vec<PathBuf>> {
         let entry = entry.with_context(failed)?;
         let name = entry.file_name().to_string_lossy().to_lowercase();
         let is_yaml = name.ends_with(".yaml") || name.ends_with(".yml");
-        if is_yaml && !name.starts_with('.') && !entry.path().is_dir() {
+        if is_yaml && !name.starts_with('.') && !entry.path().is_directory() {
             files.push(entry.path());
         }
         ensure!(files.len() <= MAX_DROP_INS, "{} has more than {MAX_DROP_INS} drop-ins", directory.display());

@@ -22,7 +22,7 @@ impl Interface {
     pub fn find(name: &str) -> Result<Self> {
         let links = list_links()?;
         let link = links.iter().find(|link| link.name == name);
-        let ipv6_table = match std::fs::read_to_string("/proc/thread-self/net/if_inet6") {
+        let ipv6_table = match offload::fs::read_to_string("/proc/thread-self/net/if_inet6") {
             // IPv6 is turned off.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
             table => table.context("cannot list the host's IPv6 addresses")?,

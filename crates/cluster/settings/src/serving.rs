@@ -154,8 +154,8 @@ fn group_id(text: &str) -> Result<u32> {
     if let Ok(id) = text.parse() {
         return Ok(id);
     }
-    let groups =
-        std::fs::read_to_string("/etc/group").map_err(|error| anyhow!("cannot read /etc/group: {error}"))?;
+    let groups = offload::fs::read_to_string("/etc/group")
+        .map_err(|error| anyhow!("cannot read /etc/group: {error}"))?;
     let id = groups.lines().find_map(|line| {
         let mut fields = line.split(':');
         fields.next().filter(|name| *name == text)?;

@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use offload::PathExt;
 use sha2::{Digest as _, Sha256};
 use small_code::StableSort;
 
@@ -51,8 +52,7 @@ pub fn is_setting(name: &str) -> bool {
 /// A hash of everything that an agent reads only at its start. `derived` is what it gets from the machine or the server.
 pub fn fingerprint(program: &Path, data_dir: &Path, arguments: &[OsString], derived: &[String]) -> String {
     let mut hash = Fingerprint(Sha256::new());
-    let binary =
-        program.metadata().ok().map(|file| (file.ino(), file.size(), file.mtime(), file.mtime_nsec()));
+    let binary = program.stat().ok().map(|file| (file.ino(), file.size(), file.mtime(), file.mtime_nsec()));
     hash.add(format!("{binary:?}"));
     for value in derived {
         hash.add(value);
@@ -95,11 +95,13 @@ impl Fingerprint {
 
     /// Adds a regular file and returns its contents. An unreadable one counts as missing; the agent reports it.
     fn add_file(&mut self, path: &Path) -> Option<Vec<u8>> {
-        if !path.is_file() || ["/dev", "/proc", "/sys"].iter().any(|special| path.starts_with(special)) {
+        if !path.is_regular_file()
+            || ["/dev", "/proc", "/sys"].iter().any(|special| path.starts_with(special))
+        {
             return None;
         }
         let mut bytes = Vec::new();
-        std::fs::File::open(path).ok()?.take(MAX_FILE_BYTES).read_to_end(&mut bytes).ok()?;
+        offload::fs::File::open(path).ok()?.take(MAX_FILE_BYTES).read_to_end(&mut bytes).ok()?;
         self.add(path);
         self.add(OsStr::from_bytes(&bytes));
         Some(bytes)
@@ -115,7 +117,7 @@ impl Fingerprint {
                 self.add_file(Path::new(named));
             }
         } else if depth > 0 {
-            let entries = std::fs::read_dir(path).into_iter().flatten().flatten().take(MAX_ENTRIES);
+            let entries = offload::fs::read_dir(path).into_iter().flatten().flatten().take(MAX_ENTRIES);
             let entries = entries.filter(|entry| !entry.file_name().as_bytes().starts_with(b"config.yaml"));
             let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
             paths.stable_sort();

@@ -288,7 +288,8 @@ impl Controller {
         // The file is removed last, because it marks that there are objects to delete.
         let directory = &self.config.directory;
         if self.config.traefik_image.is_none() && traefik::has_manifest(directory) {
-            std::fs::remove_file(traefik::manifest_path(directory)).context("cannot remove traefik.yaml")?;
+            offload::fs::remove_file(traefik::manifest_path(directory))
+                .context("cannot remove traefik.yaml")?;
         }
         Ok(())
     }

@@ -5,6 +5,7 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use offload::PathExt;
 use small_code::StableSort;
 
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
@@ -27,7 +28,7 @@ pub(crate) struct ManifestFile {
 }
 
 impl ManifestFile {
-    fn new(path: PathBuf, metadata: &std::fs::Metadata) -> Self {
+    fn new(path: PathBuf, metadata: &offload::fs::Metadata) -> Self {
         let modified =
             metadata.mtime().saturating_mul(1000).saturating_add(metadata.mtime_nsec() / 1_000_000);
         Self {
@@ -41,12 +42,12 @@ impl ManifestFile {
     }
 
     pub fn is_unchanged(&self) -> bool {
-        self.path.metadata().is_ok_and(|metadata| Self::new(self.path.clone(), &metadata) == *self)
+        self.path.stat().is_ok_and(|metadata| Self::new(self.path.clone(), &metadata) == *self)
     }
 
     pub fn read(&self) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        std::fs::File::open(&self.path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+        offload::fs::File::open(&self.path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
         if bytes.len() as u64 > MAX_FILE_BYTES {
             return Err(io::Error::other("the file is larger than 32 MiB"));
         }
@@ -78,7 +79,7 @@ impl Listing {
     }
 
     fn add_directory(&mut self, root: &Path, directory: &Path, depth: usize) -> io::Result<()> {
-        let entries = std::fs::read_dir(directory)?.take(MAX_ENTRIES + 1).map(|entry| Ok(entry?.path()));
+        let entries = offload::fs::read_dir(directory)?.take(MAX_ENTRIES + 1).map(|entry| Ok(entry?.path()));
         let mut paths = entries.collect::<io::Result<Vec<_>>>()?;
         self.entries += paths.len();
         if depth > MAX_DEPTH || self.entries > MAX_ENTRIES {
@@ -95,8 +96,8 @@ impl Listing {
     }
 
     fn add(&mut self, root: &Path, path: &Path, depth: usize) -> io::Result<()> {
-        let is_skipped = path.with_added_extension("skip").symlink_metadata().is_ok();
-        if path.is_dir() {
+        let is_skipped = path.with_added_extension("skip").lstat().is_ok();
+        if path.is_directory() {
             return if is_skipped { Ok(()) } else { self.add_directory(root, path, depth + 1) };
         }
         if !path
@@ -110,7 +111,7 @@ impl Listing {
             self.skipped.push(name);
             return Ok(());
         }
-        let metadata = path.metadata()?;
+        let metadata = path.stat()?;
         if !metadata.is_file() {
             return Err(io::Error::other("not a regular file"));
         }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::{Args, ValueEnum};
+use offload::PathExt;
 
 use crate::Config;
 use crate::directory::{Listing, selects};
@@ -72,7 +73,7 @@ impl AddonFlags {
         components: &[&str],
     ) -> Result<Config> {
         let directory = data_dir.join(MANIFESTS);
-        if directory.exists() && !directory.is_dir() {
+        if directory.is_present() && !directory.is_directory() {
             bail!("{} is not a directory", directory.display());
         }
         let has_traefik = self.enable.contains(&OptionalAddon::Traefik);

@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use async_trait::async_trait;
 use ipnet::Ipv4Net;
-use parking_lot::{Mutex, MutexGuard};
+use offload::{Mutex, MutexGuard};
 use serde::Deserialize;
 use small_code::StableSort;
 

@@ -74,8 +74,8 @@ pub fn validate_endpoint(
 /// Reads a text file of at most 1 MiB. The error names the file.
 pub fn read_file(path: &Path) -> std::io::Result<String> {
     let mut text = String::new();
-    let read =
-        std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text));
+    let read = offload::fs::File::open(path)
+        .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text));
     let error = match read {
         Ok(length) if length as u64 <= MAX_FILE_BYTES => return Ok(text),
         Ok(_) => std::io::Error::other("it is larger than 1 MiB"),

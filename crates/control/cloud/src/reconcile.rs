@@ -8,7 +8,7 @@ use api_client::api::Object;
 use api_client::controller::Next;
 use api_client::{Api, Context};
 use kube::api::{Patch, PatchParams};
-use parking_lot::Mutex;
+use offload::Mutex;
 use serde_json::Value;
 use small_code::SpawnBoxed;
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
 use host::resolv_conf::{DEFAULT_PATH, MAX_NAME_SERVERS, ResolvConf};
-use parking_lot::Mutex;
+use offload::Mutex;
 use small_code::SpawnBoxed;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};

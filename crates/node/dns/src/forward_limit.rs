@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use parking_lot::Mutex;
+use offload::Mutex;
 
 const MAX_FORWARDS: usize = 1000;
 /// Beyond that, so many are reserved for the clients that have few.

@@ -12,7 +12,7 @@ use api_client::{Api, Context, ObjectKey};
 use host::nft::{Nft, NftError, NftProgram};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use parking_lot::RwLock;
+use offload::RwLock;
 use tokio::sync::{Notify, mpsc, watch};
 use transport::retry::Backoff;
 

@@ -6,6 +6,7 @@ use std::hash::{DefaultHasher, Hasher as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
+use offload::PathExt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -32,7 +33,7 @@ impl SavedFile {
     }
 
     pub(crate) fn load<T: DeserializeOwned>(&self) -> Option<T> {
-        let path = self.path.as_ref().filter(|path| path.exists())?;
+        let path = self.path.as_ref().filter(|path| path.is_present())?;
         match read(path) {
             Ok(contents) => Some(contents),
             Err(error) => {
@@ -68,9 +69,9 @@ impl SavedFile {
 }
 
 fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
-    ensure!(path.metadata()?.len() <= MAX_BYTES, "it is larger than {MAX_BYTES} bytes");
+    ensure!(path.stat()?.len() <= MAX_BYTES, "it is larger than {MAX_BYTES} bytes");
     // From a string, as the API client decodes, or Services would get a second decoder.
-    let Envelope { format, contents } = serde_json::from_str(&std::fs::read_to_string(path)?)?;
+    let Envelope { format, contents } = serde_json::from_str(&offload::fs::read_to_string(path)?)?;
     ensure!(format == FORMAT, "it has the unknown format {format}");
     Ok(contents)
 }

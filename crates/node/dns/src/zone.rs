@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
-use parking_lot::RwLock;
+use offload::RwLock;
 
 /// The current zone. It is read for each query and replaced as a whole.
 pub type SharedZone = Arc<RwLock<Arc<Zone>>>;

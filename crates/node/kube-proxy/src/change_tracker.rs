@@ -12,7 +12,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::sync::Notify;
 
 use crate::metrics::{self, ENDPOINT_CHANGES, SERVICE_CHANGES};

@@ -10,7 +10,7 @@ use hyper::StatusCode;
 use instrumentation::Component;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
-use parking_lot::{Mutex, MutexGuard};
+use offload::{Mutex, MutexGuard};
 use serde_json::json;
 use tokio::time::Instant;
 use transport::reservation::Listener;

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use parking_lot::{Mutex, MutexGuard};
+use offload::{Mutex, MutexGuard};
 use pod_rules::qos::QosClass;
 use pod_rules::resources::Resources;
 use small_code::StableSort;

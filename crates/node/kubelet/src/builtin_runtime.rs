@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use host::cgroup::Driver;
 use host::process::{Daemon, Identity};
+use offload::PathExt;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -64,7 +65,7 @@ impl BuiltinRuntime {
         // Installers of pod networks expect it, because containerd creates it.
         if config.external_cni {
             let directory = Path::new(STANDARD_CONFIG_DIR);
-            std::fs::create_dir_all(directory).map_err(DaemonError::file(directory))?;
+            offload::fs::create_dir_all(directory).map_err(DaemonError::file(directory))?;
         }
         Ok(Self {
             arguments: render_arguments(config, &daemon),
@@ -135,9 +136,9 @@ impl BuiltinRuntime {
 
     /// A file that cannot be read counts as missing here. The start then reports it.
     fn fingerprint(&self) -> String {
-        let binary = self.program.metadata().ok();
+        let binary = self.program.stat().ok();
         let binary = binary.map(|file| (file.ino(), file.size(), file.mtime(), file.mtime_nsec()));
-        let registries = self.registries_file.as_ref().map(|path| (path, std::fs::read(path).ok()));
+        let registries = self.registries_file.as_ref().map(|path| (path, offload::fs::read(path).ok()));
         let variables = INHERITED_VARIABLES.map(std::env::var_os);
         let proxies = proxy::desired_variables();
         let inputs = format!("{binary:?} {registries:?} {} {variables:?} {proxies:?}", self.mirrors_only);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use host::cgroup::{Groups, Limits};
 use k8s_openapi::api::core::v1::Pod;
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::time::Instant;
 
 use crate::cpu_manager::CpuManager;

@@ -127,7 +127,7 @@ impl From<CpuSet> for String {
 
 /// Reads a CPU list of the kernel.
 pub(crate) fn read(path: &std::path::Path) -> std::io::Result<CpuSet> {
-    std::fs::read_to_string(path)?.parse().map_err(std::io::Error::other)
+    offload::fs::read_to_string(path)?.parse().map_err(std::io::Error::other)
 }
 
 /// The machine, with all its online CPUs. Those that the kubelet's own process may use are often fewer: it is confined to the

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use small_code::StableSort;
 
 pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
-    match std::fs::remove_file(path) {
+    match offload::fs::remove_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         result => result,
     }
@@ -14,7 +14,7 @@ pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
 
 /// The entries of a directory, sorted; none if it does not exist.
 pub(crate) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut paths = match std::fs::read_dir(directory) {
+    let mut paths = match offload::fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         entries => entries?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?,
     };
@@ -27,7 +27,7 @@ pub(crate) fn read_versioned<T: serde::de::DeserializeOwned>(
     path: &Path,
     format: u32,
 ) -> io::Result<Option<T>> {
-    let bytes = match std::fs::read(path) {
+    let bytes = match offload::fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         bytes => bytes?,
     };

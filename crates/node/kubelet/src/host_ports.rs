@@ -197,7 +197,7 @@ impl HostPortRestorer {
     fn sandboxes_with_address(&self) -> std::io::Result<BTreeSet<String>> {
         let mut ids = BTreeSet::new();
         for path in files::list(&self.addresses)? {
-            match std::fs::read_to_string(path) {
+            match offload::fs::read_to_string(path) {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 text => ids.extend(text?.lines().next().map(str::to_owned)),
             }

@@ -4,7 +4,6 @@
 //! kubelet that is up keeps reporting statuses, and starts nothing while the [`Hold`] lasts.
 
 use std::collections::BTreeMap;
-use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,6 +11,8 @@ use std::time::Duration;
 use cri::messages::{Container, ContainerState};
 use futures::future::{join, join_all};
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
+use offload::PathExt;
+use offload::fs::{File, TryLockError};
 use small_code::StableSort;
 use tokio::time::{Instant, timeout_at};
 
@@ -54,7 +55,7 @@ fn interruption_marker(pod_dir: &Path, container_id: &str) -> PathBuf {
 pub(crate) fn fail_interrupted_containers(pod_dir: &Path, pod: &mut RuntimePod) {
     for container in &mut pod.containers {
         let has_succeeded = container.state == State::Exited && container.exit_code == 0;
-        if has_succeeded && interruption_marker(pod_dir, &container.id).exists() {
+        if has_succeeded && interruption_marker(pod_dir, &container.id).is_present() {
             container.exit_code = INTERRUPTED_EXIT_CODE;
             container.reason = "NodeShutdown".to_owned();
         }
@@ -104,7 +105,7 @@ pub async fn stop_sandboxes(client: &cri::Client, data_dir: &Path) -> Result<(),
 /// `None` for the pods that others run in an external runtime.
 fn own_pod_dir(data_dir: &Path, uid: Option<&String>) -> Option<PathBuf> {
     let directory = agent_dir_in(data_dir).join("pods").join(uid?);
-    directory.exists().then_some(directory)
+    directory.is_present().then_some(directory)
 }
 
 /// As at a deletion: all preStop hooks begin at once, and sidecars get their signals last, in reverse order.

@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::terminal::escape;
 use clap::{Args, Subcommand};
 use cri::messages::{AuthConfig, Image, ImageSpec, PullImageRequest};
+use offload::PathExt;
 use small_code::StableSort;
 
 use crate::archive::PAUSE_IMAGE;
@@ -135,7 +136,7 @@ async fn pull_image(runtime: &dyn Runtime, name: &str, auth: Option<AuthConfig>)
 }
 
 async fn import_file(loader: &ImageLoader, file: &Path) -> Result<()> {
-    let names = import_archive(loader, &file.canonicalize()?).await?;
+    let names = import_archive(loader, &file.real_path()?).await?;
     // ctr's output names images differently in each version.
     let imported = if names.is_empty() { file.display().to_string() } else { names.join(", ") };
     print_line(&format!("imported {imported}"))

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
 /// Serializes the operations on each volume, image or claim. Only the locks in use are kept.

@@ -12,6 +12,7 @@ use api_client::{Api, Context, ObjectKey};
 use api_machinery::VERSION;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use kube::api::{Patch, PatchParams};
+use offload::PathExt;
 use pod_rules::local_path::{self, DIRECTORY, LOCAL_VOLUMES, Removal, removal_key};
 use pod_rules::volumes::annotation;
 use serde_json::json;
@@ -130,9 +131,9 @@ fn record_storage_dir(paths: &Paths) -> io::Result<()> {
         return Ok(());
     }
     let links = paths.storage_links();
-    std::fs::create_dir_all(&links)?;
-    let number = std::fs::read_dir(&links)?.count();
-    std::os::unix::fs::symlink(paths.storage_dir(), links.join(number.to_string()))
+    offload::fs::create_dir_all(&links)?;
+    let number = offload::fs::read_dir(&links)?.count();
+    offload::fs::symlink(paths.storage_dir(), links.join(number.to_string()))
 }
 
 /// Whether a local-path volume should have its directory by now. It is provisioned after its first pod is created, and that pod
@@ -145,7 +146,7 @@ pub(crate) fn was_probably_used(volume: &PersistentVolume, pod: &Pod) -> bool {
 
 /// Creates the directory `path` of a PersistentVolume, if it is a local-path volume and has none yet.
 pub(crate) fn create_directory(paths: &Paths, volume: &PersistentVolume, path: &Path) -> io::Result<()> {
-    let Some((parent, name)) = path.parent().zip(path.file_name()).filter(|_| !path.exists()) else {
+    let Some((parent, name)) = path.parent().zip(path.file_name()).filter(|_| !path.is_present()) else {
         return Ok(());
     };
     if !paths.all_storage_dirs().iter().any(|storage| storage == parent) {
@@ -157,8 +158,8 @@ pub(crate) fn create_directory(paths: &Paths, volume: &PersistentVolume, path: &
         }
         // A nodePath may hold other data, so only what is recorded here is ever removed from it.
         if !paths.is_node_path_volume(path) {
-            std::fs::create_dir_all(paths.node_path_links())?;
-            std::os::unix::fs::symlink(path, paths.node_path_links().join(name))?;
+            offload::fs::create_dir_all(paths.node_path_links())?;
+            offload::fs::symlink(path, paths.node_path_links().join(name))?;
         }
     }
     // Any container user may write. The parent directory keeps other users of the host out.
@@ -171,9 +172,9 @@ fn remove_from_node_path(paths: &Paths, volume: &str) -> io::Result<()> {
     for link in crate::files::list(&paths.node_path_links())? {
         let name = link.file_name().unwrap_or_default().to_string_lossy();
         if local_path::is_directory_of(&name, volume) {
-            let directory = std::fs::read_link(&link)?;
+            let directory = offload::fs::read_link(&link)?;
             host::remove::remove_tree(&directory)?;
-            std::fs::remove_file(&link)?;
+            offload::fs::remove_file(&link)?;
             tracing::info!(directory = %directory.display(), "removed the directory of a deleted PersistentVolume");
         }
     }
@@ -182,7 +183,7 @@ fn remove_from_node_path(paths: &Paths, volume: &str) -> io::Result<()> {
 
 /// Removes the directory of this volume and nothing else.
 fn remove_volume_directory(directory: &Path, volume: &str) -> io::Result<()> {
-    let entries = match std::fs::read_dir(directory) {
+    let entries = match offload::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries?,
     };
@@ -245,7 +246,7 @@ mod tests {
             let volume = json!({"metadata": {"name": name, "annotations": annotations}});
             create_directory(&paths, &serde_json::from_value(volume).expect("a PV"), path).expect("created");
         }
-        assert!(created.is_dir() && paths.is_node_path_volume(&created));
+        assert!(created.is_directory() && paths.is_node_path_volume(&created));
         let format_1 = root.path().join("data/agent/node-path-volumes/pvc-1_default_db");
         assert_eq!(std::fs::read_link(format_1).expect("a record"), created);
         for volume in ["pvc-1", "pvc-2", "pvc-1"] {

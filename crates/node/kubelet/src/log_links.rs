@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Pod;
+use offload::PathExt;
 
 use crate::files;
 use crate::pod::{name, namespace};
@@ -26,7 +27,7 @@ pub(crate) fn link(directory: &Path, pod: &Pod, container: &str, id: &str, log: 
     let stem = format!("{}_{}_{container}-{id}", name(pod), namespace(pod));
     let stem = stem.get(..MAX_FILE_NAME - SUFFIX.len()).unwrap_or(&stem);
     host::files::create_dir(directory, 0o755)?;
-    match std::os::unix::fs::symlink(log, directory.join(format!("{stem}{SUFFIX}"))) {
+    match offload::fs::symlink(log, directory.join(format!("{stem}{SUFFIX}"))) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => Ok(()),
     }
@@ -34,7 +35,8 @@ pub(crate) fn link(directory: &Path, pod: &Pod, container: &str, id: &str, log: 
 
 /// Removes dangling links.
 pub fn remove_dead_links(directory: &Path) -> io::Result<()> {
-    let mut dangling = files::list(directory)?.into_iter().filter(|link| link.is_symlink() && !link.exists());
+    let mut dangling =
+        files::list(directory)?.into_iter().filter(|link| link.is_link() && !link.is_present());
     dangling.try_for_each(|link| files::remove_file(&link))
 }
 

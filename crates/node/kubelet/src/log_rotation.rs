@@ -2,9 +2,8 @@
 //! Docker's logs are links to files that only Docker can rotate.
 
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +11,8 @@ use std::time::Duration;
 use api_machinery::clock::Clock;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use offload::PathExt;
+use offload::fs::File;
 
 use crate::files;
 use crate::runtime::Runtime;
@@ -68,13 +69,13 @@ async fn rotate(
     timestamp: &str,
     policy: RotationPolicy,
 ) -> Result<(), RotateError> {
-    match std::fs::metadata(path) {
+    match offload::fs::metadata(path) {
         Ok(found) if found.len() > policy.max_size => {}
         Ok(_) => return Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             // Someone deleted the log, or a kubelet stopped in the middle of a rotation. The runtime would write to the old file for
             // ever. It refuses if the container has exited meanwhile.
-            if !path.is_symlink()
+            if !path.is_link()
                 && let Err(error) = runtime.reopen_log(id).await
             {
                 tracing::debug!(%error, log = %path.display(), "failed to reopen a missing container log");
@@ -83,14 +84,14 @@ async fn rotate(
         }
         Err(error) => return Err(error.into()),
     }
-    if path.is_symlink() {
+    if path.is_link() {
         return Err(RotateError::Linked);
     }
     let rotated_path = with_suffix(path, &format!(".{timestamp}"));
-    std::fs::rename(path, &rotated_path)?;
+    offload::fs::rename(path, &rotated_path)?;
     if let Err(error) = runtime.reopen_log(id).await {
         // The runtime still writes to the old file, which must get its name back.
-        std::fs::rename(&rotated_path, path)?;
+        offload::fs::rename(&rotated_path, path)?;
         return Err(error.into());
     }
     let path = path.to_owned();
@@ -118,8 +119,8 @@ fn compress(path: &Path) -> io::Result<()> {
     let mut compressed = GzEncoder::new(file, Compression::fast());
     io::copy(&mut plain, &mut compressed)?;
     compressed.finish()?;
-    std::fs::rename(&temporary, with_suffix(path, ".gz"))?;
-    std::fs::remove_file(path)
+    offload::fs::rename(&temporary, with_suffix(path, ".gz"))?;
+    offload::fs::remove_file(path)
 }
 
 fn has_extension(path: &Path, wanted: &str) -> bool {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use api_client::informer::{Change, Informer};
 use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Node;
+use offload::PathExt;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -116,13 +117,13 @@ pub fn write(directory: &Path, pod_cidrs: &[String], mtu: Option<u32>, addresses
     }
 
     let text = format!("{config:#}\n");
-    std::fs::create_dir_all(directory)?;
+    offload::fs::create_dir_all(directory)?;
     host::files::write_atomic(&path, text.as_bytes(), 0o600)
 }
 
 /// Skiff's configuration in a directory; null if it is missing or damaged.
 fn read(directory: &Path) -> Value {
-    let Ok(text) = std::fs::read(directory.join(FILE)) else { return Value::Null };
+    let Ok(text) = offload::fs::read(directory.join(FILE)) else { return Value::Null };
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
@@ -148,7 +149,7 @@ pub(crate) fn has_outdated_address(ips: &[String], directory: &Path, addresses: 
     let cidrs: Vec<ipnet::IpNet> =
         ranges.filter_map(|range| range[0]["subnet"].as_str()?.parse().ok()).collect();
     let is_outside = |ip: IpAddr| !cidrs.is_empty() && !cidrs.iter().any(|cidr| cidr.contains(&ip));
-    ips.iter().any(|ip| ip.parse().is_ok_and(is_outside) && addresses.join(NAME).join(ip).exists())
+    ips.iter().any(|ip| ip.parse().is_ok_and(is_outside) && addresses.join(NAME).join(ip).is_present())
 }
 
 /// A file in a runtime's directory that would take precedence over Skiff's, or a user's file that Skiff's would displace.
@@ -169,7 +170,7 @@ pub fn uninstall(own: &Path, directory: &Path) -> io::Result<()> {
     if host::bind_mounts::is_same_file(own, directory) {
         return Ok(());
     }
-    match [own, directory].map(|directory| std::fs::read(directory.join(FILE))) {
+    match [own, directory].map(|directory| offload::fs::read(directory.join(FILE))) {
         [Ok(own), Ok(installed)] if own == installed => files::remove_file(&directory.join(FILE)),
         [Err(error), _] | [Ok(_), Err(error)] if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

@@ -13,7 +13,7 @@ use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::{ClusterTrustBundleProjection, ConfigMap, Pod, Secret};
 use kube::Client;
 use kube::core::NamespaceResourceScope;
-use parking_lot::Mutex;
+use offload::Mutex;
 use small_code::CollectBTree;
 use tokio_util::sync::CancellationToken;
 

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use host::mount::Mounts;
 use k8s_openapi::api::core::v1::Pod;
+use offload::PathExt;
 use small_code::StableSort;
 
 use crate::log_links;
@@ -64,13 +65,14 @@ impl Paths {
     /// Whether a directory is that of a local-path volume in a `nodePath`.
     pub fn is_node_path_volume(&self, path: &std::path::Path) -> bool {
         let link = path.file_name().map(|name| self.node_path_links().join(name));
-        link.is_some_and(|link| std::fs::read_link(link).is_ok_and(|target| target == path))
+        link.is_some_and(|link| offload::fs::read_link(link).is_ok_and(|target| target == path))
     }
 
     /// The current storage directory and all earlier ones, whose volumes stay where they are.
     pub fn all_storage_dirs(&self) -> Vec<PathBuf> {
-        let links = std::fs::read_dir(self.storage_links()).into_iter().flatten().flatten();
-        let mut all: Vec<PathBuf> = links.filter_map(|link| std::fs::read_link(link.path()).ok()).collect();
+        let links = offload::fs::read_dir(self.storage_links()).into_iter().flatten().flatten();
+        let mut all: Vec<PathBuf> =
+            links.filter_map(|link| offload::fs::read_link(link.path()).ok()).collect();
         all.extend([self.storage_dir(), self.default_storage_dir()]);
         all.stable_sort();
         all.dedup();
@@ -101,7 +103,7 @@ impl Paths {
     /// The file of a `Localhost` seccomp profile. Add-ons install profiles below upstream's root.
     pub fn seccomp_profile(&self, name: &str) -> PathBuf {
         let own = self.agent_dir().join("seccomp").join(name);
-        if own.exists() { own } else { Path::new(UPSTREAM_ROOT).join("seccomp").join(name) }
+        if own.is_present() { own } else { Path::new(UPSTREAM_ROOT).join("seccomp").join(name) }
     }
 
     pub fn remove_dead_links(&self) {

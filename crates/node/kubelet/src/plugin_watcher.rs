@@ -10,6 +10,7 @@ use std::time::SystemTime;
 use api_client::Context;
 use grpc::Connection;
 use host::notify::Watch;
+use offload::PathExt;
 use small_code::SpawnBoxed;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use transport::retry::Backoff;
@@ -158,10 +159,10 @@ impl PluginWatcher {
 
 fn list_sockets(registry: &Path) -> std::io::Result<BTreeSet<Socket>> {
     let mut sockets = BTreeSet::new();
-    for entry in std::fs::read_dir(registry)? {
+    for entry in offload::fs::read_dir(registry)? {
         let entry = entry?;
         if entry.file_type()?.is_socket() && !entry.file_name().as_encoded_bytes().starts_with(b".") {
-            let metadata = entry.metadata()?;
+            let metadata = entry.path().lstat()?;
             sockets.insert(Socket {
                 path: entry.path(),
                 inode: metadata.ino(),

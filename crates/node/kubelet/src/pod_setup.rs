@@ -8,6 +8,7 @@ use host::cgroup::Limits;
 use host::mount::Mounts;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use offload::PathExt;
 
 use crate::cgroups::CgroupManager;
 use crate::dra::DraManager;
@@ -65,7 +66,7 @@ impl PodSetup {
     /// The UIDs of the pod directories whose teardown may have to wait for a CSI driver or an NFS server.
     pub fn with_remote_volumes(&self) -> std::io::Result<Vec<String>> {
         let mut uids = Vec::new();
-        for entry in std::fs::read_dir(self.paths.pods_dir())? {
+        for entry in offload::fs::read_dir(self.paths.pods_dir())? {
             uids.extend(
                 entry?.file_name().into_string().ok().filter(|uid| self.volumes.has_remote_volumes(uid)),
             );
@@ -88,7 +89,7 @@ impl PodSetup {
         known: &BTreeSet<String>,
         uid: fn(&str) -> Option<&str>,
     ) {
-        let entries = match std::fs::read_dir(parent) {
+        let entries = match offload::fs::read_dir(parent) {
             Ok(entries) => entries,
             Err(error) => {
                 return tracing::debug!(%error, directory = %parent.display(), "failed to list pod directories");
@@ -98,7 +99,7 @@ impl PodSetup {
             let name = entry.file_name().to_string_lossy().into_owned();
             let Some(uid) = uid(&name).filter(|uid| !known.contains(*uid)) else { continue };
             // /var/log/pods may hold another kubelet's logs. Ours have a pod directory, which is removed after them.
-            if !parent.starts_with(&self.paths.data_dir) && !self.paths.pod_dir(uid).exists() {
+            if !parent.starts_with(&self.paths.data_dir) && !self.paths.pod_dir(uid).is_present() {
                 continue;
             }
 

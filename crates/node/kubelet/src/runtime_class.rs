@@ -7,7 +7,7 @@ use api_client::Api;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use kube::Client;
-use parking_lot::Mutex;
+use offload::Mutex;
 
 use crate::api::with_request_timeout;
 use crate::pod::spec;

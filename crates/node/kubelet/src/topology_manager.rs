@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
 use k8s_openapi::api::core::v1::{Container, Pod};
+use offload::PathExt;
 use small_code::CollectBTree;
 
 use crate::config::Config;
@@ -56,7 +57,7 @@ pub(crate) fn load_aligner(config: &Config) -> anyhow::Result<Option<Aligner>> {
 fn discover(settings: TopologySettings, directory: &Path) -> anyhow::Result<Aligner> {
     let mut distances = BTreeMap::new();
     // A kernel without NUMA support has no such directory.
-    if !directory.try_exists()? {
+    if !directory.try_is_present()? {
         distances.insert(0, vec![0]);
         return Ok(Aligner { settings, distances });
     }
@@ -71,7 +72,7 @@ fn discover(settings: TopologySettings, directory: &Path) -> anyhow::Result<Alig
     }
 
     for id in online.iter() {
-        let row = std::fs::read_to_string(directory.join(format!("node{id}/distance")))?;
+        let row = offload::fs::read_to_string(directory.join(format!("node{id}/distance")))?;
         distances.insert(id, row.split_whitespace().map(str::parse).collect::<Result<_, _>>()?);
     }
     Ok(Aligner { settings, distances })

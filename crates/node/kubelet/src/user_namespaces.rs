@@ -8,7 +8,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use cri::messages::IdMapping;
-use parking_lot::Mutex;
+use offload::IoMutex;
+use offload::PathExt;
 use serde::{Deserialize, Serialize};
 
 use crate::containerd::Layout;
@@ -23,7 +24,7 @@ const MAX_CANDIDATES: usize = 1024;
 const POOL_OWNER: &str = "kubelet";
 
 /// Held from listing the ranges in use until the new one is on disk.
-static ALLOCATING: Mutex<()> = Mutex::new(());
+static ALLOCATING: IoMutex<()> = IoMutex::new(());
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -53,7 +54,7 @@ fn allocate(pods_dir: &Path, uid: &str, subordinate: &str) -> io::Result<u32> {
         return Ok(host_id);
     }
     let mut used = BTreeSet::new();
-    for entry in std::fs::read_dir(pods_dir)? {
+    for entry in offload::fs::read_dir(pods_dir)? {
         used.extend(recorded_host_id(&entry?.path())?);
     }
     // Upstream picks at random, so pods on different nodes, or one after the other, rarely have the same IDs.
@@ -114,9 +115,9 @@ fn usable_range_starts(subordinate: &str) -> impl Iterator<Item = u32> {
 /// Lets a pod's root, an unprivileged user on the host, reach its root file system in the state directory of Skiff's own
 /// containerd. Files that only the parent directories' mode protected are made private first.
 pub(crate) fn allow_traversal(data_dir: &Path) -> io::Result<()> {
-    let data_dir = data_dir.canonicalize()?;
+    let data_dir = data_dir.real_path()?;
     for ancestor in data_dir.ancestors().skip(1) {
-        if ancestor.metadata()?.mode() & 0o001 == 0 {
+        if ancestor.stat()?.mode() & 0o001 == 0 {
             return Err(io::Error::other(format!(
                 "{} must be searchable by all users (chmod o+x)",
                 ancestor.display()
@@ -131,21 +132,21 @@ pub(crate) fn allow_traversal(data_dir: &Path) -> io::Result<()> {
     let mut path: Vec<_> = state.ancestors().skip(1).take_while(|path| path.starts_with(&data_dir)).collect();
     path.reverse();
     for directory in &path {
-        is_closed |= directory.metadata()?.mode() & 0o001 == 0;
+        is_closed |= directory.stat()?.mode() & 0o001 == 0;
         if is_closed {
             make_entries_private(directory, &state)?;
         }
     }
     path.iter().try_for_each(|directory| {
-        host::files::set_mode(directory, (directory.metadata()?.mode() & 0o7777) | 0o001)
+        host::files::set_mode(directory, (directory.stat()?.mode() & 0o7777) | 0o001)
     })
 }
 
 /// Removes other users' access to the entries of `directory`, except the one that leads to `keep`.
 fn make_entries_private(directory: &Path, keep: &Path) -> io::Result<()> {
-    for entry in std::fs::read_dir(directory)? {
+    for entry in offload::fs::read_dir(directory)? {
         let entry = entry?;
-        let metadata = entry.metadata()?;
+        let metadata = entry.path().lstat()?;
         if !metadata.is_symlink() && !keep.starts_with(entry.path()) {
             host::files::set_mode(&entry.path(), metadata.mode() & 0o7770)?;
         }

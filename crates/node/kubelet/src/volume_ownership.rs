@@ -29,7 +29,7 @@ pub(crate) fn fs_user(pod: &Pod) -> Option<i64> {
 /// Sets the mode and group of a volume's root directory. Files that are created in it inherit the group.
 pub(crate) fn set_root(pod: &Pod, path: &Path, mode: u32) -> io::Result<()> {
     let Some(group) = fs_group(pod) else { return host::files::set_mode(path, mode) };
-    std::os::unix::fs::chown(path, None, Some(group))?;
+    offload::fs::chown(path, None, Some(group))?;
     host::files::set_mode(path, mode | 0o2770)
 }
 

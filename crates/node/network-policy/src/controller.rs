@@ -12,6 +12,7 @@ use api_client::{Api, Context};
 use host::nft::{Nft, NftProgram};
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::api::ListParams;
+use offload::PathExt;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{sleep, timeout};
 use transport::retry::Backoff;
@@ -69,7 +70,7 @@ impl Controller {
     /// Adopts the rules that the kernel has.
     pub async fn new(context: Context, config: Config) -> Result<Self, Error> {
         let table = PolicyTable::adopt(NftProgram::new(context.tasks.clone())).await?;
-        let had_policies = config.marker.as_ref().is_some_and(|marker| marker.exists());
+        let had_policies = config.marker.as_ref().is_some_and(|marker| marker.is_present());
         let owners = table.owners.clone().or(had_policies.then(AddressOwners::new));
         Ok(Self {
             status: watch::Sender::new(EnforcementStatus { policy_revision: 0, owners, error: None }),
@@ -218,11 +219,14 @@ impl Controller {
     }
 
     fn set_marker(&self, present: bool) -> Result<(), Error> {
-        let Some(path) = self.config.marker.as_ref().filter(|path| path.exists() != present) else {
+        let Some(path) = self.config.marker.as_ref().filter(|path| path.is_present() != present) else {
             return Ok(());
         };
-        let result =
-            if present { host::files::write_atomic(path, b"", 0o600) } else { std::fs::remove_file(path) };
+        let result = if present {
+            host::files::write_atomic(path, b"", 0o600)
+        } else {
+            offload::fs::remove_file(path)
+        };
         result.map_err(|error| Error::Marker(path.clone(), error))
     }
 

@@ -8,6 +8,7 @@ use host::ip_family::IpFamily;
 use host::nft::conntrack::{self, Flow};
 use host::nft::{Nft, NftError, NftProgram};
 use host::process::{self, Command, LinuxRunner, ProcessError, Runner};
+use offload::PathExt;
 use small_code::CollectBTree;
 
 use crate::plan::Plan;
@@ -62,14 +63,14 @@ pub(crate) async fn read_owners() -> Result<Option<AddressOwners>, Error> {
 
 /// Makes bridged packets traverse the IP hooks.
 pub(crate) async fn enable_bridge_filtering(sysctls: &Path) -> anyhow::Result<()> {
-    if !sysctls.exists() {
+    if !sysctls.is_present() {
         process::run("modprobe", &["br_netfilter"]).await?;
     }
     for name in ["bridge-nf-call-iptables", "bridge-nf-call-ip6tables"] {
         let path = sysctls.join(name);
         let failed = |error: io::Error| anyhow::anyhow!("{}: {error}", path.display());
-        if std::fs::read_to_string(&path).map_err(failed)?.trim() != "1" {
-            std::fs::write(&path, "1").map_err(failed)?;
+        if offload::fs::read_to_string(&path).map_err(failed)?.trim() != "1" {
+            offload::fs::write(&path, "1").map_err(failed)?;
         }
     }
     Ok(())

@@ -1,6 +1,5 @@
 //! Starts the runtime: its directory, what the last run left, and its servers.
 
-use std::fs::File;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,7 +9,11 @@ use anyhow::{Context, Result, ensure};
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use host::cgroup::Driver;
+use offload::PathExt;
+use offload::fs::File;
+use small_code::SpawnBoxedInSet;
 use tokio::net::UnixListener;
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -65,13 +68,21 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<()> {
     let listener = listen(socket).with_context(|| format!("failed to listen on {}", socket.display()))?;
     recovery::recover(&runtime).await?;
     tracing::info!(socket = %socket.display(), "serving the CRI");
+
+    // Tasks of their own, so that no connection waits while one of them waits for the disk.
+    let mut upkeep = JoinSet::new();
+    let for_images = runtime.clone();
+    upkeep.spawn_boxed(async move { for_images.images.collect_garbage().await });
+    let for_network = runtime.clone();
+    upkeep.spawn_boxed(async move { for_network.network.maintain().await });
     tokio::select! {
         () = shutdown.cancelled() => {}
         () = grpc::serve(listener, service::build(&runtime)) => {}
         () = runtime.stream_server.serve(Arc::new(streams::Backend(runtime.clone()))) => {}
-        () = runtime.images.collect_garbage() => {}
-        () = runtime.network.maintain() => {}
+        _ = upkeep.join_next() => {}
     }
+
+    upkeep.abort_all();
     runtime.operations.close();
     if tokio::time::timeout(SHUTDOWN_TIMEOUT, runtime.operations.wait()).await.is_err() {
         tracing::warn!(operations = runtime.operations.len(), "exiting with operations in progress");
@@ -89,16 +100,20 @@ fn open_directory(root: &Path) -> Result<(Layout, File)> {
         "it is on overlayfs, which cannot hold the layers of images; put the data directory on a volume"
     );
     ensure!(
-        !rustix::fs::statvfs(root)?.f_flag.contains(rustix::fs::StatVfsMountFlags::NOEXEC),
+        !offload::in_place(|| rustix::fs::statvfs(root))?
+            .f_flag
+            .contains(rustix::fs::StatVfsMountFlags::NOEXEC),
         "its file system is mounted with noexec"
     );
-    let layout = Layout::new(root.canonicalize()?);
+    let layout = Layout::new(root.real_path()?);
     for directory in [layout.sandboxes(), layout.containers(), layout.programs(), layout.execs()] {
         host::files::create_dir(&directory, 0o700)?;
     }
     // In memory, so that exec probes neither wear the disk nor fail when it is full.
     rootfs::unmount(&layout.execs())?;
-    rustix::mount::mount("tmpfs", layout.execs(), "tmpfs", rustix::mount::MountFlags::NOEXEC, c"mode=700")?;
+    offload::in_place(|| {
+        rustix::mount::mount("tmpfs", layout.execs(), "tmpfs", rustix::mount::MountFlags::NOEXEC, c"mode=700")
+    })?;
     // Sandboxes share this root read-only, so their mount points must exist.
     for directory in ["", "dev", "proc", "sys"] {
         host::files::create_dir(&layout.pause_root().join(directory), 0o755)?;
@@ -110,19 +125,19 @@ fn open_directory(root: &Path) -> Result<(Layout, File)> {
 
 /// An unchanged program is left alone: its processes keep sharing its pages, and a full disk does not prevent a start.
 fn install(path: &Path, program: &[u8]) -> std::io::Result<()> {
-    if std::fs::read(path).is_ok_and(|installed| installed == program) {
+    if offload::fs::read(path).is_ok_and(|installed| installed == program) {
         return Ok(());
     }
     host::files::write_atomic(path, program, 0o755)
 }
 
 fn listen(socket: &Path) -> Result<UnixListener> {
-    if socket.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
+    if socket.lstat().is_ok_and(|found| found.file_type().is_socket()) {
         ensure!(
             std::os::unix::net::UnixStream::connect(socket).is_err(),
             "another process is listening on it"
         );
-        std::fs::remove_file(socket)?;
+        offload::fs::remove_file(socket)?;
     }
     // Whoever can connect is root, so the socket must not be open even for a moment.
     let mask = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o177));

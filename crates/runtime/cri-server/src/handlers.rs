@@ -195,8 +195,8 @@ fn mountable_binary(layout: &Layout) -> Result<PathBuf> {
     tracing::info!(error = format!("{error:#}"), "copying the binary, which cannot be mounted where it is");
     let copy = layout.programs().join("skiff");
     let unfinished = copy.with_extension("new");
-    std::fs::copy(OWN_BINARY, &unfinished)?;
-    std::fs::rename(&unfinished, &copy)?;
+    offload::fs::copy(OWN_BINARY, &unfinished)?;
+    offload::fs::rename(&unfinished, &copy)?;
     ProtectedExecutable::new(&copy)?;
     Ok(copy)
 }

@@ -1,12 +1,12 @@
 //! A connection to the monitor of a container or exec process.
 
-use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use host::containers::protocol::{self, Frame, Status, kind};
+use offload::fs::File;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
@@ -113,7 +113,7 @@ pub async fn request(directory: &Path, kind: u8, payload: &[u8]) -> Result<Deliv
 
 /// What a monitor last saved; `None` if the container was never started.
 pub fn saved_status(directory: &Path) -> Result<Option<Status>> {
-    match std::fs::read(directory.join(protocol::STATUS_FILE)) {
+    match offload::fs::read(directory.join(protocol::STATUS_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         // A power cut can leave the file empty.
         bytes => Ok(Some(Status::decode(&bytes?).unwrap_or_default())),

@@ -1,11 +1,11 @@
 //! Mounts each sandbox's network namespace a second time, where containerd and CRI-O have it. The daemons of Multus, Istio and Cilium
 //! mount that directory, and enter pods through the path that their CNI plugin was given.
 
-use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use offload::fs::File;
 
 use crate::records::NETWORK_NAMESPACE;
 use crate::rootfs;
@@ -24,7 +24,7 @@ pub fn prepare_directory() {
 }
 
 pub fn is_mounted(path: &Path) -> bool {
-    rustix::fs::statfs(path).is_ok_and(|found| found.f_type == NSFS_MAGIC)
+    offload::in_place(|| rustix::fs::statfs(path)).is_ok_and(|found| found.f_type == NSFS_MAGIC)
 }
 
 /// containerd's form, `cni-` and a UUID. It is the start of the sandbox's ID, so it needs no record.
@@ -51,14 +51,14 @@ pub fn add(id: &str, sandbox_dir: &Path) {
 
 fn bind(namespace: &Path, at: &Path) -> io::Result<()> {
     File::create(at)?;
-    Ok(rustix::mount::mount_bind(namespace, at)?)
+    Ok(offload::in_place(|| rustix::mount::mount_bind(namespace, at))?)
 }
 
 /// Removing the file also releases the copies of its mount that containers have.
 pub fn remove(id: &str) -> Result<()> {
     let named = named_path(id);
     rootfs::unmount(&named)?;
-    match std::fs::remove_file(&named) {
+    match offload::fs::remove_file(&named) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ReadOnlyFilesystem) => Ok(()),
         removed => removed.with_context(|| format!("failed to remove {}", named.display())),
     }

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use host::cgroup::{Driver, Hierarchy};
 use oci_runtime::cgroup::{MOUNT_POINT, directory};
 use oci_spec::runtime::{Capabilities, Capability};
+use offload::PathExt;
 use tokio::sync::OnceCell;
 use transport::retry::Backoff;
 
@@ -45,7 +46,7 @@ impl Node {
         ensure!(capabilities.contains(&Capability::SysAdmin), "the container runtime must run as root");
         let is_in_user_namespace = image_store::Store::uses_user_xattrs();
         if capabilities.contains(&Capability::SysResource) && !is_in_user_namespace {
-            std::fs::write(OOM_SCORE_FILE, OWN_OOM_SCORE).context("failed to lower the OOM score")?;
+            offload::fs::write(OOM_SCORE_FILE, OWN_OOM_SCORE).context("failed to lower the OOM score")?;
         }
         let has_selinux = host::kernel_features::has_container_selinux();
         if has_selinux {
@@ -54,15 +55,15 @@ impl Node {
             );
         }
         let cgroups = Path::new(MOUNT_POINT);
-        let controllers = std::fs::read_to_string(cgroups.join("cgroup.controllers")).unwrap_or_default();
-        let has_hugetlb = controllers.contains("hugetlb") || cgroups.join("hugetlb").exists();
-        let uid_map = std::fs::read_to_string("/proc/self/uid_map")?;
+        let controllers = offload::fs::read_to_string(cgroups.join("cgroup.controllers")).unwrap_or_default();
+        let has_hugetlb = controllers.contains("hugetlb") || cgroups.join("hugetlb").is_present();
+        let uid_map = offload::fs::read_to_string("/proc/self/uid_map")?;
         Ok(Self {
             boot_id: host::system::machine()?.boot_id,
             cgroup_driver,
             hierarchy: detect_hierarchy(is_in_user_namespace)?,
             capabilities,
-            lowest_oom_score: std::fs::read_to_string(OOM_SCORE_FILE)?.trim().parse()?,
+            lowest_oom_score: offload::fs::read_to_string(OOM_SCORE_FILE)?.trim().parse()?,
             limits_huge_pages: has_hugetlb
                 && host::kernel_features::huge_pages()?.values().any(|bytes| *bytes > 0),
             is_in_user_namespace,

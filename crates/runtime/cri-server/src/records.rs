@@ -179,7 +179,7 @@ pub fn write(directory: &Path, record: &impl prost::Message) -> Result<()> {
 
 /// `None` if the directory's creation or removal was interrupted.
 pub fn read<R: prost::Message + Default>(directory: &Path) -> Result<Option<R>> {
-    let bytes = match std::fs::read(directory.join(RECORD_FILE)) {
+    let bytes = match offload::fs::read(directory.join(RECORD_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         bytes => bytes?,
     };
@@ -190,7 +190,7 @@ pub fn read<R: prost::Message + Default>(directory: &Path) -> Result<Option<R>> 
 /// Removes the directory of a sandbox or container, with its mounts. The record goes first, so that what an interrupted
 /// removal leaves is not taken for a container that has yet to start.
 pub fn remove_directory(directory: &Path) -> Result<()> {
-    match std::fs::remove_file(directory.join(RECORD_FILE)) {
+    match offload::fs::remove_file(directory.join(RECORD_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         removed => removed?,
     }

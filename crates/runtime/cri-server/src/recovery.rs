@@ -56,7 +56,7 @@ pub async fn recover(runtime: &Arc<Runtime>) -> Result<()> {
 /// An unreadable record stops the start: its container may be running, and would be started a second time.
 fn read_all<R: prost::Message + Default>(parent: &Path) -> Result<Vec<(PathBuf, R)>> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(parent)? {
+    for entry in offload::fs::read_dir(parent)? {
         let directory = entry?.path();
         let record = records::read(&directory).with_context(|| {
             format!(

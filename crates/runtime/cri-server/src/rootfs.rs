@@ -1,6 +1,5 @@
 //! The mounts in a container's directory: its root, its image volumes, and the volumes that its image declares.
 
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -9,6 +8,8 @@ use anyhow::{Context, Result, ensure};
 use host::files::descriptor_path;
 use image_store::{Layers, Store};
 use oci_runtime::mount_attributes;
+use offload::PathExt;
+use offload::fs::File;
 use pathrs::error::ErrorKind;
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
@@ -47,7 +48,9 @@ impl Mounter<'_> {
             ];
             mount_overlay(lower, &root, MountFlags::empty(), options)
         })?;
-        rustix::mount::mount_change(&root, rustix::mount::MountPropagationFlags::PRIVATE)?;
+        offload::in_place(|| {
+            rustix::mount::mount_change(&root, rustix::mount::MountPropagationFlags::PRIVATE)
+        })?;
         Ok(root)
     }
 
@@ -70,7 +73,7 @@ impl Mounter<'_> {
         let found = pathrs::Root::open(&volume)?.resolve(Path::new("/").join(sub_path));
         let found = found
             .with_context(|| format!("ImageVolumeMountFailed: the image has no subpath {sub_path:?}"))?;
-        Ok(std::fs::read_link(descriptor_path(&found))?)
+        Ok(offload::fs::read_link(descriptor_path(&found))?)
     }
 
     /// The source for a `VOLUME`: a copy of what the image has there. It is writable even if the root is not, and outside the
@@ -81,7 +84,7 @@ impl Mounter<'_> {
 
         match pathrs::Root::open(&root)?.resolve(path) {
             Ok(found) => {
-                let in_image = std::fs::read_link(descriptor_path(&found))?;
+                let in_image = offload::fs::read_link(descriptor_path(&found))?;
                 ensure!(in_image != root, "it is the container's root");
                 if index >= MAX_COPIED_VOLUMES {
                     return Ok(in_image);
@@ -91,8 +94,8 @@ impl Mounter<'_> {
             Err(error) if error.kind() == ErrorKind::OsError(Some(Errno::NOENT.raw_os_error())) => {
                 host::files::create_dir(&volume, 0o755)?;
                 // In a user namespace, root has another ID on disk.
-                let owner = root.metadata()?;
-                std::os::unix::fs::chown(&volume, Some(owner.uid()), Some(owner.gid()))?;
+                let owner = root.stat()?;
+                offload::fs::chown(&volume, Some(owner.uid()), Some(owner.gid()))?;
             }
             Err(error) => return Err(error.into()),
         }
@@ -101,7 +104,7 @@ impl Mounter<'_> {
 
     fn create_directory(&self, name: &str) -> Result<PathBuf> {
         let path = self.directory.join(name);
-        std::fs::create_dir(&path).with_context(|| format!("failed to create {}", path.display()))?;
+        offload::fs::create_dir(&path).with_context(|| format!("failed to create {}", path.display()))?;
         Ok(path)
     }
 
@@ -123,7 +126,7 @@ impl Mounter<'_> {
         let mounted = mount_from(&mapped);
         // The overlay keeps its own reference.
         unmount(&mapped)?;
-        std::fs::remove_dir(&mapped)?;
+        offload::fs::remove_dir(&mapped)?;
         mounted
     }
 }
@@ -137,14 +140,14 @@ fn mount_overlay(layers: &[PathBuf], at: &Path, flags: MountFlags, mut options: 
 }
 
 fn copy_owner_and_mode(from: &Path, to: &Path) -> io::Result<()> {
-    let original = from.metadata()?;
-    std::os::unix::fs::chown(to, Some(original.uid()), Some(original.gid()))?;
-    std::fs::set_permissions(to, original.permissions())
+    let original = from.stat()?;
+    offload::fs::chown(to, Some(original.uid()), Some(original.gid()))?;
+    offload::fs::set_permissions(to, original.permissions())
 }
 
 /// Unmounts `path`, if it is a mount point.
 pub fn unmount(path: &Path) -> Result<()> {
-    match rustix::mount::unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
+    match offload::in_place(|| rustix::mount::unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)) {
         Ok(()) | Err(Errno::INVAL | Errno::NOENT) => Ok(()),
         Err(error) => Err(error).with_context(|| format!("failed to unmount {}", path.display())),
     }

@@ -117,15 +117,15 @@ fn create_shared_files(record: &SandboxRecord, directory: &Path) -> Result<()> {
     let hostname = format!("{}\n", spec::hostname(record)).into_bytes();
     let hosts = read_host_file("/etc/hosts")?;
     for (name, content) in [("hostname", hostname), ("hosts", hosts), ("resolv.conf", resolv_conf)] {
-        std::fs::write(directory.join(name), content)?;
+        offload::fs::write(directory.join(name), content)?;
         host::files::set_mode(&directory.join(name), 0o644)?;
     }
 
     if record.namespaces().ipc() != NamespaceMode::Node {
         let path = directory.join(SHARED_MEMORY);
-        std::fs::create_dir(&path)?;
+        offload::fs::create_dir(&path)?;
         let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-        rustix::mount::mount("shm", &path, "tmpfs", flags, c"mode=1777,size=64m")
+        offload::in_place(|| rustix::mount::mount("shm", &path, "tmpfs", flags, c"mode=1777,size=64m"))
             .context("failed to mount /dev/shm")?;
     }
 
@@ -138,7 +138,7 @@ fn create_shared_files(record: &SandboxRecord, directory: &Path) -> Result<()> {
 
 /// A file that the host lacks counts as empty.
 fn read_host_file(path: &str) -> std::io::Result<Vec<u8>> {
-    match std::fs::read(path) {
+    match offload::fs::read(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
         content => content,
     }

@@ -13,7 +13,7 @@ use cri::messages::{
 };
 use host::containers::protocol::Status;
 use host::process::Identity;
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::sync::{RwLock, watch};
 
 use crate::records::{ContainerRecord, SandboxRecord};

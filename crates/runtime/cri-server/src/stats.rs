@@ -11,7 +11,7 @@ use cri::messages::{
     PodSandboxStatsResponse, ProcessUsage, UInt64Value,
 };
 use host::cgroup::Usage;
-use parking_lot::Mutex;
+use offload::Mutex;
 
 use crate::error::blocking;
 use crate::rootfs;

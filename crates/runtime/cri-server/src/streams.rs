@@ -60,9 +60,9 @@ impl ExecDirectory {
         let path = runtime.layout.execs().join(runtime.entropy.uuid());
         blocking(move || {
             let process = spec::container::exec_process(spec::read(&bundle)?, command, terminal)?;
-            std::fs::create_dir(&path)?;
+            offload::fs::create_dir(&path)?;
             let directory = Self(path);
-            std::fs::write(directory.0.join(PROCESS_FILE), serde_json::to_vec(&process)?)?;
+            offload::fs::write(directory.0.join(PROCESS_FILE), serde_json::to_vec(&process)?)?;
             Ok(directory)
         })
         .await

@@ -1,11 +1,11 @@
 //! Finds the images in the output of `docker save`, or in a tar of an OCI layout.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use offload::fs::File;
 use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
 
@@ -61,16 +61,19 @@ fn spool_members(
     spool: File,
     cancel: &CancellationToken,
 ) -> io::Result<BTreeMap<PathBuf, Member>> {
-    let mut spool = Arc::new(spool);
+    let spool = Arc::new(spool);
     let mut tar = decompress(input, cancel)?;
     let mut reader = TarReader::new(&mut tar);
     let mut members = BTreeMap::new();
     while let Some(entry) = reader.next_entry()? {
         let member = match entry.kind {
             Kind::File => {
-                let start = spool.stream_position()?;
+                let start = spool.as_ref().stream_position()?;
                 reader.append_content_to(&spool)?;
-                Member::File(FileRange { range: start..spool.stream_position()?, file: spool.clone() })
+                Member::File(FileRange {
+                    range: start..spool.as_ref().stream_position()?,
+                    file: spool.clone(),
+                })
             }
             Kind::Symlink(target) => Member::Link(clean_path(&entry.path.with_file_name(target))),
             Kind::HardLink(target) => Member::Link(target),

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use host::disk_usage::DiskUsage;
-use parking_lot::Mutex;
+use offload::{IoMutex, Mutex};
 use small_code::{CollectBTree, StableSort};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -30,9 +30,9 @@ pub struct Catalog {
     state: Mutex<State>,
     next_number: AtomicU64,
     /// Held while an existing record is changed.
-    writing: Mutex<()>,
+    writing: IoMutex<()>,
     /// Held while layers are deleted, so that a removal waits for a sweep that took its layers.
-    sweeping: Mutex<()>,
+    sweeping: IoMutex<()>,
 }
 
 #[derive(Default)]
@@ -106,7 +106,7 @@ fn restore_user(layout: &Layout, image: &mut ImageRecord) {
     }
 
     let path = layout.image_config(&image.id);
-    match std::fs::read(&path).at_path(&path).and_then(ImageConfig::parse) {
+    match offload::fs::read(&path).at_path(&path).and_then(ImageConfig::parse) {
         Ok(config) => image.user = config.defaults.user,
         // No container can be created from it either.
         Err(error) => {
@@ -144,8 +144,8 @@ impl Catalog {
             has_garbage: Notify::new(),
             state: Mutex::new(state),
             next_number: AtomicU64::new(numbers.max().unwrap_or(0) + 1),
-            writing: Mutex::default(),
-            sweeping: Mutex::default(),
+            writing: IoMutex::default(),
+            sweeping: IoMutex::default(),
         })
     }
 
@@ -159,7 +159,7 @@ impl Catalog {
 
     pub fn read_config(&self, id: &Digest) -> Result<ImageConfig> {
         let path = self.layout.image_config(id);
-        match std::fs::read(&path) {
+        match offload::fs::read(&path) {
             // It was removed since it was looked up.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 Err(Error::ImageNotFound(id.to_string()))

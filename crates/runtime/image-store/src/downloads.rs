@@ -1,6 +1,5 @@
 //! Downloads each blob once, into a file from which a later attempt can resume.
 
-use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,6 +8,8 @@ use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use http::StatusCode;
+use offload::PathExt;
+use offload::fs::File;
 use small_code::spawn_blocking;
 use tokio::sync::Mutex;
 
@@ -61,8 +62,7 @@ impl Downloads {
         for path in list_directory(&self.directory)? {
             let is_active =
                 self.active.get(&path.file_name().unwrap_or_default().to_string_lossy()).is_some();
-            let is_recent =
-                path.metadata().is_ok_and(|metadata| now.abs_diff(metadata.mtime()) < age.as_secs());
+            let is_recent = path.stat().is_ok_and(|metadata| now.abs_diff(metadata.mtime()) < age.as_secs());
             if !is_active && !is_recent {
                 host::remove::remove_tree(&path).at_path(&path)?;
             }

@@ -1,10 +1,11 @@
 //! A part of an open file. Each clone reads at its own position, also after the file is unlinked.
 
-use std::fs::File;
 use std::io::{self, Read};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+
+use offload::fs::File;
 
 use crate::digest::{Digest, DigestReader};
 

@@ -1,12 +1,13 @@
 //! Imports the images of an archive in a file or a FIFO.
 
-use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
+use offload::PathExt;
+use offload::fs::File;
 use small_code::spawn_blocking;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
@@ -54,7 +55,7 @@ fn open_input(path: &Path, cancel: &CancellationToken) -> io::Result<Box<dyn Rea
     if !path.is_absolute() {
         return Err(invalid_data("the path must be absolute"));
     }
-    let file_type = path.metadata()?.file_type();
+    let file_type = path.stat()?.file_type();
     if file_type.is_file() {
         return Ok(Box::new(File::open(path)?));
     }

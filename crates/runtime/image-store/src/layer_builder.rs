@@ -1,10 +1,10 @@
 //! Turns blobs into verified, durable layers, and layers into images. Pulls and imports share it.
 
-use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
+use offload::fs::File;
 use small_code::spawn_blocking;
 use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -133,7 +133,7 @@ impl LayerJob {
         let file_system = File::open(&self.catalog.layout.layers).at_path(directory)?;
         let lower_directories = self.lower_layers.directories();
         self.read_verified(&|tar| unpack_layer(tar, directory, &lower_directories))?;
-        rustix::fs::syncfs(file_system).at_path(directory)?;
+        offload::in_place(|| rustix::fs::syncfs(file_system)).at_path(directory)?;
         let usage = host::disk_usage::taken(directory).at_path(directory)?;
         self.catalog.add_layer(LayerRecord {
             chain_id: self.id.chain_id.clone(),

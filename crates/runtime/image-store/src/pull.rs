@@ -5,7 +5,7 @@ use std::sync::Arc;
 use cri::messages::PullProgressResponse;
 use futures::StreamExt;
 use futures::stream::FuturesOrdered;
-use parking_lot::Mutex;
+use offload::Mutex;
 use small_code::spawn_blocking;
 use tokio::sync::{Semaphore, mpsc};
 

@@ -2,10 +2,11 @@
 //!
 //! Each layer and image has a record of its own, so that removing one needs no free space.
 
-use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use offload::PathExt;
+use offload::fs::{self, File};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -73,7 +74,7 @@ impl Layout {
     pub fn open(root: &Path, user_xattrs: bool) -> Result<Layout> {
         let root = std::path::absolute(root).at_path(root)?;
         let format_path = root.join("format.json");
-        if format_path.try_exists().at_path(&format_path)? {
+        if format_path.try_is_present().at_path(&format_path)? {
             let stored: FormatRecord = read_record(&format_path)?;
             if stored.format != FORMAT {
                 return Err(Error::UnknownFormat { path: root, found: stored.format });
@@ -92,7 +93,7 @@ impl Layout {
         for directory in [&layout.root, &layout.layers, &layout.images, &layout.downloads] {
             host::files::create_dir(directory, 0o700).at_path(directory)?;
         }
-        if !format_path.exists() {
+        if !format_path.is_present() {
             write_record(&format_path, &FormatRecord { format: FORMAT, user_xattrs })?;
         }
         Ok(layout)
@@ -134,7 +135,7 @@ pub fn recover_records<T: DeserializeOwned>(directory: &Path) -> Result<Vec<T>> 
     for path in list_directory(directory)? {
         let is_record = path.extension().is_some_and(|extension| extension == RECORD_EXTENSION);
         let counterpart = path.with_extension(if is_record { "" } else { RECORD_EXTENSION });
-        if !counterpart.try_exists().at_path(&counterpart)? {
+        if !counterpart.try_is_present().at_path(&counterpart)? {
             host::remove::remove_tree(&path).at_path(&path)?;
         } else if is_record {
             match read_record(&path) {

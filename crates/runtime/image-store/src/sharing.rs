@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use parking_lot::Mutex;
+use offload::Mutex;
 
 /// One value for each key, for as long as somebody holds it.
 #[derive(Default)]

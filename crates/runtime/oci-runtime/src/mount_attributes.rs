@@ -1,6 +1,5 @@
 //! Copies of mounts that are attached nowhere, and their attributes.
 
-use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 
@@ -24,7 +23,7 @@ pub fn attach(tree: &OwnedFd, path: &Path) -> Result<()> {
 }
 
 /// Makes the files of a tree's top mount appear with the same owners inside `user_namespace` as they have on disk.
-pub fn map_ids(tree: &OwnedFd, user_namespace: &File) -> Result<()> {
+pub fn map_ids(tree: &OwnedFd, user_namespace: &impl AsRawFd) -> Result<()> {
     let userns_fd = user_namespace.as_raw_fd() as u64;
     set_attributes(
         tree,

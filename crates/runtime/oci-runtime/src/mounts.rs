@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use libcontainer::rootfs::utils::is_bind;
 use oci_spec::runtime::{LinuxNamespaceType, Mount, Spec};
+use offload::PathExt;
 use rustix::mount::{MountAttrFlags, MountFlags, MountPropagationFlags};
 
 use crate::mount_attributes::{Extent, adding, attach, clone_tree, map_ids, restrict, set_attributes};
@@ -81,7 +82,7 @@ impl MountPlan {
         }
         for entry in std::fs::read_dir(cgroup::MOUNT_POINT)? {
             let path = entry?.path();
-            if path.is_symlink() {
+            if path.is_link() {
                 self.cgroup_links.push(Link { target: path.read_link()?, path });
             }
         }

@@ -12,6 +12,7 @@ use libcontainer::capabilities;
 use libcontainer::container::{ContainerStatus, State};
 use libcontainer::syscall::syscall::create_syscall;
 use oci_spec::runtime::{Hook, Process, Spec};
+use offload::PathExt;
 use rustix::fs::{Access, AtFlags, CWD};
 
 use crate::seccomp::Filter;
@@ -197,12 +198,12 @@ fn describe(error: &io::Error) -> String {
 fn find_program(name: &str, env: &[String]) -> Result<PathBuf> {
     // By the mode alone: `access` ignores the capabilities of users other than root, and `execve` has the last word.
     let is_executable =
-        |path: &Path| path.metadata().map(|file| file.is_file() && file.permissions().mode() & 0o111 != 0);
+        |path: &Path| path.stat().map(|file| file.is_file() && file.permissions().mode() & 0o111 != 0);
     if name.contains('/') {
         let found = is_executable(Path::new(name));
         let found =
             found.map_err(|error| anyhow::anyhow!("exec: {name:?}: stat {name}: {}", describe(&error)))?;
-        ensure!(!Path::new(name).is_dir(), "exec: {name:?}: is a directory: permission denied");
+        ensure!(!Path::new(name).is_directory(), "exec: {name:?}: is a directory: permission denied");
         ensure!(found, "exec: {name:?}: permission denied");
         return Ok(name.into());
     }

@@ -1,6 +1,5 @@
 //! The pods' bridge, and a veth pair from it into each sandbox.
 
-use std::fs::File;
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 use std::path::Path;
@@ -12,6 +11,7 @@ use host::ip_family::IpFamily;
 use host::links::{self, BridgedVeth, Change, PROTOCOL_BOOT, Route, RouteSocket};
 use host::tunables::ensure_sysctl;
 use ipnet::IpNet;
+use offload::fs::File;
 use ring::digest;
 use serde_json::{Value, json};
 use tokio::time::Instant;

@@ -1,12 +1,12 @@
 //! Finds and reads the CNI configuration, and recognises Skiff's own.
 
-use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use api_machinery::value_ext::ValueExt;
 use host::ip_family::IpFamily;
 use ipnet::IpNet;
+use offload::fs::File;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

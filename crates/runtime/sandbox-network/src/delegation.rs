@@ -46,7 +46,7 @@ pub async fn serve_plugin_call(sandboxes: &Path) -> Result<Option<Value>, Error>
 
     let config = BridgeConfig::from_request(&request).ok_or(Error::NeedsReferencePlugins)?;
     // This fails for the container of another runtime, and for a second call.
-    std::fs::create_dir(&record_dir).map_err(Error::file(&record_dir))?;
+    offload::fs::create_dir(&record_dir).map_err(Error::file(&record_dir))?;
     let record = Setup::default().allocate(&config, &sandbox, &sandbox_dir, &record_dir)?;
 
     let netns = variable("CNI_NETNS");

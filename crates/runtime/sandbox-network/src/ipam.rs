@@ -1,13 +1,14 @@
 //! Allocates pod addresses in the files of the host-local plugin, which the kubelet reads and the plugin may share: one file
 //! for each address, with the ID of its sandbox on the first line.
 
-use std::fs::{self, File};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ipnet::IpNet;
+use offload::PathExt;
+use offload::fs::{self, File};
 
 use crate::attachment::POD_INTERFACE;
 use crate::error::if_present;
@@ -41,7 +42,7 @@ impl Allocations {
         let start = previous.map_or(first, |previous| previous + 1);
         for number in (start..=last).chain(first..start) {
             let address = from_number(subnet, number);
-            if !self.address_path(address).try_exists()? {
+            if !self.address_path(address).try_is_present()? {
                 return Ok(Some(address));
             }
         }
@@ -69,7 +70,7 @@ impl Allocations {
             let entry = entry?;
             let Ok(address) = entry.file_name().to_string_lossy().parse::<IpAddr>() else { continue };
             let owner = read_first_line(&entry.path())?;
-            if owner.is_empty() || !sandbox_directory.with_file_name(&owner).try_exists()? {
+            if owner.is_empty() || !sandbox_directory.with_file_name(&owner).try_is_present()? {
                 tracing::info!(%address, ?owner, "released the address of a sandbox that no longer exists");
                 fs::remove_file(entry.path())?;
             }

@@ -1,11 +1,11 @@
 //! A sandbox's loopback interface: bringing it up, and connecting through it.
 
-use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use host::links::{self, Change, RouteSocket};
+use offload::fs::File;
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::error::Error;

@@ -96,7 +96,7 @@ impl Network {
         }
 
         let directory = attachment.directory.join(APPENDED_DIR);
-        std::fs::create_dir_all(&directory).map_err(Error::file(&directory))?;
+        offload::fs::create_dir_all(&directory).map_err(Error::file(&directory))?;
         let previous = bridge::cni_result(record, &config.cni_version, attachment.netns);
         self.run_plugins(config, Some(previous), &Attachment { directory: &directory, ..*attachment })
             .await

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use api_machinery::value_ext::ValueExt;
 use host::process::{Command, LinuxRunner, Output, Runner};
+use offload::PathExt;
 use serde_json::{Map, Value};
 
 use crate::attachment::{Attachment, POD_INTERFACE};
@@ -42,7 +43,8 @@ impl<'a> Chain<'a> {
     ) -> Result<Self, Error> {
         let find_program = |plugin: &Value| {
             let name = plugin.str_field("type");
-            let found = bin_dirs.iter().map(|directory| directory.join(name)).find(|path| path.is_file());
+            let found =
+                bin_dirs.iter().map(|directory| directory.join(name)).find(|path| path.is_regular_file());
             found.ok_or_else(|| Error::PluginMissing(name.to_owned(), bin_dirs.to_vec()))
         };
         Ok(Self {
@@ -142,7 +144,7 @@ impl<'a> Chain<'a> {
 
 /// All namespaces are on one file system. A mount point that lost its mount is on another.
 fn is_namespace(path: &Path) -> bool {
-    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+    let device = |path: &Path| path.stat().ok().map(|metadata| metadata.dev());
     device(path) == device(Path::new("/proc/self/ns/net"))
 }
 

@@ -50,7 +50,7 @@ struct Envelope<T> {
 impl Record {
     pub fn read(directory: &Path) -> Result<Option<Self>, Error> {
         let path = directory.join(FILE);
-        let bytes = if_present(std::fs::read(&path)).map_err(Error::file(&path))?.unwrap_or_default();
+        let bytes = if_present(offload::fs::read(&path)).map_err(Error::file(&path))?.unwrap_or_default();
         // A power cut leaves a file that was not synced empty, or full of zeros.
         if bytes.iter().all(|byte| *byte == 0) {
             return Ok(None);
@@ -68,7 +68,7 @@ impl Record {
         let bytes = serde_json::to_vec(&envelope).map_err(Error::malformed(&path))?;
         let written = match self {
             // No sync: a power cut undoes everything but the allocation, which `ipam` reclaims without a record.
-            Self::Bridge(_) => std::fs::write(&path, bytes),
+            Self::Bridge(_) => offload::fs::write(&path, bytes),
             // Plugins may hold resources outside this machine, and credentials in their configuration.
             Self::Plugins { .. } => host::files::write_atomic(&path, &bytes, 0o600),
         };
@@ -77,7 +77,7 @@ impl Record {
 
     pub fn remove(directory: &Path) -> Result<(), Error> {
         let path = directory.join(FILE);
-        if_present(std::fs::remove_file(&path)).map_err(Error::file(&path))?;
+        if_present(offload::fs::remove_file(&path)).map_err(Error::file(&path))?;
         Ok(())
     }
 }

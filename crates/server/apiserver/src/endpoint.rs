@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use parking_lot::Mutex;
+use offload::Mutex;
 use rustls::ClientConfig;
 use rustls_pki_types::CertificateDer;
 use serde_json::Value;

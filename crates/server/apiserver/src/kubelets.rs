@@ -10,7 +10,7 @@ use std::time::Duration;
 use api_client::subject::Subject;
 use async_trait::async_trait;
 use http::Request;
-use parking_lot::RwLock;
+use offload::RwLock;
 use rustls::ClientConfig;
 use rustls::client::{ResolvesClientCert, Resumption};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};

@@ -15,7 +15,7 @@ use http::header::{HOST, USER_AGENT};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request, Response};
 use jiff::Timestamp;
-use parking_lot::Mutex;
+use offload::Mutex;
 use serde_json::Value;
 use traces::{Service, Span, SpanKind, TraceContext, Tracer, TracingConfig};
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use api_client::clients::unix_time;
 use http::Extensions;
 use jiff::Timestamp;
-use parking_lot::Mutex;
+use offload::Mutex;
 use pki::Pki;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};

@@ -31,7 +31,7 @@ pub struct FairTurns {
     purpose: &'static str,
     /// Beyond so many requests, which hold seats of flow control while they wait, a user may have a quarter as many.
     places: usize,
-    users: parking_lot::Mutex<BTreeMap<String, UserQueue>>,
+    users: offload::Mutex<BTreeMap<String, UserQueue>>,
     administrators: AtomicUsize,
     /// Held by the user whose turn it is. Each of the others has one request in its queue.
     current_user: Mutex<()>,
@@ -61,7 +61,7 @@ impl FairTurns {
         FairTurns {
             purpose,
             places,
-            users: parking_lot::Mutex::default(),
+            users: offload::Mutex::default(),
             administrators: AtomicUsize::new(0),
             current_user: Mutex::default(),
             running: Mutex::default(),

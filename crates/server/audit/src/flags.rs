@@ -1,6 +1,5 @@
 //! Upstream's `--audit-*` flags, with its defaults, and their validation.
 
-use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,6 +10,7 @@ use api_machinery::decode::MAX_BYTES;
 use api_machinery::duration::parse_setting;
 use clap::{ArgAction, Args, Command};
 use http_client::Webhook;
+use offload::fs::File;
 
 use crate::auditor::{AuditConfig, LogConfig, WebhookConfig};
 use crate::backend::{MAX_BATCH_BYTES, Mode, QueueSettings, Throttle};

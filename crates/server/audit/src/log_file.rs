@@ -2,9 +2,8 @@
 //!
 //! All functions block.
 
-use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use flate2::Compression;
@@ -12,6 +11,8 @@ use flate2::write::GzEncoder;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use jiff::{SignedDuration, Timestamp};
+use offload::PathExt;
+use offload::fs::{self, File};
 use small_code::StableSort;
 
 /// Where the log is, and which rotated files are kept. Zero means no limit.
@@ -50,7 +51,7 @@ impl LogFile {
         let open_file = file.metadata()?;
         // A link such as `/dev/stdout` may lead to a regular file, but must not be renamed.
         let is_system = settings.path.starts_with("/dev") || settings.path.starts_with("/proc");
-        if !open_file.is_file() || (is_system && settings.path.is_symlink()) {
+        if !open_file.is_file() || (is_system && settings.path.is_link()) {
             return file.write_all(lines).map(|()| false);
         }
         // Another program, such as logrotate, may have moved or deleted it.
@@ -83,7 +84,7 @@ impl LogFile {
 }
 
 fn open_for_append(path: &Path) -> io::Result<File> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(Path::new("")))?;
+    fs::create_dir_all_with_mode(path.parent().unwrap_or(Path::new("")), 0o700)?;
     let mut file = File::options().create(true).read(true).append(true).mode(0o600).open(path)?;
     let found = file.metadata()?;
     let mut last = [b'\n'];
@@ -110,7 +111,7 @@ impl LogSettings {
         loop {
             let stamp = format!("{time:.3}").trim_end_matches('Z').replace(':', "-");
             let path = self.path.with_file_name(format!("{prefix}{stamp}{suffix}"));
-            if !path.exists() && !path.with_added_extension("gz").exists() {
+            if !path.is_present() && !path.with_added_extension("gz").is_present() {
                 return path;
             }
             time += SignedDuration::from_millis(1);

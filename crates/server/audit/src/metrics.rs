@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use instrumentation::{API_SERVER, Counter};
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::time::Instant;
 
 /// The minimum time between two log records about one backend's lost events.

@@ -9,7 +9,7 @@ use api_machinery::value_ext::ValueExt;
 use http::HeaderMap;
 use http::header::USER_AGENT;
 use http::request::Parts;
-use parking_lot::Mutex;
+use offload::Mutex;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;

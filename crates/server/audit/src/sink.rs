@@ -8,7 +8,7 @@ use api_machinery::clock::Clock;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_client::Webhook;
-use parking_lot::Mutex;
+use offload::IoMutex;
 use small_code::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
@@ -31,16 +31,16 @@ pub(crate) trait Sink: Send {
 
 /// Writes on blocking threads, so that a stalled disk or pipe does not stop the server's other work.
 pub(crate) struct LogSink {
-    file: Arc<Mutex<LogFile>>,
+    file: Arc<IoMutex<LogFile>>,
     /// Locked during a clean-up.
-    backups: Arc<Mutex<LogSettings>>,
+    backups: Arc<IoMutex<LogSettings>>,
     clock: Clock,
 }
 
 impl LogSink {
     pub(crate) fn open(settings: LogSettings, clock: Clock) -> std::io::Result<LogSink> {
-        let file = Arc::new(Mutex::new(LogFile::open(settings.clone())?));
-        let sink = LogSink { file, backups: Arc::new(Mutex::new(settings)), clock };
+        let file = Arc::new(IoMutex::new(LogFile::open(settings.clone())?));
+        let sink = LogSink { file, backups: Arc::new(IoMutex::new(settings)), clock };
         sink.start_clean_up();
         Ok(sink)
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::time::Instant;
 
 /// A cache holds two generations of at most this size.

@@ -10,7 +10,8 @@ use api_machinery::clock::Clock;
 use api_machinery::decode::yaml;
 use api_machinery::field::{Errors, FieldError, aggregate};
 use instrumentation::{Counter, Gauge};
-use parking_lot::Mutex;
+use offload::Mutex;
+use offload::PathExt;
 use tokio::time::Instant;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -22,7 +23,7 @@ const MAX_REPORTED_ERRORS: usize = 32;
 pub fn read(path: &Path) -> Result<String> {
     let mut bytes = Vec::new();
     let read =
-        std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
+        offload::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
     let length = read.context("cannot read the file")?;
     if length as u64 > MAX_FILE_BYTES {
         bail!("the file is larger than 1 MiB");
@@ -106,30 +107,31 @@ impl<T> Reloading<T> {
         let absolute = std::path::absolute(path).with_context(flag_and_path)?;
         let source =
             Source { flag, path: absolute, metrics, loaded, checked: Instant::now(), last_error: None };
-        Ok(Reloading(Mutex::new(State { value, source: path.is_file().then_some((source, build)) })))
+        Ok(Reloading(Mutex::new(State { value, source: path.is_regular_file().then_some((source, build)) })))
     }
 
     /// The current value.
     pub fn get(&self) -> Arc<T> {
         let mut state = self.0.lock();
-        let State { value, source } = &mut *state;
-        if let Some((source, build)) = source {
+        let mut value = state.value.clone();
+        // One caller takes the source and reads it without the lock. The others use the old value meanwhile.
+        let due = state.source.take_if(|(source, _)| source.checked.elapsed() >= CHECK_INTERVAL);
+        drop(state);
+
+        if let Some((mut source, build)) = due {
             source.reload_if_changed(&mut |text| {
-                let new = build(text, Some(&**value))?;
-                *value = Arc::new(new);
+                value = Arc::new(build(text, Some(&*value))?);
                 Ok(())
             });
+            *self.0.lock() = State { value: value.clone(), source: Some((source, build)) };
         }
-        value.clone()
+        value
     }
 }
 
 impl Source {
-    /// Calls `apply` if a check is due and the text differs from the one that is in use.
+    /// Calls `apply` if the text differs from the one that is in use.
     fn reload_if_changed(&mut self, apply: &mut dyn FnMut(&str) -> Result<()>) {
-        if self.checked.elapsed() < CHECK_INTERVAL {
-            return;
-        }
         let last_error = self.last_error.take();
         let new_text = read(&self.path).and_then(|text| {
             if text == self.loaded {

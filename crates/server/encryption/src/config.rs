@@ -11,6 +11,7 @@ use api_machinery::decode::{self, yaml};
 use api_machinery::duration::parse_setting;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use offload::PathExt;
 use serde_json::Value;
 
 use crate::ciphers::Algorithm;
@@ -62,13 +63,13 @@ impl ConfigFile {
     /// Reads a file. With `reload`, a store applies later changes of it.
     pub fn read(path: &Path, reload: bool) -> Result<ConfigFile> {
         let mut bytes = Vec::new();
-        std::fs::File::open(path)
+        offload::fs::File::open(path)
             .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
             .with_context(|| format!("cannot read {}", path.display()))?;
         if bytes.len() as u64 > MAX_FILE_BYTES {
             bail!("{} is larger than {MAX_FILE_BYTES} bytes", path.display());
         }
-        if reload && !path.is_file() {
+        if reload && !path.is_regular_file() {
             bail!("{} must be a regular file to be reloaded", path.display());
         }
         let configuration = Configuration::parse(&bytes).with_context(|| path.display().to_string())?;

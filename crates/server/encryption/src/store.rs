@@ -13,7 +13,7 @@ use anyhow::{Result, bail};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream;
-use parking_lot::Mutex;
+use offload::Mutex;
 use small_code::SpawnBoxedInSet;
 use store::{
     Compare, DATA_KEYS_PREFIX, EncryptionKey, Item, ListOptions, Listing, Op, Outcome, PROVIDER_PREFIX,

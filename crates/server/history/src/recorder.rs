@@ -2,7 +2,6 @@
 //!
 //! Nothing here can fail or delay a write to the API. There is no index: a query reads the files, one query at a time.
 
-use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -14,7 +13,8 @@ use api_machinery::{meta, partial};
 use apiserver::history::{CurrentNamespace, History, HistoryQuery, HistoryScope, ObjectChange, Visibility};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
+use offload::fs::File;
+use offload::{IoMutex, Mutex};
 use serde_json::json;
 use small_code::StableSort;
 use store::{DataKey, Store};
@@ -57,7 +57,7 @@ struct State {
     is_shared: bool,
     clock: Clock,
     queue: Mutex<Queue>,
-    writer: Mutex<SegmentWriter>,
+    writer: IoMutex<SegmentWriter>,
 }
 
 #[derive(Default)]
@@ -75,7 +75,7 @@ impl std::fmt::Debug for Recorder {
 
 impl Recorder {
     pub fn new(directory: PathBuf, limits: Limits, is_shared: bool, clock: Clock) -> Recorder {
-        let writer = Mutex::new(SegmentWriter::new(directory.clone(), limits));
+        let writer = IoMutex::new(SegmentWriter::new(directory.clone(), limits));
         Recorder {
             state: Arc::new(State { directory, limits, is_shared, clock, queue: Mutex::default(), writer }),
             store: OnceLock::new(),

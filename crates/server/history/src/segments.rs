@@ -4,11 +4,11 @@
 //! one, so nothing is ever appended to a torn record.
 
 use std::collections::VecDeque;
-use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use offload::PathExt;
+use offload::fs::{self, File};
 use small_code::StableSort;
 
 use crate::record::FILE_HEADER;
@@ -50,7 +50,7 @@ pub fn list(directory: &Path) -> io::Result<VecDeque<Segment>> {
     let segment = |entry: fs::DirEntry| {
         let name = entry.file_name();
         let (number, started) = name.to_str()?.strip_suffix(".log")?.split_once('-')?;
-        let bytes = entry.metadata().ok().filter(fs::Metadata::is_file)?.len();
+        let bytes = entry.path().lstat().ok().filter(fs::Metadata::is_file)?.len();
         Some(Segment {
             path: entry.path(),
             number: number.parse().ok()?,
@@ -92,7 +92,7 @@ impl SegmentWriter {
     }
 
     fn try_append(&mut self, records: &[u8], now: i64) -> io::Result<()> {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+        fs::create_dir_all_with_mode(&self.directory, 0o700)?;
         let size = records.len() as u64;
         let max_seconds = self.limits.segment_seconds();
         let capacity = self.prune(size + FILE_HEADER.len() as u64, now)?;
@@ -131,7 +131,7 @@ impl SegmentWriter {
         if total + incoming == 0 {
             return Ok(0);
         }
-        let disk = rustix::fs::statvfs(&self.directory)?;
+        let disk = offload::in_place(|| rustix::fs::statvfs(&self.directory))?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         let capacity = self.limits.max_bytes.min(free.saturating_add(total) / FREE_SPACE_PARTS);
         // A record that can never fit must not evict all others.
@@ -161,7 +161,7 @@ impl SegmentWriter {
         let Some(file) = self.open.take() else { return Ok(()) };
         file.sync_data()?;
         // The page cache counts against the memory limit, and the file is rarely read.
-        Ok(rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?)
+        Ok(offload::in_place(|| rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed))?)
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 
 use futures::stream;
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::sync::Notify;
 
 use crate::api::{Batch, Watch};

@@ -4,11 +4,13 @@
 //! A disk is one flat directory that only the store uses. Errors are not retried, and keep their OS kind (`StorageFull`
 //! for a full disk).
 
-use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use offload::PathExt;
+use offload::fs::OpenOptions;
+use offload::fs::{self, File, TryLockError};
 use small_code::StableSort;
 
 use crate::error::StoreError;
@@ -104,7 +106,7 @@ impl FileDisk {
     /// Opens the directory at this path, creating it durably if it is missing.
     pub fn new(directory: impl Into<PathBuf>) -> io::Result<FileDisk> {
         let directory = directory.into();
-        if !directory.is_dir() {
+        if !directory.is_directory() {
             create_durably(&directory)?;
         }
         Ok(FileDisk { directory })
@@ -121,7 +123,7 @@ fn create_durably(directory: &Path) -> io::Result<()> {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
     };
-    if !parent.is_dir() {
+    if !parent.is_directory() {
         create_durably(parent)?;
     }
     match fs::create_dir(directory) {
@@ -136,7 +138,7 @@ impl Disk for FileDisk {
     }
 
     fn lock(&self) -> Result<Box<dyn DiskLock>, LockError> {
-        let created = Some(self.path(LOCK)).filter(|path| !path.exists());
+        let created = Some(self.path(LOCK)).filter(|path| !path.is_present());
         let mut options = owner_only_options();
         let mut file =
             options.read(true).write(true).create(true).open(self.path(LOCK)).map_err(LockError::Io)?;
@@ -192,7 +194,7 @@ impl Disk for FileDisk {
 
 /// Files that only their owner can read: not every value in them is encrypted.
 fn owner_only_options() -> OpenOptions {
-    let mut options = OpenOptions::new();
+    let mut options = File::options();
     options.mode(0o600);
     options
 }

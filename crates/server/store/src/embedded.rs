@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use parking_lot::Mutex;
+use offload::Mutex;
 
 use crate::api::{Item, ListOptions, Listing, Outcome, Space, Store, Txn, Watch};
 use crate::cipher::{Cipher, EncryptionKey};

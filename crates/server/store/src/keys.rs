@@ -3,10 +3,11 @@
 //! It has one key per line, as `ID HEX`, and the first one encrypts. IDs are random, so that a regenerated key is not
 //! mistaken for a lost one. Lines that begin with `#` are comments.
 
-use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+
+use offload::fs::{self, File};
 
 use crate::cipher::{Encryption, EncryptionKey, Random};
 use crate::error::StoreError;
@@ -79,7 +80,7 @@ fn write_durably(path: &Path, text: &str) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let mut temporary = PathBuf::from(path);
     temporary.as_mut_os_string().push(".tmp");
-    let mut options = OpenOptions::new();
+    let mut options = File::options();
     let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;

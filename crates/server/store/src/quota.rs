@@ -9,7 +9,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream;
-use parking_lot::Mutex;
+use offload::Mutex;
 
 use crate::api::{Batch, Compare, Item, ListOptions, Listing, Outcome, Space, Store, Txn, Watch};
 use crate::cipher::EncryptionKey;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use offload::Mutex;
 
 use crate::cipher::Random;
 use crate::disk::{Disk, DiskFile, DiskLock, LockError};

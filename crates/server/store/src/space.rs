@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use instrumentation::{API_SERVER, Gauge};
-use parking_lot::Mutex;
+use offload::Mutex;
 
 use crate::api::{Op, Space};
 use crate::cipher::Random;

@@ -5,7 +5,7 @@
 
 use std::thread::JoinHandle;
 
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::api::{Outcome, Txn};

@@ -209,7 +209,7 @@ async fn obtain_credentials(
     }
     let files = AgentFiles::below(&flags.node.data_dir);
     let read = |path: &Path| {
-        std::fs::read(path).with_context(|| {
+        offload::fs::read(path).with_context(|| {
             format!("cannot read {}; to join a cluster, pass --server and --token", path.display())
         })
     };

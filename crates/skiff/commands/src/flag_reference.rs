@@ -84,10 +84,10 @@ fn the_flag_reference_is_current() {
     );
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/flags.md");
     if std::env::var_os("SKIFF_UPDATE_DOCS").is_some() {
-        std::fs::write(path, &page).expect("the page is writable");
+        offload::fs::write(path, &page).expect("the page is writable");
     }
     assert!(
-        std::fs::read_to_string(path).expect(path) == page,
+        offload::fs::read_to_string(path).expect(path) == page,
         "docs/reference/flags.md is stale; run {UPDATE}"
     );
 }

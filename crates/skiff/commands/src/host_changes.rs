@@ -13,6 +13,7 @@ use api_machinery::clock::Clock;
 use data_dir::layout::{CA, EMBEDDED_STORE};
 use futures::future::LocalBoxFuture;
 use host::disk_reserve::DiskReserve;
+use offload::PathExt;
 use pki::rotation::{CertificateInfo, certificates};
 use settings::address_tracker::{self, AddressTracker, KNOWN_ADDRESS_TIMEOUT};
 use settings::recorded::Recorded;
@@ -107,7 +108,7 @@ impl HostNeeds {
     async fn wait(&self, node: &mut Recorded<NodeFlags>) -> Result<Option<AddressTracker>> {
         wait_for(Some(MISTAKE_TIMEOUT), &|| self.missing_time()).await;
 
-        let timeout = if self.certificate.exists() { None } else { Some(MISTAKE_TIMEOUT) };
+        let timeout = if self.certificate.is_present() { None } else { Some(MISTAKE_TIMEOUT) };
         wait_for(timeout, &|| node.addressing.missing_on_interface()).await;
         // The addresses of `--flannel-iface` are read when it is parsed.
         node.addressing = node.with(Vec::new())?.addressing.clone();
@@ -143,7 +144,7 @@ impl HostNeeds {
 
     /// The start itself reports a missing or damaged certificate.
     fn missing_time(&self) -> Option<String> {
-        let pem = std::fs::read_to_string(&self.certificate).ok()?;
+        let pem = offload::fs::read_to_string(&self.certificate).ok()?;
         let not_before = CertificateInfo::of(certificates(&pem).first()?)?.not_before;
         let is_behind = Clock::system().now() < not_before;
         is_behind.then(|| {
@@ -163,7 +164,7 @@ async fn wait_for_disks(data_dir: &Path, role: &str) {
         |path: &PathBuf| host::paths::resolve(path).is_err_and(|error| error.kind() == ErrorKind::NotFound);
     let missing_disk = || {
         let path = parts.iter().map(|part| data_dir.join(part)).find(is_dangling)?;
-        let link = path.ancestors().find(|ancestor| ancestor.is_symlink())?;
+        let link = path.ancestors().find(|ancestor| ancestor.is_link())?;
         Some(format!("the target of the symlink {}; is its disk mounted?", link.display()))
     };
     wait_for(None, &missing_disk).await;

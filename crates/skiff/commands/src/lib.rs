@@ -98,15 +98,15 @@ fn build_runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> 
     let mut runtime = match command {
         // More threads would take CPU time from the server under test.
         Command::Bench(flags) if flags.is_client() => tokio::runtime::Builder::new_current_thread(),
-        // They mostly wait, and the runtime's heavy work is on the blocking pool.
-        Command::Runtime(_) | Command::Envtest(_) => tokio::runtime::Builder::new_current_thread(),
+        Command::Envtest(_) => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
-    runtime
-        .worker_threads(std::thread::available_parallelism().map_or(2, |cores| cores.get().min(8)))
-        .on_thread_park(host::memory::release_idle_memory)
-        .enable_all()
-        .build()
+    let workers = match command {
+        // It mostly waits, and its heavy work is on the blocking pool.
+        Command::Runtime(_) => 1,
+        _ => std::thread::available_parallelism().map_or(2, |cores| cores.get().min(8)),
+    };
+    runtime.worker_threads(workers).on_thread_park(host::memory::release_idle_memory).enable_all().build()
 }
 
 fn run(command: Command) -> Result<()> {

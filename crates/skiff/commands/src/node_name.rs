@@ -11,7 +11,7 @@ use pki::rotation::{CertificateInfo, certificates};
 /// The name in the certificate that a server last issued for its own kubelet. A server replaces a missing or damaged
 /// certificate, so neither is an error here.
 pub fn registered(data_dir: &Path) -> Option<String> {
-    let pem = std::fs::read_to_string(AgentFiles::below(data_dir).serving_certificate).ok()?;
+    let pem = offload::fs::read_to_string(AgentFiles::below(data_dir).serving_certificate).ok()?;
     let subject = CertificateInfo::of(certificates(&pem).first()?)?.subject;
     subject.split(", ").find_map(|part| part.strip_prefix("CN=system:node:")).map(str::to_owned)
 }

@@ -4,7 +4,6 @@
 //! The server locks a file and passes it to the agent as its standard input. The kernel then holds the lock exactly as
 //! long as the agent lives, so any server can wait for the agent's exit without polling.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,6 +12,8 @@ use api_client::options::log_format;
 use data_dir::layout::AgentFiles;
 use host::process::Daemon;
 use k8s_openapi::api::core::v1::Node;
+use offload::PathExt;
+use offload::fs::File;
 use settings::supervised;
 use tokio_util::sync::CancellationToken;
 use transport::retry::Backoff;
@@ -46,7 +47,8 @@ impl AgentContext {
 /// Keeps one agent running until shutdown, which the agent survives.
 pub async fn supervise(flags: AgentFlags, server: AgentContext, shutdown: CancellationToken) -> Result<()> {
     let directory = flags.node.data_dir.join("agent");
-    std::fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
+    offload::fs::create_dir_all(&directory)
+        .with_context(|| format!("cannot create {}", directory.display()))?;
     let lock = directory.join("agent.lock");
     installer::processes::stop_outdated_agent(&lock, &server.fingerprint(&flags)?).await?;
     restart_on_exit(&flags, &server, &shutdown).await
@@ -55,7 +57,7 @@ pub async fn supervise(flags: AgentFlags, server: AgentContext, shutdown: Cancel
 /// Keeps the agent of an earlier start running while the server waits for a quorum, so that the node keeps its DNS and its
 /// static pods.
 pub async fn supervise_during_start(flags: &ServerFlags, shutdown: &CancellationToken) -> Result<()> {
-    if flags.disable_agent || !AgentFiles::below(&flags.node.data_dir).kubelet_kubeconfig.exists() {
+    if flags.disable_agent || !AgentFiles::below(&flags.node.data_dir).kubelet_kubeconfig.is_present() {
         return Ok(());
     }
     tokio::time::sleep(USUAL_START_TIME).await;
@@ -127,7 +129,7 @@ pub async fn stop_if_unregistered(client: &kube::Client, node: &str, data_dir: &
 /// The path of this executable. After an upgrade it holds the new binary, from which the agent then starts.
 pub fn program_file() -> Result<PathBuf> {
     let executable = std::env::current_exe().context("cannot find the running executable")?;
-    if executable.exists() {
+    if executable.is_present() {
         return Ok(executable);
     }
     // The kernel appends this to the path of a replaced file.

@@ -1,9 +1,10 @@
 //! Checks that the `skiff` commands that messages and the manual quote exist.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::{Command, CommandFactory};
+use offload::PathExt;
+use offload::fs;
 
 use crate::cli::Flags;
 
@@ -11,7 +12,7 @@ fn sources_and_pages(directory: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory).expect("the directory is readable") {
         let path = entry.expect("the entry is readable").path();
-        if path.is_dir() {
+        if path.is_directory() {
             files.extend(sources_and_pages(&path));
         } else if path.extension().is_some_and(|extension| extension == "rs" || extension == "md") {
             files.push(path);

@@ -11,6 +11,7 @@ use data_dir::layout::{
     CA, EMBEDDED_STORE, NODE_TOKEN, SERVICE_ACCOUNT_KEY, SHARED_SERVER_FILES, STORE_KIND_MARKER,
 };
 use data_dir::lock::RoleLock;
+use offload::PathExt;
 
 use crate::cli::{Command, Flags};
 
@@ -26,7 +27,7 @@ fn snapshot(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(directory).expect("a directory") {
         let path = entry.expect("an entry").path();
-        if path.is_dir() {
+        if path.is_directory() {
             files.extend(snapshot(&path));
             files.insert(path, Vec::new());
         } else {
@@ -57,7 +58,7 @@ async fn lost_files_are_refused_and_nothing_changes() {
         let path = data.join(lost);
         fs::rename(&path, &aside).expect("moved");
         assert_refused(&data, "", lost).await;
-        if aside.is_dir() { fs::create_dir(&path) } else { fs::write(&path, "") }.expect("empty");
+        if aside.is_directory() { fs::create_dir(&path) } else { fs::write(&path, "") }.expect("empty");
         assert_refused(&data, "", "from a backup").await;
         fs::rename(&aside, &path).expect("restored");
     }

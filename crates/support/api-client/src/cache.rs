@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use offload::{Mutex, MutexGuard};
 use small_code::StableSort;
 
 use crate::ObjectKey;

@@ -12,7 +12,7 @@ use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
-use parking_lot::Mutex;
+use offload::Mutex;
 use small_code::{SpawnBoxed, StableSort};
 use tokio::sync::watch;
 use transport::round_robin::RoundRobin;

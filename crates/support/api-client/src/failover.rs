@@ -6,7 +6,7 @@
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::{Arc, Weak};
 
-use parking_lot::{Mutex, MutexGuard};
+use offload::{Mutex, MutexGuard};
 use tower::BoxError;
 
 /// The name that a server must have when it is reached by address. Every API server has it, and no node can get it, so a

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use parking_lot::Mutex;
+use offload::Mutex;
 
 /// The last writes of a reconciler.
 #[derive(Debug)]

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use offload::Mutex;
 use rustls::client::ResolvesClientCert;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -64,7 +64,7 @@ impl Identity {
         let paths = [certificate.to_owned(), key.to_owned()];
         let files = Reloading::from_files(paths.clone(), move || {
             let read = |path: &Path| {
-                std::fs::read(path).map_err(|error| IdentityError::Read(path.to_owned(), error))
+                offload::fs::read(path).map_err(|error| IdentityError::Read(path.to_owned(), error))
             };
             certified_key(&read(&paths[0])?, &read(&paths[1])?)
         })?;

@@ -236,7 +236,7 @@ fn resolve_path(kubeconfig: &Path, file: &str) -> PathBuf {
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, KubeconfigError> {
-    std::fs::read(path).map_err(|error| KubeconfigError::Unreadable { path: path.to_owned(), error })
+    offload::fs::read(path).map_err(|error| KubeconfigError::Unreadable { path: path.to_owned(), error })
 }
 
 /// The value of `FIELD-data`, or the contents of the file that `FIELD` names.

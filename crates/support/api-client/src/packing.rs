@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use lz4_flex::block::{compress_prepend_size_with_dict, decompress_size_prepended_with_dict};
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, Weak};
 
-use parking_lot::{Mutex, MutexGuard};
+use offload::{Mutex, MutexGuard};
 use ring::digest::{Context, SHA256};
 use tokio::runtime::Handle;
 

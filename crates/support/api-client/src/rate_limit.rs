@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::time::Instant;
 
 /// A sustained rate, and how many operations may exceed it at once.

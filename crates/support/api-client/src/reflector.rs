@@ -8,7 +8,7 @@ use futures::TryStreamExt;
 use futures::stream::BoxStream;
 use kube::api::{ListParams, WatchParams};
 use kube::core::WatchEvent;
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use offload::{Mutex, RwLock, RwLockReadGuard};
 use small_code::SpawnBoxed;
 use tokio::sync::watch;
 use tokio::time::Instant;

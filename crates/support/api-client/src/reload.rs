@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use offload::Mutex;
+use offload::PathExt;
 use tokio::time::Instant;
 
 /// The minimum time between two checks of the files.
@@ -23,6 +24,11 @@ pub struct Reloading<T>(Arc<Mutex<State<T>>>);
 
 struct State<T> {
     value: T,
+    /// A caller takes it out to read the files without the lock. The others use the old value meanwhile.
+    input: Option<Input<T>>,
+}
+
+struct Input<T> {
     source: String,
     loader: Loader<T>,
     checked: Instant,
@@ -38,7 +44,7 @@ impl<T> fmt::Debug for Reloading<T> {
 impl<T: Clone> Reloading<T> {
     /// A value that never changes.
     pub fn fixed(value: T) -> Self {
-        Self::with_loader(value, String::new(), Box::new(|| Ok(None)))
+        Self(Arc::new(Mutex::new(State { value, input: None })))
     }
 
     /// Calls `build` now, and again whenever one of the files has changed. Pipes are never read a second time.
@@ -47,12 +53,12 @@ impl<T: Clone> Reloading<T> {
         build: impl Fn() -> Result<T, E> + Send + 'static,
     ) -> Result<Self, E> {
         let paths: Vec<PathBuf> = paths.into_iter().collect();
-        if !paths.iter().all(|path| path.is_file()) {
+        if !paths.iter().all(|path| path.is_regular_file()) {
             return build().map(Self::fixed);
         }
         let names: Vec<String> = paths.iter().map(|path| path.display().to_string()).collect();
         // An unreadable file counts as changed, and `build` reports it.
-        let read = move || Ok(paths.iter().map(|path| std::fs::read(path).ok()).collect::<Vec<_>>());
+        let read = move || Ok(paths.iter().map(|path| offload::fs::read(path).ok()).collect::<Vec<_>>());
         Self::new(names.join(", "), read, move |_| build())
     }
 
@@ -73,41 +79,37 @@ impl<T: Clone> Reloading<T> {
             loaded = input;
             Ok(Some(value))
         };
-        Ok(Self::with_loader(value, source, Box::new(loader)))
-    }
-
-    fn with_loader(value: T, source: String, loader: Loader<T>) -> Self {
-        Self(Arc::new(Mutex::new(State { value, source, loader, checked: Instant::now(), last_error: None })))
+        let input = Input { source, loader: Box::new(loader), checked: Instant::now(), last_error: None };
+        Ok(Self(Arc::new(Mutex::new(State { value, input: Some(input) }))))
     }
 
     /// The current value.
     pub fn get(&self) -> T {
-        let mut state = self.0.lock();
-        state.refresh();
-        state.value.clone()
+        self.poll().unwrap_or_else(|| self.0.lock().value.clone())
     }
 
     /// The new value, if this call reloaded it.
     pub(crate) fn poll(&self) -> Option<T> {
+        let mut input = self.0.lock().input.take_if(|input| input.checked.elapsed() >= CHECK_INTERVAL)?;
+        let reloaded = offload::in_place(|| input.reload());
+
         let mut state = self.0.lock();
-        state.refresh().then(|| state.value.clone())
+        state.input = Some(input);
+        state.value = reloaded?;
+        Some(state.value.clone())
     }
 }
 
-impl<T> State<T> {
-    /// Returns whether the value was replaced.
-    fn refresh(&mut self) -> bool {
-        if self.checked.elapsed() < CHECK_INTERVAL {
-            return false;
-        }
+impl<T> Input<T> {
+    /// The new value, if the input has changed and is valid.
+    fn reload(&mut self) -> Option<T> {
         self.checked = Instant::now();
         let last_error = self.last_error.take();
         match (self.loader)() {
-            Ok(None) => false,
+            Ok(None) => None,
             Ok(Some(value)) => {
                 tracing::info!(source = self.source, "reloaded credentials");
-                self.value = value;
-                true
+                Some(value)
             }
             Err(error) => {
                 if last_error.as_ref() != Some(&error) {
@@ -118,7 +120,7 @@ impl<T> State<T> {
                     );
                 }
                 self.last_error = Some(error);
-                false
+                None
             }
         }
     }

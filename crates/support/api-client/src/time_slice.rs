@@ -7,7 +7,7 @@ use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::time::Instant;
 
 const LENGTH: Duration = Duration::from_millis(5);

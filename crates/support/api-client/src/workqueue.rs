@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use instrumentation::{Backlog, Component, Queue, QueueMetrics};
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use transport::round_robin::RoundRobin;

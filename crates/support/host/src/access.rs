@@ -3,7 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Access, AtFlags, CWD, accessat};
+use offload::PathExt;
+use rustix::fs::{Access, AtFlags, CWD};
 
 /// Searched if `PATH` is not set, as by `execvp`.
 const DEFAULT_PATH: &str = "/bin:/usr/bin";
@@ -15,7 +16,8 @@ const CAP_SYS_ADMIN: u32 = 21;
 /// Whether `path` is a file that this process may execute.
 #[must_use]
 pub fn is_executable(path: &Path) -> bool {
-    path.is_file() && accessat(CWD, path, Access::EXEC_OK, AtFlags::EACCESS).is_ok()
+    path.is_regular_file()
+        && offload::in_place(|| rustix::fs::accessat(CWD, path, Access::EXEC_OK, AtFlags::EACCESS)).is_ok()
 }
 
 /// The file that runs for `program`: a name with a slash is a path, and any other is searched in `PATH`.
@@ -33,7 +35,9 @@ pub fn find_program(program: impl AsRef<Path>) -> Option<PathBuf> {
 
 /// Checks that this process could create entries in `directory`, without writing.
 pub fn check_writable(directory: &Path) -> io::Result<()> {
-    Ok(accessat(CWD, directory, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS)?)
+    Ok(offload::in_place(|| {
+        rustix::fs::accessat(CWD, directory, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS)
+    })?)
 }
 
 /// Whether this process may change the network configuration.

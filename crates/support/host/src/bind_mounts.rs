@@ -5,6 +5,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use offload::PathExt;
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::mount::{MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
 
@@ -13,36 +14,42 @@ use crate::remove::mount_id;
 /// Whether both paths exist and lead to the same file.
 #[must_use]
 pub fn is_same_file(first: &Path, second: &Path) -> bool {
-    let (Ok(first), Ok(second)) = (first.metadata(), second.metadata()) else { return false };
+    let (Ok(first), Ok(second)) = (first.stat(), second.stat()) else { return false };
     (first.dev(), first.ino()) == (second.dev(), second.ino())
 }
 
 /// Whether something is mounted at `path`. Unlike the mount table, this leaves out mounts that others hide.
 pub fn is_mount_point(path: &Path) -> io::Result<bool> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let file = rustix::fs::open(path, flags | OFlags::NOFOLLOW, Mode::empty())?;
-    let parent = rustix::fs::open(path.parent().unwrap_or(path), flags, Mode::empty())?;
-    Ok(mount_id(&file)? != mount_id(&parent)?)
+    let file = offload::in_place(|| rustix::fs::open(path, flags | OFlags::NOFOLLOW, Mode::empty()))?;
+    let parent = offload::in_place(|| rustix::fs::open(path.parent().unwrap_or(path), flags, Mode::empty()))?;
+    offload::in_place(|| Ok(mount_id(&file)? != mount_id(&parent)?))
 }
 
 /// Shows `source` and the mounts in it at `at`. If `source` is on a shared mount, whatever is later mounted or unmounted
 /// below one path is so below both.
 pub fn mirror(source: &Path, at: &Path) -> io::Result<()> {
-    Ok(rustix::mount::mount_bind_recursive(source, at)?)
+    Ok(offload::in_place(|| rustix::mount::mount_bind_recursive(source, at))?)
 }
 
 /// Undoes [`mirror`]. The source keeps its mounts.
 pub fn remove_mirror(at: &Path) -> io::Result<()> {
-    rustix::mount::mount_change(at, MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
-    Ok(rustix::mount::unmount(at, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?)
+    offload::in_place(|| {
+        rustix::mount::mount_change(at, MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
+    })?;
+    Ok(offload::in_place(|| rustix::mount::unmount(at, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW))?)
 }
 
 /// Shows `source` at `at`, and keeps the later mounts below the two apart. Before Linux 5.12 it is an ordinary bind mount.
 pub(crate) fn bind_private(source: &Path, at: &Path) -> io::Result<()> {
     // The propagation must be set before the mount is attached, since that may copy it to other places.
     match private_copy(source) {
-        Ok(copy) => rustix::mount::move_mount(copy, "", CWD, at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?,
-        Err(error) if error.kind() == io::ErrorKind::Unsupported => rustix::mount::mount_bind(source, at)?,
+        Ok(copy) => offload::in_place(|| {
+            rustix::mount::move_mount(copy, "", CWD, at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
+        })?,
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+            offload::in_place(|| rustix::mount::mount_bind(source, at))?
+        }
         Err(error) => return Err(error),
     }
     Ok(())
@@ -51,7 +58,7 @@ pub(crate) fn bind_private(source: &Path, at: &Path) -> io::Result<()> {
 #[expect(unsafe_code, reason = "rustix has no mount_setattr")]
 fn private_copy(source: &Path) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-    let copy = rustix::mount::open_tree(CWD, source, flags)?;
+    let copy = offload::in_place(|| rustix::mount::open_tree(CWD, source, flags))?;
 
     let attributes =
         libc::mount_attr { attr_set: 0, attr_clr: 0, propagation: libc::MS_PRIVATE, userns_fd: 0 };

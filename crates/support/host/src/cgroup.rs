@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use offload::PathExt;
+
 use crate::mount;
 use crate::process::Identity;
 
@@ -74,7 +76,7 @@ impl Hierarchy {
         match self {
             Self::V1(controllers) => {
                 for root in controllers.values() {
-                    std::fs::create_dir_all(cgroup_directory(root, group)?)?;
+                    offload::fs::create_dir_all(cgroup_directory(root, group)?)?;
                 }
             }
             Self::V2(root) => create_v2(root, &cgroup_directory(root, group)?)?,
@@ -90,7 +92,7 @@ impl Hierarchy {
             Self::V2(root) => vec![root],
         };
         roots.into_iter().try_for_each(|root| {
-            std::fs::write(
+            offload::fs::write(
                 cgroup_directory(root, group)?.join("cgroup.procs"),
                 std::process::id().to_string(),
             )
@@ -102,10 +104,10 @@ impl Hierarchy {
         match self {
             Self::V1(controllers) => controllers
                 .get("memory")
-                .is_some_and(|root| root.join("memory.memsw.limit_in_bytes").exists()),
+                .is_some_and(|root| root.join("memory.memsw.limit_in_bytes").is_present()),
             // The root cgroup has no limits.
             Self::V2(root) => child_cgroups(root)
-                .is_ok_and(|groups| groups.iter().any(|group| group.join("memory.swap.max").exists())),
+                .is_ok_and(|groups| groups.iter().any(|group| group.join("memory.swap.max").is_present())),
         }
     }
 
@@ -160,7 +162,7 @@ fn cgroup_directory(root: &Path, group: &str) -> io::Result<PathBuf> {
 }
 
 fn set_v1(controller: &str, directory: &Path, limits: &Limits) -> io::Result<()> {
-    let set = |file: &str, value: String| std::fs::write(directory.join(file), value);
+    let set = |file: &str, value: String| offload::fs::write(directory.join(file), value);
     match controller {
         "cpu" => {
             if let Some(shares) = limits.cpu_shares {
@@ -192,15 +194,15 @@ fn or_max(limit: i64) -> String {
 /// Creates each level of the path and enables the controllers in its parent.
 fn create_v2(root: &Path, directory: &Path) -> io::Result<()> {
     let relative = directory.strip_prefix(root).map_err(io::Error::other)?;
-    let available = std::fs::read_to_string(root.join("cgroup.controllers"))?;
+    let available = offload::fs::read_to_string(root.join("cgroup.controllers"))?;
     let wanted = ["cpu", "cpuset", "io", "memory", "pids"];
     let present = available.split_ascii_whitespace().filter(|controller| wanted.contains(controller));
     let enable = present.map(|controller| format!("+{controller}")).collect::<Vec<_>>().join(" ");
     let mut level = root.to_owned();
     for part in relative.components() {
-        std::fs::write(level.join("cgroup.subtree_control"), &enable)?;
+        offload::fs::write(level.join("cgroup.subtree_control"), &enable)?;
         level.push(part);
-        match std::fs::create_dir(&level) {
+        match offload::fs::create_dir(&level) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
@@ -209,7 +211,7 @@ fn create_v2(root: &Path, directory: &Path) -> io::Result<()> {
 }
 
 fn set_v2(directory: &Path, limits: &Limits) -> io::Result<()> {
-    let set = |file: &str, value: String| std::fs::write(directory.join(file), value);
+    let set = |file: &str, value: String| offload::fs::write(directory.join(file), value);
     if let Some(shares) = limits.cpu_shares {
         set("cpu.weight", shares_to_weight(shares).to_string())?;
     }
@@ -232,7 +234,7 @@ fn shares_to_weight(shares: u64) -> u64 {
 /// Removes cgroups, leaves first; the kernel removes their files.
 fn remove_tree(directory: &Path) -> io::Result<()> {
     child_cgroups(directory)?.iter().try_for_each(|group| remove_tree(group))?;
-    match std::fs::remove_dir(directory) {
+    match offload::fs::remove_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     }
@@ -244,7 +246,7 @@ fn kill_tree(directory: &Path) -> io::Result<()> {
 
 /// The processes of a cgroup and its descendants; empty if it does not exist.
 fn list_processes(directory: &Path) -> io::Result<Vec<i32>> {
-    let listed = match std::fs::read_to_string(directory.join("cgroup.procs")) {
+    let listed = match offload::fs::read_to_string(directory.join("cgroup.procs")) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         listed => listed?,
     };
@@ -257,7 +259,7 @@ fn list_processes(directory: &Path) -> io::Result<Vec<i32>> {
 
 /// The children of a cgroup; empty if it does not exist.
 fn child_cgroups(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    let entries = match std::fs::read_dir(directory) {
+    let entries = match offload::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };

@@ -1,10 +1,10 @@
 //! Rotates the log of a daemon, which keeps the file open and appends to it.
 
-use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use offload::fs::File;
 
 /// The size at which a log is rotated.
 pub const MAX_BYTES: u64 = 8 << 20;

@@ -1,10 +1,10 @@
 //! Disk space that is set aside for starting a process on a full disk. The file's contents mean nothing, and it may be deleted.
 
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use offload::PathExt;
+use offload::fs::File;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
@@ -42,7 +42,7 @@ impl DiskReserve {
     }
 
     fn held_bytes(&self) -> io::Result<u64> {
-        match self.directory.join(FILE).metadata() {
+        match self.directory.join(FILE).stat() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
             found => Ok(found?.len()),
         }
@@ -59,7 +59,8 @@ impl DiskReserve {
             return Ok(());
         }
 
-        match rustix::fs::fallocate(self.open()?, FallocateFlags::empty(), 0, wanted) {
+        let file = self.open()?;
+        match offload::in_place(|| rustix::fs::fallocate(file, FallocateFlags::empty(), 0, wanted)) {
             // Such a file system cannot set space aside, and a warning at every attempt would not help.
             Err(Errno::OPNOTSUPP) => Ok(()),
             outcome => Ok(outcome?),

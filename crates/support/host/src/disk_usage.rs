@@ -35,6 +35,10 @@ impl std::iter::Sum for DiskUsage {
 /// The usage of `root` and everything below it; zero if it does not exist. Hard links count once, symlinks are not
 /// followed, and mounts are skipped. A container that changes the tree meanwhile cannot lead the walk outside it.
 pub fn taken(root: &Path) -> io::Result<DiskUsage> {
+    offload::in_place(|| walk(root))
+}
+
+fn walk(root: &Path) -> io::Result<DiskUsage> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
     let base = match rustix::fs::open(root, flags, Mode::empty()) {
         Ok(base) => base,

@@ -1,11 +1,12 @@
 //! Atomic writes of single files and of projected volume directories, and path access confined to a root.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 
+use offload::PathExt;
+use offload::fs::{self, File, Permissions};
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use small_code::StableSort;
@@ -18,7 +19,7 @@ const NEXT: &str = "..data_tmp";
 ///
 /// On a full disk it succeeds if the file is already as wanted, so that a start which repeats its writes needs no space.
 pub fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    match replace_file(path, bytes, mode) {
+    match offload::in_place(|| replace_file(path, bytes, mode)) {
         Err(error) if is_disk_full(&error) && has_contents(path, bytes, mode) => Ok(()),
         outcome => outcome,
     }
@@ -29,7 +30,7 @@ fn is_disk_full(error: &io::Error) -> bool {
 }
 
 fn has_contents(path: &Path, bytes: &[u8], mode: u32) -> bool {
-    let Ok(found) = path.symlink_metadata() else { return false };
+    let Ok(found) = path.lstat() else { return false };
     found.is_file() && found.mode() & 0o7777 == mode && fs::read(path).is_ok_and(|contents| contents == bytes)
 }
 
@@ -40,7 +41,7 @@ fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     temporary.push(name);
     temporary.push(".new");
     let temporary = directory.join(temporary);
-    let mut file = OpenOptions::new().create(true).write(true).truncate(true).mode(mode).open(&temporary)?;
+    let mut file = File::options().create(true).write(true).truncate(true).mode(mode).open(&temporary)?;
     file.set_permissions(Permissions::from_mode(mode))?;
     if let Err(error) = file.write_all(bytes).and_then(|()| file.sync_all()) {
         // A partial file would hold on to the last free blocks.
@@ -53,17 +54,17 @@ fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 
 /// Creates a directory and its parents; the last one gets exactly this mode.
 pub fn create_dir(path: &Path, mode: u32) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(mode).create(path)?;
+    fs::create_dir_all_with_mode(path, mode)?;
     fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
 /// Like [`create_dir`], but an existing directory keeps its mode, and missing parents get 0755.
 pub fn create_dir_if_missing(path: &Path, mode: u32) -> io::Result<()> {
-    if path.is_dir() {
+    if path.is_directory() {
         return Ok(());
     }
     if let Some(parent) = path.parent() {
-        DirBuilder::new().recursive(true).mode(0o755).create(parent)?;
+        fs::create_dir_all_with_mode(parent, 0o755)?;
     }
     create_dir(path, mode)
 }
@@ -110,7 +111,7 @@ pub fn project(
     }
     let next = directory.join(NEXT);
     remove_if_exists(&next)?;
-    std::os::unix::fs::symlink(&name, &next)?;
+    offload::fs::symlink(&name, &next)?;
     fs::rename(&next, directory.join(CURRENT))?;
     link_visible(directory, files)?;
     remove_stale_links(directory, files)?;
@@ -123,15 +124,9 @@ pub fn project(
 
 fn write_projected(path: &Path, file: &ProjectedFile) -> io::Result<()> {
     // Containers can already see the new generation, so the file stays private until it has its owner and mode.
-    OpenOptions::new()
-        .create(true)
-        .write(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(path)?
-        .write_all(&file.bytes)?;
+    File::options().create(true).write(true).truncate(true).mode(0o600).open(path)?.write_all(&file.bytes)?;
     if let Some(user) = file.user {
-        std::os::unix::fs::chown(path, Some(user), None)?;
+        offload::fs::chown(path, Some(user), None)?;
     }
     fs::set_permissions(path, Permissions::from_mode(file.mode))
 }
@@ -180,7 +175,7 @@ fn link_visible(directory: &Path, files: &BTreeMap<String, ProjectedFile>) -> io
     for name in files.keys().map(|path| first_component(path)) {
         let visible = directory.join(name);
         if fs::symlink_metadata(&visible).is_err() {
-            match std::os::unix::fs::symlink(Path::new(CURRENT).join(name), &visible) {
+            match offload::fs::symlink(Path::new(CURRENT).join(name), &visible) {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
                 _ => {}
             }
@@ -226,24 +221,25 @@ pub(crate) fn open_beneath(root: &Path, relative: &Path) -> io::Result<rustix::f
     }
     // The kernel refuses every absolute link below, even one that leads back into the volume, so links are resolved first.
     // Only the walk is the safeguard: it fails if one is swapped in meanwhile.
-    let root = root.canonicalize()?;
+    let root = root.real_path()?;
     let resolved = crate::paths::resolve(&root.join(relative))?;
     let relative =
         resolved.strip_prefix(&root).map_err(|_| io::Error::other("the path leads out of the volume"))?;
     let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let base = rustix::fs::open(&root, flags | OFlags::DIRECTORY, Mode::empty())?;
+    let base = offload::in_place(|| rustix::fs::open(&root, flags | OFlags::DIRECTORY, Mode::empty()))?;
     // The set-group-ID bit gives a volume's files its fsGroup, and the sticky bit keeps users from deleting each other's.
-    let mode = Mode::from_raw_mode(rustix::fs::fstat(&base)?.st_mode & 0o7777);
+    let mode = Mode::from_raw_mode(offload::in_place(|| rustix::fs::fstat(&base))?.st_mode & 0o7777);
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
     let mut walked = PathBuf::new();
     for part in relative.components().filter(|part| matches!(part, Component::Normal(_))) {
         let parent = if walked.as_os_str().is_empty() { Path::new(".") } else { walked.as_path() };
-        let holder = rustix::fs::openat2(&base, parent, flags, Mode::empty(), resolve)?;
-        match rustix::fs::mkdirat(&holder, part.as_os_str(), mode) {
+        let holder = offload::in_place(|| rustix::fs::openat2(&base, parent, flags, Mode::empty(), resolve))?;
+        match offload::in_place(|| rustix::fs::mkdirat(&holder, part.as_os_str(), mode)) {
             Ok(()) => {
                 let made = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                let made = rustix::fs::openat(&holder, part.as_os_str(), made, Mode::empty())?;
-                rustix::fs::fchmod(&made, mode)?;
+                let made =
+                    offload::in_place(|| rustix::fs::openat(&holder, part.as_os_str(), made, Mode::empty()))?;
+                offload::in_place(|| rustix::fs::fchmod(&made, mode))?;
             }
             Err(Errno::EXIST | Errno::NOTDIR) => {}
             Err(error) => return Err(error.into()),
@@ -251,36 +247,40 @@ pub(crate) fn open_beneath(root: &Path, relative: &Path) -> io::Result<rustix::f
         walked.push(part);
     }
     let last = if walked.as_os_str().is_empty() { Path::new(".") } else { walked.as_path() };
-    rustix::fs::openat2(&base, last, flags, Mode::empty(), resolve).map_err(io::Error::from)
+    offload::in_place(|| rustix::fs::openat2(&base, last, flags, Mode::empty(), resolve))
+        .map_err(io::Error::from)
 }
 
 /// Opens `relative` under `root` for reading. Symlinks may be followed within `root`; escaping it is an error.
 pub fn read_beneath(root: &Path, relative: &Path) -> io::Result<File> {
-    let base = rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC | OFlags::DIRECTORY, Mode::empty())?;
+    let base = offload::in_place(|| {
+        rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC | OFlags::DIRECTORY, Mode::empty())
+    })?;
     let relative = if relative.as_os_str().is_empty() { Path::new(".") } else { relative };
     // Opening a pipe or device could block.
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-    Ok(rustix::fs::openat2(&base, relative, flags, Mode::empty(), resolve)?.into())
+    Ok(offload::in_place(|| rustix::fs::openat2(&base, relative, flags, Mode::empty(), resolve))?.into())
 }
 
 /// Like [`read_beneath`], but only for a regular file: opening a device or a pipe can have side effects.
 pub fn read_regular_beneath(root: &Path, relative: &Path) -> io::Result<File> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let base = rustix::fs::open(root, flags | OFlags::DIRECTORY, Mode::empty())?;
+    let base = offload::in_place(|| rustix::fs::open(root, flags | OFlags::DIRECTORY, Mode::empty()))?;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-    let found = match rustix::fs::openat2(&base, relative, flags, Mode::empty(), resolve) {
-        Err(Errno::XDEV) => return Err(io::Error::other("the path leads out of the volume")),
-        other => other?,
-    };
+    let found =
+        match offload::in_place(|| rustix::fs::openat2(&base, relative, flags, Mode::empty(), resolve)) {
+            Err(Errno::XDEV) => return Err(io::Error::other("the path leads out of the volume")),
+            other => other?,
+        };
     let path = descriptor_path(&found);
-    if path.metadata()?.is_file() { File::open(path) } else { Err(io::Error::other("not a regular file")) }
+    if path.stat()?.is_file() { File::open(path) } else { Err(io::Error::other("not a regular file")) }
 }
 
 /// The sorted names in an open directory. Names of directories end with a slash.
 pub fn list_names(directory: &File) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
-    for entry in rustix::fs::Dir::read_from(directory)? {
+    for entry in offload::in_place(|| rustix::fs::Dir::read_from(directory).map(Vec::from_iter))? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let slash = if entry.file_type() == rustix::fs::FileType::Directory { "/" } else { "" };
@@ -301,7 +301,7 @@ pub fn descriptor_path(file: &impl std::os::fd::AsFd) -> PathBuf {
 /// Creates a mount point for `file`: a directory for a directory, otherwise an empty file. One of the wrong kind is
 /// replaced.
 pub(crate) fn create_mount_point(file: &rustix::fd::OwnedFd, at: &Path) -> io::Result<()> {
-    let kind = rustix::fs::FileType::from_raw_mode(rustix::fs::fstat(file)?.st_mode);
+    let kind = rustix::fs::FileType::from_raw_mode(offload::in_place(|| rustix::fs::fstat(file))?.st_mode);
     let wants_dir = kind == rustix::fs::FileType::Directory;
     match fs::symlink_metadata(at) {
         Ok(found) if found.is_dir() == wants_dir => return Ok(()),
@@ -316,7 +316,7 @@ pub(crate) fn create_mount_point(file: &rustix::fd::OwnedFd, at: &Path) -> io::R
     if let Some(parent) = at.parent() {
         fs::create_dir_all(parent)?;
     }
-    OpenOptions::new().create(true).append(true).open(at).map(drop)
+    File::options().create(true).append(true).open(at).map(drop)
 }
 
 /// Reads a text file in which names may be any bytes, as those of processes, files and interfaces are. One such name must
@@ -333,7 +333,7 @@ pub fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
 /// Whether a named pipe has a reader; also true if that cannot be determined.
 pub fn pipe_has_reader(pipe: &Path) -> bool {
     let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    !matches!(rustix::fs::open(pipe, flags, Mode::empty()), Err(Errno::NXIO))
+    !matches!(offload::in_place(|| rustix::fs::open(pipe, flags, Mode::empty())), Err(Errno::NXIO))
 }
 
 #[cfg(test)]
@@ -396,7 +396,7 @@ mod tests {
         open_beneath(dir.path(), Path::new("made/on/the/way")).expect("made");
         let made = fs::metadata(dir.path().join("made/on/the")).expect("there");
         assert_eq!(made.permissions().mode() & 0o7777, 0o777, "it inherits its parent's write permission");
-        assert!(dir.path().join("made/on/the/way").is_dir());
+        assert!(dir.path().join("made/on/the/way").is_directory());
         fs::write(dir.path().join("file"), "x").expect("written");
         open_beneath(dir.path(), Path::new("file")).expect("a file will do");
     }

@@ -19,7 +19,7 @@ const MAX_DEPTH: usize = 256;
 /// Whether `root` itself has the group and the mode bits that [`apply`] sets.
 #[must_use]
 pub fn root_matches(root: &Path, group: u32) -> bool {
-    std::fs::metadata(root)
+    offload::fs::metadata(root)
         .is_ok_and(|found| found.gid() == group && found.mode() & DIRECTORY_BITS == DIRECTORY_BITS)
 }
 
@@ -29,11 +29,10 @@ pub fn root_matches(root: &Path, group: u32) -> bool {
 /// # Errors
 /// The first failure; the other files are still changed.
 pub fn apply(root: &Path, group: u32) -> io::Result<()> {
-    change_ownership(
-        &rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?,
-        Gid::from_raw(group),
-        0,
-    )
+    offload::in_place(|| {
+        let root = rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        change_ownership(&root, Gid::from_raw(group), 0)
+    })
 }
 
 fn change_ownership(file: &OwnedFd, group: Gid, depth: usize) -> io::Result<()> {

@@ -31,14 +31,14 @@ pub async fn restore(script: &str, started: impl FnOnce(u32)) -> Result<(), Proc
     const PROGRAM: &str = "iptables-restore";
     let fail = |source| ProcessError::Io { program: PROGRAM.to_owned(), source };
     // `--wait`: another program may hold the lock of iptables-legacy.
-    let mut child = tokio::process::Command::new(PROGRAM)
+    let mut command = tokio::process::Command::new(PROGRAM);
+    command
         .args(["--wait", "5", "--noflush"])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .map_err(fail)?;
+        .kill_on_drop(true);
+    let mut child = offload::in_place(|| command.spawn()).map_err(fail)?;
     if let Some(process) = child.id() {
         started(process);
     }

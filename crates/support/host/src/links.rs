@@ -5,12 +5,12 @@ mod change;
 mod primary;
 mod socket;
 
-use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd;
 use std::{fmt, io};
 
 use ipnet::IpNet;
+use offload::fs::File;
 use rtnetlink::packet_route::link::InfoVxlan;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};

@@ -1,10 +1,11 @@
 //! Advisory locks that other local users cannot use to hold Skiff up. Whoever can open a file can lock it, even for reading.
 
-use std::fs::{File, Permissions, TryLockError};
 use std::io;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::time::Duration;
+
+use offload::fs::{File, Permissions, TryLockError};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -21,9 +22,9 @@ pub fn open_private(path: &Path) -> io::Result<File> {
 /// Locks a [private](open_private) file, and waits for as long as another process of its owner has the lock.
 #[expect(clippy::disallowed_methods, reason = "no other user can hold this lock")]
 pub fn acquire_private(path: &Path) -> io::Result<File> {
-    let file = open_private(path)?;
-    file.lock()?;
-    Ok(file)
+    let file = open_private(path)?.into_std();
+    offload::in_place(|| file.lock())?;
+    Ok(file.into())
 }
 
 /// Locks a file or a directory, and fails if another process has the lock for longer than `limit`.
@@ -38,7 +39,7 @@ pub fn acquire_within(file: File, limit: Duration) -> io::Result<File> {
                 let message = format!("another process has held the lock for {limit:?}; `lslocks` names it");
                 return Err(io::Error::new(io::ErrorKind::TimedOut, message));
             }
-            Err(TryLockError::WouldBlock) => std::thread::sleep(POLL_INTERVAL),
+            Err(TryLockError::WouldBlock) => offload::in_place(|| std::thread::sleep(POLL_INTERVAL)),
         }
         waited += POLL_INTERVAL;
     }
@@ -46,6 +47,8 @@ pub fn acquire_within(file: File, limit: Duration) -> io::Result<File> {
 
 #[cfg(test)]
 mod tests {
+    use offload::PathExt;
+
     use super::*;
 
     #[test]
@@ -55,7 +58,7 @@ mod tests {
         crate::files::write_atomic(&path, b"", 0o644).expect("a file");
 
         let held = acquire_private(&path).expect("the lock");
-        assert_eq!(path.metadata().expect("the file").mode() & 0o777, 0o600);
+        assert_eq!(path.stat().expect("the file").mode() & 0o777, 0o600);
 
         let acquire = || acquire_within(File::open(&path).expect("the file"), POLL_INTERVAL);
         assert_eq!(acquire().expect_err("it is held").kind(), io::ErrorKind::TimedOut);

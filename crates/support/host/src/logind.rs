@@ -92,7 +92,7 @@ impl Logind {
 
     async fn extend_delay(&mut self, paths: &LogindPaths, wanted: Duration) -> io::Result<()> {
         if let Some(parent) = paths.config.parent() {
-            std::fs::create_dir_all(parent)?;
+            offload::fs::create_dir_all(parent)?;
         }
         let seconds = wanted.as_secs_f64().ceil();
         let text = format!("{CONFIG_HEADER}\n[Login]\nInhibitDelayMaxSec={seconds}\n");

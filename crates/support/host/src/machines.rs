@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use offload::PathExt;
+use offload::fs::File;
 use rustix::process::{WaitOptions, wait};
 use small_code::StableSort;
 
@@ -51,7 +52,7 @@ pub fn become_command(command: &Command) -> io::Error {
 /// The processes whose arguments, program included, satisfy `matches`. Zombies have no arguments.
 pub fn find_processes(matches: impl Fn(&[String]) -> bool) -> io::Result<Vec<Identity>> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir("/proc")? {
+    for entry in offload::fs::read_dir("/proc")? {
         let Some(pid) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
         found.extend(Identity::of(pid).filter(|identity| matches(&identity.arguments())));
     }
@@ -88,7 +89,7 @@ impl Networks {
                 Err(error) => return Err(error),
             }
         }
-        held.remove(&std::fs::metadata("/proc/self/ns/net")?.ino());
+        held.remove(&offload::fs::metadata("/proc/self/ns/net")?.ino());
         Ok(Networks(held))
     }
 
@@ -96,7 +97,7 @@ impl Networks {
     pub fn into_processes(self) -> io::Result<Vec<Identity>> {
         let mut all = find_processes(|_| true)?;
         all.retain(|process| {
-            network_path(*process).metadata().is_ok_and(|found| self.0.contains_key(&found.ino()))
+            network_path(*process).stat().is_ok_and(|found| self.0.contains_key(&found.ino()))
         });
         Ok(all)
     }
@@ -107,7 +108,7 @@ fn network_path(process: Identity) -> PathBuf {
 }
 
 fn namespace(process: Identity, kind: &str) -> Option<PathBuf> {
-    std::fs::read_link(format!("/proc/{}/ns/{kind}", process.pid)).ok()
+    offload::fs::read_link(format!("/proc/{}/ns/{kind}", process.pid)).ok()
 }
 
 /// Sets the hostname.

@@ -115,8 +115,9 @@ fn cgroup_limit(root: &Path, membership: &str) -> Option<u64> {
             _ => continue,
         };
         for group in Path::new(path.trim_start_matches('/')).ancestors() {
-            let texts =
-                files.iter().filter_map(|file| std::fs::read_to_string(mount.join(group).join(file)).ok());
+            let texts = files
+                .iter()
+                .filter_map(|file| offload::fs::read_to_string(mount.join(group).join(file)).ok());
             limits.extend(texts.filter_map(|text| text.trim().parse::<u64>().ok()));
         }
     }

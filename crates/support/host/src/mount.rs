@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use offload::PathExt;
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
 
 use crate::containers::overlay::mount_overlay;
@@ -48,17 +49,19 @@ impl Mounts for LinuxMounts {
         }
         let options = CString::new(options).map_err(io::Error::other)?;
         let flags = MountFlags::NOSUID | MountFlags::NODEV;
-        rustix::mount::mount("tmpfs", at, "tmpfs", flags, options.as_c_str()).map_err(io::Error::from)
+        offload::in_place(|| rustix::mount::mount("tmpfs", at, "tmpfs", flags, options.as_c_str()))
+            .map_err(io::Error::from)
     }
 
     fn hugetlbfs(&self, at: &Path, page_size: u64, size: u64) -> io::Result<()> {
         let options = CString::new(format!("pagesize={page_size},size={size}")).map_err(io::Error::other)?;
         let flags = MountFlags::NOSUID | MountFlags::NODEV;
-        rustix::mount::mount("nodev", at, "hugetlbfs", flags, options.as_c_str()).map_err(io::Error::from)
+        offload::in_place(|| rustix::mount::mount("nodev", at, "hugetlbfs", flags, options.as_c_str()))
+            .map_err(io::Error::from)
     }
 
     fn bind(&self, source: &Path, at: &Path) -> io::Result<()> {
-        rustix::mount::mount_bind(source, at).map_err(io::Error::from)
+        offload::in_place(|| rustix::mount::mount_bind(source, at)).map_err(io::Error::from)
     }
 
     fn bind_private(&self, source: &Path, at: &Path) -> io::Result<()> {
@@ -70,15 +73,17 @@ impl Mounts for LinuxMounts {
         let [only] = layers else { return mount_overlay(layers, at, flags, &[]) };
         self.bind(only, at)?;
         // A bind mount takes flags only on remount.
-        rustix::mount::mount_remount(at, MountFlags::BIND | flags, "").map_err(|error| {
-            // Fail closed: do not leave a writable mount.
-            self.unmount(at).err().unwrap_or_else(|| error.into())
-        })
+        offload::in_place(|| rustix::mount::mount_remount(at, MountFlags::BIND | flags, "")).map_err(
+            |error| {
+                // Fail closed: do not leave a writable mount.
+                self.unmount(at).err().unwrap_or_else(|| error.into())
+            },
+        )
     }
 
     fn unmount(&self, at: &Path) -> io::Result<()> {
         let flags = UnmountFlags::DETACH | UnmountFlags::NOFOLLOW;
-        rustix::mount::unmount(at, flags).map_err(io::Error::from)
+        offload::in_place(|| rustix::mount::unmount(at, flags)).map_err(io::Error::from)
     }
 
     fn under(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
@@ -92,12 +97,13 @@ impl Mounts for LinuxMounts {
 /// Gives all mounts of this mount namespace shared propagation, as systemd does at boot.
 pub fn make_all_shared() -> io::Result<()> {
     let flags = MountPropagationFlags::SHARED | MountPropagationFlags::REC;
-    rustix::mount::mount_change("/", flags).map_err(io::Error::from)
+    offload::in_place(|| rustix::mount::mount_change("/", flags)).map_err(io::Error::from)
 }
 
 /// Gives the mount that contains `path` shared propagation, unless it has that already.
 pub fn make_shared(path: &Path) -> io::Result<()> {
-    rustix::mount::mount_change(mount_containing(path)?.at, MountPropagationFlags::SHARED)
+    let mount = mount_containing(path)?;
+    offload::in_place(|| rustix::mount::mount_change(mount.at, MountPropagationFlags::SHARED))
         .map_err(io::Error::from)
 }
 
@@ -143,7 +149,7 @@ pub struct Mount {
 
 /// The mount table of this process.
 pub fn table() -> io::Result<Vec<Mount>> {
-    let table = std::fs::read("/proc/self/mountinfo")?;
+    let table = offload::fs::read("/proc/self/mountinfo")?;
     Ok(table.split(|byte| *byte == b'\n').filter_map(parse_line).collect())
 }
 
@@ -154,7 +160,7 @@ pub fn filesystem_of(path: &Path) -> io::Result<String> {
 
 /// The mount that contains `path`.
 pub fn mount_containing(path: &Path) -> io::Result<Mount> {
-    let path = path.canonicalize()?;
+    let path = path.real_path()?;
     let holder = table()?.into_iter().filter(|mount| path.starts_with(&mount.at));
     // Of several mounts on one mount point, the last is visible.
     let best = holder.enumerate().max_by_key(|(order, mount)| (mount.at.as_os_str().len(), *order));

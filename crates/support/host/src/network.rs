@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use ipnet::IpNet;
+use offload::PathExt;
 
 use crate::ip_family::IpFamily;
 use crate::links::{self, Change, LinkError};
@@ -113,13 +114,13 @@ const IPV6_SYSCTLS: [(&str, &str); 2] =
 
 /// Installs the routes, link and sysctls. Idempotent. Call it before anything else uses the network.
 pub async fn prepare_node(ranges: &NodeRanges) -> Result<(), NetworkError> {
-    if !Path::new("/proc/sys/net/bridge").exists() {
+    if !Path::new("/proc/sys/net/bridge").is_present() {
         process::run("modprobe", &["br_netfilter"]).await?;
     }
     let pods = parse_cidrs(&ranges.pods)?;
     let services = parse_cidrs(&ranges.services)?;
     let has_family = |family| pods.iter().chain(&services).any(|net| IpFamily::of(net.addr()) == family);
-    if has_family(IpFamily::V6) && !Path::new("/proc/sys/net/ipv6").exists() {
+    if has_family(IpFamily::V6) && !Path::new("/proc/sys/net/ipv6").is_present() {
         return Err(NetworkError::Ipv6Disabled);
     }
     let link = || SERVICE_LINK.to_owned();
@@ -166,7 +167,7 @@ pub async fn is_node_prepared(ranges: &NodeRanges) -> Result<bool, NetworkError>
 /// route from them loses it. Links to pods and containers are left out: their peers must not become routers.
 async fn keep_router_advertisements() -> Result<(), NetworkError> {
     let sysctl_is = |name: &str, value: &str| {
-        std::fs::read_to_string(Path::new("/proc/sys").join(name)).is_ok_and(|text| text.trim() == value)
+        offload::fs::read_to_string(Path::new("/proc/sys").join(name)).is_ok_and(|text| text.trim() == value)
     };
     for link in links::all().await?.iter().filter(|link| !links::is_internal(&link.name)) {
         let name = |setting: &str| format!("net/ipv6/conf/{}/{setting}", link.name);
@@ -200,7 +201,7 @@ pub(crate) fn set_sysctls(sysctls: &[(&str, &'static str)]) -> Result<(), Sysctl
 
 /// Sets a sysctl, given by its path below `/proc/sys`.
 fn set_sysctl(name: &str, value: &'static str) -> Result<(), SysctlError> {
-    std::fs::write(Path::new("/proc/sys").join(name), value).map_err(|error| SysctlError {
+    offload::fs::write(Path::new("/proc/sys").join(name), value).map_err(|error| SysctlError {
         name: name.to_owned(),
         value,
         error,

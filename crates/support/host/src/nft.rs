@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use parking_lot::Mutex;
+use offload::Mutex;
 use serde_json::Value;
 use small_code::{CollectBTree, SpawnBoxed};
 use tokio::io::AsyncWriteExt;
@@ -123,7 +123,8 @@ fn remember_pid(own_pids: &Mutex<VecDeque<u32>>, process: Option<u32>) {
 impl Nft for NftProgram {
     async fn apply(&self, script: &str) -> Result<(), NftError> {
         let mut child =
-            nft_command(&["-f", "-"]).stdin(std::process::Stdio::piped()).spawn().map_err(NftError::Start)?;
+            offload::in_place(|| nft_command(&["-f", "-"]).stdin(std::process::Stdio::piped()).spawn())
+                .map_err(NftError::Start)?;
         remember_pid(&self.own_pids, child.id());
         if let Some(mut stdin) = child.stdin.take() {
             stdin.write_all(script.as_bytes()).await.map_err(NftError::Start)?;
@@ -137,10 +138,10 @@ impl Nft for NftProgram {
     }
 
     async fn list(&self, family: IpFamily, table: &str) -> Result<Option<Value>, NftError> {
-        let output = nft_command(&["--json", "list", "table", family.nft(), table])
-            .output()
-            .await
-            .map_err(NftError::Start)?;
+        let output =
+            offload::in_place(|| nft_command(&["--json", "list", "table", family.nft(), table]).output())
+                .await
+                .map_err(NftError::Start)?;
         if output.status.success() {
             return serde_json::from_slice(&output.stdout).map(Some).map_err(NftError::Listing);
         }

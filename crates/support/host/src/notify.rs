@@ -4,6 +4,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
+use offload::PathExt;
 use rustix::fs::inotify::{CreateFlags, WatchFlags, add_watch, init};
 use rustix::io::Errno;
 use tokio::io::unix::AsyncFd;
@@ -20,7 +21,7 @@ pub struct Watch {
 impl Watch {
     /// Watches a file for writes, or a directory for files written or moved into it.
     pub fn new(path: &Path) -> io::Result<Self> {
-        let flags = if path.is_dir() {
+        let flags = if path.is_directory() {
             WatchFlags::CLOSE_WRITE | WatchFlags::MOVED_TO
         } else {
             WatchFlags::MODIFY | WatchFlags::MOVE_SELF | WatchFlags::DELETE_SELF

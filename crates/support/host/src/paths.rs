@@ -3,14 +3,16 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use offload::PathExt;
+
 /// Makes `path` absolute and resolves its symlinks. Trailing components that do not exist yet are kept.
 ///
 /// # Errors
 /// A component is unreadable, or is a symlink to nothing, such as into a disk that is not mounted.
 pub fn resolve(path: &Path) -> io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
-    match path.canonicalize() {
-        Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() => resolve_parent(&path),
+    match path.real_path() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_link() => resolve_parent(&path),
         resolved => resolved,
     }
 }
@@ -20,7 +22,7 @@ pub fn resolve_parent(path: &Path) -> io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
     match (path.parent(), path.file_name()) {
         (Some(parent), Some(name)) => Ok(resolve(parent)?.join(name)),
-        _ => path.canonicalize(),
+        _ => path.real_path(),
     }
 }
 

@@ -1,6 +1,7 @@
 //! The pause program that holds a sandbox's namespaces, built from `pause/pause.rs` together with this crate.
 //! Packing it into an image is the kubelet's business.
 
+use std::convert::Infallible;
 use std::io;
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
@@ -22,7 +23,18 @@ pub async fn run_as(file: &Path, name: &str, argument: &str) -> io::Result<ExitS
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     // SAFETY: prctl is async-signal-safe and accesses no memory of this process.
     unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
-    command.status().await
+
+    // The signal comes when the parent thread exits, as tokio's threads do when they are idle. This one outlasts the child.
+    let (started, child) = tokio::sync::oneshot::channel();
+    let (_keep_thread, dropped) = std::sync::mpsc::channel::<Infallible>();
+    let runtime = tokio::runtime::Handle::current();
+    std::thread::Builder::new().spawn(move || {
+        let _entered = runtime.enter();
+        if started.send(offload::in_place(|| command.spawn())).is_ok() {
+            let Err(_) = dropped.recv();
+        }
+    })?;
+    child.await.map_err(io::Error::other)??.wait().await
 }
 
 #[cfg(test)]

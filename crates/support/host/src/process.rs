@@ -4,9 +4,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fmt;
-use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::str::FromStr;
@@ -14,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use offload::fs::File;
 use rustix::process::{Pid, PidfdFlags, Signal};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -186,7 +185,8 @@ async fn run_to_end(command: &Command) -> io::Result<Output> {
         None if command.is_interactive => Stdio::inherit(),
         None => Stdio::piped(),
     };
-    let mut child = tokio::process::Command::new(&command.program)
+    let mut process = tokio::process::Command::new(&command.program);
+    process
         .args(&command.args)
         .env_remove(JOIN_TOKEN_VARIABLE)
         .env_remove(NOTIFY_VARIABLE)
@@ -194,8 +194,9 @@ async fn run_to_end(command: &Command) -> io::Result<Output> {
         .stdin(input)
         .stdout(Stdio::piped())
         .stderr(if command.is_interactive { Stdio::inherit() } else { Stdio::piped() })
-        .kill_on_drop(true)
-        .spawn()?;
+        .kill_on_drop(true);
+    // This returns once the program has been read from the disk.
+    let mut child = offload::in_place(|| process.spawn())?;
     let stdin = child.stdin.take();
     let stdout = child.stdout.take();
     let stderr = child.stderr.take();
@@ -298,7 +299,7 @@ impl Daemon {
     /// Opens the log and starts the daemon. It may have exited by the time this returns, as at any later time.
     pub fn spawn(&self) -> Result<Identity, ProcessError> {
         let fail = |source| ProcessError::Io { program: self.program.display().to_string(), source };
-        let log = OpenOptions::new().create(true).append(true).mode(0o600).open(&self.log).map_err(fail)?;
+        let log = File::options().create(true).append(true).mode(0o600).open(&self.log).map_err(fail)?;
         self.start(&log).map_err(fail)
     }
 
@@ -307,7 +308,7 @@ impl Daemon {
     fn start(&self, log: &File) -> io::Result<Identity> {
         let mut command = tokio::process::Command::new(&self.program);
         let stdin = match &self.stdin {
-            Some(file) => Stdio::from(file.try_clone()?),
+            Some(file) => Stdio::from(file.try_clone()?.into_std()),
             None => Stdio::null(),
         };
         for name in session_variables() {
@@ -315,11 +316,11 @@ impl Daemon {
         }
         command.env_remove(JOIN_TOKEN_VARIABLE).env_remove(NOTIFY_VARIABLE);
         command.args(&self.args).envs(&self.env).stdin(stdin);
-        command.stdout(log.try_clone()?).stderr(log.try_clone()?).current_dir("/");
+        command.stdout(log.try_clone()?.into_std()).stderr(log.try_clone()?.into_std()).current_dir("/");
         // SAFETY: setsid is async-signal-safe and accesses no memory of this process.
         unsafe { command.pre_exec(|| rustix::process::setsid().map(|_| ()).map_err(io::Error::from)) };
         // Dropping the handle neither kills nor leaks: tokio reaps the child when it ends.
-        let child = command.spawn()?;
+        let child = offload::in_place(|| command.spawn())?;
         let pid = child.id().ok_or_else(|| io::Error::other("the process has no ID"))?;
         // Until the handle is dropped, even a child that has exited keeps its entry in /proc.
         let stat = crate::files::read_lossy(format!("/proc/{pid}/stat"))?;
@@ -331,7 +332,7 @@ impl Daemon {
 /// All running processes that are visible in `/proc`.
 pub fn all() -> io::Result<Vec<Identity>> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir("/proc")? {
+    for entry in offload::fs::read_dir("/proc")? {
         let name = entry?.file_name();
         found.extend(name.to_str().and_then(|name| name.parse().ok()).and_then(Identity::of));
     }
@@ -368,13 +369,13 @@ impl Identity {
     /// Its executable, if readable.
     #[must_use]
     pub fn program(&self) -> Option<PathBuf> {
-        std::fs::read_link(format!("/proc/{}/exe", self.pid)).ok()
+        offload::fs::read_link(format!("/proc/{}/exe", self.pid)).ok()
     }
 
     /// Its arguments, program first.
     #[must_use]
     pub fn arguments(&self) -> Vec<String> {
-        let bytes = std::fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
+        let bytes = offload::fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
         let words = bytes.split(|byte| *byte == 0).filter(|word| !word.is_empty());
         words.map(|word| String::from_utf8_lossy(word).into_owned()).collect()
     }
@@ -420,7 +421,7 @@ impl Identity {
     /// Reads an identity from a file that [`Identity`]'s text form was written to.
     #[must_use]
     pub fn read(path: &Path) -> Option<Self> {
-        std::fs::read_to_string(path).ok()?.trim().parse().ok()
+        offload::fs::read_to_string(path).ok()?.trim().parse().ok()
     }
 }
 

@@ -20,6 +20,10 @@ const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::
 /// [`io::ErrorKind::ResourceBusy`] if `path` or anything below it is a mount point, whose contents are left untouched.
 /// Errors name the directory in which removal stopped.
 pub fn remove_tree(path: &Path) -> io::Result<()> {
+    offload::in_place(|| walk_and_remove(path))
+}
+
+fn walk_and_remove(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("refusing to remove {path:?}")));

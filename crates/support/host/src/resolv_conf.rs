@@ -39,11 +39,13 @@ impl ResolvConf {
     /// Reads a file of at most 64 KiB.
     pub fn read(path: &Path) -> io::Result<Self> {
         // Opening a FIFO would block. /dev/null is a common way to inherit nothing.
-        if !std::fs::metadata(path)?.is_file() && std::fs::canonicalize(path)? != Path::new("/dev/null") {
+        if !offload::fs::metadata(path)?.is_file()
+            && offload::fs::canonicalize(path)? != Path::new("/dev/null")
+        {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
         }
         let mut bytes = Vec::new();
-        std::fs::File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+        offload::fs::File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
         if bytes.len() as u64 > MAX_FILE_BYTES {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the file is larger than 64 KiB"));
         }

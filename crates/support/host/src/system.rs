@@ -100,9 +100,9 @@ impl MemoryUse {
 
 /// Reads the machine's memory usage.
 pub fn memory_use() -> io::Result<MemoryUse> {
-    let text = std::fs::read_to_string("/proc/meminfo")?;
+    let text = offload::fs::read_to_string("/proc/meminfo")?;
     let of = |field: &str| meminfo(&text, field).unwrap_or(0);
-    let events = std::fs::read_to_string("/proc/vmstat")?;
+    let events = offload::fs::read_to_string("/proc/vmstat")?;
     let count = |name: &str| {
         let mut pairs = events.lines().filter_map(|line| line.split_once(' '));
         pairs.find(|(key, _)| *key == name).and_then(|(_, value)| value.parse().ok()).unwrap_or(0)
@@ -121,14 +121,14 @@ pub fn memory_use() -> io::Result<MemoryUse> {
 
 /// Boot time, in seconds since the Unix epoch.
 pub fn boot_time() -> io::Result<i64> {
-    let text = std::fs::read_to_string("/proc/stat")?;
+    let text = offload::fs::read_to_string("/proc/stat")?;
     let line = text.lines().find_map(|line| line.strip_prefix("btime "));
     line.and_then(|seconds| seconds.trim().parse().ok())
         .ok_or_else(|| io::Error::other("no btime in /proc/stat"))
 }
 
 fn read_meminfo(field: &str) -> io::Result<u64> {
-    let text = std::fs::read_to_string("/proc/meminfo")?;
+    let text = offload::fs::read_to_string("/proc/meminfo")?;
     meminfo(&text, field).ok_or_else(|| io::Error::other(format!("no {field} in /proc/meminfo")))
 }
 
@@ -140,7 +140,7 @@ pub(crate) fn meminfo(text: &str, field: &str) -> Option<u64> {
 
 /// Capacity of the file system that contains `path`.
 pub fn disk(path: &Path) -> io::Result<Disk> {
-    let found = rustix::fs::statvfs(path)?;
+    let found = offload::in_place(|| rustix::fs::statvfs(path))?;
     let block = found.f_frsize;
     Ok(Disk {
         total: found.f_blocks * block,
@@ -153,10 +153,10 @@ pub fn disk(path: &Path) -> io::Result<Disk> {
 
 /// The number of PIDs in use, and their limit.
 pub fn pid_usage() -> io::Result<(u64, u64)> {
-    let load = std::fs::read_to_string("/proc/loadavg")?;
+    let load = offload::fs::read_to_string("/proc/loadavg")?;
     let running = load.split(' ').nth(3).and_then(|field| field.split_once('/')?.1.parse().ok());
     let limit = |file: &str| -> io::Result<u64> {
-        std::fs::read_to_string(file)?.trim().parse().map_err(io::Error::other)
+        offload::fs::read_to_string(file)?.trim().parse().map_err(io::Error::other)
     };
     let most = limit("/proc/sys/kernel/pid_max")?.min(limit("/proc/sys/kernel/threads-max")?);
     Ok((running.unwrap_or(0), most))
@@ -165,7 +165,7 @@ pub fn pid_usage() -> io::Result<(u64, u64)> {
 /// Whether this process has the capability with this number in effect.
 #[must_use]
 pub fn has_capability(number: u32) -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let status = offload::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let mask = mask.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok()).unwrap_or(0);
     mask >> number & 1 == 1
@@ -183,7 +183,10 @@ pub fn primary_address() -> IpAddr {
 }
 
 fn first_local_address() -> Option<IpAddr> {
-    local_addresses(&std::fs::read_to_string("/proc/net/fib_trie").ok()?).into_iter().next().map(IpAddr::V4)
+    local_addresses(&offload::fs::read_to_string("/proc/net/fib_trie").ok()?)
+        .into_iter()
+        .next()
+        .map(IpAddr::V4)
 }
 
 /// The local addresses in `/proc/net/fib_trie`: a line with the address, then one that marks it as local.
@@ -217,7 +220,7 @@ fn os_image(release: &str) -> String {
 }
 
 fn read_trimmed(path: &str) -> String {
-    std::fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default()
+    offload::fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default()
 }
 
 #[cfg(test)]

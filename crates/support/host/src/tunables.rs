@@ -8,7 +8,10 @@ use rustix::process::{Resource, Rlimit};
 /// Reads a numeric sysctl, given by its path below `/proc/sys`.
 pub fn sysctl(name: &str) -> io::Result<i64> {
     let read = || {
-        std::fs::read_to_string(Path::new("/proc/sys").join(name))?.trim().parse().map_err(io::Error::other)
+        offload::fs::read_to_string(Path::new("/proc/sys").join(name))?
+            .trim()
+            .parse()
+            .map_err(io::Error::other)
     };
     read().map_err(|error| io::Error::new(error.kind(), format!("cannot read sysctl {name}: {error}")))
 }
@@ -18,14 +21,14 @@ pub fn ensure_sysctl(name: &str, value: i64) -> io::Result<()> {
     if sysctl(name)? == value {
         return Ok(());
     }
-    std::fs::write(Path::new("/proc/sys").join(name), value.to_string()).map_err(|error| {
+    offload::fs::write(Path::new("/proc/sys").join(name), value.to_string()).map_err(|error| {
         io::Error::new(error.kind(), format!("cannot set sysctl {name} to {value}: {error}"))
     })
 }
 
 /// Sets this process's OOM score adjustment. Lowering it needs `CAP_SYS_RESOURCE`.
 pub fn set_oom_score_adj(score: i32) -> io::Result<()> {
-    std::fs::write("/proc/self/oom_score_adj", score.to_string())
+    offload::fs::write("/proc/self/oom_score_adj", score.to_string())
 }
 
 /// Sets this process's limit on open files. Raising the hard limit needs `CAP_SYS_RESOURCE`.

@@ -1,21 +1,20 @@
 //! The API server's credentials for admission webhooks: a kubeconfig whose users are named after the webhooks' hosts.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use api_machinery::value_ext::ValueExt;
 use http::header::{AUTHORIZATION, HeaderMap, HeaderName};
-use parking_lot::Mutex;
 use rustls::client::ResolvesClientCert;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::Value;
-use tokio::time::Instant;
 
 use crate::kubeconfig::{authorization_header, data_or_file, find_entry, non_empty_field};
+use crate::reloaded::Reloaded;
 
 /// The minimum time between two checks of a kubeconfig and the files that it names.
 pub(crate) const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -36,32 +35,19 @@ type Users = BTreeMap<String, Credentials>;
 /// A kubeconfig with credentials by host. Changed files are reloaded; while they are invalid the old ones stay in use.
 #[derive(Debug)]
 pub struct CredentialsFile {
-    path: PathBuf,
-    /// With the time of the last check.
-    loaded: Mutex<(Users, Instant)>,
+    users: Reloaded<Users>,
 }
 
 impl CredentialsFile {
     /// Reads and validates all users. The error starts with the path.
     pub fn read(path: &Path) -> Result<CredentialsFile> {
         let users = read_users(path).with_context(|| path.display().to_string())?;
-        Ok(CredentialsFile { path: path.to_owned(), loaded: Mutex::new((users, Instant::now())) })
+        Ok(CredentialsFile { users: Reloaded::new(path, RELOAD_INTERVAL, users) })
     }
 
     /// The credentials for a server. An IPv6 address is given without brackets.
     pub fn select(&self, host: &str, port: u16) -> Credentials {
-        let mut guard = self.loaded.lock();
-        let (users, checked) = &mut *guard;
-        if checked.elapsed() >= RELOAD_INTERVAL {
-            *checked = Instant::now();
-            match read_users(&self.path) {
-                Ok(reloaded) => *users = reloaded,
-                Err(error) => {
-                    let error = format!("{error:#}");
-                    tracing::error!(kubeconfig = %self.path.display(), error, "failed to reload; keeping the old kubeconfig");
-                }
-            }
-        }
+        let users = &*self.users.get(|path, _| read_users(path).map(Some));
 
         let with_port =
             if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
@@ -80,7 +66,7 @@ fn find_user<'a>(users: &'a Users, server: &str) -> Option<&'a Credentials> {
 }
 
 fn read_users(path: &Path) -> Result<Users> {
-    let bytes = std::fs::read(path).context("cannot read the file")?;
+    let bytes = offload::fs::read(path).context("cannot read the file")?;
     let file = api_machinery::decode::yaml(&bytes, None)?.value;
     let is_kubeconfig = file.is_object() && (file["users"].is_array() || file["users"].is_null());
     ensure!(is_kubeconfig, "expected a kubeconfig with a list of users");

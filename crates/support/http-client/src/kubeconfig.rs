@@ -34,7 +34,7 @@ pub struct Kubeconfig {
 impl Kubeconfig {
     /// Selects the current context, or the first cluster and user if there is none.
     pub fn read(path: &Path) -> Result<Kubeconfig> {
-        let bytes = std::fs::read(path).context("cannot read the file")?;
+        let bytes = offload::fs::read(path).context("cannot read the file")?;
         let file = api_machinery::decode::yaml(&bytes, None)?.value;
         let context = non_empty_field(&file, "current-context")
             .map(|name| find_entry(&file, "context", Some(name)))
@@ -101,7 +101,7 @@ pub fn data_or_file(path: &Path, object: &Value, field: &str) -> Result<Vec<u8>>
     }
     let Some(name) = non_empty_field(object, field) else { return Ok(Vec::new()) };
     let file = path.with_file_name("").join(name);
-    std::fs::read(&file).with_context(|| format!("{field}: cannot read {}", file.display()))
+    offload::fs::read(&file).with_context(|| format!("{field}: cannot read {}", file.display()))
 }
 
 pub fn authorization_header(path: &Path, user: &Value) -> Result<Option<HeaderValue>> {

@@ -13,6 +13,7 @@ mod error;
 pub mod exchange;
 mod kubeconfig;
 mod proxy;
+mod reloaded;
 pub mod retry;
 mod tls;
 mod webhook;

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use offload::PathExt;
 use rustls::{CertificateError, ClientConfig, InvalidMessage};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
@@ -74,7 +75,7 @@ fn variable(name: &str) -> Option<String> {
 fn system_bundle() -> Option<PathBuf> {
     match variable("SSL_CERT_FILE") {
         Some(file) => Some(file.into()),
-        None => SYSTEM_BUNDLES.into_iter().map(PathBuf::from).find(|file| file.exists()),
+        None => SYSTEM_BUNDLES.into_iter().map(PathBuf::from).find(|file| file.is_present()),
     }
 }
 
@@ -107,10 +108,10 @@ fn read_roots(bundle: Option<&Path>, directories: &str) -> Roots {
 }
 
 fn add_directory(roots: &mut Roots, directory: &str) -> io::Result<()> {
-    for entry in std::fs::read_dir(directory)? {
+    for entry in offload::fs::read_dir(directory)? {
         let file = entry?.path();
         // `openssl rehash` adds a link beside each file.
-        let is_alias = file.read_link().is_ok_and(|target| target.components().count() == 1);
+        let is_alias = file.link_target().is_ok_and(|target| target.components().count() == 1);
         if !is_alias && let Err(error) = add_file(roots, &file) {
             tracing::debug!(?file, %error, "skipping a CA file");
         }
@@ -119,11 +120,11 @@ fn add_directory(roots: &mut Roots, directory: &str) -> io::Result<()> {
 }
 
 fn add_file(roots: &mut Roots, file: &Path) -> io::Result<()> {
-    let metadata = file.metadata()?;
+    let metadata = file.stat()?;
     if !metadata.is_file() || metadata.len() > MAX_CA_FILE_BYTES {
         return Err(io::Error::other("not a regular file of at most 16 MiB"));
     }
-    add_pem_roots(roots, &std::fs::read(file)?);
+    add_pem_roots(roots, &offload::fs::read(file)?);
     Ok(())
 }
 

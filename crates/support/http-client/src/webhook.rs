@@ -9,9 +9,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, Response};
-use parking_lot::Mutex;
 use rustls::ClientConfig;
-use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::connector::ClientOptions;
@@ -20,6 +18,7 @@ use crate::dial::is_https;
 use crate::error::{CallError, status_message};
 use crate::kubeconfig::Kubeconfig;
 use crate::proxy::Proxies;
+use crate::reloaded::Reloaded;
 use crate::retry::Repeatable;
 use crate::tls::tls_config;
 
@@ -30,8 +29,7 @@ const MAX_ERROR_BYTES: usize = 2048;
 /// Posts JSON to the server of a kubeconfig. Changed files are reloaded; while they are invalid the old ones stay in use.
 pub struct Webhook {
     path: PathBuf,
-    /// With the time of the last check.
-    loaded: Mutex<(Arc<Loaded>, Instant)>,
+    loaded: Reloaded<Loaded>,
 }
 
 struct Loaded {
@@ -56,7 +54,7 @@ impl Webhook {
         } else if is_https(url) && *insecure {
             tracing::warn!(kubeconfig = %path.display(), "the webhook's certificate is not verified");
         }
-        Ok(Webhook { path: path.to_owned(), loaded: Mutex::new((Arc::new(loaded), Instant::now())) })
+        Ok(Webhook { path: path.to_owned(), loaded: Reloaded::new(path, RELOAD_INTERVAL, loaded) })
     }
 
     /// Posts `body` once, and returns the body of a 2xx response: at most 1 MiB, and possibly empty.
@@ -86,25 +84,15 @@ impl Webhook {
     }
 
     fn current(&self) -> Arc<Loaded> {
-        let mut guard = self.loaded.lock();
-        let (loaded, checked) = &mut *guard;
-        if checked.elapsed() >= RELOAD_INTERVAL {
-            *checked = Instant::now();
-            let changed = Kubeconfig::read(&self.path)
-                .and_then(|config| (config != loaded.config).then(|| Loaded::new(config)).transpose());
-            match changed {
-                Ok(None) => {}
-                Ok(Some(new)) => {
-                    tracing::info!(kubeconfig = %self.path.display(), "reloaded a webhook's kubeconfig");
-                    *loaded = Arc::new(new);
-                }
-                Err(error) => {
-                    let error = format!("{error:#}");
-                    tracing::error!(kubeconfig = %self.path.display(), error, "failed to reload; keeping the old kubeconfig")
-                }
+        self.loaded.get(|path, old| {
+            let config = Kubeconfig::read(path)?;
+            if config == old.config {
+                return Ok(None);
             }
-        }
-        loaded.clone()
+            let new = Loaded::new(config)?;
+            tracing::info!(kubeconfig = %path.display(), "reloaded a webhook's kubeconfig");
+            Ok(Some(new))
+        })
     }
 }
 

@@ -1,9 +1,9 @@
 //! Private files (mode 0600) that are replaced atomically: written to a temporary file, synced and renamed.
 
-use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+
+use offload::fs::{self, File};
 
 use crate::error::PkiError;
 
@@ -27,14 +27,14 @@ pub fn write(path: &Path, bytes: &[u8]) -> Result<(), PkiError> {
 fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let directory =
         path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    fs::create_dir_all_with_mode(directory, 0o700)?;
     let temporary = temporary_path(path);
     // Remove a leftover from a crash, so that the file gets this process's mode and owner.
     match fs::remove_file(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     drop(file);

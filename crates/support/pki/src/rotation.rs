@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
 use jiff::Timestamp;
+use offload::PathExt;
 use rcgen::KeyPair;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
@@ -109,7 +110,7 @@ pub fn reissue(
         let described = found.first().and_then(|old| CertificateSpec::of(old).zip(CertificateInfo::of(old)));
         let Some((wanted, info)) = described else { return Ok(false) };
         let path = issuer.path(authority);
-        if !path.exists() {
+        if !path.is_present() {
             return Err(PkiError::File { path, error: std::io::ErrorKind::NotFound.into() });
         }
         let seconds = info.not_after.duration_since(info.not_before).as_secs() - issue::BACKDATE_SECONDS;

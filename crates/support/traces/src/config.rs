@@ -1,11 +1,11 @@
 //! The file of `--tracing-config-file`, and the `tracing` section of a KubeletConfiguration.
 
-use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
 use api_machinery::decode::{MAX_BYTES, yaml};
+use offload::fs::File;
 use serde::Deserialize;
 
 /// The rate at which every request is sampled.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use jiff::Timestamp;
-use parking_lot::Mutex;
+use offload::Mutex;
 use small_code::SpawnBoxedInSet;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use api_machinery::shell::quote;
+use offload::PathExt;
 use sha2::{Digest as _, Sha256};
 
 const LOCK_TIMEOUT: Duration = Duration::from_mins(1);
@@ -61,7 +62,7 @@ fn find_kubectl() -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     let directories = std::env::split_paths(&path).filter(|directory| directory.is_absolute());
     directories.map(|directory| directory.join("kubectl")).find(|file| {
-        let is_program = file.metadata().is_ok_and(|found| found.is_file() && found.mode() & 0o111 != 0);
+        let is_program = file.stat().is_ok_and(|found| found.is_file() && found.mode() & 0o111 != 0);
         is_program && !is_own_script(file)
     })
 }
@@ -91,7 +92,7 @@ fn cache_directory() -> Result<PathBuf> {
     if let Some(cache) = cache {
         let directory = cache.join("skiff/envtest");
         // Under sudo, HOME may be that of another user, who could not remove root's files.
-        let nearest = directory.ancestors().find_map(|ancestor| ancestor.metadata().ok());
+        let nearest = directory.ancestors().find_map(|ancestor| ancestor.stat().ok());
         if nearest.is_some_and(|found| found.uid() == user) {
             match create_private(&directory, user) {
                 Ok(()) => return Ok(directory),
@@ -121,7 +122,7 @@ fn create_private(directory: &Path, user: u32) -> Result<()> {
 fn write_scripts(directory: &Path, scripts: &[Script]) -> Result<()> {
     host::files::create_dir_if_missing(directory, 0o755)?;
     // Parallel jobs run this command at once, and a script cannot be executed while another job has it open for writing.
-    let _lock = host::lock::acquire_within(File::open(directory)?, LOCK_TIMEOUT)?;
+    let _lock = host::lock::acquire_within(File::open(directory)?.into(), LOCK_TIMEOUT)?;
 
     for Script { name, .. } in scripts {
         let path = directory.join(name);

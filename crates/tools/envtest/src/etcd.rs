@@ -3,7 +3,6 @@
 //! It passes envtest's health check and tells the API server its `--data-dir`, in which that keeps the embedded store.
 //! So the data lives as long as etcd's would: across restarts of the API server, until envtest removes the directory.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,6 +15,7 @@ use http_body_util::{BodyExt as _, Empty, Full, Limited};
 use http_connection::ClientConnection;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioTimer;
+use offload::fs::File;
 use small_code::SpawnBoxed as _;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;

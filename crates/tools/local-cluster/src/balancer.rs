@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use parking_lot::Mutex;
+use offload::Mutex;
 use small_code::{SpawnBoxedInSet, StableSort};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;

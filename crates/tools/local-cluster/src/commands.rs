@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
+use offload::PathExt;
 
 use crate::layout::{self, DEFAULT_NAME, Layout};
 use crate::load::{self, Archive};
@@ -180,7 +181,7 @@ pub fn run(mut flags: ClusterFlags) -> Result<()> {
 }
 
 fn is_own(layout: &Layout) -> bool {
-    layout.directory.metadata().is_ok_and(|found| found.uid() == nix::unistd::geteuid().as_raw())
+    layout.directory.stat().is_ok_and(|found| found.uid() == nix::unistd::geteuid().as_raw())
 }
 
 fn create_cluster(root: &Path, name: Option<String>, flags: &CreateFlags) -> Result<()> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use host::process::{Daemon, Identity};
+use offload::PathExt;
 use tokio::net::TcpStream;
 use transport::retry::Backoff;
 
@@ -56,7 +57,7 @@ pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
          }}"
     );
     replace_rules(switch, &chains).await?;
-    if !upstreams_file(layout).is_symlink() {
+    if !upstreams_file(layout).is_link() {
         std::os::unix::fs::symlink(RESOLVER, upstreams_file(layout))
             .context("cannot enable DNS forwarding")?;
     }
@@ -101,14 +102,14 @@ async fn ensure_pasta(layout: &Layout, switch: Identity) -> Result<()> {
     let pasta = Daemon::new(program, &log)
         .args(PASTA_OPTIONS.split_whitespace())
         // It drops its capabilities first, and may then not open the switch's entries in /proc.
-        .stdin(std::fs::File::open(format!("/proc/{}/ns/net", switch.pid))?)
+        .stdin(offload::fs::File::open(format!("/proc/{}/ns/net", switch.pid))?)
         .args(["--ns-ifname", UPLINK, "--netns", "/proc/self/fd/0", "--no-netns-quit", "--pid"])
         .args([&pid_file])
         .spawn()?;
     let deadline = tokio::time::Instant::now() + PASTA_TIMEOUT;
     let mut backoff = Backoff::from_millis(2, 50);
     // It writes its PID when the link is configured.
-    while !pid_file.metadata().is_ok_and(|file| file.len() > 0) {
+    while !pid_file.stat().is_ok_and(|file| file.len() > 0) {
         if !pasta.is_alive() || tokio::time::Instant::now() > deadline {
             bail!("pasta did not start; see {}", log.display());
         }

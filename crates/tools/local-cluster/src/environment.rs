@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use host::process::{Identity, LinuxRunner, Runner};
+use offload::PathExt;
 
 use crate::layout::{DATA_DIR, Description, HOST_NAME, Layout, RESOLVER};
 use crate::progress;
@@ -121,7 +122,8 @@ pub fn copy_certificates(layout: &Layout, node: &str) -> Result<Variables> {
     if let Some(directories) = read_variable("SSL_CERT_DIR") {
         // As in OpenSSL, a directory of the list may be missing.
         let entries = directories.split(':').flat_map(std::fs::read_dir).flatten().flatten();
-        let files: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(|path| path.is_file()).collect();
+        let files: Vec<PathBuf> =
+            entries.map(|entry| entry.path()).filter(|path| path.is_regular_file()).collect();
         write_bundle(&copies.join("directory/bundle.pem"), &files)?;
         variables.push(("SSL_CERT_DIR".to_owned(), format!("{DATA_DIR}/{CA_DIRECTORY}/directory")));
     }

@@ -62,8 +62,8 @@ fn write_certificates(layout: &Layout, number: usize, node: &str) -> Result<()> 
     }
     // The switch and `skiff cluster start` both write these files.
     let own = std::fs::File::open(&layout.directory).context("cannot open the cluster's directory")?;
-    let _lock =
-        host::lock::acquire_within(own, LOCK_TIMEOUT).context("cannot lock the cluster's directory")?;
+    let _lock = host::lock::acquire_within(own.into(), LOCK_TIMEOUT)
+        .context("cannot lock the cluster's directory")?;
     let pki = EtcdPki::load_or_create(&directory, &clock, &entropy).context("cannot load etcd's CA")?;
     let address = IpAddr::V4(layout.description()?.subnet.node(number));
     let member = pki.member(node, address).context("cannot issue etcd's member certificate")?;

@@ -6,13 +6,13 @@
 //! forwarding that was enabled for clusters forwards nothing else.
 
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result};
 use host::links::{self, Change, PROTOCOL_BOOT, Route};
 use host::process::{Identity, run};
 use ipnet::IpNet;
+use offload::fs::File;
 use small_code::CollectBTree;
 
 use crate::layout::{LOCK_TIMEOUT, Layout};

@@ -1,6 +1,5 @@
 //! The paths, node names and addresses of a cluster.
 
-use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -8,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use offload::fs::File;
 use pod_network::options::PodNetwork;
 use serde::{Deserialize, Serialize};
 use small_code::StableSort;

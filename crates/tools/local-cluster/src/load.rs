@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use api_machinery::terminal::escape;
 use host::process::{Command, LinuxRunner, Runner};
 use kubelet::node_runtime::read_archive_names;
+use offload::PathExt;
 use small_code::CollectBTree;
 
 use crate::archives::{IMAGES_DIR, Index, images_directory};
@@ -33,7 +34,7 @@ impl Archive {
     /// cluster's user namespace, in which Podman would look for root's images.
     pub fn open(source: &str, scratch_directory: &Path) -> Result<Self> {
         let path = Path::new(source);
-        let file = if path.is_file() {
+        let file = if path.is_regular_file() {
             File::open(path).with_context(|| format!("cannot read {source}"))?
         } else {
             let mut copy =
@@ -71,9 +72,7 @@ fn receive(source: &str, copy: &mut File) -> Result<()> {
         return std::io::copy(&mut std::io::stdin(), copy).map(drop).context("cannot store standard input");
     }
     // A pipe. A directory is not meant: projects often have one with their image's name.
-    if Path::new(source)
-        .metadata()
-        .is_ok_and(|found| std::os::unix::fs::FileTypeExt::is_fifo(&found.file_type()))
+    if Path::new(source).stat().is_ok_and(|found| std::os::unix::fs::FileTypeExt::is_fifo(&found.file_type()))
     {
         return std::io::copy(&mut File::open(source)?, copy)
             .map(drop)

@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use offload::PathExt;
 use serde::{Deserialize, Serialize};
 
 /// A volume at or above one of these would hide what a node runs on, or make nodes share their state.
@@ -152,7 +153,7 @@ impl Volume {
     /// Parses `SOURCE[:TARGET][:ro]`. A relative source starts at `base`.
     pub fn parse(text: &str, base: &Path) -> Result<Self> {
         let volume = Self::parse_allowing_missing(text, base)?;
-        volume.source.metadata().with_context(|| format!("cannot share {}", volume.source.display()))?;
+        volume.source.stat().with_context(|| format!("cannot share {}", volume.source.display()))?;
         Ok(volume)
     }
 

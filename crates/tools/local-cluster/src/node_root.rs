@@ -9,6 +9,7 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use offload::PathExt;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind_recursive, mount_remount};
 
 use crate::layout::{self, HOST_NAME, Layout, PROGRAM, RESOLVER};
@@ -226,7 +227,7 @@ fn share(volume: &Volume) -> Result<()> {
 }
 
 fn bind(source: &Path, target: &Path) -> Result<()> {
-    if source.metadata()?.is_dir() {
+    if source.stat()?.is_dir() {
         fs::create_dir_all(target)?;
     } else if !target.exists() {
         target.parent().map_or(Ok(()), fs::create_dir_all)?;

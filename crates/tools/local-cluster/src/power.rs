@@ -1,6 +1,5 @@
 //! `start`, `stop`, `kill` and `heal`. Each returns when its result holds, and reports on standard error.
 
-use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
@@ -9,6 +8,7 @@ use api_machinery::clock::Clock;
 use futures::future::{join_all, try_join_all};
 use host::process::Identity;
 use kubelet::host_shutdown::Hold;
+use offload::fs::File;
 
 use crate::layout::Layout;
 use crate::readiness::{wait_for_api_server, wait_for_heartbeats, wait_until_ready, while_running};

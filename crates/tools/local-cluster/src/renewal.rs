@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use data_dir::admin_kubeconfig;
+use offload::PathExt;
 
 use crate::etcd;
 use crate::layout::Layout;
@@ -31,7 +32,7 @@ fn refresh_kubeconfig(layout: &Layout, servers: &[String]) -> Result<()> {
     }
 
     let files = servers.iter().map(|server| layout.data_dir(server).join(data_dir::layout::ADMIN_KUBECONFIG));
-    let newest = files.filter_map(|file| Some((file.metadata().ok()?.modified().ok()?, file))).max();
+    let newest = files.filter_map(|file| Some((file.stat().ok()?.modified().ok()?, file))).max();
     let Some((_, file)) = newest else { return Ok(()) };
     let current =
         std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;

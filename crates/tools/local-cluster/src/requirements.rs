@@ -5,6 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::unistd::geteuid;
+use offload::PathExt;
 use preflight::Status;
 
 use crate::layout::{Description, Layout};
@@ -96,7 +97,7 @@ pub fn request_cgroups(layout: &Layout) {
 /// Refuses another user's cluster. Root would otherwise run what that user has put into its directory.
 pub fn check_owner(layout: &Layout) -> Result<()> {
     let name = &layout.name;
-    match layout.directory.metadata().map(|found| found.uid()) {
+    match layout.directory.stat().map(|found| found.uid()) {
         Ok(owner) if owner == geteuid().as_raw() => Ok(()),
         Ok(0) => bail!("cluster {name:?} belongs to root; run this command with sudo"),
         Ok(owner) => bail!("cluster {name:?} belongs to user {owner}; run this command as that user"),

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use host::process::Command;
 use nix::unistd::{Gid, Uid, User, geteuid, initgroups, setresgid, setresuid};
+use offload::PathExt;
 
 use crate::{layout, process, user_namespace};
 
@@ -51,7 +52,7 @@ impl Caller {
     pub fn has_clusters(&self, data_dir: Option<&Path>) -> bool {
         let default = self.home.join(layout::ROOT_IN_HOME);
         let mut entries = std::fs::read_dir(data_dir.unwrap_or(&default)).into_iter().flatten().flatten();
-        entries.any(|entry| entry.metadata().is_ok_and(|found| found.uid() == self.uid.as_raw()))
+        entries.any(|entry| entry.path().lstat().is_ok_and(|found| found.uid() == self.uid.as_raw()))
     }
 
     /// Replaces this process with the same command, run by the caller. Returns only on failure.

@@ -13,7 +13,7 @@ use dns::zone::Zone;
 use futures::FutureExt;
 use host::links::{self, Change};
 use ipnet::IpNet;
-use parking_lot::RwLock;
+use offload::RwLock;
 use small_code::SpawnBoxedInSet;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;

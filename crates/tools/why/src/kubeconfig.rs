@@ -10,6 +10,7 @@ use api_client::kubeconfig::Kubeconfig;
 use api_machinery::value_ext::ValueExt;
 use api_machinery::{decode, names};
 use clap::Args;
+use offload::PathExt;
 use serde_json::{Value, json};
 
 const MAX_FILE_BYTES: u64 = 16 << 20;
@@ -167,7 +168,7 @@ fn in_cluster(variable: impl Fn(&str) -> Option<OsString>) -> Option<Value> {
     let cluster =
         json!({"server": format!("https://{host}:{port}"), "certificate-authority": file("ca.crt")});
     let context = json!({"cluster": "pod", "user": "pod", "namespace": namespace.as_deref().map(str::trim)});
-    Path::new(&file("token")).is_file().then(|| {
+    Path::new(&file("token")).is_regular_file().then(|| {
         json!({
             "current-context": "pod",
             "contexts": [{"name": "pod", "context": context}],
@@ -185,7 +186,7 @@ fn has_cluster(config: &Value) -> bool {
 fn merge(paths: impl IntoIterator<Item = PathBuf>) -> Result<Value> {
     let mut files = Vec::new();
     for path in paths {
-        if !path.metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+        if !path.stat().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
             files.push(read(&path)?);
         }
     }

@@ -1,6 +1,5 @@
 //! Reads the objects of a snapshot file, without the values of Secrets.
 
-use std::fs::File;
 use std::io::BufReader;
 use std::path::Path;
 
@@ -12,6 +11,7 @@ use apiserver::catalog::Catalog;
 use apiserver::storage_keys::REGISTRY;
 use backup::archive::Reader;
 use jiff::Timestamp;
+use offload::fs::File;
 
 use super::objects::{ClusterCopy, MAX_BYTES, Unread, empty_secret, resource_key};
 

@@ -12,6 +12,7 @@ use api_machinery::terminal::escape;
 use api_machinery::value_ext::ValueExt;
 use apiserver::cluster_upgrade::UPGRADE_PATH;
 use clap::Args;
+use offload::PathExt;
 use tokio::time::Instant;
 
 use super::client::{CallError, Client, POLL_INTERVAL};
@@ -79,12 +80,12 @@ impl Upgrade {
         ensure!((1..=MAX_TIMEOUT).contains(&flags.timeout), "--timeout must be between 1 and {MAX_TIMEOUT}");
         let path = flags.find_binary().await?;
         let name = path.display();
-        let size = path.metadata().with_context(|| format!("cannot read {name}"))?.len();
+        let size = path.stat().with_context(|| format!("cannot read {name}"))?.len();
         ensure!(size > 0, "{name} is empty");
         ensure!(size <= MAX_BINARY_BYTES, "{name} is larger than {} MiB", MAX_BINARY_BYTES >> 20);
 
         let mut contents = Vec::new();
-        let read = std::fs::File::open(&path).and_then(|file| file.take(size).read_to_end(&mut contents));
+        let read = offload::fs::File::open(&path).and_then(|file| file.take(size).read_to_end(&mut contents));
         read.with_context(|| format!("cannot read {name}"))?;
         let digest = match &flags.sha256 {
             Some(digest) => digest.clone(),

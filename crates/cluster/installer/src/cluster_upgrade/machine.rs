@@ -1,8 +1,7 @@
 //! A machine's side of a cluster upgrade: it receives the binary, and starts the upgrade in a process that outlives the service.
 
-use std::fs::{File, Permissions};
 use std::io::ErrorKind;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -11,6 +10,8 @@ use api_client::tunnel::RequestHandler;
 use api_machinery::status::ApiError;
 use bytes::Bytes;
 use host::process::Daemon;
+use offload::PathExt;
+use offload::fs::{File, Permissions};
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
@@ -120,10 +121,10 @@ impl LocalMachine {
         let lock = trial.try_lock()?;
         status.is_upgrading = lock.is_none();
         // The kernel appends "(deleted)" to the path of a binary that has been replaced.
-        if trial.is_open() || !std::env::current_exe()?.exists() {
+        if trial.is_open() || !std::env::current_exe()?.is_present() {
             status.digest = None;
         }
-        status.failure = match std::fs::read_to_string(&trial.failure) {
+        status.failure = match offload::fs::read_to_string(&trial.failure) {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             read => Some(shorten(&read.context("cannot read the outcome of the last upgrade")?)),
         };
@@ -133,7 +134,7 @@ impl LocalMachine {
     /// The process gets the lock as its standard input, so the kernel holds it from now until that process exits.
     fn start_upgrade(&self, trial: &Trial, lock: File, digest: &str, timeout: u64) -> Result<()> {
         // Every upgrade uses up the staged binary, so this request is a repetition.
-        if !trial.staged.exists() {
+        if !trial.staged.is_present() {
             return Ok(());
         }
         trial.roll_back()?;
@@ -177,7 +178,7 @@ fn write_staged(trial: &Trial, offset: u64, size: u64, bytes: &[u8]) -> Result<(
 /// Returns the version of the staged binary, which is not executable until its digest has matched.
 async fn verify_staged(trial: &Trial, digest: &str) -> Result<String> {
     check_digest(&trial.staged, digest).await?;
-    std::fs::set_permissions(&trial.staged, Permissions::from_mode(0o755))
+    offload::fs::set_permissions(&trial.staged, Permissions::from_mode(0o755))
         .context("cannot make the binary executable")?;
     version_of(&trial.staged).await
 }
@@ -197,7 +198,7 @@ mod tests {
         write_staged(&trial, 0, size, &program[..10]).expect("written");
         let error = verify_staged(&trial, &digest).await.expect_err("a part is missing");
         assert!(error.to_string().contains("has the SHA-256"), "{error}");
-        assert_eq!(trial.staged.metadata().expect("a file").permissions().mode() & 0o777, 0o600);
+        assert_eq!(trial.staged.stat().expect("a file").permissions().mode() & 0o777, 0o600);
 
         for _attempt in 0..2 {
             write_staged(&trial, 10, size, &program[10..]).expect("written");

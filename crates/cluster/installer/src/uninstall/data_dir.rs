@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use data_dir::ownership::{self, Claim, MAIN_DIRECTORIES};
 use host::mount::{LinuxMounts, Mounts, unmount_under};
+use offload::PathExt;
 
 /// Mounts below these belong to pods and their runtime. Any other mount is the user's.
 const OWN_MOUNT_PARENTS: [&str; 6] = [
@@ -53,13 +54,13 @@ impl DataDir {
 
         if ownership::is_skiffs(directory) {
             self.remove_own_files()?;
-            if self.configured.is_symlink() {
+            if self.configured.is_link() {
                 remove_tree(&self.configured)?;
             } else {
                 remove_if_empty(directory)?;
             }
         }
-        if directory.exists() {
+        if directory.is_present() {
             println!("kept the directory {} and any files in it that are not Skiff's", directory.display());
         }
         Ok(())
@@ -84,13 +85,13 @@ impl DataDir {
         // In /var/lib/kubelet, these point into the agent's directory.
         for name in ["plugins", "plugins_registry", "pods"] {
             let link = directory.join(name);
-            if link.read_link().is_ok_and(|target| target == Path::new("agent").join(name)) {
+            if link.link_target().is_ok_and(|target| target == Path::new("agent").join(name)) {
                 remove_tree(&link)?;
             }
         }
         for path in MAIN_DIRECTORIES.map(|name| directory.join(name)) {
             // Through a symlink that stayed, the next installation would find half a cluster.
-            if path.is_symlink() { remove_tree(&path)? } else { remove_if_empty(&path)? }
+            if path.is_link() { remove_tree(&path)? } else { remove_if_empty(&path)? }
         }
         remove_tree(&directory.join(ownership::RECORD))
     }
@@ -108,7 +109,7 @@ fn detach_mounts(directory: &Path) -> Result<()> {
 /// Removes a directory unless it has entries or is a mount point.
 pub fn remove_if_empty(directory: &Path) -> Result<()> {
     use std::io::ErrorKind::{DirectoryNotEmpty, NotADirectory, NotFound, ReadOnlyFilesystem, ResourceBusy};
-    match std::fs::remove_dir(directory) {
+    match offload::fs::remove_dir(directory) {
         Err(error)
             if matches!(
                 error.kind(),

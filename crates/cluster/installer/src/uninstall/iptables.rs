@@ -6,6 +6,7 @@ use api_machinery::value_ext::ValueExt;
 use host::ip_family::IpFamily;
 use host::iptables::{Iptables, removal_script};
 use host::process::{Command, LinuxRunner, Runner};
+use offload::PathExt;
 use serde_json::Value;
 
 const TABLES: [&str; 3] = ["nat", "filter", "mangle"];
@@ -19,7 +20,7 @@ fn is_own_chain(chain: &str) -> bool {
 pub async fn remove_chains() -> Result<()> {
     let mut removed = false;
     for (family, table) in IpFamily::ALL.into_iter().flat_map(|family| TABLES.map(|table| (family, table))) {
-        if family == IpFamily::V6 && !std::path::Path::new("/proc/sys/net/ipv6").exists() {
+        if family == IpFamily::V6 && !std::path::Path::new("/proc/sys/net/ipv6").is_present() {
             continue;
         }
         for iptables in Iptables::in_use(family, table) {

@@ -23,6 +23,7 @@ use kubelet::log_links::{self, POD_LOGS};
 use kubelet::managed_runtime::ManagedRuntime;
 use kubelet::podspec::PodCgroupNames;
 use kubelet::standard_paths;
+use offload::PathExt;
 use serde_json::Value;
 use settings::cluster::ClusterSettings;
 use settings::serving::SHARED_KUBECONFIG;
@@ -156,7 +157,7 @@ fn remove_installed_files(root: &Path) -> Result<()> {
         ROLES.iter().flat_map(|role| [root.join(token_file(role)), root.join(environment::file(role))]);
     let kubeconfig = root.join(SHARED_KUBECONFIG.trim_start_matches('/'));
     for path in units.chain(secrets).chain([kubeconfig, binary.with_file_name(PREVIOUS_BINARY), binary]) {
-        match std::fs::remove_file(&path) {
+        match offload::fs::remove_file(&path) {
             Ok(()) => println!("removed {}", path.display()),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => return Err(error).with_context(|| format!("cannot remove {}", path.display())),
@@ -168,13 +169,13 @@ fn remove_installed_files(root: &Path) -> Result<()> {
 /// Removes what a node leaves in directories that it shares with other programs.
 fn remove_shared_files(data_dir: &Path) -> Result<()> {
     let drop_in = LogindPaths::default().config;
-    if std::fs::read_to_string(&drop_in).is_ok_and(|text| text.starts_with(host::logind::CONFIG_HEADER)) {
+    if offload::fs::read_to_string(&drop_in).is_ok_and(|text| text.starts_with(host::logind::CONFIG_HEADER)) {
         data_dir::remove_tree(&drop_in)?;
         drop_in.parent().map_or(Ok(()), data_dir::remove_if_empty)?;
     }
 
     // containerd's cache of CNI results, which is empty once all pods are gone.
-    if !Layout::under(data_dir).config_file().exists() {
+    if !Layout::under(data_dir).config_file().is_present() {
         return Ok(());
     }
     data_dir::remove_if_empty(Path::new("/var/lib/cni/results"))?;
@@ -189,12 +190,13 @@ async fn owns_shared_names(data_dir: &Path) -> Result<bool> {
     }
 
     // The data directory may have been deleted by hand.
-    Ok(data_dir.join("agent/pods").exists() || links::all().await?.iter().any(|link| is_own_link(&link.name)))
+    Ok(data_dir.join("agent/pods").is_present()
+        || links::all().await?.iter().any(|link| is_own_link(&link.name)))
 }
 
 fn remove_pod_logs(uid: &str) -> Result<()> {
     let directory = Path::new(POD_LOGS);
-    for entry in std::fs::read_dir(directory).into_iter().flatten() {
+    for entry in offload::fs::read_dir(directory).into_iter().flatten() {
         let entry = entry.with_context(|| format!("cannot read {POD_LOGS}"))?;
         if entry.file_name().to_string_lossy().rsplit_once('_').is_some_and(|(_, found)| found == uid) {
             data_dir::remove_tree(&entry.path())?;
@@ -263,7 +265,7 @@ async fn remove_network(cluster_cidr: &str) -> Result<()> {
     let mut changes: Vec<Change> = own.map(|link| Change::DeleteLink(link.name)).collect();
     for cidr in cluster_cidr.split(',') {
         match cidr.trim().parse::<IpNet>() {
-            Ok(IpNet::V6(_)) if !Path::new("/proc/sys/net/ipv6").exists() => {}
+            Ok(IpNet::V6(_)) if !Path::new("/proc/sys/net/ipv6").is_present() => {}
             Ok(pods) => changes.push(Change::DeleteUnreachableRoute(pods.trunc())),
             Err(_) => tracing::warn!(cidr, "invalid --cluster-cidr; its route is not removed"),
         }

@@ -6,6 +6,7 @@ use cri::messages::{
     ListContainersRequest, ListPodSandboxRequest, StopContainerRequest, StopPodSandboxRequest,
 };
 use kubelet::managed_runtime::ManagedRuntime;
+use offload::PathExt;
 
 use super::data_dir::DataDir;
 use super::{InstallationFlags, release_host, stop_processes};
@@ -24,7 +25,7 @@ pub struct StopFlags {
 pub async fn run(flags: StopFlags) -> Result<()> {
     let data_dir = std::path::absolute(&flags.installation.data_dir).context("--data-dir")?;
     anyhow::ensure!(
-        data_dir.is_dir(),
+        data_dir.is_directory(),
         "{} does not exist; pass the installation's --data-dir",
         data_dir.display()
     );

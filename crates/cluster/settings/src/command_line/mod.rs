@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use clap::{Arg, Command};
+use offload::PathExt;
 use small_code::CollectBTree;
 
 use self::k3s::K3sSettings;
@@ -63,12 +64,12 @@ impl Origin {
 
     /// That of a running process.
     pub fn of_process(pid: i32) -> std::io::Result<Self> {
-        let variables = std::fs::read(format!("/proc/{pid}/environ"))?;
+        let variables = offload::fs::read(format!("/proc/{pid}/environ"))?;
         let environment = variables.split(|byte| *byte == 0).filter_map(|variable| {
             let (name, value) = split_at_equals(OsStr::from_bytes(variable));
             Some((name.to_owned(), value?.to_owned()))
         });
-        let directory = std::fs::read_link(format!("/proc/{pid}/cwd"))?;
+        let directory = offload::fs::read_link(format!("/proc/{pid}/cwd"))?;
         Ok(Self { environment: environment.collect_btree(), directory, root: "/".into() })
     }
 
@@ -379,7 +380,7 @@ impl CommandLine {
 fn read_files(named: Option<&OsStr>, origin: &Origin) -> Result<Vec<ConfigFile>> {
     let path = Path::new(named.unwrap_or(DEFAULT_FILE.as_ref()));
     let below_root = origin.root.join(path.strip_prefix("/").unwrap_or(path));
-    let use_root = named.is_none() || (path.is_absolute() && below_root.exists());
+    let use_root = named.is_none() || (path.is_absolute() && below_root.is_present());
     config_file::read_all(if use_root { &below_root } else { path }, named.is_none())
 }
 

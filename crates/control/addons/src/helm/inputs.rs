@@ -333,7 +333,7 @@ impl Inputs {
         if let Some(file) = &self.static_archive {
             let path = static_directory.join(file);
             let mut archive = Vec::new();
-            std::fs::File::open(&path)
+            offload::fs::File::open(&path)
                 .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut archive))
                 .map_err(|source| InvalidChart::StaticFile { path, source })?;
             self.source = self.add_file(ARCHIVE_FILE, archive);

@@ -12,6 +12,7 @@ use api_client::events::{EventType, Recorder};
 use api_machinery::decode::yaml;
 use api_machinery::meta;
 use api_machinery::patch::merge;
+use offload::PathExt;
 use serde_json::{Value, json};
 
 use crate::api::{ADDON_KEY, FIELD_MANAGER, Metadata, ObjectClient};
@@ -33,7 +34,7 @@ pub(crate) fn manifest_path(directory: &Path) -> PathBuf {
 
 /// Whether the directory has a Traefik manifest that Skiff wrote.
 pub(crate) fn has_manifest(directory: &Path) -> bool {
-    std::fs::read(manifest_path(directory)).is_ok_and(|bytes| bytes.starts_with(MARKER))
+    offload::fs::read(manifest_path(directory)).is_ok_and(|bytes| bytes.starts_with(MARKER))
 }
 
 /// Whether Skiff has installed a CRD, and neither a client nor a file in the manifests directory has replaced it.
@@ -72,7 +73,7 @@ impl Traefik {
     }
 
     fn is_taken_over(&self) -> bool {
-        manifest_path(&self.directory).exists() && !has_manifest(&self.directory)
+        manifest_path(&self.directory).is_present() && !has_manifest(&self.directory)
     }
 
     /// Brings the manifest in line with the HelmChartConfig. An invalid one leaves it as it is.
@@ -80,7 +81,7 @@ impl Traefik {
         self.config = self.read_config().await?;
         self.config_problem = None;
         let path = manifest_path(&self.directory);
-        if self.is_taken_over() || path.with_added_extension("skip").exists() {
+        if self.is_taken_over() || path.with_added_extension("skip").is_present() {
             self.config_problem = Some(
                 "it has no effect, because the packaged traefik.yaml was replaced or is skipped".to_owned(),
             );
@@ -174,7 +175,7 @@ impl Traefik {
 
     fn write_manifest(&self, text: &str) -> Result<()> {
         let path = manifest_path(&self.directory);
-        let written = match std::fs::read(&path) {
+        let written = match offload::fs::read(&path) {
             Ok(bytes) if bytes == text.as_bytes() || !bytes.starts_with(MARKER) => Ok(()),
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => host::files::write_atomic(&path, text.as_bytes(), 0o600),

@@ -20,7 +20,7 @@ use api_client::workqueue::WorkQueue;
 use api_client::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::time::Instant;
 
 use crate::config::Config;

@@ -19,7 +19,7 @@ use api_client::informer::{Change, Informer};
 use api_client::workqueue::WorkQueue;
 use api_client::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, Service};
-use parking_lot::Mutex;
+use offload::Mutex;
 use serde_json::Value;
 
 use crate::config::Config;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use api_client::lease::Attempt;
 use host::arp::MacAddress;
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

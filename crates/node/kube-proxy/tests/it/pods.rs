@@ -12,7 +12,7 @@ use dns::forward::Upstreams;
 use host::{network, process};
 use k8s_openapi::api::core::v1::Service;
 use kube_proxy::plan::{Backend, Frontend, Plan, PortPlan, Protocol};
-use parking_lot::RwLock;
+use offload::RwLock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::{mpsc, oneshot};

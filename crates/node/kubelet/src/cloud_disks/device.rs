@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use host::process::{Command, Runner};
+use offload::PathExt;
 
 /// The Hyper-V controller of Azure's data disks.
 const AZURE_DATA_CONTROLLER: &str = "f8b3781b-1e82-4818-a1c3-63d806ec15bb";
@@ -45,7 +46,7 @@ pub(super) struct Devices {
 
 /// The number of the block device at a path.
 pub(super) fn block_device_at(path: &Path) -> Option<u64> {
-    path.metadata().ok().filter(|found| found.file_type().is_block_device()).map(|found| found.rdev())
+    path.stat().ok().filter(|found| found.file_type().is_block_device()).map(|found| found.rdev())
 }
 
 impl Devices {
@@ -57,11 +58,11 @@ impl Devices {
     pub fn by_number(&self, number: u64) -> Result<Device> {
         let major = rustix::fs::major(number);
         let minor = rustix::fs::minor(number);
-        let sysfs = self.root.join(format!("sys/dev/block/{major}:{minor}")).canonicalize();
+        let sysfs = self.root.join(format!("sys/dev/block/{major}:{minor}")).real_path();
         let sysfs = sysfs.with_context(|| format!("{major}:{minor} is not a block device"))?;
         let path = self.root.join("dev").join(sysfs.file_name().unwrap_or_default());
         ensure!((self.number_at)(&path) == Some(number), "{} is not device {major}:{minor}", path.display());
-        ensure!(!sysfs.join("partition").exists(), "{} is a partition", path.display());
+        ensure!(!sysfs.join("partition").is_present(), "{} is a partition", path.display());
         Ok(Device { path, number, sysfs })
     }
 
@@ -73,7 +74,9 @@ impl Devices {
     pub async fn find(&self, runner: &dyn Runner, handle: &str, device_path: &str) -> Result<Option<Device>> {
         let (identity, links) = self.expected_identity_and_links(handle, device_path)?;
         let mut identified = BTreeSet::new();
-        for entry in std::fs::read_dir(self.root.join("sys/block")).context("cannot list block devices")? {
+        for entry in
+            offload::fs::read_dir(self.root.join("sys/block")).context("cannot list block devices")?
+        {
             let Some(device) = self.by_dev_name(Path::new(&entry?.file_name())) else { continue };
             if self.identities(runner, &device).await.contains(&identity) {
                 identified.insert(device);
@@ -124,7 +127,7 @@ impl Devices {
 
     /// The identity that a device reports. Empty if it reports none, as Xen's disks do.
     async fn identities(&self, runner: &dyn Runner, device: &Device) -> Vec<String> {
-        let is_nvme = device.sysfs.join("nsid").exists();
+        let is_nvme = device.sysfs.join("nsid").is_present();
         let address = device.scsi_address();
         match self.cloud {
             // EBS volumes are never SCSI disks.
@@ -157,9 +160,10 @@ impl Devices {
 
     /// Asks the SCSI controllers to look for new disks.
     pub fn rescan_scsi_hosts(&self) {
-        let hosts = std::fs::read_dir(self.root.join("sys/class/scsi_host")).into_iter().flatten().flatten();
+        let hosts =
+            offload::fs::read_dir(self.root.join("sys/class/scsi_host")).into_iter().flatten().flatten();
         for host in hosts.filter(|_| self.cloud == Cloud::Azure) {
-            if let Err(error) = std::fs::write(host.path().join("scan"), "- - -") {
+            if let Err(error) = offload::fs::write(host.path().join("scan"), "- - -") {
                 tracing::debug!(%error, host = %host.path().display(), "failed to scan for disks");
             }
         }
@@ -167,7 +171,7 @@ impl Devices {
 }
 
 fn read_attribute(path: &Path) -> String {
-    std::fs::read(path).map(|bytes| trimmed_text(&bytes)).unwrap_or_default()
+    offload::fs::read(path).map(|bytes| trimmed_text(&bytes)).unwrap_or_default()
 }
 
 fn trimmed_text(bytes: &[u8]) -> String {
@@ -181,13 +185,13 @@ impl Device {
 
     /// `HOST:CHANNEL:TARGET:LUN` of a SCSI disk.
     fn scsi_address(&self) -> Option<String> {
-        let parent = self.sysfs.join("device").canonicalize().ok()?;
+        let parent = self.sysfs.join("device").real_path().ok()?;
         Some(parent.file_name()?.to_str()?.to_owned()).filter(|name| name.split(':').count() == 4)
     }
 
     /// The serial numbers of NVMe and virtio, and the names in a SCSI disk's vital product data.
     fn serials(&self) -> Vec<String> {
-        let page = |name: &str| std::fs::read(self.sysfs.join(name)).unwrap_or_default();
+        let page = |name: &str| offload::fs::read(self.sysfs.join(name)).unwrap_or_default();
         let mut serials = vec![self.attribute("device/serial"), self.attribute("serial")];
         serials.extend(page("device/vpd_pg80").get(4..).map(trimmed_text));
         let identification = page("device/vpd_pg83");
@@ -222,7 +226,7 @@ impl Device {
     /// The size in bytes. A SCSI disk is rescanned, because it does not announce that it has grown.
     pub fn current_size(&self) -> Result<u64> {
         if self.scsi_address().is_some() {
-            let requested = std::fs::write(self.sysfs.join("device/rescan"), "1");
+            let requested = offload::fs::write(self.sysfs.join("device/rescan"), "1");
             requested.with_context(|| format!("cannot rescan {}", self.path.display()))?;
         }
         match self.attribute("size").parse::<u64>() {

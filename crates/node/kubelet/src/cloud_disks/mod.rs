@@ -16,6 +16,7 @@ use grpc::{Service, Status};
 use host::mount::Mounts;
 use host::process::LinuxRunner;
 use k8s_openapi::api::core::v1::Node;
+use offload::PathExt;
 use small_code::SpawnBoxed;
 use tokio::net::UnixListener;
 use transport::retry::Backoff;
@@ -108,8 +109,8 @@ async fn wait_for_provider_id(context: &Context, name: &str) -> String {
 
 fn bind_socket(socket: &Path) -> std::io::Result<UnixListener> {
     host::files::create_dir(socket.parent().unwrap_or(socket), 0o750)?;
-    if socket.exists() {
-        std::fs::remove_file(socket)?;
+    if socket.is_present() {
+        offload::fs::remove_file(socket)?;
     }
     UnixListener::bind(socket)
 }

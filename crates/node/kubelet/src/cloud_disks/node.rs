@@ -1,6 +1,5 @@
 //! The calls of the CSI Node service. Each can be repeated, and the mount table is their only state.
 
-use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -9,6 +8,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use host::mount::Mounts;
 use host::process::Runner;
+use offload::PathExt;
+use offload::fs::File;
 
 use super::device::{Device, Devices, block_device_at};
 use crate::csi::messages::*;
@@ -30,12 +31,12 @@ fn mount_of(capability: Option<&VolumeCapability>) -> Option<&MountVolume> {
 }
 
 fn read_mountinfo() -> Result<String> {
-    Ok(String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?).into_owned())
+    Ok(String::from_utf8_lossy(&offload::fs::read("/proc/self/mountinfo")?).into_owned())
 }
 
 fn require_same_device(staged: &Path, device: &Device) -> Result<()> {
     ensure!(
-        staged.metadata()?.dev() == device.number,
+        staged.stat()?.dev() == device.number,
         "the volume was detached while it was mounted; delete the pods that use it on this node"
     );
     Ok(())
@@ -44,7 +45,8 @@ fn require_same_device(staged: &Path, device: &Device) -> Result<()> {
 impl NodePlugin {
     fn is_mounted(&self, path: &Path) -> Result<bool> {
         // Only the parent is looked at: a file system whose disk is gone fails every call.
-        Ok(path.parent().is_some_and(Path::exists) && self.mounts.under(path)?.iter().any(|at| at == path))
+        Ok(path.parent().is_some_and(Path::is_present)
+            && self.mounts.under(path)?.iter().any(|at| at == path))
     }
 
     async fn wait_for_device(&self, handle: &str, device_path: Option<&String>) -> Result<Device> {
@@ -108,9 +110,9 @@ impl NodePlugin {
     pub async fn unpublish(&self, request: &NodeTeardownRequest) -> Result<Empty> {
         self.unmount(request).await?;
         let target = Path::new(&request.path);
-        match target.symlink_metadata() {
-            Ok(found) if found.is_dir() => std::fs::remove_dir(target)?,
-            Ok(_) => std::fs::remove_file(target)?,
+        match target.lstat() {
+            Ok(found) if found.is_dir() => offload::fs::remove_dir(target)?,
+            Ok(_) => offload::fs::remove_file(target)?,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => return Err(error.into()),
         }
@@ -127,7 +129,11 @@ impl NodePlugin {
         let flushed = path.clone();
         let flush = small_code::spawn_blocking(move || -> std::io::Result<()> {
             let file = File::open(&flushed)?;
-            if flushed.is_dir() { Ok(rustix::fs::syncfs(&file)?) } else { file.sync_all() }
+            if flushed.is_directory() {
+                Ok(offload::in_place(|| rustix::fs::syncfs(&file))?)
+            } else {
+                file.sync_all()
+            }
         });
         if let Err(error) = flush.await? {
             tracing::warn!(%error, volume = request.volume_id, "failed to flush a disk before unmounting it");
@@ -140,7 +146,7 @@ impl NodePlugin {
         let published = Path::new(&request.volume_path);
         ensure!(self.is_mounted(published)?, "the volume is not published at {}", published.display());
         let block_device = block_device_at(published);
-        let device = self.devices.by_number(block_device.unwrap_or(published.metadata()?.dev()))?;
+        let device = self.devices.by_number(block_device.unwrap_or(published.stat()?.dev()))?;
         let size = device.current_size()?;
         let capacity_bytes = i64::try_from(size)?;
         let required = request.capacity_range.map_or(0, |range| range.required_bytes);

@@ -60,7 +60,7 @@ impl Layout {
     /// The cgroup driver in its configuration file.
     #[must_use]
     pub fn cgroup_driver(&self) -> Driver {
-        let text = std::fs::read_to_string(self.config_file()).unwrap_or_default();
+        let text = offload::fs::read_to_string(self.config_file()).unwrap_or_default();
         if text.contains(SYSTEMD) { Driver::Systemd } else { Driver::Cgroupfs }
     }
 
@@ -79,7 +79,7 @@ impl Layout {
     /// Whether its configuration file names the standard CNI directory, as with another pod network.
     #[must_use]
     pub fn has_external_cni(&self) -> bool {
-        std::fs::read_to_string(self.config_file())
+        offload::fs::read_to_string(self.config_file())
             .is_ok_and(|text| text.contains(crate::network::STANDARD_CONFIG_DIR))
     }
 

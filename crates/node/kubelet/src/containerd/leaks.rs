@@ -105,8 +105,8 @@ impl Containerd {
 
 /// The init processes of a shim's containers.
 fn child_processes(shim: Identity) -> Vec<Identity> {
-    let threads = std::fs::read_dir(format!("/proc/{}/task", shim.pid)).into_iter().flatten().flatten();
-    let lists = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
+    let threads = offload::fs::read_dir(format!("/proc/{}/task", shim.pid)).into_iter().flatten().flatten();
+    let lists = threads.filter_map(|thread| offload::fs::read_to_string(thread.path().join("children")).ok());
     let pids: Vec<i32> = lists
         .flat_map(|list| list.split_whitespace().filter_map(|pid| pid.parse().ok()).collect::<Vec<_>>())
         .collect();

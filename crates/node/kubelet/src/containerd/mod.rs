@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use cri::messages::{ImageSpec, ImageStatusRequest};
 use host::cgroup::Driver;
 use host::process::{Command, Daemon, Identity, LinuxRunner, Runner};
+use offload::PathExt;
 use tracing::warn;
 
 pub use config::{HostCapabilities, Layout};
@@ -36,7 +37,7 @@ impl Containerd {
         let layout = Layout::under(data_dir);
 
         layout.daemon().create_directories()?;
-        std::fs::create_dir_all(&layout.cni_config).map_err(DaemonError::file(&layout.cni_config))?;
+        offload::fs::create_dir_all(&layout.cni_config).map_err(DaemonError::file(&layout.cni_config))?;
         let filesystem =
             host::mount::filesystem_of(&layout.directory).map_err(DaemonError::file(&layout.directory))?;
         // Overlay on overlay is refused by the kernel.
@@ -92,7 +93,7 @@ impl Containerd {
     /// Keeps the configuration of the last start, if there is one. It defines the runtimes of the existing containers.
     #[must_use]
     pub fn with_existing_configuration(mut self) -> Self {
-        self.keeps_configuration = self.layout.config_file().is_file();
+        self.keeps_configuration = self.layout.config_file().is_regular_file();
         self
     }
 
@@ -104,7 +105,7 @@ impl Containerd {
 
     /// Adopts the running containerd if its configuration is current, or starts one. Returns when it responds.
     pub async fn ensure_running(&self) -> Result<Identity, DaemonError> {
-        let current = std::fs::read_to_string(self.layout.config_file()).unwrap_or_default();
+        let current = offload::fs::read_to_string(self.layout.config_file()).unwrap_or_default();
         let desired = if self.keeps_configuration {
             current.clone()
         } else {

@@ -11,6 +11,7 @@ use cri::messages::GetContainerRequest;
 use host::links::{self, RouteSocket};
 use host::mount::LinuxMounts;
 use host::process;
+use offload::PathExt;
 use tracing::warn;
 
 use super::Layout;
@@ -85,7 +86,7 @@ impl SandboxNetworks {
             }
 
             // The address may have been reallocated to a sandbox that containerd does not list yet.
-            if std::fs::read_to_string(&path).is_ok_and(|now| now == contents) {
+            if offload::fs::read_to_string(&path).is_ok_and(|now| now == contents) {
                 warn!(path = %path.display(), "releasing a leaked pod IP address");
                 files::remove_file(&path).map_err(DaemonError::file(&path))?;
             }
@@ -100,7 +101,7 @@ fn read_allocations(layout: &Layout) -> io::Result<BTreeMap<PathBuf, String>> {
         if file_name(&path).parse::<IpAddr>().is_err() {
             continue;
         }
-        match std::fs::read_to_string(&path) {
+        match offload::fs::read_to_string(&path) {
             Ok(contents) => allocations.insert(path, contents),
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(error),
@@ -115,7 +116,7 @@ fn file_name(path: &Path) -> &str {
 
 /// The modification time of a mounted namespace is that of its mount.
 fn is_older(path: &Path, time: SystemTime) -> bool {
-    path.metadata().and_then(|metadata| metadata.modified()).is_ok_and(|modified| modified < time)
+    path.stat().and_then(|metadata| metadata.modified()).is_ok_and(|modified| modified < time)
 }
 
 /// Leaves out the namespaces in which a process runs.
@@ -123,18 +124,18 @@ fn without_processes(mut namespaces: Vec<PathBuf>) -> io::Result<Vec<PathBuf>> {
     let mut used = BTreeSet::new();
     for process in process::all()? {
         // The process may have exited.
-        if let Ok(namespace) = std::fs::metadata(format!("/proc/{}/ns/net", process.pid)) {
+        if let Ok(namespace) = offload::fs::metadata(format!("/proc/{}/ns/net", process.pid)) {
             used.insert(namespace.ino());
         }
     }
 
-    namespaces.retain(|path| path.metadata().is_ok_and(|namespace| !used.contains(&namespace.ino())));
+    namespaces.retain(|path| path.stat().is_ok_and(|namespace| !used.contains(&namespace.ino())));
     Ok(namespaces)
 }
 
 /// Opens a socket in a network namespace. Fails with `InvalidInput` if the file is only a mount point.
 fn open_route_socket(path: &Path) -> io::Result<RouteSocket> {
-    let namespace = std::fs::File::open(path)?;
+    let namespace = offload::fs::File::open(path)?;
     links::in_namespace(&namespace, RouteSocket::open)?.map_err(io::Error::other)
 }
 
@@ -146,7 +147,7 @@ fn has_own_address(path: &Path, layout: &Layout) -> bool {
 
     let Ok(socket) = open_route_socket(path) else { return false };
     let Ok(addresses) = socket.global_addresses("eth0") else { return false };
-    addresses.iter().any(|address| layout.ipam_dir().join(address.addr().to_string()).exists())
+    addresses.iter().any(|address| layout.ipam_dir().join(address.addr().to_string()).is_present())
 }
 
 /// containerd's names are `cni-` and a random UUID.
@@ -182,7 +183,7 @@ fn has_running_plugin(path: &Path) -> io::Result<bool> {
 fn any_process_names(path: &Path, proc_file: &str) -> io::Result<bool> {
     for process in process::all()? {
         // The process may have exited.
-        let Ok(contents) = std::fs::read(format!("/proc/{}/{proc_file}", process.pid)) else { continue };
+        let Ok(contents) = offload::fs::read(format!("/proc/{}/{proc_file}", process.pid)) else { continue };
         if String::from_utf8_lossy(&contents).contains(file_name(path)) {
             return Ok(true);
         }

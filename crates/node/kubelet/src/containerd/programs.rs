@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use host::access::{find_program, is_executable};
+use offload::PathExt;
 
 use crate::config::Config;
 
@@ -11,7 +12,7 @@ const CNI_PLUGINS: [&str; 4] = ["bridge", "host-local", "loopback", "portmap"];
 
 /// The shim that `containerd` starts. It also looks beside its own file.
 pub(crate) fn runc_shim(containerd: &Path) -> PathBuf {
-    let file = find_program(containerd).and_then(|file| file.canonicalize().ok());
+    let file = find_program(containerd).and_then(|file| file.real_path().ok());
     let beside = file.map(|file| file.with_file_name(RUNC_SHIM)).filter(|shim| is_executable(shim));
     beside.unwrap_or_else(|| RUNC_SHIM.into())
 }
@@ -20,7 +21,7 @@ pub(crate) fn runc_shim(containerd: &Path) -> PathBuf {
 pub(crate) fn are_installed(config: &Config) -> bool {
     let mut programs = vec![config.containerd.clone(), "ctr".into()];
     // Drop-ins may name other helpers than these.
-    if !config.data_dir.join("agent/etc/containerd").exists() {
+    if !config.data_dir.join("agent/etc/containerd").is_present() {
         programs.extend([runc_shim(&config.containerd), "runc".into()]);
         if !config.external_cni {
             programs.extend(CNI_PLUGINS.map(|plugin| config.cni_plugins.join(plugin)));

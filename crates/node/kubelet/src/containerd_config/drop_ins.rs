@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use host::process::{Command, LinuxRunner, ProcessError, Runner as _};
 use image_store::registries::read_text;
+use offload::PathExt;
 use small_code::CollectBTree;
 
 use super::toml_text::{self, CRI, Document, Key, dotted_key};
@@ -98,7 +99,8 @@ fn list_drop_in_files(data_dir: &Path) -> Result<Vec<PathBuf>> {
 /// The settings of all drop-ins, in the names of configuration version 2.
 pub(super) fn read(data_dir: &Path) -> Result<Vec<DropInSetting>> {
     let parent = data_dir.join(PARENT);
-    if let Some(template) = TEMPLATES.map(|name| parent.join(name)).into_iter().find(|path| path.exists()) {
+    if let Some(template) = TEMPLATES.map(|name| parent.join(name)).into_iter().find(|path| path.is_present())
+    {
         let directory = parent.join(DIRECTORIES[0]);
         bail!(
             "{}: templates are not supported; put the added settings in {}",

@@ -62,7 +62,7 @@ impl Checkpoint {
     }
 
     pub fn read(path: &Path) -> Result<Option<Self>, CheckpointError> {
-        let file = match std::fs::File::open(path) {
+        let file = match offload::fs::File::open(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => file?,
         };

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use cri::messages::LinuxContainerResources;
 use k8s_openapi::api::core::v1::{Container, Pod};
-use parking_lot::{Mutex, MutexGuard};
+use offload::{IoMutex, IoMutexGuard};
 use pod_rules::qos::{QosClass, class};
 use tokio::sync::Notify;
 
@@ -58,7 +58,7 @@ pub(crate) enum CpuManagerError {
 pub(crate) struct CpuManager {
     policy: Option<StaticPolicy>,
     checkpoint_path: PathBuf,
-    assignments: Mutex<Assignments>,
+    assignments: IoMutex<Assignments>,
     changed: Notify,
 }
 
@@ -94,12 +94,12 @@ impl CpuManager {
         Ok(Self {
             policy: Some(policy),
             checkpoint_path: path,
-            assignments: Mutex::new(assignments),
+            assignments: IoMutex::new(assignments),
             changed: Notify::new(),
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Assignments> {
+    fn lock(&self) -> IoMutexGuard<'_, Assignments> {
         self.assignments.lock()
     }
 

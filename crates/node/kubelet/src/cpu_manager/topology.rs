@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use offload::PathExt;
+
 use crate::cpu_set::{self, CpuSet};
 use crate::files;
 
@@ -97,7 +99,7 @@ fn read_cpu_location(cpu_dir: &Path, online: &CpuSet) -> io::Result<Location> {
     // Without a known third-level cache, the socket stands for it.
     let mut cache = socket;
     for index in files::list(&cpu_dir.join("cache"))? {
-        if index.is_dir() && read_number(&index.join("level"))? == Some(3) {
+        if index.is_directory() && read_number(&index.join("level"))? == Some(3) {
             cache = read_number(&index.join("id"))?.unwrap_or(socket);
         }
     }
@@ -106,7 +108,7 @@ fn read_cpu_location(cpu_dir: &Path, online: &CpuSet) -> io::Result<Location> {
 
 /// `None` if the kernel does not know the number.
 fn read_number(path: &Path) -> io::Result<Option<u32>> {
-    match std::fs::read_to_string(path) {
+    match offload::fs::read_to_string(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         text => Ok(text?.trim().parse().ok()),
     }

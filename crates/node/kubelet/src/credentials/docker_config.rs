@@ -64,7 +64,9 @@ impl NodeDockerConfig {
     /// Reads the files anew, so that a login needs no restart.
     pub fn credentials(&self, repository: &str) -> Vec<AuthConfig> {
         for (file, format) in &self.files {
-            match std::fs::read(file).and_then(|bytes| Ok(parse_credentials(&bytes, *format, repository)?)) {
+            match offload::fs::read(file)
+                .and_then(|bytes| Ok(parse_credentials(&bytes, *format, repository)?))
+            {
                 Ok(mut found) => {
                     // With a credential helper the entries are empty, and would hide those of `registries.yaml`.
                     found.retain(|auth| *auth != AuthConfig::default());

@@ -15,7 +15,7 @@ use cri::messages::AuthConfig;
 use host::process::{Command, Runner};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
-use parking_lot::Mutex;
+use offload::Mutex;
 use serde::Deserialize;
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -44,7 +44,7 @@ impl Provider {
         }
         let provider = |(index, config): (usize, &ProviderConfiguration)| {
             let program = directory.join(&config.name);
-            let is_executable = std::fs::metadata(&program)
+            let is_executable = offload::fs::metadata(&program)
                 .is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0);
             if is_executable {
                 return Ok(Provider { program, config: config.clone() });

@@ -26,7 +26,7 @@ use api_client::Context;
 use grpc::{Connection, Error};
 use host::mount::Mounts;
 use k8s_openapi::api::storage::v1::CSIDriverSpec;
-use parking_lot::{Mutex, MutexGuard};
+use offload::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

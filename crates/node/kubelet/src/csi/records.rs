@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use offload::PathExt;
 use pod_rules::attachments;
 use serde::{Deserialize, Serialize};
 use small_code::StableSort;
@@ -106,7 +107,7 @@ impl PodVolume {
     /// `None` without a record: the driver was not called yet.
     pub fn read(paths: &Paths, uid: &str, name: &str) -> io::Result<Option<Self>> {
         let mut volume = Self { uid: uid.to_owned(), name: name.to_owned(), record: VolumeRecord::default() };
-        match std::fs::read(volume.directory(paths).join(RECORD_FILE)) {
+        match offload::fs::read(volume.directory(paths).join(RECORD_FILE)) {
             Ok(text) => volume.record = serde_json::from_slice(&text)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
@@ -126,7 +127,7 @@ impl PodVolume {
     }
 
     pub fn remove(&self, paths: &Paths) -> io::Result<()> {
-        std::fs::remove_file(self.directory(paths).join(RECORD_FILE))
+        offload::fs::remove_file(self.directory(paths).join(RECORD_FILE))
     }
 
     /// The file that exists from when the volume's last pod releases it until it is unstaged.
@@ -195,7 +196,7 @@ impl PodVolume {
 
 /// The names in a directory.
 fn entry_names(directory: &Path) -> io::Result<Vec<String>> {
-    match std::fs::read_dir(directory) {
+    match offload::fs::read_dir(directory) {
         // A stray file among the pod directories has no volumes.
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             Ok(Vec::new())
@@ -227,7 +228,7 @@ pub(super) fn pending_unstage(paths: &Paths) -> io::Result<Vec<PodVolume>> {
         if file.extension().is_none_or(|extension| extension != "json") {
             continue;
         }
-        let record: UnstageRecord = match std::fs::read(&file) {
+        let record: UnstageRecord = match offload::fs::read(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             text => serde_json::from_slice(&text?)?,
         };
@@ -263,7 +264,7 @@ pub(crate) fn is_target(paths: &Paths, path: &Path) -> bool {
 
 /// Whether tearing a pod down may need a CSI driver.
 pub(crate) fn has_volumes(paths: &Paths, uid: &str) -> bool {
-    paths.pod_dir(uid).join(VOLUMES_DIR).exists()
+    paths.pod_dir(uid).join(VOLUMES_DIR).is_present()
 }
 
 #[cfg(test)]

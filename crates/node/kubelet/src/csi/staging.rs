@@ -8,6 +8,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use offload::PathExt;
 use small_code::SpawnBoxed;
 use transport::retry::Backoff;
 
@@ -59,7 +60,7 @@ impl CsiManager {
         if volume.users(&self.paths)?.iter().any(|user| user.record.publication != Publication::Absent) {
             return Ok(());
         }
-        match std::fs::remove_dir(volume.staging_target(&self.paths)) {
+        match offload::fs::remove_dir(volume.staging_target(&self.paths)) {
             // The driver has left a mount or files there, which only unstaging removes.
             Err(error)
                 if matches!(error.kind(), io::ErrorKind::ResourceBusy | io::ErrorKind::DirectoryNotEmpty) =>
@@ -109,7 +110,7 @@ impl CsiManager {
         let paths = &self.paths;
         let lock = self.lock_volume(&volume.record).await;
         let file = volume.unstage_file(paths);
-        if !file.try_exists()? {
+        if !file.try_is_present()? {
             return Ok(());
         }
         // A new pod takes the volume over, and releases it in its turn.
@@ -133,7 +134,7 @@ impl CsiManager {
 /// An existing directory is not touched: it may be the root of the volume, staged for another pod, or a hung mount.
 fn create_staging_target(path: &Path) -> io::Result<()> {
     host::files::create_dir(path.parent().unwrap_or(path), 0o750)?;
-    match std::fs::DirBuilder::new().mode(0o750).create(path) {
+    match offload::in_place(|| std::fs::DirBuilder::new().mode(0o750).create(path)) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         Ok(()) | Err(_) => Ok(()),
     }

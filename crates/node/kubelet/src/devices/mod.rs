@@ -20,7 +20,7 @@ use std::time::Duration;
 use api_client::Context;
 use cri::messages::PodSandboxState;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
-use parking_lot::{Mutex, MutexGuard};
+use offload::{Mutex, MutexGuard};
 use pod_rules::resource_claims::provides_resource;
 use pod_rules::resources::{Resources, is_extended};
 use small_code::SpawnBoxed;
@@ -85,7 +85,7 @@ impl DeviceManager {
     pub fn new(context: Context, config: &Config) -> Arc<Self> {
         let checkpoint_path = config.paths().agent_dir().join("device-resources");
         let mut state = State::default();
-        match std::fs::read_to_string(&checkpoint_path) {
+        match offload::fs::read_to_string(&checkpoint_path) {
             Ok(text) => {
                 for name in text.lines() {
                     state.allocations.add_resource(name);
@@ -360,10 +360,10 @@ pub(crate) fn serve(context: &Context, directory: &Path, service: grpc::Service)
 fn bind_kubelet_socket(directory: &Path) -> std::io::Result<UnixListener> {
     use std::os::unix::fs::FileTypeExt;
     host::files::create_dir(directory, 0o750)?;
-    for entry in std::fs::read_dir(directory)? {
+    for entry in offload::fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_type()?.is_socket() {
-            std::fs::remove_file(entry.path())?;
+            offload::fs::remove_file(entry.path())?;
         }
     }
     UnixListener::bind(directory.join("kubelet.sock"))

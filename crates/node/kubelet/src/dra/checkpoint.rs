@@ -120,7 +120,8 @@ impl Checkpoint {
         });
         for file in files.iter().filter(|file| file.extension().is_some_and(|extension| extension == "json"))
         {
-            match std::fs::read(file).and_then(|bytes| Ok(serde_json::from_slice::<ClaimState>(&bytes)?)) {
+            match offload::fs::read(file).and_then(|bytes| Ok(serde_json::from_slice::<ClaimState>(&bytes)?))
+            {
                 Ok(claim) => {
                     checkpoint.claims.insert(claim.key(), claim);
                 }
@@ -165,7 +166,7 @@ impl Checkpoint {
     pub fn remove(&mut self, claim: &ClaimState) -> anyhow::Result<()> {
         let remove = || {
             files::remove_file(&self.file(claim))?;
-            std::fs::File::open(&self.directory)?.sync_all()
+            offload::fs::File::open(&self.directory)?.sync_all()
         };
         remove().map_err(|error: io::Error| anyhow!("checkpoint ResourceClaim {}: {error}", claim.name))?;
         self.claims.remove(&claim.key());

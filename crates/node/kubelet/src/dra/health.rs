@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use grpc::Connection;
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

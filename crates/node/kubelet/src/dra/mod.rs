@@ -19,7 +19,7 @@ use anyhow::{anyhow, bail};
 use api_client::{Api, Context};
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use k8s_openapi::api::resource::v1::ResourceClaim;
-use parking_lot::Mutex;
+use offload::IoMutex;
 use pod_rules::resource_claims::{self, ClaimReference, covers_request};
 use pod_rules::status::is_terminal;
 use pod_rules::view::PodView;
@@ -42,7 +42,7 @@ pub(crate) struct DraManager {
     node: String,
     pods_dir: PathBuf,
     pub plugins: Plugins,
-    checkpoint: Mutex<Checkpoint>,
+    checkpoint: IoMutex<Checkpoint>,
     /// Held while a claim is prepared or unprepared.
     locks: KeyedLock<ClaimKey>,
 }
@@ -55,7 +55,7 @@ impl DraManager {
             node: config.node_name.clone(),
             pods_dir: config.paths().pods_dir(),
             plugins: Plugins::default(),
-            checkpoint: Mutex::new(Checkpoint::load(config.paths().agent_dir().join("resource-claims"))),
+            checkpoint: IoMutex::new(Checkpoint::load(config.paths().agent_dir().join("resource-claims"))),
             locks: KeyedLock::default(),
         })
     }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use api_machinery::clock::Clock;
+use offload::Mutex;
 use serde_json::{Value, json};
 use tokio::net::UnixListener;
 

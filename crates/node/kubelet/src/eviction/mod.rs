@@ -21,7 +21,7 @@ use futures::future::join_all;
 use host::disk_usage::DiskUsage;
 use host::system::Disk;
 use k8s_openapi::api::core::v1::Pod;
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::sync::watch;
 
 use self::limits::{exceeded_limit, has_limits};

@@ -3,9 +3,10 @@
 //! Reading a whole cloud disk could take hours. So both ends are read, where formats keep their headers, and samples in
 //! between, where they keep backups and data.
 
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
+
+use offload::fs::File;
 
 /// How much is read at each end.
 const END_BYTES: u64 = 4 << 20;
@@ -53,7 +54,7 @@ mod tests {
             let disk = tempfile::tempfile().expect("a file");
             disk.set_len(SIZE).expect("a sparse file");
             disk.write_all_at(bytes, offset).expect("written");
-            first_written_block(&disk, SIZE, allow_noise).expect("read")
+            first_written_block(&disk.into(), SIZE, allow_noise).expect("read")
         };
         assert_eq!(written(0, b"", false), None);
         for offset in [0, 3 << 20, 128 << 20, 600 << 20, SIZE - 4096] {

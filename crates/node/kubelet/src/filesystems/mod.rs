@@ -5,13 +5,14 @@ mod blank;
 mod tests;
 
 use std::ffi::OsString;
-use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use host::process::{Command, Runner};
 use host::system::{CAP_SYS_RESOURCE, has_capability};
+use offload::PathExt;
+use offload::fs::File;
 
 use self::blank::first_written_block;
 
@@ -90,7 +91,7 @@ pub(crate) async fn mount(
     // within one attachment, during which no other node can have written.
     let marker = target.with_file_name("formatting");
     let was_interrupted = !desired.attachment.is_empty()
-        && std::fs::read_to_string(&marker).is_ok_and(|uid| uid == desired.attachment);
+        && offload::fs::read_to_string(&marker).is_ok_and(|uid| uid == desired.attachment);
     let content = if was_interrupted { None } else { probe_signature(runner, device).await? };
     let fs_type = match content {
         Some(found) => {
@@ -118,8 +119,8 @@ pub(crate) async fn mount(
             fs_type.to_owned()
         }
     };
-    if marker.exists() {
-        std::fs::remove_file(&marker)?;
+    if marker.is_present() {
+        offload::fs::remove_file(&marker)?;
     }
     // A crash must not bring the marker back once there is data.
     File::open(marker.parent().unwrap_or(target))?.sync_all()?;
@@ -136,7 +137,10 @@ pub(crate) async fn mount(
 /// Fails if the device is mounted anywhere, or otherwise claimed.
 fn open_exclusively(device: &Path) -> std::io::Result<File> {
     use rustix::fs::{Mode, OFlags};
-    Ok(rustix::fs::open(device, OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC, Mode::empty())?.into())
+    Ok(offload::in_place(|| {
+        rustix::fs::open(device, OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC, Mode::empty())
+    })?
+    .into())
 }
 
 async fn require_blank(device: &Path, size: u64, allow_noise: bool) -> Result<()> {

@@ -1,10 +1,10 @@
 //! Decompresses image archives, which `ctr` only reads as plain tar.
 
-use std::fs::File;
 use std::io::{self, BufReader, Read, Write};
 use std::path::Path;
 
 use flate2::bufread::MultiGzDecoder;
+use offload::fs::File;
 
 /// The end of the output that is written only after the checksums have passed, so that the reader never sees a damaged
 /// archive as complete. It is far more than tar's end marker and padding.

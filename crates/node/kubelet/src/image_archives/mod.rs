@@ -15,6 +15,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use api_client::events::EventType;
 use host::notify::Watch;
 use host::process::{LinuxRunner, Output, Runner as _};
+use offload::PathExt;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -231,13 +232,13 @@ fn has_suffix(path: &Path, suffixes: &[&str]) -> bool {
 }
 
 fn is_link(path: &Path) -> bool {
-    path.symlink_metadata().is_ok_and(|metadata| metadata.is_symlink() || metadata.nlink() > 1)
+    path.lstat().is_ok_and(|metadata| metadata.is_symlink() || metadata.nlink() > 1)
 }
 
 /// Changes whenever the file does.
 fn fingerprint_of(path: &Path) -> String {
     let fingerprint =
-        path.metadata().and_then(|metadata| Ok(format!("{} {:?}", metadata.len(), metadata.modified()?)));
+        path.stat().and_then(|metadata| Ok(format!("{} {:?}", metadata.len(), metadata.modified()?)));
     fingerprint.unwrap_or_else(|error| error.to_string())
 }
 
@@ -252,7 +253,7 @@ async fn import_file(loader: &ImageLoader, path: &Path) -> Result<Vec<String>> {
 
 /// Imports the archive at an absolute path. Returns the names of its images, unless the runtime is containerd.
 pub(crate) async fn import_archive(loader: &ImageLoader, path: &Path) -> Result<Vec<String>> {
-    ensure!(path.metadata()?.is_file(), "not a regular file");
+    ensure!(path.stat()?.is_file(), "not a regular file");
     match loader {
         ImageLoader::Builtin { socket } => Ok(cri::Client::new(socket).import_archive(path).await?),
         _ => Ok(loader::loaded_names(&run_loader_program(loader, path).await?.stdout)),
@@ -261,13 +262,13 @@ pub(crate) async fn import_archive(loader: &ImageLoader, path: &Path) -> Result<
 
 async fn run_loader_program(loader: &ImageLoader, path: &Path) -> Result<Output> {
     let Some(compression) = Compression::of(path)? else {
-        let input = io::BufReader::with_capacity(1 << 16, std::fs::File::open(path)?);
+        let input = io::BufReader::with_capacity(1 << 16, offload::fs::File::open(path)?);
         if let Some(digest) = small_code::spawn_blocking(|| damaged_blob(input)).await? {
             bail!("damaged or incomplete: the blob sha256:{digest} does not match its digest");
         }
         return Ok(LinuxRunner.run(&loader.command(Some(path))?.timeout(IMPORT_TIMEOUT)).await?);
     };
-    let input = std::fs::File::open(path)?;
+    let input = offload::fs::File::open(path)?;
     let (reader, writer) = io::pipe()?;
     let mut command = loader.command(None)?.timeout(IMPORT_TIMEOUT);
     command.stdin_pipe = Some(Arc::new(reader));
@@ -299,7 +300,7 @@ fn damaged_blob(input: impl io::Read) -> Option<String> {
 }
 
 fn read_fingerprints(path: &Path) -> BTreeMap<PathBuf, String> {
-    let text = std::fs::read(path).unwrap_or_default();
+    let text = offload::fs::read(path).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()
 }
 

@@ -1,11 +1,11 @@
 //! Reads the names of an archive's images without importing it.
 
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow};
+use offload::fs::File;
 use serde_json::Value;
 
 use super::decompress::Compression;

@@ -230,7 +230,7 @@ impl ImageGcManager {
     pub async fn has_dedicated_image_fs(&self) -> bool {
         use std::os::unix::fs::MetadataExt;
         let Some(mount_point) = self.image_fs_mount_point().await else { return false };
-        let device = |path: &PathBuf| std::fs::metadata(path).map(|found| found.dev()).ok();
+        let device = |path: &PathBuf| offload::fs::metadata(path).map(|found| found.dev()).ok();
         device(&mount_point) != device(&self.data_dir)
     }
 }

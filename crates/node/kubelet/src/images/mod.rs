@@ -17,7 +17,7 @@ use cri::messages::{Image, ImageSpec, PodSandboxConfig, PullImageRequest};
 use host::process::LinuxRunner;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod};
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 

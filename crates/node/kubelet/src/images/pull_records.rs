@@ -9,7 +9,7 @@ use std::io;
 use std::path::PathBuf;
 
 use cri::messages::Image;
-use parking_lot::Mutex;
+use offload::IoMutex;
 use serde::{Deserialize, Serialize};
 use small_code::CollectBTree;
 
@@ -33,18 +33,18 @@ struct Records {
 
 pub(crate) struct PullRecords {
     file: PathBuf,
-    records: Mutex<Records>,
+    records: IoMutex<Records>,
 }
 
 impl PullRecords {
     /// Loads the records of earlier kubelets.
     pub fn open(file: PathBuf) -> io::Result<Self> {
-        let records = match std::fs::read(&file) {
+        let records = match offload::fs::read(&file) {
             Ok(text) => serde_json::from_slice(&text)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Records::default(),
             Err(error) => return Err(error),
         };
-        Ok(Self { file, records: Mutex::new(records) })
+        Ok(Self { file, records: IoMutex::new(records) })
     }
 
     fn write(&self, records: &Records) -> io::Result<()> {

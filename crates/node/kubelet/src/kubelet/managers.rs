@@ -6,7 +6,7 @@ use api_client::informer::{Informer, Selection};
 use api_client::{Api, Context};
 use host::cgroup::Groups;
 use host::mount::Mounts;
-use parking_lot::Mutex;
+use offload::Mutex;
 use traces::{Service, Tracer};
 
 use crate::allocation::AllocationManager;

@@ -15,6 +15,7 @@ use host::cgroup::{Groups, Hierarchy};
 use host::mount::LinuxMounts;
 use host::system::Machine;
 use k8s_openapi::api::core::v1::{Node, Pod};
+use offload::PathExt;
 use small_code::SpawnBoxed;
 use tokio::sync::watch;
 use transport::retry::Backoff;
@@ -91,7 +92,7 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     let paths = config.paths();
     let directories = [(paths.pods_dir(), 0o750), (paths.logs_dir(), 0o750), (paths.images_dir(), 0o755)];
     // The path may also be that of one manifest.
-    let manifests = config.static_pod_path.clone().filter(|path| !path.exists());
+    let manifests = config.static_pod_path.clone().filter(|path| !path.is_present());
     for (directory, mode) in directories.into_iter().chain(manifests.map(|path| (path, 0o755))) {
         host::files::create_dir_if_missing(&directory, mode).map_err(Error::file(&directory))?;
     }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use api_machinery::shell::ShellCommand;
 use host::mount::{LinuxMounts, Mounts as _};
+use offload::PathExt;
 use serde::{Deserialize, Serialize};
 
 use super::{daemon_of, is_pod_process, runtime_socket};
@@ -34,7 +35,7 @@ impl RuntimeChoice {
         let path = data_dir.join(FILE);
         let recorded = files::read_versioned(&path, FORMAT).map_err(DaemonError::file(&path))?;
         Ok(recorded.unwrap_or_else(|| {
-            let has_containerd_data = Layout::under(data_dir).directory.exists();
+            let has_containerd_data = Layout::under(data_dir).directory.is_present();
             Self {
                 format: FORMAT,
                 runtime: has_containerd_data.then_some(RuntimeKind::Containerd),

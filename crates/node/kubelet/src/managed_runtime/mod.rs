@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use host::cgroup::Driver;
 use host::process::Identity;
+use offload::PathExt;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use transport::retry::Backoff;
@@ -50,7 +51,7 @@ pub fn is_pod_process(kind: RuntimeKind, data_dir: &Path, process: &Identity) ->
     let Some(program) = arguments.first() else { return false };
     match kind {
         RuntimeKind::Builtin => {
-            let resolved = daemon.directory.canonicalize().ok();
+            let resolved = daemon.directory.real_path().ok();
             resolved.iter().chain([&daemon.directory]).any(|root| Path::new(program).starts_with(root))
         }
         RuntimeKind::Containerd => {
@@ -91,7 +92,7 @@ impl ManagedRuntime {
         let layout = Layout::under(data_dir);
         match choice::RuntimeChoice::read(data_dir)?.runtime {
             Some(RuntimeKind::Builtin) => Ok(BuiltinRuntime::as_last_started(data_dir)?.map(Self::Builtin)),
-            Some(RuntimeKind::Containerd) if layout.config_file().exists() => {
+            Some(RuntimeKind::Containerd) if layout.config_file().is_present() => {
                 let defaults = Config::new("", data_dir);
                 let containerd = Containerd::new(data_dir, defaults.containerd, defaults.cni_plugins)?
                     .with_cgroup_driver(layout.cgroup_driver())

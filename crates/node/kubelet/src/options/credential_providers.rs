@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, anyhow};
 use api_client::options::{ConfigFile, read_yaml};
 use clap::Args;
+use offload::PathExt;
 use serde::Deserialize;
 use small_code::StableSort;
 
@@ -57,11 +58,11 @@ impl CredentialFlags {
 
 /// The file itself, or a directory's files sorted by name.
 fn config_files(path: &Path) -> Result<Vec<PathBuf>> {
-    if !path.is_dir() {
+    if !path.is_directory() {
         return Ok(vec![path.to_owned()]);
     }
     let entries =
-        std::fs::read_dir(path).with_context(|| format!("{FLAG}: cannot read {}", path.display()))?;
+        offload::fs::read_dir(path).with_context(|| format!("{FLAG}: cannot read {}", path.display()))?;
     let mut found = Vec::new();
     for entry in entries {
         let file = entry?.path();

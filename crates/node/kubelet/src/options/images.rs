@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use clap::Args;
+use offload::PathExt;
 
 use crate::containerd_config::ContainerdAdditions;
 
@@ -25,7 +26,7 @@ impl RegistryFlags {
     fn file(&self) -> Option<&Path> {
         let path = self.private_registry.as_path();
         let is_absent = path == Path::new(DEFAULT_REGISTRIES)
-            && path.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound);
+            && path.lstat().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound);
         (!is_absent).then_some(path)
     }
 

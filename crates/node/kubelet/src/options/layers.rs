@@ -75,7 +75,7 @@ fn drop_ins(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut entries = 0;
     while let Some(current) = pending.pop() {
         let unreadable = || format!("--config-dir: cannot read {}", current.display());
-        for entry in std::fs::read_dir(&current).with_context(unreadable)? {
+        for entry in offload::fs::read_dir(&current).with_context(unreadable)? {
             let entry = entry.with_context(unreadable)?;
             entries += 1;
             if entries > MAX_ENTRIES {

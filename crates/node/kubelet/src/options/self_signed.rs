@@ -7,13 +7,14 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use api_client::identity::Identity;
+use offload::PathExt;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, SanType};
 
 /// Loads the certificate in this directory, or creates one. It never expires, since no client verifies it.
 pub fn load_or_create(directory: &Path, node: &str, addresses: &[IpAddr]) -> Result<Arc<Identity>> {
     let certificate = directory.join("kubelet.crt");
     let key = directory.join("kubelet.key");
-    if certificate.exists() && key.exists() {
+    if certificate.is_present() && key.is_present() {
         match Identity::from_files(&certificate, &key) {
             Ok(identity) => return Ok(identity),
             Err(error) => {

@@ -16,7 +16,7 @@ use k8s_openapi::api::certificates::v1::{PodCertificateRequest, PodCertificateRe
 use k8s_openapi::api::core::v1::{Node, Pod, PodCertificateProjection, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, OwnerReference};
 use kube::api::{PostParams, WatchEvent};
-use parking_lot::Mutex;
+use offload::Mutex;
 use pem::{EncodeConfig, LineEnding, Pem};
 
 use crate::api::REQUEST_TIMEOUT;

@@ -12,7 +12,7 @@ use api_client::selector;
 use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use parking_lot::Mutex;
+use offload::Mutex;
 use small_code::CollectBTree;
 use tokio::sync::{Notify, watch};
 use tokio::task::{Id, JoinSet};

@@ -8,7 +8,7 @@ use api_client::events::EventType;
 use api_machinery::entropy::Entropy;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, Probe as ProbeSpec};
-use parking_lot::Mutex;
+use offload::Mutex;
 use small_code::SpawnBoxedInSet;
 use tokio::task::{AbortHandle, JoinSet};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
-use parking_lot::Mutex;
+use offload::Mutex;
 
 use super::Outcome;
 use crate::metrics::{Kind, Page};

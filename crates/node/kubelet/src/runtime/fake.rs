@@ -9,7 +9,7 @@ use api_machinery::clock::Clock;
 use async_trait::async_trait;
 use cri::Error;
 use cri::messages::*;
-use parking_lot::{Mutex, MutexGuard};
+use offload::{Mutex, MutexGuard};
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

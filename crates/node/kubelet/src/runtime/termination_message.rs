@@ -4,6 +4,7 @@ use std::io::{Read, Seek, SeekFrom};
 use std::path::Path;
 
 use cri::messages::{ContainerState, ContainerStatus};
+use offload::PathExt;
 
 const PATH_ANNOTATION: &str = "io.kubernetes.container.terminationMessagePath";
 const POLICY_ANNOTATION: &str = "io.kubernetes.container.terminationMessagePolicy";
@@ -38,11 +39,11 @@ fn read_tail(path: &Path, limit: usize) -> String {
     let read = || -> std::io::Result<Vec<u8>> {
         // A pod can mount a `subPath` at its termination message path. A FIFO there would block this thread, and a device
         // would be read with the kubelet's rights. The mount keeps the file from being replaced after the check.
-        if !path.is_file() {
+        if !path.is_regular_file() {
             return Ok(Vec::new());
         }
 
-        let mut file = std::fs::File::open(path)?;
+        let mut file = offload::fs::File::open(path)?;
         let length = file.metadata()?.len();
         file.seek(SeekFrom::Start(length.saturating_sub(limit as u64)))?;
         let mut bytes = Vec::new();

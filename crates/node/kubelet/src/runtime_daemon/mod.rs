@@ -105,7 +105,7 @@ impl RuntimeDaemon {
     pub(crate) fn create_directories(&self) -> Result<(), DaemonError> {
         host::files::create_dir(&self.directory, 0o700).map_err(DaemonError::file(&self.directory))?;
         match self.socket.parent() {
-            Some(parent) => std::fs::create_dir_all(parent).map_err(DaemonError::file(parent)),
+            Some(parent) => offload::fs::create_dir_all(parent).map_err(DaemonError::file(parent)),
             None => Ok(()),
         }
     }
@@ -202,9 +202,9 @@ impl RuntimeDaemon {
     }
 
     fn remove_stale_socket(&self) -> Result<(), DaemonError> {
-        match std::fs::symlink_metadata(&self.socket) {
+        match offload::fs::symlink_metadata(&self.socket) {
             Ok(found) if found.file_type().is_socket() => {
-                std::fs::remove_file(&self.socket).map_err(DaemonError::file(&self.socket))
+                offload::fs::remove_file(&self.socket).map_err(DaemonError::file(&self.socket))
             }
             _ => Ok(()),
         }

@@ -20,7 +20,7 @@ pub(crate) fn desired_variables() -> Variables {
 
 /// Whether the process has the wanted variables; also true if its environment cannot be read.
 pub(crate) fn is_current(pid: i32) -> bool {
-    let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    let environment = offload::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
     environment.is_empty() || parse_environ(&environment) == desired_variables()
 }
 

@@ -3,14 +3,16 @@
 use std::io;
 use std::path::Path;
 
+use offload::PathExt;
+
 pub(super) const CPU_DIRECTORY: &str = "/sys/devices/system/cpu";
 
 /// The CPUs' thermal throttling counters. Upstream hides them, because they leak what other containers compute.
 pub(super) fn thermal_throttle_paths(cpu_directory: &Path) -> io::Result<Vec<String>> {
     let mut paths = Vec::new();
-    for entry in std::fs::read_dir(cpu_directory)? {
+    for entry in offload::fs::read_dir(cpu_directory)? {
         let counters = entry?.path().join("thermal_throttle");
-        if counters.exists() {
+        if counters.is_present() {
             paths.push(counters.to_string_lossy().into_owned());
         }
     }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use offload::Mutex;
 
 #[derive(Default)]
 struct State {

@@ -11,7 +11,7 @@ use api_client::reviews::{self, RequestAttributes};
 use http::{HeaderMap, Method, StatusCode};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::authorization::v1::ResourceAttributes;
-use parking_lot::Mutex;
+use offload::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 

@@ -230,7 +230,10 @@ async fn read_service_file(root: &Path, service: &str) -> io::Result<Option<Vec<
         };
         if file.metadata()?.is_file() {
             let mut log = Vec::new();
-            tokio::fs::File::from_std(file).take(MAX_LOG_BYTES as u64).read_to_end(&mut log).await?;
+            tokio::fs::File::from_std(file.into_std())
+                .take(MAX_LOG_BYTES as u64)
+                .read_to_end(&mut log)
+                .await?;
             return Ok(Some(log));
         }
     }

@@ -29,6 +29,7 @@ use http_connection::{Body, Handler};
 use hyper::body::{Frame, Incoming};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use offload::PathExt;
 use small_code::SpawnBoxed;
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -143,11 +144,11 @@ pub(crate) async fn bind(
 }
 
 fn reloading_acceptor(tls: ServerTls, options: TlsOptions) -> anyhow::Result<Reloading<Acceptor>> {
-    let Some(path) = tls.client_ca_file.clone().filter(|path| path.is_file()) else {
+    let Some(path) = tls.client_ca_file.clone().filter(|path| path.is_regular_file()) else {
         return build_acceptor(&tls, &options).map(Reloading::fixed);
     };
     Reloading::from_files([path.clone()], move || {
-        let client_ca = std::fs::read(&path).map_err(|error| anyhow!("{}: {error}", path.display()))?;
+        let client_ca = offload::fs::read(&path).map_err(|error| anyhow!("{}: {error}", path.display()))?;
         build_acceptor(&ServerTls { client_ca, ..tls.clone() }, &options)
     })
 }

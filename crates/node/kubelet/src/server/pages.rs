@@ -247,7 +247,7 @@ async fn node_log(root: &Path, path: &Path) -> Result<Response<Body>, ErrorRespo
             format!("<!doctype html>\n<pre>\n{lines}</pre>\n"),
         ));
     }
-    let chunks = ReaderStream::new(tokio::fs::File::from_std(file)).map_ok(Frame::data);
+    let chunks = ReaderStream::new(tokio::fs::File::from_std(file.into_std())).map_ok(Frame::data);
     let mut response = text_response(StatusCode::OK, "");
     *response.body_mut() = BodyExt::boxed_unsync(StreamBody::new(chunks));
     Ok(response)

@@ -48,7 +48,7 @@ pub(super) async fn list(server: &ServerState, namespace: &str, name: &str) -> R
 fn read_tables(pid: u64) -> io::Result<Vec<Value>> {
     let mut items = Vec::new();
     for (table, protocol, state) in TABLES {
-        let file = match std::fs::File::open(format!("/proc/{pid}/net/{table}")) {
+        let file = match offload::fs::File::open(format!("/proc/{pid}/net/{table}")) {
             // The kernel has no IPv6.
             Err(error) if error.kind() == io::ErrorKind::NotFound && table.ends_with('6') => continue,
             opened => opened?,

@@ -1,12 +1,13 @@
 //! CNI plugins are in two places: the distribution's package has a directory of its own, and add-ons use `/opt/cni/bin`.
 
-use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow, ensure};
 use host::bind_mounts::is_same_file;
-use parking_lot::Mutex;
+use offload::IoMutex;
+use offload::PathExt;
+use offload::fs::File;
 
 use crate::config::{Config, RuntimeKind};
 use crate::files;
@@ -43,13 +44,12 @@ impl CniDirectories {
     /// Links the plugins that have been installed since the last call.
     pub fn update_links(&self) -> io::Result<()> {
         let Some(links) = &self.links else { return Ok(()) };
-        std::fs::create_dir_all(links)?;
+        offload::fs::create_dir_all(links)?;
         crate::log_links::remove_dead_links(links)?;
 
         for directory in [&self.packaged_plugins, Path::new(STANDARD_PLUGINS_DIR)] {
             for plugin in files::list(directory)? {
-                match std::os::unix::fs::symlink(&plugin, links.join(plugin.file_name().unwrap_or_default()))
-                {
+                match offload::fs::symlink(&plugin, links.join(plugin.file_name().unwrap_or_default())) {
                     Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
                     linked => linked?,
                 }
@@ -81,15 +81,15 @@ impl CniDirectories {
     /// Multus and flannel call the reference plugins, which kubeadm's packages install there. Symlinks would lead to nothing in a
     /// container.
     fn install_plugins(&self) -> io::Result<()> {
-        static COPYING: Mutex<()> = Mutex::new(());
+        static COPYING: IoMutex<()> = IoMutex::new(());
         let _one_pod_at_a_time = COPYING.lock();
 
         let directory = Path::new(STANDARD_PLUGINS_DIR);
         for plugin in files::list(&self.packaged_plugins)? {
             let copy = directory.join(plugin.file_name().unwrap_or_default());
-            if plugin.is_file() && is_replaceable(&copy)? {
+            if plugin.is_regular_file() && is_replaceable(&copy)? {
                 host::files::create_dir_if_missing(directory, 0o755)?;
-                host::files::write_atomic(&copy, &std::fs::read(plugin)?, 0o755)?;
+                host::files::write_atomic(&copy, &offload::fs::read(plugin)?, 0o755)?;
             }
         }
 
@@ -119,7 +119,7 @@ fn render_wrapper(config: &Config) -> String {
 
 /// Whether there is no such plugin, or only Skiff's wrapper.
 fn is_replaceable(plugin: &Path) -> io::Result<bool> {
-    if plugin.is_symlink() || plugin.is_dir() {
+    if plugin.is_link() || plugin.is_directory() {
         return Ok(false);
     }
     let file = match File::open(plugin) {
@@ -135,7 +135,7 @@ fn is_replaceable(plugin: &Path) -> io::Result<bool> {
 /// Removes the wrappers, which would fail the pods of a later cluster on this machine.
 pub(super) fn remove_wrappers() -> io::Result<()> {
     for plugin in POD_NETWORK_PLUGINS.map(|name| Path::new(STANDARD_PLUGINS_DIR).join(name)) {
-        if plugin.exists() && is_replaceable(&plugin)? {
+        if plugin.is_present() && is_replaceable(&plugin)? {
             files::remove_file(&plugin)?;
         }
     }

@@ -6,13 +6,14 @@
 pub(crate) mod cni;
 pub(crate) mod marker;
 
-use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use host::bind_mounts::{is_mount_point, is_same_file, mirror, remove_mirror};
+use offload::PathExt;
+use offload::fs::File;
 
 use crate::config::Config;
 use crate::files;
@@ -71,7 +72,7 @@ fn install_kubelet_root(config: &Config) -> Result<()> {
     if !has_upstream_root(data_dir) {
         for file in OTHER_KUBELET_FILES.map(|name| root.join(name)) {
             // A pod's hostPath volume may have created a directory or an empty file of that name.
-            let has_contents = file.metadata().is_ok_and(|found| found.is_file() && found.len() > 0);
+            let has_contents = file.stat().is_ok_and(|found| found.is_file() && found.len() > 0);
             ensure!(!has_contents, "{file:?} belongs to another kubelet");
         }
     }
@@ -98,8 +99,8 @@ fn install_kubelet_root(config: &Config) -> Result<()> {
 fn link_plugin_directories(data_dir: &Path) -> Result<()> {
     for name in PLUGIN_DIRS {
         let link = data_dir.join(name);
-        if !link.exists() {
-            std::os::unix::fs::symlink(Path::new("agent").join(name), link)?;
+        if !link.is_present() {
+            offload::fs::symlink(Path::new("agent").join(name), link)?;
         }
     }
     Ok(())
@@ -130,13 +131,13 @@ fn sync_cni_directory(config: &Config) -> Result<()> {
 
 /// Fails if mounting `directory` at `at` would hide somebody's files.
 fn check_free(directory: &Path, at: &Path) -> Result<()> {
-    if is_same_file(directory, at) || !at.exists() || is_deleted(at) {
+    if is_same_file(directory, at) || !at.is_present() || is_deleted(at) {
         return Ok(());
     }
-    ensure!(!at.is_symlink(), "{at:?} is a symlink to another directory");
+    ensure!(!at.is_link(), "{at:?} is a symlink to another directory");
     ensure!(!is_mount_point(at)?, "another directory is mounted at {at:?}");
 
-    for entry in std::fs::read_dir(at)? {
+    for entry in offload::fs::read_dir(at)? {
         let entry = entry?;
         // A plugin that runs on the host may start before the node.
         let is_plugin_socket = entry.file_type()?.is_socket() && entry.file_name() != "kubelet.sock";
@@ -147,7 +148,7 @@ fn check_free(directory: &Path, at: &Path) -> Result<()> {
 
 /// Whether this is the mount of a directory that no longer exists, as after a data directory was moved or removed by hand.
 fn is_deleted(at: &Path) -> bool {
-    at.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
+    at.stat().is_ok_and(|metadata| metadata.nlink() == 0)
 }
 
 fn mount_at(data_dir: &Path, directory: &Path, at: &Path) -> Result<()> {
@@ -168,10 +169,7 @@ fn unmount_from(directory: &Path, at: &Path) -> io::Result<()> {
     }
     // Through a user's symlink, `at` may be the directory itself, on a disk of its own. A container with nested bidirectional
     // volumes leaves several mounts on top of each other.
-    while is_same_file(directory, at)
-        && is_mount_point(at)?
-        && at.canonicalize()? != directory.canonicalize()?
-    {
+    while is_same_file(directory, at) && is_mount_point(at)? && at.real_path()? != directory.real_path()? {
         remove_mirror(at)?;
     }
     Ok(())
@@ -179,7 +177,7 @@ fn unmount_from(directory: &Path, at: &Path) -> io::Result<()> {
 
 /// Creates a directory and its parents, and records those that were missing for [`remove`].
 fn create_mount_point(data_dir: &Path, directory: &Path, mode: u32) -> io::Result<()> {
-    if directory.exists() {
+    if directory.is_present() {
         return Ok(());
     }
     if let Some(parent) = directory.parent() {
@@ -189,11 +187,11 @@ fn create_mount_point(data_dir: &Path, directory: &Path, mode: u32) -> io::Resul
 
     let records = agent_dir_in(data_dir).join(CREATED_DIRS);
     let links = files::list(&records)?;
-    if links.iter().any(|link| link.read_link().is_ok_and(|target| target == directory)) {
+    if links.iter().any(|link| link.link_target().is_ok_and(|target| target == directory)) {
         return Ok(());
     }
-    std::fs::create_dir_all(&records)?;
-    std::os::unix::fs::symlink(directory, records.join(format!("{:03}", links.len())))
+    offload::fs::create_dir_all(&records)?;
+    offload::fs::symlink(directory, records.join(format!("{:03}", links.len())))
 }
 
 /// Unmounts the standard paths that lead into this data directory.
@@ -212,14 +210,14 @@ pub fn return_cni_files(data_dir: &Path) -> io::Result<()> {
     unmount_from(&own, standard)?;
 
     // The mount may have been gone already, after `skiff stop` or a reboot. What it leaves is an empty directory.
-    if !standard.is_dir() || !files::list(standard)?.is_empty() {
+    if !standard.is_directory() || !files::list(standard)?.is_empty() {
         return Ok(());
     }
 
     for file in files::list(&own)? {
         let copy = standard.join(file.file_name().unwrap_or_default());
-        if file.is_file() && !file.ends_with(network::FILE) {
-            std::fs::copy(file, copy)?;
+        if file.is_regular_file() && !file.ends_with(network::FILE) {
+            offload::fs::copy(file, copy)?;
         }
     }
     Ok(())
@@ -227,13 +225,13 @@ pub fn return_cni_files(data_dir: &Path) -> io::Result<()> {
 
 /// Removes the mount points and CNI wrappers that this node created, unless they are in use by now. Call it after [`release`].
 pub fn remove(data_dir: &Path) -> io::Result<()> {
-    let has_other_node = Path::new(STANDARD_CONFIG_DIR).join(network::FILE).exists();
+    let has_other_node = Path::new(STANDARD_CONFIG_DIR).join(network::FILE).is_present();
     if !has_other_node {
         cni::remove_wrappers()?;
     }
 
     for link in files::list(&agent_dir_in(data_dir).join(CREATED_DIRS))?.iter().rev() {
-        match std::fs::remove_dir(link.read_link()?) {
+        match offload::fs::remove_dir(link.link_target()?) {
             Err(error)
                 if matches!(
                     error.kind(),

@@ -11,6 +11,7 @@ use api_machinery::decode::{self, Decoded};
 use api_machinery::names;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Toleration};
+use offload::PathExt;
 use sha2::{Digest, Sha256};
 
 use crate::config::Config;
@@ -48,14 +49,14 @@ fn without_position(error: &serde_json::Error) -> String {
 
 /// The manifests in a directory, or the one that `path` itself is. Symlinks are followed. A missing path has none: moving the
 /// directory away is a common way to stop all static pods.
-pub(crate) fn list(path: &Path) -> std::io::Result<Vec<(PathBuf, std::fs::Metadata)>> {
+pub(crate) fn list(path: &Path) -> std::io::Result<Vec<(PathBuf, offload::fs::Metadata)>> {
     let mut files = vec![path.to_owned()];
-    if !path.is_file() {
+    if !path.is_regular_file() {
         files = crate::files::list(path)?;
         files.retain(|file| !file.file_name().unwrap_or_default().as_encoded_bytes().starts_with(b"."));
     }
     let with_metadata = |file: PathBuf| {
-        let metadata = std::fs::metadata(&file).ok().filter(std::fs::Metadata::is_file)?;
+        let metadata = offload::fs::metadata(&file).ok().filter(offload::fs::Metadata::is_file)?;
         Some((file, metadata))
     };
     Ok(files.into_iter().filter_map(with_metadata).collect())
@@ -73,7 +74,7 @@ pub(crate) fn read(
     for (file, metadata) in list(path)? {
         let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let read = match metadata.len() {
-            0..=MAX_MANIFEST_BYTES => std::fs::read(&file).map_err(ManifestError::Read),
+            0..=MAX_MANIFEST_BYTES => offload::fs::read(&file).map_err(ManifestError::Read),
             length => Err(ManifestError::TooLarge(length)),
         };
         match read.and_then(|bytes| parse(&bytes, config, now)) {

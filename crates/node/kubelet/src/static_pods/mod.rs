@@ -18,6 +18,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::Client;
 use kube::api::PostParams;
+use offload::PathExt;
 use small_code::{SpawnBoxed, SpawnBoxedInSet};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -72,7 +73,7 @@ async fn reread_on_change(
     let mut was_notified = true;
     while !sender.is_closed() {
         // Created anew each time, because the directory may have been replaced. A single file is replaced in its parent.
-        let directory = path.parent().filter(|_| !path.is_dir()).unwrap_or(&path);
+        let directory = path.parent().filter(|_| !path.is_directory()).unwrap_or(&path);
         let watch = Watch::of_directory(directory);
         let versions = file_versions(&path);
         if (was_notified || versions != read_versions)

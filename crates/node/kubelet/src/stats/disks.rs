@@ -201,12 +201,12 @@ pub(super) fn read_or_log<T>(path: &Path, read: impl FnOnce(&Path) -> io::Result
 
 fn measure_path(path: &Path) -> io::Result<DiskUsage> {
     use std::os::unix::fs::MetadataExt;
-    let found = std::fs::symlink_metadata(path)?;
+    let found = offload::fs::symlink_metadata(path)?;
     if found.is_dir() { taken(path) } else { Ok(DiskUsage { bytes: found.blocks() * 512, inodes: 1 }) }
 }
 
 fn list_directory(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    std::fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path())).collect()
+    offload::fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path())).collect()
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use std::time::Duration;
 use host::disk_usage::{DiskUsage, taken};
 use host::system::Disk;
 use k8s_openapi::api::core::v1::Pod;
+use offload::PathExt;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -99,16 +100,16 @@ impl Measurement {
 
 /// A file system of its own knows its usage; a directory on a shared one is walked. A block device has only a size.
 fn measure_usage(path: &Path) -> io::Result<(Disk, DiskUsage)> {
-    let path = path.canonicalize()?;
-    let metadata = path.metadata()?;
+    let path = path.real_path()?;
+    let metadata = path.stat()?;
     if metadata.file_type().is_block_device() {
-        let total = std::fs::File::open(&path)?.seek(io::SeekFrom::End(0))?;
+        let total = offload::fs::File::open(&path)?.seek(io::SeekFrom::End(0))?;
         return Ok((Disk { total, ..Disk::default() }, DiskUsage::default()));
     }
     let disk = host::system::disk(&path)?;
     let used = if !metadata.is_dir() {
         DiskUsage { bytes: metadata.len(), inodes: 1 }
-    } else if metadata.dev() == path.join("..").metadata()?.dev() {
+    } else if metadata.dev() == path.join("..").stat()?.dev() {
         taken(&path)?
     } else {
         DiskUsage {

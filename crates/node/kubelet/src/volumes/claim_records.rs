@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
+use offload::PathExt;
 use pod_rules::volumes::annotation;
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +49,7 @@ impl ClaimRecord {
     }
 
     fn read_file(file: &Path) -> io::Result<Option<Self>> {
-        match std::fs::read(file) {
+        match offload::fs::read(file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             text => Ok(Some(serde_json::from_slice(&text?)?)),
         }
@@ -74,12 +75,12 @@ pub(crate) fn move_claim_records(paths: &Paths) {
 
 fn move_records_of(pod_dir: &Path) -> io::Result<()> {
     let earlier = pod_dir.join(EARLIER_CLAIMS_DIR);
-    if !earlier.is_dir() {
+    if !earlier.is_directory() {
         return Ok(());
     }
     // After a rollback there are both, and those of the earlier release are the current ones.
     host::remove::remove_tree(&pod_dir.join(CLAIMS_DIR))?;
-    std::fs::rename(earlier, pod_dir.join(CLAIMS_DIR))
+    offload::fs::rename(earlier, pod_dir.join(CLAIMS_DIR))
 }
 
 /// Volume names have no dots, so this is never the name of a link.
@@ -117,10 +118,10 @@ impl VolumeManager {
 
     /// Whether another pod has finished setting up a local volume with this path.
     pub(super) fn is_mounted_by_another_pod(&self, pod: &Pod, local_path: &Path) -> io::Result<bool> {
-        for link in self.claim_files_of_other_pods(pod)?.iter().filter(|entry| entry.is_symlink()) {
+        for link in self.claim_files_of_other_pods(pod)?.iter().filter(|entry| entry.is_link()) {
             let recorded =
                 ClaimRecord::read_file(&link.with_extension("json"))?.and_then(|record| record.local_path);
-            if recorded.or_else(|| std::fs::read_link(link).ok()).as_deref() == Some(local_path) {
+            if recorded.or_else(|| offload::fs::read_link(link).ok()).as_deref() == Some(local_path) {
                 return Ok(true);
             }
         }
@@ -131,7 +132,7 @@ impl VolumeManager {
         let own = self.paths.pod_dir(uid(pod));
         let mut found = Vec::new();
         for pod_dir in files::list(&self.paths.pods_dir())? {
-            if pod_dir != own && pod_dir.is_dir() {
+            if pod_dir != own && pod_dir.is_directory() {
                 found.extend(files::list(&pod_dir.join(CLAIMS_DIR))?);
             }
         }

@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::{Context as _, bail};
 use api_machinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
+use offload::PathExt;
 
 use super::VolumeManager;
 use crate::podspec::{huge_pages, pod_limits};
@@ -53,7 +54,7 @@ impl VolumeManager {
 
     /// Creates the directory and mounts its medium. Returns whether the volume is new, as one in memory is after a reboot.
     pub(super) fn create_directory(&self, path: &Path, medium: Medium) -> io::Result<bool> {
-        let missing = !path.is_dir();
+        let missing = !path.is_directory();
         host::files::create_dir_if_missing(path, 0o777)?;
         match medium {
             Medium::Disk => return Ok(missing),

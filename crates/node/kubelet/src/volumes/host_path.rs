@@ -1,9 +1,11 @@
 //! The `type` of hostPath volumes.
 
-use std::fs::OpenOptions;
 use std::io;
-use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
+
+use offload::PathExt;
+use offload::fs::File;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HostPathError {
@@ -20,15 +22,17 @@ pub(super) fn create_or_check(path: &Path, path_type: &str) -> Result<(), HostPa
     let failed = |source| HostPathError::Create { path: path.to_owned(), source };
     match path_type {
         "" => return Ok(()),
-        "DirectoryOrCreate" if !path.exists() => return host::files::create_dir(path, 0o755).map_err(failed),
+        "DirectoryOrCreate" if !path.is_present() => {
+            return host::files::create_dir(path, 0o755).map_err(failed);
+        }
         // In place: a rename would replace a dangling link, or the file that another pod has just got.
-        "FileOrCreate" if !path.exists() => {
-            let created = OpenOptions::new().append(true).create(true).mode(0o644).open(path);
+        "FileOrCreate" if !path.is_present() => {
+            let created = File::options().append(true).create(true).mode(0o644).open(path);
             return created.map(drop).map_err(failed);
         }
         _ => {}
     }
-    let found = std::fs::metadata(path).map(|metadata| metadata.file_type());
+    let found = offload::fs::metadata(path).map(|metadata| metadata.file_type());
     let (expected, matches) = match path_type {
         "DirectoryOrCreate" | "Directory" => ("a directory", found.is_ok_and(|found| found.is_dir())),
         "FileOrCreate" | "File" => ("a file", found.is_ok_and(|found| found.is_file())),
@@ -50,7 +54,7 @@ mod tests {
         let link = directory.path().join("link");
         std::os::unix::fs::symlink("target", &link).expect("a link");
         create_or_check(&link, "FileOrCreate").expect("created");
-        assert!(link.is_symlink());
-        assert!(directory.path().join("target").is_file());
+        assert!(link.is_link());
+        assert!(directory.path().join("target").is_regular_file());
     }
 }

@@ -1,7 +1,6 @@
 //! `local` PersistentVolumes with a file system. A directory is used where it is, unless it has mount options. A block device is
 //! formatted if it is blank, and mounted for each pod: the kernel shares the file system between those mounts.
 
-use std::fs::File;
 use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -10,6 +9,8 @@ use anyhow::ensure;
 use api_client::events::EventType;
 use host::process::{LinuxRunner, Runner};
 use k8s_openapi::api::core::v1::{LocalVolumeSource, Pod, Volume};
+use offload::PathExt;
+use offload::fs::File;
 use pod_rules::local_path::is_local_path;
 
 use super::claim_records::ClaimRecord;
@@ -44,7 +45,7 @@ impl VolumeManager {
     ) -> Result<PathBuf, VolumeError> {
         let name = bound.name();
         let path = Path::new(&source.path);
-        let metadata = path.metadata().map_err(|error| match error.kind() {
+        let metadata = path.stat().map_err(|error| match error.kind() {
             std::io::ErrorKind::NotFound => {
                 VolumeError::set_up(name, format!("path {:?} does not exist", source.path))
             }
@@ -135,7 +136,7 @@ impl VolumeManager {
             }
             return Ok(());
         }
-        let actual_gid = target.metadata()?.gid();
+        let actual_gid = target.stat()?.gid();
         if actual_gid != requested_gid {
             let note = format!(
                 "The requested fsGroup is {requested_gid}, but the volume {} has GID {actual_gid}. The volume may not be shareable.",
@@ -191,7 +192,7 @@ impl VolumeManager {
 /// A directory and a raw block volume need nothing.
 async fn grow_file_system(bound: &BoundVolume<'_>, target: &Path) -> anyhow::Result<()> {
     let Some(path) = ClaimRecord::of(&bound.persistent).local_path else { return Ok(()) };
-    if bound.is_block() || path.is_dir() {
+    if bound.is_block() || path.is_directory() {
         return Ok(());
     }
     ensure!(!pvc::is_read_only(bound.volume), "requested read-only file system");

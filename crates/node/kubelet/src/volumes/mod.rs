@@ -28,6 +28,7 @@ use api_client::events::EventType;
 use host::mount::Mounts;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};
+use offload::PathExt;
 use small_code::CollectBTree;
 use tokio::time::Instant;
 
@@ -347,7 +348,7 @@ impl VolumeManager {
     }
 
     async fn unmount_under(&self, directory: PathBuf) -> std::io::Result<()> {
-        if !directory.exists() {
+        if !directory.is_present() {
             return Ok(());
         }
         let mounts = self.mounts.clone();
@@ -356,7 +357,7 @@ impl VolumeManager {
 
     /// Whether tearing down a pod's volumes may have to wait for a CSI driver or an NFS server.
     pub fn has_remote_volumes(&self, uid: &str) -> bool {
-        csi::has_volumes(&self.paths, uid) || nfs::mount_point(&self.paths.pod_dir(uid), "").exists()
+        csi::has_volumes(&self.paths, uid) || nfs::mount_point(&self.paths.pod_dir(uid), "").is_present()
     }
 }
 

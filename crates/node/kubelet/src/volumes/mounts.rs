@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use cri::messages::{Device, Mount, MountPropagation};
 use k8s_openapi::api::core::v1::{Container, Pod, Volume, VolumeDevice, VolumeMount};
+use offload::PathExt;
 
 use super::{RuntimeImageMounts, VolumeManager, nfs, pvc, run_blocking};
 use crate::isolation::PodIsolation;
@@ -35,7 +36,7 @@ impl VolumeManager {
             }
             let volume = spec(pod).volumes.iter().flatten().find(|volume| volume.name == *name);
             // Not every runtime follows links, such as those in /dev/disk.
-            let path = pvc::device_link(&self.paths.pod_dir(uid(pod)), name).canonicalize();
+            let path = pvc::device_link(&self.paths.pod_dir(uid(pod)), name).real_path();
             let (Some(volume), Ok(path)) = (volume, path) else {
                 return Err(ConfigError::new(format!(
                     "cannot find volume {name:?} to pass into container {:?} in volumeDevices",
@@ -72,7 +73,7 @@ impl VolumeManager {
                 host::files::create_dir(parent, 0o750).map_err(file_error)?;
             }
             // Whatever user the container runs as may write to it.
-            std::fs::write(&file, b"").map_err(file_error)?;
+            offload::fs::write(&file, b"").map_err(file_error)?;
             host::files::set_mode(&file, 0o666).map_err(file_error)?;
             mounts.push(managed_file_mount(parts, path, &file));
         }
@@ -84,7 +85,7 @@ impl VolumeManager {
         let text = hosts_file(pod, pod_ips, &self.node.cluster.domain, &node);
         let path = self.paths.pod_dir(uid(pod)).join("etc-hosts");
         // Written in place: containers that have it mounted hold on to the file, not to its name.
-        std::fs::write(&path, text)
+        offload::fs::write(&path, text)
             .map_err(|error| ConfigError::new(format!("{}: {error}", path.display())))?;
         host::files::set_mode(&path, 0o644).map_err(ConfigError::caused_by)?;
         Ok(path)
@@ -102,7 +103,7 @@ impl VolumeManager {
         let volume = volume
             .ok_or_else(|| ConfigError::new(format!("volume {:?} is not defined", volume_mount.name)))?;
         let pod_dir = self.paths.pod_dir(uid(pod));
-        if pvc::device_link(&pod_dir, &volume.name).is_symlink() {
+        if pvc::device_link(&pod_dir, &volume.name).is_link() {
             return Err(ConfigError::new(pvc::mounted_block_volume(&volume.name)));
         }
         self.check_local_path(pod, volume)?;
@@ -208,7 +209,7 @@ impl VolumeManager {
 
 /// The node's hosts file. A comment in another encoding than UTF-8 must not hide its entries.
 fn read_node_hosts() -> Result<String, ConfigError> {
-    match std::fs::read(HOSTS) {
+    match offload::fs::read(HOSTS) {
         Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
         Err(error) => Err(ConfigError::new(format!("{HOSTS}: {error}"))),

@@ -13,6 +13,7 @@ use api_client::events::EventType;
 use k8s_openapi::api::core::v1::{
     HostPathVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume,
 };
+use offload::PathExt;
 use pod_rules::volumes;
 
 use super::claim_records::ClaimRecord;
@@ -51,7 +52,7 @@ pub(super) fn device_link(pod_dir: &Path, volume: &str) -> PathBuf {
 /// The link of a PVC volume that is set up, and where it leads.
 pub(super) fn read_link(pod_dir: &Path, volume: &Volume) -> Option<(PathBuf, PathBuf)> {
     let links = [volume_dir(pod_dir, volume), device_link(pod_dir, &volume.name)];
-    links.into_iter().find_map(|link| std::fs::read_link(&link).ok().map(|target| (link, target)))
+    links.into_iter().find_map(|link| offload::fs::read_link(&link).ok().map(|target| (link, target)))
 }
 
 /// Whether a link leads to something that the kubelet or a CSI driver mounts, and not to a path of the host.
@@ -132,14 +133,14 @@ impl VolumeManager {
                 self.is_mounted(pod, volume, &target)
                     .map_err(|reason| VolumeError::set_up(&volume.name, reason))?
             } else {
-                self.states.is_mounted(uid(pod), &volume.name) || target.exists()
+                self.states.is_mounted(uid(pod), &volume.name) || target.is_present()
             };
             if is_intact {
                 let is_nfs = target.starts_with(nfs::mount_point(&pod_dir, ""));
                 *plugin = Some(plugin_name(self.csi.driver_at(&target).as_deref(), is_nfs));
                 return Ok(());
             }
-            std::fs::remove_file(link).map_err(|error| VolumeError::set_up(&volume.name, error))?;
+            offload::fs::remove_file(link).map_err(|error| VolumeError::set_up(&volume.name, error))?;
         }
         let unprocessed = |reason| VolumeError::Unprocessed { volume: volume.name.clone(), reason };
         let (claim, persistent) = self.usable_claim(pod, volume, &claim_name).await.map_err(|reason| {
@@ -236,7 +237,7 @@ impl VolumeManager {
     /// a hostPath volume that is intended.
     pub(super) fn check_local_path(&self, pod: &Pod, volume: &Volume) -> Result<(), ConfigError> {
         let Some((_, target)) = read_link(&self.paths.pod_dir(uid(pod)), volume) else { return Ok(()) };
-        if is_own_mount(&self.paths, &target) || !self.is_local_volume(pod, volume) || target.exists() {
+        if is_own_mount(&self.paths, &target) || !self.is_local_volume(pod, volume) || target.is_present() {
             return Ok(());
         }
         Err(ConfigError::new(format!("path {} of volume {:?} does not exist", target.display(), volume.name)))
@@ -305,7 +306,7 @@ impl VolumeManager {
         volume: &PersistentVolume,
         path: &Path,
     ) -> anyhow::Result<()> {
-        if !path.exists() && local_path::was_probably_used(volume, pod) {
+        if !path.is_present() && local_path::was_probably_used(volume, pod) {
             let note = format!(
                 "The directory {} of PersistentVolume {} does not exist on this node, so the pod starts with an empty one. \
                  Snapshots do not include volumes: if it held data, copy that back and restart the pod",
@@ -341,7 +342,7 @@ fn local_device(volume: &PersistentVolume) -> anyhow::Result<PathBuf> {
     let Some(source) = volume.spec.as_ref().and_then(|spec| spec.local.as_ref()) else {
         bail!("volumeMode Block is supported only for csi and local PersistentVolumes");
     };
-    match std::fs::metadata(&source.path) {
+    match offload::fs::metadata(&source.path) {
         Ok(metadata) if metadata.file_type().is_block_device() => Ok(PathBuf::from(&source.path)),
         Ok(_) => Err(anyhow!("path {:?} is not a block device", source.path)),
         Err(error) => Err(anyhow!("path {:?}: {error}", source.path)),
@@ -350,5 +351,5 @@ fn local_device(volume: &PersistentVolume) -> anyhow::Result<PathBuf> {
 
 pub(super) fn create_link(target: &Path, link_path: &Path) -> std::io::Result<()> {
     host::files::create_dir(link_path.parent().unwrap_or(link_path), 0o755)?;
-    std::os::unix::fs::symlink(target, link_path)
+    offload::fs::symlink(target, link_path)
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use instrumentation::GaugeGuard;
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::time::Instant;
 
 use crate::metrics::{STORAGE_DURATION, STORAGE_ERRORS, VOLUMES};

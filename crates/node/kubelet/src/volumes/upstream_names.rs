@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use api_client::events::EventType;
 use host::mount::Mounts;
 use k8s_openapi::api::core::v1::{Pod, Volume};
+use offload::PathExt;
 
 use super::claim_records::ClaimRecord;
 use super::{VolumeManager, local, nfs, pvc, run_blocking};
@@ -75,7 +76,7 @@ impl VolumeManager {
         };
 
         let link = pod_dir.join("volumeDevices").join(plugin).join(persistent_volume);
-        if link.is_symlink() { Ok(()) } else { pvc::create_link(&device, &link) }
+        if link.is_link() { Ok(()) } else { pvc::create_link(&device, &link) }
     }
 }
 
@@ -92,7 +93,7 @@ fn bind_once(mounts: &dyn Mounts, source: &Path, at: &Path, may_be_replaced: boo
     // Private, or the pod's teardown would also unmount what an administrator has mounted inside the volume.
     if let Err(error) = mounts.bind_private(source, at) {
         // An empty directory would be backed up without a complaint.
-        std::fs::remove_dir(at)?;
+        offload::fs::remove_dir(at)?;
         return Err(error);
     }
     Ok(())

@@ -12,7 +12,7 @@ use std::time::Duration;
 use api_client::ObjectKey;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
-use parking_lot::{Mutex, MutexGuard};
+use offload::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::lifecycle::{RuntimePod, State};

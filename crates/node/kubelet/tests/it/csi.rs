@@ -10,6 +10,7 @@ use std::time::Duration;
 use grpc::{Service, Status};
 use host::mount::{LinuxMounts, Mounts};
 use kubelet::csi::messages::*;
+use offload::PathExt;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::net::UnixListener;
@@ -57,7 +58,7 @@ impl Driver {
 
     fn unmount(&self, at: &Path) -> Result<Empty, Status> {
         host::mount::unmount_under(&LinuxMounts, at)
-            .and_then(|()| if at.is_dir() { std::fs::remove_dir(at) } else { Ok(()) })
+            .and_then(|()| if at.is_directory() { std::fs::remove_dir(at) } else { Ok(()) })
             .map(|()| Empty {})
             .map_err(|error| Status::internal(error.to_string()))
     }
@@ -299,7 +300,7 @@ fn a_driver_publishes_volumes_and_unpublishes_unused_ones() {
             host::files::set_mode(&root, 0o777).expect("changed");
             let second = machine.pod("second", reader(&claimed));
             machine.status(&second, "ready", is_ready).await;
-            let mode = root.metadata().expect("there").permissions().mode();
+            let mode = root.stat().expect("there").permissions().mode();
             assert_eq!(mode & 0o777, 0o777, "a second pod leaves the volume's root alone");
             assert_eq!(
                 driver.calls(),

@@ -1,6 +1,7 @@
 //! Pod features in real containers: init container order, volumes, hooks, probes, images, host ports, limits and
 //! backoff.
 
+use offload::PathExt;
 use serde_json::{Value, json};
 
 use crate::machine::{IMAGE, Machine, is_ready, restarts, until, within};
@@ -72,10 +73,10 @@ fn volumes_init_containers_and_hooks_work_together() {
             assert_eq!(read("began"), "began\n");
             let memory = machine.config.cgroup_root.clone();
             let limit = format!("/sys/fs/cgroup/memory{memory}/kubepods/burstable");
-            if std::path::Path::new("/sys/fs/cgroup/memory").is_dir() {
+            if std::path::Path::new("/sys/fs/cgroup/memory").is_directory() {
                 let mut pods = std::fs::read_dir(limit).expect("the class's group");
                 let pod = pods
-                    .find_map(|entry| entry.ok().filter(|entry| entry.path().is_dir()))
+                    .find_map(|entry| entry.ok().filter(|entry| entry.path().is_directory()))
                     .expect("the pod's group");
                 let bytes =
                     std::fs::read_to_string(pod.path().join("memory.limit_in_bytes")).expect("a limit");

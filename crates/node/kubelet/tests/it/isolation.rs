@@ -6,6 +6,7 @@ use std::path::Path;
 use cri::messages::ExecSyncRequest;
 use host::mount::{LinuxMounts, Mounts};
 use kubelet::config::RuntimeKind;
+use offload::PathExt;
 use serde_json::{Value, json};
 
 use crate::machine::{Machine, is_ready, restarts, until};
@@ -75,7 +76,7 @@ fn pod_settings_take_effect() {
                 stop_signal(&machine),
                 bandwidth(&machine)
             );
-            assert_eq!(data.join("agent/pods").metadata().expect("it exists").mode() & 0o777, 0o750);
+            assert_eq!(data.join("agent/pods").stat().expect("it exists").mode() & 0o777, 0o750);
             delete_all(machine).await;
         });
     });
@@ -118,7 +119,7 @@ async fn fs_group(machine: &Machine) {
     expect_modes(machine, &path, "/map/d /disk /memory", "2755:0:2000 2777:0:2000 3777:0:2000").await;
     expect_modes(machine, &path, "/same/f /other/f /other", "400:0:0 660:0:2000 2770:0:2000").await;
     assert_eq!(exec(machine, &path, "busybox id -g").await, "3000");
-    let outside = machine.config.data_dir.join("outside").metadata().expect("it exists");
+    let outside = machine.config.data_dir.join("outside").stat().expect("it exists");
     assert_eq!((outside.gid(), outside.mode() & 0o777), (0, 0o400));
 }
 
@@ -209,7 +210,7 @@ fn users_groups_and_mounts_are_isolated() {
                 }
             };
             for private in private_files {
-                assert_eq!(data.join(private).metadata().expect("it exists").mode() & 0o007, 0, "{private}");
+                assert_eq!(data.join(private).stat().expect("it exists").mode() & 0o007, 0, "{private}");
             }
             delete_all(machine).await;
         });
@@ -244,7 +245,7 @@ async fn user_namespaces(machine: &mut Machine) {
     let map = exec(machine, &first, MAP).await;
     assert!(map.ends_with(" 65536") && !map.starts_with("0 0 "), "{map}");
     assert_eq!(exec(machine, &first, "touch /host/f && busybox chown 9:9 /host/f").await, "");
-    assert_eq!(host.join("f").metadata().expect("it exists").uid(), 9, "the mount is idmapped");
+    assert_eq!(host.join("f").stat().expect("it exists").uid(), 9, "the mount is idmapped");
     expect_modes(machine, &first, "/token/t /etc/hosts", "600:0:0 644:0:0").await;
 
     machine.stop().await;

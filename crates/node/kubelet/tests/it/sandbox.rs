@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use kubelet::config::RuntimeKind;
+use offload::PathExt;
 
 const INSIDE: &str = "SKIFF_TEST_INSIDE";
 /// Set by `make test-full`, which runs each test on containerd too.
@@ -93,7 +94,7 @@ fn require_root_and_runtime() {
 
 fn found(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
+    std::env::split_paths(&path).any(|directory| directory.join(program).is_regular_file())
 }
 
 /// Brings loopback up, and keeps the test's files out of the machine's `/run` and CNI directory.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use host::mount::{LinuxMounts, Mounts, bind_beneath};
 use kubelet::containerd::Layout;
+use offload::PathExt;
 use serde_json::json;
 
 use crate::machine::{IMAGE, Machine, is_ready};
@@ -213,7 +214,7 @@ fn sub_path_mounts_resist_symlink_races() {
                     break;
                 }
                 // An existing link is rejected at once; the race needs one that appears midway.
-                if volume.join("part").is_symlink() {
+                if volume.join("part").is_link() {
                     continue;
                 }
                 if bind_beneath(&LinuxMounts, &volume, Path::new(part), &place).is_err() {
@@ -221,7 +222,7 @@ fn sub_path_mounts_resist_symlink_races() {
                     continue;
                 }
                 mounted += 1;
-                let file = if place.is_dir() { place.join("file") } else { place.clone() };
+                let file = if place.is_directory() { place.join("file") } else { place.clone() };
                 match std::fs::read_to_string(&file) {
                     Ok(seen) => assert_eq!(seen, "inside", "{part}"),
                     Err(error) => assert_eq!(*part, "part/made/below", "{error}"),

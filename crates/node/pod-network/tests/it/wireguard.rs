@@ -1,6 +1,5 @@
 //! Two nodes on the kernel's WireGuard, one of them behind a NAT router that inspects every packet.
 
-use std::fs::File;
 use std::net::UdpSocket;
 use std::os::fd::AsRawFd;
 use std::time::Duration;
@@ -8,6 +7,7 @@ use std::time::Duration;
 use host::links::{self, in_namespace};
 use host::nft::{Nft, NftProgram};
 use k8s_openapi::api::core::v1::Node;
+use offload::fs::File;
 use pod_network::wireguard::{KEY_ANNOTATION, Settings, Tunnel, encode_key};
 use serde_json::json;
 

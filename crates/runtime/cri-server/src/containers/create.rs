@@ -1,12 +1,12 @@
 //! Creates a container's bundle: its root, its spec and its record. No process starts yet.
 
-use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use cri::messages::{ContainerEventType, CreateContainerRequest, CreateContainerResponse, Mount};
 use image_store::AcquiredImage;
+use offload::fs::File;
 
 use crate::error::blocking;
 use crate::records::{self, ContainerRecord, USER_NAMESPACE};

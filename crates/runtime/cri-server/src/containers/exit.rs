@@ -85,7 +85,7 @@ pub async fn finish(runtime: &Runtime, container: &Container, status: Status) {
 /// Removes the cgroup of a sandbox or container, and what its OCI runtime keeps.
 pub async fn release_process_resources(runtime: &Runtime, instance: &Instance, bundle: &Path) -> Result<()> {
     // Poststop hooks must run once, so the PID file marks that they have not.
-    let was_launched = std::fs::remove_file(bundle.join(host::containers::protocol::PID_FILE)).is_ok();
+    let was_launched = offload::fs::remove_file(bundle.join(host::containers::protocol::PID_FILE)).is_ok();
     if was_launched && let Err(error) = runtime.handlers.delete(instance, bundle).await {
         // A failed hook, or a runtime that was uninstalled, must not keep the pod for ever.
         tracing::warn!(

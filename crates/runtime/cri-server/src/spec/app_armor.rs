@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use cri::messages::{LinuxContainerSecurityContext, ProfileType};
 use host::process::{Command, LinuxRunner, Runner};
+use offload::PathExt;
 
 use crate::node::Node;
 
@@ -48,6 +49,6 @@ pub async fn prepare(node: &Node, context: &LinuxContainerSecurityContext) -> Re
 
 fn default_profile() -> String {
     // Under later ABIs, `network` no longer covers Unix sockets.
-    let has_abi = std::path::Path::new("/etc/apparmor.d/abi/3.0").exists();
+    let has_abi = std::path::Path::new("/etc/apparmor.d/abi/3.0").is_present();
     format!("{}{DEFAULT_PROFILE}", if has_abi { "abi <abi/3.0>,\n" } else { "" })
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use cri::messages::ContainerConfig;
 use oci_spec::runtime::{Hook, LinuxDevice, LinuxDeviceType, Spec};
+use offload::PathExt;
 use serde::Deserialize;
 use small_code::StableSort;
 
@@ -114,8 +115,8 @@ pub fn inject(spec: &mut Spec, config: &ContainerConfig) -> Result<()> {
 
 fn read_files(problems: &mut String) -> Result<Vec<SpecFile>> {
     let mut files = Vec::new();
-    for directory in SPEC_DIRECTORIES.map(Path::new).into_iter().filter(|directory| directory.exists()) {
-        for entry in directory.read_dir()? {
+    for directory in SPEC_DIRECTORIES.map(Path::new).into_iter().filter(|directory| directory.is_present()) {
+        for entry in directory.entries()? {
             let path = entry?.path();
             if path.extension().is_some_and(|extension| extension == "json" || extension == "yaml") {
                 match read_file(&path) {
@@ -174,7 +175,7 @@ fn add_device(spec: &mut Spec, edit: &DeviceNode) -> Result<()> {
         }
         _ => {
             let host_path = edit.host_path.as_ref().unwrap_or(&edit.path);
-            let file = std::fs::metadata(host_path)
+            let file = offload::fs::metadata(host_path)
                 .with_context(|| format!("failed to read the device {host_path:?}"))?;
             node = devices::node_like(&file, path)
                 .with_context(|| format!("{host_path:?} is not a device node"))?;

@@ -1,6 +1,5 @@
 //! A container's device nodes, and the rules of its device cgroup.
 
-use std::fs::Metadata;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -8,6 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use cri::messages::Device;
 use oci_spec::runtime::{Linux, LinuxDevice, LinuxDeviceCgroup, LinuxDeviceType};
+use offload::PathExt;
+use offload::fs::Metadata;
 
 /// Entries of the host's /dev of which a container has its own.
 const NOT_INHERITED: [&str; 9] =
@@ -35,7 +36,7 @@ pub fn add_all(linux: &mut Linux, requested: &[Device], is_privileged: bool) -> 
     }
     for device in requested {
         let path = if device.container_path.is_empty() { &device.host_path } else { &device.container_path };
-        let found = std::fs::canonicalize(&device.host_path)
+        let found = offload::fs::canonicalize(&device.host_path)
             .and_then(|host| find_below(&host, super::container_path(path)));
         let nodes = found.with_context(|| format!("failed to read the device {:?}", device.host_path))?;
         ensure!(!nodes.is_empty(), "{:?} is not a device node", device.host_path);
@@ -77,12 +78,12 @@ pub fn node_like(file: &Metadata, path: PathBuf) -> Option<LinuxDevice> {
 
 /// The device at `host_path`, or those in that directory.
 fn find_below(host_path: &Path, path: PathBuf) -> io::Result<Vec<LinuxDevice>> {
-    let file = host_path.symlink_metadata()?;
+    let file = host_path.lstat()?;
     if !file.is_dir() {
         return Ok(node_like(&file, path).into_iter().collect());
     }
     let mut nodes = Vec::new();
-    for entry in host_path.read_dir()? {
+    for entry in host_path.entries()? {
         let name = entry?.file_name();
         if NOT_INHERITED.iter().any(|skipped| name == *skipped) {
             continue;

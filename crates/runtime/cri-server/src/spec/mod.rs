@@ -13,9 +13,7 @@ mod seccomp;
 pub mod users;
 
 use std::collections::HashMap;
-use std::fs::OpenOptions;
 use std::io::Read;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
@@ -24,6 +22,8 @@ use oci_runtime::SPEC_FILE;
 use oci_spec::runtime::{
     Linux, LinuxIdMapping, LinuxIdMappingBuilder, LinuxNamespace, LinuxNamespaceType, Process, Root, Spec,
 };
+use offload::PathExt;
+use offload::fs::File;
 
 use crate::node::Node;
 use crate::records::{Instance, SandboxRecord, USER_NAMESPACE};
@@ -36,12 +36,12 @@ const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/b
 pub fn write(bundle: &Path, spec: &Spec) -> Result<()> {
     let path = bundle.join(SPEC_FILE);
     let unfinished = path.with_extension("new");
-    std::fs::write(&unfinished, serde_json::to_vec(spec)?).context("failed to write the OCI spec")?;
-    Ok(std::fs::rename(unfinished, path)?)
+    offload::fs::write(&unfinished, serde_json::to_vec(spec)?).context("failed to write the OCI spec")?;
+    Ok(offload::fs::rename(unfinished, path)?)
 }
 
 pub fn read(bundle: &Path) -> Result<Spec> {
-    Ok(serde_json::from_slice(&std::fs::read(bundle.join(SPEC_FILE))?)?)
+    Ok(serde_json::from_slice(&offload::fs::read(bundle.join(SPEC_FILE))?)?)
 }
 
 pub fn linux_mut(spec: &mut Spec) -> &mut Linux {
@@ -82,8 +82,8 @@ pub fn path_text(path: &Path) -> Result<String> {
 
 fn read_limited(path: &Path) -> Result<Vec<u8>> {
     // Checked first, because opening a device can have effects of its own.
-    ensure!(path.metadata()?.is_file(), "it is not a regular file");
-    let file = OpenOptions::new()
+    ensure!(path.stat()?.is_file(), "it is not a regular file");
+    let file = File::options()
         .read(true)
         .custom_flags(rustix::fs::OFlags::NONBLOCK.bits().cast_signed())
         .open(path)?;

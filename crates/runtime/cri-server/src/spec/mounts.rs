@@ -117,10 +117,10 @@ pub fn add_all(spec: &mut Spec, inputs: &Inputs<'_>, context: &LinuxContainerSec
 
 fn bind(volume: &Volume) -> Result<Mount> {
     // A hostPath without a type relies on this.
-    if !std::fs::exists(&volume.host_path)? {
+    if !offload::fs::exists(&volume.host_path)? {
         host::files::create_dir_if_missing(Path::new(&volume.host_path), 0o755)?;
     }
-    let mut source = std::fs::canonicalize(&volume.host_path)?;
+    let mut source = offload::fs::canonicalize(&volume.host_path)?;
     if source.to_str().is_none() {
         // The spec is JSON, so the OCI runtime has to follow the links to such a name itself.
         source = std::path::absolute(&volume.host_path)?;

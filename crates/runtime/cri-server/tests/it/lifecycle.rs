@@ -2,6 +2,7 @@
 
 use cri::messages::*;
 use host::process::Identity;
+use offload::PathExt;
 use test_support::wait_until;
 
 use crate::node::{Node, Pod, directory, isolated, shell, strings};
@@ -188,7 +189,7 @@ fn a_start_completes_if_the_daemon_is_killed_during_it() {
         let saved_status = node.root.join(format!("containers/{id}/status"));
         node.crash(async {
             shell("echo >proceed").await;
-            wait_until("the start", async || saved_status.metadata().is_ok_and(|file| file.len() > 0)).await;
+            wait_until("the start", async || saved_status.stat().is_ok_and(|file| file.len() > 0)).await;
         })
         .await;
 

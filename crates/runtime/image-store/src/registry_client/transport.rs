@@ -13,7 +13,7 @@ use http_body_util::BodyExt;
 use http_client::exchange::Body;
 use http_client::retry::{Failure, Retries, is_repeatable};
 use http_client::{CallError, Client, ClientOptions, Proxies};
-use parking_lot::Mutex;
+use offload::Mutex;
 use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -111,8 +111,7 @@ impl<'a> Transport<'a> {
 
     fn client_for(&self, url: &Uri) -> Result<Arc<Client>> {
         let security = self.security_for(url);
-        let mut clients = self.clients.lock();
-        if let Some(client) = clients.get(&security) {
+        if let Some(client) = self.clients.lock().get(&security) {
             return Ok(client.clone());
         }
 
@@ -129,8 +128,7 @@ impl<'a> Transport<'a> {
         let options =
             ClientOptions { tls, proxies: Proxies::from_env_with_http(), ..ClientOptions::default() };
         let client = Arc::new(Client::with_options(options));
-        clients.insert(security, client.clone());
-        Ok(client)
+        Ok(self.clients.lock().entry(security).or_insert(client).clone())
     }
 
     /// As in containerd, an endpoint's settings also apply to its token server and storage, unless those have their own.

@@ -7,11 +7,11 @@ mod pax;
 mod sparse;
 
 use std::ffi::{OsStr, OsString};
-use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
+use offload::fs::File;
 use rustix::fs::Timespec;
 use tar::{EntryType, Header};
 

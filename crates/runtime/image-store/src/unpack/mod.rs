@@ -90,7 +90,7 @@ impl Unpacker<'_> {
         match &entry.kind {
             Kind::Directory => return self.add_directory(&relative, &entry.attributes),
             Kind::HardLink(target) => return self.add_hard_link(&relative, target),
-            Kind::File => reader.append_content_to(&File::create_new(self.vacate(&relative)?)?)?,
+            Kind::File => reader.append_content_to(&File::create_new(self.vacate(&relative)?)?.into())?,
             Kind::Symlink(target) => std::os::unix::fs::symlink(target, self.vacate(&relative)?)?,
             Kind::Fifo => create_node(&self.vacate(&relative)?, FileType::Fifo, 0)?,
             Kind::CharacterDevice(_) | Kind::BlockDevice(_) if is_in_user_namespace() => {

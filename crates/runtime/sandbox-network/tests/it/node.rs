@@ -1,11 +1,12 @@
 //! A node and its pods, as bare network namespaces.
 
-use std::fs::{self, File};
+use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 
 use cri::messages::PodSandboxConfig;
+use offload::fs::File;
 use sandbox_network::{Attachment, Network};
 use serde_json::{Value, json};
 

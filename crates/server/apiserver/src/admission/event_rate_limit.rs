@@ -6,7 +6,7 @@ use std::num::{NonZeroU16, NonZeroU32};
 use api_machinery::status::{ApiError, Reason};
 use api_machinery::value_ext::ValueExt;
 use jiff::{SignedDuration, Timestamp};
-use parking_lot::Mutex;
+use offload::Mutex;
 use serde::Deserialize;
 
 use crate::types::{AdmissionRequest, Operation};

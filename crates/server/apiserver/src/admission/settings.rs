@@ -256,7 +256,7 @@ fn read_text(path: &Path) -> Result<String> {
     use std::io::Read as _;
     let mut bytes = Vec::new();
     let read =
-        std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
+        offload::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
     ensure!(read.context("cannot read the file")? as u64 <= MAX_FILE_BYTES, "the file is larger than 1 MiB");
     Ok(yaml::text(&bytes)?.into_owned())
 }

@@ -9,7 +9,7 @@ use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use http::Request;
 use http::header::{ACCEPT, HOST, HeaderMap, HeaderValue};
-use parking_lot::Mutex;
+use offload::Mutex;
 use serde_json::Value;
 
 use super::client::BackendClient;

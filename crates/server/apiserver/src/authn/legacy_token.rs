@@ -8,7 +8,7 @@ use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::{SignedDuration, Timestamp};
-use parking_lot::Mutex;
+use offload::Mutex;
 use serde_json::Value;
 use tokio::sync::Notify;
 

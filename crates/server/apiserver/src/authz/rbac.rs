@@ -11,7 +11,7 @@ use api_machinery::field::{aggregate, go_quote};
 use api_machinery::meta;
 use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
-use parking_lot::{RwLock, RwLockReadGuard};
+use offload::{RwLock, RwLockReadGuard};
 use serde_json::Value;
 
 use super::Verdict;

@@ -12,7 +12,7 @@ use futures::future::{BoxFuture, FutureExt};
 use futures::{StreamExt, stream};
 use http::Request;
 use http::header::{ACCEPT, HOST};
-use parking_lot::Mutex;
+use offload::Mutex;
 use serde::Deserialize;
 use small_code::CollectBTree;
 use tokio::sync::OnceCell;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use api_machinery::status::ApiError;
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use offload::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::watch::CachedObject;

@@ -22,7 +22,7 @@ use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::Response;
-use parking_lot::Mutex;
+use offload::Mutex;
 use serde_json::Value;
 use streaming::Stream;
 
@@ -265,7 +265,7 @@ fn pod_ranges(node: &Value) -> impl Iterator<Item = Range> + '_ {
 struct Tunnels(Mutex<BTreeMap<String, Vec<Arc<Tunnel>>>>);
 
 impl Tunnels {
-    fn lock(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, Vec<Arc<Tunnel>>>> {
+    fn lock(&self) -> offload::MutexGuard<'_, BTreeMap<String, Vec<Arc<Tunnel>>>> {
         self.0.lock()
     }
 

@@ -15,7 +15,7 @@ mod upload;
 use std::sync::Arc;
 
 use api_machinery::status::ApiError;
-use parking_lot::{Mutex, MutexGuard};
+use offload::{Mutex, MutexGuard};
 use tokio::sync::OwnedSemaphorePermit;
 
 pub use self::outbox::{ConnectionAccount, Outbox};

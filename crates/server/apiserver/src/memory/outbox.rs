@@ -17,7 +17,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use http_body::Body as _;
 use http_body_util::BodyExt;
-use parking_lot::Mutex;
+use offload::Mutex;
 use small_code::StableSort;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use offload::{Mutex, MutexGuard};
 
 use super::tenant::Tenant;
 

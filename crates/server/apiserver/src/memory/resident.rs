@@ -46,7 +46,7 @@ impl ResidentGuard {
 
 /// The memory that the kernel cannot reclaim; `None` without `/proc`.
 fn anonymous_bytes() -> Option<usize> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let status = offload::fs::read_to_string("/proc/self/status").ok()?;
     let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
     Some(kib.trim().strip_suffix(" kB")?.parse::<usize>().ok()? << 10)
 }

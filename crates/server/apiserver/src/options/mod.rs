@@ -284,7 +284,7 @@ impl KubeApiserverFlags {
 }
 
 fn read_file(flag: &str, path: &Path) -> Result<Vec<u8>> {
-    std::fs::read(path).with_context(|| format!("{flag}: cannot read {}", path.display()))
+    offload::fs::read(path).with_context(|| format!("{flag}: cannot read {}", path.display()))
 }
 
 fn read_text(flag: &str, path: &Path) -> Result<String> {

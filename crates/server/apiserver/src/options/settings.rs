@@ -295,8 +295,8 @@ fn read_tracing(path: &Path) -> Result<traces::TracingConfig> {
 }
 
 pub(super) fn read_keys(flag: &str, path: &Path) -> Result<String> {
-    let text =
-        std::fs::read_to_string(path).with_context(|| format!("{flag}: cannot read {}", path.display()))?;
+    let text = offload::fs::read_to_string(path)
+        .with_context(|| format!("{flag}: cannot read {}", path.display()))?;
     pki::to_pkcs8(&text).with_context(|| format!("{flag}: {}", path.display()))
 }
 

@@ -12,7 +12,7 @@ use api_machinery::schema::SchemaRef;
 use api_machinery::status::{ApiError, Details, Reason};
 use api_machinery::structural::FieldValidation;
 use bytes::Bytes;
-use parking_lot::Mutex;
+use offload::Mutex;
 use serde_json::Value;
 
 use super::apply;

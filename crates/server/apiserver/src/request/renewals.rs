@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use offload::Mutex;
 
 use crate::authz::node::{NODE_LEASE_NAMESPACE, node_name_of};
 use crate::types::{RequestInfo, UserInfo};

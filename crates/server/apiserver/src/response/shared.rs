@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicUsize;
 
 use api_machinery::status::ApiError;
 use bytes::{Bytes, BytesMut};
-use parking_lot::{Mutex, MutexGuard};
+use offload::{Mutex, MutexGuard};
 use store::Packer;
 
 use crate::call::ResourceCall;

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use grpc::Connection;
-use parking_lot::RwLock;
+use offload::RwLock;
 use serde::Deserialize;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -217,6 +217,6 @@ async fn fetch_keys(connection: &Connection) -> Result<(Arc<KeySet>, Duration)> 
         verifiers.push(verifier);
     }
 
-    let keys = KeySet { key: None, verifiers, signed: parking_lot::Mutex::default() };
+    let keys = KeySet { key: None, verifiers, signed: offload::Mutex::default() };
     Ok((Arc::new(keys), Duration::from_secs(refresh_hint_seconds.unsigned_abs())))
 }

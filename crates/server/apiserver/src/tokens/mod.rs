@@ -13,7 +13,7 @@ use api_machinery::entropy::Entropy;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jiff::Timestamp;
-use parking_lot::{Mutex, RwLock};
+use offload::{Mutex, RwLock};
 use pki::jwt::JwtSigner;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};

@@ -13,7 +13,7 @@ use std::time::Duration;
 use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Cause};
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
+use offload::{Mutex, RwLock};
 use serde_json::Value;
 use store::{ListOptions, Packer, Store, StoreError};
 use tokio::sync::watch;

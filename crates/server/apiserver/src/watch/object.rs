@@ -11,7 +11,7 @@ use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Details, Reason};
 use api_machinery::{encode, meta, partial, unreadable};
 use bytes::{Bytes, BytesMut};
-use parking_lot::Mutex;
+use offload::Mutex;
 use serde_json::Value;
 use store::Packed;
 

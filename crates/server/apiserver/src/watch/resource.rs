@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::resource::Resource;
-use parking_lot::{Mutex, MutexGuard};
+use offload::{Mutex, MutexGuard};
 use small_code::{CollectBTree, StableSort};
 use tokio::sync::watch;
 use tokio::time::Instant;

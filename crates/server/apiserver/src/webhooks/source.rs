@@ -5,7 +5,7 @@ use std::sync::Arc;
 use api_machinery::field::Errors;
 use api_machinery::status::ApiError;
 use api_machinery::structural::{self, Checks};
-use parking_lot::RwLock;
+use offload::RwLock;
 use serde_json::Value;
 
 use crate::watch::{Cache, ResourceCache, Selection};

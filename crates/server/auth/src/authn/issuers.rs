@@ -9,7 +9,7 @@ use api_machinery::field::{Errors, Path};
 use api_machinery::value_ext::ValueExt;
 use instrumentation::{API_SERVER, Histogram};
 use jiff::Timestamp;
-use parking_lot::Mutex;
+use offload::Mutex;
 use serde_json::Value;
 use small_code::StableSort;
 use tokio::time::Instant;
@@ -241,15 +241,20 @@ impl Issuer {
     }
 
     fn claim_provider(&self, issuer: &str) -> Result<Arc<Provider>> {
-        let mut others = self.claim_providers.lock();
-        if let Some(known) =
-            others.iter().chain([&self.provider]).find(|known| known.location().issuer == issuer)
+        if let Some(known) = self
+            .claim_providers
+            .lock()
+            .iter()
+            .chain([&self.provider])
+            .find(|known| known.location().issuer == issuer)
         {
             return Ok(known.clone());
         }
         let authorities = self.provider.location().authorities.clone();
         let location = Location { issuer: issuer.to_owned(), discovery_url: String::new(), authorities };
         let provider = Arc::new(Provider::new(location)?);
+
+        let mut others = self.claim_providers.lock();
         others.truncate(MAX_CLAIM_PROVIDERS - 1);
         others.insert(0, provider.clone());
         Ok(provider)

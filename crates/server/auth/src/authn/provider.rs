@@ -12,7 +12,7 @@ use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, LOCATION};
 use http::{Request, Uri};
 use http_client::Client;
-use parking_lot::Mutex;
+use offload::Mutex;
 use serde_json::Value;
 use small_code::SpawnBoxedInSet;
 use tokio::sync::watch;

@@ -237,7 +237,7 @@ fn validate_connection_info(info: &ConnectionInfo, at: &Path<'_>, errors: &mut E
     }
     let at = at.child("kubeConfigFile");
     let path = info.kube_config_file.as_str();
-    match std::fs::metadata(path) {
+    match offload::fs::metadata(path) {
         _ if path.is_empty() => errors.required(&at, ""),
         _ if !path.starts_with('/') => errors.invalid(&at, path, "must be an absolute path"),
         Err(error) => errors.invalid(&at, path, format!("error loading file: {error}")),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail};
 use api_machinery::entropy::Entropy;
 use bytes::Bytes;
-use parking_lot::Mutex;
+use offload::Mutex;
 use prost::Message as _;
 use ring::hkdf;
 use store::Random;

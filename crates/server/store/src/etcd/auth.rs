@@ -4,7 +4,7 @@ use std::io::Read as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::metadata::AsciiMetadataValue;
@@ -39,7 +39,7 @@ impl EtcdUser {
             StoreError::InvalidOptions(format!("etcd password file {}: {why}", self.password_file.display()))
         };
         let mut text = String::new();
-        let file = std::fs::File::open(&self.password_file).map_err(|error| bad(&error))?;
+        let file = offload::fs::File::open(&self.password_file).map_err(|error| bad(&error))?;
         file.take(MAX_PASSWORD_BYTES as u64 + 1).read_to_string(&mut text).map_err(|error| bad(&error))?;
         if text.len() > MAX_PASSWORD_BYTES {
             return Err(bad(&format_args!("it is larger than {MAX_PASSWORD_BYTES} bytes")));

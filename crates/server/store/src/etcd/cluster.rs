@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
-use parking_lot::Mutex;
+use offload::Mutex;
 use small_code::SpawnBoxedInSet;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;

@@ -53,7 +53,7 @@ impl Tool {
 }
 
 fn write_man_pages(root: Command, directory: &Path) -> std::io::Result<()> {
-    std::fs::create_dir_all(directory)?;
+    offload::fs::create_dir_all(directory)?;
     clap_mangen::generate_to(root, directory)
 }
 

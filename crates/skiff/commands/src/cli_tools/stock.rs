@@ -2,7 +2,6 @@
 
 use std::env::var_os;
 use std::ffi::{OsStr, OsString};
-use std::fs::{File, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -14,6 +13,8 @@ use kubelet::config::RuntimeKind;
 use kubelet::containerd::Layout;
 use kubelet::managed_runtime::choice::RuntimeChoice;
 use kubelet::managed_runtime::daemon_of;
+use offload::PathExt;
+use offload::fs::{File, Metadata};
 
 /// Flags of a command that runs a stock program.
 #[derive(Args)]
@@ -132,7 +133,7 @@ fn names_kubeconfig(arguments: &[OsString]) -> bool {
 }
 
 fn find_program(name: &str, remedy: &str) -> Result<PathBuf> {
-    let own = std::fs::metadata("/proc/self/exe").context("cannot find the running executable")?;
+    let own = offload::fs::metadata("/proc/self/exe").context("cannot find the running executable")?;
     search_path(name, &var_os("PATH").unwrap_or_default(), &own)
         .with_context(|| format!("{name} was not found in PATH; {remedy}"))
 }
@@ -140,7 +141,7 @@ fn find_program(name: &str, remedy: &str) -> Result<PathBuf> {
 /// Skips this executable: users of k3s link `kubectl` to it.
 fn search_path(name: &str, path: &OsStr, own: &Metadata) -> Option<PathBuf> {
     let is_other_program = |file: &Path| {
-        file.metadata().is_ok_and(|found| {
+        file.stat().is_ok_and(|found| {
             found.is_file()
                 && found.mode() & 0o111 != 0
                 && (found.dev(), found.ino()) != (own.dev(), own.ino())
@@ -165,7 +166,7 @@ mod tests {
             host::files::write_atomic(&directory.join(name), b"", mode).expect("a file");
         }
         std::os::unix::fs::symlink("skiff", link.join("kubectl")).expect("a link");
-        let own = link.join("skiff").metadata().expect("a file");
+        let own = link.join("skiff").stat().expect("a file");
         let path = std::env::join_paths([&link, &text, &real]).expect("a path");
         assert_eq!(search_path("kubectl", &path, &own), Some(real.join("kubectl")));
         assert_eq!(search_path("ctr", &path, &own), None);

@@ -46,7 +46,7 @@ pub fn init(flags: &LoggingFlags, line: &CommandLine) {
         .log_internal_errors(false)
         .with_env_filter(filter.unwrap_or_else(|_| EnvFilter::new("info")))
         .event_format(SelectedFormat::new(Clock::system()))
-        .with_writer(io::stderr)
+        .with_writer(|| LogOutput)
         .with_filter_reloading();
     let handle = log.reload_handle();
     log.init();
@@ -67,6 +67,20 @@ pub fn init(flags: &LoggingFlags, line: &CommandLine) {
     log_panics_as_records();
     for warning in &line.warnings {
         tracing::warn!("{warning}");
+    }
+}
+
+/// Standard error, which may be a file on a slow disk, or a pipe whose reader waits for one.
+struct LogOutput;
+
+impl io::Write for LogOutput {
+    fn write(&mut self, record: &[u8]) -> io::Result<usize> {
+        offload::in_place_under_lock(|| io::stderr().write_all(record))?;
+        Ok(record.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stderr().flush()
     }
 }
 

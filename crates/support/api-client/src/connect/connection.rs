@@ -15,7 +15,7 @@ use hyper::client::conn::{TrySendError, http1, http2};
 use hyper::rt::Executor;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use kube::client::Body;
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tower::BoxError;

@@ -14,7 +14,7 @@ use http::{Request, Response, Uri};
 use hyper::rt::Executor as _;
 use hyper_util::rt::TokioExecutor;
 use kube::client::Body;
-use parking_lot::Mutex;
+use offload::Mutex;
 use tokio::time::Instant;
 use tower::BoxError;
 

@@ -23,7 +23,8 @@ use instrumentation::Component;
 use jiff::{SignedDuration, Timestamp};
 use kube::client::{AuthError, Body};
 use kube::config::ExecConfig;
-use parking_lot::Mutex;
+use offload::Mutex;
+use offload::PathExt;
 use rustls::ClientConfig;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -104,7 +105,7 @@ pub fn for_component(
         );
         sender.map_err(|error| KubeconfigError::new(&name, error).into())
     };
-    let sender = if path.is_file() {
+    let sender = if path.is_regular_file() {
         Reloading::new(path.display().to_string(), read, build)?
     } else {
         Reloading::fixed(build(&read()?)?)

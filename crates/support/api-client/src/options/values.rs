@@ -9,17 +9,17 @@ use serde::{Deserialize, Deserializer};
 
 /// Reads the file that a flag names.
 pub fn read(flag: &str, path: &Path) -> Result<Vec<u8>> {
-    std::fs::read(path).with_context(|| format!("{flag}: cannot read {}", path.display()))
+    offload::fs::read(path).with_context(|| format!("{flag}: cannot read {}", path.display()))
 }
 
 /// Reads the text file that a flag names.
 pub fn read_text(flag: &str, path: &Path) -> Result<String> {
-    std::fs::read_to_string(path).with_context(|| format!("{flag}: cannot read {}", path.display()))
+    offload::fs::read_to_string(path).with_context(|| format!("{flag}: cannot read {}", path.display()))
 }
 
 /// Reads a YAML file, which may be UTF-16.
 pub fn read_yaml(flag: &str, path: &Path) -> Result<String> {
-    let read = || anyhow::Ok(api_machinery::decode::yaml::text(&std::fs::read(path)?)?.into_owned());
+    let read = || anyhow::Ok(api_machinery::decode::yaml::text(&offload::fs::read(path)?)?.into_owned());
     read().with_context(|| format!("{flag}: cannot read {}", path.display()))
 }
 

@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use api_machinery::range::Range;
 use api_machinery::tunnel::is_dialable;
-use parking_lot::RwLock;
+use offload::RwLock;
 
 /// Why a target is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -68,7 +68,7 @@ pub async fn record_scope_limits(hierarchy: &Hierarchy, path: &str, limits: &Lim
     let mut properties = limit_properties(matches!(hierarchy, Hierarchy::V2(_)), limits);
     if let Hierarchy::V2(root) = hierarchy {
         let directory = cgroup_directory(root, path)?;
-        let read = |file: &str| match std::fs::read_to_string(directory.join(file)) {
+        let read = |file: &str| match offload::fs::read_to_string(directory.join(file)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             text => text.map(Some),
         };

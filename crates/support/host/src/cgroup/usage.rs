@@ -172,7 +172,7 @@ impl Files<'_> {
             },
             Hierarchy::V2(root) => (root, v2),
         };
-        match std::fs::read_to_string(directory(root, self.group)?.join(file)) {
+        match offload::fs::read_to_string(directory(root, self.group)?.join(file)) {
             Ok(text) => Ok(Some(text)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) if error.raw_os_error() == Some(NO_DEVICE) => Ok(None),

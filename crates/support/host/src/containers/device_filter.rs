@@ -1,9 +1,10 @@
 //! The device cgroup of cgroup v2, which is an eBPF program. libcgroups has one only together with libbpf and libelf.
 
-use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::Path;
+
+use offload::fs::File;
 
 use super::setup::check;
 

@@ -46,7 +46,7 @@ pub fn spawn_monitor(
     command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
     command.args(args).current_dir(directory).stdin(OwnedFd::from(theirs)).stdout(Stdio::null());
     // tokio reaps the child when it exits.
-    command.spawn()?;
+    offload::in_place(|| command.spawn())?;
     ours.set_nonblocking(true)?;
     tokio::net::UnixStream::from_std(ours)
 }

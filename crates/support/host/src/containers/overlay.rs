@@ -31,7 +31,9 @@ pub fn mount_overlay(layers: &[PathBuf], at: &Path, flags: MountFlags, options: 
 
     let data = CString::new(data)?;
     let at = std::path::absolute(at)?;
-    in_directory(common, || Ok(rustix::mount::mount("overlay", &at, "overlay", flags, data.as_c_str())?))
+    offload::in_place(|| {
+        in_directory(common, || Ok(rustix::mount::mount("overlay", &at, "overlay", flags, data.as_c_str())?))
+    })
 }
 
 /// Runs `work` in a thread that has a working directory of its own.

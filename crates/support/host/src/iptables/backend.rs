@@ -90,7 +90,7 @@ fn is_missing(error: &ProcessError) -> bool {
 
 /// The file is absent until the kernel module is loaded.
 fn has_legacy_table(family: IpFamily, table: &str) -> bool {
-    let names = std::fs::read_to_string(format!("/proc/thread-self/net/{}_tables_names", family.nft()));
+    let names = offload::fs::read_to_string(format!("/proc/thread-self/net/{}_tables_names", family.nft()));
     names.is_ok_and(|names| names.lines().any(|name| name == table))
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use ipnet::IpNet;
-use parking_lot::Mutex;
+use offload::Mutex;
 use rustix::net::{RecvFlags, SocketFlags, netlink::GENERIC};
 use small_code::{CollectBTree, SpawnBoxed};
 use tokio::io::Interest;

@@ -17,7 +17,7 @@ use http_body_util::BodyExt;
 use hyper::body::Body as _;
 use hyper_util::client::legacy;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
-use parking_lot::Mutex;
+use offload::Mutex;
 
 use crate::connector::{ClientOptions, Connector, HasResponded};
 use crate::error::CallError;

@@ -43,7 +43,7 @@ async fn certificates_persist_across_loads() {
     assert_eq!(first.service_account_key(), again.service_account_key());
     for entry in fs::read_dir(dir.path().join("server/tls")).expect("the folder") {
         let entry = entry.expect("an entry");
-        let mode = entry.metadata().expect("exists").permissions().mode();
+        let mode = std::fs::metadata(entry.path()).expect("exists").permissions().mode();
         assert_eq!(mode & 0o777, 0o600, "{:?}", entry.path());
     }
 }

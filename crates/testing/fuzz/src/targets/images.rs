@@ -41,7 +41,7 @@ pub fn image_archives(input: &[u8]) -> String {
         return "may be zstd".to_owned();
     }
     let tar = with_valid_checksums(input);
-    let spool = tempfile::tempfile().expect("a file");
+    let spool = tempfile::tempfile().expect("a file").into();
     let images =
         image_store::archive::read_images(&mut tar.as_slice(), spool, "import", &CancellationToken::new());
     format!("{:?}", images.map(|images| images.len()))

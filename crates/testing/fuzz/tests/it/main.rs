@@ -6,11 +6,12 @@ use std::path::Path;
 
 use fuzz::limits::{self, MAX_CPU_TIME};
 use fuzz::{TARGETS, Target};
+use offload::PathExt;
 
 fn replay(name: &str) {
     let target = Target::named(name).unwrap();
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    assert!(root.join(format!("dictionaries/{name}.dict")).is_file(), "{name} has no dictionary");
+    assert!(root.join(format!("dictionaries/{name}.dict")).is_regular_file(), "{name} has no dictionary");
     let mut outcomes = BTreeSet::new();
     for entry in fs::read_dir(root.join("corpus").join(name)).unwrap() {
         let file = entry.unwrap().path();

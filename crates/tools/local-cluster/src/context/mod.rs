@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use offload::PathExt;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use transport::retry::Backoff;
@@ -48,7 +49,7 @@ fn user_files() -> Vec<PathBuf> {
 }
 
 fn read_document(file: &Path) -> Result<Document> {
-    let read = || match file.metadata() {
+    let read = || match file.stat() {
         Err(error) if error.kind() == ErrorKind::NotFound => Document::parse(""),
         found => {
             ensure!(found?.is_file(), "it is not a regular file");
@@ -90,7 +91,7 @@ pub async fn add(layout: &Layout) -> Result<String> {
     let is_generated =
         file.with_file_name("cluster.json").exists() || file.ends_with(data_dir::layout::ADMIN_KUBECONFIG);
     ensure!(!is_generated, "KUBECONFIG is {}, which Skiff generates", file.display());
-    ensure!(file.is_file() || !file.exists(), "{} is not a regular file", file.display());
+    ensure!(file.is_regular_file() || !file.exists(), "{} is not a regular file", file.display());
     let _lock = Lock::acquire(file).await?;
     let documents = files.iter().map(|file| read_document(file)).collect::<Result<Vec<_>>>()?;
     let is_free = |list: &str, name: &str| {
@@ -166,8 +167,8 @@ pub async fn remove(layout: &Layout) -> Result<()> {
 
 fn write_document(file: &Path, document: &Document) -> Result<()> {
     // A symlink, as into a repository of dotfiles, stays one.
-    let target = if file.is_symlink() { file.canonicalize()? } else { file.to_owned() };
-    let original = target.metadata().ok();
+    let target = if file.is_link() { file.canonicalize()? } else { file.to_owned() };
+    let original = target.stat().ok();
     let mode = original.as_ref().map_or(0o600, |metadata| metadata.mode() & 0o777);
     ensure!(mode & 0o200 != 0, "{} is read-only", file.display());
     let text = match document.to_text() {

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use api_machinery::decode::yaml;
 use clap::{Args, ValueEnum};
+use offload::PathExt;
 use pod_network::options::PodNetwork;
 use serde::Deserialize;
 
@@ -236,7 +237,7 @@ impl ConfigFile {
         validate(&description)?;
 
         let file_images = file.images.into_iter().map(|image| match resolve_path(&image, base) {
-            archive if archive.is_file() => archive.to_string_lossy().into_owned(),
+            archive if archive.is_regular_file() => archive.to_string_lossy().into_owned(),
             _ => image,
         });
         let images = file_images.chain(flags.images).collect();
@@ -289,7 +290,7 @@ fn read_bytes(path: &Path) -> Result<Vec<u8>> {
         if is_stdin { Box::new(std::io::stdin()) } else { Box::new(File::open(path)?) };
     // A pipe would be empty when it is read again: under sudo, both root and the user read it.
     ensure!(
-        Caller::detect().is_none() || (!is_stdin && path.is_file()),
+        Caller::detect().is_none() || (!is_stdin && path.is_regular_file()),
         "under sudo it must be a regular file"
     );
 

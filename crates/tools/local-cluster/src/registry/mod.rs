@@ -17,6 +17,7 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use http_connection::Body;
 use hyper::body::{Frame, Incoming};
 use hyper_util::rt::TokioTimer;
+use offload::PathExt;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -201,7 +202,7 @@ async fn continue_upload(
             .header("docker-upload-uuid", id);
         Ok(response.body(Body::default())?)
     };
-    let stored = storage.upload(id)?.metadata()?.len();
+    let stored = storage.upload(id)?.stat()?.len();
     if request.method() == http::Method::GET {
         return progress_response(StatusCode::NO_CONTENT, stored);
     }

@@ -3,6 +3,7 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use offload::PathExt;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use small_code::StableSort;
@@ -72,7 +73,7 @@ impl Storage {
         let mut uploads = Vec::new();
         for entry in std::fs::read_dir(self.root.join("uploads"))? {
             let entry = entry?;
-            uploads.push((entry.metadata()?.modified()?, entry.path()));
+            uploads.push((entry.path().lstat()?.modified()?, entry.path()));
         }
         if uploads.len() >= MAX_UPLOADS
             && let Some((_, idle)) = uploads.iter().min()

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::meta;
 use api_machinery::selector::LabelSelector;
+use offload::PathExt;
 use serde_json::Value;
 use small_code::StableSort;
 
@@ -89,7 +90,7 @@ pub fn read_manifests(paths: &[PathBuf]) -> Result<Vec<Value>> {
 }
 
 fn manifest_files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
-    if !path.is_dir() {
+    if !path.is_directory() {
         return Ok(vec![path.to_owned()]);
     }
 

@@ -2,6 +2,8 @@
 
 use std::os::unix::fs::MetadataExt;
 
+use offload::PathExt;
+
 use super::*;
 
 const CLAIM: &str = "namespaces/default/persistentvolumeclaims/data";
@@ -72,7 +74,7 @@ async fn a_second_pod_leaves_the_group_of_a_volume_alone() {
     node.status(&first, "ready", is_ready).await;
     let second = node.pod_with_claim("second", json!({"securityContext": {"fsGroup": 2222}}));
     node.status(&second, "ready", is_ready).await;
-    assert_ne!(node.disk().metadata().expect("it is there").gid(), 2222);
+    assert_ne!(node.disk().stat().expect("it is there").gid(), 2222);
     assert_eq!(node.events_after_a_minute("AlreadyMountedVolume").await.len(), 1);
 
     let linux = node.runtime.last_created().config.and_then(|config| config.linux);

@@ -1,5 +1,7 @@
 //! Projected and image volumes.
 
+use offload::PathExt;
+
 use super::*;
 
 impl Node {
@@ -187,5 +189,5 @@ async fn a_volume_is_set_up_only_once_a_container_uses_it() {
     node.api.put(&path, pod);
     let runs = |status: &Value| status.pointer("/ephemeralContainerStatuses/0/state/running").is_some();
     node.status(&path, "debugged", runs).await;
-    assert!(node.volume_file("empty-dir", "later").is_dir());
+    assert!(node.volume_file("empty-dir", "later").is_directory());
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use host::cgroup::Io;
 use host::system::Disk;
 use jiff::Timestamp;
+use offload::PathExt;
 
 use super::cgroups::Cgroup;
 use super::start_family;
@@ -81,7 +82,7 @@ impl Device {
     }
 
     fn is_partition(&self) -> bool {
-        Path::new(&format!("/sys/dev/block/{}/partition", self.number)).exists()
+        Path::new(&format!("/sys/dev/block/{}/partition", self.number)).is_present()
     }
 
     fn is_virtual(&self) -> bool {
@@ -101,7 +102,7 @@ pub(super) fn write(page: &mut Page, cgroups: &[Cgroup<'_>], at: Timestamp) {
 
 /// Mount points need not be UTF-8.
 fn read_table(path: &str) -> String {
-    let bytes = read_or_log(Path::new(path), |path| std::fs::read(path)).unwrap_or_default();
+    let bytes = read_or_log(Path::new(path), |path| offload::fs::read(path)).unwrap_or_default();
     String::from_utf8_lossy(&bytes).into_owned()
 }
 

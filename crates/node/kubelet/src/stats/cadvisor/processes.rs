@@ -29,17 +29,17 @@ impl OpenFiles {
 
     fn add_process(&mut self, pid: u32) -> io::Result<()> {
         if self.limit.is_none() {
-            let limits = std::fs::read_to_string(format!("/proc/{pid}/limits"))?;
+            let limits = offload::fs::read_to_string(format!("/proc/{pid}/limits"))?;
             let values = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
             self.limit = values.and_then(|values| values.split_whitespace().next()?.parse().ok());
         }
 
-        for entry in std::fs::read_dir(format!("/proc/{pid}/fd"))? {
+        for entry in offload::fs::read_dir(format!("/proc/{pid}/fd"))? {
             if self.descriptors == MAX_DESCRIPTORS {
                 break;
             }
             // Following the link could hang on a network mount. A link that cannot be read is closed, or too long for a socket.
-            let target = std::fs::read_link(entry?.path()).unwrap_or_default();
+            let target = offload::fs::read_link(entry?.path()).unwrap_or_default();
             self.descriptors += 1;
             self.sockets += u64::from(target.as_os_str().as_encoded_bytes().starts_with(b"socket:"));
         }

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use offload::PathExt;
+
 use crate::harness::machine::{Cluster, Form, NODE, binary, repository, require_files, until};
 use crate::harness::neighbour::Neighbour;
 
@@ -149,7 +151,7 @@ fn converts_without_loss(cluster: &Cluster) {
     let after = cluster.get("secret kept");
     assert_eq!((&after["data"], &after["metadata"]["uid"]), (&before["data"], &before["metadata"]["uid"]));
     assert!(revision(&after) > newest.max(revision(&before)), "{after}");
-    assert!(cluster.data().join("server/db").is_dir());
+    assert!(cluster.data().join("server/db").is_directory());
     cluster.kubectl("create configmap later");
 
     // etcd outlives the server, which needs the flags no more.

@@ -2,6 +2,8 @@
 
 use std::os::unix::fs::MetadataExt;
 
+use offload::PathExt;
+
 use crate::harness::machine::{Cluster, Form, NODE, binary, until};
 use crate::harness::neighbour::Neighbour;
 
@@ -108,7 +110,7 @@ fn server_flags_apply(cluster: &Cluster) {
     let port =
         cluster.kubectl("create service nodeport web --tcp 80 -o jsonpath='{.spec.ports[0].nodePort}'");
     assert!((8000..8100).contains(&port.parse::<u16>().expect("a port")), "{port}");
-    assert_eq!(cluster.state().join("kubeconfig").metadata().expect("a kubeconfig").mode() & 0o777, 0o640);
+    assert_eq!(cluster.state().join("kubeconfig").stat().expect("a kubeconfig").mode() & 0o777, 0o640);
 }
 
 fn the_agent_adopts_settings(cluster: &Cluster, second: &Neighbour<'_>) {

@@ -1,0 +1,20 @@
+//! Keeps calls that can block off the async workers. An SD card can take seconds for a `stat`, and a share can take forever.
+//!
+//! Before such a call, the thread hands its worker's other tasks to another thread, so only the calling task waits. That task
+//! waits as a whole: its timeouts and the other branches of its `select!` do not run meanwhile. Where that matters, use
+//! `small_code::spawn_blocking`.
+//!
+//! `cargo xtask tidy` and clippy reject the standard library's equivalents in the code of the daemons.
+
+mod file;
+pub mod fs;
+mod hand_off;
+mod locks;
+mod path;
+mod slow_disk;
+#[cfg(test)]
+mod tests;
+
+pub use hand_off::{in_place, in_place_under_lock};
+pub use locks::{IoMutex, IoMutexGuard, Mutex, MutexGuard, RwLock, RwLockReadGuard};
+pub use path::PathExt;

@@ -182,6 +182,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cri",
             "data-dir",
             "datastore",
+            "dns",
             "host",
             "join",
             "kubelet",

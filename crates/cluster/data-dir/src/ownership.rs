@@ -72,7 +72,7 @@ const OWN_ENTRIES: [(&str, &str); 4] = [
     (
         "agent",
         "agent.lock agent.log agent.log.1 client-ca.crt cluster-settings.json cni container-runtime.json containerd csi-unstaging \
-         device-resources dns-settings.json dns-zone.json etc images kube-proxy.kubeconfig kubelet-marker kubelet.kubeconfig \
+         device-resources dns dns-settings.json dns-zone.json etc images kube-proxy.kubeconfig kubelet-marker kubelet.kubeconfig \
          last-restore.json mount-points \
          network-policy-active node-addresses.json node-path-volumes pki plugins plugins_registry pod-logs pod-manifests pods pulled-images.json \
          resource-claims runtime servers serving-kubelet.crt serving-kubelet.key shutdown.lock start-reserve storage-directories",

@@ -1,4 +1,4 @@
-//! Watches the ConfigMaps with stub domains, applies them, and reports invalid entries as events.
+//! Watches the ConfigMaps with stub domains, passes them on, and reports invalid entries as events.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,12 +11,12 @@ use api_client::selector;
 use api_client::{Api, Context};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use k8s_openapi::api::core::v1::ConfigMap;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
-use crate::forward::Forwarder;
 use crate::role::NAMESPACE;
 use crate::saved::SavedFile;
 use crate::stub_domains::{COREDNS_CUSTOM, KUBE_DNS, Parser};
+use crate::updates::{Desired, Settings};
 
 /// How often a missing permission is checked again. Another API server than Skiff's does not grant it by default.
 const PERMISSION_INTERVAL: Duration = Duration::from_secs(60);
@@ -25,26 +25,17 @@ const MAX_EVENTS: usize = 10;
 
 pub(crate) const FILE: &str = "dns-settings.json";
 
-/// The data of each ConfigMap, by its name.
-type Settings = BTreeMap<String, BTreeMap<String, String>>;
-
-/// Keeps the stub domains of `forwarder` current. Never returns.
+/// Keeps the settings in `desired` current. Never returns.
 pub(crate) async fn follow(
     context: &Context,
     domain: &str,
     own: &[IpAddr],
-    forwarder: &Forwarder,
+    desired: &watch::Sender<Desired>,
     mut file: SavedFile,
 ) {
     // The problems of the saved settings were reported when those were new.
     let mut settings: Settings = file.load().unwrap_or_default();
-    let mut parser = Parser::new(domain, own);
-    for name in [KUBE_DNS, COREDNS_CUSTOM] {
-        if let Some(data) = settings.get(name) {
-            parser.add(name, data);
-        }
-    }
-    forwarder.set_stub_domains(parser.finish());
+    desired.send_modify(|desired| desired.settings = Some(Arc::new(settings.clone())));
 
     let api: Api<ConfigMap> = Api::namespaced(context.client.clone(), NAMESPACE);
     wait_for_permission(&api).await;
@@ -88,7 +79,7 @@ pub(crate) async fn follow(
                 events.event(&reference(&*config_map), EventType::Warning, "InvalidDNSConfig", problem);
             }
         }
-        forwarder.set_stub_domains(parser.finish());
+        desired.send_modify(|desired| desired.settings = Some(Arc::new(settings.clone())));
 
         let current = settings.clone();
         file.save(move || current).await;

@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
 use crate::answer::{Transport, fit_datagram, queried_name};
+use crate::cache::Cache;
 use crate::stub_domains::StubDomains;
 use crate::wire;
 
@@ -40,7 +41,7 @@ const MAX_RESPONSE_BYTES: usize = 65_535;
 pub enum Upstreams {
     /// A fixed list.
     Fixed(Vec<SocketAddr>),
-    /// Those of a resolv.conf, read for each query, since the host may move to another network.
+    /// Those of a resolv.conf, read for each forwarded query, since the host may move to another network.
     File {
         /// The file.
         path: PathBuf,
@@ -89,7 +90,12 @@ type Upstream = (SocketAddr, Transport);
 /// Chooses the servers for a query, and tracks which are down.
 pub struct Forwarder {
     upstreams: Upstreams,
+    /// The servers that `upstreams` had last, for the queries that come while it is being read.
+    last_servers: Mutex<Vec<SocketAddr>>,
+    is_reading_servers: AtomicBool,
     stub_domains: Mutex<Arc<StubDomains>>,
+    /// Replaced when the servers change, so that late responses of the former ones are lost with it.
+    cache: Mutex<Arc<Cache>>,
     /// The servers that are down, and whether each is being checked.
     down: Mutex<BTreeMap<Upstream, bool>>,
     entropy: Entropy,
@@ -98,12 +104,39 @@ pub struct Forwarder {
 impl Forwarder {
     /// A forwarder without stub domains.
     pub fn new(upstreams: Upstreams, entropy: Entropy) -> Self {
-        Self { upstreams, stub_domains: Mutex::default(), down: Mutex::default(), entropy }
+        Self {
+            last_servers: Mutex::new(upstreams.current_servers()),
+            is_reading_servers: AtomicBool::new(false),
+            cache: Mutex::default(),
+            upstreams,
+            stub_domains: Mutex::default(),
+            down: Mutex::default(),
+            entropy,
+        }
     }
 
     /// Replaces the stub domains.
     pub fn set_stub_domains(&self, domains: StubDomains) {
         *self.stub_domains.lock() = Arc::new(domains);
+        *self.cache.lock() = Arc::default();
+    }
+
+    pub(crate) fn cache(&self) -> Arc<Cache> {
+        self.cache.lock().clone()
+    }
+
+    /// One query at a time reads resolv.conf, so that a stalled disk holds up only that one.
+    fn default_servers(&self) -> Vec<SocketAddr> {
+        if self.is_reading_servers.swap(true, Ordering::Acquire) {
+            return self.last_servers.lock().clone();
+        }
+
+        let servers = self.upstreams.current_servers();
+        if std::mem::replace(&mut *self.last_servers.lock(), servers.clone()) != servers {
+            *self.cache.lock() = Arc::default();
+        }
+        self.is_reading_servers.store(false, Ordering::Release);
+        servers
     }
 
     pub(crate) fn stub_domains(&self) -> Arc<StubDomains> {
@@ -131,10 +164,8 @@ impl Forwarder {
         let (client_id, rest) = query.split_first_chunk::<2>()?;
         let sent = [&self.fresh_id()[..], rest].concat();
         let stub = self.stub_domains.lock().servers_for(&queried_name(original)?).map(<[_]>::to_vec);
-        let servers = stub
-            .unwrap_or_else(|| self.upstreams.current_servers())
-            .into_iter()
-            .map(|server| (server, transport));
+        let servers =
+            stub.unwrap_or_else(|| self.default_servers()).into_iter().map(|server| (server, transport));
         let (down, up): (Vec<Upstream>, Vec<Upstream>) =
             servers.partition(|upstream| self.down.lock().contains_key(upstream));
         for upstream in &down {
@@ -213,11 +244,12 @@ impl Forwarder {
         if outcome.is_err() && !is_alive.load(Ordering::Relaxed) {
             let mut down = self.down.lock();
             if !down.contains_key(&upstream) {
-                tracing::warn!(server = %upstream.0, "an upstream name server does not respond");
                 if down.len() == MAX_DOWN {
                     down.pop_first();
                 }
                 down.insert(upstream, false);
+                drop(down);
+                tracing::warn!(server = %upstream.0, "an upstream name server does not respond");
             }
         }
         outcome.ok().flatten()

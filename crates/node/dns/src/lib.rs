@@ -2,11 +2,15 @@
 //! else from the node's own name servers or those of a stub domain. The responses are CoreDNS's, a superset of the
 //! specification (github.com/kubernetes/dns, "Kubernetes DNS-Based Service Discovery").
 //!
-//! Deliberately absent: a cache (upstream name servers have one, and the zone is in memory), zone transfers, DNSSEC.
+//! `node` follows the API and keeps the packet rules. `responder` serves the queries: for an agent, in a `daemon` that outlives it.
+//!
+//! Deliberately absent: zone transfers, DNSSEC.
 
 pub mod answer;
+mod cache;
 mod config_maps;
 mod corefile;
+pub mod daemon;
 pub mod forward;
 mod forward_limit;
 mod message;
@@ -16,13 +20,18 @@ pub mod options;
 mod plugins;
 mod records;
 mod redirect;
+mod responder;
 mod role;
 mod saved;
 pub mod server;
 pub mod stub_domains;
+mod supervisor;
+mod updates;
 mod wire;
 pub mod zone;
 mod zone_objects;
 
 pub use node::{NodeConfig, run};
+pub use responder::ResponderConfig;
 pub use server::{Config, Error};
+pub use supervisor::DaemonPaths;

@@ -162,6 +162,8 @@ pub struct Query {
     /// Only echoed. Like CoreDNS, the zone answers every class with its Internet records.
     class: u16,
     pub edns: Option<Edns>,
+    /// It has a signature, a client subnet or the like, so its response is for this client only.
+    is_personal: bool,
 }
 
 /// Why a message is not a query that can be answered.
@@ -206,6 +208,7 @@ impl Query {
         let record_type = reader.read_u16()?;
         let class = reader.read_u16()?;
         let mut edns = None;
+        let mut is_personal = false;
         for _ in 0..record_count {
             reader.read_labels()?;
             let is_opt = reader.read_u16()? == record_type::OPT;
@@ -214,12 +217,13 @@ impl Query {
             let [_extended_code, version] = reader.read_u16()?.to_be_bytes();
             let flags = reader.read_u16()?;
             let data_length = reader.read_u16()?;
-            reader.read_bytes(usize::from(data_length))?;
+            let data = reader.read_bytes(usize::from(data_length))?;
+            is_personal |= !is_opt || version != 0 || has_meaningful_option(data);
             if is_opt {
                 edns = Some(Edns { udp_payload, version, flags });
             }
         }
-        Some(Self { id, flags, name, record_type, class, edns })
+        Some(Self { id, flags, name, record_type, class, edns, is_personal })
     }
 
     /// The largest response that the client accepts. As in CoreDNS, its offer is not capped at the size of one packet:
@@ -246,12 +250,39 @@ impl Query {
         record
     }
 
+    /// The query without its ID and options and in lower case, which is equal for all clients that can share a response.
+    pub fn encode_shareable(&self) -> Option<Vec<u8>> {
+        if self.is_personal {
+            return None;
+        }
+        // No label is long enough for its length to look like a letter.
+        let name = Name(self.name.0.to_ascii_lowercase());
+        let mut writer = Writer::with_question(&name, self);
+        writer.finish(0, self.flags, [0; 3], &self.response_option(ResponseCode::NoError));
+        Some(writer.message)
+    }
+
     /// Encodes a recursive query of the same type for another name.
     pub fn encode_for(&self, name: &Name) -> Vec<u8> {
         let mut writer = Writer::with_question(name, self);
         writer.finish(self.id, FLAG_RECURSION_DESIRED, [0; 3], &self.response_option(ResponseCode::NoError));
         writer.message
     }
+}
+
+/// Whether the data of an OPT record has an option that a response may depend on.
+fn has_meaningful_option(options: &[u8]) -> bool {
+    const COOKIE: u16 = 10;
+    const PADDING: u16 = 12;
+
+    let mut reader = Reader { message: options, offset: 0 };
+    while let Some(code) = reader.read_u16() {
+        let value = reader.read_u16().and_then(|length| reader.read_bytes(length.into()));
+        if value.is_none() || !matches!(code, COOKIE | PADDING) {
+            return true;
+        }
+    }
+    false
 }
 
 struct Reader<'a> {

@@ -1,27 +1,27 @@
-//! Runs the DNS server of a node: its listeners, its packet rules, and the informers that keep both current.
+//! Runs the DNS server of a node: its responder, its packet rules, and the informers that keep both current.
 
-use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Result;
 use api_client::api::Object;
 use api_client::informer::{Informer, Selection};
 use api_client::{Api, Context, ObjectKey};
 use host::nft::{Nft, NftError, NftProgram};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use offload::RwLock;
+use small_code::SpawnBoxed;
 use tokio::sync::{Notify, mpsc, watch};
 use transport::retry::Backoff;
 
-use crate::forward::{Forwarder, Upstreams};
 use crate::namespaces_and_nodes::NamespacesAndNodes;
 use crate::redirect::{self, Role};
+use crate::responder::{Responder, ResponderConfig};
 use crate::saved::SavedFile;
-use crate::server::{DNS_PORT, Error, Server};
-use crate::zone::{SharedZone, Zone};
+use crate::server::DNS_PORT;
+use crate::supervisor::{DaemonPaths, Supervisor};
+use crate::updates::Desired;
 use crate::zone_objects::{self, ZoneObjects};
 use crate::{config_maps, role};
 
@@ -30,149 +30,148 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the API server may take before the saved zone is served. That may deny names that exist by now.
 const SAVED_ZONE_DELAY: Duration = Duration::from_secs(2);
 const RULES_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
-/// The server listens on the first free port from the first to the last.
-const FIRST_PORT: u16 = 10053;
-const LAST_PORT: u16 = 10062;
 
 /// The DNS server of one node.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// The cluster DNS addresses, which must be assigned to a link of this node.
-    pub addresses: Vec<IpAddr>,
-    /// The cluster domain, `cluster.local`.
-    pub domain: String,
-    /// The file with the upstream name servers; empty for `/etc/resolv.conf`.
-    pub resolv_conf: PathBuf,
+    /// What is served, and where.
+    pub responder: ResponderConfig,
     /// Serve only while the cluster has the built-in DNS Service. This is how agents follow `--disable coredns`.
     pub requires_service: bool,
-    /// An existing directory in which names and stub domains are kept for a restart without a server.
-    pub state_dir: Option<PathBuf>,
+    /// With this, a daemon serves the queries, and names and stub domains are saved for a restart without a server.
+    pub daemon: Option<DaemonPaths>,
 }
 
 impl NodeConfig {
-    fn saved_zone(&self) -> SavedFile {
-        SavedFile::new(self.state_dir.as_deref(), zone_objects::FILE)
+    fn saved_file(&self, name: &str) -> SavedFile {
+        let directory = self.daemon.as_ref().map(|daemon| daemon.data_dir.join("agent"));
+        SavedFile::new(directory.as_deref(), name)
     }
 }
 
-/// Runs until shutdown.
-pub async fn run(context: Context, config: NodeConfig) -> Result<(), Error> {
-    let zone: SharedZone = Arc::new(RwLock::new(Arc::new(Zone::unsynced(&config.domain))));
-    let path = if config.resolv_conf.as_os_str().is_empty() {
-        host::resolv_conf::DEFAULT_PATH.into()
-    } else {
-        config.resolv_conf.clone()
+/// Runs until shutdown, which a daemon and its packet rules outlive.
+pub async fn run(context: Context, config: NodeConfig) -> Result<()> {
+    let ResponderConfig { addresses, domain, .. } = &config.responder;
+    let rules = Rules {
+        nft: NftProgram::new(context.tasks.clone()),
+        addresses,
+        roles: watch::Sender::default(),
+        wanted_port: watch::Sender::default(),
+        active_port: watch::Sender::default(),
     };
-    let upstreams = Upstreams::File { path, except: config.addresses.clone() };
-    let forwarder = Arc::new(Forwarder::new(upstreams, context.entropy.clone()));
-    let listeners = Listeners { context: &context, config: &config, zone: &zone, forwarder: &forwarder };
-    let mut port = FIRST_PORT;
-    while let Err(error) = listeners.start(port).await {
-        if port == LAST_PORT
-            || !matches!(&error, Error::Listen { error, .. } if error.kind() == ErrorKind::AddrInUse)
-        {
-            return Err(error);
-        }
-        port += 1;
-    }
-    let rules = Rules { nft: NftProgram::new(context.tasks.clone()), addresses: &config.addresses, port };
-    let monitor = match rules.install().await {
-        Ok(monitor) => Some(monitor),
-        Err(error) => {
-            tracing::warn!(%error, "failed to load the DNS packet rules; listening on port 53 itself");
-            listeners.start(DNS_PORT).await?;
-            None
-        }
-    };
-    let (roles, wanted) = watch::channel(None);
-    let has_rules = monitor.is_some();
+    let monitor = rules.try_out().await.inspect_err(|error| {
+        tracing::warn!(%error, "failed to load the DNS packet rules; listening on port 53 itself");
+    });
+    let is_redirected = monitor.is_ok();
     let keep_rules = async {
-        if let Some(monitor) = monitor {
-            rules.reapply_on_change(monitor, wanted).await;
+        if let Ok(monitor) = monitor {
+            rules.apply_on_change(monitor).await;
         }
     };
 
-    let settings = SavedFile::new(config.state_dir.as_deref(), config_maps::FILE);
-    let stubs = config_maps::follow(&context, &config.domain, &config.addresses, &forwarder, settings);
-
+    let desired = watch::Sender::default();
+    let stubs =
+        config_maps::follow(&context, domain, addresses, &desired, config.saved_file(config_maps::FILE));
     let changed = Arc::new(Notify::new());
     let namespaces_and_nodes = NamespacesAndNodes::default();
     let (objects, unsaved) = watch::channel(Arc::default());
     let keep_zone =
-        follow_services(&context, &config, &zone, &roles, &namespaces_and_nodes, &changed, objects);
-    let work =
+        follow_services(&context, &config, &desired, &rules.roles, &namespaces_and_nodes, &changed, objects);
+    let follow =
         async { tokio::join!(keep_zone, namespaces_and_nodes.start(&context, &changed), keep_rules, stubs) };
-    let saving = zone_objects::keep_saved(config.saved_zone(), unsaved, &context.shutdown);
-    tokio::join!(context.shutdown.run_until_cancelled(work), saving);
 
-    if has_rules && let Err(error) = rules.release().await {
+    let work = async {
+        tokio::select! {
+            () = context.shutdown.cancelled() => Ok(()),
+            _ = follow => Ok(()),
+            outcome = serve(&context, &config, desired.subscribe(), &rules, is_redirected) => outcome,
+        }
+    };
+    let saving = zone_objects::keep_saved(config.saved_file(zone_objects::FILE), unsaved, &context.shutdown);
+    let (outcome, ()) = tokio::join!(work, saving);
+
+    if config.daemon.is_none()
+        && let Err(error) = rules.release().await
+    {
         tracing::warn!(%error, "failed to release the DNS packet rules");
     }
-    Ok(())
+    outcome
 }
 
-struct Listeners<'a> {
-    context: &'a Context,
-    config: &'a NodeConfig,
-    zone: &'a SharedZone,
-    forwarder: &'a Arc<Forwarder>,
-}
+/// Serves what is desired, through the daemon or in this process.
+async fn serve(
+    context: &Context,
+    config: &NodeConfig,
+    mut desired: watch::Receiver<Desired>,
+    rules: &Rules<'_>,
+    is_redirected: bool,
+) -> Result<()> {
+    if let Some(paths) = &config.daemon {
+        let supervisor = Supervisor {
+            paths,
+            config: &config.responder,
+            is_redirected,
+            desired,
+            wanted_port: &rules.wanted_port,
+            active_port: rules.active_port.subscribe(),
+        };
+        let rotation = host::daemon_log::keep_rotating(supervisor.log_file());
+        context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(rotation));
+        match supervisor.run().await? {}
+    }
 
-impl Listeners<'_> {
-    /// Serves this port on all addresses, or on none.
-    async fn start(&self, port: u16) -> Result<(), Error> {
-        let mut servers = Vec::new();
-        for address in &self.config.addresses {
-            let listen = SocketAddr::new(*address, port);
-            let entropy = self.context.entropy.clone();
-            servers.push(
-                Server::with_forwarder(listen, self.zone.clone(), self.forwarder.clone(), entropy).await?,
-            );
-        }
-        for server in servers {
-            server.start(&self.context.tasks, &self.context.shutdown);
-        }
-        Ok(())
+    let mut responder = Responder::new(config.responder.clone(), context.entropy.clone());
+    let port = responder.listen(is_redirected, &context.tasks, &context.shutdown).await?;
+    rules.wanted_port.send_replace(Some(port));
+    loop {
+        responder.apply(&desired.borrow_and_update());
+        desired.changed().await?;
     }
 }
 
-/// The packet rules in the kernel.
+/// The packet rules in the kernel. Until a part is known, that of an earlier process stays.
 struct Rules<'a> {
     nft: NftProgram,
     addresses: &'a [IpAddr],
-    port: u16,
+    roles: watch::Sender<Option<Vec<Role>>>,
+    wanted_port: watch::Sender<Option<u16>>,
+    active_port: watch::Sender<Option<u16>>,
 }
 
 impl Rules<'_> {
     async fn apply(&self, roles: Option<&[Role]>) -> Result<(), NftError> {
-        self.nft.apply(&redirect::script(self.addresses, self.port, roles)).await
+        let Some(port) = *self.wanted_port.borrow() else { return Ok(()) };
+        self.nft.apply(&redirect::script(self.addresses, port, roles)).await?;
+        self.active_port.send_replace(Some(port));
+        Ok(())
     }
 
-    /// Loads the rules, and returns the signal that another program changed them.
-    async fn install(&self) -> Result<mpsc::Receiver<()>, NftError> {
-        let monitor = self.nft.monitor(&[redirect::TABLE])?;
-        self.apply(None).await?;
-        Ok(monitor)
+    /// Checks that the rules can be loaded, and returns the signal that another program changed them.
+    async fn try_out(&self) -> Result<mpsc::Receiver<()>, NftError> {
+        self.nft.apply(&redirect::trial_script(self.addresses)).await?;
+        self.nft.monitor(&[redirect::TABLE])
     }
 
-    /// Loads the rules again whenever the roles change or another program, such as a firewall, changes the table.
-    async fn reapply_on_change(
-        &self,
-        mut monitor: mpsc::Receiver<()>,
-        mut roles: watch::Receiver<Option<Vec<Role>>>,
-    ) {
+    /// Loads the rules whenever the roles or the port change, or another program, such as a firewall, changes the table.
+    async fn apply_on_change(&self, mut monitor: mpsc::Receiver<()>) {
+        let mut roles = self.roles.subscribe();
+        let mut port = self.wanted_port.subscribe();
+        let mut backoff = RULES_BACKOFF;
         loop {
-            tokio::select! {
-                Some(()) = monitor.recv() => {}
-                Ok(()) = roles.changed() => {}
-                else => return,
-            }
-            let mut backoff = RULES_BACKOFF;
-            loop {
-                let wanted = roles.borrow_and_update().clone();
-                let Err(error) = self.apply(wanted.as_deref()).await else { break };
+            port.mark_unchanged();
+            let wanted = roles.borrow_and_update().clone();
+            if let Err(error) = self.apply(wanted.as_deref()).await {
                 tracing::warn!(%error, "failed to load the DNS packet rules; retrying");
                 backoff.wait().await;
+                continue;
+            }
+
+            backoff.reset();
+            tokio::select! {
+                Some(()) = monitor.recv() => {}
+                // The senders are our own.
+                _ = roles.changed() => {}
+                _ = port.changed() => {}
             }
         }
     }
@@ -180,6 +179,9 @@ impl Rules<'_> {
     /// Frees the addresses for another DNS server. While the host has its own on port 53, the redirect stays: that
     /// server would answer NXDOMAIN for the cluster's names, whereas clients retry after a timeout.
     async fn release(&self) -> Result<(), NftError> {
+        if self.active_port.borrow().is_none() {
+            return Ok(());
+        }
         for address in self.addresses {
             if transport::reservation::check_free(SocketAddr::new(*address, DNS_PORT)).is_err() {
                 return self.apply(Some(&vec![Role::Passive; self.addresses.len()])).await;
@@ -189,29 +191,32 @@ impl Rules<'_> {
     }
 }
 
-/// Rebuilds the zone and decides the roles after each change. Never returns.
+/// Passes on the zone's objects and decides the roles after each change. Never returns.
 async fn follow_services(
     context: &Context,
     config: &NodeConfig,
-    zone: &SharedZone,
+    desired: &watch::Sender<Desired>,
     roles: &watch::Sender<Option<Vec<Role>>>,
     namespaces_and_nodes: &NamespacesAndNodes,
     changed: &Arc<Notify>,
     to_save: watch::Sender<Arc<ZoneObjects>>,
 ) {
-    let serve = |objects: &ZoneObjects| {
-        let new = Arc::new(objects.zone(&config.domain, &config.addresses));
-        *zone.write() = new;
+    let serve = |objects: Arc<ZoneObjects>, are_saved: bool| {
+        desired.send_modify(|desired| {
+            desired.objects = Some(objects);
+            desired.are_objects_saved = are_saved;
+        });
     };
+    let addresses = &config.responder.addresses;
 
     let services: Informer<Service> = start_informer(context, changed);
     let slices: Informer<EndpointSlice> = start_informer(context, changed);
     let synced = || async { tokio::join!(services.synced(), slices.synced()) };
     if tokio::time::timeout(SAVED_ZONE_DELAY, synced()).await.is_err()
-        && let Some(saved) = ZoneObjects::load(&config.saved_zone())
+        && let Some(saved) = ZoneObjects::load(&config.saved_file(zone_objects::FILE))
     {
         tracing::info!("serving the last known DNS names until the API server responds");
-        serve(&saved);
+        serve(Arc::new(saved), true);
     }
     synced().await;
 
@@ -220,13 +225,13 @@ async fn follow_services(
         let is_enabled = !config.requires_service
             || services.is_unreadable(&built_in)
             || services.get(&built_in).is_some_and(|service| role::is_built_in(&service));
-        let objects = ZoneObjects {
+        let objects = Arc::new(ZoneObjects {
             services: services.list(),
             slices: slices.list(),
             namespaces: namespaces_and_nodes.namespace_names(),
             nodes: namespaces_and_nodes.node_addresses(),
-        };
-        serve(&objects);
+        });
+        serve(objects.clone(), false);
 
         let role_of = |address: &IpAddr| {
             if is_enabled && !role::is_replaced(*address, &objects.services, &objects.slices) {
@@ -235,13 +240,13 @@ async fn follow_services(
                 Role::Standby
             }
         };
-        let wanted: Vec<Role> = config.addresses.iter().map(role_of).collect();
+        let wanted: Vec<Role> = addresses.iter().map(role_of).collect();
         if roles.borrow().as_ref() != Some(&wanted) {
-            tracing::info!(addresses = ?config.addresses, roles = ?wanted, "cluster DNS");
+            tracing::info!(?addresses, roles = ?wanted, "cluster DNS");
             roles.send_replace(Some(wanted));
         }
 
-        to_save.send_replace(Arc::new(objects));
+        to_save.send_replace(objects);
         changed.notified().await;
         tokio::time::sleep(BATCH_INTERVAL).await;
     }

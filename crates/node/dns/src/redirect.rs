@@ -8,6 +8,9 @@ use std::net::IpAddr;
 
 /// The table, in the `inet` family.
 pub const TABLE: &str = "skiff-dns";
+/// The server listens on the first free port from the first to the last.
+pub const FIRST_PORT: u16 = 10053;
+pub const LAST_PORT: u16 = 10062;
 
 /// What happens to queries for one address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,8 +37,10 @@ pub fn script(addresses: &[IpAddr], port: u16, roles: Option<&[Role]>) -> String
         }
         for protocol in ["udp", "tcp"] {
             queries.push(format!("{family} daddr {address} {protocol} dport 53 {protocol} dport set {port}"));
-            responses
-                .push(format!("{family} saddr {address} {protocol} sport {port} {protocol} sport set 53"));
+            // From all of the ports, for the last responses of a server that is being replaced.
+            responses.push(format!(
+                "{family} saddr {address} {protocol} sport {FIRST_PORT}-{LAST_PORT} {protocol} sport set 53"
+            ));
         }
     }
     let mut script = format!("add table inet {TABLE}\n");
@@ -57,6 +62,11 @@ pub fn script(addresses: &[IpAddr], port: u16, roles: Option<&[Role]>) -> String
     script += &chain("claim-in", "nat hook prerouting priority -110", &claims);
     script += &chain("claim-out", "nat hook output priority -110", &claims);
     script + &chain("standby", "filter hook input priority 390", &rejects)
+}
+
+/// A script that changes nothing, and fails unless the kernel supports the rules.
+pub fn trial_script(addresses: &[IpAddr]) -> String {
+    (script(addresses, FIRST_PORT, None) + &removal_script()).replace(TABLE, "skiff-dns-trial")
 }
 
 /// A script that deletes the table, if it exists.

@@ -16,6 +16,7 @@ use transport::reservation::{self, Listener};
 use crate::answer::{
     Transport, Verdict, complete_cname_response, fit_datagram, rotated_answer, server_failure,
 };
+use crate::cache::Key;
 use crate::forward::{Forwarder, Upstreams, read_frame, write_frame};
 use crate::forward_limit::ForwardLimit;
 use crate::plugins::{Outcome, restore_name};
@@ -261,7 +262,18 @@ impl QueryHandler {
         client: IpAddr,
         tasks: &TaskTracker,
     ) -> Option<Vec<u8>> {
+        let cache = self.forwarder.cache();
+        let key = Key::of(original, query, transport);
+        if let Some(stored) = key.as_ref().and_then(|key| cache.get(key, query)) {
+            return Some(stored);
+        }
+
         let _permit = self.forward_limit.try_acquire(client)?;
-        self.forwarder.forward_as(original, query, transport, tasks).await
+        // Boxed, so that the queries that the cache serves need no memory for it.
+        let forward = |query| Box::pin(self.forwarder.forward_as(original, query, transport, tasks));
+        match &key {
+            Some(key) => cache.fetch(key, query, forward(&key.query)).await,
+            None => forward(query).await,
+        }
     }
 }

@@ -1,9 +1,13 @@
-//! Operations on encoded DNS messages (RFC 1035, 4.1) that leave their records as they are. Pure.
+//! Operations on encoded DNS messages (RFC 1035, 4.1) that leave the data of their records as it is. Pure.
+
+use crate::message::record_type;
 
 const HEADER_BYTES: usize = 12;
 /// Offsets of the counts in the header.
 const QUESTION_COUNT: usize = 4;
 const ANSWER_COUNT: usize = 6;
+const AUTHORITY_COUNT: usize = 8;
+const ADDITIONAL_COUNT: usize = 10;
 /// Flags in the third byte of the header.
 const RESPONSE: u8 = 0x80;
 const TRUNCATED: u8 = 0x02;
@@ -49,9 +53,55 @@ pub fn is_response(message: &[u8]) -> bool {
     message.get(2).is_some_and(|flags| flags & RESPONSE != 0)
 }
 
+/// Whether the TC flag is set.
+pub fn is_truncated(response: &[u8]) -> bool {
+    response.get(2).is_some_and(|flags| flags & TRUNCATED != 0)
+}
+
+/// The only question of a message.
+fn question(message: &[u8]) -> Option<&[u8]> {
+    if read_u16(message, QUESTION_COUNT)? != 1 {
+        return None;
+    }
+    message.get(HEADER_BYTES..skip_name(message, HEADER_BYTES)? + 4)
+}
+
+/// Whether a response repeats the question of `query`, in any case.
+pub fn has_question_of(response: &[u8], query: &[u8]) -> bool {
+    question(response)
+        .zip(question(query))
+        .is_some_and(|(repeated, asked)| repeated.eq_ignore_ascii_case(asked))
+}
+
+/// Gives a response the ID of `query` and its spelling of the name. Some clients vary the case, and check it.
+pub fn address_to(response: &mut [u8], query: &[u8]) {
+    response[..2].copy_from_slice(&query[..2]);
+    if has_question_of(response, query)
+        && let Some(asked) = question(query)
+    {
+        response[HEADER_BYTES..][..asked.len()].copy_from_slice(asked);
+    }
+}
+
+/// Calls `visit` with the four bytes of each record's TTL. `None` if the response is malformed.
+pub fn visit_ttls(response: &mut [u8], mut visit: impl FnMut(&mut [u8; 4])) -> Option<()> {
+    let mut at = HEADER_BYTES + question(response)?.len();
+    for count_at in [ANSWER_COUNT, AUTHORITY_COUNT, ADDITIONAL_COUNT] {
+        for _ in 0..read_u16(response, count_at)? {
+            let type_at = skip_name(response, at)?;
+            // An OPT record has flags in that place.
+            if read_u16(response, type_at)? != record_type::OPT {
+                visit(response.get_mut(type_at + 4..)?.first_chunk_mut()?);
+            }
+            at = type_at + 10 + usize::from(read_u16(response, type_at + 8)?);
+        }
+    }
+    (at <= response.len()).then_some(())
+}
+
 /// Whether a response is truncated and has no answer record.
 pub fn is_truncated_and_empty(response: &[u8]) -> bool {
-    response.get(2).is_some_and(|flags| flags & TRUNCATED != 0) && read_u16(response, ANSWER_COUNT) == Some(0)
+    is_truncated(response) && read_u16(response, ANSWER_COUNT) == Some(0)
 }
 
 /// Whether a response reports a server failure, so that another server should be tried.

@@ -54,13 +54,8 @@ impl ZoneObjects {
 
     /// Leaves out the larger fields that no name depends on, so that their changes cause no write.
     fn to_saved(&self) -> SavedZone {
-        let services = self.services.iter().map(|service| Service {
-            metadata: name_only(&service.metadata),
-            spec: service.spec.clone(),
-            status: None,
-        });
         SavedZone {
-            services: services.collect(),
+            services: self.services.iter().map(|service| reduce_service(service)).collect(),
             slices: self.slices.iter().map(|slice| reduce_slice(slice)).collect(),
             namespaces: self.namespaces.clone(),
             nodes: self.nodes.clone(),
@@ -72,7 +67,11 @@ fn name_only(metadata: &ObjectMeta) -> ObjectMeta {
     ObjectMeta { name: metadata.name.clone(), namespace: metadata.namespace.clone(), ..ObjectMeta::default() }
 }
 
-fn reduce_slice(slice: &EndpointSlice) -> EndpointSlice {
+pub(crate) fn reduce_service(service: &Service) -> Service {
+    Service { metadata: name_only(&service.metadata), spec: service.spec.clone(), status: None }
+}
+
+pub(crate) fn reduce_slice(slice: &EndpointSlice) -> EndpointSlice {
     let endpoints = slice.endpoints.iter().flatten().map(|endpoint| Endpoint {
         addresses: endpoint.addresses.clone(),
         conditions: endpoint.conditions.clone(),

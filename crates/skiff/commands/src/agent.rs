@@ -1,4 +1,4 @@
-//! `skiff agent`: the kubelet, kube-proxy and DNS in one process. Each has its own client and its own permissions.
+//! `skiff agent`: the kubelet, kube-proxy and the control of DNS in one process. Each has its own client and its own permissions.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -58,13 +58,7 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
     let mut kubelet = kubelet_config(node, credentials.tls, network.pod_mtu())?;
     kubelet.network_problem = network.problem();
     kubelet.add_on_directories = data_dir::ownership::add_on_directories(&node.data_dir)?;
-    let dns = dns::NodeConfig {
-        addresses: flags.node.addressing.cluster_dns(),
-        domain: flags.node.cluster_domain.clone(),
-        resolv_conf: kubelet.resolv_conf.clone(),
-        requires_service: true,
-        state_dir: Some(flags.node.data_dir.join("agent")),
-    };
+    let dns = dns_config(node, &kubelet);
     let kubelet_context = base.context(credentials.kubelet);
     let proxy_context = base.context(credentials.proxy);
     if flags.join.server.is_some() {
@@ -98,6 +92,21 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
     tasks.close();
     tasks.wait().await;
     outcome
+}
+
+fn dns_config(node: &NodeFlags, kubelet: &kubelet::Config) -> dns::NodeConfig {
+    dns::NodeConfig {
+        responder: dns::ResponderConfig {
+            addresses: node.addressing.cluster_dns(),
+            domain: node.cluster_domain.clone(),
+            resolv_conf: kubelet.resolv_conf.clone(),
+        },
+        requires_service: true,
+        daemon: Some(dns::DaemonPaths {
+            program: kubelet.builtin.program.clone(),
+            data_dir: node.data_dir.clone(),
+        }),
+    }
 }
 
 async fn prepare_network(node: &NodeFlags) -> Result<NodeNetwork> {

@@ -171,6 +171,9 @@ pub enum Command {
     Announcer(AnnouncerFlags),
     /// Run only this node's cluster DNS server
     Dns(Box<DnsFlags>),
+    /// Serve the DNS queries of an agent's node; the agent starts it
+    #[command(hide = true)]
+    DnsDaemon(dns::daemon::DaemonFlags),
     /// Explain why an object is not healthy and how to fix it
     Why(why::command::WhyFlags),
     /// Try a drain, a failure or a release on a copy of the cluster, and show what would happen

@@ -102,8 +102,8 @@ fn build_runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> 
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
     let workers = match command {
-        // It mostly waits, and its heavy work is on the blocking pool.
-        Command::Runtime(_) => 1,
+        // They mostly wait, and the runtime's heavy work is on the blocking pool.
+        Command::Runtime(_) | Command::DnsDaemon(_) => 1,
         _ => std::thread::available_parallelism().map_or(2, |cores| cores.get().min(8)),
     };
     runtime.worker_threads(workers).on_thread_park(host::memory::release_idle_memory).enable_all().build()
@@ -179,6 +179,7 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         Command::PodNetwork(flags) => components::pod_network::run(flags, shutdown).await,
         Command::Announcer(flags) => components::announcer::run(flags, shutdown).await,
         Command::Dns(flags) => components::dns::run(*flags, shutdown).await,
+        Command::DnsDaemon(flags) => dns::daemon::run(flags, shutdown).await,
         Command::Bench(flags) => bench::run(flags, shutdown).await,
         Command::Why(flags) => ::why::command::run(flags, settings::config_file::data_dir).await,
         Command::History(flags) => ::why::history::command::run(flags, settings::config_file::data_dir).await,

@@ -98,7 +98,7 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
     Ok(())
 }
 
-/// Stops the server and the agent. `verb` tells systemd what to do with their units.
+/// Stops the server, the agent and its DNS daemon. `verb` tells systemd what to do with their units.
 async fn stop_processes(data_dir: &Path, verb: &[&str]) -> Result<()> {
     if is_systemd_running() {
         for role in ROLES.iter().filter(|role| has_unit(role)) {
@@ -110,6 +110,7 @@ async fn stop_processes(data_dir: &Path, verb: &[&str]) -> Result<()> {
     for role in ["server", "agent", ""] {
         terminate_all(|process| is_skiff(process, data_dir, role)).await?;
     }
+    terminate_all(|process| dns::daemon::is_daemon(process, data_dir)).await?;
     // What still holds a lock could not be identified, such as a server in another PID namespace.
     if ::data_dir::ownership::refuse_foreign(data_dir).is_ok() {
         for role in ROLES {

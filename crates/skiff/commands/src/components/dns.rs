@@ -29,11 +29,13 @@ pub async fn run(flags: DnsFlags, shutdown: CancellationToken) -> Result<()> {
     let context = BaseContext::new(&shutdown).connect(&flags.kubeconfig)?;
     flags.network.install_routes().await?;
     let config = dns::NodeConfig {
-        addresses: flags.network.cluster_dns.clone(),
-        domain: flags.cluster_domain,
-        resolv_conf: flags.resolver.resolv_conf.unwrap_or_default(),
+        responder: dns::ResponderConfig {
+            addresses: flags.network.cluster_dns.clone(),
+            domain: flags.cluster_domain,
+            resolv_conf: flags.resolver.resolv_conf.unwrap_or_default(),
+        },
         requires_service: false,
-        state_dir: None,
+        daemon: None,
     };
     let outcome = dns::run(context.clone(), config).await.context("DNS");
     shutdown.cancel();

@@ -1,6 +1,7 @@
 //! Services, DNS, NetworkPolicy and load balancers, with real packets.
 
 mod control_plane_vip;
+mod dns_daemon;
 pub mod internet;
 pub mod load_balancers;
 pub mod network_policy;

@@ -1,0 +1,117 @@
+//! `skiff dns-daemon`: serves a node's DNS queries with what its agent last sent. Like the packet rules, it goes on while the
+//! agent is stalled, restarted or upgraded. It has no credentials.
+//!
+//! The agent connects to a Unix socket, and sends each update as its length and JSON. The daemon responds to each with its port.
+
+use std::convert::Infallible;
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use api_machinery::entropy::Entropy;
+use clap::Args;
+use host::bind_mounts::is_same_file;
+use host::process::Identity;
+use offload::fs::File;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{UnixListener, UnixStream};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::responder::{Responder, ResponderConfig};
+use crate::updates::Desired;
+
+pub(crate) const COMMAND: &str = "dns-daemon";
+const MAX_UPDATE_BYTES: u32 = 256 << 20;
+
+/// Flags of `skiff dns-daemon`, which only an agent passes.
+#[derive(Args, Clone, Debug)]
+pub struct DaemonFlags {
+    /// The agent's data directory
+    #[arg(long)]
+    data_dir: PathBuf,
+    /// An address to serve
+    #[arg(long, required = true)]
+    address: Vec<IpAddr>,
+    /// Cluster DNS domain
+    #[arg(long)]
+    cluster_domain: String,
+    /// File with the upstream name servers
+    #[arg(long)]
+    resolv_conf: Option<PathBuf>,
+    /// Listen on port 53, because no packet rules redirect the queries
+    #[arg(long)]
+    no_redirect: bool,
+}
+
+/// The directory of the socket and the log. Only its owner can enter it.
+pub(crate) fn directory_in(data_dir: &Path) -> PathBuf {
+    data_dir.join("agent/dns")
+}
+
+/// Through a descriptor, because the path of a socket is limited to 107 bytes.
+pub(crate) fn socket_in(directory: &File) -> PathBuf {
+    host::files::descriptor_path(directory).join("daemon.sock")
+}
+
+/// Runs until shutdown.
+pub async fn run(flags: DaemonFlags, shutdown: CancellationToken) -> Result<()> {
+    let config = ResponderConfig {
+        addresses: flags.address,
+        domain: flags.cluster_domain,
+        resolv_conf: flags.resolv_conf.unwrap_or_default(),
+    };
+    let mut responder = Responder::new(config, Entropy::from_os());
+    let port = responder.listen(!flags.no_redirect, &TaskTracker::new(), &shutdown).await?;
+
+    let directory = directory_in(&flags.data_dir);
+    let listener = take_over_socket(&directory)
+        .with_context(|| format!("failed to listen in {}", directory.display()))?;
+    tracing::info!(port, "serving the cluster DNS");
+
+    shutdown.run_until_cancelled(follow_agents(listener, &mut responder, port)).await.unwrap_or(Ok(()))
+}
+
+/// A daemon that this one replaces keeps serving queries, but needs no further updates.
+fn take_over_socket(directory: &Path) -> std::io::Result<UnixListener> {
+    let directory = File::open(directory)?;
+    let socket = socket_in(&directory);
+    match offload::fs::remove_file(&socket) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        _ => UnixListener::bind(socket),
+    }
+}
+
+async fn follow_agents(listener: UnixListener, responder: &mut Responder, port: u16) -> Result<()> {
+    loop {
+        let (agent, _) = listener.accept().await.context("failed to accept the agent's connection")?;
+        let Err(error) = follow_agent(agent, responder, port).await;
+        tracing::info!(%error, "the agent has disconnected; serving the last known names");
+    }
+}
+
+async fn follow_agent(mut agent: UnixStream, responder: &mut Responder, port: u16) -> Result<Infallible> {
+    let mut desired = Desired::default();
+    loop {
+        let length = agent.read_u32().await?;
+        ensure!(length <= MAX_UPDATE_BYTES, "an update is larger than {MAX_UPDATE_BYTES} bytes");
+        let mut text = String::new();
+        (&mut agent).take(length.into()).read_to_string(&mut text).await?;
+
+        desired =
+            desired.updated(serde_json::from_str(&text)?).context("an update refers to an unknown object")?;
+        responder.apply(&desired);
+        agent.write_u16(port).await?;
+    }
+}
+
+/// Whether a process is a DNS daemon of this data directory and network namespace, of any version.
+pub fn is_daemon(process: &Identity, data_dir: &Path) -> bool {
+    let network = PathBuf::from(format!("/proc/{}/ns/net", process.pid));
+    // First, because reading a process's arguments blocks while it waits for a page of a hung share.
+    if !is_same_file(&network, Path::new("/proc/self/ns/net")) {
+        return false;
+    }
+    matches!(process.arguments().as_slice(), [_, command, _, directory, ..] if command == COMMAND && is_same_file(Path::new(directory), data_dir))
+}

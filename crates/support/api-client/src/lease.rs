@@ -2,6 +2,9 @@
 //! leader releases the Lease at shutdown. Expiry is measured in locally observed time, because clocks differ between
 //! machines.
 //!
+//! Each renewal waits for an fsync. A holder whose renewals are slow therefore writes a longer duration into the Lease, which
+//! candidates honour, as client-go's do. It is back to normal a few renewals after the disk is.
+//!
 //! Leases are never deleted: one without a holder keeps its count of transitions.
 
 use std::time::Duration;
@@ -12,6 +15,7 @@ use kube::api::PostParams;
 use small_code::SpawnBoxedInSet;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use tokio::time::error::Elapsed;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -41,6 +45,12 @@ impl Default for Timing {
 
 /// The most that a retry period is extended at random, as a fraction.
 const JITTER: f64 = 0.2;
+/// The most that slow renewals add to a Lease's duration.
+const MAX_EXTENSION: Duration = Duration::from_secs(45);
+/// How long before a successor could start a leader stops, at the latest.
+const MIN_SAFETY_MARGIN: Duration = Duration::from_secs(1);
+/// Long enough for an election in etcd.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A timing that would allow two leaders at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -85,6 +95,10 @@ pub struct Candidate {
     written: Option<Lease>,
     /// Whether the last attempt failed and was logged.
     failing: bool,
+    /// How long attempts have taken lately. It rises at once, and falls by halves.
+    latency: Duration,
+    /// Until when the last successful attempt allows this candidate to lead.
+    may_lead_until: Instant,
 }
 
 /// The result of an attempt to acquire or renew a Lease.
@@ -104,7 +118,18 @@ impl Candidate {
         let api = Api::namespaced(context.client.clone(), namespace);
         let name = name.to_owned();
         let timing = Timing::default();
-        Self { context, api, name, identity, timing, observed: None, written: None, failing: false }
+        Self {
+            context,
+            api,
+            name,
+            identity,
+            timing,
+            observed: None,
+            written: None,
+            failing: false,
+            latency: Duration::ZERO,
+            may_lead_until: Instant::now(),
+        }
     }
 
     /// Overrides the default timing.
@@ -141,32 +166,32 @@ impl Candidate {
         Some(Leadership { leading, lost, finished, renewal })
     }
 
-    /// Renews until `finished`, and returns whether the Lease is still held. It is lost if it cannot be renewed within
-    /// the deadline. The deadline counts from the start of the last successful attempt, the earliest time that a
-    /// successor counts from, and no attempt outlasts it.
+    /// Renews until `finished`, and returns whether the Lease is still held. No attempt outlasts the right to lead.
     async fn renew_until_lost(&mut self, finished: &CancellationToken) -> bool {
-        let mut renewed = Instant::now();
+        let mut next_attempt = Instant::now() + self.timing.retry.saturating_sub(self.latency);
         loop {
-            match tokio::time::timeout_at(renewed + self.timing.renew_deadline, self.renew(finished)).await {
-                Ok(Some(began)) => renewed = began,
+            let deadline = self.may_lead_until;
+            let renewal = async {
+                finished.run_until_cancelled(tokio::time::sleep_until(next_attempt)).await?;
+                next_attempt = Instant::now() + self.timing.retry;
+                Some(self.attempt().await)
+            };
+            match tokio::time::timeout_at(deadline, renewal).await {
+                Ok(Some(Attempt::Held | Attempt::Unknown)) => {}
                 Ok(None) => return true,
-                Err(_) => break,
+                Ok(Some(Attempt::Others(_))) | Err(_) => break,
             }
         }
         tracing::error!(lease = self.name, identity = self.identity, "lost the leader lease");
         false
     }
 
-    /// Retries until the Lease is renewed, and returns when the successful attempt started. `None` if `finished` is
-    /// cancelled between attempts.
-    async fn renew(&mut self, finished: &CancellationToken) -> Option<Instant> {
-        loop {
-            finished.run_until_cancelled(tokio::time::sleep(self.timing.retry)).await?;
-            let began = Instant::now();
-            if self.attempt().await == Attempt::Held {
-                return Some(began);
-            }
+    /// What is added to the Lease's duration and to timeouts, in the whole seconds that a Lease can hold.
+    fn extension(&self) -> Duration {
+        if self.latency <= self.timing.retry / 2 {
+            return Duration::ZERO;
         }
+        Duration::from_secs((3 * self.latency).as_secs()).min(MAX_EXTENSION)
     }
 
     /// The retry period plus up to a fifth, so that candidates do not run in lockstep.
@@ -176,25 +201,51 @@ impl Candidate {
 
     /// One attempt to acquire or renew. Most callers want [`Candidate::lead`].
     pub async fn attempt(&mut self) -> Attempt {
-        match tokio::time::timeout(self.timing.renew_deadline, self.try_acquire_or_renew()).await {
-            Ok(Ok(attempt)) => {
+        let Timing { duration, renew_deadline, .. } = self.timing;
+        let extension = self.extension();
+        let began = Instant::now();
+        let outcome = tokio::time::timeout(renew_deadline + extension, self.try_acquire_or_renew()).await;
+        self.latency = began.elapsed().max(self.latency / 2);
+
+        let attempt = self.report_failure(outcome).unwrap_or(Attempt::Unknown);
+        if attempt == Attempt::Held {
+            // As in client-go, the deadline counts from the response. But a successor may count from the request.
+            let latest = began + duration.saturating_sub(MIN_SAFETY_MARGIN).max(renew_deadline);
+            self.may_lead_until = (Instant::now() + renew_deadline).min(latest) + extension;
+        }
+        attempt
+    }
+
+    /// Reads who holds the Lease, and writes nothing. The name is empty if nobody does, and `None` if that is unknown.
+    pub async fn read_holder(&mut self) -> Option<String> {
+        let outcome = tokio::time::timeout(READ_TIMEOUT, self.read()).await;
+        let lease = self.report_failure(outcome)?;
+
+        let holder =
+            lease.as_ref().and_then(|lease| lease.spec.as_ref()?.holder_identity.clone()).unwrap_or_default();
+        self.written = if holder == self.identity { lease } else { None };
+        Some(holder)
+    }
+
+    /// Logs the first of a series of failures.
+    fn report_failure<T>(&mut self, outcome: Result<kube::Result<T>, Elapsed>) -> Option<T> {
+        let error = match outcome {
+            Ok(Ok(result)) => {
                 self.failing = false;
-                attempt
+                return Some(result);
             }
-            Ok(Err(kube::Error::Api(status))) if status.code == 409 => Attempt::Unknown,
-            Ok(Err(error)) => {
-                if !self.failing {
-                    self.failing = true;
-                    tracing::warn!(lease = self.name, %error, "failed to update the lease; retrying");
-                }
-                Attempt::Unknown
-            }
+            Ok(Err(kube::Error::Api(status))) if status.code == 409 => return None,
+            Ok(Err(error)) => error.to_string(),
             Err(_) => {
                 // An API server that does not respond would not take a release either.
                 self.written = None;
-                Attempt::Unknown
+                "the API server did not respond in time; it may be down, or its disk may be slow".to_owned()
             }
+        };
+        if !std::mem::replace(&mut self.failing, true) {
+            tracing::warn!(lease = self.name, %error, "failed to update the lease; retrying");
         }
+        None
     }
 
     /// Clears the holder if the Lease is unchanged since our last write, so that other candidates need not wait for it
@@ -223,8 +274,17 @@ impl Candidate {
         }
     }
 
+    async fn read(&mut self) -> kube::Result<Option<Lease>> {
+        let lease = self.api.get_opt(&self.name).await?;
+        let spec = lease.as_ref().and_then(|lease| lease.spec.clone()).unwrap_or_default();
+        if self.observed.as_ref().is_none_or(|(seen, _)| *seen != spec) {
+            self.observed = Some((spec, Instant::now()));
+        }
+        Ok(lease)
+    }
+
     async fn try_acquire_or_renew(&mut self) -> kube::Result<Attempt> {
-        let Some(mut lease) = self.api.get_opt(&self.name).await? else {
+        let Some(mut lease) = self.read().await? else {
             let lease = Lease {
                 metadata: ObjectMeta { name: Some(self.name.clone()), ..ObjectMeta::default() },
                 spec: Some(self.spec_as_holder(None)),
@@ -233,14 +293,13 @@ impl Candidate {
             return Ok(Attempt::Held);
         };
         let spec = lease.spec.clone().unwrap_or_default();
-        if self.observed.as_ref().is_none_or(|(seen, _)| *seen != spec) {
-            self.observed = Some((spec.clone(), Instant::now()));
-        }
         let holder = spec.holder_identity.as_deref().unwrap_or("");
         let seen = self.observed.as_ref().map_or_else(Instant::now, |(_, seen)| *seen);
-        if !holder.is_empty() && holder != self.identity && seen.elapsed() < self.timing.duration {
+        let stated = Duration::from_secs(spec.lease_duration_seconds.unwrap_or(0).try_into().unwrap_or(0));
+        let duration = stated.clamp(self.timing.duration, self.timing.duration + MAX_EXTENSION);
+        if !holder.is_empty() && holder != self.identity && seen.elapsed() < duration {
             self.written = None;
-            return Ok(Attempt::Others(seen + self.timing.duration));
+            return Ok(Attempt::Others(seen + duration));
         }
         lease.spec = Some(self.spec_as_holder(Some(&spec)));
         // The resourceVersion of what was read makes this a compare-and-swap.
@@ -255,7 +314,7 @@ impl Candidate {
         let transitions = before.and_then(|before| before.lease_transitions).unwrap_or(0);
         LeaseSpec {
             holder_identity: Some(self.identity.clone()),
-            lease_duration_seconds: i32::try_from(self.timing.duration.as_secs()).ok(),
+            lease_duration_seconds: i32::try_from((self.timing.duration + self.extension()).as_secs()).ok(),
             acquire_time: before
                 .filter(|_| is_renewal)
                 .and_then(|before| before.acquire_time.clone())

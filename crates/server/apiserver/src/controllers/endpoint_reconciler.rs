@@ -75,6 +75,13 @@ impl Servers {
         }
     }
 
+    /// If this server's renewal was slow, those of the others are too. Only a part is forgiven, so that dead servers still expire.
+    fn allow_for_slow_write(&mut self, took: Duration, now: Instant) {
+        for seen in self.0.values_mut() {
+            seen.since = (seen.since + took / 2).min(now);
+        }
+    }
+
     /// The names and revisions of expired Leases.
     fn expired_leases(&self, own: &str, now: Instant) -> Vec<(String, String)> {
         let gone = self.0.iter().filter(|(name, seen)| *name != own && now >= seen.since + LEASE_DURATION);
@@ -206,6 +213,7 @@ impl EndpointReconciler {
         if outcome.is_ok() && self.failing {
             self.servers.restart_timeouts(Instant::now());
         }
+        self.servers.allow_for_slow_write(began.elapsed(), Instant::now());
         self.failing = outcome.is_err();
         self.renew_at = began + if outcome.is_ok() { RENEW_INTERVAL } else { RETRY_DELAY };
         outcome

@@ -19,12 +19,20 @@ struct Store(Arc<Mutex<(u64, Value)>>);
 
 impl Store {
     fn client(&self) -> kube::Client {
+        self.slow_client(|| Duration::ZERO)
+    }
+
+    fn slow_client(&self, write_time: impl Fn() -> Duration + Send + 'static) -> kube::Client {
         let store = self.clone();
         let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
             let store = store.clone();
+            let delay = write_time();
             async move {
                 let method = request.method().clone();
                 let body = request.into_body().collect().await?.to_bytes();
+                if method != http::Method::GET && !delay.is_zero() {
+                    tokio::time::sleep(delay).await;
+                }
                 let (code, value) = store.reply(&method, &body);
                 let body = Full::new(Bytes::from(value.to_string()));
                 Ok::<_, tower::BoxError>(http::Response::builder().status(code).body(body)?)
@@ -228,4 +236,25 @@ async fn a_released_lease_is_free_at_once_and_a_foreign_one_is_untouched() {
     assert_eq!(second.attempt().await, Attempt::Held);
     first.release().await;
     assert_eq!(store.holder(), "second");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_keeps_its_lease_while_writes_are_slow() {
+    let store = Store::default();
+    let shutdown = CancellationToken::new();
+    let began = Instant::now();
+    // With fsyncs of 3 s, a write may wait for one in progress and then for its own. etcd needs more of them.
+    let client = store.slow_client(move || match began.elapsed().as_secs() {
+        10..60 => Duration::from_secs(6),
+        60..200 => Duration::from_secs(16),
+        _ => Duration::ZERO,
+    });
+    let leader = Candidate::new(context(client, shutdown.clone()), "n", "lease", "slow".to_owned())
+        .lead()
+        .await
+        .expect("it leads");
+
+    let rival = timeout(Duration::from_secs(240), store.candidate("rival", &shutdown).lead()).await;
+    assert!(rival.is_err() && !leader.token().is_cancelled());
+    assert_eq!(store.spec()["leaseDurationSeconds"], 15, "a failover is quick again");
 }

@@ -35,6 +35,8 @@ struct Entry {
     held_until: Option<Instant>,
     /// Another host that claimed the address.
     contested: Option<MacAddress>,
+    /// The election is running for the address, and could read its Lease last time.
+    is_active: bool,
     wake: Arc<Notify>,
 }
 
@@ -47,6 +49,18 @@ impl AnnouncementTable {
     /// Removes an election, which stops ARP replies for the address.
     pub fn remove_election(&self, address: Ipv4Addr) {
         self.entries.lock().remove(&address);
+    }
+
+    /// Records whether an election wants this node's heartbeats sent.
+    pub fn set_active(&self, address: Ipv4Addr, is_active: bool) {
+        if let Some(entry) = self.entries.lock().get_mut(&address) {
+            entry.is_active = is_active;
+        }
+    }
+
+    /// The address of an active election.
+    pub fn any_active(&self) -> Option<Ipv4Addr> {
+        self.entries.lock().iter().find(|(_, entry)| entry.is_active).map(|(address, _)| *address)
     }
 
     /// Whether this node announces the address.
@@ -74,7 +88,7 @@ impl AnnouncementTable {
         match attempt {
             Attempt::Held => entry.held_until = Some(good_until),
             Attempt::Others(_) => entry.held_until = None,
-            Attempt::Unknown => {}
+            Attempt::Unknown => entry.held_until = before.map(|until| until.min(good_until)),
         }
         match (before, entry.held_until) {
             (None, Some(_)) => Change::Taken,

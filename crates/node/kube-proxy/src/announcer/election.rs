@@ -1,4 +1,6 @@
 //! Leader election for one address, through a Lease named after it. The leader announces the address.
+//!
+//! The Lease decides who leads. That the leader is alive usually shows in its heartbeats, and otherwise in renewals.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -9,11 +11,12 @@ use api_client::events::{EventType, Recorder};
 use api_client::lease::{Attempt, Candidate, Timing};
 use host::arp::{ArpSocket, MacAddress};
 use k8s_openapi::api::core::v1::ObjectReference;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::announcer::announcements::{AnnouncementTable, Change};
+use crate::announcer::heartbeats::Heard;
 use crate::announcer::plan::Candidacy;
 use crate::announcer::responder;
 
@@ -29,13 +32,17 @@ const DELAY_PER_RANK: Duration = Duration::from_millis(150);
 const ANNOUNCEMENTS: u8 = 5;
 /// Minimum interval between attempts, however many ARP packets trigger them.
 const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_millis(400);
+/// How often the Lease is read by a node that cannot take the address, or that no other can take it from.
+const IDLE_INTERVAL: Duration = Duration::from_mins(1);
 
 /// One node's part in an election.
-pub struct Election {
+pub(super) struct Election {
     /// The load balancer address.
     pub address: Ipv4Addr,
     /// The Service and this node's rank.
-    pub candidacy: Candidacy,
+    pub candidacy: watch::Receiver<Candidacy>,
+    /// The heartbeats of other nodes.
+    pub heard: Arc<Heard>,
     /// The Lease.
     pub candidate: Candidate,
     /// Where the result is recorded.
@@ -51,15 +58,32 @@ pub struct Election {
 impl Election {
     /// Runs for the Lease until stopped, then releases it so that other nodes need not wait.
     pub async fn run(mut self, wake: Arc<Notify>, stop: CancellationToken) {
-        let rank = u32::try_from(self.candidacy.rank).unwrap_or(u32::MAX);
-        let head_start = tokio::time::sleep(DELAY_PER_RANK.saturating_mul(rank));
+        let rank = u32::try_from(self.candidacy.borrow().rank).unwrap_or(u32::MAX);
+        let head_start = tokio::time::sleep(DELAY_PER_RANK.saturating_mul(rank).min(TIMING.retry));
         let mut announcements_left = 0;
         let mut contested = false;
+        let mut may_take_over_at = Instant::now();
         let mut is_running = stop.run_until_cancelled(head_start).await.is_some();
         while is_running {
             let began = Instant::now();
-            let attempt = self.candidate.attempt().await;
-            match self.table.record_attempt(self.address, &wake, attempt, began + TIMING.renew_deadline) {
+            let Some(holder) = stop.run_until_cancelled(self.candidate.read_holder()).await else { break };
+            let candidacy = self.candidacy.borrow_and_update().clone();
+            // A node that has lost the API falls silent, since its packet rules go stale.
+            let takes_part =
+                holder.as_ref().is_some_and(|holder| candidacy.may_acquire() || *holder == self.node_name);
+            self.table.set_active(self.address, takes_part);
+
+            let attempt = if let Some(holder) = &holder {
+                self.attempt(holder, &candidacy, may_take_over_at).await
+            } else {
+                // The holder has probably lost the API too, and gets time to notice its return.
+                may_take_over_at = Instant::now() + TIMING.retry + TIMING.duration;
+                Attempt::Unknown
+            };
+            let is_unrivalled = attempt == Attempt::Held && candidacy.eligible.len() == 1;
+            let good_until =
+                began + TIMING.renew_deadline + if is_unrivalled { IDLE_INTERVAL } else { Duration::ZERO };
+            match self.table.record_attempt(self.address, &wake, attempt, good_until) {
                 Change::None => {}
                 Change::Taken => {
                     announcements_left = ANNOUNCEMENTS;
@@ -73,7 +97,7 @@ impl Election {
             if let Some(by) = by {
                 announcements_left = announcements_left.max(1);
                 // A conflict is reported once for as long as it lasts.
-                if !contested {
+                if !contested && self.table.announces(self.address) {
                     self.report_conflict(by);
                 }
             }
@@ -82,15 +106,43 @@ impl Election {
                 announcements_left -= 1;
                 announce(&*self.socket, self.address);
             }
-            is_running = stop.run_until_cancelled(self.wait(attempt, &wake)).await.is_some();
+
+            let is_alone = is_unrivalled && announcements_left == 0 && !contested;
+            let is_idle = is_alone || (holder.is_some() && !takes_part);
+            is_running = stop.run_until_cancelled(self.wait(attempt, is_idle, &wake)).await.is_some();
         }
         self.candidate.release().await;
     }
 
-    /// Waits for the retry interval, the expiry of another node's Lease, or a conflicting ARP packet.
-    async fn wait(&self, attempt: Attempt, wake: &Notify) {
+    /// Writes the Lease, unless heartbeats make that unnecessary.
+    async fn attempt(&mut self, holder: &str, candidacy: &Candidacy, may_take_over_at: Instant) -> Attempt {
+        if holder == self.node_name {
+            let hears_all_rivals = candidacy.rivals().all(|rival| {
+                self.heard.last(rival.signature).is_some_and(|at| at.elapsed() < TIMING.renew_deadline)
+            });
+            if hears_all_rivals && self.table.announces(self.address) {
+                return Attempt::Held;
+            }
+            return self.candidate.attempt().await;
+        }
+
+        if !candidacy.may_acquire() {
+            return Attempt::Others(Instant::now() + IDLE_INTERVAL);
+        }
+        if let Some(holder) = candidacy.eligible.iter().find(|node| node.name == holder) {
+            let silent_at = self.heard.last(holder.signature).map(|at| at + TIMING.duration);
+            let until = silent_at.unwrap_or(may_take_over_at).max(may_take_over_at);
+            if Instant::now() < until {
+                return Attempt::Others(until);
+            }
+        }
+        self.candidate.attempt().await
+    }
+
+    /// Waits for the retry interval, the expiry of another node's Lease, a change of the nodes, or a conflicting ARP packet.
+    async fn wait(&mut self, attempt: Attempt, is_idle: bool, wake: &Notify) {
         let now = Instant::now();
-        let mut next = now + self.candidate.jittered_retry_period();
+        let mut next = now + if is_idle { IDLE_INTERVAL } else { self.candidate.jittered_retry_period() };
         if let Attempt::Others(until) = attempt {
             next = next.min(until);
         }
@@ -98,13 +150,15 @@ impl Election {
         tokio::select! {
             () = tokio::time::sleep_until(next) => {}
             () = wake.notified() => {}
+            Ok(()) = self.candidacy.changed() => {}
         }
     }
 
     fn report_takeover(&self) {
         let address = self.address;
         let node = &self.node_name;
-        tracing::info!(%address, service = %self.candidacy.service, "announcing the load balancer address");
+        let service = self.candidacy.borrow().service.clone();
+        tracing::info!(%address, %service, "announcing the load balancer address");
         let message = format!("{address} is announced by node {node:?}");
         self.recorder.event(&self.reference(), EventType::Normal, "AddressAnnounced", message);
     }
@@ -118,7 +172,7 @@ impl Election {
     }
 
     fn reference(&self) -> ObjectReference {
-        let Candidacy { service, uid, .. } = &self.candidacy;
+        let Candidacy { service, uid, .. } = &*self.candidacy.borrow();
         ObjectReference {
             api_version: Some("v1".to_owned()),
             kind: Some("Service".to_owned()),

@@ -8,6 +8,7 @@
 
 pub mod announcements;
 pub mod election;
+mod heartbeats;
 pub mod plan;
 pub mod responder;
 #[cfg(test)]
@@ -25,18 +26,20 @@ use api_client::informer::{Informer, Selection};
 use api_client::lease::Candidate;
 use api_client::selector;
 use api_client::{Api, Context, ObjectKey};
-use host::arp::{ArpSocket, Packet};
+use host::arp::{ArpSocket, MacAddress, Packet};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use small_code::SpawnBoxedInSet;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use transport::retry::Backoff;
 
 use announcements::AnnouncementTable;
 use election::{Election, TIMING};
+use heartbeats::Heard;
+use plan::Candidacy;
 use responder::Reaction;
 
 /// The namespace of the Leases, each named after its address. It holds nothing else, so write access to it grants no
@@ -67,6 +70,7 @@ pub async fn run(context: Context, config: Config, open: impl Fn() -> io::Result
         changed,
         recorder,
         table: AnnouncementTable::default(),
+        heard: Arc::default(),
     };
     let mut backoff = LINK_BACKOFF;
     while !announcer.context.shutdown.is_cancelled() {
@@ -87,12 +91,20 @@ struct Announcer {
     changed: Arc<Notify>,
     recorder: Recorder,
     table: AnnouncementTable,
+    heard: Arc<Heard>,
 }
 
 #[derive(Default)]
 struct Elections {
-    running: BTreeMap<Ipv4Addr, CancellationToken>,
+    running: BTreeMap<Ipv4Addr, RunningElection>,
     tasks: JoinSet<()>,
+    /// That of this node's heartbeats, while there is another node to hear them.
+    signature: Option<MacAddress>,
+}
+
+struct RunningElection {
+    candidacy: watch::Sender<Candidacy>,
+    stop: CancellationToken,
 }
 
 impl Announcer {
@@ -101,11 +113,14 @@ impl Announcer {
         let socket = open()?;
         let mut elections = Elections::default();
         self.reconcile(&mut elections, &socket);
+        let mut ticks = tokio::time::interval(heartbeats::INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let outcome = loop {
             tokio::select! {
                 () = self.context.shutdown.cancelled() => break Ok(()),
                 () = self.changed.notified() => self.reconcile(&mut elections, &socket),
                 Some(_) = elections.tasks.join_next() => {}
+                _ = ticks.tick(), if elections.signature.is_some() => self.send_heartbeat(&elections, &*socket),
                 packet = socket.receive() => {
                     if let Err(error) = packet.and_then(|packet| self.handle_packet(&packet, &*socket)) {
                         break Err(error);
@@ -113,7 +128,7 @@ impl Announcer {
                 }
             }
         };
-        for (address, stop) in std::mem::take(&mut elections.running) {
+        for (address, RunningElection { stop, .. }) in std::mem::take(&mut elections.running) {
             self.table.remove_election(address);
             stop.cancel();
         }
@@ -121,7 +136,19 @@ impl Announcer {
         outcome
     }
 
+    fn send_heartbeat(&self, elections: &Elections, socket: &dyn ArpSocket) {
+        let (Some(signature), Some(address)) = (elections.signature, self.table.any_active()) else { return };
+        let packet = socket.hardware_address().map(|own| heartbeats::packet(signature, own, address));
+        if let Err(error) = packet.and_then(|packet| socket.send(MacAddress::BROADCAST, &packet)) {
+            tracing::warn!(%error, "failed to send a heartbeat for the load balancer addresses");
+        }
+    }
+
     fn handle_packet(&self, packet: &Packet, socket: &dyn ArpSocket) -> io::Result<()> {
+        if heartbeats::is_heartbeat(packet) {
+            self.heard.record(packet);
+            return Ok(());
+        }
         match responder::react(packet, socket.hardware_address()?, |address| self.table.announces(address)) {
             Reaction::None => {}
             Reaction::Contested(address) => {
@@ -142,23 +169,30 @@ impl Announcer {
         };
         let slices =
             |key: &ObjectKey| self.slices.get(key).map(|(slices, _)| slices.list()).unwrap_or_default();
-        let held = |address| self.table.announces(address);
-        let mut plan = plan::plan(&services, slices, &nodes, &self.node_name, held);
-        elections.running.retain(|address, stop| {
-            let is_still_candidate = plan.remove(address).is_some();
-            if !is_still_candidate {
+        let mut plan = plan::plan(&services, slices, &nodes, &self.node_name);
+        let contested = plan.values().find(|candidacy| candidacy.eligible.len() > 1);
+        elections.signature = contested.map(|candidacy| candidacy.eligible[candidacy.rank].signature);
+
+        elections.running.retain(|address, running| {
+            let Some(candidacy) = plan.remove(address) else {
                 self.table.remove_election(*address);
-                stop.cancel();
+                running.stop.cancel();
+                return false;
+            };
+            if *running.candidacy.borrow() != candidacy {
+                running.candidacy.send_replace(candidacy);
             }
-            is_still_candidate
+            true
         });
         for (address, candidacy) in plan {
             let name = address.to_string();
             let identity = self.node_name.clone();
             let candidate = Candidate::new(self.context.clone(), NAMESPACE, &name, identity).timing(TIMING);
+            let candidacy = watch::Sender::new(candidacy);
             let election = Election {
                 address,
-                candidacy,
+                candidacy: candidacy.subscribe(),
+                heard: self.heard.clone(),
                 candidate,
                 table: self.table.clone(),
                 socket: socket.clone(),
@@ -167,7 +201,7 @@ impl Announcer {
             };
             let stop = CancellationToken::new();
             elections.tasks.spawn_boxed(election.run(self.table.register_election(address), stop.clone()));
-            elections.running.insert(address, stop);
+            elections.running.insert(address, RunningElection { candidacy, stop });
         }
     }
 

@@ -3,12 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::ops::Deref;
+use std::sync::Arc;
 
 use api_client::ObjectKey;
+use host::arp::MacAddress;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use sha2::{Digest, Sha256};
 use small_code::{CollectBTree, StableSort};
+
+use super::heartbeats;
 
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// The finalizer of Services whose addresses come from a cloud controller manager, Skiff's or another. Other
@@ -27,6 +31,46 @@ pub struct Candidacy {
     pub uid: String,
     /// This node's rank among the candidates. Rank 0 attempts without delay.
     pub rank: usize,
+    /// The nodes that may announce the address, by rank.
+    pub eligible: Vec<Arc<EligibleNode>>,
+}
+
+impl Candidacy {
+    /// Whether this node may take the address. It keeps one that it has whatever its rank, so addresses do not move needlessly.
+    pub fn may_acquire(&self) -> bool {
+        self.rank < MAX_CANDIDATES
+    }
+
+    /// The other nodes that would take the address from this one. Those that are not Ready are probably off.
+    pub fn rivals(&self) -> impl Iterator<Item = &EligibleNode> {
+        let candidates = self.eligible.iter().take(MAX_CANDIDATES).enumerate();
+        candidates
+            .filter(|(rank, node)| {
+                *rank != self.rank && (node.is_ready || !self.eligible[self.rank].is_ready)
+            })
+            .map(|(_, node)| &**node)
+    }
+}
+
+/// A node that is not excluded from load balancers.
+#[derive(Debug, PartialEq, Eq)]
+pub struct EligibleNode {
+    /// Its name.
+    pub name: String,
+    /// What identifies its heartbeats.
+    pub signature: MacAddress,
+    is_ready: bool,
+}
+
+impl EligibleNode {
+    fn of(node: &Node) -> Option<Arc<Self>> {
+        if node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE_LABEL)) {
+            return None;
+        }
+        let name = node.metadata.name.clone()?;
+        let signature = heartbeats::signature(&name, node.metadata.uid.as_deref().unwrap_or_default());
+        Some(Arc::new(Self { name, signature, is_ready: is_ready(node) }))
+    }
 }
 
 /// Whether the Service has addresses that nodes announce.
@@ -55,17 +99,16 @@ fn ingress_ips(service: &Service) -> impl Iterator<Item = Ipv4Addr> {
     direct.filter_map(|ingress| ingress.ip.as_deref()?.parse().ok())
 }
 
-/// The candidacies of the node `node_name`. `slices` is called only for Services that need endpoints. A node stays a
-/// candidate for an address that it announces (`held`) whatever its rank, so addresses do not move needlessly.
+/// The candidacies of the node `node_name`. `slices` is called only for Services that need endpoints.
 pub fn plan<S: Deref<Target = EndpointSlice>>(
     services: &[impl Deref<Target = Service>],
     slices: impl Fn(&ObjectKey) -> Vec<S>,
     nodes: &[impl Deref<Target = Node>],
     node_name: &str,
-    held: impl Fn(Ipv4Addr) -> bool,
 ) -> BTreeMap<Ipv4Addr, Candidacy> {
     let nodes: Vec<&Node> = nodes.iter().map(Deref::deref).collect();
     let taken = node_addresses(&nodes);
+    let nodes: Vec<_> = nodes.into_iter().filter_map(EligibleNode::of).collect();
     let mut plan = BTreeMap::new();
     for service in services.iter().map(Deref::deref).filter(|service| is_announced(service)) {
         let key = ObjectKey::of(service);
@@ -75,12 +118,11 @@ pub fn plan<S: Deref<Target = EndpointSlice>>(
                 tracing::warn!(%address, service = %key, "ignoring a load balancer address that is a node's own address");
                 continue;
             }
-            let ranking = rank_nodes(address, &nodes, with_endpoints.as_ref());
-            let rank = ranking.iter().position(|name| *name == node_name);
-            let Some(rank) = rank.filter(|rank| *rank < MAX_CANDIDATES || held(address)) else { continue };
+            let eligible = rank_nodes(address, &nodes, with_endpoints.as_ref());
+            let Some(rank) = eligible.iter().position(|node| node.name == node_name) else { continue };
             let uid = service.metadata.uid.clone().unwrap_or_default();
             // If two Services have one address the first wins, as in kube-proxy.
-            plan.entry(address).or_insert_with(|| Candidacy { service: key.clone(), uid, rank });
+            plan.entry(address).or_insert_with(|| Candidacy { service: key.clone(), uid, rank, eligible });
         }
     }
     plan
@@ -93,22 +135,17 @@ fn node_addresses(nodes: &[&Node]) -> BTreeSet<Ipv4Addr> {
 }
 
 /// Ranks the eligible nodes: ready ones first, in an order that depends on the address, to spread addresses over nodes.
-fn rank_nodes<'a>(
+fn rank_nodes(
     address: Ipv4Addr,
-    nodes: &[&'a Node],
-    eligible: Option<&BTreeSet<String>>,
-) -> Vec<&'a str> {
-    let mut ranking = Vec::new();
-    for node in nodes {
-        let name = node.metadata.name.as_deref().unwrap_or_default();
-        let excluded = node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE_LABEL));
-        if !excluded && eligible.is_none_or(|eligible| eligible.contains(name)) {
-            let order = Sha256::digest(format!("{address} {name}"));
-            ranking.push((!is_ready(node), order, name));
-        }
-    }
-    ranking.stable_sort();
-    ranking.into_iter().map(|(.., name)| name).collect()
+    nodes: &[Arc<EligibleNode>],
+    with_endpoints: Option<&BTreeSet<String>>,
+) -> Vec<Arc<EligibleNode>> {
+    let mut ranking = nodes.to_vec();
+    ranking.retain(|node| with_endpoints.is_none_or(|names| names.contains(&node.name)));
+    ranking.stable_sort_by_cached_key(|node| {
+        (!node.is_ready, Sha256::digest(format!("{address} {}", node.name)))
+    });
+    ranking
 }
 
 fn is_ready(node: &Node) -> bool {

@@ -47,8 +47,12 @@ fn line(service: &Arc<Service>, endpoints: &Value, nodes: &[Arc<Node>]) -> Vec<S
             assert_eq!(key, &ObjectKey::new("default", "web"));
             slices(endpoints)
         };
-        let plan = plan(std::slice::from_ref(service), of, nodes, &own, |_| false);
-        line.extend(plan.get(&ADDRESS).map(|candidacy| (candidacy.rank, own)));
+        let plan = plan(std::slice::from_ref(service), of, nodes, &own);
+        line.extend(
+            plan.get(&ADDRESS)
+                .filter(|candidacy| candidacy.may_acquire())
+                .map(|candidacy| (candidacy.rank, own)),
+        );
     }
     line.sort();
     assert!(line.iter().enumerate().all(|(rank, (actual, _))| rank == *actual), "{line:?}");
@@ -108,8 +112,7 @@ fn the_leader_stays_a_candidate_while_eligible() {
     let other = ["a", "b", "c", "d", "e"].into_iter().find(|name| !standing.iter().any(|one| one == name));
     let other = other.expect("three of five stand");
     let stands = |nodes: &[Arc<Node>]| {
-        let plan =
-            plan(std::slice::from_ref(&web), |_| slices(&json!([])), nodes, other, |held| held == ADDRESS);
+        let plan = plan(std::slice::from_ref(&web), |_| slices(&json!([])), nodes, other);
         plan.contains_key(&ADDRESS)
     };
     assert!(stands(&all));
@@ -157,7 +160,7 @@ fn addresses_spread_over_nodes() {
         let ingress = json!({"status": {"loadBalancer": {"ingress": [{"ip": address.to_string()}]}}});
         let services = [service(&ingress)];
         for node in ["a", "b", "c", "d"] {
-            let plan = plan(&services, |_| slices(&json!([])), &nodes, node, |_| false);
+            let plan = plan(&services, |_| slices(&json!([])), &nodes, node);
             first.extend(plan.get(&address).filter(|candidacy| candidacy.rank == 0).map(|_| node));
         }
     }

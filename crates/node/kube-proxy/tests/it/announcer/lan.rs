@@ -14,6 +14,7 @@ use apiserver::tokens::Tokens;
 use apiserver::types::UserInfo;
 use apiserver::{ApiServer, Dependencies};
 use host::arp::{ArpEndpoint, ArpSocket, MacAddress, Operation, Packet, PacketSocket};
+use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
@@ -195,6 +196,12 @@ impl Lan {
     /// Makes the control plane unreachable.
     pub fn cut_off(&self) {
         self.away.cancel();
+    }
+
+    /// The resourceVersion of the address's Lease.
+    pub async fn lease_version(&self) -> Option<String> {
+        let leases: Api<Lease> = Api::namespaced(self.admin.clone(), kube_proxy::announcer::NAMESPACE);
+        leases.get(&ADDRESS.to_string()).await.expect("a Lease").metadata.resource_version
     }
 
     fn services(&self) -> Api<Service> {

@@ -43,6 +43,30 @@ fn an_address_is_announced_fails_over_and_is_withdrawn() {
 }
 
 #[test]
+fn the_lease_is_renewed_only_for_rivals_that_send_no_heartbeats() {
+    isolated(async |mut lan: Lan| {
+        lan.start("n1");
+        lan.service(json!({})).await;
+        lan.until("n1 replies", async |lan| lan.repliers().await == [lan.mac("n1")]).await;
+        // n2 may run an earlier version, or be on another link.
+        let first = lan.lease_version().await;
+        lan.until("n1 renews", async |lan| lan.lease_version().await != first).await;
+
+        lan.start("n2");
+        lan.until("the Lease is left alone", async |lan| {
+            let before = lan.lease_version().await;
+            tokio::time::sleep(2 * TIMING.duration).await;
+            lan.lease_version().await == before
+        })
+        .await;
+        assert_eq!(lan.repliers().await, [lan.mac("n1")]);
+
+        lan.kill("n1").await;
+        lan.until("n2 replies", async |lan| lan.repliers().await == [lan.mac("n2")]).await;
+    });
+}
+
+#[test]
 fn ineligible_nodes_do_not_reply() {
     isolated(async |mut lan: Lan| {
         lan.start("n1");

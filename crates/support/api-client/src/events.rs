@@ -1,5 +1,7 @@
 //! The event recorder. Repeats of an event increase its count, and many events that differ only in their message are
-//! combined. Recording is best effort: the queue is bounded, an event that cannot be written is logged and dropped, and
+//! combined. After a burst of repeats, the count is written only every few minutes.
+//!
+//! Recording is best effort: the queue is bounded, an event that cannot be written is logged and dropped, and
 //! nothing may depend on one. Namespaces take turns in the queue, and the one with most events loses some when it is full.
 
 use std::collections::BTreeMap;
@@ -31,6 +33,10 @@ const AGGREGATION_WINDOW: SignedDuration = SignedDuration::from_mins(10);
 const COMBINED_PREFIX: &str = "(combined from similar events): ";
 /// The most topics whose repeats are recognised; the oldest are forgotten.
 const MAX_TOPICS: usize = 4096;
+/// The figures of client-go's spam filter. It counts by object, so a failing probe hides the pod's other warnings, which `skiff why`
+/// needs. This one counts by series.
+const SPAM_BURST: u8 = 25;
+const SPAM_REFILL_SECONDS: i64 = 300;
 /// The longest message that the API accepts.
 const MAX_MESSAGE_LEN: usize = 1024;
 
@@ -93,6 +99,10 @@ impl Backlog {
         let mut records = self.0.lock();
         records.push(namespace, record);
         if records.len() > MAX_QUEUED { records.shed() } else { None }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
     }
 
     fn take_batch(&self) -> impl Iterator<Item = Box<Record>> {
@@ -193,6 +203,24 @@ struct Series {
     count: i32,
     first: Timestamp,
     last: Timestamp,
+    /// How many more repeats may be written at once.
+    writes_left: u8,
+    /// The last repeat is only counted.
+    is_spam: bool,
+}
+
+impl Series {
+    fn repeat(&mut self, at: Timestamp) {
+        let refills_until = |time: Timestamp| time.duration_since(self.first).as_secs() / SPAM_REFILL_SECONDS;
+        let refills = refills_until(at).abs_diff(refills_until(self.last));
+        let writes =
+            self.writes_left.saturating_add(refills.try_into().unwrap_or(SPAM_BURST)).min(SPAM_BURST);
+        self.is_spam = writes == 0;
+        self.writes_left = writes.saturating_sub(1);
+
+        self.count = self.count.saturating_add(1);
+        self.last = at;
+    }
 }
 
 /// Deduplicates and aggregates events. Pure except for random numbers.
@@ -215,15 +243,22 @@ impl Correlator {
             }
         }
         if let Some(series) = all.iter_mut().find(|series| series.note == note) {
-            series.count = series.count.saturating_add(1);
-            series.last = record.at;
+            series.repeat(record.at);
             return *series;
         }
         // The random part separates events of several components in one millisecond.
         let stamp = record.at.as_millisecond().unsigned_abs() << 20 | entropy.below(1 << 20);
         self.stamp = stamp.max(self.stamp + 1);
         all.reserve_exact(1);
-        *all.push_mut(Series { note, stamp: self.stamp, count: 1, first: record.at, last: record.at })
+        *all.push_mut(Series {
+            note,
+            stamp: self.stamp,
+            count: 1,
+            first: record.at,
+            last: record.at,
+            writes_left: SPAM_BURST - 1,
+            is_spam: false,
+        })
     }
 
     fn forget_oldest(&mut self) {
@@ -256,9 +291,11 @@ impl Writer {
             let mut due = BTreeMap::new();
             for record in self.backlog.take_batch() {
                 let series = correlator.correlate(&record, &self.entropy);
-                due.insert(series.stamp, (series, record));
+                if !series.is_spam || due.contains_key(&series.stamp) {
+                    due.insert(series.stamp, (series, record));
+                }
             }
-            if due.is_empty() && recorded.changed().await.is_err() {
+            if due.is_empty() && self.backlog.is_empty() && recorded.changed().await.is_err() {
                 return;
             }
 
@@ -366,5 +403,29 @@ mod tests {
         assert_eq!(backlog.push(record("quiet")).map(namespace_of).as_deref(), Some("busy"));
         assert_eq!(backlog.0.lock().len(), MAX_QUEUED);
         assert_eq!(backlog.take_batch().nth(1).map(namespace_of).as_deref(), Some("quiet"));
+    }
+
+    #[test]
+    fn after_a_burst_a_repeat_is_written_every_five_minutes() {
+        let mut correlator = Correlator::default();
+        let mut emit = |note: &str, second: i64| {
+            let at = Timestamp::UNIX_EPOCH + SignedDuration::from_secs(second);
+            let record = Record {
+                object: ObjectReference::default(),
+                kind: EventType::Warning,
+                reason: "Unhealthy".to_owned(),
+                note: note.to_owned(),
+                at,
+            };
+            correlator.correlate(&record, &Entropy::seeded(1))
+        };
+
+        let written: Vec<i32> = (0..700)
+            .map(|second| emit("refused", second))
+            .filter(|series| !series.is_spam)
+            .map(|series| series.count)
+            .collect();
+        assert_eq!(written[23..], [24, 25, 301, 601]);
+        assert!(!emit("timed out", 700).is_spam, "another message is news");
     }
 }

@@ -1,11 +1,15 @@
 //! The flags that select an etcd's key prefix and user, and the store's options that follow from all flags.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, ensure};
 use store::{EtcdOptions, EtcdTls, EtcdUser, etcd_key};
 
 use crate::{DatastoreFlags, ETCD_STARTUP_TIMEOUT, Origin};
 
 const DEFAULT_PREFIX: &str = "/registry";
+/// The managed etcd takes up to 10 s to replace its leader, and itself gives up on a request after this time.
+const MANAGED_CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A prefix without redundant slashes.
 fn normalize_prefix(prefix: &str) -> Result<String> {
@@ -75,12 +79,18 @@ impl DatastoreFlags {
     }
 
     pub(crate) fn options_with(&self, tls: Option<EtcdTls>) -> EtcdOptions {
+        let defaults = EtcdOptions::new(self.datastore_endpoint.clone(), "");
         EtcdOptions {
             tls,
             user: self.user(),
             prefix: self.prefix().to_owned(),
             timeout: ETCD_STARTUP_TIMEOUT,
-            ..EtcdOptions::new(self.datastore_endpoint.clone(), "")
+            call_timeout: if matches!(self.origin, Origin::Managed) {
+                MANAGED_CALL_TIMEOUT
+            } else {
+                defaults.call_timeout
+            },
+            ..defaults
         }
     }
 }

@@ -18,6 +18,7 @@ use crate::membership::{ChangeError, Membership};
 use crate::plan::{Phase, RemovalBlocker};
 use crate::protocol::client_url;
 use crate::supervisor::Supervisor;
+use crate::tuning::Tuning;
 use crate::{member_copy, process};
 
 /// Several elections.
@@ -116,7 +117,7 @@ pub async fn run(flags: EtcdFlags) -> Result<()> {
 async fn reset(files: MemberFiles, record: MemberRecord, membership: Membership) -> Result<()> {
     let _stopped = RoleLock::acquire(&files.data_dir, "server").context("stop this server first")?;
     ensure!(files.has_data(), "this server's member has no data");
-    let program = process::find_etcd_program().await?;
+    let program = process::find_etcd_program(Tuning::for_maintenance()).await?;
     let name = process::configured_name(&files)?;
     files.issue_certificates(record.address, false, &BaseContext::new(&Default::default()))?;
     let mut supervisor = Supervisor { files, program, name, record, membership };

@@ -133,7 +133,12 @@ impl MemberFiles {
     }
 
     /// Issues the certificates that are missing or due. etcd and its clients read them for every new connection.
-    pub fn issue_certificates(&self, address: IpAddr, may_create_ca: bool, base: &BaseContext) -> Result<()> {
+    pub fn issue_certificates(
+        &self,
+        address: IpAddr,
+        may_create_ca: bool,
+        base: &BaseContext,
+    ) -> Result<EtcdPki> {
         if !may_create_ca {
             data_dir::checks::require_keys(&self.data_dir, &[ETCD_CA], "this server has an etcd member")?;
         }
@@ -141,7 +146,7 @@ impl MemberFiles {
         pki::write_if_changed(&self.tls_path("ca.crt"), pki.ca_certificate())?;
         pki.member("member", address)?;
         pki.client()?;
-        Ok(())
+        Ok(pki)
     }
 
     /// The settings with which the API server reaches the member at this address.

@@ -13,6 +13,7 @@ use join::server_token::ServerToken;
 use offload::PathExt;
 
 use crate::files::MemberFiles;
+use crate::tuning::Tuning;
 
 /// More than any token, so that an oversized one is refused and not cut.
 const MAX_TOKEN_FILE_BYTES: u64 = 4 << 10;
@@ -32,6 +33,12 @@ pub struct HaFlags {
     /// File that contains the token
     #[arg(long, env = "SKIFF_TOKEN_FILE", conflicts_with = "token")]
     pub token_file: Option<PathBuf>,
+    /// Setting of the managed etcd, such as quota-backend-bytes=4294967296; can be repeated
+    #[arg(long, value_name = "NAME=VALUE", allow_hyphen_values = true)]
+    pub etcd_arg: Vec<String>,
+    /// Serve the managed etcd's metrics over HTTP on port 2381 of the node's address, without authentication
+    #[arg(long)]
+    pub etcd_expose_metrics: bool,
 }
 
 impl HaFlags {
@@ -76,7 +83,12 @@ impl HaFlags {
         let flags = HaFlags { token_file: None, ..self.clone() };
         let flags = flags.without_agent_variables(true, |name| std::env::var_os(name));
         refuse_url_credentials(&flags.server).context("--server")?;
+        flags.tuning()?;
         flags.server_token().map(drop)
+    }
+
+    pub(crate) fn tuning(&self) -> Result<Tuning> {
+        Tuning::parse(&self.etcd_arg, self.etcd_expose_metrics).context("--etcd-arg")
     }
 
     /// The token of `--token` or `--token-file`.

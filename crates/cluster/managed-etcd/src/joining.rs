@@ -1,7 +1,6 @@
 //! Joins this server to a cluster: it is added as a learner, stores the cluster's keys, and is promoted once it has caught
 //! up. A learner does not count for the quorum, so a join that fails before that cannot harm the cluster.
 
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -109,7 +108,7 @@ async fn accept_until_error(listeners: &[transport::reservation::Listener]) -> s
 /// A learner of this server, which may have been promoted or removed since it was recorded.
 pub struct Learner<'a> {
     pub files: &'a MemberFiles,
-    pub program: &'a Path,
+    pub program: &'a process::Program,
     pub name: &'a str,
     pub record: &'a MemberRecord,
     pub tls: EtcdTls,

@@ -8,6 +8,7 @@
 extern crate printing;
 
 pub mod command;
+mod defragmentation;
 mod files;
 mod flags;
 mod joining;
@@ -23,6 +24,7 @@ mod service;
 mod settings;
 mod supervisor;
 mod token;
+mod tuning;
 
 pub use flags::HaFlags;
 pub use protocol::LocalServer;

@@ -17,6 +17,7 @@ use crate::plan::Phase;
 use crate::process;
 use crate::protocol::{client_url, peer_url};
 use crate::supervisor::Supervisor;
+use crate::tuning::Tuning;
 
 /// A loopback address of its own, since a distribution's etcd may have the same ports on 127.0.0.1.
 const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 23, 79, 1));
@@ -59,7 +60,7 @@ impl MemberCopy {
         record.force_new_cluster = true;
 
         let membership = Membership::new(&client_url(ADDRESS), files.client_tls(ADDRESS)?)?;
-        let program = process::find_etcd_program().await?;
+        let program = process::find_etcd_program(Tuning::for_maintenance()).await?;
         let supervisor = Supervisor { files, program, name, record, membership };
         let ready = tokio::time::timeout(START_TIMEOUT, supervisor.wait_until_ready()).await;
         ready.context("etcd did not start in time")??;

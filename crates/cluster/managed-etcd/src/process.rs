@@ -19,6 +19,7 @@ use transport::reservation::{self, Listener, Reserved};
 use crate::files::{self, MemberFiles, MemberRecord};
 use crate::memory;
 use crate::protocol::{CLIENT_PORT, PEER_PORT, client_url, peer_url};
+use crate::tuning::{METRICS_PORT, Tuning};
 
 const CONFIG: &str = "config.json";
 const CONFIG_FLAG: &str = "--config-file";
@@ -37,8 +38,15 @@ const RESERVE_BYTES: u64 = 160 << 20;
 /// The most that etcd recommends, and more than the API server accepts.
 const MAX_REQUEST_BYTES: usize = 10 << 20;
 
+/// The etcd binary, and the settings that it is started with.
+#[derive(Clone, Default)]
+pub struct Program {
+    path: PathBuf,
+    pub tuning: Tuning,
+}
+
 /// Finds etcd and checks its version.
-pub async fn find_etcd_program() -> Result<PathBuf> {
+pub async fn find_etcd_program(tuning: Tuning) -> Result<Program> {
     let program = host::access::find_program("etcd").context(
         "several servers need etcd 3.4 or newer in PATH; on Debian and Ubuntu: apt install etcd-server",
     )?;
@@ -53,7 +61,7 @@ pub async fn find_etcd_program() -> Result<PathBuf> {
         "{} has version {version}; 3.4 or newer is needed",
         program.display()
     );
-    Ok(std::path::absolute(program)?)
+    Ok(Program { path: std::path::absolute(program)?, tuning })
 }
 
 /// Binds etcd's ports.
@@ -68,13 +76,17 @@ pub async fn bind_ports(address: IpAddr) -> Result<Vec<Listener>> {
 }
 
 /// Reserves the ports on which etcd listens, which also keeps hostPorts off them.
-pub fn reserve_ports(address: IpAddr) -> Result<[Reserved<()>; 2]> {
+pub fn reserve_ports(address: IpAddr, tuning: &Tuning) -> Result<Vec<Reserved<()>>> {
     let reserve =
         |port| reservation::reserve(SocketAddr::new(address, port)).context("cannot reserve etcd's ports");
-    Ok([reserve(CLIENT_PORT)?, reserve(PEER_PORT)?])
+    [CLIENT_PORT, PEER_PORT]
+        .into_iter()
+        .chain(tuning.exposes_metrics.then_some(METRICS_PORT))
+        .map(reserve)
+        .collect()
 }
 
-fn render_config(files: &MemberFiles, name: &str, record: &MemberRecord) -> String {
+fn render_config(files: &MemberFiles, name: &str, record: &MemberRecord, tuning: &Tuning) -> String {
     let certificate = files.tls_path("member.pem").display().to_string();
     let tls = json!({
         "cert-file": certificate, "key-file": certificate, "client-cert-auth": true,
@@ -83,7 +95,7 @@ fn render_config(files: &MemberFiles, name: &str, record: &MemberRecord) -> Stri
     let clients = client_url(record.address);
     let peers = peer_url(record.address);
     let (snapshot_count, catch_up_entries) = memory::raft_entries(host::memory::limit());
-    let config = json!({
+    let mut config = json!({
         "name": name,
         "data-dir": files.member_path("data").display().to_string(),
         "listen-client-urls": clients, "advertise-client-urls": clients,
@@ -104,6 +116,7 @@ fn render_config(files: &MemberFiles, name: &str, record: &MemberRecord) -> Stri
         "enable-grpc-gateway": false,
         "logger": "zap", "log-level": "warn", "log-outputs": ["stderr"],
     });
+    tuning.apply(&mut config, record.address);
     format!("{config:#}\n")
 }
 
@@ -131,12 +144,12 @@ pub fn find_running(files: &MemberFiles) -> Result<Option<Identity>> {
 /// Adopts the running etcd, or starts one. It is restarted if its configuration changed or its program was upgraded.
 pub async fn ensure_running(
     files: &MemberFiles,
-    program: &Path,
+    program: &Program,
     name: &str,
     record: &MemberRecord,
 ) -> Result<Identity> {
     let path = files.member_path(CONFIG);
-    let wanted = render_config(files, name, record);
+    let wanted = render_config(files, name, record, &program.tuning);
     let reserve = DiskReserve::new(&files.member_path(""), RESERVE_BYTES);
     reserve.fill();
 
@@ -154,7 +167,7 @@ pub async fn ensure_running(
     pki::write_if_changed(&files.member_path(STDIN), "")?;
     let stdin = File::open(files.member_path(STDIN)).context("cannot open etcd's standard input")?;
     let mut daemon =
-        Daemon::new(program, files.member_path(LOG)).args([CONFIG_FLAG]).args([path]).stdin(stdin);
+        Daemon::new(&program.path, files.member_path(LOG)).args([CONFIG_FLAG]).args([path]).stdin(stdin);
     // A proxy for image pulls must not get the traffic between members.
     daemon = daemon.env("NO_PROXY", "*").env("no_proxy", "*");
     daemon = daemon.env("GOMEMLIMIT", memory::etcd_share(host::memory::limit()).to_string());

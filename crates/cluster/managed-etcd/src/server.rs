@@ -1,6 +1,6 @@
 //! The steps that `skiff server` takes for its server token and its etcd member, in the order of their methods.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -34,7 +34,7 @@ pub struct HighAvailability {
     url: Option<String>,
     token: Option<ServerToken>,
     /// etcd; empty for a server without a member.
-    program: PathBuf,
+    program: process::Program,
     /// The verified connection to the server that is joined.
     session: Option<Session>,
     learned: Settings,
@@ -98,8 +98,17 @@ impl HighAvailability {
         let files = MemberFiles::new(data_dir);
         let token = flags.server_token()?;
         let is_managed = start != StartMode::Unmanaged;
+        if !is_managed && (flags.etcd_expose_metrics || !flags.etcd_arg.is_empty()) {
+            tracing::warn!(
+                "--etcd-arg and --etcd-expose-metrics have no effect: this server runs no etcd member"
+            );
+        }
         let mut this = HighAvailability {
-            program: if is_managed { process::find_etcd_program().await? } else { PathBuf::new() },
+            program: if is_managed {
+                process::find_etcd_program(flags.tuning()?).await?
+            } else {
+                Default::default()
+            },
             learned: files.read_record()?.map(|record| record.learned).unwrap_or_default(),
             url: flags.server.clone(),
             session: None,

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
@@ -18,7 +17,7 @@ use crate::files::{MemberFiles, MemberRecord};
 use crate::joining::CATCH_UP_TIMEOUT;
 use crate::membership::Membership;
 use crate::plan::{Phase, REMOVED};
-use crate::process;
+use crate::{defragmentation, process};
 
 const RESTART_BACKOFF: Backoff = Backoff::from_millis(100, 10_000);
 const READY_BACKOFF: Backoff = Backoff::from_millis(50, 500);
@@ -32,13 +31,15 @@ const LEARNER_TIMEOUT: Duration = CATCH_UP_TIMEOUT.saturating_add(Duration::from
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Defragmentation blocks the member, and frees space only after a compaction.
 const RECLAIM_INTERVAL: Duration = Duration::from_mins(5);
-/// A NOSPACE alarm is disarmed once the data is below this: 80 % of etcd's default quota.
-const RECLAIM_BELOW_BYTES: u64 = (2 << 30) / 5 * 4;
+/// A NOSPACE alarm is disarmed once the data is below this part of the quota.
+const RECLAIM_BELOW_PERCENT: u64 = 80;
+/// etcd's CA cannot be rotated in place, so its user gets a year's notice.
+const CA_WARNING_DAYS: i64 = 365;
 
 /// A server's member.
 pub struct Supervisor {
     pub files: MemberFiles,
-    pub program: PathBuf,
+    pub program: process::Program,
     pub name: String,
     pub record: MemberRecord,
     pub membership: Membership,
@@ -92,7 +93,7 @@ impl Supervisor {
 
     /// Restarts etcd whenever it exits. Fails once the member has been removed.
     pub async fn keep_running(&self) -> Result<()> {
-        let _reserved = process::reserve_ports(self.record.address)?;
+        let _reserved = process::reserve_ports(self.record.address, &self.program.tuning)?;
         let mut backoff = RESTART_BACKOFF;
         loop {
             let error = match self.start().await {
@@ -113,10 +114,25 @@ impl Supervisor {
 
     /// Keeps the member's certificates valid, forever. They can expire at any moment, when the clock is set.
     pub async fn renew_certificates(&self, base: &BaseContext) -> Infallible {
+        let mut warned_at_days = CA_WARNING_DAYS;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if let Err(error) = self.files.issue_certificates(self.record.address, false, base) {
-                tracing::error!(error = format!("{error:#}"), "failed to renew etcd's certificates");
+            match self
+                .files
+                .issue_certificates(self.record.address, false, base)
+                .map(|pki| pki.ca_days_left())
+            {
+                Ok(Some(days)) if days < warned_at_days => {
+                    tracing::warn!(
+                        days,
+                        "etcd's CA is about to expire; see docs/operations/small-machines.md"
+                    );
+                    warned_at_days = days;
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::error!(error = format!("{error:#}"), "failed to renew etcd's certificates")
+                }
             }
         }
     }
@@ -125,18 +141,25 @@ impl Supervisor {
     pub async fn maintain(&self) {
         let mut learners = Learners::new();
         let mut reclaim_at = Instant::now();
+        let quota_bytes = self.program.tuning.quota_bytes();
+        let directory = self.files.member_path("data");
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             if let Err(error) = process::rotate_log(&self.files, host::daemon_log::MAX_BYTES) {
                 tracing::warn!(error = format!("{error:#}"), "failed to rotate etcd's log");
             }
             if Instant::now() >= reclaim_at {
-                match self.membership.admin.reclaim_space(RECLAIM_BELOW_BYTES).await {
+                match self.membership.admin.reclaim_space(quota_bytes / 100 * RECLAIM_BELOW_PERCENT).await {
                     Ok(false) => {}
                     Ok(true) => tracing::info!("etcd has space again; disarmed its NOSPACE alarm"),
                     Err(error) => tracing::warn!(%error, "failed to check or reclaim etcd's space"),
                 }
                 reclaim_at = Instant::now() + RECLAIM_INTERVAL;
+            }
+            if let Err(error) =
+                defragmentation::run_if_due(&self.membership.admin, &directory, quota_bytes).await
+            {
+                tracing::warn!(%error, "failed to check or defragment etcd's database");
             }
             if let Err(error) = self.remove_abandoned_learners(&mut learners).await {
                 tracing::warn!(error = format!("{error:#}"), "failed to check etcd's members");

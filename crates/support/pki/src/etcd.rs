@@ -33,6 +33,11 @@ impl EtcdPki {
         Ok(EtcdPki { directory: directory.to_owned(), authority, clock, entropy })
     }
 
+    /// Whole days until the CA expires.
+    pub fn ca_days_left(&self) -> Option<i64> {
+        self.authority.days_left(self.clock.now())
+    }
+
     /// The CA's certificate as PEM.
     pub fn ca_certificate(&self) -> &str {
         self.authority.certificate_pem()

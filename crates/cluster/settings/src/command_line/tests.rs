@@ -193,7 +193,7 @@ fn all_problems_are_reported_at_once_and_quote_no_token() {
     let files =
         [("config.yaml", "agent-token: sesame\nport: x\nlabels: a\nselinux: maybe\nwith_node_id: true")];
     let error =
-        complete(&files, "server --rootless --vpn-auth joinKey=sesame --etcd-arg").expect_err("refused");
+        complete(&files, "server --rootless --vpn-auth joinKey=sesame --agent-token").expect_err("refused");
     for expected in [
         "line 1: agent-token: not supported: agents join with bootstrap tokens",
         "line 2: port: invalid digit",
@@ -202,7 +202,7 @@ fn all_problems_are_reported_at_once_and_quote_no_token() {
         "line 5: with_node_id: unknown setting; did you mean with-node-id?",
         "--rootless: not supported",
         "--vpn-auth: not supported",
-        "--etcd-arg: needs a value",
+        "--agent-token: needs a value",
     ] {
         assert!(error.contains(expected), "{expected}: {error}");
     }

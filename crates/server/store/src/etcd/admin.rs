@@ -15,8 +15,9 @@ use super::transport::{Member, STATUS};
 use super::{RANGE, TXN, txn};
 use crate::error::StoreError;
 
-/// Longer than an election.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer than an election, or than a few slow fsyncs.
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Defragmentation copies the whole database.
 const DEFRAGMENT_TIMEOUT: Duration = Duration::from_mins(5);
 
@@ -49,6 +50,10 @@ pub struct MemberStatus {
     pub leader: u64,
     /// Its etcd version.
     pub version: String,
+    /// The size of its database file, which the quota limits.
+    pub file_bytes: u64,
+    /// The part of that which holds data.
+    pub used_bytes: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -63,6 +68,8 @@ struct StatusResponse {
     leader: u64,
     #[prost(string, repeated, tag = "8")]
     errors: Vec<String>,
+    #[prost(uint64, tag = "9")]
+    used_bytes: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -169,8 +176,20 @@ impl EtcdAdmin {
 
     /// The member's status. A learner responds too.
     pub async fn status(&self) -> Result<MemberStatus, StoreError> {
-        let StatusResponse { header, version, leader, .. } = self.call(STATUS, ()).await?;
-        Ok(MemberStatus { id: header.map_or(0, |header| header.member_id), leader, version })
+        let StatusResponse { header, version, leader, file_bytes, used_bytes, .. } =
+            self.call_within(READ_TIMEOUT, STATUS, ()).await?;
+        Ok(MemberStatus {
+            id: header.map_or(0, |header| header.member_id),
+            leader,
+            version,
+            file_bytes,
+            used_bytes,
+        })
+    }
+
+    /// Rewrites the member's database without its free pages. The member serves nothing meanwhile.
+    pub async fn defragment(&self) -> Result<(), StoreError> {
+        self.call_within(DEFRAGMENT_TIMEOUT, "/etcdserverpb.Maintenance/Defragment", ()).await
     }
 
     /// If a NOSPACE alarm is raised, defragments the member, and disarms its alarm if its file then has at most `limit`
@@ -181,8 +200,7 @@ impl EtcdAdmin {
             return Ok(false);
         }
         if status.file_bytes > limit {
-            self.call_within::<(), ()>(DEFRAGMENT_TIMEOUT, "/etcdserverpb.Maintenance/Defragment", ())
-                .await?;
+            self.defragment().await?;
             status = self.call(STATUS, ()).await?;
         }
         if status.file_bytes > limit {
@@ -195,7 +213,7 @@ impl EtcdAdmin {
 
     /// Succeeds if the member votes, has a quorum and has applied all that was committed.
     pub async fn check(&self) -> Result<(), StoreError> {
-        self.call(RANGE, txn::get_request(txn::TXN_ID_KEY)).await
+        self.call_within(READ_TIMEOUT, RANGE, txn::get_request(txn::TXN_ID_KEY)).await
     }
 
     /// The current members. Fails without a quorum.

@@ -23,8 +23,13 @@ use super::transport::{Member, RANGE};
 use crate::error::StoreError;
 use crate::revision::Revision;
 
-/// The total timeout of a call: longer than two elections, and well below the promised ten seconds.
+/// The timeout of a call that waits for no fsync.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(6);
+/// What the timeout of the others grows to while etcd is slow.
+const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// With such an average, etcd counts as slow.
+const SLOW_LATENCY: Duration = Duration::from_millis(500);
+const SLOW_WARNING_INTERVAL: Duration = Duration::from_mins(5);
 /// The timeout of reads while etcd is down.
 const READ_TIMEOUT_WHILE_DOWN: Duration = Duration::from_millis(1500);
 /// A call that got no response for this long shows that etcd is down, and not only slow.
@@ -38,7 +43,7 @@ const LARGE_OVERDUE_AFTER: Duration = Duration::from_secs(3);
 /// How long an unresponsive member is tried last. A frozen member must not get every third attempt during an election,
 /// and a slow one must not be excluded forever.
 const UNRESPONSIVE_PERIOD: Duration = Duration::from_secs(2);
-/// The pause after all members have refused. An election takes about a second.
+/// The pause after all members have refused.
 pub(crate) const RETRY_BACKOFF: Backoff = Backoff::from_millis(100, 400);
 
 /// How much work a request is for etcd, which decides when it is overdue.
@@ -66,6 +71,10 @@ pub(crate) struct Cluster {
     revision: AtomicU64,
     /// The moving average of response times, in microseconds.
     latency: AtomicU64,
+    min_call_timeout: Duration,
+    /// When a response last came while etcd was slow.
+    last_slow_response: Mutex<Option<Instant>>,
+    last_slow_warning: Mutex<Option<Instant>>,
     /// Whether no member responded to the last call.
     down: Arc<AtomicBool>,
     /// The reads that find out whether an etcd that was down is back, however slow it is.
@@ -92,6 +101,9 @@ impl Cluster {
             id: AtomicU64::new(0),
             revision: AtomicU64::new(0),
             latency: AtomicU64::new(0),
+            min_call_timeout: options.call_timeout,
+            last_slow_response: Mutex::default(),
+            last_slow_warning: Mutex::default(),
             down: Arc::default(),
             probes: Mutex::default(),
             probe,
@@ -163,10 +175,42 @@ impl Cluster {
         self.preferred.store(at, Ordering::Relaxed);
     }
 
+    fn latency(&self) -> Duration {
+        Duration::from_micros(self.latency.load(Ordering::Relaxed))
+    }
+
+    /// The total timeout of a call that may wait for etcd's disks.
+    pub(crate) fn call_timeout(&self) -> Duration {
+        (4 * self.latency()).min(MAX_CALL_TIMEOUT).max(self.min_call_timeout)
+    }
+
+    /// Whether etcd is responding, although late.
+    pub(crate) fn is_only_slow(&self) -> bool {
+        self.last_slow_response.lock().is_some_and(|at| at.elapsed() < self.call_timeout() / 2)
+    }
+
+    fn record_latency(&self, took: Duration) {
+        let average = (3 * self.latency() + took.min(MAX_CALL_TIMEOUT)) / 4;
+        self.latency.store(u64::try_from(average.as_micros()).unwrap_or_default(), Ordering::Relaxed);
+        if average < SLOW_LATENCY {
+            return;
+        }
+
+        *self.last_slow_response.lock() = Some(Instant::now());
+        let mut last_warning = self.last_slow_warning.lock();
+        if last_warning.is_none_or(|at| at.elapsed() >= SLOW_WARNING_INTERVAL) {
+            *last_warning = Some(Instant::now());
+            drop(last_warning);
+            tracing::warn!(
+                "etcd took {took:.1?} for a request; unless it was electing a leader, its disk is slow or it lacks CPU time; see docs/operations/small-machines.md"
+            );
+        }
+    }
+
     /// The current timeout of reads. While it is short, a probe with the full timeout runs beside them.
     pub(crate) fn read_timeout(&self) -> Duration {
         if !self.down.load(Ordering::Acquire) {
-            return CALL_TIMEOUT;
+            return self.call_timeout();
         }
         let mut probes = self.probes.lock();
         while probes.try_join_next().is_some() {}
@@ -175,9 +219,10 @@ impl Cluster {
                 let member = member.clone();
                 let request = self.probe.clone();
                 let down = self.down.clone();
+                let limit = self.call_timeout();
                 probes.spawn_boxed(async move {
                     let reading = member.unary::<_, RangeResponse>(RANGE, request);
-                    if matches!(timeout(CALL_TIMEOUT, reading).await, Ok(Ok(_))) {
+                    if matches!(timeout(limit, reading).await, Ok(Ok(_))) {
                         down.store(false, Ordering::Release);
                     }
                 });
@@ -221,8 +266,7 @@ impl Cluster {
         let response: A = member.unary(path, request).await?;
         self.record_header(member, response.header())?;
         self.down.store(false, Ordering::Release);
-        let sample = u64::try_from(sent.elapsed().min(CALL_TIMEOUT).as_micros()).unwrap_or_default();
-        self.latency.store((3 * self.latency.load(Ordering::Relaxed) + sample) / 4, Ordering::Relaxed);
+        self.record_latency(sent.elapsed());
         Ok(response)
     }
 
@@ -318,10 +362,10 @@ impl<'a> Attempts<'a> {
 
     /// When a request that is sent now is overdue.
     pub(crate) fn overdue_at(&self, cost: Cost) -> Instant {
-        let latency = Duration::from_micros(self.cluster.latency.load(Ordering::Relaxed));
+        let longest = MAX_OVERDUE_AFTER.max(self.cluster.call_timeout() / 3);
         let wait = match cost {
             Cost::High => LARGE_OVERDUE_AFTER,
-            Cost::Low => (2 * latency).clamp(MIN_OVERDUE_AFTER, MAX_OVERDUE_AFTER),
+            Cost::Low => (2 * self.cluster.latency()).clamp(MIN_OVERDUE_AFTER, longest),
         };
         self.deadline.min(Instant::now() + wait)
     }

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use tokio::time::timeout_at;
 
-use super::cluster::{Attempts, CALL_TIMEOUT, Cost};
+use super::cluster::{Attempts, Cost};
 use super::failure::Failure;
 use super::messages::{KeyValue, Request, TxnRequest, TxnResponse, from_etcd_revision, header_revision};
 use super::transport::Member;
@@ -52,7 +52,7 @@ impl EtcdClient {
         let fence = format!("/skiff/fence/{}", id[0] % FENCES);
         let id = Bytes::copy_from_slice(&id);
 
-        let mut attempts = Attempts::new(&self.cluster, CALL_TIMEOUT);
+        let mut attempts = Attempts::new(&self.cluster, self.cluster.call_timeout());
         while let Some(member) = attempts.next_member().await {
             let (mut request, mark) = self.marked_request(txn, &id, &fence)?;
             request.compare.push(txn::unchanged_since(&fence, mark.base));

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use super::cluster::{CALL_TIMEOUT, Cost};
+use super::cluster::Cost;
 use super::failure::Failure;
 use super::messages::{
     self, CompactionRequest, CompactionResponse, CompareResult, CompareTarget, PutRequest, RangeResponse,
@@ -25,7 +25,7 @@ pub(crate) struct Compaction(AtomicI64);
 impl EtcdClient {
     /// Compacts, unless another server has done so since the last check.
     pub(crate) async fn compact(&self, until: Revision) -> Result<(), StoreError> {
-        let current = self.newest.get(self, CALL_TIMEOUT).await?;
+        let current = self.newest.get(self, self.cluster.call_timeout()).await?;
         if until > current {
             return Err(StoreError::Future { requested: until, current });
         }
@@ -35,7 +35,12 @@ impl EtcdClient {
         let request = CompactionRequest { revision: to_etcd_revision(until) };
         match self
             .cluster
-            .call_with_failover::<_, CompactionResponse>(CALL_TIMEOUT, COMPACT, request, Cost::High)
+            .call_with_failover::<_, CompactionResponse>(
+                self.cluster.call_timeout(),
+                COMPACT,
+                request,
+                Cost::High,
+            )
             .await
         {
             Ok(_) | Err(Failure::Compacted) => Ok(()),
@@ -61,7 +66,7 @@ impl EtcdClient {
         // harmless.
         let response = match self
             .cluster
-            .call_with_failover::<_, TxnResponse>(CALL_TIMEOUT, TXN, request, Cost::Low)
+            .call_with_failover::<_, TxnResponse>(self.cluster.call_timeout(), TXN, request, Cost::Low)
             .await
         {
             Ok(response) => response,

@@ -1,6 +1,5 @@
 //! Rotates the encryption key of the values in etcd.
 
-use super::cluster::CALL_TIMEOUT;
 use super::failure::Failure;
 use super::messages::{self, KeyValue, RangeRequest, from_etcd_revision, to_etcd_revision};
 use super::open::{CANARY_KEY, CANARY_TEXT};
@@ -77,7 +76,7 @@ impl EtcdClient {
     }
 
     async fn discard_history(&self) -> Result<(), StoreError> {
-        let newest = self.newest.get(self, CALL_TIMEOUT).await?;
+        let newest = self.newest.get(self, self.cluster.call_timeout()).await?;
         for _ in 0..MAX_ROUNDS {
             // Does nothing if it was another server's turn.
             self.compact(newest).await?;

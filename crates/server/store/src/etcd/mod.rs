@@ -113,7 +113,7 @@ impl EtcdStore {
         let mut inner = EtcdClient::new(&options)?;
         inner.sees_all_keys = open::check(&inner, &options).await?;
         if !inner.sees_all_keys {
-            inner.newest.get(&inner, cluster::CALL_TIMEOUT).await?;
+            inner.newest.get(&inner, inner.cluster.call_timeout()).await?;
         }
         tracing::info!(
             revision = inner.cluster.revision(),

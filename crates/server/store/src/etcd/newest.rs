@@ -64,7 +64,7 @@ impl RevisionReader {
 pub(crate) struct HealthCheck(Mutex<Option<(Instant, Result<(), StoreError>)>>);
 
 impl HealthCheck {
-    /// Succeeds if a quorum serves a read in time.
+    /// Succeeds if a quorum serves a read in time, or is serving other requests slowly.
     pub(crate) async fn run(&self, inner: &EtcdClient) -> Result<(), StoreError> {
         let arrived = Instant::now();
         let mut last = self.0.lock().await;
@@ -73,6 +73,11 @@ impl HealthCheck {
         }
         let result =
             read_txn_id_key(inner, HEALTH_CHECK_TIMEOUT.saturating_sub(arrived.elapsed())).await.map(drop);
+        // Every server would fail alike, and addresses and agents would move from one to the next.
+        let result = match result {
+            Err(StoreError::Unavailable(_)) if inner.cluster.is_only_slow() => Ok(()),
+            result => result,
+        };
         *last = Some((Instant::now(), result.clone()));
         result
     }

@@ -4,7 +4,7 @@
 
 use tokio::time::timeout_at;
 
-use super::cluster::{Attempts, CALL_TIMEOUT};
+use super::cluster::Attempts;
 use super::failure::Failure;
 use super::messages::{DeleteRangeRequest, DeleteRangeResponse, HasHeader, TxnResponse, header_revision};
 use super::{EtcdClient, TXN, txn};
@@ -70,7 +70,7 @@ impl EtcdClient {
         Q: prost::Message + Clone + 'static,
         A: prost::Message + HasHeader + Default + 'static,
     {
-        let mut attempts = Attempts::new(&self.cluster, CALL_TIMEOUT);
+        let mut attempts = Attempts::new(&self.cluster, self.cluster.call_timeout());
         while let Some(member) = attempts.next_member().await {
             match timeout_at(attempts.deadline(), self.cluster.call(member, path, request.clone())).await {
                 Ok(Ok(response)) => return Ok(response),

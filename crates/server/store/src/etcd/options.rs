@@ -46,6 +46,8 @@ pub struct EtcdOptions {
     pub random: Random,
     /// How long to wait for etcd at start.
     pub timeout: Duration,
+    /// The timeout of a call while etcd is fast. It should be longer than an election.
+    pub call_timeout: Duration,
 }
 
 impl EtcdOptions {
@@ -63,6 +65,8 @@ impl EtcdOptions {
             resource_names: ResourceNames::new(),
             random: system_random(),
             timeout: Duration::from_secs(10),
+            // Two elections with etcd's defaults.
+            call_timeout: Duration::from_secs(6),
         }
     }
 }

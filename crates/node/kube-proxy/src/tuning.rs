@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use host::tunables::{ensure_sysctl, sysctl};
 
-/// Upstream's defaults, of which one applies if only the other is set.
+/// Upstream's defaults. The kernel's own limit depends on memory: with 1 GiB, 64 new connections a second exhaust it.
 const DEFAULT_MAX_PER_CORE: u32 = 32_768;
 const DEFAULT_MIN: u32 = 131_072;
 
 /// The `conntrack` section. A timeout of zero leaves the kernel's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConntrackSettings {
-    /// `maxPerCore`. With zero, or without both this and `min`, the kernel's limit stays.
+    /// `maxPerCore`. With zero, the kernel's limit stays.
     pub max_per_core: Option<u32>,
     /// `min`
     pub min: Option<u32>,
@@ -33,7 +33,7 @@ impl Default for ConntrackSettings {
             max_per_core: None,
             min: None,
             tcp_be_liberal: false,
-            tcp_established: Duration::ZERO,
+            tcp_established: Duration::from_hours(24),
             tcp_close_wait: Duration::from_hours(1),
             udp: Duration::ZERO,
             udp_stream: Duration::ZERO,
@@ -47,19 +47,25 @@ impl ConntrackSettings {
         let cpus = std::thread::available_parallelism().map_or(1, |count| count.get());
         for (name, value) in self.parameters(i64::try_from(cpus).unwrap_or(1)) {
             let path = format!("net/netfilter/nf_conntrack_{name}");
-            // The hash table only grows.
-            if name == "buckets" && sysctl(&path).is_ok_and(|buckets| buckets >= value) {
+            // The hash table only grows. So does a limit that nobody configured here, since the administrator may have raised it.
+            let is_default_size =
+                matches!(name, "max" | "buckets") && self.max_per_core.or(self.min).is_none();
+            if (is_default_size || name == "buckets") && sysctl(&path).is_ok_and(|current| current >= value) {
                 continue;
             }
-            if let Err(error) = ensure_sysctl(&path, value) {
-                tracing::warn!(%error, "failed to apply a conntrack setting");
+
+            match ensure_sysctl(&path, value) {
+                Ok(()) => {}
+                // Only the host's own network namespace can set these, which local clusters and containers are not in.
+                Err(error) if is_default_size => tracing::info!(%error, "keeping the host's conntrack limit"),
+                Err(error) => tracing::warn!(%error, "failed to apply a conntrack setting"),
             }
         }
     }
 
     fn parameters(&self, cpus: i64) -> Vec<(&'static str, i64)> {
         let max = match (self.max_per_core, self.min) {
-            (None, None) | (Some(0), _) => 0,
+            (Some(0), _) => 0,
             (per_core, min) => (i64::from(per_core.unwrap_or(DEFAULT_MAX_PER_CORE)) * cpus)
                 .max(min.unwrap_or(DEFAULT_MIN).into()),
         };
@@ -82,11 +88,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_given_parameters_are_set() {
-        assert_eq!(ConntrackSettings::default().parameters(8), [("tcp_timeout_close_wait", 3600)]);
+    fn parameters_have_upstreams_defaults() {
+        assert_eq!(
+            ConntrackSettings::default().parameters(1),
+            [
+                ("max", 131_072),
+                ("buckets", 32_768),
+                ("tcp_timeout_established", 86_400),
+                ("tcp_timeout_close_wait", 3600)
+            ]
+        );
         let limit = |max_per_core, min| {
-            ConntrackSettings { max_per_core, min, tcp_close_wait: Duration::ZERO, ..Default::default() }
-                .parameters(8)
+            ConntrackSettings {
+                max_per_core,
+                min,
+                tcp_established: Duration::ZERO,
+                tcp_close_wait: Duration::ZERO,
+                ..Default::default()
+            }
+            .parameters(8)
         };
         assert_eq!(limit(None, Some(1)), [("max", 262_144), ("buckets", 65_536)]);
         assert_eq!(limit(Some(1), None), [("max", 131_072), ("buckets", 32_768)]);

@@ -157,16 +157,16 @@ struct SharedFlags {
     /// CIDRs whose IPVS virtual servers are not cleaned up
     #[arg(long, value_delimiter = ',', value_parser = parse_network)]
     ipvs_exclude_cidrs: Option<Vec<Network>>,
-    /// Tracked connections per CPU; without this flag and --conntrack-min, or with 0, the kernel's limit stays
+    /// Tracked connections per CPU, or 0 to keep the kernel's limit; defaults to 32768
     #[arg(long)]
     conntrack_max_per_core: Option<u32>,
-    /// Lower bound of the limit on tracked connections
+    /// Lower bound of the limit on tracked connections; defaults to 131072
     #[arg(long)]
     conntrack_min: Option<u32>,
     /// Do not treat TCP packets outside the window as invalid
     #[arg(long)]
     conntrack_tcp_be_liberal: Option<bool>,
-    /// Idle timeout of established TCP connections; by default the kernel's
+    /// Idle timeout of established TCP connections, or 0 for the kernel's; defaults to 24h
     #[arg(long, value_parser = parse_setting)]
     conntrack_tcp_timeout_established: Option<Duration>,
     /// Timeout of TCP connections in CLOSE_WAIT, or 0 for the kernel's; defaults to 1h
@@ -266,11 +266,12 @@ impl SharedFlags {
                 &file.tcp_be_liberal,
             )
             .unwrap_or_default(),
-            tcp_established: timeout(
+            tcp_established: file_or_flag(
                 "conntrack-tcp-timeout-established",
                 &self.conntrack_tcp_timeout_established,
                 &file.tcp_established_timeout,
-            ),
+            )
+            .unwrap_or(tuning::ConntrackSettings::default().tcp_established),
             tcp_close_wait: close_wait.unwrap_or(tuning::ConntrackSettings::default().tcp_close_wait),
             udp: timeout("conntrack-udp-timeout", &self.conntrack_udp_timeout, &file.udp_timeout),
             udp_stream: timeout(

@@ -98,7 +98,9 @@ impl NodeNetwork {
 
     /// The MTU of pod interfaces; `None` if another CNI plugin decides.
     pub fn pod_mtu(&self) -> Option<u32> {
-        self.overlay.as_ref().map(|overlay| pod_mtu(overlay.mode, &overlay.underlay))
+        self.overlay
+            .as_ref()
+            .map(|overlay| pod_mtu(overlay.mode, &overlay.underlay, overlay.families.contains(&IpFamily::V6)))
     }
 
     /// Why pods cannot reach other nodes at present, if the backend can tell.

@@ -28,8 +28,8 @@ const OVERHEAD_IPV4: u32 = 50;
 const OVERHEAD_IPV6: u32 = 70;
 /// Bytes that WireGuard adds over IPv6. A peer may call from either family.
 const OVERHEAD_WIREGUARD: u32 = 80;
-/// The minimum MTU of IPv6.
-const MIN_MTU: u32 = 1280;
+/// The kernel turns IPv6 off on an interface with less, so such pods get this and their packets are fragmented.
+const MIN_IPV6_MTU: u32 = 1280;
 
 /// How packets get to other nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -68,7 +68,7 @@ pub struct Backend {
 
 /// The MTU of pod interfaces.
 #[must_use]
-pub fn pod_mtu(mode: Mode, underlay: &Underlay) -> u32 {
+pub fn pod_mtu(mode: Mode, underlay: &Underlay, pods_have_ipv6: bool) -> u32 {
     // The MTU of loopback says nothing about the path to other nodes.
     let link = if underlay.mtu > 9500 { 1500 } else { underlay.mtu };
     let overhead = match mode {
@@ -77,7 +77,8 @@ pub fn pod_mtu(mode: Mode, underlay: &Underlay) -> u32 {
         Mode::Vxlan | Mode::Auto if underlay.address.is_ipv4() => OVERHEAD_IPV4,
         Mode::Vxlan | Mode::Auto => OVERHEAD_IPV6,
     };
-    link.saturating_sub(overhead).max(MIN_MTU.min(link))
+    let fitting = link.saturating_sub(overhead);
+    if pods_have_ipv6 { fitting.max(MIN_IPV6_MTU.min(link)) } else { fitting }
 }
 
 /// The MAC address of a node's device: locally administered, and derived from the node's unique IP address.
@@ -145,9 +146,11 @@ pub fn dual_stack_plan<'a>(
     underlay: &Underlay,
     secondary: Option<&Underlay>,
 ) -> Plan {
+    let nodes: Vec<&Node> = nodes.into_iter().collect();
+    let pods_have_ipv6 = nodes.iter().any(|node| pod_cidrs(node).iter().any(|cidr| cidr.addr().is_ipv6()));
     let device = mode.uses_vxlan().then(|| Device {
         mac: vtep_mac(underlay.address),
-        mtu: pod_mtu(mode, underlay),
+        mtu: pod_mtu(mode, underlay, pods_have_ipv6),
         local: underlay.address,
         addresses: BTreeSet::new(),
     });

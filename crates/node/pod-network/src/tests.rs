@@ -60,15 +60,16 @@ fn the_pod_mtu_follows_the_underlay() {
         (Mode::Auto, "172.30.0.2", 1500, 1450),
         (Mode::Direct, "172.30.0.2", 1500, 1500),
         (Mode::Vxlan, "172.30.0.2", 9001, 8951),
-        (Mode::Vxlan, "172.30.0.2", 1300, 1280),
+        (Mode::Vxlan, "172.30.0.2", 1280, 1230),
         (Mode::WireGuard, "172.30.0.2", 1500, 1420),
         (Mode::Vxlan, "fd00::2", 1500, 1430),
         (Mode::Vxlan, "127.0.0.1", 65536, 1450),
         (Mode::Direct, "127.0.0.1", 65536, 1500),
     ];
     for (mode, address, link, expected) in cases {
-        assert_eq!(pod_mtu(mode, &underlay(address, 24, link)), expected, "{mode:?} {address} {link}");
+        assert_eq!(pod_mtu(mode, &underlay(address, 24, link), false), expected, "{mode:?} {address} {link}");
     }
+    assert_eq!(pod_mtu(Mode::Vxlan, &underlay("172.30.0.2", 24, 1300), true), 1280, "IPv6 needs that much");
 }
 
 #[test]

@@ -128,7 +128,8 @@ impl Tunnel {
         }
 
         let link = links::link_state(WIREGUARD_DEVICE).await?.unwrap_or_default();
-        let mtu = pod_mtu(Mode::WireGuard, &self.settings.underlay);
+        let pods_have_ipv6 = self.settings.cluster_cidrs.iter().any(|cidr| cidr.addr().is_ipv6());
+        let mtu = pod_mtu(Mode::WireGuard, &self.settings.underlay, pods_have_ipv6);
         if link.up && link.mtu == mtu {
             return Ok(device);
         }

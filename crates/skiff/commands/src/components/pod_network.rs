@@ -52,7 +52,7 @@ pub async fn run(flags: PodNetworkFlags, shutdown: CancellationToken) -> Result<
         families: Vec::new(),
         tunnel: None,
     };
-    let mtu = pod_network::pod_mtu(config.mode, &config.underlay);
+    let mtu = pod_network::pod_mtu(config.mode, &config.underlay, address.is_ipv6());
     tracing::info!(mtu, "the kubelet's --network-plugin-mtu must not exceed this MTU");
     let mut components = tokio::task::JoinSet::new();
     flags.network_policy.start(&mut components, context.clone(), config.node_name.clone(), None).await?;

@@ -3,13 +3,14 @@
 //! The controller trusts these objects and the records of their releases, because the API server's `authority` admission lets only
 //! those write them who could have created that Job themselves. Both act only while the CRDs have Skiff's label.
 //!
-//! `watches` queues the charts. `reconcile` reads a chart's `inputs`, its `release` and its `observed` Job, does what `plan` decides,
+//! `watches` and `dependencies` queue the charts. `reconcile` reads a chart's `inputs`, its `release` and its `observed` Job, does what `plan` decides,
 //! and publishes a `report`. `attempt` builds a Job, `placement` keeps it on trusted nodes, and `workspace` creates it.
 //! `adoption` takes charts over.
 
 mod adoption;
 mod attempt;
 pub(crate) mod chart;
+mod dependencies;
 mod inputs;
 pub(crate) mod kinds;
 mod observed;
@@ -81,7 +82,6 @@ pub async fn run(context: Context, config: Config) {
 /// Keeps the CRDs installed, and runs the workers while the CRDs are Skiff's.
 async fn follow_crds(context: &Context, config: Config) {
     let client = ObjectClient::with_manager(context.client.clone(), NAME);
-    let reconciler = Arc::new(Reconciler::new(context, config));
     let mut applied_versions = Default::default();
     let mut known = None;
     let mut workers = context.shutdown.child_token();
@@ -96,7 +96,7 @@ async fn follow_crds(context: &Context, config: Config) {
                     Some(reason) => tracing::info!(reason, "the Helm controller is not running"),
                     None => start_workers(
                         &Context { shutdown: workers.clone(), ..context.clone() },
-                        reconciler.clone(),
+                        config.clone(),
                     ),
                 }
             }
@@ -108,9 +108,10 @@ async fn follow_crds(context: &Context, config: Config) {
     }
 }
 
-fn start_workers(context: &Context, reconciler: Arc<Reconciler>) {
+fn start_workers(context: &Context, config: Config) {
     let queue = WorkQueue::with_max_backoff(reconcile::POLL_INTERVAL);
     watches::start(context, &queue);
+    let reconciler = Arc::new(Reconciler::new(context, config, queue.clone()));
 
     api_client::controller::run(&context.tasks, context.shutdown.clone(), NAME, queue, WORKERS, move |key| {
         let reconciler = reconciler.clone();

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use api_client::controller::Next;
 use api_client::events::{EventType, Recorder};
+use api_client::workqueue::WorkQueue;
 use api_client::{Context, ObjectKey, path};
 use api_machinery::clock::Clock;
 use api_machinery::meta;
@@ -15,6 +16,7 @@ use serde_json::{Value, json};
 use super::adoption::{self, Owner};
 use super::attempt::Attempt;
 use super::chart::{self, CHARTS, CONFIGS, InvalidChart, condition};
+use super::dependencies::DependencyWatcher;
 use super::inputs::Inputs;
 use super::observed::ObservedJob;
 use super::placement::TrustedNodes;
@@ -26,10 +28,12 @@ use super::{Config, NAME, kinds};
 use crate::api::ObjectClient;
 use crate::record::checksum;
 
-/// Secrets, pods and releases are polled, which needs no cache of them all.
+/// For a chart that is not deployed yet, and may wait for a pod, a node or any object that it names.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// For a deployed chart that reads no values from Secrets.
+/// For a chart that another controller owns.
 const IDLE_INTERVAL: Duration = Duration::from_mins(1);
+/// For a deployed chart, whose dependencies are watched.
+const RESYNC_INTERVAL: Duration = Duration::from_hours(1);
 const DEFAULT_BACKOFF_LIMIT: u64 = 1000;
 
 pub(super) struct Reconciler {
@@ -37,6 +41,7 @@ pub(super) struct Reconciler {
     events: Recorder,
     clock: Clock,
     config: Config,
+    dependencies: DependencyWatcher,
 }
 
 enum Outcome {
@@ -49,8 +54,9 @@ enum Outcome {
 }
 
 impl Reconciler {
-    pub fn new(context: &Context, config: Config) -> Self {
+    pub fn new(context: &Context, config: Config, queue: WorkQueue<ObjectKey>) -> Self {
         Self {
+            dependencies: DependencyWatcher::new(context.clone(), queue),
             client: ObjectClient::with_manager(context.client.clone(), NAME),
             events: Recorder::new(context, NAME, None),
             clock: context.clock.clone(),
@@ -75,7 +81,7 @@ impl Reconciler {
                 .await
                 .map(|()| Outcome::Continue { report: None, after: POLL_INTERVAL }),
             Owner::Other => Ok(Outcome::Finished),
-            Owner::Skiff => self.sync(&mut chart, &config).await,
+            Owner::Skiff => self.sync(key, &mut chart, &config).await,
         };
 
         match outcome {
@@ -99,6 +105,7 @@ impl Reconciler {
     }
 
     async fn clean_up(&self, key: &ObjectKey) -> Result<Next> {
+        self.dependencies.forget(key);
         for namespace in [SYSTEM_NAMESPACE, &key.namespace] {
             // The Job goes last: after a crash it is what queues the key again.
             let workspace = Workspace::new(&self.client, key, namespace);
@@ -108,7 +115,7 @@ impl Reconciler {
         Ok(Next::Done)
     }
 
-    async fn sync(&self, chart: &mut Value, config: &Value) -> Result<Outcome> {
+    async fn sync(&self, key: &ObjectKey, chart: &mut Value, config: &Value) -> Result<Outcome> {
         let client = &self.client;
         let workspace = Workspace::of(client, chart);
         let is_deleting = meta::is_deleting(chart);
@@ -168,7 +175,13 @@ impl Reconciler {
             }
             _ => {}
         }
-        Ok(Outcome::Continue { report, after: poll_interval(step, chart, config) })
+
+        let after = match step {
+            Step::BackOff(delay) => delay.min(POLL_INTERVAL),
+            Step::Keep if self.dependencies.watch(key, chart, config, &location) => RESYNC_INTERVAL,
+            _ => POLL_INTERVAL,
+        };
+        Ok(Outcome::Continue { report, after })
     }
 
     /// Says why the last Job failed. Its log is read once, and then kept in the chart's status, since a node may go away.
@@ -344,14 +357,5 @@ impl Reconciler {
             self.events.event(&chart::event_subject(config), EventType::Warning, reason, message);
         }
         Ok(())
-    }
-}
-
-fn poll_interval(step: Step, chart: &Value, config: &Value) -> Duration {
-    let has_secrets = [chart, config].iter().any(|object| !object.array_at("/spec/valuesSecrets").is_empty());
-    match step {
-        Step::BackOff(delay) => delay.min(POLL_INTERVAL),
-        Step::Keep if !has_secrets => IDLE_INTERVAL,
-        _ => POLL_INTERVAL,
     }
 }

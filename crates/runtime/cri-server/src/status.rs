@@ -7,14 +7,18 @@ use anyhow::Result;
 use cri::messages::{
     self, CgroupDriver, ContainerEventResponse, ContainerStatusRequest, ContainerStatusResponse,
     LinuxRuntimeConfiguration, ListContainersRequest, ListContainersResponse, ListPodSandboxRequest,
-    ListPodSandboxResponse, PodSandbox, PodSandboxStatusRequest, PodSandboxStatusResponse, RuntimeCondition,
-    RuntimeConfigResponse, RuntimeFeatures, RuntimeStatus, StatusResponse, StringMap, VersionResponse,
+    ListPodSandboxResponse, PodSandbox, PodSandboxState, PodSandboxStatusRequest, PodSandboxStatusResponse,
+    RuntimeCondition, RuntimeConfigResponse, RuntimeFeatures, RuntimeStatus, StatusResponse, StringMap,
+    VersionResponse,
 };
 use futures::Stream;
 use host::cgroup::Driver;
 
 use crate::runtime::Runtime;
 use crate::state::has_labels;
+
+/// Longer annotations of stopped sandboxes are left out of lists.
+const MAX_LISTED_ANNOTATION_BYTES: usize = 256;
 
 pub async fn version(_: Arc<Runtime>, (): ()) -> Result<VersionResponse> {
     Ok(VersionResponse {
@@ -63,14 +67,24 @@ pub async fn list_sandboxes(
             && filter.state.as_ref().is_none_or(|wanted| wanted.state() == sandbox.state())
             && has_labels(&sandbox.record.config.labels, &filter.label_selector)
     });
-    let items = sandboxes.iter().map(|sandbox| sandbox.to_cri()).map(|status| PodSandbox {
-        id: status.id,
-        metadata: status.metadata,
-        state: status.state,
-        created_at: status.created_at,
-        labels: status.labels,
-        annotations: status.annotations,
-        runtime_handler: status.runtime_handler,
+    let items = sandboxes.iter().map(|sandbox| {
+        let record = &sandbox.record;
+        // The kubelet lists at every event, and a finished pod's annotations may have 256 KiB. Its status still has them.
+        let is_abridged = filter.id.is_empty() && sandbox.state() != PodSandboxState::SandboxReady;
+        let annotations = record
+            .config
+            .annotations
+            .iter()
+            .filter(|(_, value)| !is_abridged || value.len() <= MAX_LISTED_ANNOTATION_BYTES);
+        PodSandbox {
+            id: record.instance.id.clone(),
+            metadata: record.config.metadata.clone(),
+            state: sandbox.state().into(),
+            created_at: record.instance.created_at,
+            labels: record.config.labels.clone(),
+            annotations: annotations.map(|(key, value)| (key.clone(), value.clone())).collect(),
+            runtime_handler: record.handler.clone(),
+        }
     });
     Ok(ListPodSandboxResponse { items: items.collect() })
 }

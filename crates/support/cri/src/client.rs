@@ -9,6 +9,8 @@ use crate::messages::*;
 
 /// Timeout of calls that only read the runtime's state.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
+/// Lists include finished pods, of which a cluster keeps 12,500. With upstream's 16 MiB, those alone can make a node NotReady.
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
 /// Timeout of calls that start or stop processes.
 const LIFECYCLE_TIMEOUT: Duration = Duration::from_secs(240);
 /// Timeout of an image pull.
@@ -27,7 +29,9 @@ impl Client {
     pub fn new(socket: &Path) -> Self {
         // containerd's native services are namespaced; CRI objects are in this namespace.
         Self {
-            connection: Connection::new(socket).with_metadata("containerd-namespace", "k8s.io"),
+            connection: Connection::new(socket)
+                .with_metadata("containerd-namespace", "k8s.io")
+                .with_max_response_bytes(MAX_RESPONSE_BYTES),
             request_timeout: None,
         }
     }

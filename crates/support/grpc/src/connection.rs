@@ -34,6 +34,7 @@ pub struct Connection {
     socket: PathBuf,
     metadata: Option<(&'static str, &'static str)>,
     trace_parent: Option<AsciiMetadataValue>,
+    max_response_bytes: usize,
 }
 
 /// A stream of responses.
@@ -71,7 +72,19 @@ impl Connection {
         let connector = tower::service_fn(move |_: Uri| connect(path.clone(), tcp.clone()));
         // The address is never dialled: the connector above decides.
         let channel = Endpoint::from_static("http://localhost").connect_with_connector_lazy(connector);
-        Self { channel, socket: socket.to_owned(), metadata: None, trace_parent: None }
+        Self {
+            channel,
+            socket: socket.to_owned(),
+            metadata: None,
+            trace_parent: None,
+            max_response_bytes: MAX_RESPONSE_BYTES,
+        }
+    }
+
+    /// Accepts larger responses than usual.
+    #[must_use]
+    pub fn with_max_response_bytes(self, max_response_bytes: usize) -> Self {
+        Self { max_response_bytes, ..self }
     }
 
     /// Adds metadata to every request.
@@ -93,7 +106,7 @@ impl Connection {
     }
 
     async fn ready(&self) -> Result<Grpc<Channel>, Error> {
-        let mut grpc = Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let mut grpc = Grpc::new(self.channel.clone()).max_decoding_message_size(self.max_response_bytes);
         grpc.ready().await.map_err(|error| Error::Unavailable(message_with_causes(&error)))?;
         Ok(grpc)
     }

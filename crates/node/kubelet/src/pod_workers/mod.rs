@@ -132,7 +132,9 @@ impl PodWorker {
         resize::restore_actual_resources(&mut worker_state, update.pod.status.as_ref());
 
         let probers = PodProbers::new(deps.probes.clone(), signals.clone());
-        deps.objects.register_pod(uid(&update.pod), &update.pod);
+        if !is_terminal(&update.pod) {
+            deps.objects.register_pod(uid(&update.pod), &update.pod);
+        }
         let device_updates = awaits_devices.then(|| deps.devices.updates());
         let claim_updates =
             spec(&update.pod).resource_claims.is_some().then(|| deps.dra.plugins.health_updates());
@@ -199,7 +201,8 @@ impl PodWorker {
             }
         }
 
-        self.clean_up();
+        self.release_from_managers();
+        self.deps.setup.remove_directories(&self.pod);
     }
 
     fn now(&self) -> Timestamp {
@@ -485,7 +488,9 @@ impl PodWorker {
         }
 
         self.pod = pod;
-        self.deps.objects.register_pod(uid(&self.pod), &self.pod);
+        if !self.worker_state.torn_down && !is_terminal(&self.pod) {
+            self.deps.objects.register_pod(uid(&self.pod), &self.pod);
+        }
     }
 
     /// After a step of the clock, what was due in seconds may seem to be days away.
@@ -523,8 +528,8 @@ impl PodWorker {
         }
     }
 
-    /// Removes the pod's directories, and what managers keep for it.
-    fn clean_up(&self) {
+    /// Releases what managers keep for the pod, as upstream's `SyncTerminatedPod` does. A finished pod may stay for months.
+    fn release_from_managers(&self) {
         let uid = uid(&self.pod);
         self.deps.objects.unregister_pod(uid);
         self.deps.projector.forget(uid);
@@ -532,7 +537,6 @@ impl PodWorker {
         self.deps.allocations.release(uid);
         self.deps.devices.release(uid);
         self.deps.cpus.release(uid);
-        self.deps.setup.remove_directories(&self.pod);
     }
 }
 

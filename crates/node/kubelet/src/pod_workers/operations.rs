@@ -405,9 +405,7 @@ impl PodWorker {
         match op {
             Operation::Teardown => {
                 self.worker_state.torn_down = true;
-                self.deps.allocations.release(uid(&self.pod));
-                self.deps.devices.release(uid(&self.pod));
-                self.deps.cpus.release(uid(&self.pod));
+                self.release_from_managers();
                 self.torn_down.send_replace(true);
             }
             Operation::Delete => self.worker_state.deleted = true,

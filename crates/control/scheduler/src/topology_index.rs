@@ -21,6 +21,8 @@ pub type PodCounts = Vec<(usize, i64)>;
 
 /// Beyond this many topology keys, unused ones are dropped: users choose the keys.
 const MAX_TOPOLOGY_KEYS: usize = 64;
+/// Fewer unused values of a key are not worth forgetting.
+const MIN_UNUSED_VALUES: usize = 64;
 
 /// The domain of each node for one topology key.
 #[derive(Debug, Default)]
@@ -56,6 +58,11 @@ impl Topology {
         // Users choose the keys, so one that no node has must not take memory for each node.
         let Some(value) = value else { return };
 
+        // Nodes come and go under new host names. Most values are in use otherwise, so this is rare.
+        if self.values.len() > 2 * self.slots.len() + MIN_UNUSED_VALUES {
+            self.forget_unused_values();
+        }
+
         let next = self.values.len() + 1;
         let number = *self.values.entry(value.clone()).or_insert(next);
         self.members.resize_with(self.values.len() + 1, BTreeSet::new);
@@ -64,6 +71,16 @@ impl Topology {
             self.slots.resize(slot + 1, 0);
         }
         self.slots[slot] = number;
+    }
+
+    /// Renumbers the domains, without those that have no node.
+    fn forget_unused_values(&mut self) {
+        let old = std::mem::take(self);
+        for (value, number) in &old.values {
+            for slot in &old.members[*number] {
+                self.set(*slot, Some(value));
+            }
+        }
     }
 }
 
@@ -476,5 +493,19 @@ mod tests {
 
         let topology = index.topology("example.com/unknown").expect("it was built");
         assert!(topology.slots.is_empty() && topology.members.is_empty());
+    }
+
+    #[test]
+    fn the_values_of_former_nodes_are_forgotten() {
+        let mut topology = Topology::default();
+        for slot in [0, 2] {
+            topology.set(slot, Some(&"stays".to_owned()));
+        }
+        for number in 0..1000 {
+            topology.set(1, Some(&number.to_string()));
+            assert_eq!(topology.domain_of(0), topology.domain_of(2));
+            assert_ne!(topology.domain_of(0), topology.domain_of(1));
+        }
+        assert!(topology.domain_limit() < 100);
     }
 }

@@ -21,7 +21,7 @@ use crate::reference::Reference;
 /// How long the layers and downloads of an unfinished pull wait for its next attempt.
 pub const RESUME_PERIOD: Duration = Duration::from_secs(3600);
 const MAX_SOURCES: usize = 16;
-const MAX_NAMES: u64 = 4096;
+const MAX_NAMES: usize = 4096;
 
 pub struct Catalog {
     pub layout: Layout,
@@ -236,9 +236,15 @@ impl Catalog {
     }
 
     fn save_image(&self, mut image: ImageRecord, names: &[Reference]) -> Result<()> {
+        let new: BTreeSet<String> = names.iter().map(Reference::to_string).collect_btree();
+        check_limit("the number of an image's names", new.len() as u64, MAX_NAMES as u64)?;
         let mut seen: BTreeSet<String> = image.names.iter().cloned().collect_btree();
         image.names.extend(names.iter().map(Reference::to_string).filter(|name| seen.insert(name.clone())));
-        check_limit("the number of an image's names", image.names.len() as u64, MAX_NAMES)?;
+
+        // CI gives an unchanged image the tag of every commit. The oldest names go, and can be pulled again.
+        let excess = image.names.len().saturating_sub(MAX_NAMES);
+        image.names.extract_if(.., |name| !new.contains(name)).take(excess).for_each(drop);
+
         image.generation =
             self.state.lock().images.values().map(|other| other.generation).max().unwrap_or(0) + 1;
         records::write_record(&self.layout.image_config(&image.id), &image)?;

@@ -8,7 +8,8 @@ use offload::fs::File;
 
 /// The size at which a log is rotated.
 pub const MAX_BYTES: u64 = 8 << 20;
-const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// How often a log's size is checked.
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// If the log is larger than `limit`, moves its contents to the file with the added extension `1`. Only the end of a log that has
 /// grown far beyond [`MAX_BYTES`] is kept, since the disk may be full.
@@ -35,12 +36,19 @@ pub fn rotate(path: &Path, limit: u64) -> io::Result<()> {
     copied.map(drop)
 }
 
+/// Rotates the log if it has more than [`MAX_BYTES`]. The caller's other work goes on meanwhile.
+pub async fn rotate_if_large(path: PathBuf) {
+    let log = path.clone();
+    let rotated = small_code::spawn_blocking(move || rotate(&log, MAX_BYTES)).await;
+    if let Err(error) = rotated.unwrap_or_else(|error| Err(error.into())) {
+        tracing::warn!(%error, path = %path.display(), "failed to rotate a log");
+    }
+}
+
 /// Rotates the log at [`MAX_BYTES`], until the future is dropped.
 pub async fn keep_rotating(path: PathBuf) {
     loop {
-        if let Err(error) = rotate(&path, MAX_BYTES) {
-            tracing::warn!(%error, path = %path.display(), "failed to rotate a log");
-        }
+        rotate_if_large(path.clone()).await;
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }

@@ -13,6 +13,7 @@ pub mod commands;
 mod create;
 mod images;
 mod load;
+mod logs;
 mod membership;
 mod options;
 mod power;

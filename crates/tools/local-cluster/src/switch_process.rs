@@ -144,6 +144,7 @@ async fn serve_inbound(layout: &Layout, description: &Description, listeners: Ho
         outcome = Balancer::new(servers, SERVER_PORT).run(api_listeners) => outcome,
         outcome = published_ports::serve(layout, listeners.published) => outcome,
         outcome = registry::serve(layout, listeners.registry) => outcome,
+        never = crate::logs::keep_rotating(layout) => match never {},
         never = renewal::run(layout, &description.nodes[..description.servers]) => match never {},
     }
 }

@@ -15,6 +15,9 @@ use small_code::CollectBTree;
 
 use crate::credentials::repository_of;
 
+/// CI has a new token for each job. A pod whose credentials were forgotten only has to pull again.
+const MAX_HOLDERS: usize = 100;
+
 /// Which pods may use an image from a repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Access {
@@ -106,6 +109,9 @@ impl PullRecords {
         let known = records.pulled.entry(image.id.clone()).or_insert(others);
         match (known.entry(own).or_insert(Access::Holders(BTreeSet::new())), holder) {
             (Access::Holders(known), Some(holder)) => {
+                while known.len() >= MAX_HOLDERS {
+                    known.pop_first();
+                }
                 known.insert(holder);
             }
             (access, None) => *access = Access::Everybody,

@@ -108,6 +108,17 @@ fn an_event_reaches_only_the_watchers_of_its_labels() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn old_changes_go_although_there_is_capacity() {
+    let cache = pods();
+    (1..=500).for_each(|at| put_pod(&cache, "n/p", 0, at));
+    for (minutes, oldest) in [(9, 0), (1, 400)] {
+        tokio::time::advance(Duration::from_mins(minutes)).await;
+        cache.expire_history();
+        assert_eq!(cache.oldest_revision(), oldest);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_watcher_of_a_large_resource_may_fall_further_behind() {
     let cache = pods();
     (1..=12_000).for_each(|at| put_pod(&cache, &format!("n/p{at}"), 0, at));

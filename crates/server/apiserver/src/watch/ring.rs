@@ -20,6 +20,10 @@ const MAX_EVENTS: usize = 100 << 10;
 /// The history exceeds its capacity to keep events this long, as upstream's does: the interval of bookmarks, and time to
 /// reconnect. So a watch can always resume from its last bookmark, unless memory is short.
 const RESUME_WINDOW: Duration = Duration::from_secs(75);
+/// Older events go even if there is capacity, as etcd's do by then. Otherwise the rings of a small cluster fill for weeks.
+const MAX_AGE: Duration = Duration::from_mins(10);
+/// So many stay whatever their age, as upstream.
+const MIN_AGED_EVENTS: usize = 100;
 
 /// How many events a ring keeps, and how many bytes of stored objects.
 #[derive(Clone, Copy, Debug)]
@@ -93,7 +97,8 @@ impl Ring {
         }
     }
 
-    /// Like [`Ring::limit`], but keeps the events of the [`RESUME_WINDOW`]. Returns the revision of the last one dropped.
+    /// Like [`Ring::limit`], but keeps the events of the [`RESUME_WINDOW`], and drops those beyond [`MAX_AGE`].
+    /// Returns the revision of the last one dropped.
     pub fn expire(&mut self, capacity: Capacity, now: Instant) -> Option<u64> {
         let mut last = None;
         while self.exceeds(capacity) {
@@ -101,6 +106,10 @@ impl Ring {
             if is_recent && self.events.len() <= MAX_EVENTS {
                 break;
             }
+            last = Some(self.pop()?.revision);
+        }
+
+        while self.events.len() > MIN_AGED_EVENTS && now >= self.events.front()?.received + MAX_AGE {
             last = Some(self.pop()?.revision);
         }
         last

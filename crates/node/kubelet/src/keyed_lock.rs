@@ -11,6 +11,10 @@ use tokio::sync::OwnedMutexGuard;
 pub(crate) struct KeyedLock<K>(Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>);
 
 impl<K: Ord> KeyedLock<K> {
+    pub fn keys_in_use(&self) -> usize {
+        self.0.lock().values().filter(|lock| lock.strong_count() > 0).count()
+    }
+
     pub async fn lock(&self, key: K) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.0.lock();

@@ -63,52 +63,65 @@ impl PodSetup {
         self.paths.remove_dead_links();
     }
 
-    /// The UIDs of the pod directories whose teardown may have to wait for a CSI driver or an NFS server.
-    pub fn with_remote_volumes(&self) -> std::io::Result<Vec<String>> {
+    /// The UIDs of the pod directories whose teardown may take long.
+    pub fn slow_to_tear_down(&self) -> std::io::Result<Vec<String>> {
         let mut uids = Vec::new();
         for entry in offload::fs::read_dir(self.paths.pods_dir())? {
             uids.extend(
-                entry?.file_name().into_string().ok().filter(|uid| self.volumes.has_remote_volumes(uid)),
+                entry?
+                    .file_name()
+                    .into_string()
+                    .ok()
+                    .filter(|uid| self.volumes.may_be_slow_to_tear_down(uid)),
             );
         }
         Ok(uids)
     }
 
-    /// Tears down and removes what belongs to pods whose UIDs are not `known`.
-    pub async fn remove_orphans(&self, known: &BTreeSet<String>) {
-        for logs in BTreeSet::from([self.paths.logs_dir(), self.paths.own_logs_dir()]) {
-            self.remove_orphans_in(&logs, known, |name| Some(name.rsplit_once('_')?.1)).await;
+    /// Removes the logs of pods whose UIDs are not `known`. Call it before their directories are removed.
+    pub fn remove_orphaned_logs(&self, known: &BTreeSet<String>) {
+        for parent in BTreeSet::from([self.paths.logs_dir(), self.paths.own_logs_dir()]) {
+            for name in directory_names(&parent) {
+                let Some((_, uid)) = name.rsplit_once('_') else { continue };
+                // /var/log/pods may hold another kubelet's logs. Ours have a pod directory.
+                let is_ours =
+                    parent.starts_with(&self.paths.data_dir) || self.paths.pod_dir(uid).is_present();
+                if is_ours
+                    && !known.contains(uid)
+                    && let Err(error) = unmount_and_remove(self.mounts.as_ref(), &parent.join(&name))
+                {
+                    tracing::warn!(%error, uid, "failed to remove the logs of an orphaned pod");
+                }
+            }
         }
-        self.remove_orphans_in(&self.paths.pods_dir(), known, |name| Some(name)).await;
         self.paths.remove_dead_links();
     }
 
-    async fn remove_orphans_in(
-        &self,
-        parent: &Path,
-        known: &BTreeSet<String>,
-        uid: fn(&str) -> Option<&str>,
-    ) {
-        let entries = match offload::fs::read_dir(parent) {
-            Ok(entries) => entries,
-            Err(error) => {
-                return tracing::debug!(%error, directory = %parent.display(), "failed to list pod directories");
-            }
-        };
-        for entry in entries.flatten() {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            let Some(uid) = uid(&name).filter(|uid| !known.contains(*uid)) else { continue };
-            // /var/log/pods may hold another kubelet's logs. Ours have a pod directory, which is removed after them.
-            if !parent.starts_with(&self.paths.data_dir) && !self.paths.pod_dir(uid).is_present() {
+    /// Tears down the pods whose UIDs are not `known`, and removes their directories.
+    pub async fn remove_orphans(&self, known: &BTreeSet<String>) {
+        for uid in directory_names(&self.paths.pods_dir()) {
+            if known.contains(&uid) {
                 continue;
             }
 
-            let torn_down = self.teardown(uid).await;
-            let removed =
-                torn_down.and_then(|()| Ok(unmount_and_remove(self.mounts.as_ref(), &entry.path())?));
+            let directory = self.paths.pod_dir(&uid);
+            let torn_down = self.teardown(&uid).await;
+            let removed = torn_down.and_then(|()| Ok(unmount_and_remove(self.mounts.as_ref(), &directory)?));
             if let Err(error) = removed {
-                tracing::warn!(%error, directory = %entry.path().display(), "failed to remove the directory of an orphaned pod");
+                tracing::warn!(%error, directory = %directory.display(), "failed to remove the directory of an orphaned pod");
             }
+        }
+    }
+}
+
+fn directory_names(parent: &Path) -> Vec<String> {
+    match offload::fs::read_dir(parent) {
+        Ok(entries) => {
+            entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+        }
+        Err(error) => {
+            tracing::debug!(%error, directory = %parent.display(), "failed to list pod directories");
+            Vec::new()
         }
     }
 }

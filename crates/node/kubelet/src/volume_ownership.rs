@@ -3,7 +3,6 @@
 use std::io;
 use std::path::Path;
 
-use api_client::Context;
 use api_client::events::EventType;
 use k8s_openapi::api::core::v1::Pod;
 
@@ -50,7 +49,6 @@ fn change_policy(pod: &Pod) -> Option<ChangePolicy> {
 /// Applies `fsGroup` to a local or CSI volume. As upstream, files that cannot be changed (on NFS with root squashing, for
 /// example) do not keep the pod from starting.
 pub(crate) async fn apply_fs_group(
-    context: &Context,
     events: &EventRecorder,
     pod: &Pod,
     volume: &str,
@@ -61,7 +59,8 @@ pub(crate) async fn apply_fs_group(
     let policy = change_policy(pod).unwrap_or(default_policy);
 
     let path = path.to_owned();
-    let walk = context.tasks.spawn_blocking(move || {
+    // Not a tracked task: the shutdown must not wait for a share that hangs.
+    let walk = small_code::spawn_blocking(move || {
         if policy == ChangePolicy::OnRootMismatch && host::fs_group::root_matches(&path, group) {
             return Ok(());
         }

@@ -21,8 +21,13 @@ const RECOVERY_SECONDS: i64 = 10;
 /// Rarer restarts are not the problem of the moment.
 const MAX_RECOVERY_SECONDS: i64 = 1800;
 
+/// Part of the kubelet's message for a volume on a share that hangs.
+const HUNG_PATH: &str = "is not responding (no result within";
+const HUNG_PATH_FIX: &str = "Wake or repair the server or disk that the node has mounted at that path. The pod then starts by itself.";
+
 /// A part of the message about a volume, and what helps. The first match applies.
-const VOLUME_FIXES: [(&str, &str); 6] = [
+const VOLUME_FIXES: [(&str, &str); 7] = [
+    (HUNG_PATH, HUNG_PATH_FIX),
     ("registered CSI drivers", "Check that the driver's node plugin runs on this node."),
     (
         "waiting for external-attacher",
@@ -64,6 +69,9 @@ fn waiting_cause(container: &ContainerSubject<'_>, reason: &str, message: &str) 
         "CreateContainerConfigError" if message.contains("non-root") || message.contains("runAsNonRoot") => {
             Cause::new(text!("it may not be started: {}", Quoted::new(message)))
                 .fix("Set runAsUser to a number other than 0, or remove runAsNonRoot.")
+        }
+        "CreateContainerConfigError" if message.contains(HUNG_PATH) => {
+            Cause::new(text!("it waits for a volume: {}", Quoted::new(message))).fix(HUNG_PATH_FIX)
         }
         "CreateContainerConfigError" => {
             let cause = Cause::new(text!("its configuration cannot be resolved: {}", Quoted::new(message)));

@@ -240,8 +240,7 @@ impl CsiManager {
         self.call_publish(&lock, &driver, &mut volume, request).await?;
         let target = volume.target(&self.paths);
         if source.needs_fs_group(driver_spec.fs_group_policy.as_deref(), &driver) {
-            apply_fs_group(&self.context, &self.events, pod, &source.name, &target, ChangePolicy::Always)
-                .await;
+            apply_fs_group(&self.events, pod, &source.name, &target, ChangePolicy::Always).await;
         }
         volume.record.publication = Publication::Complete;
         volume.write(&self.paths)?;
@@ -301,8 +300,7 @@ impl CsiManager {
         // The driver may have replaced the files of an inline volume. A persistent one is too large to walk each time.
         if record.ephemeral && source.needs_fs_group(driver_spec.fs_group_policy.as_deref(), &driver) {
             let target = pod_volume(pod, source).target(&self.paths);
-            apply_fs_group(&self.context, &self.events, pod, &source.name, &target, ChangePolicy::Always)
-                .await;
+            apply_fs_group(&self.events, pod, &source.name, &target, ChangePolicy::Always).await;
         }
         Ok(())
     }

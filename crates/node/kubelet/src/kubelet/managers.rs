@@ -184,6 +184,7 @@ impl Kubelet {
             mounts: self.mounts.clone(),
             images: images.clone(),
             image_mounts: KeyedLock::default(),
+            path_prober: Default::default(),
             set_ups: KeyedLock::default(),
             claim_locks: KeyedLock::default(),
             device_mounts: KeyedLock::default(),

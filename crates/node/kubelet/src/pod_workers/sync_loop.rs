@@ -515,8 +515,9 @@ impl SyncLoop {
             bail!("pod {pod} is unreadable");
         }
 
+        self.deps.setup.remove_orphaned_logs(&known);
         // Workers tear these down: they retry, and do not hold up this loop.
-        for uid in self.deps.setup.with_remote_volumes()? {
+        for uid in self.deps.setup.slow_to_tear_down()? {
             if known.insert(uid.clone()) {
                 let metadata = ObjectMeta { uid: Some(uid), ..ObjectMeta::default() };
                 let pod = Pod { metadata, spec: Some(PodSpec::default()), status: None };

@@ -132,7 +132,7 @@ impl VolumeManager {
         if !self.is_mounted_by_another_pod(pod, local_path)? {
             if !pvc::is_read_only(bound.volume) {
                 let policy = default_change_policy(bound);
-                apply_fs_group(&self.context, &self.events, pod, bound.name(), target, policy).await;
+                apply_fs_group(&self.events, pod, bound.name(), target, policy).await;
             }
             return Ok(());
         }

@@ -6,6 +6,7 @@ mod csi_checks;
 mod empty_dir;
 mod env_files;
 mod host_path;
+mod hung_paths;
 mod images;
 mod local;
 mod mounts;
@@ -101,6 +102,7 @@ pub(crate) struct VolumeManager {
     pub device_mounts: KeyedLock<String>,
     pub csi: Arc<CsiManager>,
     pub projector: Arc<Projector>,
+    pub path_prober: hung_paths::PathProber,
     pub states: states::VolumeStates,
 }
 
@@ -273,6 +275,7 @@ impl VolumeManager {
         if let Some(source) = &volume.host_path {
             // Only once, as upstream: a refresh must not create what an administrator has removed or unmounted.
             if !self.states.is_mounted(uid(pod), &volume.name) {
+                self.path_prober.check_responds(&path).await?;
                 self.prepare_cni_path(pod, &path).await?;
                 host_path::create_or_check(&path, source.type_.as_deref().unwrap_or_default())?;
             }
@@ -355,9 +358,12 @@ impl VolumeManager {
         run_blocking(move || host::mount::unmount_under(mounts.as_ref(), &directory)).await
     }
 
-    /// Whether tearing down a pod's volumes may have to wait for a CSI driver or an NFS server.
-    pub fn has_remote_volumes(&self, uid: &str) -> bool {
-        csi::has_volumes(&self.paths, uid) || nfs::mount_point(&self.paths.pod_dir(uid), "").is_present()
+    /// Whether tearing down a pod's volumes may have to wait for a CSI driver, an NFS server or the removal of many files.
+    pub fn may_be_slow_to_tear_down(&self, uid: &str) -> bool {
+        let pod_dir = self.paths.pod_dir(uid);
+        csi::has_volumes(&self.paths, uid)
+            || nfs::mount_point(&pod_dir, "").is_present()
+            || pod_dir.join("volumes/kubernetes.io~empty-dir").is_present()
     }
 }
 

@@ -106,10 +106,15 @@ impl VolumeManager {
         if pvc::device_link(&pod_dir, &volume.name).is_link() {
             return Err(ConfigError::new(pvc::mounted_block_volume(&volume.name)));
         }
+        let mut path = self.path_of(pod, volume);
+        // The runtime would hang on it, without a word to the user.
+        if volume.host_path.is_some() || volume.nfs.is_some() || volume.csi.is_some() || pvc::uses_pvc(volume)
+        {
+            self.path_prober.check_responds(&path).await.map_err(ConfigError::caused_by)?;
+        }
         self.check_local_path(pod, volume)?;
         // The container gets the directory that is at a local volume's path now, and so must a backup.
         self.add_upstream_name(pod, volume).await;
-        let mut path = self.path_of(pod, volume);
         if volume_mount.bind_mount_options.as_ref().is_some_and(|options| !options.is_empty()) {
             return Err(ConfigError::new(format!(
                 "volume {:?} requested bindMountOptions, which are not supported",

@@ -132,8 +132,14 @@ impl VolumeManager {
             let is_intact = if is_own_mount(&self.paths, &target) {
                 self.is_mounted(pod, volume, &target)
                     .map_err(|reason| VolumeError::set_up(&volume.name, reason))?
+            } else if self.states.is_mounted(uid(pod), &volume.name) {
+                true
             } else {
-                self.states.is_mounted(uid(pod), &volume.name) || target.is_present()
+                self.path_prober
+                    .check_responds(&target)
+                    .await
+                    .map_err(|error| VolumeError::set_up(&volume.name, error))?;
+                target.is_present()
             };
             if is_intact {
                 let is_nfs = target.starts_with(nfs::mount_point(&pod_dir, ""));
@@ -152,11 +158,19 @@ impl VolumeManager {
         let driver = spec.and_then(|spec| spec.csi.as_ref()).map(|source| source.driver.as_str());
         *plugin = Some(plugin_name(driver, spec.is_some_and(|spec| spec.nfs.is_some())));
         self.check_node_affinity(&bound).await?;
+        let local_path = spec.and_then(|spec| spec.local.as_ref()).map(|source| &source.path);
+        let host_path = spec.and_then(|spec| spec.host_path.as_ref()).map(|source| &source.path);
+        if let Some(path) = local_path.or(host_path) {
+            self.path_prober
+                .check_responds(Path::new(path))
+                .await
+                .map_err(|error| VolumeError::set_up(bound.name(), error))?;
+        }
 
         let lock = self.claim_locks.lock(bound.name().to_owned()).await;
         self.record_claim(pod, &bound)?;
         // Only for a local volume does the set-up depend on that of other pods.
-        let _lock = spec.is_some_and(|spec| spec.local.is_some()).then_some(lock);
+        let _lock = local_path.is_some().then_some(lock);
         let target = self.set_up_claim(pod, &bound).await?;
         let link_path =
             if bound.is_block() { device_link(&pod_dir, &volume.name) } else { volume_dir(&pod_dir, volume) };

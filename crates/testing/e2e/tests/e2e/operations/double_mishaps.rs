@@ -5,6 +5,7 @@
 
 use api_machinery::entropy::Entropy;
 
+use super::stalls::{hung_share_command, pod_with_volume, slow_disk_command};
 use crate::harness::machine::{Cluster, Form, NODE, binary, times, until};
 use crate::harness::neighbour::Neighbour;
 
@@ -58,6 +59,16 @@ impl Host<'_> {
 
     fn start(&self) {
         self.cluster.inside(&format!("rm {}.stopped", self.data));
+    }
+
+    fn run_in_background(&self, command: &str, pattern: &str) {
+        self.machine.inside(&format!("setsid --fork sh -c '{command}' >>{}.log 2>&1", self.data));
+        until(30, command, || self.machine.try_inside(&format!("pgrep --full '{pattern}'")).is_ok());
+    }
+
+    /// The mount point of a share.
+    fn share(&self) -> String {
+        format!("{}.share", self.data)
     }
 
     fn ip(&self, arguments: &str) {
@@ -229,16 +240,29 @@ enum Mishap {
     UnpluggedCable,
     Freeze,
     BootBeforeDhcp,
+    SlowDisk,
+    HungShare,
 }
 
 impl Mishap {
-    const ALL: [Mishap; 5] =
-        [Mishap::PowerCut, Mishap::Crash, Mishap::UnpluggedCable, Mishap::Freeze, Mishap::BootBeforeDhcp];
+    const ALL: [Mishap; 7] = [
+        Mishap::PowerCut,
+        Mishap::Crash,
+        Mishap::UnpluggedCable,
+        Mishap::Freeze,
+        Mishap::BootBeforeDhcp,
+        Mishap::SlowDisk,
+        Mishap::HungShare,
+    ];
 
     fn begin(self, host: &Host<'_>) {
         match self {
             Mishap::PowerCut => host.machine.switch_off(),
             Mishap::Crash => host.stop(),
+            Mishap::SlowDisk => {
+                host.run_in_background(&slow_disk_command("$(pgrep -d, -x \"skiff|etcd\")"), "^strace")
+            }
+            Mishap::HungShare => host.run_in_background(&hung_share_command(&host.share()), "^sleep 7001"),
             Mishap::UnpluggedCable => host.ip("link set eth0 down"),
             Mishap::Freeze => drop(host.machine.inside("sh -c 'kill -STOP -1'")),
             Mishap::BootBeforeDhcp => {
@@ -253,6 +277,11 @@ impl Mishap {
         match self {
             Mishap::PowerCut => host.boot(),
             Mishap::Crash => host.start(),
+            Mishap::SlowDisk => drop(host.machine.inside("pkill -x strace")),
+            Mishap::HungShare => {
+                host.machine.inside(&format!("umount --lazy --no-canonicalize {}", host.share()));
+                host.machine.inside("pkill --full '^sleep 7001'");
+            }
             Mishap::Freeze => drop(host.machine.inside("sh -c 'kill -CONT -1'")),
             Mishap::UnpluggedCable | Mishap::BootBeforeDhcp => {
                 host.ip("link set eth0 up");
@@ -269,8 +298,15 @@ fn random_pairs_of_mishaps_heal_or_are_explained() {
     let entropy = Entropy::seeded(seed);
     let cluster = Cluster::machine("double-mishaps", Form::Server);
     let hosts = start_hosts(&cluster);
+    // Their containers exit and are started again, so they meet a share that hangs.
+    for host in [&hosts[0], &hosts[3]] {
+        let source = format!("hostPath: {{path: {}, type: DirectoryOrCreate}}", host.share());
+        hosts[0].apply(
+            &pod_with_volume(&format!("{}-share", host.name), host.name, &source).replace("7002", "1"),
+        );
+    }
 
-    for round in 0..times(6, 100) {
+    for round in 0..times(7, 100) {
         let mut spared: Vec<&Host<'_>> = hosts.iter().collect();
         // The first mishap goes round, so that even a short run has them all.
         let kinds = [round % Mishap::ALL.len(), entropy.below(Mishap::ALL.len() as u64) as usize];
@@ -306,7 +342,7 @@ fn random_pairs_of_mishaps_heal_or_are_explained() {
 
         // No write was lost.
         until(60, "all pods are there", || {
-            hosts[2].kubectl("get pods -o name").is_ok_and(|pods| pods.lines().count() == 2 * (round + 1))
+            hosts[2].kubectl("get pods -o name").is_ok_and(|pods| pods.lines().count() == 2 * (round + 2))
         });
     }
 }

@@ -1,0 +1,120 @@
+//! Shares that hang and disks that are slow hold up only what needs them.
+
+use crate::harness::machine::{Cluster, Form, NODE, binary, until};
+
+/// A command that mounts a share which never responds: FUSE, with a server that does not read.
+pub fn hung_share_command(directory: &str) -> String {
+    format!(
+        "mkdir -p {directory} && exec 9<>/dev/fuse && \
+         mount -i -c -t fuse -o fd=9,rootmode=40000,user_id=0,group_id=0 share {directory} && exec sleep 7001"
+    )
+}
+
+/// A command that delays each fsync of these processes by 3 s for as long as it runs.
+pub fn slow_disk_command(pids: &str) -> String {
+    format!(
+        "exec strace -qq -f -o /dev/null -e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_enter=3s -p \"{pids}\""
+    )
+}
+
+pub fn pod_with_volume(name: &str, node: &str, source: &str) -> String {
+    format!(
+        "---\n{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{nodeName: {node}, terminationGracePeriodSeconds: 0, \
+         volumes: [{{name: v, {source}}}], containers: [{{name: c, image: 'skiff.local/busybox:1.35', \
+         command: [sleep, '7002'], volumeMounts: [{{name: v, mountPath: /v}}]}}]}}}}\n"
+    )
+}
+
+#[test]
+fn a_share_that_hangs_holds_up_only_its_pods() {
+    let cluster = Cluster::start("hung-share", Form::Server);
+    let share = cluster.state().join("share").display().to_string();
+    cluster.start_program("share.log", &hung_share_command(&share));
+    until(30, "the share is mounted", || cluster.process("^sleep 7001").is_ok());
+
+    let pod = |name: &str, source: &str| pod_with_volume(name, "skiff-node", source);
+    let mut manifest = format!(
+        "---\n{{apiVersion: v1, kind: PersistentVolume, metadata: {{name: share}}, spec: {{capacity: {{storage: 1Mi}}, \
+         accessModes: [ReadWriteMany], local: {{path: {share}}}, nodeAffinity: {{required: {{nodeSelectorTerms: \
+         [{{matchExpressions: [{{key: kubernetes.io/hostname, operator: Exists}}]}}]}}}}}}}}\n\
+         ---\n{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: share}}, spec: {{storageClassName: '', \
+         volumeName: share, accessModes: [ReadWriteMany], resources: {{requests: {{storage: 1Mi}}}}}}}}\n"
+    );
+    manifest += &pod("local", "persistentVolumeClaim: {claimName: share}");
+    manifest += &pod("untyped", &format!("hostPath: {{path: {share}}}"));
+    for number in 0..50 {
+        manifest += &pod(
+            &format!("typed-{number}"),
+            &format!("hostPath: {{path: {share}/{number}, type: Directory}}"),
+        );
+    }
+    cluster.apply(&manifest);
+
+    for name in ["local", "untyped", "typed-49"] {
+        let why =
+            format!("{} why pod/{name} --kubeconfig {}", binary().display(), cluster.kubeconfig().display());
+        until(90, "skiff why names the share", || {
+            cluster.try_inside(&why).unwrap_or_else(|text| text).contains("Wake or repair")
+        });
+    }
+    let agent = cluster.process("skiff agent").expect("the agent runs");
+    let waiting = cluster.inside(&format!("grep -sl '^State:.D' /proc/{agent}/task/*/status | wc -l"));
+    assert!((1..25).contains(&waiting.parse::<usize>().expect("a count")), "{waiting} threads wait");
+
+    cluster.apply(&pod("unrelated", "hostPath: {path: /etc, type: Directory}"));
+    cluster.kubectl("wait --for=condition=Ready pod/unrelated --timeout=90s");
+    cluster.kubectl("delete pod typed-0 --grace-period 1 --timeout=60s");
+
+    cluster.inside(&format!("umount --lazy --no-canonicalize {share}"));
+    cluster.kill_nine("^sleep 7001");
+    cluster.kubectl("wait --for=condition=Ready pod/local pod/untyped --timeout=120s");
+}
+
+#[test]
+fn with_fsyncs_of_three_seconds_an_address_is_announced_and_the_log_says_why_all_is_slow() {
+    let cluster = Cluster::machine("slow-disk", Form::Server);
+    cluster.prepare();
+    cluster.start_skiff(
+        "server.log",
+        &format!("{} --load-balancer-pool 172.30.0.200-172.30.0.210", cluster.server_arguments()),
+    );
+    cluster.wait_for_server();
+    cluster.wait_for(90, "node skiff-node", ".status.conditions[*].reason", |reasons| {
+        reasons.contains("KubeletReady")
+    });
+
+    let server = cluster.process("skiff server").expect("the server runs");
+    cluster.start_program("strace.log", &slow_disk_command(&server));
+    until(30, "the disk is slow", || {
+        cluster.try_inside(&format!("grep -q 'TracerPid:.[1-9]' /proc/{server}/status")).is_ok()
+    });
+    cluster.kubectl("create service loadbalancer web --tcp 80");
+    cluster.wait_for(120, "events", ".items[*].reason", |reasons| reasons.contains("AddressAnnounced"));
+
+    let log = std::fs::read_to_string(cluster.state().join("server.log")).expect("a log");
+    assert!(log.contains("the disk is slow") && !log.contains("lost the leader lease"), "{log}");
+}
+
+#[test]
+fn the_managed_etcd_takes_arguments_and_is_defragmented_before_its_quota() {
+    let cluster = Cluster::machine("etcd-arguments", Form::Server);
+    let flags = "--cluster-init --disable-agent --etcd-expose-metrics --etcd-arg quota-backend-bytes=20000000 \
+                 --kube-apiserver-arg etcd-compaction-interval=2s";
+    cluster.start_skiff("server.log", &format!("{} {flags}", cluster.server_arguments()));
+    cluster.wait_for_server();
+    let metric = |name: &str| -> f64 {
+        let line = format!("curl -s --noproxy '*' http://{NODE}:2381/metrics | sed -n 's/^etcd_{name} //p'");
+        cluster.inside(&line).parse().expect("a number")
+    };
+    assert_eq!(metric("server_quota_backend_bytes"), 20e6);
+
+    let file = cluster.state().join("filler");
+    std::fs::write(&file, "x".repeat(1_000_000)).expect("a file");
+    for number in 0..14 {
+        cluster.kubectl(&format!("create configmap filler-{number} --from-file {}", file.display()));
+    }
+    assert!(metric("mvcc_db_total_size_in_bytes") > 14e6);
+
+    cluster.kubectl("delete --raw /api/v1/namespaces/default/configmaps");
+    until(120, "the database is defragmented", || metric("disk_backend_defrag_duration_seconds_count") > 0.0);
+}

@@ -6,6 +6,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use api_client::Api;
@@ -249,7 +250,11 @@ async fn load_or_bootstrap_credentials(
     // Without a token, the reason for needing one is the error.
     let token = flags.token()?.context(problem)?;
     let Some(token) = token.resolve(server, base).await? else { return Ok(None) };
-    let Some((pair, authority)) = bootstrap(server, &token, &node.name, base).await? else { return Ok(None) };
+    let has_joined_before = stored.is_some_and(|(pair, _)| !is_valid(&pair, base));
+    let Some((pair, authority)) = bootstrap(server, &token, &node.name, has_joined_before, base).await?
+    else {
+        return Ok(None);
+    };
     pki::write_if_changed(&authority_path, &authority)?;
     pair.write(&path)?;
     Ok(Some((pair, authority)))
@@ -319,11 +324,31 @@ fn is_valid(pair: &CertificatePair, base: &BaseContext) -> bool {
     pair.validity().is_ok_and(|Validity { not_before, not_after }| not_before <= now && now < not_after)
 }
 
+/// If the whole cluster was off, this node's own Node is still Ready until the servers miss its heartbeats.
+async fn wait_until_not_ready(nodes: &Api<Node>, name: &str) -> Result<()> {
+    const POLL_INTERVAL: Duration = Duration::from_secs(2);
+    const POLLS: usize = 90;
+
+    for poll in 0..POLLS {
+        if !nodes.get_opt(name).await?.is_some_and(|node| is_ready(&node)) {
+            break;
+        }
+        if poll == 0 {
+            tracing::info!(
+                "this node's certificate has expired; it joins again with its token once its Node is NotReady, in about a minute"
+            );
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
 /// Uses the token to obtain the client certificate and the CA.
 async fn bootstrap(
     server: &str,
     token: &JoinToken,
     name: &str,
+    has_joined_before: bool,
     base: &BaseContext,
 ) -> Result<Option<(CertificatePair, String)>> {
     let found = discovery::discover(server, token, || base.clock.now(), &base.shutdown).await?;
@@ -332,6 +357,9 @@ async fn bootstrap(
     let client = client.context("--server")?;
     let requesting = async {
         let nodes: Api<Node> = Api::all(client.clone());
+        if has_joined_before {
+            wait_until_not_ready(&nodes, name).await?;
+        }
         if let Some(node) = nodes.get_opt(name).await?
             && is_ready(&node)
         {

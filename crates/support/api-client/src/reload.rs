@@ -91,7 +91,7 @@ impl<T: Clone> Reloading<T> {
     /// The new value, if this call reloaded it.
     pub(crate) fn poll(&self) -> Option<T> {
         let mut input = self.0.lock().input.take_if(|input| input.checked.elapsed() >= CHECK_INTERVAL)?;
-        let reloaded = offload::in_place(|| input.reload());
+        let reloaded = input.reload();
 
         let mut state = self.0.lock();
         state.input = Some(input);

@@ -16,17 +16,20 @@ pub struct File(std::fs::File);
 impl File {
     /// [`std::fs::File::open`]
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
-        in_place(|| std::fs::File::open(path.as_ref())).map(Self)
+        let path = path.as_ref();
+        in_place(|| std::fs::File::open(path)).map(Self)
     }
 
     /// [`std::fs::File::create`]
     pub fn create(path: impl AsRef<Path>) -> Result<Self> {
-        in_place(|| std::fs::File::create(path.as_ref())).map(Self)
+        let path = path.as_ref();
+        in_place(|| std::fs::File::create(path)).map(Self)
     }
 
     /// [`std::fs::File::create_new`]
     pub fn create_new(path: impl AsRef<Path>) -> Result<Self> {
-        in_place(|| std::fs::File::create_new(path.as_ref())).map(Self)
+        let path = path.as_ref();
+        in_place(|| std::fs::File::create_new(path)).map(Self)
     }
 
     /// [`std::fs::File::options`]
@@ -213,6 +216,7 @@ impl OpenOptions {
 
     /// [`std::fs::OpenOptions::open`]
     pub fn open(&self, path: impl AsRef<Path>) -> Result<File> {
-        in_place(|| self.0.open(path.as_ref())).map(File)
+        let path = path.as_ref();
+        in_place(|| self.0.open(path)).map(File)
     }
 }

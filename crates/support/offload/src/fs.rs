@@ -50,62 +50,79 @@ pub fn exists(path: impl AsRef<Path>) -> Result<bool> {
 
 /// [`std::fs::create_dir`]
 pub fn create_dir(path: impl AsRef<Path>) -> Result<()> {
-    in_place(|| std::fs::create_dir(path.as_ref()))
+    let path = path.as_ref();
+    in_place(|| std::fs::create_dir(path))
 }
 
 /// [`std::fs::create_dir_all`]
 pub fn create_dir_all(path: impl AsRef<Path>) -> Result<()> {
-    in_place(|| std::fs::create_dir_all(path.as_ref()))
+    let path = path.as_ref();
+    in_place(|| std::fs::create_dir_all(path))
 }
 
 /// [`std::fs::remove_dir`]
 pub fn remove_dir(path: impl AsRef<Path>) -> Result<()> {
-    in_place(|| std::fs::remove_dir(path.as_ref()))
+    let path = path.as_ref();
+    in_place(|| std::fs::remove_dir(path))
 }
 
 /// [`std::fs::remove_file`]
 pub fn remove_file(path: impl AsRef<Path>) -> Result<()> {
-    in_place(|| std::fs::remove_file(path.as_ref()))
+    let path = path.as_ref();
+    in_place(|| std::fs::remove_file(path))
 }
 
 /// [`std::fs::rename`]
 pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<()> {
-    in_place(|| std::fs::rename(from.as_ref(), to.as_ref()))
+    let from = from.as_ref();
+    let to = to.as_ref();
+    in_place(|| std::fs::rename(from, to))
 }
 
 /// [`std::fs::copy`]
 pub fn copy(from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<u64> {
-    in_place(|| std::fs::copy(from.as_ref(), to.as_ref()))
+    let from = from.as_ref();
+    let to = to.as_ref();
+    in_place(|| std::fs::copy(from, to))
 }
 
 /// [`std::fs::hard_link`]
 pub fn hard_link(original: impl AsRef<Path>, link: impl AsRef<Path>) -> Result<()> {
-    in_place(|| std::fs::hard_link(original.as_ref(), link.as_ref()))
+    let original = original.as_ref();
+    let link = link.as_ref();
+    in_place(|| std::fs::hard_link(original, link))
 }
 
 /// [`std::os::unix::fs::symlink`]
 pub fn symlink(original: impl AsRef<Path>, link: impl AsRef<Path>) -> Result<()> {
-    in_place(|| std::os::unix::fs::symlink(original.as_ref(), link.as_ref()))
+    let original = original.as_ref();
+    let link = link.as_ref();
+    in_place(|| std::os::unix::fs::symlink(original, link))
 }
 
 /// [`std::fs::write`]
 pub fn write(path: impl AsRef<Path>, contents: impl AsRef<[u8]>) -> Result<()> {
-    in_place(|| std::fs::write(path.as_ref(), contents.as_ref()))
+    let path = path.as_ref();
+    let contents = contents.as_ref();
+    in_place(|| std::fs::write(path, contents))
 }
 
 /// [`std::fs::set_permissions`]
 pub fn set_permissions(path: impl AsRef<Path>, permissions: Permissions) -> Result<()> {
-    in_place(|| std::fs::set_permissions(path.as_ref(), permissions))
+    let path = path.as_ref();
+    in_place(|| std::fs::set_permissions(path, permissions))
 }
 
 /// [`std::os::unix::fs::chown`]
 pub fn chown(path: impl AsRef<Path>, user: Option<u32>, group: Option<u32>) -> Result<()> {
-    in_place(|| std::os::unix::fs::chown(path.as_ref(), user, group))
+    let path = path.as_ref();
+    in_place(|| std::os::unix::fs::chown(path, user, group))
 }
 
 /// Creates a directory and its missing parents with this mode, less the umask.
 pub fn create_dir_all_with_mode(path: impl AsRef<Path>, mode: u32) -> Result<()> {
-    in_place(|| std::fs::DirBuilder::new().recursive(true).mode(mode).create(path.as_ref()))
+    let path = path.as_ref();
+    in_place(|| std::fs::DirBuilder::new().recursive(true).mode(mode).create(path))
 }
 
 /// [`std::fs::read_dir`]

@@ -1,13 +1,34 @@
-//! Hands the current thread's async worker to another thread for the time of a call.
+//! Runs a call away from the current thread's async worker.
+//!
+//! tokio's `block_in_place` moves the worker to another thread. If every call did that, long-lived data would end up in the heaps
+//! of dozens of threads, which doubles an agent's memory. So a worker gives the call to a helper thread, and moves only if that is slow.
 
 use std::cell::Cell;
+use std::convert::Infallible;
 use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
+use rayon_core::{ThreadPool, ThreadPoolBuilder};
 use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::time::Instant;
+
+/// How long a worker waits for its helper in all, from one idle moment to the next.
+const MAX_WAIT: Duration = Duration::from_millis(100);
 
 thread_local! {
     /// How many ordinary locks this thread holds. Only test builds count them.
     pub(crate) static HELD_LOCKS: Cell<usize> = const { Cell::new(0) };
+    /// What is left of [`MAX_WAIT`]. Zero on threads that are not known to be workers.
+    static WAIT_LEFT: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    /// Without one, as when the process may have no more threads, the worker moves.
+    static HELPER: Option<ThreadPool> =
+        ThreadPoolBuilder::new().num_threads(1).thread_name(|_| "offload".to_owned()).build().ok();
+}
+
+/// For a runtime's `on_thread_park`. In a runtime without it, every call moves the worker.
+pub fn on_worker_idle() {
+    WAIT_LEFT.set(MAX_WAIT);
 }
 
 /// Runs work that may block. Nested calls cost nothing more, so it pays to wrap a loop over many files.
@@ -15,7 +36,7 @@ thread_local! {
 /// # Panics
 /// In test builds, if the thread holds a [`Mutex`](crate::Mutex) or an [`RwLock`](crate::RwLock). Every task that wanted
 /// the lock would block its worker.
-pub fn in_place<T>(work: impl FnOnce() -> T) -> T {
+pub fn in_place<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     debug_assert!(
         HELD_LOCKS.get() == 0 || std::thread::panicking(),
         "a lock is held across a call that can block; release it first, or use an IoMutex"
@@ -24,25 +45,59 @@ pub fn in_place<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// [`in_place`] for the log, whose writer cannot know which locks its callers hold.
-pub fn in_place_under_lock<T>(work: impl FnOnce() -> T) -> T {
+pub fn in_place_under_lock<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     let mut work = Some(work);
     let mut result = None;
-    hand_off(&mut || result = work.take().map(|work| work()));
+    run_away_from_worker(&mut || result = work.take().map(|work| work()));
     result.expect("the work has run")
 }
 
-/// Not generic, so that tokio's part is compiled once.
+/// Not generic, so that it is compiled once.
 #[inline(never)]
-fn hand_off(work: &mut dyn FnMut()) {
-    // A runtime with a single thread has no worker to hand off. Only short commands and the simulation use one.
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _ => work(),
+fn run_away_from_worker(work: &mut (dyn FnMut() + Send)) {
+    match runtime_with_workers() {
+        Some(runtime) if !WAIT_LEFT.get().is_zero() => HELPER.with(|helper| match helper {
+            Some(helper) => run_on_helper(helper, &runtime, work),
+            None => hand_off(work),
+        }),
+        _ => hand_off(work),
     }
 }
 
+fn run_on_helper(helper: &ThreadPool, runtime: &Handle, work: &mut (dyn FnMut() + Send)) {
+    let (running, finished) = mpsc::sync_channel::<Infallible>(0);
+    helper.in_place_scope(|scope| {
+        scope.spawn(move |_| {
+            let _running = running;
+            // Starting a program registers it with the runtime.
+            let _entered = runtime.enter();
+            work();
+        });
+
+        let began = Instant::now();
+        let Err(outcome) = finished.recv_timeout(WAIT_LEFT.get());
+        WAIT_LEFT.set(WAIT_LEFT.get().saturating_sub(began.elapsed()));
+        if outcome == RecvTimeoutError::Timeout {
+            hand_off(&mut || {
+                let Err(_) = finished.recv();
+            });
+        }
+    });
+}
+
+/// Runs `work` on this thread, after moving its worker, if it has one, to another.
+#[inline(never)]
+pub(crate) fn hand_off(work: &mut dyn FnMut()) {
+    if runtime_with_workers().is_some() { tokio::task::block_in_place(work) } else { work() }
+}
+
+/// A runtime with a single thread has no worker that could move. Only short commands and the simulation use one.
+fn runtime_with_workers() -> Option<Handle> {
+    Handle::try_current().ok().filter(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
+}
+
 /// Runs work that only reads `path`. Statistics read thousands of the kernel's own files, which need no hand-off.
-pub(crate) fn read_path<T>(path: &Path, work: fn(&Path) -> T) -> T {
+pub(crate) fn read_path<T: Send>(path: &Path, work: fn(&Path) -> T) -> T {
     if is_in_kernel_memory(path) { work(path) } else { in_place(|| work(path)) }
 }
 

@@ -1,6 +1,6 @@
 //! Keeps calls that can block off the async workers. An SD card can take seconds for a `stat`, and a share can take forever.
 //!
-//! Before such a call, the thread hands its worker's other tasks to another thread, so only the calling task waits. That task
+//! Such a call runs on another thread. If it is slow, the worker's other tasks go on without the calling one. That task
 //! waits as a whole: its timeouts and the other branches of its `select!` do not run meanwhile. Where that matters, use
 //! `small_code::spawn_blocking`.
 //!
@@ -15,6 +15,6 @@ mod slow_disk;
 #[cfg(test)]
 mod tests;
 
-pub use hand_off::{in_place, in_place_under_lock};
+pub use hand_off::{in_place, in_place_under_lock, on_worker_idle};
 pub use locks::{IoMutex, IoMutexGuard, Mutex, MutexGuard, RwLock, RwLockReadGuard};
 pub use path::PathExt;

@@ -2,7 +2,7 @@
 
 use std::ops::{Deref, DerefMut};
 
-use crate::hand_off::{HELD_LOCKS, in_place_under_lock};
+use crate::hand_off::{HELD_LOCKS, hand_off};
 
 /// The guard of a lock under which nothing may block.
 pub struct Counted<G>(G);
@@ -111,6 +111,10 @@ impl<T> IoMutex<T> {
     /// Waits for the lock.
     pub fn lock(&self) -> IoMutexGuard<'_, T> {
         debug_assert!(HELD_LOCKS.get() == 0, "a lock is held while waiting for an IoMutex, which can block");
-        self.0.try_lock().unwrap_or_else(|| in_place_under_lock(|| self.0.lock()))
+        let mut guard = self.0.try_lock();
+        if guard.is_none() {
+            hand_off(&mut || guard = Some(self.0.lock()));
+        }
+        guard.expect("it was locked above")
     }
 }

@@ -144,7 +144,7 @@ impl Candidate {
         let lease = self.name.clone();
         tracing::info!(lease, identity = self.identity, "waiting to acquire the leader lease");
         // An attempt is never cancelled: it may have acquired the Lease, which must then be released.
-        while self.attempt().await != Attempt::Held {
+        while self.attempt().await != Attempt::Held || self.needs_longer_lease() {
             shutdown.run_until_cancelled(tokio::time::sleep(self.jittered_retry_period())).await?;
         }
         tracing::info!(lease, identity = self.identity, "leading");
@@ -184,6 +184,11 @@ impl Candidate {
         }
         tracing::error!(lease = self.name, identity = self.identity, "lost the leader lease");
         false
+    }
+
+    /// Whether the Lease that was just written would run out during a renewal, because only that write showed how slow they are.
+    fn needs_longer_lease(&self) -> bool {
+        Instant::now() + self.extension() / 2 > self.may_lead_until
     }
 
     /// What is added to the Lease's duration and to timeouts, in the whole seconds that a Lease can hold.
@@ -284,6 +289,18 @@ impl Candidate {
     }
 
     async fn try_acquire_or_renew(&mut self) -> kube::Result<Attempt> {
+        // As in client-go, a holder saves the read, which on a slow etcd takes as long as the write.
+        if let Some(mut lease) = self.written.clone() {
+            lease.spec = Some(self.spec_as_holder(lease.spec.as_ref()));
+            match self.api.replace(&self.name, &PostParams::default(), &lease).await {
+                Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => {}
+                renewed => {
+                    self.written = Some(renewed?);
+                    return Ok(Attempt::Held);
+                }
+            }
+        }
+
         let Some(mut lease) = self.read().await? else {
             let lease = Lease {
                 metadata: ObjectMeta { name: Some(self.name.clone()), ..ObjectMeta::default() },

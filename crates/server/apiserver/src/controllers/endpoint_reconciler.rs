@@ -78,7 +78,7 @@ impl Servers {
     /// If this server's renewal was slow, those of the others are too. Only a part is forgiven, so that dead servers still expire.
     fn allow_for_slow_write(&mut self, took: Duration, now: Instant) {
         for seen in self.0.values_mut() {
-            seen.since = (seen.since + took / 2).min(now);
+            seen.since = (seen.since + took * 3 / 4).min(now);
         }
     }
 

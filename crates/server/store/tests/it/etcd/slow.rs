@@ -82,7 +82,7 @@ async fn late_responses_fail_no_call() {
     let relay = Relay::to(&options.endpoints[0]).await;
     options.endpoints = vec![relay.endpoint.clone()];
     let store = EtcdStore::open(options).await.expect("opened");
-    for (millis, key) in [(700, "/registry/a"), (2300, "/registry/b")] {
+    for (millis, key) in [(2300, "/registry/a"), (700, "/registry/b")] {
         relay.delay(millis);
         let (created, newest, health) =
             tokio::join!(store.commit(creation(key, millis > 1000)), store.newest_revision(), store.check());
@@ -91,6 +91,7 @@ async fn late_responses_fail_no_call() {
         // As upstream, a health check waits for two seconds. Its failure does not shorten the timeout of reads.
         assert!(millis < 2000 || health.is_err());
         assert_eq!(store.get(key).await.expect("read").expect("created").mod_revision, revision);
+        store.check().await.expect("by now etcd is known to be only slow");
     }
 }
 

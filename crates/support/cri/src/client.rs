@@ -10,7 +10,7 @@ use crate::messages::*;
 /// Timeout of calls that only read the runtime's state.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// Lists include finished pods, of which a cluster keeps 12,500. With upstream's 16 MiB, those alone can make a node NotReady.
-const MAX_RESPONSE_BYTES: usize = 256 << 20;
+pub const MAX_RESPONSE_BYTES: usize = 256 << 20;
 /// Timeout of calls that start or stop processes.
 const LIFECYCLE_TIMEOUT: Duration = Duration::from_secs(240);
 /// Timeout of an image pull.

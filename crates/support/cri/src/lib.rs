@@ -7,5 +7,5 @@ mod client;
 pub mod messages;
 mod metrics;
 
-pub use client::{Client, IMAGE_PULL_LIMIT};
+pub use client::{Client, IMAGE_PULL_LIMIT, MAX_RESPONSE_BYTES};
 pub use grpc::{Error, Streaming};

@@ -128,6 +128,7 @@ pub fn render(layout: &Layout, facts: &HostCapabilities) -> String {
     line(format!("disabled_plugins = [{}]", DISABLED_PLUGINS.map(quote).join(", ")));
     line("[grpc]".into());
     line(format!("address = {}", path(&layout.socket)));
+    line(format!("max_send_message_size = {}", cri::MAX_RESPONSE_BYTES));
     line("[plugins.\"io.containerd.grpc.v1.cri\"]".into());
     line(format!("sandbox_image = {}", quote(&facts.sandbox_image)));
     line(format!("restrict_oom_score_adj = {}", !facts.may_lower_oom_score));

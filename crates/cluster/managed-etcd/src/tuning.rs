@@ -20,60 +20,79 @@ const LARGEST_QUOTA_BYTES: u64 = 8 << 30;
 
 #[derive(Clone, Copy)]
 enum Kind {
-    Number,
+    AtLeast(i64),
     Boolean,
     Duration,
-    Text,
-    List,
+    NumberOrDuration,
+    ListenUrls,
+    CipherSuites,
     OneOf(&'static [&'static str]),
 }
 
 /// Addresses, certificates, membership and the log's format are Skiff's to set.
 const SETTINGS: &[(&str, Kind)] = &[
     ("auto-compaction-mode", Kind::OneOf(&["periodic", "revision"])),
-    ("auto-compaction-retention", Kind::Text),
+    ("auto-compaction-retention", Kind::NumberOrDuration),
     ("backend-batch-interval", Kind::Duration),
-    ("backend-batch-limit", Kind::Number),
-    ("cipher-suites", Kind::List),
-    ("election-timeout", Kind::Number),
-    ("experimental-compaction-batch-limit", Kind::Number),
+    ("backend-batch-limit", Kind::AtLeast(0)),
+    ("cipher-suites", Kind::CipherSuites),
+    ("election-timeout", Kind::AtLeast(0)),
+    ("experimental-compaction-batch-limit", Kind::AtLeast(0)),
     ("experimental-corrupt-check-time", Kind::Duration),
     ("experimental-initial-corrupt-check", Kind::Boolean),
     ("grpc-keepalive-interval", Kind::Duration),
     ("grpc-keepalive-timeout", Kind::Duration),
-    ("heartbeat-interval", Kind::Number),
+    ("heartbeat-interval", Kind::AtLeast(0)),
     ("initial-election-tick-advance", Kind::Boolean),
-    ("listen-metrics-urls", Kind::Text),
+    ("listen-metrics-urls", Kind::ListenUrls),
     // Only a warning tells that a member was removed.
     ("log-level", Kind::OneOf(&["debug", "info", "warn"])),
-    ("max-request-bytes", Kind::Number),
-    ("max-snapshots", Kind::Number),
-    ("max-txn-ops", Kind::Number),
-    ("max-wals", Kind::Number),
+    // The API server relies on etcd's defaults for this and for max-txn-ops.
+    ("max-request-bytes", Kind::AtLeast(1536 << 10)),
+    ("max-snapshots", Kind::AtLeast(0)),
+    ("max-txn-ops", Kind::AtLeast(128)),
+    ("max-wals", Kind::AtLeast(0)),
     ("metrics", Kind::OneOf(&["basic", "extensive"])),
-    ("quota-backend-bytes", Kind::Number),
-    ("snapshot-count", Kind::Number),
+    ("quota-backend-bytes", Kind::AtLeast(0)),
+    ("snapshot-count", Kind::AtLeast(0)),
 ];
 
 impl Kind {
     fn parse(self, text: &str) -> Result<Value> {
         Ok(match self {
-            Kind::Number => text
-                .parse::<i64>()
-                .ok()
-                .filter(|number| *number >= 0)
-                .context("must be a whole number without a unit")?
-                .into(),
+            Kind::AtLeast(least) => {
+                let number: i64 = text.parse().ok().context("must be a whole number without a unit")?;
+                ensure!(number >= least, "must be at least {least}");
+                number.into()
+            }
             Kind::Boolean => text.parse::<bool>().ok().context("must be true or false")?.into(),
             Kind::Duration => {
                 let duration = api_machinery::duration::parse_setting(text).map_err(anyhow::Error::msg)?;
                 u64::try_from(duration.as_nanos())?.into()
             }
-            Kind::List => text.split(',').collect(),
+            Kind::NumberOrDuration => {
+                Kind::AtLeast(0).parse(text).or_else(|_| Kind::Duration.parse(text))?;
+                text.into()
+            }
+            Kind::ListenUrls => {
+                ensure!(text.split(',').all(is_listen_url), "must be URLs such as http://0.0.0.0:2381");
+                text.into()
+            }
+            Kind::CipherSuites => {
+                // Skiff is etcd's client, so it must implement one of them.
+                let names: Vec<String> = text.split(',').map(|name| name.trim().to_owned()).collect();
+                transport::tls::TlsOptions::new("", &names)?;
+                names.into()
+            }
             Kind::OneOf(values) if !values.contains(&text) => bail!("must be one of {}", values.join(", ")),
-            Kind::OneOf(_) | Kind::Text => text.into(),
+            Kind::OneOf(_) => text.into(),
         })
     }
+}
+
+fn is_listen_url(url: &str) -> bool {
+    let address = url.strip_prefix("http://").or(url.strip_prefix("https://"));
+    address.is_some_and(|address| address.replace("localhost", "127.0.0.1").parse::<SocketAddr>().is_ok())
 }
 
 #[derive(Clone, Debug, Default)]
@@ -129,6 +148,8 @@ impl Tuning {
     pub fn apply(&self, config: &mut Value, address: IpAddr) {
         config["heartbeat-interval"] = json!(HEARTBEAT_INTERVAL);
         config["election-timeout"] = json!(ELECTION_TIMEOUT);
+        // The default of the flag, which etcd 3.4 lacks for its file.
+        config["auto-compaction-mode"] = json!("periodic");
         if self.exposes_metrics {
             let mut urls = Vec::from(
                 [Ipv4Addr::LOCALHOST.into(), address]
@@ -164,6 +185,7 @@ mod tests {
         let expected = json!({
             "heartbeat-interval": 500, "election-timeout": 9000, "backend-batch-interval": 1_000_000_000,
             "auto-compaction-retention": "1", "experimental-initial-corrupt-check": true,
+            "auto-compaction-mode": "periodic",
             "listen-metrics-urls": "http://127.0.0.1:2381,http://[fd00::1]:2381",
         });
         assert_eq!(config, expected);
@@ -175,6 +197,10 @@ mod tests {
             ("data-dir=/tmp", "cannot be set"),
             ("quota-backend-bytes=8Gi", "quota-backend-bytes: must be a whole number"),
             ("election-timeout=1000", "at least 5 times"),
+            ("listen-metrics-urls=x", "must be URLs"),
+            ("cipher-suites=x", "cipher-suites: "),
+            ("auto-compaction-retention=x", "auto-compaction-retention: "),
+            ("max-txn-ops=0", "at least 128"),
             ("log-level=loud", "must be one of"),
         ] {
             let error = Tuning::parse(&[argument.to_owned()], false).unwrap_err();

@@ -18,6 +18,8 @@ pub const VARIABLE: &str = "SKIFF_AGENT_FINGERPRINT";
 const IMPLICIT_FILES: [&str; 2] = ["/etc/skiff", "/etc/resolv.conf"];
 /// Flags that name a directory of configuration files. Other directories hold state.
 const CONFIG_DIRECTORY_KEYS: [&str; 1] = ["config-dir"];
+/// Its directory may be on a share that hangs, which must not keep the agent from starting.
+const STORAGE_FLAG: &str = "--default-local-storage-path";
 /// Variables that only a server uses.
 const SERVER_VARIABLES: [&str; 11] = [
     "SKIFF_CLUSTER_INIT",
@@ -57,12 +59,15 @@ pub fn fingerprint(program: &Path, data_dir: &Path, arguments: &[OsString], deri
     for value in derived {
         hash.add(value);
     }
+    let mut previous = OsStr::new("");
     for argument in arguments {
         hash.add(argument);
         let text = argument.to_string_lossy();
         let (key, path) =
             text.split_once("=/").map_or(("", text.to_string()), |(key, path)| (key, format!("/{path}")));
-        if path.starts_with('/') {
+        let is_storage = key == STORAGE_FLAG || previous == STORAGE_FLAG;
+        previous = argument;
+        if path.starts_with('/') && !is_storage {
             let is_config = CONFIG_DIRECTORY_KEYS.iter().any(|known| key.ends_with(known));
             hash.add_files(Path::new(&path), if is_config { MAX_DEPTH } else { 0 });
         }

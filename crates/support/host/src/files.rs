@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 
 use offload::PathExt;
 use offload::fs::{self, File, Permissions};
-use rustix::fs::{Mode, OFlags, ResolveFlags};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags, StatxFlags};
 use rustix::io::Errno;
 use small_code::StableSort;
 
@@ -323,6 +323,12 @@ pub(crate) fn create_mount_point(file: &rustix::fd::OwnedFd, at: &Path) -> io::R
 /// not hide the rest, so invalid UTF-8 is replaced.
 pub fn read_lossy(path: impl AsRef<Path>) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&fs::read(path)?).into_owned())
+}
+
+/// Reads a file's attributes past the kernel's cache, so that a network file system has to respond.
+pub fn query_server_of(path: &Path) -> io::Result<()> {
+    offload::in_place(|| rustix::fs::statx(CWD, path, AtFlags::STATX_FORCE_SYNC, StatxFlags::MODE))?;
+    Ok(())
 }
 
 /// Sets a file's permissions.

@@ -40,11 +40,17 @@ pub fn diagnose_volume(volume: &PersistentVolume) -> Diagnosis {
     let namespace = claim.namespace.unwrap_or_default();
     let claim = claim.name.unwrap_or_default();
     let phase = status.phase.unwrap_or_else(|| "Pending".to_owned());
+    let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     let cause = match phase.as_str() {
         "Failed" => Some(Cause::new(text!(
             "reclaiming it failed: {}",
             Quoted::new(&status.message.unwrap_or_default())
         ))),
+        "Released" if policy == Some("Delete") => Some(
+            Cause::new(text!("its PVC {}/{} was deleted, and its data is being removed", namespace, claim))
+                .fix("If this lasts, check its provisioner or its node, and the storage behind it.")
+                .note(),
+        ),
         "Released" => Some(
             Cause::new(text!("its PVC {}/{} was deleted, and no other PVC can bind to it", namespace, claim))
                 .fix("Delete it, or remove spec.claimRef to reuse it with its data.")

@@ -38,7 +38,7 @@ impl PathProber {
             let path = path.to_owned();
             small_code::spawn_blocking(move || {
                 let _lock = lock;
-                offload::fs::metadata(path)
+                host::files::query_server_of(&path)
             })
             .await
         };

@@ -25,12 +25,22 @@ pub fn pod_with_volume(name: &str, node: &str, source: &str) -> String {
     )
 }
 
+fn start_server(cluster: &Cluster, flags: &str) {
+    cluster.prepare();
+    cluster.start_skiff("server.log", &format!("{} {flags}", cluster.server_arguments()));
+    cluster.wait_for_server();
+    cluster.wait_for(90, "node skiff-node", ".status.conditions[*].reason", |reasons| {
+        reasons.contains("KubeletReady")
+    });
+}
+
 #[test]
 fn a_share_that_hangs_holds_up_only_its_pods() {
-    let cluster = Cluster::start("hung-share", Form::Server);
+    let cluster = Cluster::machine("hung-share", Form::Server);
     let share = cluster.state().join("share").display().to_string();
     cluster.start_program("share.log", &hung_share_command(&share));
     until(30, "the share is mounted", || cluster.process("^sleep 7001").is_ok());
+    start_server(&cluster, &format!("--default-local-storage-path {share}/volumes"));
 
     let pod = |name: &str, source: &str| pod_with_volume(name, "skiff-node", source);
     let mut manifest = format!(
@@ -73,15 +83,7 @@ fn a_share_that_hangs_holds_up_only_its_pods() {
 #[test]
 fn with_fsyncs_of_three_seconds_an_address_is_announced_and_the_log_says_why_all_is_slow() {
     let cluster = Cluster::machine("slow-disk", Form::Server);
-    cluster.prepare();
-    cluster.start_skiff(
-        "server.log",
-        &format!("{} --load-balancer-pool 172.30.0.200-172.30.0.210", cluster.server_arguments()),
-    );
-    cluster.wait_for_server();
-    cluster.wait_for(90, "node skiff-node", ".status.conditions[*].reason", |reasons| {
-        reasons.contains("KubeletReady")
-    });
+    start_server(&cluster, "--load-balancer-pool 172.30.0.200-172.30.0.210");
 
     let server = cluster.process("skiff server").expect("the server runs");
     cluster.start_program("strace.log", &slow_disk_command(&server));
@@ -109,12 +111,13 @@ fn the_managed_etcd_takes_arguments_and_is_defragmented_before_its_quota() {
     assert_eq!(metric("server_quota_backend_bytes"), 20e6);
 
     let file = cluster.state().join("filler");
-    std::fs::write(&file, "x".repeat(1_000_000)).expect("a file");
-    for number in 0..14 {
+    std::fs::write(&file, "x".repeat(300_000)).expect("a file");
+    // To 70 % of the quota. The pages that etcd has replaced on the way may be reason enough already.
+    let is_defragmented = || metric("disk_backend_defrag_duration_seconds_count") > 0.0;
+    for number in (0..60).take_while(|_| metric("mvcc_db_total_size_in_bytes") < 14e6 && !is_defragmented()) {
         cluster.kubectl(&format!("create configmap filler-{number} --from-file {}", file.display()));
     }
-    assert!(metric("mvcc_db_total_size_in_bytes") > 14e6);
 
     cluster.kubectl("delete --raw /api/v1/namespaces/default/configmaps");
-    until(120, "the database is defragmented", || metric("disk_backend_defrag_duration_seconds_count") > 0.0);
+    until(120, "the database is defragmented", is_defragmented);
 }

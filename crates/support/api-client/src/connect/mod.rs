@@ -272,9 +272,10 @@ pub fn endpoint_with_identity(
     // A connection keeps the certificate of its handshake, so a new certificate needs new connections.
     let current = Mutex::new((identity.version(), connect()?));
     Ok(client_from_fn(move |request| {
-        let mut current = current.lock();
+        // This may read the certificate's files, so it comes before the lock.
         let version = identity.version();
-        if current.0 != version
+        let mut current = current.lock();
+        if current.0 < version
             && let Ok(pool) = connect()
         {
             *current = (version, pool);

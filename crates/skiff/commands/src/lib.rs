@@ -31,6 +31,7 @@ mod start_tests;
 mod tasks;
 mod upgrade;
 mod why;
+mod workers;
 
 use std::pin::Pin;
 use std::process::ExitCode;
@@ -106,14 +107,8 @@ fn build_runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> 
         Command::Runtime(_) | Command::DnsDaemon(_) => 1,
         _ => std::thread::available_parallelism().map_or(2, |cores| cores.get().min(8)),
     };
-    runtime
-        .worker_threads(workers)
-        .on_thread_park(|| {
-            host::memory::release_idle_memory();
-            offload::on_worker_idle();
-        })
-        .enable_all()
-        .build()
+    workers::configure(&mut runtime);
+    runtime.worker_threads(workers).enable_all().build()
 }
 
 fn run(command: Command) -> Result<()> {

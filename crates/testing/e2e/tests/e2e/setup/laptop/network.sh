@@ -35,7 +35,8 @@ assert_isolated() {
   for place in $world 172.30.0.254:3000; do
     refuses "exit code" in_pod wget -q -O - "http://$place/"
   done
-  refuses "exit code" in_pod nslookup -type=a anything.example.
+  # The cluster DNS still has the answer for anything.example in its cache.
+  refuses "exit code" in_pod nslookup -type=a uncached.example.
 }
 
 says "network access is on" cluster create --nodes 1 --image out/images/nginx.tar

@@ -79,6 +79,8 @@ soak: setup-tests release images ## Run the tests with larger counts (see docs/d
 	cargo xtask skiff-image
 	cargo build --workspace --all-targets --profile soak
 	SKIFF_SOAK=20 SKIFF_TEST_FULL=1 SKIFF_BINARY=$(CURDIR)/target/soak/skiff cargo nextest run --workspace --profile soak --cargo-profile soak
+	scripts/bench-churn
+	scripts/checks/systemd-vm/run small_machine
 	SKIFF_FUZZ_SECONDS=60 scripts/fuzz
 
 fuzz: setup ## Fuzz every parser for ten minutes with cargo-fuzz

@@ -17,6 +17,9 @@ from .cluster import figure
 # The application, and what keeps the namespaces alive.
 NOT_COUNTED = {"bash", "sleep", "httpd"}
 SECTOR_BYTES = 512
+WRITTEN_SECTORS_FIELD = 6
+# Each fsync and each commit of the journal causes one or two.
+FLUSHES_FIELD = 15
 
 
 def read_if_alive(file: Path) -> str:
@@ -60,12 +63,17 @@ def cpu_ms() -> float:
 def written_bytes(mount: Path) -> int:
     """What has reached the block device, including the file system's journal."""
     subprocess.run(["sync", "--file-system", mount], check=True)
+    return device_statistic(mount, WRITTEN_SECTORS_FIELD) * SECTOR_BYTES
+
+
+def device_statistic(mount: Path, field: int) -> int:
     device = mount.stat().st_dev
-    return int(Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()[6]) * SECTOR_BYTES
+    return int(Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()[field])
 
 
 def measure(mount: Path, seconds: int) -> None:
     written = written_bytes(mount)
+    flushes = device_statistic(mount, FLUSHES_FIELD)
     cpu = cpu_ms()
     first = switches_by_thread()
     last = dict(first)
@@ -73,6 +81,7 @@ def measure(mount: Path, seconds: int) -> None:
     while (elapsed := time.monotonic() - began) < seconds:
         time.sleep(1)
         last.update(switches_by_thread())
+    figure("disk-flushes", (device_statistic(mount, FLUSHES_FIELD) - flushes) / elapsed * 3600, "1/hour")
     figure("disk-writes", (written_bytes(mount) - written) / elapsed * 3600 / 2**20, "MiB/hour")
     figure("cpu", (cpu_ms() - cpu) / elapsed, "ms/s")
     by_program: Counter[str] = Counter()

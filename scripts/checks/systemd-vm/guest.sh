@@ -333,4 +333,47 @@ power_cut() {
   systemctl poweroff
 }
 
+small_machine() {
+  local deployments=/apis/apps/v1/namespaces/default/deployments daemons pod
+  local progress='.status | "\(.observedGeneration) \(.replicas) \(.updatedReplicas) \(.availableReplicas)"'
+  connect_network
+  step "install"
+  dpkg --install /test/skiff_*.deb >/dev/null
+  install -D --target-directory $data/agent/images /test/busybox.tar
+  skiff install server
+  eventually pgrep --full '^/usr/bin/skiff runtime'
+  daemons=$(daemon_pids)
+
+  step "run ten pods"
+  create $deployments '
+    metadata: {name: web}
+    spec:
+      replicas: 10
+      selector: {matchLabels: {app: web}}
+      template:
+        metadata: {labels: {app: web}}
+        spec:
+          terminationGracePeriodSeconds: 1
+          containers: [{name: web, image: "skiff.local/busybox:1.35", command: [httpd, -f, -h, /etc], readinessProbe: {tcpSocket: {port: 80}}}]'
+  create /api/v1/namespaces/default/services $'metadata: {name: web}\nspec: {selector: {app: web}, ports: [{port: 80}]}'
+  eventually prints "1 10 10 10" field $deployments/web "$progress"
+
+  step "roll them out again"
+  api $deployments/web --request PATCH --header 'Content-Type: application/merge-patch+json' \
+    --data '{"spec": {"template": {"metadata": {"labels": {"version": "2"}}}}}' >/dev/null
+  eventually prints "2 10 10 10" field $deployments/web "$progress"
+  eventually prints 10 field $pods '.items | length'
+
+  step "a pod reaches the Service by name, and nothing was evicted, killed or restarted"
+  pod=$(pgrep --oldest --exact httpd)
+  nsenter --target "$pod" --net --mount --root /bin/wget -q -O /dev/null http://web/hosts
+  prints "" field /api/v1/events '.items[].reason | select(test("Evict|NodeNotReady|BackOff|Insufficient"))'
+  prints "oom_kill 0" grep oom_kill /proc/vmstat
+  prints "$daemons" daemon_pids
+  grep --extended-regexp 'MemTotal|MemAvailable' /proc/meminfo
+
+  pass
+  systemctl poweroff --force --force
+}
+
 "$STAGE"

@@ -130,7 +130,8 @@ fn read(files: StoreFiles) -> Result<Contents, StoreError> {
 fn the_files_of_a_running_store_are_read_at_one_revision() {
     let directory = tempfile::tempdir().expect("a directory");
     let disk = Arc::new(store::FileDisk::new(directory.path()).expect("a disk"));
-    let store = store::EmbeddedStore::open(disk.clone(), small(1)).expect("opened");
+    let options = Options { mode: store::Writer::Thread, ..small(1) };
+    let store = store::EmbeddedStore::open(disk.clone(), options).expect("opened");
     run(async {
         for round in 0..4 {
             let revision = store.current_revision();

@@ -110,9 +110,9 @@ def decode_response(message: bytes) -> Response:
             if record_type == "OPT":
                 code, dnssec_ok = code | ttl >> 24 << 4, bool(ttl & DNSSEC_OK)
                 continue
-            # Skiff caches the upstream server's records, so their TTLs depend on when they were first asked for.
-            if owner == "." or "example" in owner.lower().split("."):
-                ttl = 0
+            # Skiff caches the upstream server's records, so their TTL of 300 s counts down from 30 s.
+            if ttl <= 30 and (owner == "." or "example" in owner.lower().split(".")):
+                ttl = 300
             section.append(Record(owner, record_type, ttl, decode_data(record_type, message, offset - length, offset)))
     return Response(CODES[code], flags, len(message), question, dnssec_ok, sections[0], sections[1], sections[2])
 

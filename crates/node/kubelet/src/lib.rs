@@ -9,7 +9,7 @@
 //! A module imports only from its own layer and those before it:
 //!
 //! 1. Pure rules and formats: `pod`, `podspec`, `lifecycle`, `node_info`, `metrics`, `archive`, `containerd_config`, `cpu_set`.
-//! 2. Foundations: `config`, `paths`, `files`, `filesystems`, `keyed_lock`, `api`, `events`, `runtime`, `network`,
+//! 2. Foundations: `config`, `paths`, `files`, `filesystems`, `keyed_lock`, `hung_paths`, `api`, `events`, `runtime`, `network`,
 //!    `network_gate`, `log_links`, `log_reader`, `tokens`, `numa`, `credentials`, and `worker_registry`, through which managers reach
 //!    pod workers without importing them.
 //! 3. Managers of one resource each: `object_cache`, `pod_certificates`, `images`, `volumes`, `volume_ownership`, `csi`,
@@ -49,6 +49,7 @@ mod filesystems;
 mod host_ports;
 mod host_setup;
 pub mod host_shutdown;
+mod hung_paths;
 mod image_archives;
 mod images;
 pub mod images_command;

@@ -211,6 +211,15 @@ impl Kubelet {
 
     fn start_local_path_volumes(&self, own_node: &Informer<Node>) {
         let node_name = self.config.node_name.clone();
+        let remover = local_path::Remover {
+            context: self.context.clone(),
+            own_node: own_node.clone(),
+            node_name: node_name.clone(),
+            paths: self.config.paths(),
+            events: self.events.clone(),
+            prober: Default::default(),
+        };
+        remover.start();
         self.spawn(local_path::run(self.context.clone(), own_node.clone(), node_name, self.config.paths()));
     }
 

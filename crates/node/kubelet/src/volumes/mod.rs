@@ -6,7 +6,6 @@ mod csi_checks;
 mod empty_dir;
 mod env_files;
 mod host_path;
-mod hung_paths;
 mod images;
 mod local;
 mod mounts;
@@ -102,7 +101,7 @@ pub(crate) struct VolumeManager {
     pub device_mounts: KeyedLock<String>,
     pub csi: Arc<CsiManager>,
     pub projector: Arc<Projector>,
-    pub path_prober: hung_paths::PathProber,
+    pub path_prober: crate::hung_paths::PathProber,
     pub states: states::VolumeStates,
 }
 

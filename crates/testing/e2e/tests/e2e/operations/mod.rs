@@ -15,6 +15,6 @@ pub mod rollouts;
 pub mod rotation;
 pub mod servers;
 pub mod snapshots;
-mod stalls;
+pub mod stalls;
 pub mod what_if;
 pub mod why;

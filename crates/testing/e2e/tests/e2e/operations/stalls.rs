@@ -25,6 +25,22 @@ pub fn pod_with_volume(name: &str, node: &str, source: &str) -> String {
     )
 }
 
+/// A PVC with the name of its class, which is provisioned without a pod.
+fn claim_of_class(class: &str) -> String {
+    format!(
+        "---\n{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: {class}, \
+         annotations: {{volume.kubernetes.io/selected-node: skiff-node}}}}, spec: {{storageClassName: {class}, \
+         accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Mi}}}}}}}}\n"
+    )
+}
+
+pub fn wait_for_explanation(cluster: &Cluster, object: &str, phrase: &str) {
+    let why = format!("{} why {object} --kubeconfig {}", binary().display(), cluster.kubeconfig().display());
+    until(90, &format!("skiff why {object} says {phrase:?}"), || {
+        cluster.try_inside(&why).unwrap_or_else(|text| text).contains(phrase)
+    });
+}
+
 fn start_server(cluster: &Cluster, flags: &str) {
     cluster.prepare();
     cluster.start_skiff("server.log", &format!("{} {flags}", cluster.server_arguments()));
@@ -58,26 +74,34 @@ fn a_share_that_hangs_holds_up_only_its_pods() {
             &format!("hostPath: {{path: {share}/{number}, type: Directory}}"),
         );
     }
+    let disk = cluster.state().join("disk");
+    manifest += &format!(
+        "---\n{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: disk}}, provisioner: rancher.io/local-path, \
+         volumeBindingMode: WaitForFirstConsumer, parameters: {{nodePath: {}}}}}\n",
+        disk.display()
+    );
+    manifest += &(claim_of_class("local-path") + &claim_of_class("disk"));
     cluster.apply(&manifest);
+    let doomed = cluster.wait_for(60, "pvc local-path", ".spec.volumeName", |name| !name.is_empty());
+    cluster.kubectl("delete pvc local-path --timeout=60s");
 
     for name in ["local", "untyped", "typed-49"] {
-        let why =
-            format!("{} why pod/{name} --kubeconfig {}", binary().display(), cluster.kubeconfig().display());
-        until(90, "skiff why names the share", || {
-            cluster.try_inside(&why).unwrap_or_else(|text| text).contains("Wake or repair")
-        });
+        wait_for_explanation(&cluster, &format!("pod/{name}"), "Wake or repair");
     }
+    wait_for_explanation(&cluster, &format!("pv/{doomed}"), "is not responding");
     let agent = cluster.process("skiff agent").expect("the agent runs");
     let waiting = cluster.inside(&format!("grep -sl '^State:.D' /proc/{agent}/task/*/status | wc -l"));
     assert!((1..25).contains(&waiting.parse::<usize>().expect("a count")), "{waiting} threads wait");
 
-    cluster.apply(&pod("unrelated", "hostPath: {path: /etc, type: Directory}"));
+    cluster.apply(&pod("unrelated", "persistentVolumeClaim: {claimName: disk}"));
     cluster.kubectl("wait --for=condition=Ready pod/unrelated --timeout=90s");
-    cluster.kubectl("delete pod typed-0 --grace-period 1 --timeout=60s");
+    cluster.kubectl("delete pod/typed-0 pod/unrelated pvc/disk --grace-period 1 --timeout=60s");
+    until(60, "the other volume is removed", || std::fs::read_dir(&disk).expect("a directory").count() == 0);
 
     cluster.inside(&format!("umount --lazy --no-canonicalize {share}"));
     cluster.kill_nine("^sleep 7001");
     cluster.kubectl("wait --for=condition=Ready pod/local pod/untyped --timeout=120s");
+    until(60, "the volume on the share is removed", || !cluster.kubectl("get pv").contains(&doomed));
 }
 
 #[test]

@@ -3,6 +3,8 @@
 //!
 //! The provisioner (`pod_rules::local_path`) decides where a volume is and when it is deleted.
 
+mod removal;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -13,33 +15,18 @@ use api_machinery::VERSION;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use kube::api::{Patch, PatchParams};
 use offload::PathExt;
-use pod_rules::local_path::{self, DIRECTORY, LOCAL_VOLUMES, Removal, removal_key};
+use pod_rules::local_path::{self, DIRECTORY, LOCAL_VOLUMES};
 use pod_rules::volumes::annotation;
 use serde_json::json;
 use tokio::sync::watch;
 use transport::retry::Backoff;
 
+pub(crate) use self::removal::Remover;
 use crate::paths::Paths;
 
 const RETRY: Backoff = Backoff::from_millis(500, 10_000);
 
-#[derive(Debug, thiserror::Error)]
-enum Error {
-    #[error("failed to update the Node's annotations: {0}")]
-    Api(#[from] kube::Error),
-    #[error("failed to remove the directory of a deleted PersistentVolume: {0}")]
-    Directory(#[from] io::Error),
-    #[error("failed to record the storage directory: {0}")]
-    Record(io::Error),
-    #[error("keeping the directory of PersistentVolume {0}, which cannot be read: {1}")]
-    Unconfirmed(String, kube::Error),
-    #[error(
-        "keeping the directory of PersistentVolume {0}: it is not released from this node with the policy Delete"
-    )]
-    NotReleased(String),
-}
-
-/// Runs until shutdown. `own_node` watches this Node.
+/// Keeps the Node's annotations up to date until shutdown. `own_node` watches this Node.
 pub(crate) async fn run(context: Context, own_node: Informer<Node>, name: String, paths: Paths) {
     let (node_changed, mut changed) = watch::channel(());
     own_node.on_change(move |_: Change<'_, Node>| node_changed.send_replace(()));
@@ -47,81 +34,37 @@ pub(crate) async fn run(context: Context, own_node: Informer<Node>, name: String
     let mut backoff = RETRY;
     loop {
         changed.mark_unchanged();
-        let node = own_node.get(&key);
-        let result = match &node {
-            Some(node) => reconcile_node(&context, node, &paths).await,
-            None => Ok(()),
-        };
-        if let Err(error) = result {
-            tracing::warn!(%error, "failed to reconcile local-path volumes; retrying");
-            // A new request does not wait for the backoff of one that keeps failing.
-            tokio::select! {
-                () = backoff.wait() => {}
-                Ok(()) = changed.changed() => {}
-            }
+        if let Some(node) = own_node.get(&key)
+            && let Err(error) = publish_directory(&context, &node, &paths).await
+        {
+            tracing::warn!(%error, "failed to publish the directory of local-path volumes; retrying");
+            backoff.wait().await;
         } else if changed.changed().await.is_err() {
             return;
         }
     }
 }
 
-async fn reconcile_node(context: &Context, node: &Node, paths: &Paths) -> Result<(), Error> {
+async fn publish_directory(context: &Context, node: &Node, paths: &Paths) -> anyhow::Result<()> {
     let mut updates: BTreeMap<String, String> = BTreeMap::new();
     let current = paths.storage_dir().to_string_lossy().into_owned();
     if local_path::directory(node) != Some(current.as_str()) {
-        record_storage_dir(paths).map_err(Error::Record)?;
+        record_storage_dir(paths)?;
         updates.insert(DIRECTORY.to_owned(), current);
     }
     if annotation(&node.metadata, LOCAL_VOLUMES) != Some(VERSION) {
         updates.insert(LOCAL_VOLUMES.to_owned(), VERSION.to_owned());
     }
+    if updates.is_empty() {
+        return Ok(());
+    }
 
     let name = node.metadata.name.as_deref().unwrap_or_default();
-    let requested = local_path::removals(node).filter(|(_, removal)| *removal == Removal::Wanted);
-    let volumes: Vec<String> = requested.map(|(volume, _)| volume.to_owned()).collect();
-    // A volume that cannot be removed does not hold up the others.
-    let mut outcome = Ok(());
-    for volume in volumes {
-        let key = removal_key(&volume);
-        match remove_if_released(context, name, paths, volume).await {
-            Ok(()) => {
-                updates.insert(key, Removal::Done.as_str().to_owned());
-            }
-            Err(error) => outcome = Err(error),
-        }
-    }
-
-    if updates.is_empty() {
-        return outcome;
-    }
     let patch = json!({"metadata": {"uid": node.metadata.uid, "annotations": updates}});
-    let api: Api<Node> = Api::all(context.client.clone());
-    api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
-    outcome
-}
-
-/// Removes a volume's directory, provided that its PersistentVolume confirms the request in the Node's annotation.
-async fn remove_if_released(
-    context: &Context,
-    node: &str,
-    paths: &Paths,
-    volume: String,
-) -> Result<(), Error> {
-    // A missing PV confirms nothing: the files of a retained volume outlive it.
-    match Api::<PersistentVolume>::all(context.client.clone()).get(&volume).await {
-        Ok(stored) if local_path::awaits_removal_from(&stored, node) => {}
-        Ok(_) => return Err(Error::NotReleased(volume)),
-        Err(error) => return Err(Error::Unconfirmed(volume, error)),
-    }
-
-    let paths = paths.clone();
-    let removal = move || {
-        for directory in paths.all_storage_dirs() {
-            remove_volume_directory(&directory, &volume)?;
-        }
-        remove_from_node_path(&paths, &volume)
-    };
-    Ok(small_code::spawn_blocking(removal).await.map_err(io::Error::other)??)
+    Api::<Node>::all(context.client.clone())
+        .patch(name, &PatchParams::default(), &Patch::Merge(patch))
+        .await?;
+    Ok(())
 }
 
 /// Records a configured storage directory, so that its volumes are still removed after the setting has changed.
@@ -167,41 +110,11 @@ pub(crate) fn create_directory(paths: &Paths, volume: &PersistentVolume, path: &
     host::files::create_dir(path, 0o777)
 }
 
-/// Removes the directory that this node created for the volume in a `nodePath`, and then its record.
-fn remove_from_node_path(paths: &Paths, volume: &str) -> io::Result<()> {
-    for link in crate::files::list(&paths.node_path_links())? {
-        let name = link.file_name().unwrap_or_default().to_string_lossy();
-        if local_path::is_directory_of(&name, volume) {
-            let directory = offload::fs::read_link(&link)?;
-            host::remove::remove_tree(&directory)?;
-            offload::fs::remove_file(&link)?;
-            tracing::info!(directory = %directory.display(), "removed the directory of a deleted PersistentVolume");
-        }
-    }
-    Ok(())
-}
-
-/// Removes the directory of this volume and nothing else.
-fn remove_volume_directory(directory: &Path, volume: &str) -> io::Result<()> {
-    let entries = match offload::fs::read_dir(directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries?,
-    };
-    for entry in entries {
-        let entry = entry?;
-        let name = entry.file_name();
-        if name.to_str().is_some_and(|name| local_path::is_directory_of(name, volume)) {
-            host::remove::remove_tree(&entry.path())?;
-            tracing::info!(directory = %entry.path().display(), "removed the directory of a deleted PersistentVolume");
-        }
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use pod_rules::volumes;
 
+    use super::removal::{remove_from_node_path, remove_volume_directory};
     use super::*;
 
     #[test]

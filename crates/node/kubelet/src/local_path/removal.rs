@@ -1,0 +1,157 @@
+//! Removes the directories of deleted volumes. The provisioner asks for that in an annotation of the Node, which also gets
+//! the confirmation.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, ensure};
+use api_client::controller::{self, Next};
+use api_client::events::{EventType, reference};
+use api_client::informer::{Change, Informer};
+use api_client::workqueue::WorkQueue;
+use api_client::{Api, Context, ObjectKey};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use kube::api::{Patch, PatchParams};
+use pod_rules::local_path::{self, Removal, removal_key};
+use serde_json::json;
+
+use crate::events::EventRecorder;
+use crate::hung_paths::PathProber;
+use crate::paths::Paths;
+
+/// Several, so that a large volume or a share that hangs does not hold up the others.
+const WORKERS: usize = 4;
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
+
+pub(crate) struct Remover {
+    pub context: Context,
+    pub own_node: Informer<Node>,
+    pub node_name: String,
+    pub paths: Paths,
+    pub events: EventRecorder,
+    pub prober: PathProber,
+}
+
+impl Remover {
+    /// Starts workers that run until shutdown.
+    pub fn start(self) {
+        let queue = WorkQueue::with_max_backoff(MAX_BACKOFF);
+        let requests = queue.clone();
+        self.own_node.on_change(move |change: Change<'_, Node>| {
+            for volume in requested_volumes(change.latest()) {
+                requests.add(ObjectKey::new("", volume));
+            }
+        });
+
+        let Context { tasks, shutdown, .. } = self.context.clone();
+        let remover = Arc::new(self);
+        controller::run(&tasks, shutdown, "local-path-removal", queue, WORKERS, move |key| {
+            let remover = remover.clone();
+            async move {
+                let removal = remover.context.shutdown.run_until_cancelled(remover.reconcile(&key.name));
+                removal.await.transpose().map(|_| Next::Done)
+            }
+        });
+    }
+
+    async fn reconcile(&self, name: &str) -> Result<()> {
+        let Some(node) = self.own_node.get(&ObjectKey::new("", &self.node_name)) else { return Ok(()) };
+        if !requested_volumes(&node).any(|requested| requested == name) {
+            return Ok(());
+        }
+
+        // The PV must confirm the request. A missing one does not, since the files of a retained volume outlive it.
+        let client = &self.context.client;
+        let volume = Api::<PersistentVolume>::all(client.clone()).get(name).await.map_err(|error| {
+            anyhow!("keeping the directory of PersistentVolume {name}, which cannot be read: {error}")
+        })?;
+        ensure!(
+            local_path::awaits_removal_from(&volume, &self.node_name),
+            "keeping the directory of PersistentVolume {name}: it is not released from this node with the policy Delete"
+        );
+
+        if let Err(error) = self.remove_directory(name.to_owned(), &volume).await {
+            let note = format!("Failed to remove the directory on node {}: {error}", self.node_name);
+            self.events.object_event(&reference(&volume), EventType::Warning, "VolumeFailedDelete", &note);
+            return Err(error);
+        }
+
+        let annotations = json!({removal_key(name): Removal::Done.as_str()});
+        let patch = json!({"metadata": {"uid": node.metadata.uid, "annotations": annotations}});
+        Api::<Node>::all(client.clone())
+            .patch(&self.node_name, &PatchParams::default(), &Patch::Merge(patch))
+            .await?;
+        Ok(())
+    }
+
+    async fn remove_directory(&self, name: String, volume: &PersistentVolume) -> Result<()> {
+        let path = path_of(volume).unwrap_or(Path::new(""));
+        let storage_dirs = self.storage_dirs_to_search(path);
+        self.prober.check_responds(path.parent().unwrap_or(path)).await?;
+        for directory in &storage_dirs {
+            self.prober.check_responds(directory).await?;
+        }
+
+        let paths = self.paths.clone();
+        let removal = move || {
+            for directory in storage_dirs {
+                remove_volume_directory(&directory, &name)?;
+            }
+            remove_from_node_path(&paths, &name)
+        };
+        Ok(small_code::spawn_blocking(removal).await??)
+    }
+
+    /// Only those that can hold the volume at `path`, since another one may hang.
+    fn storage_dirs_to_search(&self, path: &Path) -> Vec<PathBuf> {
+        let all = self.paths.all_storage_dirs();
+        if let Some(parent) = all.iter().find(|directory| Some(directory.as_path()) == path.parent()) {
+            return vec![parent.clone()];
+        }
+        // A PV may also name a storage directory by another path, such as a symlink.
+        if self.paths.is_node_path_volume(path) { Vec::new() } else { all }
+    }
+}
+
+fn requested_volumes(node: &Node) -> impl Iterator<Item = &str> {
+    local_path::removals(node).filter(|(_, removal)| *removal == Removal::Wanted).map(|(volume, _)| volume)
+}
+
+fn path_of(volume: &PersistentVolume) -> Option<&Path> {
+    let spec = volume.spec.as_ref()?;
+    let local = spec.local.as_ref().map(|source| &source.path);
+    local.or(spec.host_path.as_ref().map(|source| &source.path)).map(Path::new)
+}
+
+/// Removes the directory that this node created for the volume in a `nodePath`, and then its record.
+pub(super) fn remove_from_node_path(paths: &Paths, volume: &str) -> io::Result<()> {
+    for link in crate::files::list(&paths.node_path_links())? {
+        let name = link.file_name().unwrap_or_default().to_string_lossy();
+        if local_path::is_directory_of(&name, volume) {
+            let directory = offload::fs::read_link(&link)?;
+            host::remove::remove_tree(&directory)?;
+            offload::fs::remove_file(&link)?;
+            tracing::info!(directory = %directory.display(), "removed the directory of a deleted PersistentVolume");
+        }
+    }
+    Ok(())
+}
+
+/// Removes the directory of this volume and nothing else.
+pub(super) fn remove_volume_directory(directory: &Path, volume: &str) -> io::Result<()> {
+    let entries = match offload::fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        let name = entry.file_name();
+        if name.to_str().is_some_and(|name| local_path::is_directory_of(name, volume)) {
+            host::remove::remove_tree(&entry.path())?;
+            tracing::info!(directory = %entry.path().display(), "removed the directory of a deleted PersistentVolume");
+        }
+    }
+    Ok(())
+}

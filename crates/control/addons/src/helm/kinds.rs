@@ -15,7 +15,8 @@ use crate::api::{Metadata, ObjectClient};
 use crate::crds::{self, CRDS};
 
 /// Marks the Lease of an API server that has the admission check.
-const ADMISSION_ANNOTATION: &str = "skiff.dev/helm-admission";
+pub(super) const ADMISSION_ANNOTATION: &str = "skiff.dev/helm-admission";
+pub(super) const API_SERVER_SELECTOR: &str = "apiserver.kubernetes.io/identity=kube-apiserver";
 pub(super) const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 /// The Lease of a stock API server outlives it.
 const MAX_LEASE_AGE: SignedDuration = SignedDuration::from_mins(5);
@@ -78,7 +79,7 @@ pub(super) async fn install(
         }
     }
 
-    let servers = client.list(LEASES, "apiserver.kubernetes.io/identity=kube-apiserver").await?;
+    let servers = client.list(LEASES, API_SERVER_SELECTOR).await?;
     if servers.iter().any(|lease| is_unguarded_server(lease, clock.now())) {
         return Ok(Availability::UnguardedServer);
     }

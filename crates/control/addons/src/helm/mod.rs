@@ -39,6 +39,7 @@ use crate::api::ObjectClient;
 /// The name of the controller's Lease, field manager and events.
 pub const NAME: &str = "skiff-helm-controller";
 const WORKERS: usize = 2;
+/// The shortest time between checks, which also slows a fight with another writer of the CRDs.
 const CRD_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The API server takes a moment to serve a CRD that was just written.
 const SERVING_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -85,8 +86,11 @@ async fn follow_crds(context: &Context, config: Config) {
     let mut applied_versions = Default::default();
     let mut known = None;
     let mut workers = context.shutdown.child_token();
+    let prerequisites_changed = watches::prerequisites(context);
     loop {
-        match kinds::install(&client, &context.clock, &mut applied_versions).await {
+        let outcome = kinds::install(&client, &context.clock, &mut applied_versions).await;
+        let is_running = matches!(outcome, Ok(Availability::Ours));
+        match outcome {
             Ok(availability) if known == Some(availability) => {}
             Ok(availability) => {
                 known = Some(availability);
@@ -104,7 +108,12 @@ async fn follow_crds(context: &Context, config: Config) {
                 tracing::warn!(error = format!("{error:#}"), "failed to install the Helm CRDs; retrying")
             }
         }
+
+        // An obstacle can end without an event, as when a Lease grows old.
         tokio::time::sleep(CRD_CHECK_INTERVAL).await;
+        if is_running {
+            prerequisites_changed.notified().await;
+        }
     }
 }
 

@@ -1,4 +1,6 @@
-//! Queues a HelmChart when it, its HelmChartConfig or its Job changes.
+//! Queues a HelmChart when it, its HelmChartConfig or its Job changes, and watches what the controller needs in order to run.
+
+use std::sync::Arc;
 
 use api_client::informer::{Change, Informer, Selection};
 use api_client::metadata_api::MetadataApi;
@@ -6,10 +8,13 @@ use api_client::workqueue::WorkQueue;
 use api_client::{Context, ObjectKey};
 use api_machinery::names;
 use kube::core::{ApiResource, DynamicObject, ObjectMeta, PartialObjectMeta};
-use pod_rules::helm::{CHART_KEY, SYSTEM_NAMESPACE};
+use pod_rules::helm::{CHART_KEY, CRD_LABEL, SYSTEM_NAMESPACE};
+use pod_rules::volumes::annotation;
 use small_code::SpawnBoxed;
+use tokio::sync::Notify;
 
 use super::chart::{API_VERSION, CHARTS, CONFIGS, id_of};
+use super::kinds::{ADMISSION_ANNOTATION, API_SERVER_SELECTOR};
 
 type Watched = PartialObjectMeta<DynamicObject>;
 
@@ -44,6 +49,27 @@ pub(super) fn start(context: &Context, queue: &WorkQueue<ObjectKey>) {
             jobs.list().iter().filter_map(|job| chart_of_job(&job.metadata)).for_each(|key| queue.add(key));
         }
     });
+}
+
+/// Notifies when one of Skiff's CRDs changes, or an API server without the admission check shows itself.
+pub(super) fn prerequisites(context: &Context) -> Arc<Notify> {
+    let changed = Arc::new(Notify::new());
+
+    let crds = watch(context, "apiextensions.k8s.io/v1", "customresourcedefinitions", Some(CRD_LABEL));
+    let crd_changed = changed.clone();
+    crds.on_change(move |_| crd_changed.notify_one());
+
+    let servers = watch(context, "coordination.k8s.io/v1", "leases", Some(API_SERVER_SELECTOR));
+    let server_found = changed.clone();
+    servers.on_change(move |change| {
+        let lease = &change.latest().metadata;
+        if lease.namespace.as_deref() == Some(SYSTEM_NAMESPACE)
+            && annotation(lease, ADMISSION_ANNOTATION).is_none()
+        {
+            server_found.notify_one();
+        }
+    });
+    changed
 }
 
 /// The controller's own reports must not wake it: an error whose text differs each time would become a busy loop.

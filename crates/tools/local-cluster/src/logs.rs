@@ -31,3 +31,32 @@ fn log_files(layout: &Layout) -> Result<Vec<PathBuf>> {
     }
     Ok(logs)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_logs_of_the_switch_and_the_nodes_are_rotated() {
+        let root = tempfile::tempdir().expect("a directory");
+        let fixture = Layout::new(concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures").as_ref(), "format-2")
+            .expect("a name");
+        let layout = Layout::new(root.path(), "dev").expect("a name");
+        std::fs::create_dir_all(layout.data_dir("node-3")).expect("created");
+        layout.save(&fixture.description().expect("readable")).expect("saved");
+
+        let logs = [layout.directory.join("switch.log"), layout.data_dir("node-3").join("skiff.log")];
+        for log in &logs {
+            std::fs::File::create(log)
+                .expect("created")
+                .set_len(host::daemon_log::MAX_BYTES + 1)
+                .expect("grown");
+        }
+
+        let are_empty = async || logs.iter().all(|log| std::fs::metadata(log).expect("a log").len() == 0);
+        tokio::select! {
+            never = keep_rotating(&layout) => match never {},
+            () = test_support::wait_until("the logs are rotated", are_empty) => {}
+        }
+    }
+}

@@ -176,4 +176,20 @@ mod tests {
         assert_eq!(pulled.access("r.example/a:1", "old"), Access::Everybody);
         assert_eq!(pulled.access("r.example/a:1", "new"), holders(&[]));
     }
+
+    #[test]
+    fn a_token_for_each_pull_does_not_grow_the_record() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let pulled = PullRecords::open(directory.path().join("pulled")).expect("sound");
+        let here = [image("i", &["r.example/a:1"])];
+        for job in (0..MAX_HOLDERS + 5).rev() {
+            pulled.record_success("r.example/a:1", &here[0], Some(job.to_string()), &here).expect("written");
+        }
+
+        let Access::Holders(holders) = pulled.access("r.example/a:1", "i") else {
+            panic!("the image is open")
+        };
+        assert_eq!(holders.len(), MAX_HOLDERS);
+        assert!(holders.contains("0"), "the latest is kept");
+    }
 }

@@ -38,3 +38,23 @@ fn a_docker_archive_is_imported_through_a_fifo() {
         assert!(names[0].contains("/import-20") && names[0].ends_with(":v1"), "{names:?}");
     });
 }
+
+#[test]
+fn an_image_with_too_many_names_loses_the_oldest() {
+    isolated(async {
+        let image = Image::new(&[]);
+        let tags: Vec<String> = (0..4096).map(|commit| format!("app:{commit}")).collect();
+        let manifest = json!([{"Config": "a.json", "RepoTags": tags, "Layers": null}]);
+        let archive =
+            [tar_file("a.json", image.config.to_string()), tar_file("manifest.json", manifest.to_string())];
+        std::fs::write("saved.tar", archive.concat()).unwrap();
+        let store = open_store();
+        import_file(&store, "saved.tar").await.unwrap();
+
+        image.import(&store, "docker.io/library/app:next").await.unwrap();
+        assert_eq!(
+            ["app:0", "app:4095", "app:next"].map(|name| store.acquire(name).is_ok()),
+            [false, true, true]
+        );
+    });
+}

@@ -52,9 +52,7 @@ fn control_plane(name: &str, arguments: &str) -> Cluster {
     cluster
 }
 
-/// The node, and a pod on it that says hello.
-fn node(cluster: &Cluster) -> Neighbour<'_> {
-    let machine = Neighbour::connect(cluster, NAME, ADDRESS);
+fn start_agent(cluster: &Cluster, machine: &Neighbour<'_>) {
     let agent = format!(
         "agent --server https://{NODE}:6443 --token-file {} --data-dir {} --node-name {NAME} --node-ip {ADDRESS} --cgroup-root {}",
         cluster.data().join("server/node-token").display(),
@@ -62,6 +60,12 @@ fn node(cluster: &Cluster) -> Neighbour<'_> {
         machine.cgroup(),
     );
     machine.start(&[("agent.log", agent)]);
+}
+
+/// The node, and a pod on it that says hello.
+fn node(cluster: &Cluster) -> Neighbour<'_> {
+    let machine = Neighbour::connect(cluster, NAME, ADDRESS);
+    start_agent(cluster, &machine);
     cluster.kubectl(&format!("wait --for=create node/{NAME} --timeout=60s"));
     cluster.kubectl(&format!("wait --for=condition=Ready node/{NAME} --timeout=60s"));
     cluster.kubectl("wait --for=create serviceaccount/default --timeout=30s");
@@ -177,4 +181,13 @@ fn certificates_are_renewed_while_the_node_runs() {
     cluster.kubectl("run later --image=skiff.local/busybox:1.35 -- sleep 1000");
     cluster.kubectl("wait --for=condition=Ready pod/later --timeout=60s");
     assert_eq!(cluster.process("skiff agent").as_ref(), Ok(&agent), "nothing was started again");
+
+    // The certificate expires while the machine is off, and before its Node turns NotReady.
+    machine.switch_off();
+    until(60, "the certificate has expired", || {
+        cluster.try_inside(&format!("openssl x509 -in {} -noout -checkend 0", files[0].display())).is_err()
+    });
+    let renewed = cluster.kubectl(&lease);
+    start_agent(&cluster, &machine);
+    until(180, "the node has joined again", || cluster.kubectl(&lease) != renewed);
 }

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use crate::harness::machine::{Cluster, Form, NODE, binary, until};
 use crate::harness::neighbour::Neighbour;
+use crate::operations::stalls::pod_with_volume;
 use crate::stock::mixed::with_stock_api_server;
 
 struct Load {
@@ -151,4 +152,24 @@ fn with_250_pods_on_the_stock_api_server() {
         "create clusterrolebinding kubelet-client --clusterrole=system:kubelet-api-admin --user=kube-apiserver-kubelet-client",
     );
     stays_healthy(&cluster, "skiff-node", &FULL);
+}
+
+#[test]
+fn a_finished_pod_holds_no_watch() {
+    let cluster = Cluster::start("finished-pod", Form::Server);
+    let watches = || -> f64 {
+        let metrics = cluster.kubectl("get --raw /metrics");
+        let series = metrics.lines().filter(|line| {
+            line.starts_with("apiserver_longrunning_requests") && line.contains("\"secrets\"")
+        });
+        series.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum()
+    };
+    cluster.kubectl("create secret generic settings --from-literal key=value");
+    cluster.apply(&pod_with_volume("job", "skiff-node", "secret: {secretName: settings}"));
+    cluster.kubectl("wait --for=condition=Ready pod/job --timeout=90s");
+    let while_running = watches();
+
+    cluster.kubectl(r#"patch pod job -p '{"spec": {"activeDeadlineSeconds": 1}}'"#);
+    cluster.wait_for(60, "pod job", ".status.phase", |phase| phase == "Failed");
+    until(60, "the Secret's watch has ended", || watches() < while_running);
 }

@@ -12,21 +12,21 @@ pub fn configure(runtime: &mut Builder) {
     runtime.thread_keep_alive(IDLE_THREAD_LIFETIME);
     runtime.on_thread_park(|| {
         host::memory::release_idle_memory();
-        offload::on_worker_idle();
+        offload::renew_wait_budget();
     });
-    count_as_idle_between_tasks(runtime);
+    renew_budget_between_tasks(runtime);
 }
 
 /// A busy worker never parks. Once out of time for blocking calls, it would move to a new thread for each of them, and
 /// every thread has a heap of its own.
 #[cfg(tokio_unstable)]
-fn count_as_idle_between_tasks(runtime: &mut Builder) {
-    runtime.on_before_task_poll(|_| offload::on_worker_idle());
+fn renew_budget_between_tasks(runtime: &mut Builder) {
+    runtime.on_before_task_poll(|_| offload::renew_wait_budget());
 }
 
 /// `cargo install` builds without that hook, so its binary takes more memory while the CPUs are saturated.
 #[cfg(not(tokio_unstable))]
-fn count_as_idle_between_tasks(_: &mut Builder) {}
+fn renew_budget_between_tasks(_: &mut Builder) {}
 
 #[cfg(test)]
 mod tests {

@@ -13,7 +13,7 @@ use rayon_core::{ThreadPool, ThreadPoolBuilder};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Instant;
 
-/// How long a worker waits for its helper in all, from one idle moment to the next.
+/// How long a worker waits for its helper in all, until [`renew_wait_budget`] is called again.
 const MAX_WAIT: Duration = Duration::from_millis(100);
 
 thread_local! {
@@ -26,8 +26,8 @@ thread_local! {
         ThreadPoolBuilder::new().num_threads(1).thread_name(|_| "offload".to_owned()).build().ok();
 }
 
-/// For a runtime's `on_thread_park`. In a runtime without it, every call moves the worker.
-pub fn on_worker_idle() {
+/// For a runtime's workers to call between tasks. In a runtime without it, every call moves the worker.
+pub fn renew_wait_budget() {
     WAIT_LEFT.set(MAX_WAIT);
 }
 

@@ -18,7 +18,7 @@ fn the_only_worker_goes_on_while_tasks_wait_for_a_file_or_its_lock() {
     rustix::fs::mkfifoat(CWD, &pipe, Mode::RWXU).unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
-        .on_thread_park(crate::on_worker_idle)
+        .on_thread_park(crate::renew_wait_budget)
         .build()
         .unwrap();
     let contents = Arc::new(IoMutex::new(None));

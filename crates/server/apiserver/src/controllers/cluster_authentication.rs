@@ -24,6 +24,8 @@ const NAME: &str = "extension-apiserver-authentication";
 const PATH: &str = "/api/v1/namespaces/kube-system/configmaps";
 /// Backoff after a failed write.
 const RETRY_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
+/// The pause after removing CAs, which slows the exchange with a server that still trusts them.
+const REMOVAL_BACKOFF: Backoff = Backoff::from_millis(500, 30_000);
 
 /// Keeps this server's settings in the ConfigMap.
 pub async fn run(
@@ -41,21 +43,24 @@ pub async fn run(
     }
 }
 
-/// The `retired` CAs are removed only once, since a server that is a step behind adds them again.
-async fn publish(context: &ControllerContext, own: Authentication, mut retired: String) {
+/// The `retired` CAs are removed whenever they appear. A server that is a stage behind adds them again, and its last write
+/// can arrive after it has caught up.
+async fn publish(context: &ControllerContext, own: Authentication, retired: String) {
     let Some(cache) = context.cache.by_name("", "configmaps") else { return };
     let mut backoff = RETRY_BACKOFF;
+    let mut removal_backoff = REMOVAL_BACKOFF;
     loop {
         let (found, mut changes) = cache.list_and_subscribe(&Selection::one(NAMESPACE, NAME));
         let found = found.first().and_then(|found| found.value());
         let published = found.as_deref().and_then(|found| found["data"].as_object());
         let pruned = published.and_then(|published| without_retired_cas(published, &retired));
-        let Some(data) = merge_settings(pruned.as_ref().or(published), &own, context.clock.now()).or(pruned)
-        else {
-            retired.clear();
+        let removes_cas = pruned.is_some();
+        let wanted = merge_settings(pruned.as_ref().or(published), &own, context.clock.now()).or(pruned);
+        let Some(data) = wanted.filter(|wanted| Some(wanted) != published) else {
             changes.wait().await;
             continue;
         };
+
         let request = match found {
             Some(found) => {
                 let mut found = Arc::unwrap_or_clone(found);
@@ -71,8 +76,10 @@ async fn publish(context: &ControllerContext, own: Authentication, mut retired: 
         };
         match context.client.request::<Value>(request).await {
             Ok(written) => {
-                retired.clear();
-                tracing::debug!(revision = meta::resource_version(&written), "{NAME} was written")
+                tracing::debug!(revision = meta::resource_version(&written), "{NAME} was written");
+                if removes_cas {
+                    removal_backoff.wait().await;
+                }
             }
             // Another server was faster, or the stored object is unreadable.
             Err(kube::Error::Api(status)) if status.code == StatusCode::CONFLICT.as_u16() => {

@@ -2,6 +2,7 @@
 
 mod allocation;
 mod bad_inputs;
+mod cluster_authentication;
 mod concurrency;
 mod definitions;
 mod etcd;

@@ -232,13 +232,15 @@ fn decode_value(
             None => "0".into(),
         },
         Kind::IntOrString => decode_int_or_string(wire.bytes()?)?,
-        Kind::Any if let Some(union) = Union::of(schema) => read_union(union, wire.bytes()?, state.deeper())?,
-        // A struct without fields.
-        Kind::Any if schema.decoded_as().is_some() => json!({}),
-        // Free-form JSON travels as bytes in a message of its own.
-        Kind::Any => match first_field(wire.bytes()?)? {
-            Some(raw) => decode::json(raw.bytes()?, None)?.value,
-            None => return Ok(None),
+        Kind::Any => match Union::of(schema) {
+            Some(union) => read_union(union, wire.bytes()?, state.deeper())?,
+            // A struct without fields.
+            None if schema.decoded_as().is_some() => json!({}),
+            // Free-form JSON travels as bytes in a message of its own.
+            None => match first_field(wire.bytes()?)? {
+                Some(raw) => decode::json(raw.bytes()?, None)?.value,
+                None => return Ok(None),
+            },
         },
         Kind::Object(_) => {
             let name = tags::definition(schema).ok_or(ProtobufError::UnnamedMessage)?;

@@ -249,8 +249,7 @@ impl Correlator {
         // The random part separates events of several components in one millisecond.
         let stamp = record.at.as_millisecond().unsigned_abs() << 20 | entropy.below(1 << 20);
         self.stamp = stamp.max(self.stamp + 1);
-        all.reserve_exact(1);
-        *all.push_mut(Series {
+        let series = Series {
             note,
             stamp: self.stamp,
             count: 1,
@@ -258,7 +257,10 @@ impl Correlator {
             last: record.at,
             writes_left: SPAM_BURST - 1,
             is_spam: false,
-        })
+        };
+        all.reserve_exact(1);
+        all.push(series);
+        series
     }
 
     fn forget_oldest(&mut self) {

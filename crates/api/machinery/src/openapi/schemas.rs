@@ -135,9 +135,9 @@ impl<'a> DefinitionIndex<'a> {
     }
 
     fn definition(&self, name: &str, style: OpenApiVersion, referenced: &mut BTreeSet<String>) -> Value {
-        let lookup = (self.definitions.get(name), self.lists.get(name));
+        let lookup = (self.custom_resources.get(name), self.definitions.get(name), self.lists.get(name));
         let mut schema = match lookup {
-            _ if let Some((resource, defined)) = self.custom_resources.get(name) => {
+            (Some((resource, defined)), _, _) => {
                 let mut schema = defined
                     .openapi(style == OpenApiVersion::V2, &mut |name| reference(name, style, referenced));
                 self.describe_resources(&mut schema, true, style);
@@ -147,12 +147,12 @@ impl<'a> DefinitionIndex<'a> {
                 }
                 schema
             }
-            (Some(found), _) => {
+            (None, Some(found), _) => {
                 let mut writer = Writer { index: self, found, style, referenced };
                 writer.schema(found.node, true)
             }
-            (None, Some((item, _))) => self.list_schema(item, style, referenced),
-            (None, None) => json!({"type": "object"}),
+            (None, None, Some((item, _))) => self.list_schema(item, style, referenced),
+            (None, None, None) => json!({"type": "object"}),
         };
         let mut kinds = self.kinds.get(name).cloned().unwrap_or_default();
         kinds.extend(self.lists.get(name).map(|(_, kind)| kind.clone()));

@@ -12,7 +12,7 @@ use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use bytes::Bytes;
 use cloud::aws::credentials::CredentialChain;
-use cloud::aws::session::Session;
+use cloud::aws::session::{Session, dns_suffix};
 use cloud::aws::sign::{Credentials, Scope, sign};
 use cloud::aws::{AwsConfig, checksum, profile, xml};
 use cloud::environment::Environment;
@@ -84,11 +84,12 @@ impl Bucket {
         );
         ensure!(!flags.etcd_s3_timeout.is_zero(), "--etcd-s3-timeout: must be positive");
         let (scheme, mut host) = parse_endpoint(flags)?;
+        let domain = dns_suffix(&region);
         if host == AWS_ENDPOINT {
-            host = format!("s3.{region}.amazonaws.com");
+            host = format!("s3.{region}.{domain}");
         }
         let is_in_host = match flags.etcd_s3_bucket_lookup_type {
-            BucketLookup::Auto => host.ends_with(".amazonaws.com") && !bucket.contains('.'),
+            BucketLookup::Auto => host.ends_with(&format!(".{domain}")) && !bucket.contains('.'),
             lookup => lookup == BucketLookup::Dns,
         };
         let tls = if scheme == "http" { None } else { Some(tls_config(flags)?.into()) };
@@ -404,5 +405,15 @@ mod tests {
         assert_eq!(request.headers()["content-md5"], "kAFQmDzST7DWlj99KOF/cg==");
         let authorization = request.headers()["authorization"].to_str().expect("text");
         assert!(authorization.contains("SignedHeaders=content-md5;host;"), "{authorization}");
+    }
+
+    #[test]
+    fn the_default_endpoint_is_in_the_partition_of_the_region() {
+        let arguments = "skiff --etcd-s3 --etcd-s3-region cn-north-1 --etcd-s3-bucket backups \
+                         --etcd-s3-access-key test --etcd-s3-secret-key test";
+        let bucket = Bucket::new(&Command::parse_from(arguments.split_whitespace()).s3).expect("valid flags");
+        let request =
+            bucket.expect("a bucket").signed_request(&Method::GET, "/", "", &"".into()).expect("a request");
+        assert_eq!(request.uri().host(), Some("backups.s3.cn-north-1.amazonaws.com.cn"));
     }
 }

@@ -183,7 +183,7 @@ fn valid_region(region: &str) -> Result<String, SettingError> {
 }
 
 /// The domain of a region's partition.
-fn dns_suffix(region: &str) -> &'static str {
+pub fn dns_suffix(region: &str) -> &'static str {
     match region.split('-').next() {
         Some("cn") => "amazonaws.com.cn",
         Some("eusc") => "amazonaws.eu",

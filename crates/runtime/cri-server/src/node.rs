@@ -8,7 +8,7 @@ use host::cgroup::{Driver, Hierarchy};
 use oci_runtime::cgroup::{MOUNT_POINT, directory};
 use oci_spec::runtime::{Capabilities, Capability};
 use offload::PathExt;
-use tokio::sync::OnceCell;
+use tokio::sync::Mutex;
 use transport::retry::Backoff;
 
 use crate::error::blocking;
@@ -34,8 +34,7 @@ pub struct Node {
     pub has_single_id: bool,
     pub has_selinux: bool,
     pub has_app_armor: bool,
-    /// Set once the default AppArmor profile is loaded.
-    pub default_app_armor_profile: OnceCell<()>,
+    pub has_loaded_app_armor_profile: Mutex<bool>,
 }
 
 impl Node {
@@ -70,7 +69,7 @@ impl Node {
             has_single_id: uid_map.split_whitespace().skip(2).eq(["1"]),
             has_selinux,
             has_app_armor: host::kernel_features::has_app_armor(),
-            default_app_armor_profile: OnceCell::new(),
+            has_loaded_app_armor_profile: Mutex::new(false),
         })
     }
 

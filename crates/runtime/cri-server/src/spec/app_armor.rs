@@ -18,11 +18,7 @@ pub async fn prepare(node: &Node, context: &LinuxContainerSecurityContext) -> Re
         Some((ProfileType::Localhost, name)) => {
             ensure!(node.has_app_armor, "apparmor is not supported");
             let name = name.strip_prefix("localhost/").unwrap_or(name);
-            let loaded = tokio::fs::read("/sys/kernel/security/apparmor/profiles").await?;
-            let loaded = String::from_utf8_lossy(&loaded);
-            let is_loaded =
-                loaded.lines().any(|line| line.rsplit_once(" (").is_some_and(|(known, _)| known == name));
-            ensure!(is_loaded, "apparmor profile not found {name:?}");
+            ensure!(is_loaded(name).await?, "apparmor profile not found {name:?}");
             Ok(Some(name.to_owned()))
         }
         _ if context.privileged => Ok(None),
@@ -37,14 +33,29 @@ pub async fn prepare(node: &Node, context: &LinuxContainerSecurityContext) -> Re
                 );
                 return Ok(None);
             };
-            let command = Command::new(parser).args(["--skip-cache", "--replace"]).stdin(default_profile());
-            let loaded = node
-                .default_app_armor_profile
-                .get_or_try_init(async || LinuxRunner.run(&command).await.map(drop));
-            loaded.await.context("failed to load the default AppArmor profile")?;
+            load_default(node, parser).await.context("failed to load the default AppArmor profile")?;
             Ok(Some(DEFAULT_NAME.to_owned()))
         }
     }
+}
+
+async fn is_loaded(name: &str) -> Result<bool> {
+    let profiles = tokio::fs::read("/sys/kernel/security/apparmor/profiles").await?;
+    Ok(String::from_utf8_lossy(&profiles)
+        .lines()
+        .any(|line| line.rsplit_once(" (").is_some_and(|(known, _)| known == name)))
+}
+
+/// Once in any case, since an earlier version's profile may be loaded, and again if `aa-remove-unknown` has removed it.
+async fn load_default(node: &Node, parser: std::path::PathBuf) -> Result<()> {
+    let mut has_loaded = node.has_loaded_app_armor_profile.lock().await;
+    if !*has_loaded || !is_loaded(DEFAULT_NAME).await? {
+        LinuxRunner
+            .run(&Command::new(parser).args(["--skip-cache", "--replace"]).stdin(default_profile()))
+            .await?;
+        *has_loaded = true;
+    }
+    Ok(())
 }
 
 fn default_profile() -> String {

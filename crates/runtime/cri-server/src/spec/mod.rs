@@ -174,9 +174,32 @@ fn set_variables(process: &mut Process, variables: impl IntoIterator<Item = Stri
     process.set_env(Some(env));
 }
 
+/// Cilium and storage drivers name these types to be unconfined, as all containers of this runtime are.
+fn asks_for_confinement(options: &SeLinuxOption) -> bool {
+    *options != SeLinuxOption::default() && !matches!(options.r#type.as_str(), "spc_t" | "unconfined_t")
+}
+
 /// Without SELinux the options mean nothing on any runtime.
 fn refuse_selinux_labels(node: &Node, options: Option<&SeLinuxOption>) -> Result<()> {
-    let is_requested = options.is_some_and(|options| *options != SeLinuxOption::default());
+    let is_requested = options.is_some_and(asks_for_confinement);
     ensure!(!(is_requested && node.has_selinux), "seLinuxOptions need --container-runtime containerd");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_unconfined_selinux_types_need_no_labels() {
+        let of_type = |name: &str| SeLinuxOption {
+            r#type: name.to_owned(),
+            level: "s0".to_owned(),
+            ..Default::default()
+        };
+        assert_eq!(
+            ["spc_t", "container_t", ""].map(|name| asks_for_confinement(&of_type(name))),
+            [false, true, true]
+        );
+    }
 }

@@ -124,7 +124,10 @@ fn run(command: Command) -> Result<()> {
     }
     transport::fair::raise_open_file_limit(MIN_OPEN_FILES);
     let service = service::prepare(&command)?;
+    host::memory::run_off_main_thread(|| run_in_runtime(command, service)).context("cannot start a thread")?
+}
 
+fn run_in_runtime(command: Command, service: Option<service::Service>) -> Result<()> {
     let runtime = build_runtime(&command).context("cannot start the async runtime")?;
     // Boxed, or `block_on` would hold a copy of all commands for each kind of runtime.
     let work: Pin<Box<dyn Future<Output = Result<()>>>> = Box::pin(async {

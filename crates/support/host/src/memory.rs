@@ -84,7 +84,7 @@ pub fn release_idle_memory() {
     }
 }
 
-/// Starts a round every few seconds. Runs on the main thread, for which no runtime calls [`release_idle_memory`].
+/// Starts a round every few seconds. Runs on the thread of `block_on`, for which no runtime calls [`release_idle_memory`].
 pub async fn release_memory_periodically() -> Infallible {
     loop {
         tokio::time::sleep(PURGE_INTERVAL).await;
@@ -93,11 +93,29 @@ pub async fn release_memory_periodically() -> Infallible {
     }
 }
 
+/// Runs a command's `work` on another thread, and waits for it.
+///
+/// When the main thread releases memory, mimalloc also gives it the heaps of all threads that have exited. It allocates little, so
+/// their gaps would never be filled again. Left alone, they go to the next new threads.
+pub fn run_off_main_thread<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    /// As much as a main thread usually has.
+    const STACK_BYTES: usize = 8 << 20;
+
+    mi_collect(true);
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, work)?;
+        Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })
+}
+
 /// The memory that this process may use, in bytes: the smallest limit of its cgroup and those above, or else all RAM.
 pub fn limit() -> u64 {
     let system = rustix::system::sysinfo();
     #[allow(clippy::unnecessary_cast, reason = "it has 32 bits on some platforms")]
     let ram = (system.totalram as u64).saturating_mul(system.mem_unit.into());
+    // In a system container such as LXC, the limit is on a cgroup that is not visible, and only this file shows it.
+    let ram = crate::system::read_meminfo("MemTotal").map_or(ram, |total| total.min(ram));
+
     // A kernel without cgroups has no such file.
     let membership = crate::files::read_lossy("/proc/self/cgroup").unwrap_or_default();
     cgroup_limit(Path::new("/sys/fs/cgroup"), &membership).map_or(ram, |limit| limit.min(ram))

@@ -127,7 +127,7 @@ pub fn boot_time() -> io::Result<i64> {
         .ok_or_else(|| io::Error::other("no btime in /proc/stat"))
 }
 
-fn read_meminfo(field: &str) -> io::Result<u64> {
+pub(crate) fn read_meminfo(field: &str) -> io::Result<u64> {
     let text = offload::fs::read_to_string("/proc/meminfo")?;
     meminfo(&text, field).ok_or_else(|| io::Error::other(format!("no {field} in /proc/meminfo")))
 }

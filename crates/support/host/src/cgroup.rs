@@ -191,6 +191,25 @@ fn or_max(limit: i64) -> String {
     if limit < 0 { "max".to_owned() } else { limit.to_string() }
 }
 
+/// Moves the processes of a container's root cgroup into `init`, as systemd would. Unlike the machine's root, it cannot have both
+/// processes and controllers for its children.
+fn evacuate_root(root: &Path) -> io::Result<()> {
+    /// Processes may fork meanwhile.
+    const PASSES: usize = 5;
+
+    let init = root.join("init");
+    offload::fs::create_dir_all(&init)?;
+    for _ in 0..PASSES {
+        for pid in offload::fs::read_to_string(root.join("cgroup.procs"))?.lines() {
+            match offload::fs::write(init.join("cgroup.procs"), pid) {
+                Err(error) if error.raw_os_error() == Some(rustix::io::Errno::SRCH.raw_os_error()) => {}
+                moved => moved?,
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Creates each level of the path and enables the controllers in its parent.
 fn create_v2(root: &Path, directory: &Path) -> io::Result<()> {
     let relative = directory.strip_prefix(root).map_err(io::Error::other)?;
@@ -200,7 +219,15 @@ fn create_v2(root: &Path, directory: &Path) -> io::Result<()> {
     let enable = present.map(|controller| format!("+{controller}")).collect::<Vec<_>>().join(" ");
     let mut level = root.to_owned();
     for part in relative.components() {
-        offload::fs::write(level.join("cgroup.subtree_control"), &enable)?;
+        let control = level.join("cgroup.subtree_control");
+        match offload::fs::write(&control, &enable) {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy && level == root => {
+                evacuate_root(root)?;
+                offload::fs::write(&control, &enable)?;
+            }
+            written => written?,
+        }
+
         level.push(part);
         match offload::fs::create_dir(&level) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),

@@ -5,6 +5,7 @@
 
 mod certificate;
 mod chain;
+mod cipher_suites;
 mod encoding;
 mod identity;
 mod key_exchange;
@@ -16,6 +17,7 @@ mod syntax;
 mod verifier;
 
 pub use chain::Roots;
+pub use cipher_suites::{crypto_provider, prefers_chacha20};
 pub use identity::{certified_key, single_certificate};
 pub use peer::ClientChain;
 pub use signature::{SignatureError, verify_request_signature};

@@ -27,7 +27,7 @@ pub fn unverified_client_config() -> Result<ClientConfig, Error> {
 }
 
 fn config_with_verifier(verifier: Arc<dyn ServerCertVerifier>) -> Result<ClientConfig, Error> {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = crate::cipher_suites::crypto_provider();
     provider.kx_groups.push(&Secp521r1);
 
     let builder =

@@ -147,11 +147,12 @@ impl Tls {
             [] => Arc::new(Roots::default()),
             authorities => client_verifier(authorities)?,
         };
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(trust::crypto_provider());
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(Arc::new(KeyPossessionVerifier(clients.clone())))
             .with_cert_resolver(trust::single_certificate(chain, key)?);
+        config.ignore_client_order = trust::prefers_chacha20();
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let authorities = client_authorities.into();
         let connections = Arc::default();
@@ -210,6 +211,7 @@ impl Tls {
             .builder()?
             .with_client_cert_verifier(Arc::new(KeyPossessionVerifier(self.clients.clone())))
             .with_cert_resolver(self.config.cert_resolver.clone());
+        config.ignore_client_order = trust::prefers_chacha20();
         config.alpn_protocols.clone_from(&self.config.alpn_protocols);
         config.alpn_protocols.retain(|protocol| !only_http1 || protocol != b"h2");
         Ok(Tls { config: Arc::new(config), ..self.clone() })

@@ -192,6 +192,7 @@ fn build_serving_tls(tls: Tls<'_>, options: &TlsOptions, only_http1: bool) -> Re
         .builder()?
         .with_client_cert_verifier(tls.clients.verifier())
         .with_cert_resolver(trust::single_certificate(chain, key)?);
+    config.ignore_client_order = trust::prefers_chacha20();
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     config.alpn_protocols.retain(|protocol| !only_http1 || protocol != b"h2");
     Ok(ServingTls { acceptor: TlsAcceptor::from(Arc::new(config)), clients: tls.clients.clone() })

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use rustls::crypto::ring::default_provider;
 use rustls::version::{TLS12, TLS13};
 use rustls::{CipherSuite, ConfigBuilder, ServerConfig, WantsVerifier};
 
@@ -105,7 +104,7 @@ impl TlsOptions {
 
     /// Starts a server configuration with these versions and suites.
     pub fn builder(&self) -> Result<ConfigBuilder<ServerConfig, WantsVerifier>, rustls::Error> {
-        let mut provider = default_provider();
+        let mut provider = trust::crypto_provider();
         if let Some(allowed) = &self.suites {
             provider
                 .cipher_suites

@@ -159,6 +159,7 @@ fn build_acceptor(tls: &ServerTls, options: &TlsOptions) -> anyhow::Result<Accep
         .builder()?
         .with_client_cert_verifier(clients.verifier())
         .with_cert_resolver(tls.identity.clone());
+    config.ignore_client_order = trust::prefers_chacha20();
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Acceptor { tls: TlsAcceptor::from(Arc::new(config)), clients })
 }

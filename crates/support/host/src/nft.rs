@@ -2,10 +2,14 @@
 //! runs `nft`, and uses netlink where that is too slow. Rules are opaque here.
 
 pub mod conntrack;
+mod crash_workaround;
 pub mod netlink;
 
 use std::collections::{BTreeSet, VecDeque};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Output, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
 use offload::Mutex;
@@ -28,6 +32,9 @@ pub enum NftError {
     /// `nft` or the kernel rejected the request; nothing was applied.
     #[error("nft failed: {0}")]
     Refused(String),
+    /// `nft` crashed, or was killed.
+    #[error("nft was ended by signal {0}")]
+    Signalled(i32),
     /// The listing was not JSON.
     #[error("failed to parse the JSON output of nft: {0}")]
     Listing(serde_json::Error),
@@ -68,6 +75,7 @@ pub struct NftProgram {
     connection: Mutex<Option<Arc<Connection>>>,
     /// PIDs of the most recent `nft` runs, whose changes monitors ignore.
     own_pids: Arc<Mutex<VecDeque<u32>>>,
+    has_crashed: AtomicBool,
     _stop_on_drop: DropGuard,
 }
 
@@ -81,6 +89,7 @@ impl NftProgram {
             stop: stop.clone(),
             connection,
             own_pids: Arc::default(),
+            has_crashed: AtomicBool::new(false),
             _stop_on_drop: stop.drop_guard(),
         }
     }
@@ -88,6 +97,22 @@ impl NftProgram {
     /// Makes monitors ignore the changes of a child process such as `iptables-restore`.
     pub fn ignore_changes_by(&self, process: u32) {
         remember_pid(&self.own_pids, Some(process));
+    }
+
+    async fn run(&self, script: &str) -> Result<(), NftError> {
+        let mut child = offload::in_place(|| {
+            nft_command(&["-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).spawn()
+        })
+        .map_err(NftError::Start)?;
+        remember_pid(&self.own_pids, child.id());
+        let written = match child.stdin.take() {
+            Some(mut stdin) => stdin.write_all(script.as_bytes()).await,
+            None => Ok(()),
+        };
+
+        // If nft has stopped reading, its own error says why.
+        check_exit(&child.wait_with_output().await.map_err(NftError::Start)?)?;
+        written.map_err(NftError::Start)
     }
 
     fn connection(&self) -> Result<Arc<Connection>, NftError> {
@@ -102,11 +127,45 @@ impl NftProgram {
 
 #[expect(clippy::disallowed_methods, reason = "the host crate is where processes are started")]
 fn nft_command(arguments: &[&str]) -> tokio::process::Command {
-    use std::process::Stdio;
     let mut command = tokio::process::Command::new("nft");
     command.args(arguments).kill_on_drop(true);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
+}
+
+/// A table's family and name.
+#[derive(Clone, Debug)]
+pub struct TableName {
+    /// Such as `inet`.
+    pub family: String,
+    /// The name.
+    pub name: String,
+}
+
+/// All tables. `nft list tables` would read their sets, on which it can crash.
+pub async fn list_tables() -> Result<Vec<TableName>, NftError> {
+    let output =
+        offload::in_place(|| nft_command(&["list", "chains"]).output()).await.map_err(NftError::Start)?;
+    check_exit(&output)?;
+
+    let table_of = |line: &str| {
+        let mut words = line.strip_prefix("table ")?.split(' ').map(str::to_owned);
+        Some(TableName { family: words.next()?, name: words.next()? })
+    };
+    Ok(String::from_utf8_lossy(&output.stdout).lines().filter_map(table_of).collect())
+}
+
+/// Deletes a table that exists.
+pub async fn delete_table(family: &str, name: &str) -> Result<(), NftError> {
+    NftProgram::new(TaskTracker::new()).apply(&format!("delete table {family} {name}\n")).await
+}
+
+fn check_exit(output: &Output) -> Result<(), NftError> {
+    match output.status.signal() {
+        Some(signal) => Err(NftError::Signalled(signal)),
+        None if output.status.success() => Ok(()),
+        None => Err(NftError::Refused(String::from_utf8_lossy(&output.stderr).into_owned())),
+    }
 }
 
 const MAX_OWN_PIDS: usize = 64;
@@ -122,19 +181,20 @@ fn remember_pid(own_pids: &Mutex<VecDeque<u32>>, process: Option<u32>) {
 #[async_trait]
 impl Nft for NftProgram {
     async fn apply(&self, script: &str) -> Result<(), NftError> {
-        let mut child =
-            offload::in_place(|| nft_command(&["-f", "-"]).stdin(std::process::Stdio::piped()).spawn())
-                .map_err(NftError::Start)?;
-        remember_pid(&self.own_pids, child.id());
-        if let Some(mut stdin) = child.stdin.take() {
-            stdin.write_all(script.as_bytes()).await.map_err(NftError::Start)?;
+        if !self.has_crashed.load(Ordering::Relaxed) {
+            match self.run(script).await {
+                Err(NftError::Signalled(signal)) if crash_workaround::is_crash(signal) => {
+                    tracing::warn!(
+                        signal,
+                        "nft crashed, probably on a set from a newer nft; keeping it from reading other tables"
+                    );
+                    self.has_crashed.store(true, Ordering::Relaxed);
+                }
+                outcome => return outcome,
+            }
         }
-        let output = child.wait_with_output().await.map_err(NftError::Start)?;
-        if output.status.success() {
-            Ok(())
-        } else {
-            Err(NftError::Refused(String::from_utf8_lossy(&output.stderr).into_owned()))
-        }
+
+        self.run(&crash_workaround::rewrite(script)).await
     }
 
     async fn list(&self, family: IpFamily, table: &str) -> Result<Option<Value>, NftError> {
@@ -142,11 +202,11 @@ impl Nft for NftProgram {
             offload::in_place(|| nft_command(&["--json", "list", "table", family.nft(), table]).output())
                 .await
                 .map_err(NftError::Start)?;
-        if output.status.success() {
-            return serde_json::from_slice(&output.stdout).map(Some).map_err(NftError::Listing);
+        match check_exit(&output) {
+            Ok(()) => serde_json::from_slice(&output.stdout).map(Some).map_err(NftError::Listing),
+            Err(NftError::Refused(message)) if message.contains("No such file or directory") => Ok(None),
+            Err(error) => Err(error),
         }
-        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        if stderr.contains("No such file or directory") { Ok(None) } else { Err(NftError::Refused(stderr)) }
     }
 
     async fn change(

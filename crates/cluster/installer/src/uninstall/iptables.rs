@@ -62,8 +62,7 @@ async fn drop_if_empty(family: &str, table: &str) -> Result<()> {
         entry.get("metainfo").is_some() || entry.get("table").is_some() || accepting
     });
     if only_base_chains {
-        let delete = Command::new("nft").args(["delete", "table", family, table]);
-        LinuxRunner.run(&delete).await.context("cannot remove an empty nftables table")?;
+        host::nft::delete_table(family, table).await.context("cannot remove an empty nftables table")?;
     }
     Ok(())
 }

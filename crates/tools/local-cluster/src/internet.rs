@@ -53,10 +53,14 @@ pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
     let forwards = std::fs::read_to_string(FORWARDING).context("cannot read net.ipv4.ip_forward")?;
     let was_forwarding_off = forwards.trim() == "0" || tables.iter().any(|table| table.ends_with(GUARD));
     let guard = if was_forwarding_off { veth.guard_script(&link_names) } else { String::new() };
-    // Passed as an argument, so that `close` finds the command if this process is killed.
-    run("nft", &[&format!("{}{guard}", veth.nat_script())])
+
+    // Passed as an argument, so that `close` finds the command if this process is killed. The listing keeps an older nft from
+    // crashing on other tables; see `host::nft`.
+    run("nft", &[&format!("{}{guard}\nlist table ip {}", veth.nat_script(), veth.name)])
         .await
         .context("cannot install the egress NAT rules")?;
+    set_forward_exceptions(&veth.name, true).await?;
+
     set_ip_forwarding(true)?;
     links::apply([Change::SetUp(veth.name)]).await.context("cannot bring the uplink up")?;
     Ok(())
@@ -75,6 +79,8 @@ pub async fn close(layout: &Layout) -> Result<()> {
         crate::process::wait_for_exit(leftover, "an egress setup command").await?;
     }
     links::apply([Change::DeleteLink(name.clone())]).await.context("cannot delete the uplink")?;
+    set_forward_exceptions(&name, false).await?;
+
     let tables = list_cluster_tables().await?;
     let guard = format!("{name}{GUARD}");
     let guards = tables.iter().filter(|table| table.ends_with(GUARD));
@@ -82,7 +88,35 @@ pub async fn close(layout: &Layout) -> Result<()> {
         set_ip_forwarding(false)?;
     }
     for table in [name, guard].iter().filter(|table| tables.contains(*table)) {
-        run("nft", &["delete", "table", "ip", table]).await.context("cannot remove an nftables table")?;
+        host::nft::delete_table("ip", table).await.context("cannot remove an nftables table")?;
+    }
+    Ok(())
+}
+
+/// Docker and ufw make iptables drop what is forwarded, which no other table can overrule. The exceptions come last, so that an
+/// administrator's own rules still apply.
+async fn set_forward_exceptions(link: &str, is_open: bool) -> Result<()> {
+    if host::access::find_program("iptables").is_none() {
+        return Ok(());
+    }
+    let listed = match run("iptables", &["--wait", "--list-rules", "FORWARD"]).await {
+        Ok(output) => String::from_utf8_lossy(&output.stdout).into_owned(),
+        Err(error) => {
+            tracing::warn!(%error, "cannot tell whether iptables drops the cluster's egress");
+            return Ok(());
+        }
+    };
+
+    let is_wanted = is_open && listed.contains("-P FORWARD DROP");
+    for rule in [
+        format!("FORWARD -i {link} -j ACCEPT"),
+        format!("FORWARD -o {link} -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"),
+    ] {
+        if listed.contains(&rule) != is_wanted {
+            let mut arguments = vec!["--wait", if is_wanted { "--append" } else { "--delete" }];
+            arguments.extend(rule.split(' '));
+            run("iptables", &arguments).await.context("cannot change the iptables chain FORWARD")?;
+        }
     }
     Ok(())
 }
@@ -180,10 +214,9 @@ async fn lock_egress() -> Result<File> {
 }
 
 async fn list_cluster_tables() -> Result<BTreeSet<String>> {
-    let listed = run("nft", &["list", "tables", "ip"]).await.context("cannot list nftables tables")?;
-    let text = String::from_utf8_lossy(&listed.stdout);
-    let names = text.lines().filter_map(|line| line.strip_prefix("table ip "));
-    Ok(names.filter(|name| name.starts_with(PREFIX)).map(str::to_owned).collect_btree())
+    let tables = host::nft::list_tables().await.context("cannot list nftables tables")?;
+    let own = tables.into_iter().filter(|table| table.family == "ip" && table.name.starts_with(PREFIX));
+    Ok(own.map(|table| table.name).collect_btree())
 }
 
 fn set_ip_forwarding(on: bool) -> Result<()> {

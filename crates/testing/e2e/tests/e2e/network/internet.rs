@@ -112,12 +112,18 @@ fn pods_have_egress_only_with_the_internet_flag() {
     let from_outside = format!("ip netns exec world {}", fetch(HOME));
     laptop.try_inside(&from_outside).expect_err("home is reached from outside");
 
+    // As Docker does.
+    laptop.inside("iptables --policy FORWARD DROP");
     create(&laptop, "also", "--internet");
     laptop.inside(&format!("{} delete", skiff(&laptop, "open")));
     assert!(forwards(&laptop), "another cluster needs it");
     let node = format!("{} exec node-1 -- {}", skiff(&laptop, "also"), fetch(WORLD));
     assert_eq!(laptop.inside(&node), LAPTOP);
     laptop.inside(&format!("{} delete && {} delete", skiff(&laptop, "also"), skiff(&laptop, "closed")));
+    assert_eq!(
+        laptop.inside("iptables --list-rules FORWARD && nft delete table ip filter"),
+        "-P FORWARD DROP"
+    );
     assert_eq!(traces(&laptop), before);
 
     laptop.inside("echo 1 >/proc/sys/net/ipv4/ip_forward");

@@ -138,22 +138,35 @@ impl ConfigFile {
     }
 
     pub(super) fn add_port(&mut self, path: &str, text: &str, node: Option<usize>) -> Result<()> {
-        let lowest = find_lowest_allowed_port();
         let mut ports = PublishedPort::parse(text).context(path.to_owned())?;
         for port in &mut ports {
             port.node = node;
-            // Docker's daemon is root, so such files commonly have port 80.
-            let wanted = port.listen.port();
-            if i64::from(wanted) < lowest {
-                port.listen.set_port(wanted.saturating_add(UNPRIVILEGED_OFFSET));
-                self.warnings.push(format!(
-                    "{path}: using port {}, since only root may listen on {wanted}; \
-                     `sudo sysctl net.ipv4.ip_unprivileged_port_start={wanted}` would allow it",
-                    port.listen.port()
-                ));
-            }
         }
         extend_ports(&mut self.ports, ports)
+    }
+
+    /// Moves the ports below `lowest` to ones that the file leaves free. Docker's daemon is root, so such files commonly have port 80.
+    pub(super) fn replace_privileged_ports(&mut self, lowest: i64) {
+        for index in 0..self.ports.len() {
+            let port = &self.ports[index];
+            let wanted = port.listen.port();
+            if i64::from(wanted) >= lowest {
+                continue;
+            }
+
+            let is_free = |number: &u16| {
+                !self.ports.iter().any(|other| other.listen.port() == *number && share_sockets(other, port))
+            };
+            let Some(substitute) = (wanted.saturating_add(UNPRIVILEGED_OFFSET)..=u16::MAX).find(is_free)
+            else {
+                continue;
+            };
+            self.ports[index].listen.set_port(substitute);
+            self.warnings.push(format!(
+                "using port {substitute}, since only root may listen on {wanted}; \
+                 `sudo sysctl net.ipv4.ip_unprivileged_port_start={wanted}` would allow it"
+            ));
+        }
     }
 
     /// As in both tools, a relative path starts at the working directory.
@@ -199,10 +212,36 @@ impl ConfigFile {
     }
 }
 
-fn find_lowest_allowed_port() -> i64 {
+/// Whether the two would conflict if they had the same number.
+fn share_sockets(first: &PublishedPort, second: &PublishedPort) -> bool {
+    let addresses = [first.listen.ip(), second.listen.ip()];
+    first.protocol == second.protocol
+        && (addresses[0] == addresses[1] || addresses.iter().any(|one| one.is_unspecified()))
+}
+
+pub(super) fn find_lowest_allowed_port() -> i64 {
     // Under sudo, root runs the cluster if the user cannot.
     if user_namespace::is_privileged() || sudo::has_dropped_root() {
         return 0;
     }
     host::tunables::sysctl("net/ipv4/ip_unprivileged_port_start").unwrap_or(1024)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_substitute_for_a_privileged_port_is_one_that_the_file_leaves_free() {
+        let mut file = ConfigFile::default();
+        for text in ["80:80", "80:80/udp", "8080:8080", "81:81"] {
+            file.add_port("ports", text, None).expect("valid");
+        }
+
+        file.replace_privileged_ports(1024);
+        assert_eq!(
+            Vec::from_iter(file.ports.iter().map(|port| port.listen.port())),
+            [8081, 8080, 8080, 8082]
+        );
+    }
 }

@@ -154,7 +154,9 @@ impl ConfigFile {
     fn parse(text: &str) -> Result<Self> {
         let document: serde_json::Value = yaml::from_str(text)?;
         if document.get("apiVersion").or(document.get("kind")).is_some() {
-            return translation::translate(document);
+            let mut file = translation::translate(document)?;
+            file.replace_privileged_ports(foreign::find_lowest_allowed_port());
+            return Ok(file);
         }
         let settings: Option<Settings> = yaml::from_str(text)?;
         Ok(Self { settings: settings.unwrap_or_default(), ..Self::default() })

@@ -40,6 +40,11 @@ pub fn check_writable(directory: &Path) -> io::Result<()> {
     })?)
 }
 
+/// Whether this process runs as root.
+pub fn is_root() -> bool {
+    rustix::process::geteuid().is_root()
+}
+
 /// Whether this process may change the network configuration.
 #[must_use]
 pub fn administers_network() -> bool {

@@ -94,7 +94,8 @@ async fn ensure_pasta(layout: &Layout, switch: Identity) -> Result<()> {
     }
     // One may be left from an earlier switch.
     stop_pasta(layout).await?;
-    let program = host::access::find_program("pasta").context("pasta is missing (apt-get install passt)")?;
+    let program = host::access::find_program("pasta")
+        .with_context(|| format!("pasta is missing ({})", host::distribution::install_command("passt")))?;
     let tun = std::fs::File::options().read(true).write(true).open("/dev/net/tun");
     tun.context("pasta cannot open /dev/net/tun, whose usual mode is 0666")?;
     let pid_file = pasta_pid_file(layout);

@@ -142,8 +142,12 @@ impl SubordinateIds {
         };
         let ids = Self { users: range_in("/etc/subuid")?, groups: range_in("/etc/subgid")? };
         for program in ["newuidmap", "newgidmap"] {
-            host::access::find_program(program)
-                .with_context(|| format!("{program} is missing; run `sudo apt-get install uidmap`"))?;
+            host::access::find_program(program).with_context(|| {
+                format!(
+                    "{program} is missing; install it as root ({})",
+                    host::distribution::install_command("uidmap")
+                )
+            })?;
         }
         Ok(ids)
     }

@@ -36,6 +36,38 @@ pub fn mount_overlay(layers: &[PathBuf], at: &Path, flags: MountFlags, options: 
     })
 }
 
+/// Tries whether the file system of `directory` can hold what containers write. It leaves neither a mount nor a file.
+pub fn try_overlay(directory: &Path) -> io::Result<()> {
+    let scratch = std::path::absolute(directory)?.join(format!(".skiff-overlay-test-{}", std::process::id()));
+    offload::fs::create_dir(&scratch)?;
+
+    let outcome = offload::in_place(|| in_directory(&scratch, mount_and_rename_a_file));
+    crate::remove::remove_tree(&scratch).and(outcome)
+}
+
+/// Works in the current directory, on a thread of its own.
+#[expect(unsafe_code, reason = "rustix has no safe `unshare`")]
+fn mount_and_rename_a_file() -> io::Result<()> {
+    use rustix::mount::{MountPropagationFlags, UnmountFlags};
+
+    // SAFETY: the thread keeps sharing its descriptors and memory.
+    unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }?;
+    offload::in_place(|| {
+        rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
+    })?;
+    for name in ["lower", "upper", "work", "merged"] {
+        offload::fs::create_dir(name)?;
+    }
+    offload::fs::write("lower/file", "")?;
+
+    // A rename needs a copy and a whiteout, which some file systems refuse only then.
+    let options = c"lowerdir=lower,upperdir=upper,workdir=work";
+    offload::in_place(|| rustix::mount::mount("overlay", "merged", "overlay", MountFlags::empty(), options))?;
+    let renamed = offload::fs::rename("merged/file", "merged/renamed");
+    offload::in_place(|| rustix::mount::unmount("merged", UnmountFlags::empty()))?;
+    renamed
+}
+
 /// Runs `work` in a thread that has a working directory of its own.
 #[expect(unsafe_code, reason = "rustix has no safe `unshare`")]
 fn in_directory(directory: &Path, work: impl FnOnce() -> io::Result<()> + Send) -> io::Result<()> {

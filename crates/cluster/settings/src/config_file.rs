@@ -85,12 +85,16 @@ pub fn data_dir() -> Result<PathBuf> {
     if let Some(directory) = std::env::var_os("SKIFF_DATA_DIR").filter(|value| !value.is_empty()) {
         return Ok(directory.into());
     }
+    Ok(machine_value("data-dir")?.unwrap_or_else(|| "/var/lib/skiff".to_owned()).into())
+}
+
+/// The value of one key in this machine's `config.yaml`, as far as this user may read it.
+pub fn machine_value(key: &str) -> Result<Option<String>> {
     let file = std::env::var_os(VARIABLE).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let configured = match value(file.as_deref(), "data-dir") {
-        Err(error) if file.is_none() && is_forbidden(&error) => None,
-        configured => configured?,
-    };
-    Ok(configured.unwrap_or_else(|| "/var/lib/skiff".to_owned()).into())
+    match value(file.as_deref(), key) {
+        Err(error) if file.is_none() && is_forbidden(&error) => Ok(None),
+        configured => configured,
+    }
 }
 
 /// Whether only root may read the file. Other users still run client commands.

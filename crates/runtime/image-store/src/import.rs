@@ -19,12 +19,18 @@ use crate::catalog::{Catalog, Layers};
 use crate::downloads::open_for_update;
 use crate::error::{AtPath, Result, invalid_data};
 use crate::layer_builder::LayerBuilder;
+use crate::reference::Reference;
 
 /// `docker save` is silent while it prepares a large image.
 const PIPE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Returns the images' names, and the IDs of those that have none.
-pub async fn import_archive(path: &Path, catalog: &Catalog, builder: &LayerBuilder) -> Result<Vec<String>> {
+/// Returns the images' names, and the IDs of those that have none. With `only`, all other images are left out.
+pub async fn import_archive(
+    path: &Path,
+    only: Option<&Reference>,
+    catalog: &Catalog,
+    builder: &LayerBuilder,
+) -> Result<Vec<String>> {
     let cancel = CancellationToken::new();
     let _cancel_on_drop = cancel.clone().drop_guard();
     let mut input = open_input(path, &cancel).at_path(path)?;
@@ -38,6 +44,9 @@ pub async fn import_archive(path: &Path, catalog: &Catalog, builder: &LayerBuild
 
     let mut names = Vec::new();
     for image in images {
+        if only.is_some_and(|wanted| image.names.iter().all(|name| name.to_string() != wanted.to_string())) {
+            continue;
+        }
         let mut layers = Layers::default();
         for (id, content) in image.config.layers.iter().zip(image.layers) {
             builder.push_layer(&mut layers, id, Box::new(content), None).await?;

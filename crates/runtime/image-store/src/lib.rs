@@ -7,7 +7,7 @@
 //! 2. The disk: `file_range`, `unpack`, `records`, `catalog`, `layer_builder`.
 //! 3. The network: `registry_client`, `downloads`.
 //! 4. Operations: `pull`, `import`.
-//! 5. The interface: `store`, `service`.
+//! 5. The interface: `store`, `service`, `program`.
 
 pub mod archive;
 mod catalog;
@@ -21,6 +21,7 @@ mod import;
 mod layer_builder;
 pub mod manifest;
 mod platform;
+pub mod program;
 mod pull;
 mod records;
 mod reference;

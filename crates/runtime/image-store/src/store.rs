@@ -85,7 +85,7 @@ impl Store {
 
     /// Whether overlays must be mounted with `userxattr`, as they must in a user namespace.
     pub fn uses_user_xattrs() -> bool {
-        crate::unpack::is_in_user_namespace()
+        crate::unpack::lacks_real_root()
     }
 
     /// The parent of all layers' directories.
@@ -169,10 +169,15 @@ impl Store {
 
     /// Imports a Docker or OCI archive. Returns the images' names, and the IDs of those that have none.
     pub async fn import_archive(&self, path: &Path) -> Result<Vec<String>> {
-        match crate::import::import_archive(path, &self.catalog, &self.builder).await {
+        match crate::import::import_archive(path, None, &self.catalog, &self.builder).await {
             Ok(names) => Ok(names),
             Err(error) => Err(self.release_space_after(error).await),
         }
+    }
+
+    /// Imports one image of an archive. Returns whether the archive has it.
+    pub(crate) async fn import_image(&self, path: &Path, name: &Reference) -> Result<bool> {
+        Ok(!crate::import::import_archive(path, Some(name), &self.catalog, &self.builder).await?.is_empty())
     }
 
     /// Removes an image with all its names, and deletes the layers that nothing else uses. A missing image is no error.

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use clap::Args;
+use image_store::program::ImageSources;
 use offload::PathExt;
 
 use crate::containerd_config::ContainerdAdditions;
@@ -21,6 +22,12 @@ pub struct RegistryFlags {
     pub disable_default_registry_endpoint: bool,
 }
 
+impl Default for RegistryFlags {
+    fn default() -> Self {
+        Self { private_registry: DEFAULT_REGISTRIES.into(), disable_default_registry_endpoint: false }
+    }
+}
+
 impl RegistryFlags {
     /// `registries.yaml`. Only the default file may be missing.
     fn file(&self) -> Option<&Path> {
@@ -36,6 +43,17 @@ impl RegistryFlags {
         config.builtin.registries_file = self.file().map(std::path::absolute).transpose()?;
         config.builtin.mirrors_only = self.disable_default_registry_endpoint;
         Ok(())
+    }
+
+    /// Where this machine gets images without its runtime.
+    pub fn image_sources(&self, data_dir: &Path) -> Result<ImageSources> {
+        // With mirrors only, a missing file must not mean that the registry itself is used.
+        let is_needed = self.file().is_some() || self.disable_default_registry_endpoint;
+        Ok(ImageSources {
+            archives_dir: std::path::absolute(crate::Config::new("", data_dir).paths().images_dir())?,
+            registries_file: is_needed.then(|| self.private_registry.clone()),
+            mirrors_only: self.disable_default_registry_endpoint,
+        })
     }
 
     /// Reads `registries.yaml` and the drop-ins.

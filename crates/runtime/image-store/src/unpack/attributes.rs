@@ -10,7 +10,7 @@ use std::sync::Once;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno;
 
-use super::overlay::{Found, is_in_user_namespace};
+use super::overlay::{Found, lacks_real_root};
 use crate::tar_reader::{Attributes, Kind, Xattr};
 
 const SET_ID_BITS: u32 = 0o6000;
@@ -22,7 +22,7 @@ pub fn apply(path: &Path, kind: &Kind, attributes: &Attributes) -> io::Result<()
     let mut mode = attributes.mode;
     // The owner comes first, because changing it clears set-ID bits and capabilities.
     match lchown(path, Some(attributes.uid), Some(attributes.gid)) {
-        Err(error) if error.kind() == io::ErrorKind::InvalidInput && is_in_user_namespace() => {
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput && lacks_real_root() => {
             static WARNING: Once = Once::new();
             WARNING.call_once(|| {
                 tracing::warn!(
@@ -31,6 +31,10 @@ pub fn apply(path: &Path, kind: &Kind, attributes: &Attributes) -> io::Result<()
             });
             // They would grant root in place of the intended user.
             mode &= !SET_ID_BITS;
+        }
+        // An ordinary user only takes a program out of the image, and must be able to remove the rest.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && !host::access::is_root() => {
+            mode = mode & !SET_ID_BITS | 0o700;
         }
         result => result?,
     }
@@ -60,7 +64,7 @@ fn set_xattr(path: &Path, kind: &Kind, xattr: &Xattr) -> io::Result<()> {
     // Images carry attributes of other systems, and Linux allows `user.` only on files and directories.
     let is_unsupported = match error {
         Errno::NOTSUP => true,
-        Errno::PERM | Errno::INVAL => is_in_user_namespace() || !matches!(kind, Kind::File | Kind::Directory),
+        Errno::PERM | Errno::INVAL => lacks_real_root() || !matches!(kind, Kind::File | Kind::Directory),
         _ => false,
     };
     if !is_unsupported {

@@ -19,7 +19,7 @@ use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, Timespec};
 use rustix::io::Errno;
 
 pub use self::copy::copy_tree;
-pub(crate) use self::overlay::is_in_user_namespace;
+pub(crate) use self::overlay::lacks_real_root;
 use self::overlay::{Found, metadata_if_present};
 use crate::error::invalid_data;
 use crate::tar_reader::{Attributes, Entry, Kind, TarReader};
@@ -93,7 +93,7 @@ impl Unpacker<'_> {
             Kind::File => reader.append_content_to(&File::create_new(self.vacate(&relative)?)?.into())?,
             Kind::Symlink(target) => std::os::unix::fs::symlink(target, self.vacate(&relative)?)?,
             Kind::Fifo => create_node(&self.vacate(&relative)?, FileType::Fifo, 0)?,
-            Kind::CharacterDevice(_) | Kind::BlockDevice(_) if is_in_user_namespace() => {
+            Kind::CharacterDevice(_) | Kind::BlockDevice(_) if lacks_real_root() => {
                 static WARNING: Once = Once::new();
                 WARNING.call_once(|| {
                     tracing::warn!("leaving out the device nodes of images in a user namespace")

@@ -16,17 +16,17 @@ use crate::error::invalid_data;
 const MAX_SYMLINKS: usize = 40;
 const MAX_DEPTH: usize = 128;
 
-/// Whether this process is outside the initial user namespace. A kernel without user namespaces has no map.
-pub fn is_in_user_namespace() -> bool {
+/// Whether this process is an ordinary user's, or outside the initial user namespace. A kernel without user namespaces has no map.
+pub fn lacks_real_root() -> bool {
     static IS_INSIDE: LazyLock<bool> = LazyLock::new(|| {
         let map = fs::read_to_string("/proc/self/uid_map");
         map.is_ok_and(|map| !map.split_whitespace().eq(["0", "0", "4294967295"]))
     });
-    *IS_INSIDE
+    *IS_INSIDE || !host::access::is_root()
 }
 
 fn opaque_xattr() -> &'static str {
-    if is_in_user_namespace() { "user.overlay.opaque" } else { "trusted.overlay.opaque" }
+    if lacks_real_root() { "user.overlay.opaque" } else { "trusted.overlay.opaque" }
 }
 
 /// Hides what the lower layers have in this directory.

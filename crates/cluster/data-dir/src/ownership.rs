@@ -75,12 +75,12 @@ const OWN_ENTRIES: [(&str, &str); 4] = [
          device-resources dns dns-settings.json dns-zone.json etc images kube-proxy.kubeconfig kubelet-marker kubelet.kubeconfig \
          last-restore.json mount-points \
          network-policy-active node-addresses.json node-path-volumes pki plugins plugins_registry pod-logs pod-manifests pods pulled-images.json \
-         resource-claims runtime servers serving-kubelet.crt serving-kubelet.key shutdown.lock start-reserve storage-directories",
+         resource-claims runtime self-test.* servers serving-kubelet.crt serving-kubelet.key shutdown.lock start-reserve storage-directories",
     ),
     (
         "server",
-        "cluster-settings.json cred datastore db etcd history manifests node-addresses.json node-token replaced-* restore-incomplete rotation \
-         snapshots start-reserve tls token",
+        "cluster-settings.json cred datastore db etcd history manifests node-addresses.json node-token programs replaced-* restore-incomplete \
+         rotation snapshots start-reserve tls token",
     ),
     ("storage", "pvc-*"),
 ];

@@ -16,6 +16,7 @@ use store::EtcdMember;
 use crate::files::{MemberFiles, MemberRecord};
 use crate::membership::{ChangeError, Membership};
 use crate::plan::{Phase, RemovalBlocker};
+use crate::program::Program;
 use crate::protocol::client_url;
 use crate::supervisor::Supervisor;
 use crate::tuning::Tuning;
@@ -117,7 +118,7 @@ pub async fn run(flags: EtcdFlags) -> Result<()> {
 async fn reset(files: MemberFiles, record: MemberRecord, membership: Membership) -> Result<()> {
     let _stopped = RoleLock::acquire(&files.data_dir, "server").context("stop this server first")?;
     ensure!(files.has_data(), "this server's member has no data");
-    let program = process::find_etcd_program(Tuning::for_maintenance()).await?;
+    let program = Program::of_member(&files, Tuning::for_maintenance()).await?;
     let name = process::configured_name(&files)?;
     files.issue_certificates(record.address, false, &BaseContext::new(&Default::default()))?;
     let mut supervisor = Supervisor { files, program, name, record, membership };

@@ -15,6 +15,7 @@ use crate::files::{self, MemberFiles, MemberRecord};
 use crate::membership::Membership;
 use crate::plan::Phase;
 use crate::process;
+use crate::program::Program;
 use crate::protocol::{
     ADD_SERVER, Admission, Candidate, ClusterDescription, DESCRIBE, LocalServer, SHARED_FILES, client_url,
 };
@@ -108,7 +109,7 @@ async fn accept_until_error(listeners: &[transport::reservation::Listener]) -> s
 /// A learner of this server, which may have been promoted or removed since it was recorded.
 pub struct Learner<'a> {
     pub files: &'a MemberFiles,
-    pub program: &'a process::Program,
+    pub program: &'a Program,
     pub name: &'a str,
     pub record: &'a MemberRecord,
     pub tls: EtcdTls,

@@ -18,6 +18,7 @@ pub mod memory;
 mod nodes;
 mod plan;
 mod process;
+mod program;
 mod protocol;
 mod server;
 mod service;

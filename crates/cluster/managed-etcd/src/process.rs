@@ -5,12 +5,12 @@
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow};
 use host::disk_reserve::DiskReserve;
-use host::process::{Command, Daemon, Identity, LinuxRunner, ProcessError, Runner as _};
+use host::process::{Daemon, Identity, ProcessError};
 use offload::PathExt;
 use offload::fs::File;
 use serde_json::json;
@@ -18,6 +18,7 @@ use transport::reservation::{self, Listener, Reserved};
 
 use crate::files::{self, MemberFiles, MemberRecord};
 use crate::memory;
+use crate::program::{ARM64, Program};
 use crate::protocol::{CLIENT_PORT, PEER_PORT, client_url, peer_url};
 use crate::tuning::{METRICS_PORT, Tuning};
 
@@ -26,10 +27,6 @@ const CONFIG_FLAG: &str = "--config-file";
 const LOG: &str = "etcd.log";
 /// An empty file that only this directory's etcd has as its standard input.
 const STDIN: &str = "stdin";
-/// Learners were added in this version.
-const MIN_VERSION: (u32, u32) = (3, 4);
-/// etcd 3.4 refuses to run on arm64 without this variable.
-const ARM64: (&str, &str) = ("ETCD_UNSUPPORTED_ARCH", "arm64");
 /// Time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG_TAIL_BYTES: u64 = 64 << 10;
@@ -37,32 +34,6 @@ const LOG_TAIL_BYTES: u64 = 64 << 10;
 const RESERVE_BYTES: u64 = 160 << 20;
 /// The most that etcd recommends, and more than the API server accepts.
 const MAX_REQUEST_BYTES: usize = 10 << 20;
-
-/// The etcd binary, and the settings that it is started with.
-#[derive(Clone, Default)]
-pub struct Program {
-    path: PathBuf,
-    pub tuning: Tuning,
-}
-
-/// Finds etcd and checks its version.
-pub async fn find_etcd_program(tuning: Tuning) -> Result<Program> {
-    let program = host::access::find_program("etcd").context(
-        "several servers need etcd 3.4 or newer in PATH; on Debian and Ubuntu: apt install etcd-server",
-    )?;
-    let mut command = Command::new(&program).args(["--version"]);
-    command.env.insert(ARM64.0.into(), ARM64.1.into());
-    let output = LinuxRunner.run(&command).await.context("cannot run etcd")?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    let version = text.lines().find_map(|line| line.strip_prefix("etcd Version: ")).unwrap_or("unknown");
-    let mut numbers = version.split('.').map_while(|part| part.parse::<u32>().ok());
-    ensure!(
-        numbers.next().zip(numbers.next()).is_some_and(|found| found >= MIN_VERSION),
-        "{} has version {version}; 3.4 or newer is needed",
-        program.display()
-    );
-    Ok(Program { path: std::path::absolute(program)?, tuning })
-}
 
 /// Binds etcd's ports.
 pub async fn bind_ports(address: IpAddr) -> Result<Vec<Listener>> {
@@ -86,7 +57,7 @@ pub fn reserve_ports(address: IpAddr, tuning: &Tuning) -> Result<Vec<Reserved<()
         .collect()
 }
 
-fn render_config(files: &MemberFiles, name: &str, record: &MemberRecord, tuning: &Tuning) -> String {
+fn render_config(files: &MemberFiles, name: &str, record: &MemberRecord, program: &Program) -> String {
     let certificate = files.tls_path("member.pem").display().to_string();
     let tls = json!({
         "cert-file": certificate, "key-file": certificate, "client-cert-auth": true,
@@ -107,16 +78,19 @@ fn render_config(files: &MemberFiles, name: &str, record: &MemberRecord, tuning:
         "force-new-cluster": record.force_new_cluster,
         "max-request-bytes": MAX_REQUEST_BYTES,
         "snapshot-count": snapshot_count,
-        // The names of this setting in etcd 3.4, 3.5 and 3.6. Each version ignores those that it does not know.
-        "SnapshotCatchUpEntries": catch_up_entries,
-        "experimental-snapshot-catch-up-entries": catch_up_entries,
-        "snapshot-catchup-entries": catch_up_entries,
         // A member that returns from a partition does not force an election.
         "pre-vote": true,
         "enable-grpc-gateway": false,
         "logger": "zap", "log-level": "warn", "log-outputs": ["stderr"],
     });
-    tuning.apply(&mut config, record.address);
+
+    // This setting has another name in each version. Those before 3.6 ignore the others, but 3.6 refuses its predecessor's.
+    config["snapshot-catchup-entries"] = catch_up_entries.into();
+    if program.version < (3, 6) {
+        config["SnapshotCatchUpEntries"] = catch_up_entries.into();
+        config["experimental-snapshot-catch-up-entries"] = catch_up_entries.into();
+    }
+    program.tuning.apply(&mut config, record.address);
     format!("{config:#}\n")
 }
 
@@ -149,12 +123,12 @@ pub async fn ensure_running(
     record: &MemberRecord,
 ) -> Result<Identity> {
     let path = files.member_path(CONFIG);
-    let wanted = render_config(files, name, record, &program.tuning);
+    let wanted = render_config(files, name, record, program);
     let reserve = DiskReserve::new(&files.member_path(""), RESERVE_BYTES);
     reserve.fill();
 
     if let Some(running) = find_running(files)? {
-        let is_upgraded = running.program().is_some_and(|program| !program.is_present());
+        let is_upgraded = running.program().is_some_and(|path| program.replaces(&path));
         if !is_upgraded && files::read_if_exists(&path)?.as_ref() == Some(&wanted) {
             return Ok(running);
         }

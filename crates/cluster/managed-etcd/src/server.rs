@@ -10,6 +10,7 @@ use data_dir::checks::{self, StoreKind};
 use data_dir::layout::{CA, SERVICE_ACCOUNT_KEY, STORE_KIND_MARKER};
 use data_dir::lock::RoleLock;
 use datastore::DatastoreFlags;
+use image_store::program::ImageSources;
 use join::server_token::ServerToken;
 use join::session::Session;
 use offload::PathExt;
@@ -19,6 +20,7 @@ use crate::flags::HaFlags;
 use crate::joining::{self, Learner};
 use crate::membership::Membership;
 use crate::plan::{self, Phase, StartInputs, StartMode};
+use crate::program::Program;
 use crate::protocol::{ETCD_CA, LocalServer, client_url, peer_url};
 use crate::service::JoinService;
 use crate::settings::{self, Settings};
@@ -33,8 +35,10 @@ pub struct HighAvailability {
     start: StartMode,
     url: Option<String>,
     token: Option<ServerToken>,
-    /// etcd; empty for a server without a member.
-    program: process::Program,
+    /// etcd; without a path until the member starts.
+    program: Program,
+    /// `--etcd-image`.
+    image: Option<String>,
     /// The verified connection to the server that is joined.
     session: Option<Session>,
     learned: Settings,
@@ -98,17 +102,19 @@ impl HighAvailability {
         let files = MemberFiles::new(data_dir);
         let token = flags.server_token()?;
         let is_managed = start != StartMode::Unmanaged;
-        if !is_managed && (flags.etcd_expose_metrics || !flags.etcd_arg.is_empty()) {
+        if !is_managed
+            && (flags.etcd_expose_metrics || !flags.etcd_arg.is_empty() || flags.etcd_image.is_some())
+        {
             tracing::warn!(
-                "--etcd-arg and --etcd-expose-metrics have no effect: this server runs no etcd member"
+                "--etcd-arg, --etcd-image and --etcd-expose-metrics have no effect: this server runs no etcd member"
             );
         }
         let mut this = HighAvailability {
-            program: if is_managed {
-                process::find_etcd_program(flags.tuning()?).await?
-            } else {
-                Default::default()
+            program: Program {
+                tuning: if is_managed { flags.tuning()? } else { Default::default() },
+                ..Program::default()
             },
+            image: flags.etcd_image.clone(),
             learned: files.read_record()?.map(|record| record.learned).unwrap_or_default(),
             url: flags.server.clone(),
             session: None,
@@ -166,7 +172,7 @@ impl HighAvailability {
 
     /// Creates, joins or adopts the member, and waits for a quorum. Returns false if shutdown comes first; the next start then
     /// continues.
-    pub async fn start(&mut self, lock: &mut RoleLock) -> Result<bool> {
+    pub async fn start(&mut self, lock: &mut RoleLock, images: &ImageSources) -> Result<bool> {
         let service = self.service.clone().context("the server is not configured")?;
         if self.start == StartMode::Unmanaged {
             if self.files.read_record()?.is_some_and(|record| record.phase == Phase::Creating) {
@@ -176,7 +182,13 @@ impl HighAvailability {
             }
             return Ok(true);
         }
+
         lock.create()?;
+        let program =
+            Program::obtain(&self.files, self.image.as_deref(), images, self.program.tuning.clone());
+        let Some(program) = self.base.shutdown.run_until_cancelled(program).await else { return Ok(false) };
+        self.program = program?;
+
         let started = self.base.shutdown.run_until_cancelled(self.start_member(&service.local)).await;
         let Some(supervisor) = started.transpose()?.flatten() else { return Ok(false) };
         service.membership.get_or_init(|| supervisor.membership.clone());

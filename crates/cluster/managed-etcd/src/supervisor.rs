@@ -17,6 +17,7 @@ use crate::files::{MemberFiles, MemberRecord};
 use crate::joining::CATCH_UP_TIMEOUT;
 use crate::membership::Membership;
 use crate::plan::{Phase, REMOVED};
+use crate::program::Program;
 use crate::{defragmentation, process};
 
 const RESTART_BACKOFF: Backoff = Backoff::from_millis(100, 10_000);
@@ -39,7 +40,7 @@ const CA_WARNING_DAYS: i64 = 365;
 /// A server's member.
 pub struct Supervisor {
     pub files: MemberFiles,
-    pub program: process::Program,
+    pub program: Program,
     pub name: String,
     pub record: MemberRecord,
     pub membership: Membership,

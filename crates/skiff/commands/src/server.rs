@@ -139,8 +139,9 @@ async fn start_etcd(
     flags: &ServerFlags,
     shutdown: &CancellationToken,
 ) -> Result<bool> {
+    let images = flags.node.registries.image_sources(&flags.node.data_dir)?;
     tokio::select! {
-        started = ha.start(lock) => started,
+        started = ha.start(lock, &images) => started,
         Err(error) = node_process::supervise_during_start(flags, shutdown) => Err(error),
     }
 }

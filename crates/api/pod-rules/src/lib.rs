@@ -11,6 +11,7 @@ pub mod device_taints;
 pub mod helm;
 pub mod labels;
 pub mod local_path;
+pub mod node_problems;
 pub mod node_services;
 pub mod partial;
 pub mod ports;

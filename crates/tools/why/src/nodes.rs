@@ -1,6 +1,7 @@
 //! Explains nodes.
 
 use k8s_openapi::api::core::v1::Node;
+use pod_rules::node_problems;
 use serde_json::Value;
 
 use crate::explanation::{Cause, Diagnosis};
@@ -8,14 +9,39 @@ use crate::similar::is_similar;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::text::Quoted;
 
-pub fn diagnose(node: &Node) -> Diagnosis {
-    let causes = problems(node);
+pub fn diagnose(snapshot: &ClusterSnapshot, node: &Node) -> Diagnosis {
+    let mut causes = problems(node);
+    causes.extend(shared_address(snapshot, node));
     let state = match (causes.is_empty(), is_cordoned(node)) {
         (true, false) => "is ready",
         (true, true) => "is ready, but cordoned",
         (false, _) => "has a problem",
     };
     (state.into(), causes)
+}
+
+/// Machines of Vagrant or VirtualBox all have the same address on their default route.
+fn shared_address(snapshot: &ClusterSnapshot, node: &Node) -> Option<Cause> {
+    let address = internal_address(node)?;
+    // A Node that has stopped reporting may be a replaced machine's.
+    let mut others = snapshot
+        .nodes
+        .iter()
+        .filter(|other| other.metadata.name != node.metadata.name && readiness(other) != "Unknown");
+    let twin = others.find(|other| internal_address(other) == Some(address))?;
+
+    let cause = text!("Node {} has its address {} too", twin.metadata.name.as_deref()?, address.to_string());
+    Some(Cause::new(cause).fix(
+        "Start each with --node-ip or --flannel-iface for the network on which the nodes reach each other.",
+    ))
+}
+
+/// Simulated nodes may all have a loopback address.
+fn internal_address(node: &Node) -> Option<std::net::IpAddr> {
+    let addresses = node.status.as_ref()?.addresses.as_ref()?;
+    let address: std::net::IpAddr =
+        addresses.iter().find(|address| address.type_ == "InternalIP")?.address.parse().ok()?;
+    (!address.is_loopback()).then_some(address)
 }
 
 pub fn is_cordoned(node: &Node) -> bool {
@@ -69,6 +95,10 @@ pub fn problems(node: &Node) -> Vec<Cause> {
             }
             (kind @ ("MemoryPressure" | "PIDPressure" | "NetworkUnavailable"), _) => {
                 Cause::new(text!("{}: {}", kind, message))
+            }
+            (kind, _) if node_problems::ALL.contains(&kind) => {
+                Cause::new(text!("its self-test reports {}: {}", kind, message))
+                    .fix("On the node, read the agent's log and run: skiff check-config")
             }
             // Any other type could pass for a heading.
             (kind, _) => Cause::new(text!("{}: {}", Quoted::new(kind), message)),

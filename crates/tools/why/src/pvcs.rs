@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use pod_rules::{status, volumes};
 
 use crate::explanation::{Cause, Diagnosis, Reference};
-use crate::snapshot::ClusterSnapshot;
+use crate::snapshot::{ClusterSnapshot, event_text};
 use crate::text::Quoted;
 use crate::{pod_volumes, pods};
 
@@ -32,6 +32,16 @@ pub fn diagnose(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Di
         )
     };
     (pod_volumes::NOT_BOUND.into(), vec![cause])
+}
+
+/// Why the storage of a released PersistentVolume is still there.
+pub fn failed_deletion(snapshot: &ClusterSnapshot, object: &serde_json::Value) -> Option<Cause> {
+    if object["kind"] != "PersistentVolume" || object["status"]["phase"] != "Released" {
+        return None;
+    }
+    let event = snapshot
+        .latest_warning(object["metadata"]["uid"].as_str()?, |reason| reason == "VolumeFailedDelete")?;
+    Some(Cause::new(event_text(event)))
 }
 
 pub fn diagnose_volume(volume: &PersistentVolume) -> Diagnosis {

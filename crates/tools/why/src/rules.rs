@@ -85,6 +85,7 @@ fn with_dependents(snapshot: &ClusterSnapshot, object: &Value, depth: usize) -> 
             by_kind(snapshot, object).unwrap_or_else(|| generic::diagnose(snapshot, object, dependents()))
         }
     };
+    causes.extend(pvcs::failed_deletion(snapshot, object));
     causes.extend(network_policies::causes(snapshot, object).into_iter().map(Cause::note));
     Explanation {
         state,
@@ -107,7 +108,7 @@ fn by_kind(snapshot: &ClusterSnapshot, object: &Value) -> Option<Diagnosis> {
             snapshot::decode_as(object).map(|budget| workloads::diagnose_disruption_budget(snapshot, &budget))
         }
         ("", "Service") => Some(services::diagnose(snapshot, object)),
-        ("", "Node") => snapshot::decode_as(object).map(|node| nodes::diagnose(&node)),
+        ("", "Node") => snapshot::decode_as(object).map(|node| nodes::diagnose(snapshot, &node)),
         ("networking.k8s.io", "Ingress") => Some(ingresses::diagnose(snapshot, object)),
         ("networking.k8s.io", "NetworkPolicy") => {
             let unmatched = object["spec"]["podSelector"]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use pod_rules::node_problems;
 use pod_rules::partial::PartialPod;
 use pod_rules::status::{condition as pod_condition, is_ready as pod_is_ready};
 use pod_rules::taints::{NO_EXECUTE, NO_SCHEDULE, toleration_deadline};
@@ -27,6 +28,7 @@ const CONDITION_TAINTS: &[(&str, &str, &str)] = &[
     ("DiskPressure", "True", "node.kubernetes.io/disk-pressure"),
     ("NetworkUnavailable", "True", "node.kubernetes.io/network-unavailable"),
     ("PIDPressure", "True", "node.kubernetes.io/pid-pressure"),
+    (node_problems::PODS_CANNOT_START, "True", node_problems::TAINT),
 ];
 /// The conditions that a kubelet reports, which become `Unknown` without heartbeats.
 const REPORTED: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];

@@ -4,6 +4,7 @@ use api_machinery::clock;
 use api_machinery::selector::LabelSelector;
 use api_machinery::value_ext::ValueExt;
 use pod_rules::amounts::{self, Amounts, Side};
+use pod_rules::node_problems;
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -74,6 +75,9 @@ impl State {
         match resource.id.as_str() {
             "pods" => pod_state(object),
             "nodes" if condition(object, "Ready") != "True" => State::new(Health::Broken, "Not ready"),
+            "nodes" if node_problems::ALL.iter().any(|problem| condition(object, problem) == "True") => {
+                State::new(Health::Broken, "Self-test failed")
+            }
             "nodes" if object["spec"]["unschedulable"] == true => State::new(Health::Changing, "Cordoned"),
             "nodes" => State::new(Health::Healthy, "Ready"),
             "deployments.apps" | "statefulsets.apps" | "replicasets.apps" => {

@@ -8,8 +8,8 @@ use api_machinery::terminal::escape;
 use clap::Args;
 
 use crate::finding::{Finding, Status};
-use crate::setup::{CNI_PLUGINS_DIR, Node, Runtime, Setup};
-use crate::{cgroups, firewall, kernel, names, ports, privileges, programs, ranges};
+use crate::setup::{Node, Runtime, Setup};
+use crate::{cgroups, firewall, kernel, names, packet_rules, ports, privileges, programs, ranges};
 
 /// Flags of `skiff check-config`.
 #[derive(Args, Clone, Debug)]
@@ -54,6 +54,13 @@ pub async fn check_config(setup: &Setup, settings: Result<()>) -> Result<()> {
     };
     let mut topics = vec![("settings", vec![settings])];
     topics.extend(run(setup).await);
+    // A start leaves these to the node's self-test.
+    if let Some(node) = &setup.node {
+        let mut trials = packet_rules::try_packet_rules(node).await;
+        trials.extend(kernel::try_overlay(setup, node));
+        topics.push(("trials", trials));
+    }
+
     let mut report = String::new();
     for (topic, findings) in topics.iter().filter(|(_, findings)| !findings.is_empty()) {
         report += &format!("{topic}\n");
@@ -103,11 +110,38 @@ pub async fn at_start(setup: &Setup) -> Result<()> {
     Ok(())
 }
 
+/// The warnings and failures that could explain why a container or a sandbox does not start.
+pub fn container_problems(setup: &Setup) -> Vec<Finding> {
+    let Some(node) = &setup.node else { return Vec::new() };
+    let mut findings =
+        [cgroups::check(), kernel::check(setup, node), privileges::check(setup), programs::check(setup)]
+            .concat();
+    findings.extend(kernel::try_overlay(setup, node));
+    findings.retain(|finding| finding.remedy.is_some());
+    findings
+}
+
+/// The firewalls that have no rule for the pods, or with `between_nodes` also none for Skiff's ports.
+pub async fn firewall_problems(setup: &Setup, between_nodes: bool) -> Vec<Finding> {
+    let mut findings = firewall::check(setup).await;
+    findings.retain(|finding| {
+        finding.remedy.is_some() && (between_nodes || finding.message.contains(firewall::NO_RULE_FOR_PODS))
+    });
+    findings
+}
+
 /// The programs that the nodes of `skiff cluster` need. They have their own ports, addresses and rules.
 pub fn check_local_cluster(etcd: bool, runtime: Runtime) -> Vec<Finding> {
-    let node =
-        Node { runtime, cni_plugins: Some(CNI_PLUGINS_DIR.into()), kube_proxy: true, ..Node::default() };
-    let mut findings = programs::check(&Setup { etcd, node: Some(node), ..Setup::default() });
+    let node = Node {
+        runtime,
+        cni_plugins: Some(host::distribution::cni_plugins_dir()),
+        kube_proxy: true,
+        ..Node::default()
+    };
+    let mut findings = programs::check(&Setup { node: Some(node), ..Setup::default() });
+    if etcd {
+        findings.push(programs::check_program("etcd", "etcd-server", true, "the servers have no store"));
+    }
     let tools = ["unshare", "nsenter", "setsid"];
     findings.extend(tools.map(|name| programs::check_program(name, "util-linux", true, "no node can start")));
     findings

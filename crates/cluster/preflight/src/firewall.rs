@@ -14,6 +14,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_LISTING_BYTES: usize = 4 << 20;
 /// The pods' bridge.
 const BRIDGE: &str = "skiff-pods";
+pub const NO_RULE_FOR_PODS: &str = "has no rule for the pods";
 
 /// What manages a set of rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -148,7 +149,7 @@ fn find_blocked_traffic(firewall: &Firewall, setup: &Setup) -> Vec<Finding> {
     {
         let target = if firewall.drops_input { "DNS and the API server" } else { "other pods and networks" };
         findings.push(Finding::warning(
-            format!("{name} has no rule for the pods ({cidr}), so they may not reach {target}"),
+            format!("{name} {NO_RULE_FOR_PODS} ({cidr}), so they may not reach {target}"),
             format!("Admit them: {remedy}"),
         ));
     }

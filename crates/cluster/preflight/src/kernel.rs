@@ -71,14 +71,39 @@ pub fn check(setup: &Setup, node: &Node) -> Vec<Finding> {
         findings.extend(check_ipv6());
     }
     if !matches!(node.runtime, Runtime::External(_)) {
-        let existing = setup.data_dir.ancestors().find(|path| path.is_present()).unwrap_or(Path::new("."));
-        let file_system = host::mount::filesystem_of(existing).ok();
+        let file_system = host::mount::filesystem_of(nearest_directory(setup)).ok();
         findings.extend(file_system.as_deref().and_then(check_file_system));
         if matches!(node.runtime, Runtime::Builtin { .. }) {
             findings.extend(check_builtin_runtime(release, file_system.as_deref()));
         }
     }
     findings
+}
+
+/// The data directory, or where it will be created.
+fn nearest_directory(setup: &Setup) -> &Path {
+    setup.data_dir.ancestors().find(|path| path.is_present()).unwrap_or(Path::new("."))
+}
+
+/// A file system's name does not tell: ZFS can hold an overlay from version 2.2 on, and XFS only with `ftype=1`.
+pub fn try_overlay(setup: &Setup, node: &Node) -> Option<Finding> {
+    if matches!(node.runtime, Runtime::External(_)) {
+        return None;
+    }
+    if !host::access::administers_system() {
+        return Some(Finding::unknown("only root can try overlayfs"));
+    }
+
+    let directory = nearest_directory(setup);
+    Some(match host::containers::overlay::try_overlay(directory) {
+        Ok(()) => Finding::passed(format!("overlayfs works in {}", directory.display())),
+        // containerd has other snapshotters.
+        Err(error) => Finding::problem(
+            matches!(node.runtime, Runtime::Builtin { .. }),
+            format!("overlayfs does not work in {}: {error}", directory.display()),
+            "Run `modprobe overlay`, and pass a --data-dir on ext4, XFS, Btrfs, or ZFS 2.2 or later.",
+        ),
+    })
 }
 
 fn check_builtin_runtime(release: &str, file_system: Option<&str>) -> Vec<Finding> {

@@ -1,7 +1,7 @@
 //! Makes failures visible: the checks of `skiff check-config`, which also run at each start, and the errors of a
 //! server's agent.
 //!
-//! Checks change nothing and bind no port. Each module reads the machine, and decides in pure functions.
+//! Checks leave nothing changed, and bind no port. Each module reads the machine, and decides in pure functions.
 
 pub mod agent_log;
 mod cgroups;
@@ -10,12 +10,16 @@ mod finding;
 mod firewall;
 mod kernel;
 mod names;
+mod packet_rules;
 mod ports;
 mod privileges;
 mod programs;
 mod ranges;
 mod setup;
 
-pub use command::{CheckConfigFlags, at_start, check_config, check_local_cluster};
+pub use command::{
+    CheckConfigFlags, at_start, check_config, check_local_cluster, container_problems, firewall_problems,
+};
 pub use finding::{Finding, Status};
-pub use setup::{CNI_PLUGINS_DIR, Node, Runtime, Setup};
+pub use packet_rules::try_packet_rules;
+pub use setup::{Node, Runtime, Setup};

@@ -5,6 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use host::access::{find_program, is_executable};
+use host::distribution::install_command;
 use offload::PathExt;
 
 use crate::finding::Finding;
@@ -16,7 +17,12 @@ const CNI_PLUGINS: [&str; 4] = ["bridge", "host-local", "loopback", "portmap"];
 pub fn check(setup: &Setup) -> Vec<Finding> {
     let mut findings = Vec::new();
     if setup.etcd {
-        findings.push(check_program("etcd", "etcd-server", true, "the server cannot run its etcd member"));
+        findings.push(match find_program("etcd") {
+            Some(path) => Finding::passed(path.display().to_string()),
+            None => {
+                Finding::unknown("etcd is not in PATH; a new member takes it from an image (--etcd-image)")
+            }
+        });
     }
     let Some(node) = &setup.node else { return findings };
     match &node.runtime {
@@ -36,7 +42,9 @@ pub fn check(setup: &Setup) -> Vec<Finding> {
     // Not a warning: most nodes mount no NFS, and a pod that does gets an event.
     findings.push(Finding::passed(match find_program("mount.nfs") {
         Some(path) => path.display().to_string(),
-        None => "mount.nfs is not in PATH; only nfs volumes need it (apt-get install nfs-common)".to_owned(),
+        None => {
+            format!("mount.nfs is not in PATH; only nfs volumes need it ({})", install_command("nfs-common"))
+        }
     }));
     if !Path::new("/proc/sys/net/bridge").is_present() {
         findings.push(check_program("modprobe", "kmod", true, "the module br_netfilter cannot be loaded"));
@@ -51,7 +59,7 @@ pub fn check_program(name: &str, package: &str, required: bool, consequence: &st
         None => Finding::problem(
             required,
             format!("{name} is not in PATH, so {consequence}"),
-            format!("Install it: apt-get install {package}"),
+            format!("Install it: {}", install_command(package)),
         ),
     }
 }
@@ -80,23 +88,28 @@ fn check_containerd(node: &Node) -> Vec<Finding> {
         check_program("ctr", "containerd", true, "the sandbox image and archives cannot be imported"),
         check_program("runc", "runc", true, "no pod can start with the default runtime"),
     ];
-    findings.extend(node.cni_plugins.as_deref().map(check_cni_plugins));
+    findings.extend(
+        node.cni_plugins.as_deref().map(|packaged| check_cni_plugins(&[packaged, Path::new("/opt/cni/bin")])),
+    );
     findings
 }
 
-fn check_cni_plugins(directory: &Path) -> Finding {
-    let missing: Vec<&str> =
-        CNI_PLUGINS.into_iter().filter(|plugin| !is_executable(&directory.join(plugin))).collect();
+fn check_cni_plugins(directories: &[&Path]) -> Finding {
+    let is_installed =
+        |plugin: &str| directories.iter().any(|directory| is_executable(&directory.join(plugin)));
+    let missing: Vec<&str> = CNI_PLUGINS.into_iter().filter(|plugin| !is_installed(plugin)).collect();
+    let places: Vec<_> = directories.iter().map(|directory| directory.to_string_lossy()).collect();
     if missing.is_empty() {
-        return Finding::passed(format!("CNI plugins in {}", directory.display()));
+        return Finding::passed(format!("CNI plugins in {}", places.join(" or ")));
     }
+
     Finding::failure(
         format!(
-            "{} lacks the CNI plugins {}, so pods get no network",
-            directory.display(),
+            "{} lack the CNI plugins {}, so pods get no network",
+            places.join(" and "),
             missing.join(", ")
         ),
-        "Install them: apt-get install containernetworking-plugins",
+        format!("Install them: {}", install_command("containernetworking-plugins")),
     )
 }
 
@@ -125,11 +138,14 @@ mod tests {
         assert_eq!(missing.status, Status::Failure);
         assert_eq!(
             missing.to_string(),
-            "no-such-program is not in PATH, so nothing works. Install it: apt-get install tools"
+            format!(
+                "no-such-program is not in PATH, so nothing works. Install it: {}",
+                install_command("tools")
+            )
         );
         let directory = tempfile::tempdir().expect("a directory");
         std::os::unix::fs::symlink("/bin/sh", directory.path().join("bridge")).expect("linked");
-        let plugins = check_cni_plugins(directory.path());
+        let plugins = check_cni_plugins(&[Path::new("/nonexistent"), directory.path()]);
         assert!(plugins.message.contains("plugins host-local, loopback, portmap,"), "{plugins}");
     }
 

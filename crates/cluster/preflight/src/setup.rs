@@ -45,6 +45,10 @@ pub struct Node {
     pub wireguard_port: Option<u16>,
     /// Whether kube-proxy runs.
     pub kube_proxy: bool,
+    /// Whether it does in nftables mode.
+    pub nftables_services: bool,
+    /// Whether the node enforces NetworkPolicy.
+    pub network_policy: bool,
     /// The routing protocol number of the routes to other nodes' pods.
     pub route_protocol: u8,
 }
@@ -77,8 +81,6 @@ pub struct Port {
     pub required: bool,
 }
 
-/// Where Skiff's containerd finds the plugins of Skiff's pod network.
-pub const CNI_PLUGINS_DIR: &str = "/usr/lib/cni";
 /// The VXLAN device of the pod network.
 pub(crate) const VXLAN_DEVICE: &str = "skiff-vxlan";
 /// Its WireGuard device.

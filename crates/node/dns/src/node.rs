@@ -40,6 +40,8 @@ pub struct NodeConfig {
     pub requires_service: bool,
     /// With this, a daemon serves the queries, and names and stub domains are saved for a restart without a server.
     pub daemon: Option<DaemonPaths>,
+    /// Receives the addresses that no other DNS server has taken over, once that is known.
+    pub served_addresses: watch::Sender<Option<Vec<IpAddr>>>,
 }
 
 impl NodeConfig {
@@ -244,6 +246,8 @@ async fn follow_services(
         if roles.borrow().as_ref() != Some(&wanted) {
             tracing::info!(?addresses, roles = ?wanted, "cluster DNS");
             roles.send_replace(Some(wanted));
+            let served = addresses.iter().copied().filter(|address| role_of(address) == Role::Serving);
+            config.served_addresses.send_replace(Some(served.collect()));
         }
 
         to_save.send_replace(objects);

@@ -383,6 +383,7 @@ impl Proxy {
         }
         if let Err(error) = outcome {
             tracing::warn!(%error, "failed to sync proxy rules; retrying");
+            self.status.sync_failed(error.to_string());
             return Some(Instant::now() + self.backoff.next_delay());
         }
         self.status.sync_succeeded(self.context.clock.now());

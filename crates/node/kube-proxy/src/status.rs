@@ -34,6 +34,7 @@ pub struct ProxyHealth(Arc<Mutex<State>>);
 struct State {
     last_updated: Timestamp,
     pending_since: Option<Instant>,
+    last_error: Option<String>,
     node_eligible: bool,
 }
 
@@ -50,6 +51,16 @@ impl ProxyHealth {
         let mut state = self.state();
         state.last_updated = now;
         state.pending_since = None;
+        state.last_error = None;
+    }
+
+    pub(crate) fn sync_failed(&self, error: String) {
+        self.state().last_error = Some(error);
+    }
+
+    /// Why the last sync failed, if it did.
+    pub fn last_error(&self) -> Option<String> {
+        self.state().last_error.clone()
     }
 
     /// A node that is missing or about to be deleted is not eligible for load balancer traffic.

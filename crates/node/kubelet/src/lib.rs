@@ -8,7 +8,8 @@
 //!
 //! A module imports only from its own layer and those before it:
 //!
-//! 1. Pure rules and formats: `pod`, `podspec`, `lifecycle`, `node_info`, `metrics`, `archive`, `containerd_config`, `cpu_set`.
+//! 1. Pure rules and formats: `pod`, `podspec`, `lifecycle`, `node_info`, `metrics`, `archive`, `containerd_config`, `cpu_set`,
+//!    `self_test_link`.
 //! 2. Foundations: `config`, `paths`, `files`, `filesystems`, `keyed_lock`, `hung_paths`, `api`, `events`, `runtime`, `network`,
 //!    `network_gate`, `log_links`, `log_reader`, `tokens`, `numa`, `credentials`, and `worker_registry`, through which managers reach
 //!    pod workers without importing them.
@@ -86,6 +87,7 @@ mod runtime;
 mod runtime_class;
 pub mod runtime_daemon;
 mod runtime_manager;
+pub mod self_test_link;
 mod server;
 pub mod standard_paths;
 mod static_pods;

@@ -135,7 +135,7 @@ fn appended_plugins(config: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// Whether an add-on has put its own configuration beside Skiff's, or appended plugins to it.
-pub(crate) fn is_extended(directory: &Path) -> bool {
+pub fn is_extended(directory: &Path) -> bool {
     files::list(directory).is_ok_and(|files| files.len() > 1)
         || appended_plugins(&read(directory)).next().is_some()
 }

@@ -2,6 +2,7 @@
 //! rules of the previous process stay as they are.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +23,7 @@ use crate::kernel::{self, Error, PolicyTable};
 use crate::plan::{self, Plan};
 use crate::policy::Policy;
 use crate::script::{AddressOwners, TABLE};
+use crate::self_test::SelfTestAccess;
 use crate::sources::{self, PeerInformers};
 
 /// Changes within this time are applied together.
@@ -60,6 +62,7 @@ pub struct Controller {
     peers: Option<PeerInformers>,
     changed: Arc<Notify>,
     status: watch::Sender<EnforcementStatus>,
+    test_addresses: watch::Sender<Vec<IpAddr>>,
     recorder: Recorder,
     /// The warnings of the previous pass, by object UID. They are not repeated.
     reported: BTreeSet<(Option<String>, String)>,
@@ -84,6 +87,7 @@ impl Controller {
             plan: None,
             peers: None,
             changed: Arc::default(),
+            test_addresses: watch::Sender::default(),
             reported: BTreeSet::new(),
             warnings: Vec::new(),
         })
@@ -92,6 +96,11 @@ impl Controller {
     /// The gate for a kubelet in this process.
     pub fn gate(&self) -> StartGate {
         StartGate { controller: Some((self.context.client.clone(), self.status.subscribe())) }
+    }
+
+    /// The handle for a self-test in this process.
+    pub fn self_test_access(&self) -> SelfTestAccess {
+        SelfTestAccess { addresses: self.test_addresses.clone(), status: self.status.subscribe() }
     }
 
     /// Removes all rules and the marker file.
@@ -107,6 +116,7 @@ impl Controller {
     pub async fn run(mut self) {
         let policies: Informer<Policy> = sources::watch(&self.context, None, &self.changed, |_, _| false);
         let mut unreadable = policies.watch_unreadable();
+        let mut test_addresses = self.test_addresses.subscribe();
         let mut backoff = RETRY;
         while !self.context.shutdown.is_cancelled() {
             let error = self.reconcile(&policies).await.err();
@@ -126,6 +136,7 @@ impl Controller {
                     sleep(BATCH_INTERVAL).await;
                 }
                 Ok(()) = unreadable.changed() => self.needs_plan = true,
+                Ok(()) = test_addresses.changed() => {}
                 () = table_changed(&mut self.monitor, &mut backoff) => self.needs_repair = true,
                 () = sleep(interval), if !idle => {}
             }
@@ -187,10 +198,12 @@ impl Controller {
                 "br_netfilter is unavailable, so isolated pods are cut off from all other pods of this node: {error}"
             ));
         }
-        let Some((revision, plan)) = &self.plan else { return Ok(()) };
+        let Some((revision, plan)) = &mut self.plan else { return Ok(()) };
+        let revision = *revision;
+        plan.test_addresses = self.test_addresses.borrow().clone();
         self.warnings.extend(plan.warnings.iter().map(|(policy, text)| (reference(&**policy), text.clone())));
         self.table.apply(plan, self.config.bridge, bridge_filtering.is_err()).await?;
-        self.publish(*revision);
+        self.publish(revision);
         Ok(())
     }
 

@@ -118,7 +118,10 @@ impl PolicyTable {
             rules += &script::bridge_fallback(plan);
         }
         let owners = plan.local_pods.iter().map(|(address, pod)| (*address, pod.network.identity.clone()));
-        let owners: AddressOwners = owners.collect_btree();
+        let mut owners: AddressOwners = owners.collect_btree();
+        for address in &plan.test_addresses {
+            owners.entry(*address).or_insert_with(|| script::SELF_TEST.to_owned());
+        }
         let complete = rules.clone() + &script::add_owners(&owners);
         if complete == self.script {
             return Ok(());

@@ -13,9 +13,11 @@ mod plan;
 pub mod pod;
 pub mod policy;
 mod script;
+mod self_test;
 mod sources;
 
 pub use controller::{Config, Controller};
 pub use gate::{RulesPending, StartGate};
 pub use kernel::{BRIDGE_SYSCTLS, Error};
 pub use script::TABLE;
+pub use self_test::SelfTestAccess;

@@ -32,6 +32,8 @@ pub(crate) struct ClusterSnapshot {
 /// What the node enforces.
 pub(crate) struct Plan {
     pub local_pods: BTreeMap<IpAddr, Arc<PolicyPod>>,
+    /// The addresses of the self-test's sandboxes. They are no pods, so no policy isolates them.
+    pub test_addresses: Vec<IpAddr>,
     /// Addresses that are denied unless allowed: those of local pods, and those that the next local pods may get.
     pub guarded: Intervals,
     pub ingress: Filter,
@@ -41,6 +43,11 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
+    /// The local addresses that are open unless they are isolated.
+    pub fn known_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.local_pods.keys().chain(&self.test_addresses).copied()
+    }
+
     pub fn is_isolated(&self, address: &IpAddr) -> bool {
         self.ingress.isolated.contains(address) || self.egress.isolated.contains(address)
     }
@@ -128,7 +135,7 @@ pub(crate) fn plan(cluster: &ClusterSnapshot) -> Plan {
     let mut warnings = Vec::new();
     let ingress = planner.filter(Direction::Ingress, &mut warnings);
     let egress = planner.filter(Direction::Egress, &mut warnings);
-    Plan { local_pods, guarded, ingress, egress, warnings }
+    Plan { local_pods, test_addresses: Vec::new(), guarded, ingress, egress, warnings }
 }
 
 struct Planner<'a> {

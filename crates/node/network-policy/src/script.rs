@@ -18,6 +18,9 @@ pub const TABLE: &str = "skiff-network-policy";
 /// No packet enters this chain. It records which pod the rules assume at each address; the suffix is the format version.
 pub(crate) const OWNERS_CHAIN: &str = "pods-v1";
 
+/// The owner of the self-test's addresses.
+pub(crate) const SELF_TEST: &str = "self-test";
+
 /// Pod identities by address.
 pub(crate) type AddressOwners = BTreeMap<IpAddr, String>;
 
@@ -116,7 +119,7 @@ fn filter_rules(plan: &Plan, filter: &Filter, direction: Direction, bridge: &str
 fn allow_rules(plan: &Plan, filter: &Filter, direction: Direction, family: IpFamily) -> Vec<String> {
     let (own, peer) = if direction == Direction::Ingress { ("daddr", "saddr") } else { ("saddr", "daddr") };
     let ip = family.nft();
-    let open = plan.local_pods.keys().copied().filter(|address| !filter.isolated.contains(address)).collect();
+    let open = plan.known_addresses().filter(|address| !filter.isolated.contains(address)).collect();
     let mut rules = Vec::from_iter(address_rule(family, own, &open, "return"));
     let isolated: Vec<_> =
         filter.isolated.iter().filter(|address| IpFamily::of(**address) == family).collect();
@@ -152,7 +155,7 @@ fn allow_rules(plan: &Plan, filter: &Filter, direction: Direction, family: IpFam
 
 /// For kernels whose bridges bypass the IP hooks: only known pods that no policy isolates exchange bridged packets.
 pub(crate) fn bridge_fallback(plan: &Plan) -> String {
-    let open = plan.local_pods.keys().copied().filter(|address| !plan.is_isolated(address)).collect();
+    let open = plan.known_addresses().filter(|address| !plan.is_isolated(address)).collect();
     let mut rules =
         vec!["type filter hook forward priority 0; policy accept;".to_owned(), NEIGHBOR_DISCOVERY.to_owned()];
     for family in IpFamily::ALL {

@@ -14,13 +14,16 @@ use installer::cluster_upgrade::machine::LocalMachine;
 use join::agent::LocalNode;
 use kube_proxy::options::ProxySettings;
 use kube_proxy::plan::Ranges;
+use kube_proxy::status::ProxyHealth;
 use kubelet::config::ServerTls;
 use kubelet::log_links::POD_LOGS;
+use kubelet::managed_runtime::runtime_socket;
 use pod_network::node::NodeNetwork;
+use self_test::TestedNode;
 use settings::cluster::{Adoption, ClusterSettings};
 use settings::recorded::Recorded;
 use settings::registration::Writer;
-use small_code::SpawnBoxedInSet;
+use small_code::{SpawnBoxed, SpawnBoxedInSet};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -46,6 +49,20 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
     };
     lock.create()?;
     crate::host_changes::prepare_next_start(&flags.node, "agent");
+
+    let components = start_components(&flags, adoption, credentials, &base).await?;
+    let outcome = supervise(components, &shutdown).await;
+    tasks.close();
+    tasks.wait().await;
+    outcome
+}
+
+async fn start_components(
+    flags: &AgentFlags,
+    adoption: Adoption<NodeFlags>,
+    credentials: Credentials,
+    base: &BaseContext,
+) -> Result<JoinSet<Result<()>>> {
     let node = &flags.node;
     let node_ranges = flags.node.addressing.node_ranges();
     let ranges = Ranges {
@@ -70,11 +87,31 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
         ));
     }
     let policy_marker = Some(flags.node.data_dir.join("agent/network-policy-active"));
-    kubelet.network_gate = flags
+    let (gate, policy) = flags
         .node
         .network_policy
         .start(&mut components, proxy_context.clone(), flags.node.name()?, policy_marker)
-        .await?;
+        .await?
+        .unzip();
+    kubelet.network_gate = gate;
+
+    let setup = flags.setup(true)?;
+    let proxy_health = ProxyHealth::default();
+    let tested = TestedNode {
+        context: proxy_context.clone(),
+        kubelet_client: kubelet_context.client.clone(),
+        settings: setup.node.clone().unwrap_or_default(),
+        setup,
+        pod_mtu: kubelet.pod_mtu,
+        is_enabled: !node.disable_self_test,
+        runtime: cri::Client::new(&runtime_socket(&kubelet)),
+        kubelet: kubelet.self_test.insert(Default::default()).clone(),
+        proxy: proxy_health.clone(),
+        policy,
+        dns_addresses: dns.served_addresses.subscribe(),
+    };
+    base.tasks.spawn_boxed(self_test::run(tested));
+
     let link = network.link.clone();
     components.spawn_boxed(load_balancers::announce(proxy_context.clone(), flags.node.name()?, link));
     // kube-proxy's user reads all Nodes; the kubelet's annotates this one.
@@ -86,12 +123,8 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
     components.spawn_boxed(async move { kubelet::run(kubelet_context, kubelet).await.context("kubelet") });
     let dns_context = proxy_context.clone();
     components.spawn_boxed(async move { dns::run(dns_context, dns).await.context("DNS") });
-    components.spawn_boxed(run_proxy(flags.node.clone(), ranges, proxy_context));
-
-    let outcome = supervise(components, &shutdown).await;
-    tasks.close();
-    tasks.wait().await;
-    outcome
+    components.spawn_boxed(run_proxy(flags.node.clone(), ranges, proxy_health, proxy_context));
+    Ok(components)
 }
 
 fn dns_config(node: &NodeFlags, kubelet: &kubelet::Config) -> dns::NodeConfig {
@@ -102,6 +135,7 @@ fn dns_config(node: &NodeFlags, kubelet: &kubelet::Config) -> dns::NodeConfig {
             resolv_conf: kubelet.resolv_conf.clone(),
         },
         requires_service: true,
+        served_addresses: Default::default(),
         daemon: Some(dns::DaemonPaths {
             program: kubelet.builtin.program.clone(),
             data_dir: node.data_dir.clone(),
@@ -123,12 +157,18 @@ fn check_kubelet_port(node: &NodeFlags) -> Result<()> {
         .with_context(|| format!("the kubelet cannot listen on {address}"))
 }
 
-async fn run_proxy(node: Recorded<NodeFlags>, ranges: Ranges, context: api_client::Context) -> Result<()> {
+async fn run_proxy(
+    node: Recorded<NodeFlags>,
+    ranges: Ranges,
+    health: ProxyHealth,
+    context: api_client::Context,
+) -> Result<()> {
     let nft = Arc::new(NftProgram::new(context.tasks.clone()));
     if node.disable_kube_proxy {
         return kube_proxy::run_without_services(context, ranges, nft).await.context("pod masquerading");
     }
     let mut proxy = kube_proxy::Config::new(node.name()?, ranges, node.addressing.cluster_dns());
+    proxy.health = health;
     proxy.optional_ports = kube_proxy::OptionalPorts {
         wireguard: node.backend.wireguard_port(),
         control_plane_vip: ClusterSettings::stored(&node.data_dir).vip(),

@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use clap::Parser;
+use kube_proxy::ProxyMode;
 use kubelet::config::RuntimeKind;
 use pod_network::Mode;
 use preflight::{CheckConfigFlags, Node, Runtime, Setup};
@@ -83,10 +84,13 @@ fn preflight_node(flags: &NodeFlags, knows_cidrs: bool) -> Result<Node> {
         service_cidrs: if knows_cidrs { flags.addressing.service_cidrs() } else { Vec::new() },
         cluster_domain: flags.cluster_domain.clone(),
         runtime,
-        cni_plugins: flags.backend.mode().map(|_| preflight::CNI_PLUGINS_DIR.into()),
+        cni_plugins: flags.backend.mode().map(|_| host::distribution::cni_plugins_dir()),
         vxlan: flags.backend.mode().is_some_and(Mode::uses_vxlan),
         wireguard_port: flags.backend.wireguard_port(),
         kube_proxy: !flags.disable_kube_proxy,
+        nftables_services: !flags.disable_kube_proxy
+            && flags.kube_proxy.settings().is_ok_and(|settings| settings.mode == ProxyMode::Nftables),
+        network_policy: !flags.network_policy.disable_network_policy,
         route_protocol: pod_network::plan::PROTOCOL,
     })
 }

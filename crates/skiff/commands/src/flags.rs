@@ -136,6 +136,9 @@ pub struct NodeFlags {
     /// Do not run kube-proxy, so that another implementation can handle Services
     #[arg(long)]
     pub disable_kube_proxy: bool,
+    /// Do not try containers, packet rules and the pod network at the start and every hour
+    #[arg(long)]
+    pub disable_self_test: bool,
     /// Directory for the volumes of the local-path StorageClass; defaults to DATA_DIR/storage
     #[arg(long, value_name = "DIRECTORY")]
     pub default_local_storage_path: Option<PathBuf>,

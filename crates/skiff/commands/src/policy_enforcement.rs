@@ -10,7 +10,7 @@ use clap::Args;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 use kubelet::network_gate::NetworkGate;
-use network_policy::{BRIDGE_SYSCTLS, Config, Controller, StartGate};
+use network_policy::{BRIDGE_SYSCTLS, Config, Controller, SelfTestAccess, StartGate};
 use small_code::SpawnBoxedInSet;
 use tokio::task::JoinSet;
 
@@ -26,14 +26,14 @@ pub struct NetworkPolicyFlags {
 }
 
 impl NetworkPolicyFlags {
-    /// Starts the controller and returns its gate, or removes the rules if enforcement is disabled.
+    /// Starts the controller and returns its ends for the kubelet and the self-test, or removes the rules if enforcement is disabled.
     pub async fn start(
         &self,
         components: &mut JoinSet<Result<()>>,
         context: Context,
         node_name: String,
         marker: Option<PathBuf>,
-    ) -> Result<Option<Arc<dyn NetworkGate>>> {
+    ) -> Result<Option<(Arc<dyn NetworkGate>, SelfTestAccess)>> {
         let config = Config {
             node_name,
             bridge: kubelet::network::BRIDGE,
@@ -48,11 +48,12 @@ impl NetworkPolicyFlags {
             return Ok(None);
         }
         let gate = PolicyGate(controller.gate());
+        let access = controller.self_test_access();
         components.spawn_boxed(async move {
             controller.run().await;
             Ok(())
         });
-        Ok(Some(Arc::new(gate)))
+        Ok(Some((Arc::new(gate), access)))
     }
 }
 

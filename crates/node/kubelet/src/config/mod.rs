@@ -93,6 +93,8 @@ pub struct Config {
     pub required_programs: Vec<PathBuf>,
     /// Why the pod network cannot carry traffic at present. The node is not Ready meanwhile.
     pub network_problem: Option<tokio::sync::watch::Receiver<Option<String>>>,
+    /// The self-test of the node, if it runs in this process.
+    pub self_test: Option<crate::self_test_link::SelfTestLink>,
     /// The directory of CNI plugins.
     pub cni_plugins: PathBuf,
     /// Another pod network installs its CNI configuration and plugins in the standard directories, and none is written.
@@ -210,7 +212,8 @@ impl Config {
             containerd_additions: Default::default(),
             required_programs: Vec::new(),
             network_problem: None,
-            cni_plugins: "/usr/lib/cni".into(),
+            self_test: None,
+            cni_plugins: host::distribution::cni_plugins_dir(),
             external_cni: false,
             install_cni_config: false,
             standard_paths: false,

@@ -37,6 +37,7 @@ use crate::plugin_watcher::PluginWatcher;
 use crate::pod_workers::{self, NodeConditions, SyncLoop};
 use crate::podspec::{ClusterFacts, NodeResources};
 use crate::runtime_daemon::DaemonError;
+use crate::self_test_link::PodSettings;
 use crate::server::access::Authorizer;
 use crate::server::{self, BoundServer, ServerError};
 use crate::stats::Stats;
@@ -198,10 +199,22 @@ impl Kubelet {
         let node = self.node_info(&addresses, runtime_name, &machine, &hierarchy)?;
         let cgroups = Groups::new(hierarchy.clone(), self.groups.driver());
         node::enforce_allocatable(config, &machine, &self.groups, &cgroups, &hierarchy, &self.events).await;
+        self.start_self_test(&node.cluster);
         let deps = self.worker_deps(node, Some(cgroups)).map_err(Error::file(config.pull_records_file()))?;
         let conditions = NodeConditions { pressure, shutting_down };
         SyncLoop::new(context, config, deps, pods, own_node, workers.clone(), conditions).run().await;
         Ok(())
+    }
+
+    fn start_self_test(&self, cluster: &ClusterFacts) {
+        let Some(link) = &self.config.self_test else { return };
+        let cni_config_dir = crate::paths::cni_config_dir_in(&self.config.data_dir);
+        link.pod_settings.send_replace(Some(PodSettings {
+            cgroup_parent: self.groups.kubepods(),
+            oom_group: cluster.oom_group,
+            seccomp_default: cluster.seccomp_default,
+            cni_config_dir: self.config.reads_own_cni_directory().then_some(cni_config_dir),
+        }));
     }
 
     pub(crate) fn start_cpu_manager(&self) {

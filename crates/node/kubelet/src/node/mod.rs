@@ -36,6 +36,7 @@ use crate::events::EventRecorder;
 use crate::eviction::Conditions;
 use crate::pleg::RuntimeHealth;
 use crate::runtime::Runtime;
+use crate::self_test_link::Verdict;
 use crate::standard_paths::cni::CniDirectories;
 
 pub(crate) use allocatable::enforce_allocatable;
@@ -63,6 +64,7 @@ pub(crate) struct NodeObservation {
     pub runtime: anyhow::Result<(VersionResponse, StatusResponse)>,
     /// What else keeps pods from working, such as a missing program.
     pub unmet: Vec<String>,
+    pub self_test: Option<Verdict>,
     pub devices: Amounts,
     /// Images; the last known ones while the runtime is down.
     pub images: Vec<Image>,
@@ -117,6 +119,7 @@ impl NodeStatusManager {
         let mut known = node;
         let mut was_unschedulable = false;
         let mut status_changes = self.watch_status_changes();
+        let mut verdict = self.config.self_test.clone().unwrap_or_default().verdict.subscribe();
         let mut reported_at: Option<tokio::time::Instant> = None;
         let mut backoff = FAST_UPDATE_BACKOFF;
         loop {
@@ -156,7 +159,8 @@ impl NodeStatusManager {
                 // The senders are our own.
                 _ = pod_cidrs.changed() => {}
                 _ = status_changes.changed() => {}
-                // Without graceful node shutdown there is no sender.
+                // Without graceful node shutdown, or without a self-test, there is no sender.
+                Ok(()) = verdict.changed() => {}
                 Ok(()) = self.shutting_down.changed() => {}
                 changed = self.devices.changed() => if changed.is_err() {
                     return;
@@ -288,6 +292,7 @@ impl NodeStatusManager {
             devices,
             runtime,
             unmet,
+            self_test: self.config.self_test.as_ref().map(|link| link.verdict.borrow().clone()),
             images: images.clone(),
             volumes,
         }

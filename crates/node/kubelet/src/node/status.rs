@@ -22,6 +22,7 @@ use super::{NodeObservation, cloud};
 use crate::config::Config;
 use crate::config::eviction::{Condition, Signal};
 use crate::podspec::NodeResources;
+use crate::self_test_link::Verdict as SelfTest;
 
 const MAX_IMAGE_NAMES: usize = 5;
 
@@ -213,7 +214,7 @@ fn node_conditions(facts: &NodeObservation, old: &NodeStatus, now: Timestamp) ->
         pressure_verdict(facts, Condition::MemoryPressure),
         pressure_verdict(facts, Condition::DiskPressure),
         pressure_verdict(facts, Condition::PidPressure),
-        ready_verdict(facts),
+        ready_verdict(facts, is_ready(old)),
     ];
     let old = old.conditions.as_deref().unwrap_or_default();
     verdicts.into_iter().map(|verdict| to_node_condition(verdict, old, now)).collect()
@@ -235,7 +236,7 @@ fn pressure_verdict(facts: &NodeObservation, condition: Condition) -> Verdict {
     Verdict { kind: condition.name(), is_true, reason, message: message.to_owned() }
 }
 
-fn ready_verdict(facts: &NodeObservation) -> Verdict {
+fn ready_verdict(facts: &NodeObservation, was_ready: bool) -> Verdict {
     let not_ready =
         |message: String| Verdict { kind: "Ready", is_true: false, reason: "KubeletNotReady", message };
     if facts.shutting_down {
@@ -245,16 +246,25 @@ fn ready_verdict(facts: &NodeObservation) -> Verdict {
         let down = facts.runtime.as_ref().err().map(|error| format!("container runtime is down: {error}"));
         return not_ready(facts.unmet.iter().cloned().chain(down).collect::<Vec<_>>().join("; "));
     }
-    match &facts.runtime {
-        Err(error) => not_ready(format!("container runtime is down: {error}")),
-        Ok((_, status)) => match runtime_not_ready_message(&status.status.clone().unwrap_or_default()) {
-            Some(message) => not_ready(message),
-            None => Verdict {
-                kind: "Ready",
-                is_true: true,
-                reason: "KubeletReady",
-                message: "kubelet is posting ready status".to_owned(),
-            },
+
+    let runtime_problem = match &facts.runtime {
+        Err(error) => Some(format!("container runtime is down: {error}")),
+        Ok((_, status)) => runtime_not_ready_message(&status.status.clone().unwrap_or_default()),
+    };
+    if let Some(message) = runtime_problem {
+        return not_ready(message);
+    }
+
+    match &facts.self_test {
+        Some(SelfTest::NotReady(reason)) => not_ready(reason.clone()),
+        Some(SelfTest::Pending) if !was_ready => {
+            not_ready("the node's self-test has not finished".to_owned())
+        }
+        _ => Verdict {
+            kind: "Ready",
+            is_true: true,
+            reason: "KubeletReady",
+            message: "kubelet is posting ready status".to_owned(),
         },
     }
 }
@@ -423,6 +433,7 @@ mod tests {
             pressure: Conditions::new(),
             shutting_down: false,
             unmet: Vec::new(),
+            self_test: None,
             devices: crate::devices::Amounts::new(),
             runtime: Ok((version, StatusResponse { status: Some(status), ..StatusResponse::default() })),
             images: Vec::new(),

@@ -35,6 +35,7 @@ pub async fn run(flags: DnsFlags, shutdown: CancellationToken) -> Result<()> {
             resolv_conf: flags.resolver.resolv_conf.unwrap_or_default(),
         },
         requires_service: false,
+        served_addresses: Default::default(),
         daemon: None,
     };
     let outcome = dns::run(context.clone(), config).await.context("DNS");

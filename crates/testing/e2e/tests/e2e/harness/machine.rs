@@ -150,6 +150,11 @@ impl Cluster {
         self.start_node();
         self.kubectl("wait --for=create node/skiff-node --timeout=60s");
         self.kubectl("wait --for=condition=Ready node --all --timeout=60s");
+
+        // Its sandboxes would show in what a test counts.
+        if self.form == Form::Server && self.program == binary() {
+            until(120, "the self-test has ended", || self.data().join("agent/self-test.json").exists());
+        }
     }
 
     /// Installs the images and, for separate components, the certificates.

@@ -5,7 +5,7 @@ pub const FLAG_VARIABLE: &str = "SKIFF_CONTAINER_RUNTIME";
 
 /// A shell command that prints the ID and the first PID of each running container and sandbox. It asks the kernel, so it
 /// also works while the runtime is down.
-pub const TASKS: &str = "grep -s kubepods /proc/[0-9]*/cgroup | sed -nE 's,^/proc/([0-9]+)/.*/([0-9a-f]{64})$,\\2 \\1,p' \
+pub const TASKS: &str = "grep -s 'kubepods.*/pod' /proc/[0-9]*/cgroup | sed -nE 's,^/proc/([0-9]+)/.*/([0-9a-f]{64})$,\\2 \\1,p' \
                          | sort -k1,1 -k2,2n | awk '!seen[$1]++'";
 
 /// The `--container-runtime` of a test's nodes.

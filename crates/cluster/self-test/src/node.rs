@@ -1,0 +1,63 @@
+//! The node under test.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use api_client::Context;
+use kube_proxy::status::ProxyHealth;
+use kubelet::self_test_link::SelfTestLink;
+use network_policy::SelfTestAccess;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use transport::retry::Backoff;
+
+/// The settings of a node, and what its components tell the self-test.
+pub struct TestedNode {
+    /// With the client of the node's network, which reads Services and all Nodes.
+    pub context: Context,
+    /// Writes this Node's status.
+    pub kubelet_client: kube::Client,
+    /// The machine's settings.
+    pub setup: preflight::Setup,
+    /// The node's part of them.
+    pub settings: preflight::Node,
+    /// `None` with another pod network.
+    pub pod_mtu: Option<u32>,
+    /// Without this, only the conditions of earlier tests are removed.
+    pub is_enabled: bool,
+    /// The container runtime.
+    pub runtime: cri::Client,
+    /// The kubelet.
+    pub kubelet: SelfTestLink,
+    /// kube-proxy.
+    pub proxy: ProxyHealth,
+    /// The NetworkPolicy controller, if it runs.
+    pub policy: Option<SelfTestAccess>,
+    /// The addresses that the built-in DNS serves, once that is known.
+    pub dns_addresses: watch::Receiver<Option<Vec<IpAddr>>>,
+}
+
+impl TestedNode {
+    /// Paces attempts at something, for at most `limit`.
+    pub(crate) fn attempts(&self, limit: Duration) -> Attempts<'_> {
+        Attempts {
+            context: &self.context,
+            deadline: Instant::now() + limit,
+            backoff: Backoff::from_millis(20, 500),
+        }
+    }
+}
+
+pub(crate) struct Attempts<'a> {
+    context: &'a Context,
+    deadline: Instant,
+    backoff: Backoff,
+}
+
+impl Attempts<'_> {
+    /// Waits for the time of the next attempt. Returns false after the limit, and at shutdown.
+    pub async fn next(&mut self) -> bool {
+        Instant::now() < self.deadline
+            && self.context.shutdown.run_until_cancelled(self.backoff.wait()).await.is_some()
+    }
+}

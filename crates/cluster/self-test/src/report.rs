@@ -1,0 +1,133 @@
+//! The result of a self-test. The agent leaves the latest in its data directory, where `skiff install` reads it.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+use api_machinery::terminal::escape;
+use serde::{Deserialize, Serialize};
+
+const FORMAT: u32 = 1;
+/// The errors of a runtime or of nft can be pages long.
+const MAX_MESSAGE_CHARACTERS: usize = 600;
+
+/// How a check ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Outcome {
+    Passed,
+    /// It does not apply to this node.
+    Skipped,
+    /// It gave no answer this time, as when the API server is down. An earlier failure stands.
+    Postponed,
+    Failed,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Check {
+    /// The node condition that reports its failure.
+    pub condition: String,
+    pub outcome: Outcome,
+    pub message: String,
+    /// The likely causes of a failure, and what to do.
+    pub remedies: Vec<String>,
+}
+
+impl Check {
+    pub fn new(condition: &str, outcome: Outcome, message: &str) -> Self {
+        let message = message.trim().chars().take(MAX_MESSAGE_CHARACTERS).collect();
+        Self { condition: condition.to_owned(), outcome, message, remedies: Vec::new() }
+    }
+
+    /// A failure with the causes that were found, or else with `fallback` as its remedy.
+    pub fn failed(condition: &str, message: &str, causes: &[preflight::Finding], fallback: &str) -> Self {
+        let remedies = match causes {
+            [] => vec![fallback.to_owned()],
+            causes => causes.iter().map(ToString::to_string).collect(),
+        };
+        Self { remedies, ..Self::new(condition, Outcome::Failed, message) }
+    }
+}
+
+/// All checks of one run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    format: u32,
+    pub(crate) checks: Vec<Check>,
+}
+
+impl Report {
+    pub(crate) fn new(checks: Vec<Check>) -> Self {
+        Self { format: FORMAT, checks }
+    }
+
+    /// The file of the latest report.
+    pub fn path(data_dir: &Path) -> PathBuf {
+        data_dir.join("agent/self-test.json")
+    }
+
+    /// Reads the latest report.
+    pub fn read(data_dir: &Path) -> Result<Self> {
+        let report: Self = serde_json::from_str(&offload::fs::read_to_string(Self::path(data_dir))?)?;
+        ensure!(report.format == FORMAT, "the self-test's report has the unknown format {}", report.format);
+        Ok(report)
+    }
+
+    pub(crate) fn write(&self, data_dir: &Path) -> Result<()> {
+        Ok(host::files::write_atomic(&Self::path(data_dir), &serde_json::to_vec(self)?, 0o600)?)
+    }
+
+    /// Whether a check has failed.
+    pub fn has_failures(&self) -> bool {
+        self.checks.iter().any(|check| check.outcome == Outcome::Failed)
+    }
+
+    /// Whether every check that applies has had an answer.
+    pub fn is_complete(&self) -> bool {
+        self.checks.iter().all(|check| check.outcome != Outcome::Postponed)
+    }
+
+    pub(crate) fn is_postponed(&self, condition: &str) -> bool {
+        self.checks.iter().any(|check| check.condition == condition && check.outcome == Outcome::Postponed)
+    }
+
+    /// The message of a node condition, if it is true.
+    pub(crate) fn problem(&self, condition: &str) -> Option<String> {
+        let failed = self
+            .checks
+            .iter()
+            .filter(|check| check.condition == condition && check.outcome == Outcome::Failed);
+        let messages: Vec<String> =
+            failed.map(|check| format!("{}\n{}", check.message, check.remedies.join("\n"))).collect();
+        (!messages.is_empty()).then(|| messages.join("\n"))
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for check in &self.checks {
+            let mark = match check.outcome {
+                Outcome::Passed => "ok",
+                Outcome::Skipped | Outcome::Postponed => "not tried",
+                Outcome::Failed => "FAILED",
+            };
+            writeln!(out, "  {mark:<10} {}", escape(&check.message))?;
+            for remedy in &check.remedies {
+                writeln!(out, "  {:<10} -> {}", "", escape(remedy))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_1_is_read() {
+        let report = Report::read(concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/format-1").as_ref())
+            .expect("a report");
+        assert!(report.has_failures() && !report.is_complete());
+        assert_eq!(report.problem("PacketRulesProblem").as_deref(), Some("nft is missing\nInstall it."));
+    }
+}

@@ -1,0 +1,247 @@
+//! Runs the checks at the start and from time to time, and publishes what they find.
+
+use std::time::Duration;
+
+use kubelet::self_test_link::{PodSettings, Verdict};
+use offload::PathExt;
+use pod_rules::node_problems::{self, PACKET_RULES_PROBLEM, PODS_CANNOT_START};
+use preflight::{Runtime, Status};
+use tokio::time::{Instant, sleep, timeout};
+use transport::retry::Backoff;
+
+use crate::node::TestedNode;
+use crate::report::{Check, Outcome, Report};
+use crate::{conditions, containers, sandboxes, traffic};
+
+/// The time between tests that pass.
+const INTERVAL: Duration = Duration::from_hours(1);
+/// The time between others.
+const RETRY_BACKOFF: Backoff = Backoff::from_millis(5_000, 120_000);
+/// How often the components' own failures, and the report's file, are looked at.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a target may be silent, and how long in the second run that confirms a failure.
+const FIRST_LIMIT: Duration = Duration::from_secs(2);
+const CONFIRMING_LIMIT: Duration = Duration::from_secs(15);
+const CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
+/// How long a slow machine's node waits for its container before it becomes Ready all the same.
+const MAX_READY_DELAY: Duration = Duration::from_secs(10);
+const RUNTIME_TIMEOUT: Duration = Duration::from_secs(30);
+/// At shutdown, a test has this long to remove its sandboxes. The next start removes what is left.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
+
+/// Runs until shutdown.
+pub async fn run(node: TestedNode) {
+    let grace_over = async {
+        node.context.shutdown.cancelled().await;
+        sleep(SHUTDOWN_GRACE).await;
+    };
+    tokio::select! {
+        () = keep_testing(&node) => {}
+        () = grace_over => {}
+    }
+}
+
+async fn keep_testing(node: &TestedNode) {
+    let shutdown = &node.context.shutdown;
+    let mut backoff = RETRY_BACKOFF;
+    let mut previous = None;
+    loop {
+        let mut report = test(node, FIRST_LIMIT).await;
+        if report.has_failures() && shutdown.run_until_cancelled(sleep(CONFIRMATION_DELAY)).await.is_some() {
+            report = test(node, CONFIRMING_LIMIT).await;
+        }
+        if shutdown.is_cancelled() {
+            return;
+        }
+
+        update_verdict(node, &report).await;
+        let mut is_saved = true;
+        if previous.as_ref() != Some(&report) || !has_report_file(node) {
+            log(&report);
+            let saved = report.write(&node.setup.data_dir);
+            is_saved = saved
+                .inspect_err(|error| tracing::warn!(%error, "failed to save the self-test's report"))
+                .is_ok();
+        }
+
+        let delay = if report.has_failures() || !report.is_complete() {
+            backoff.next_delay()
+        } else {
+            backoff.reset();
+            INTERVAL
+        };
+
+        // Removing the report asks for another test.
+        let deadline = Instant::now() + delay;
+        let is_due = || Instant::now() >= deadline || (is_saved && !has_report_file(node));
+        if shutdown.run_until_cancelled(publish_until(node, &report, is_due)).await.is_none() {
+            return;
+        }
+        previous = Some(report);
+    }
+}
+
+async fn test(node: &TestedNode, limit: Duration) -> Report {
+    let skipped = |what: &str| Check::new(PODS_CANNOT_START, Outcome::Skipped, what);
+    if !node.is_enabled {
+        return Report::new(vec![skipped("anything, because of --disable-self-test")]);
+    }
+
+    // Its sandbox image may need a registry, and its processes may not be visible here.
+    let mut checks = if matches!(node.settings.runtime, Runtime::External(_)) {
+        stop_delaying_ready(node);
+        vec![skipped("containers and the pod network, since the runtime is not Skiff's")]
+    } else {
+        match wait_for_kubelet(node).await {
+            Some(pods) => try_pods(node, &pods, limit).await,
+            None => vec![without_runtime(node)],
+        }
+    };
+    checks.extend(try_packet_rules(node).await);
+    Report::new(checks)
+}
+
+async fn wait_for_kubelet(node: &TestedNode) -> Option<PodSettings> {
+    let mut settings = node.kubelet.pod_settings.subscribe();
+    let known = timeout(RUNTIME_TIMEOUT, settings.wait_for(Option::is_some));
+    node.context.shutdown.run_until_cancelled(known).await?.ok()?.ok()?.clone()
+}
+
+/// The runtime may only be slow to start, or to import archives. The Ready condition reports one that is down.
+fn without_runtime(node: &TestedNode) -> Check {
+    let mut check =
+        Check::new(PODS_CANNOT_START, Outcome::Postponed, "containers: the runtime is not ready yet");
+    check.remedies = preflight::container_problems(&node.setup).iter().map(ToString::to_string).collect();
+    check
+}
+
+async fn try_pods(node: &TestedNode, pods: &PodSettings, limit: Duration) -> Vec<Check> {
+    let mut running = std::pin::pin!(containers::check(node, pods));
+    let container = match timeout(MAX_READY_DELAY, &mut running).await {
+        Ok(check) => check,
+        Err(_) => {
+            stop_delaying_ready(node);
+            running.await
+        }
+    };
+    let cannot_start = container.condition == PODS_CANNOT_START && container.outcome == Outcome::Failed;
+
+    // Before the node is Ready, so that its status does not list the image.
+    let mut removed = containers::remove_image(node).await;
+    let mut checks = vec![container];
+    if !cannot_start {
+        stop_delaying_ready(node);
+        checks.extend(traffic::check(node, pods, limit).await);
+    }
+
+    removed = sandboxes::remove_all(node).await.and(removed);
+    if let Err(error) = removed {
+        checks.push(Check::new(PODS_CANNOT_START, Outcome::Postponed, &format!("removing a pod: {error:#}")));
+    }
+    checks
+}
+
+async fn try_packet_rules(node: &TestedNode) -> Vec<Check> {
+    let findings = preflight::try_packet_rules(&node.settings).await;
+    let checks = findings.into_iter().map(|finding| {
+        let outcome = match finding.status {
+            Status::Passed => Outcome::Passed,
+            Status::Unknown => Outcome::Skipped,
+            Status::Warning | Status::Failure => Outcome::Failed,
+        };
+        Check {
+            remedies: Vec::from_iter(finding.remedy),
+            ..Check::new(PACKET_RULES_PROBLEM, outcome, &finding.message)
+        }
+    });
+    checks.collect()
+}
+
+fn stop_delaying_ready(node: &TestedNode) {
+    if *node.kubelet.verdict.borrow() == Verdict::Pending {
+        node.kubelet.verdict.send_replace(Verdict::MayBeReady);
+    }
+}
+
+/// The pods of a node that is not Ready lose their endpoints and are evicted. So one with running pods only gets a taint.
+async fn update_verdict(node: &TestedNode, report: &Report) {
+    let verdict = match report.problem(PODS_CANNOT_START) {
+        Some(_) if !containers::pods_are_running(node).await => Verdict::NotReady(format!(
+            "the node's self-test has failed; see the condition {PODS_CANNOT_START}"
+        )),
+        _ => Verdict::MayBeReady,
+    };
+    node.kubelet.verdict.send_replace(verdict);
+}
+
+fn has_report_file(node: &TestedNode) -> bool {
+    Report::path(&node.setup.data_dir).is_present()
+}
+
+fn log(report: &Report) {
+    for check in report.checks.iter().filter(|check| check.outcome != Outcome::Failed) {
+        tracing::info!(outcome = ?check.outcome, check = check.message, "self-test");
+    }
+    for condition in node_problems::ALL {
+        if let Some(problem) = report.problem(condition) {
+            tracing::error!(condition, problem, "the self-test has failed");
+        }
+    }
+}
+
+/// Keeps the conditions current until the next test: those of the report, and the components' failures to write their real rules.
+async fn publish_until(node: &TestedNode, report: &Report, is_due: impl Fn() -> bool) {
+    let mut published = None;
+    let mut earlier_failures = write_failures(node);
+    loop {
+        // A single failed write is usually repeated with success.
+        let failures = write_failures(node);
+        let mut current = report.clone();
+        if !earlier_failures.is_empty() {
+            current.checks.extend(failures.clone());
+        }
+        earlier_failures = failures;
+
+        if published.as_ref() != Some(&current) {
+            match conditions::publish(node, &current).await {
+                Ok(()) => published = Some(current),
+                // The kubelet reports an API server that is down, or a Node that is missing.
+                Err(error) => {
+                    tracing::debug!(%error, "failed to publish the self-test's conditions; retrying")
+                }
+            }
+        }
+
+        sleep(POLL_INTERVAL).await;
+        if is_due() {
+            return;
+        }
+        // The kubelet still starts the pods that the node has, and one may have succeeded.
+        if *node.kubelet.verdict.borrow() != Verdict::MayBeReady {
+            update_verdict(node, report).await;
+        }
+    }
+}
+
+fn write_failures(node: &TestedNode) -> Vec<Check> {
+    let errors = [
+        ("Services", node.proxy.last_error()),
+        ("NetworkPolicies", node.policy.as_ref().and_then(|policy| policy.last_error())),
+    ];
+    let mut checks = Vec::new();
+    for (feature, error) in errors {
+        if let Some(error) = error {
+            let message = format!(
+                "the rules for {feature} are no longer updated: {}",
+                error.lines().next().unwrap_or_default()
+            );
+            checks.push(Check::failed(
+                PACKET_RULES_PROBLEM,
+                &message,
+                &[],
+                "The agent keeps trying, and its log has the whole error.",
+            ));
+        }
+    }
+    checks
+}

@@ -1,0 +1,118 @@
+//! The sandboxes of a test. They lack the labels of pods, so the kubelet leaves them alone.
+
+use anyhow::Result;
+use cri::messages::{
+    LinuxPodSandboxConfig, LinuxSandboxSecurityContext, ListPodSandboxRequest, NamespaceMode,
+    NamespaceOption, PodSandboxConfig, PodSandboxFilter, PodSandboxMetadata, RemovePodSandboxRequest,
+    RunPodSandboxRequest, StopPodSandboxRequest, StringMap,
+};
+use kubelet::self_test_link::PodSettings;
+
+use crate::node::TestedNode;
+use crate::report::{Check, Outcome};
+
+pub const LABEL: &str = "skiff.dev/self-test";
+
+/// Errors that say that the node is full. It has other conditions for that, or it is the scheduler's concern.
+const SHORTAGES: [&str; 5] = [
+    "no space left",
+    "no ip addresses available",
+    "cannot allocate memory",
+    "resource temporarily unavailable",
+    "deadline exceeded",
+];
+
+pub struct Sandbox {
+    pub id: String,
+    pub config: PodSandboxConfig,
+}
+
+pub fn labels() -> StringMap {
+    [(LABEL.to_owned(), "true".to_owned())].into()
+}
+
+pub fn namespaces(network: NamespaceMode) -> Option<NamespaceOption> {
+    Some(NamespaceOption {
+        network: network.into(),
+        pid: NamespaceMode::Container.into(),
+        ..Default::default()
+    })
+}
+
+/// The sandbox stays until [`remove_all`].
+pub async fn start(node: &TestedNode, pods: &PodSettings, network: NamespaceMode) -> Result<Sandbox> {
+    // The runtime may still be working on a request of an agent that was killed.
+    let uid = format!("self-test-{:x}", node.context.entropy.below(u64::MAX));
+    let security =
+        LinuxSandboxSecurityContext { namespace_options: namespaces(network), ..Default::default() };
+    let config = PodSandboxConfig {
+        metadata: Some(PodSandboxMetadata {
+            name: "skiff-self-test".to_owned(),
+            namespace: "kube-system".to_owned(),
+            uid,
+            attempt: 0,
+        }),
+        labels: labels(),
+        linux: Some(LinuxPodSandboxConfig {
+            cgroup_parent: pods.cgroup_parent.clone(),
+            security_context: Some(security),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+
+    let request = RunPodSandboxRequest { config: Some(config.clone()), runtime_handler: String::new() };
+    Ok(Sandbox { id: node.runtime.run_pod_sandbox(request).await?.pod_sandbox_id, config })
+}
+
+/// Removes the sandboxes of this test and of interrupted ones, with their containers.
+pub async fn remove_all(node: &TestedNode) -> Result<()> {
+    if let Some(policy) = &node.policy {
+        policy.set_addresses(Vec::new());
+    }
+
+    let filter = Some(PodSandboxFilter { label_selector: labels(), ..Default::default() });
+    let listed = node.runtime.list_pod_sandbox(ListPodSandboxRequest { filter }).await?.items;
+    // A pod's own labels are its sandbox's too.
+    for sandbox in listed.into_iter().filter(|sandbox| sandbox.labels == labels()) {
+        node.runtime.stop_pod_sandbox(StopPodSandboxRequest { pod_sandbox_id: sandbox.id.clone() }).await?;
+        node.runtime.remove_pod_sandbox(RemovePodSandboxRequest { pod_sandbox_id: sandbox.id }).await?;
+    }
+    Ok(())
+}
+
+/// Whether an error says nothing about the machine: the runtime is restarting, slow or full.
+pub fn is_inconclusive(error: &anyhow::Error) -> bool {
+    let text = format!("{error:#}").to_lowercase();
+    matches!(
+        error.downcast_ref(),
+        Some(cri::Error::Unavailable(_) | cri::Error::Deadline(_) | cri::Error::NotFound(_))
+    ) || SHORTAGES.iter().any(|shortage| text.contains(shortage))
+}
+
+/// The check for a `subject` that did not start.
+pub fn not_started(node: &TestedNode, condition: &str, subject: &str, error: &anyhow::Error) -> Check {
+    let reason = match error.downcast_ref() {
+        Some(cri::Error::Failed { message, .. }) => message.clone(),
+        _ => format!("{error:#}"),
+    };
+    if is_inconclusive(error) {
+        return Check::new(condition, Outcome::Postponed, &format!("{subject}: {reason}"));
+    }
+
+    let causes = preflight::container_problems(&node.setup);
+    let fallback = "Look for denials of AppArmor, SELinux or seccomp in the kernel's log: dmesg";
+    Check::failed(
+        condition,
+        &format!("{subject} does not start: {}", without_ids(&reason)),
+        &causes,
+        fallback,
+    )
+}
+
+/// Each attempt has other IDs, and a failure that reads the same is not written again.
+fn without_ids(text: &str) -> String {
+    const ID_LENGTH: usize = 64;
+    let ids = text.split(|letter: char| !letter.is_ascii_hexdigit()).filter(|word| word.len() == ID_LENGTH);
+    ids.fold(text.to_owned(), |text, id| text.replace(id, "ID"))
+}

@@ -1,0 +1,213 @@
+//! Sends packets from a sandbox to a second one, to DNS, to the API server and to its Service.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use api_client::Api;
+use api_machinery::value_ext::ValueExt;
+use cri::messages::{NamespaceMode, PodSandboxStatusRequest, StatusRequest};
+use futures::future::join_all;
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kubelet::self_test_link::PodSettings;
+use offload::fs::File;
+use pod_rules::node_problems::{POD_NETWORK_PROBLEM, PODS_CANNOT_START};
+use serde_json::Value;
+
+use crate::node::TestedNode;
+use crate::probes::{Network, Probe};
+use crate::report::{Check, Outcome};
+use crate::{peers, sandboxes};
+
+/// How long the node's components may take to get ready for the test.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The network of a sandbox.
+struct TestPod {
+    network: Network,
+    addresses: Vec<IpAddr>,
+}
+
+struct Target {
+    name: String,
+    probe: Probe,
+}
+
+fn skipped(reason: &str) -> Check {
+    Check::new(POD_NETWORK_PROBLEM, Outcome::Skipped, reason)
+}
+
+/// `limit` is how long a target may be silent.
+pub async fn check(node: &TestedNode, pods: &PodSettings, limit: Duration) -> Vec<Check> {
+    // Other plugins look each sandbox up as a Pod, and have policies of their own.
+    if pods.cni_config_dir.as_deref().is_none_or(kubelet::network::is_extended) {
+        return vec![skipped("the pod network, which has CNI plugins other than Skiff's")];
+    }
+    match try_network(node, pods, limit).await {
+        Ok(checks) => checks,
+        Err(error) => {
+            vec![Check::new(POD_NETWORK_PROBLEM, Outcome::Postponed, &format!("the pod network: {error:#}"))]
+        }
+    }
+}
+
+async fn try_network(node: &TestedNode, pods: &PodSettings, limit: Duration) -> Result<Vec<Check>> {
+    let mut attempts = node.attempts(START_TIMEOUT);
+    let mut targets = loop {
+        match cluster_targets(node).await {
+            Err(_) if attempts.next().await => {}
+            targets => break targets?,
+        }
+    };
+
+    let mut started = Vec::new();
+    for _ in 0..2 {
+        match sandboxes::start(node, pods, NamespaceMode::Pod).await {
+            Ok(sandbox) => started.extend(open_network(node, sandbox.id).await?),
+            Err(error) => {
+                return Ok(vec![sandboxes::not_started(
+                    node,
+                    PODS_CANNOT_START,
+                    "a pod with an address",
+                    &error,
+                )]);
+            }
+        }
+    }
+    let [sender, receiver] = &started[..] else {
+        return Ok(vec![skipped("the pod network, since the OCI runtime has a network stack of its own")]);
+    };
+    open_policy_rules(node, [&sender.addresses[..], &receiver.addresses].concat()).await?;
+
+    for &address in &receiver.addresses {
+        let name = if address.is_ipv4() { "a second pod" } else { "a second pod over IPv6" };
+        targets.push(Target {
+            name: name.to_owned(),
+            probe: Probe::Deliver { network: receiver.network.clone(), address },
+        });
+    }
+    let (local, remote) =
+        tokio::join!(reach(node, sender, &targets, limit), peers::check(node, &sender.network, limit));
+
+    // The silence may have had a cause that began during the test.
+    let mut checks = remote?;
+    checks.insert(0, local);
+    if checks.iter().any(|check| check.outcome == Outcome::Failed) {
+        cluster_targets(node).await?;
+        ensure!(
+            node.policy.as_ref().is_none_or(|policy| policy.is_open()),
+            "the NetworkPolicy rules have changed"
+        );
+    }
+    Ok(checks)
+}
+
+/// Fails while a component is not ready. Another DNS server or Service proxy is no target, since policies apply to it.
+async fn cluster_targets(node: &TestedNode) -> Result<Vec<Target>> {
+    let status = node.runtime.status(StatusRequest { verbose: false }).await?.status.unwrap_or_default();
+    let has_network = status.conditions.iter().any(|one| one.r#type == "NetworkReady" && one.status);
+    ensure!(has_network, "the node has no pod CIDR yet");
+
+    let mut targets = Vec::new();
+    let dns_addresses = node.dns_addresses.borrow().clone().context("DNS has not read the Services yet")?;
+    for server in dns_addresses {
+        let name = format!("kubernetes.default.svc.{}", node.settings.cluster_domain);
+        targets.push(Target { name: format!("DNS at {server}"), probe: Probe::Resolve { server, name } });
+    }
+
+    let client = &node.context.client;
+    let named = api_client::selector::named("kubernetes");
+    let named = kube::api::ListParams { field_selector: Some(named.to_string()), ..Default::default() };
+    let slices = Api::<EndpointSlice>::namespaced(client.clone(), "default").list(&named).await?.items;
+    let servers = slices.first().and_then(endpoints_of).context("the API server has published no address")?;
+    targets
+        .push(Target { name: format!("the API server at {}", servers[0]), probe: Probe::Connect(servers) });
+
+    if node.settings.kube_proxy {
+        let services = Api::<Service>::namespaced(client.clone(), "default").list(&named).await?.items;
+        let address =
+            services.first().and_then(cluster_address_of).context("the Service kubernetes is missing")?;
+        targets
+            .push(Target { name: format!("its Service at {address}"), probe: Probe::Connect(vec![address]) });
+    }
+    Ok(targets)
+}
+
+/// At least one, or `None`.
+fn endpoints_of(slice: &EndpointSlice) -> Option<Vec<SocketAddr>> {
+    let port = slice.ports.as_ref()?.first()?.port?.try_into().ok()?;
+    let addresses = slice.endpoints.iter().flatten().flat_map(|endpoint| &endpoint.addresses);
+    let endpoints: Vec<_> =
+        addresses.filter_map(|address| Some(SocketAddr::new(address.parse().ok()?, port))).collect();
+    (!endpoints.is_empty()).then_some(endpoints)
+}
+
+fn cluster_address_of(service: &Service) -> Option<SocketAddr> {
+    let spec = service.spec.as_ref()?;
+    Some(SocketAddr::new(
+        spec.cluster_ip.as_ref()?.parse().ok()?,
+        spec.ports.as_ref()?.first()?.port.try_into().ok()?,
+    ))
+}
+
+/// `None` if the sandbox's packets do not end in its namespace, as with gVisor and Kata.
+async fn open_network(node: &TestedNode, pod_sandbox_id: String) -> Result<Option<TestPod>> {
+    let response =
+        node.runtime.pod_sandbox_status(PodSandboxStatusRequest { pod_sandbox_id, verbose: true }).await?;
+    let details: Value =
+        serde_json::from_str(response.info.get("info").context("the runtime describes no sandbox")?)?;
+    if !["", "io.containerd.runc.v2"].contains(&details.str_field("runtimeType")) {
+        return Ok(None);
+    }
+
+    let status = response.status.and_then(|status| status.network).unwrap_or_default();
+    let mut addresses = vec![status.ip.parse::<IpAddr>()?];
+    addresses.extend(status.additional_ips.iter().filter_map(|other| other.ip.parse::<IpAddr>().ok()));
+
+    let network = File::open(format!("/proc/{}/ns/net", details["pid"].as_u64().unwrap_or_default()))?;
+    let has_address =
+        offload::in_place(|| host::links::in_namespace(&network, || host::links::can_bind(addresses[0])))?;
+    Ok(has_address.then(|| TestPod { network: Arc::new(network), addresses }))
+}
+
+async fn open_policy_rules(node: &TestedNode, addresses: Vec<IpAddr>) -> Result<()> {
+    let Some(policy) = &node.policy else { return Ok(()) };
+    policy.set_addresses(addresses);
+
+    let mut attempts = node.attempts(START_TIMEOUT);
+    while !policy.is_open() {
+        ensure!(attempts.next().await, "the NetworkPolicy rules are not up to date");
+    }
+    Ok(())
+}
+
+async fn reach(node: &TestedNode, sender: &TestPod, targets: &[Target], limit: Duration) -> Check {
+    let outcomes =
+        join_all(targets.iter().map(|target| target.probe.send(node, &sender.network, limit))).await;
+    let mut unreached = Vec::new();
+    for (target, outcome) in targets.iter().zip(outcomes) {
+        if let Err(error) = outcome {
+            unreached.push(format!("{} ({error})", target.name));
+        }
+    }
+    if unreached.is_empty() {
+        let names: Vec<&str> = targets.iter().map(|target| target.name.as_str()).collect();
+        return Check::new(
+            POD_NETWORK_PROBLEM,
+            Outcome::Passed,
+            &format!("a pod reaches {}", names.join(", ")),
+        );
+    }
+
+    let causes = preflight::firewall_problems(&node.setup, false).await;
+    let fallback = "Look for a rule that drops packets from skiff-pods (nft list ruleset), and check the sysctl \
+                    net.ipv4.ip_forward. If only the API server is out of reach, check its --advertise-address.";
+    Check::failed(
+        POD_NETWORK_PROBLEM,
+        &format!("a pod does not reach {}", unreached.join(", ")),
+        &causes,
+        fallback,
+    )
+}

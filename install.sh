@@ -44,9 +44,9 @@ architecture() {
 }
 
 installed_role() {
-  if [ -e /etc/systemd/system/skiff-server.service ]; then
+  if [ -e /etc/systemd/system/skiff-server.service ] || [ -e /etc/init.d/skiff-server ]; then
     echo server
-  elif [ -e /etc/systemd/system/skiff-agent.service ]; then
+  elif [ -e /etc/systemd/system/skiff-agent.service ] || [ -e /etc/init.d/skiff-agent ]; then
     echo agent
   fi
 }

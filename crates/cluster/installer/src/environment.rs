@@ -31,9 +31,8 @@ pub fn service_variables(all: &BTreeMap<OsString, OsString>) -> Result<BTreeMap<
 }
 
 /// Writes the file. Without variables an existing one is left alone, since `sudo` drops them by default.
-pub fn write(root: &Path, role: &str, variables: &BTreeMap<String, String>) -> Result<()> {
-    let path = root.join(file(role));
-    let earlier = offload::fs::read_to_string(&path).unwrap_or_default();
+pub fn write(path: &Path, variables: &BTreeMap<String, String>) -> Result<()> {
+    let earlier = offload::fs::read_to_string(path).unwrap_or_default();
     let names = earlier.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('='));
     for (name, _) in names.filter(|(name, _)| !variables.contains_key(*name)) {
         let fate = if variables.is_empty() { "stays in" } else { "is not set now, and is removed from" };
@@ -44,7 +43,7 @@ pub fn write(root: &Path, role: &str, variables: &BTreeMap<String, String>) -> R
     }
     let text: String =
         variables.iter().map(|(name, value)| format!("{name}={}\n", quote_value(value))).collect();
-    host::files::write_atomic(&path, text.as_bytes(), 0o600)
+    host::files::write_atomic(path, text.as_bytes(), 0o600)
         .with_context(|| format!("cannot write {}", path.display()))?;
     println!("wrote {} with {}", path.display(), variables.keys().cloned().collect::<Vec<_>>().join(", "));
     Ok(())
@@ -84,8 +83,8 @@ mod tests {
             ("https_proxy", "u:$\"@p"),
         ];
         let all = all.map(|(name, value)| (name.into(), value.into())).into();
-        write(root.path(), "agent", &service_variables(&all).expect("valid")).expect("written");
-        write(root.path(), "agent", &BTreeMap::new()).expect("left alone");
+        write(&root.path().join(file("agent")), &service_variables(&all).expect("valid")).expect("written");
+        write(&root.path().join(file("agent")), &BTreeMap::new()).expect("left alone");
         let path = root.path().join(file("agent"));
         let text = std::fs::read_to_string(&path).expect("a file");
         assert_eq!(text, "SKIFF_URL=https://a:6443\nhttps_proxy=\"u:\\$\\\"@p\"\n");

@@ -1,6 +1,7 @@
-//! `skiff install`: installs this binary and a systemd unit that runs it with the given flags. Installing again
+//! `skiff install`: installs this binary and a service of systemd or OpenRC that runs it with the given flags. Installing again
 //! replaces both; a running Skiff is unaffected until it restarts.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::service::{
     systemctl, unit_name,
 };
 use crate::trial::Trial;
-use crate::{environment, joining, secrets, units};
+use crate::{environment, joining, node_check, openrc, secrets, units};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,7 +34,7 @@ pub struct InstallFlags {
     pub command: Vec<String>,
 }
 
-/// Writes the files, and starts the unit where systemd runs.
+/// Writes the files, and on a running machine starts the service and waits for its self-test.
 pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     refuse_url_credentials(&flags.command)?;
     let mut origin = Origin { root: flags.root.clone(), ..Origin::of_this_process() };
@@ -43,12 +44,14 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     for warning in &line.warnings {
         tracing::warn!("{warning}");
     }
+
     // The service has another working directory, so it gets absolute paths.
     let typed = line.typed.iter().skip(1).map(|word| word.to_str().map(str::to_owned));
     let typed: Vec<String> =
         typed.collect::<Option<_>>().context("the working directory is not valid UTF-8")?;
     origin.environment.extend(line.variables);
     let variables = environment::service_variables(&origin.environment)?;
+
     let binary = flags.root.join(BINARY);
     let own = std::env::current_exe().context("cannot find the running executable")?;
     let packaged = flags.root == Path::new("/") && is_packaged(&own);
@@ -57,62 +60,161 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
         // After an interrupted upgrade, the next start would put an older binary back.
         Trial::below(&flags.root, role).commit()?;
     }
-    let name = unit_name(role);
-    let path = flags.root.join(UNIT_DIRECTORY).join(&name);
+
     secrets::migrate_unit(&flags.root).await?;
     let command = match token {
         Some(token) => secrets::move_token(&flags.root, role, &typed, &token)?,
         None => typed,
     };
     let program = if packaged { own } else { Path::new("/").join(BINARY) };
-    let text = units::render(role, &program, &command);
-    let directory = path.parent().context("the unit's path has no parent directory")?;
-    offload::fs::create_dir_all(directory)
-        .with_context(|| format!("cannot create {}", directory.display()))?;
-    environment::write(&flags.root, role, &variables)?;
-    units::Units { root: &flags.root, role, binary: &program, data_dir: &data_dir }.write(&text)?;
+    let service = NewService {
+        root: &flags.root,
+        role,
+        program,
+        command,
+        data_dir,
+        uses_openrc: openrc::manages(&flags.root),
+    };
+    let path = service.write(&variables).map_err(explain_read_only)?;
     if packaged {
         println!("wrote {}", path.display())
     } else {
         println!("wrote {} and {}", binary.display(), path.display())
     }
-    if flags.root == Path::new("/") && is_systemd_running() {
-        systemctl(&["daemon-reload"]).await?;
-        systemctl(&["enable", &name]).await?;
-        let started = Clock::system().now();
-        if let Err(error) = systemctl(&["restart", &name]).await {
-            return Err(with_log(error, &name).await);
-        }
-        println!("{name} is enabled and started");
-        if role == "server" {
-            wait_for_server(&data_dir, &name).await;
-        } else if let Some((node, server)) = node.zip(server)
-            && let Err(error) = joining::wait(&server, &node, &data_dir, started).await
-        {
-            return Err(with_log(error, &name).await);
-        }
-    } else {
-        println!(
-            "the service was not started; under systemd, run: systemctl daemon-reload && systemctl enable --now {name}"
-        );
+
+    if flags.root != Path::new("/") || !(is_systemd_running() || openrc::is_running()) {
+        println!("the service was not started; {}", service.start_hint());
+        return Ok(());
     }
-    Ok(())
+    match service.start(node.as_deref().zip(server.as_deref())).await {
+        Ok(true) if node.is_some() => {
+            node_check::report(&service.data_dir, &service.program, &service.command).await
+        }
+        Ok(_) => Ok(()),
+        Err(error) => Err(service.with_log(error).await),
+    }
 }
 
-/// Adds the end of the unit's log to the error of a start.
-async fn with_log(error: anyhow::Error, unit: &str) -> anyhow::Error {
-    let own_lines = format!("_SYSTEMD_UNIT={unit}");
-    let log = match host::process::run("journalctl", &[&own_lines, "--lines=5", "--output=cat"]).await {
-        Ok(output) => String::from_utf8_lossy(&output.stdout).into_owned(),
-        Err(error) => format!("cannot read the log: {error}"),
-    };
-    anyhow::anyhow!(
-        "{error:#}\n{unit} stays installed and keeps trying. `journalctl -u {unit}` ends with:\n{log}"
-    )
+/// NixOS generates its units, into a directory that is read-only.
+fn explain_read_only(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast_ref::<std::io::Error>() {
+        Some(cause) if cause.kind() == std::io::ErrorKind::ReadOnlyFilesystem => error.context(
+            "this system takes no service files; write them elsewhere with `skiff install --root DIRECTORY`, and add them to its configuration",
+        ),
+        _ => error,
+    }
+}
+
+struct NewService<'a> {
+    root: &'a Path,
+    role: &'static str,
+    program: PathBuf,
+    command: Vec<String>,
+    data_dir: PathBuf,
+    uses_openrc: bool,
+}
+
+impl NewService<'_> {
+    fn name(&self) -> String {
+        if self.uses_openrc { openrc::service_name(self.role) } else { unit_name(self.role) }
+    }
+
+    /// Returns the path of the unit or script.
+    fn write(&self, variables: &BTreeMap<String, String>) -> Result<PathBuf> {
+        let Self { root, role, program, command, data_dir, .. } = self;
+        let path = root.join(if self.uses_openrc {
+            openrc::script_file(role)
+        } else {
+            Path::new(UNIT_DIRECTORY).join(self.name())
+        });
+        let directory = path.parent().context("the service's path has no parent directory")?;
+        offload::fs::create_dir_all(directory)
+            .with_context(|| format!("cannot create {}", directory.display()))?;
+
+        if self.uses_openrc {
+            environment::write(&root.join(openrc::environment_file(role)), variables)?;
+            host::files::write_atomic(
+                &path,
+                openrc::render(role, program, command, data_dir).as_bytes(),
+                0o755,
+            )
+            .with_context(|| format!("cannot write {}", path.display()))?;
+        } else {
+            environment::write(&root.join(environment::file(role)), variables)?;
+            units::Units { root, role, binary: program, data_dir }
+                .write(&units::render(role, program, command))?;
+        }
+        Ok(path)
+    }
+
+    fn start_hint(&self) -> String {
+        let name = self.name();
+        if self.uses_openrc {
+            format!("under OpenRC, run: rc-update add {name} default && rc-service {name} start")
+        } else {
+            format!("under systemd, run: systemctl daemon-reload && systemctl enable --now {name}")
+        }
+    }
+
+    /// `join` is an agent's node name and server. Returns false if that agent still waits for its server.
+    async fn start(&self, join: Option<(&str, &str)>) -> Result<bool> {
+        let name = self.name();
+        if self.uses_openrc {
+            host::process::run("rc-update", &["add", &name, "default"]).await?;
+        } else {
+            systemctl(&["daemon-reload"]).await?;
+            systemctl(&["enable", &name]).await?;
+        }
+
+        let started = Clock::system().now();
+        if self.uses_openrc {
+            openrc::control(self.role, "restart").await?;
+        } else {
+            systemctl(&["restart", &name]).await?;
+        }
+        println!("{name} is enabled and started");
+
+        match join {
+            _ if self.role == "server" => {
+                wait_for_server(&self.data_dir, &self.log_name()).await;
+                Ok(true)
+            }
+            Some((node, server)) => joining::wait(server, node, &self.data_dir, started).await,
+            None => Ok(false),
+        }
+    }
+
+    fn log_name(&self) -> String {
+        if self.uses_openrc {
+            openrc::log_file(self.role).display().to_string()
+        } else {
+            format!("`journalctl -u {}`", self.name())
+        }
+    }
+
+    /// Adds the end of the service's log to the error of a start.
+    async fn with_log(&self, error: anyhow::Error) -> anyhow::Error {
+        let name = self.name();
+        let read = if self.uses_openrc {
+            host::process::run("tail", &["-n", "5", &self.log_name()]).await
+        } else {
+            host::process::run("journalctl", &[&format!("_SYSTEMD_UNIT={name}"), "--lines=5", "--output=cat"])
+                .await
+        };
+
+        let log = match read {
+            Ok(output) => String::from_utf8_lossy(&output.stdout).into_owned(),
+            Err(error) => format!("cannot read the log: {error}"),
+        };
+        anyhow::anyhow!(
+            "{error:#}\n{name} stays installed and keeps trying. {} ends with:\n{log}",
+            self.log_name()
+        )
+    }
 }
 
 /// Waits for the API server, so that kubectl works next. A timeout is no failure: a server may be waiting for etcd.
-async fn wait_for_server(data_dir: &Path, unit: &str) {
+async fn wait_for_server(data_dir: &Path, log: &str) {
     let probe = async || -> Result<String> {
         let client = api_client::connect::from_kubeconfig(&data_dir.join(ADMIN_KUBECONFIG))?;
         Ok(client.request_text(http::Request::get("/readyz").body(Vec::new())?).await?)
@@ -122,11 +224,11 @@ async fn wait_for_server(data_dir: &Path, unit: &str) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    match tokio::time::timeout(READY_TIMEOUT, ready).await {
-        Ok(()) => println!("the API server is ready"),
-        Err(_) => eprintln!(
-            "warning: the API server is not ready after {READY_TIMEOUT:?}; see `journalctl -u {unit}`"
-        ),
+
+    if tokio::time::timeout(READY_TIMEOUT, ready).await.is_ok() {
+        println!("the API server is ready");
+    } else {
+        eprintln!("warning: the API server is not ready after {READY_TIMEOUT:?}; see {log}");
     }
 }
 

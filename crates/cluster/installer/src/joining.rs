@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
+use crate::openrc;
 use crate::processes::is_skiff;
 use crate::service::{systemctl, unit_name};
 
@@ -21,8 +22,8 @@ const START_TIME: Duration = Duration::from_secs(5);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Fails if the agent exits, or does not join a server that is up. Machines may be installed in any order, so a server that is
-/// not up is no failure.
-pub(crate) async fn wait(server: &str, node: &str, data_dir: &Path, started: Timestamp) -> Result<()> {
+/// not up is no failure. Returns whether it has joined.
+pub(crate) async fn wait(server: &str, node: &str, data_dir: &Path, started: Timestamp) -> Result<bool> {
     let begun = Instant::now();
     let mut agent: Option<Identity> = None;
     loop {
@@ -34,17 +35,21 @@ pub(crate) async fn wait(server: &str, node: &str, data_dir: &Path, started: Tim
         ensure!(agent.is_none_or(|agent| agent.is_alive()), "node {node} has not joined: the agent exited");
         let Err(reason) = heartbeat else {
             println!("node {} has joined", escape(node));
-            return Ok(());
+            return Ok(true);
         };
 
         if begun.elapsed() > START_TIME {
-            let is_active = systemctl(&["is-active", &unit_name("agent")]).await;
+            let is_active = if openrc::is_running() {
+                openrc::control("agent", "status").await
+            } else {
+                systemctl(&["is-active", &unit_name("agent")]).await
+            };
             is_active.with_context(|| format!("node {node} has not joined: the agent is not running"))?;
             if let Err(error) = check_server(server).await {
                 let message =
                     format!("node {node} has not joined yet, and will once {server} is up: {error:#}");
                 println!("{}", escape(&message));
-                return Ok(());
+                return Ok(false);
             }
         }
 

@@ -10,10 +10,12 @@ use settings::command_line::{CommandLine, Origin};
 
 /// The installed binary, relative to the root directory.
 pub const BINARY: &str = "usr/local/bin/skiff";
-/// The binary of the Debian package.
+/// The binary of the .deb and the RPM.
 pub const PACKAGED_BINARY: &str = "/usr/bin/skiff";
-/// Exists while the Debian package is installed.
-const PACKAGE_FILE_LIST: &str = "/var/lib/dpkg/info/skiff.list";
+/// One of these exists while the .deb or the RPM is installed.
+const PACKAGE_MARKERS: [&str; 2] = ["/var/lib/dpkg/info/skiff.list", "/usr/share/skiff/installed-by-rpm"];
+/// Where root keeps a kubectl that was taken from an image.
+pub const CACHE_DIR: &str = "/var/cache/skiff";
 /// The backup of the binary that an interrupted `skiff upgrade` of 0.2.0 or earlier leaves.
 pub const PREVIOUS_BINARY: &str = "skiff.previous";
 /// The directory of systemd units.
@@ -62,9 +64,10 @@ pub fn is_installed_binary() -> bool {
     std::env::args_os().next().is_some_and(|program| program == Path::new("/").join(BINARY))
 }
 
-/// Whether dpkg owns this binary. A copy of it would miss the package's upgrades.
+/// Whether a package owns this binary. A copy of it would miss the package's upgrades.
 pub fn is_packaged(binary: &Path) -> bool {
-    binary == Path::new(PACKAGED_BINARY) && Path::new(PACKAGE_FILE_LIST).is_present()
+    binary == Path::new(PACKAGED_BINARY)
+        && PACKAGE_MARKERS.iter().any(|marker| Path::new(marker).is_present())
 }
 
 /// Whether the unit of `role` runs the package's binary.

@@ -62,9 +62,16 @@ pub async fn run(
     }
 }
 
-async fn shut_down(data_dir: &Path) -> Result<()> {
+async fn is_shutting_down() -> Result<bool> {
+    if crate::openrc::is_running() {
+        return Ok(std::env::var_os("RC_GOINGDOWN").is_some_and(|value| value == "YES"));
+    }
     let state = LinuxRunner.output(&Command::new("systemctl").args(["is-system-running"])).await?;
-    if state.stdout.trim_ascii() != b"stopping" {
+    Ok(state.stdout.trim_ascii() == b"stopping")
+}
+
+async fn shut_down(data_dir: &Path) -> Result<()> {
+    if !is_shutting_down().await? {
         println!("the machine is not shutting down, so pods keep running");
         return Ok(());
     }

@@ -91,6 +91,12 @@ async fn check_container_runtime(binary: &Path, data_dir: &Path) -> Result<()> {
 
 /// Checks, replaces, restarts, and waits until the new one is ready.
 pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
+    if crate::openrc::is_running() {
+        bail!(
+            "systemd is not running; with OpenRC, save a snapshot and repeat `skiff install` with the new binary"
+        );
+    }
+
     let role = ROLES
         .into_iter()
         .find(|role| has_unit(role))
@@ -105,7 +111,7 @@ pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
     }
     if runs_packaged_binary(role)? {
         bail!(
-            "{} runs the Debian package; upgrade it with `apt-get install ./skiff_VERSION.deb`",
+            "{} runs a package; upgrade it with `apt-get install ./skiff_VERSION.deb` or `dnf install ./skiff-VERSION.rpm`",
             unit_name(role)
         );
     }

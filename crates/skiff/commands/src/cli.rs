@@ -186,7 +186,7 @@ pub enum Command {
     CheckConfig(preflight::CheckConfigFlags),
     /// Run a benchmark
     Bench(BenchFlags),
-    /// Install this binary and a systemd unit that runs it
+    /// Install this binary and a systemd or OpenRC service that runs it, and test the node
     Install(InstallFlags),
     /// Upgrade this machine or the whole cluster, without restarting containers
     Upgrade(Box<crate::upgrade::UpgradeFlags>),
@@ -194,7 +194,7 @@ pub enum Command {
     Stop(StopFlags),
     /// Stop Skiff and remove everything that it created on this machine
     Uninstall(UninstallFlags),
-    /// Steps that the systemd units and the Debian package run
+    /// Steps that the services and packages run
     #[command(subcommand, hide = true)]
     Service(installer::service_command::ServiceCommand),
     #[command(flatten)]

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use data_dir::ownership::{KUBELET, other_program, refuse_foreign};
+use installer::openrc;
 
 use crate::cli::Command;
 
@@ -49,6 +50,10 @@ pub async fn accompany(service: Option<Service>) -> Infallible {
     let Some(service) = service else { return std::future::pending().await };
     let refresh = async {
         let Service::Installed { role, data_dir } = service else { return };
+        if openrc::is_running() && openrc::has_script("/".as_ref(), role) {
+            return host::daemon_log::keep_rotating(openrc::log_file(role)).await;
+        }
+
         if let Err(error) = installer::units::refresh_own(role, &data_dir).await {
             tracing::warn!(error = format!("{error:#}"), "failed to update the systemd units");
         }

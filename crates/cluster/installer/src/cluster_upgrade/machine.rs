@@ -86,7 +86,7 @@ impl LocalMachine {
     fn find_obstacle(&self) -> Result<Option<&'static str>> {
         let is_installed = has_unit(self.role);
         Ok(if is_installed && runs_packaged_binary(self.role)? {
-            Some("it was installed from a package; upgrade it with apt-get")
+            Some("it was installed from a package; upgrade it with apt-get or dnf")
         } else if !self.has_opted_in {
             Some("it has not opted in with --allow-cluster-upgrade")
         } else if !(is_installed && is_installed_binary() && is_systemd_running()) {

@@ -11,12 +11,12 @@ pub mod stop;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use api_machinery::value_ext::ValueExt;
 use clap::Args;
 use cri::messages::{ListPodSandboxRequest, RemovePodSandboxRequest, StopPodSandboxRequest};
 use host::cgroup::{Driver, Groups, Hierarchy};
 use host::links::{self, Change};
 use host::logind::LogindPaths;
+use host::nft::TableName;
 use ipnet::IpNet;
 use kubelet::containerd::Layout;
 use kubelet::log_links::{self, POD_LOGS};
@@ -24,7 +24,6 @@ use kubelet::managed_runtime::ManagedRuntime;
 use kubelet::podspec::PodCgroupNames;
 use kubelet::standard_paths;
 use offload::PathExt;
-use serde_json::Value;
 use settings::cluster::ClusterSettings;
 use settings::serving::SHARED_KUBECONFIG;
 use small_code::StableSort;
@@ -32,10 +31,11 @@ use small_code::StableSort;
 use crate::processes::{DATA_DIR, find_other_node, is_runtime_process, is_skiff, terminate_all};
 use crate::secrets::token_file;
 use crate::service::{
-    BINARY, PREVIOUS_BINARY, ROLES, UNIT_DIRECTORY, has_unit, is_systemd_running, systemctl, unit_name,
+    BINARY, CACHE_DIR, PREVIOUS_BINARY, ROLES, UNIT_DIRECTORY, has_unit, is_systemd_running, systemctl,
+    unit_name,
 };
 use crate::trial::Trial;
-use crate::{environment, units};
+use crate::{environment, openrc, units};
 
 /// The prefix of Skiff's links and nftables tables.
 const PREFIX: &str = "skiff";
@@ -91,6 +91,7 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
     }
 
     remove_installed_files(Path::new("/"))?;
+    remove_fetched_kubectl()?;
     if is_systemd_running() {
         systemctl(&["daemon-reload"]).await?;
     }
@@ -106,6 +107,12 @@ async fn stop_processes(data_dir: &Path, verb: &[&str]) -> Result<()> {
             systemctl(&[verb, &[&unit_name(role)]].concat()).await?;
         }
     }
+    for role in ROLES {
+        if openrc::is_running() && openrc::has_script(Path::new("/"), role) {
+            openrc::control(role, "stop").await?;
+        }
+    }
+
     // The server first, or it would restart the agent.
     for role in ["server", "agent", ""] {
         terminate_all(|process| is_skiff(process, data_dir, role)).await?;
@@ -147,6 +154,17 @@ async fn release_host(data_dir: &Path, on_disk: &data_dir::DataDir, flags: &Inst
     }
 }
 
+/// By name, since the directory may also be someone's data directory.
+fn remove_fetched_kubectl() -> Result<()> {
+    for entry in offload::fs::read_dir(CACHE_DIR).into_iter().flatten().flatten() {
+        let name = entry.file_name();
+        if name == "lock" || name == "download" || name.as_encoded_bytes().starts_with(b"kubectl-") {
+            data_dir::remove_tree(&entry.path())?;
+        }
+    }
+    data_dir::remove_if_empty(Path::new(CACHE_DIR))
+}
+
 fn remove_installed_files(root: &Path) -> Result<()> {
     for role in ROLES {
         Trial::below(root, role).remove_files()?;
@@ -157,7 +175,12 @@ fn remove_installed_files(root: &Path) -> Result<()> {
     let secrets =
         ROLES.iter().flat_map(|role| [root.join(token_file(role)), root.join(environment::file(role))]);
     let kubeconfig = root.join(SHARED_KUBECONFIG.trim_start_matches('/'));
-    for path in units.chain(secrets).chain([kubeconfig, binary.with_file_name(PREVIOUS_BINARY), binary]) {
+    let scripts = ROLES.into_iter().filter(|role| openrc::has_script(root, role)).flat_map(openrc::files);
+    for path in units.chain(scripts.map(|file| root.join(file))).chain(secrets).chain([
+        kubeconfig,
+        binary.with_file_name(PREVIOUS_BINARY),
+        binary,
+    ]) {
         match offload::fs::remove_file(&path) {
             Ok(()) => println!("removed {}", path.display()),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
@@ -272,19 +295,14 @@ async fn remove_network(cluster_cidr: &str) -> Result<()> {
         }
     }
     links::apply(changes).await?;
-    let tables = host::process::run("nft", &["--json", "list", "tables"])
-        .await
-        .context("cannot list nftables tables")?;
-    let tables: Value = serde_json::from_slice(&tables.stdout).context("cannot parse the output of nft")?;
-    for table in tables["nftables"].array_or_empty().iter().map(|entry| &entry["table"]) {
-        if let (Some(family), Some(name)) = (table["family"].as_str(), table["name"].as_str())
-            && name.starts_with(PREFIX)
-        {
+
+    for TableName { family, name } in host::nft::list_tables().await.context("cannot list nftables tables")? {
+        if name.starts_with(PREFIX) {
             // kube-proxy's sysctl would open loopback to the network without this table.
             if name == "skiff-localnet" {
                 host::tunables::ensure_sysctl("net/ipv4/conf/all/route_localnet", 0)?;
             }
-            host::process::run("nft", &["delete", "table", family, name])
+            host::nft::delete_table(&family, &name)
                 .await
                 .with_context(|| format!("cannot remove the table {name}"))?;
         }

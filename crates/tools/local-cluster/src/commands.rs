@@ -354,10 +354,11 @@ fn kubectl(layout: &Layout, arguments: &[String]) -> Result<()> {
     if !arguments.iter().any(|word| word == "config" || word == "--client") {
         nodes::require_server(layout)?;
     }
-    let program = host::access::find_program("kubectl")
-        .context("kubectl was not found in PATH; install it, for example Debian's kubernetes-client")?;
-    let command = host::process::Command::new(program)
-        .args(["--kubeconfig".into(), layout.kubeconfig().into_os_string()])
-        .args(arguments);
+    // `skiff kubectl` finds or fetches the program.
+    let command =
+        host::process::Command::new(std::env::current_exe().context("cannot find the running executable")?)
+            .args(["kubectl"])
+            .args(["--kubeconfig".into(), layout.kubeconfig().into_os_string()])
+            .args(arguments);
     Err(host::machines::become_command(&command)).context("cannot run kubectl")
 }

@@ -1,5 +1,6 @@
 //! Small commands that need no async runtime: `version`, `completion`, `man`, `kubectl`, `ctr` and `crictl`.
 
+mod fetched_kubectl;
 mod stock;
 mod version;
 
@@ -13,7 +14,7 @@ use clap_complete::Shell;
 /// The commands of this crate.
 #[derive(Subcommand)]
 pub enum Tool {
-    /// Run the installed kubectl against this machine's cluster
+    /// Run kubectl against this machine's cluster; if none is installed, take it from Kubernetes' image
     Kubectl(stock::StockFlags),
     /// Run the installed ctr against this node's containerd
     Ctr(stock::StockFlags),

@@ -31,7 +31,11 @@ pub struct StockFlags {
 /// Runs kubectl on this machine's server or else on a local cluster, unless `KUBECONFIG` or `--kubeconfig` selects another.
 /// It never falls back to other contexts in `~/.kube/config`.
 pub fn kubectl(flags: StockFlags, data_dir: fn() -> Result<PathBuf>) -> Result<()> {
-    let program = find_program("kubectl", "install kubectl, for example Debian's kubernetes-client")?;
+    let program = match find_installed("kubectl")? {
+        Some(installed) => installed,
+        None => super::fetched_kubectl::obtain(&flags.data_dir.clone().map_or_else(data_dir, Ok)?)?,
+    };
+
     let mut env = Vec::new();
     if !is_set("KUBECONFIG") && !names_kubeconfig(&flags.arguments) {
         let path = match flags.data_dir {
@@ -133,9 +137,12 @@ fn names_kubeconfig(arguments: &[OsString]) -> bool {
 }
 
 fn find_program(name: &str, remedy: &str) -> Result<PathBuf> {
+    find_installed(name)?.with_context(|| format!("{name} was not found in PATH; {remedy}"))
+}
+
+fn find_installed(name: &str) -> Result<Option<PathBuf>> {
     let own = offload::fs::metadata("/proc/self/exe").context("cannot find the running executable")?;
-    search_path(name, &var_os("PATH").unwrap_or_default(), &own)
-        .with_context(|| format!("{name} was not found in PATH; {remedy}"))
+    Ok(search_path(name, &var_os("PATH").unwrap_or_default(), &own))
 }
 
 /// Skips this executable: users of k3s link `kubectl` to it.

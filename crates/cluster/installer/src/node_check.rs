@@ -9,7 +9,7 @@ use self_test::report::Report;
 use tokio::time::Instant;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const TIMEOUT: Duration = Duration::from_mins(2);
+const TIMEOUT: Duration = Duration::from_mins(3);
 
 /// Fails if the self-test does. `program` and `arguments` are the service's.
 pub async fn report(data_dir: &Path, program: &Path, arguments: &[String]) -> Result<()> {

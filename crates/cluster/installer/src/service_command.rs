@@ -1,4 +1,4 @@
-//! `skiff service`: the steps that the systemd units, the Debian package and cluster upgrades run.
+//! `skiff service`: the steps that the services, the packages and cluster upgrades run.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,5 +1,6 @@
 //! Sends full-sized packets from a sandbox to a few other nodes. They are pings, which a node of any version answers.
 
+use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +21,8 @@ use crate::report::{Check, Outcome};
 const MAX_LISTED_NODES: u32 = 20;
 const MAX_PEERS: usize = 3;
 const SMALL_PACKET_BYTES: usize = 100;
+const KUBELET_PORT: u16 = 10250;
+const KUBELET_LIMIT: Duration = Duration::from_secs(2);
 
 struct Peer {
     name: String,
@@ -35,7 +38,7 @@ enum Reach {
     OnlySmall,
     /// The machine responds, but not through the pod network.
     Blocked,
-    /// It is off, or does not answer pings.
+    /// It is off or stopped, or does not answer pings.
     Unknown,
 }
 
@@ -147,11 +150,15 @@ impl Pings<'_> {
         }
 
         // Without a tunnel, a node that has never had a pod has no such address.
-        if peer.is_behind_tunnel && self.responds(self.host, peer.node_address, SMALL_PACKET_BYTES).await {
-            Reach::Blocked
-        } else {
-            Reach::Unknown
-        }
+        if peer.is_behind_tunnel && self.is_running(peer).await { Reach::Blocked } else { Reach::Unknown }
+    }
+
+    /// A Node stays Ready for a while after `skiff stop` or a restore. Its machine then refuses connections to the kubelet.
+    async fn is_running(&self, peer: &Peer) -> bool {
+        let kubelet = Probe::Connect(vec![(peer.node_address, KUBELET_PORT).into()]);
+        let connected = kubelet.send(self.node, self.host, KUBELET_LIMIT).await;
+        let is_stopped = connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
+        !is_stopped && self.responds(self.host, peer.node_address, SMALL_PACKET_BYTES).await
     }
 
     async fn responds(&self, from: &Network, target: IpAddr, packet_bytes: usize) -> bool {

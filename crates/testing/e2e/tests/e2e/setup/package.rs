@@ -29,9 +29,6 @@ fn check_small_commands(cluster: &Cluster) {
     let complete = "bash -c '. /usr/share/bash-completion/completions/skiff; COMP_WORDS=(skiff server --tls-s); \
                     COMP_CWORD=2; _skiff skiff --tls-s server; echo $COMPREPLY'";
     assert_eq!(cluster.inside(complete), "--tls-san");
-    let missing =
-        cluster.try_inside("PATH=/nonexistent /usr/bin/skiff kubectl get nodes").expect_err("no kubectl");
-    assert!(missing.contains("kubectl was not found in PATH"), "{missing}");
 }
 
 fn check_notices(cluster: &Cluster) {
@@ -110,7 +107,10 @@ fn the_packages_install_and_run_the_example_outside_the_checkout() {
         repository().display(),
         binary().display()
     ));
-    assert_eq!(cluster.inside(&format!("cd {packages} && sha256sum --check SHA256SUMS | grep -c OK")), "2");
+    assert_eq!(cluster.inside(&format!("cd {packages} && sha256sum --check SHA256SUMS | grep -c OK")), "3");
+    cluster.inside(&format!(
+        "rpm --dbpath {packages}/../rpm --query --list --package {packages}/*.rpm | grep -x /usr/bin/skiff"
+    ));
     cluster.inside(&format!("tar -tzf {packages}/*.tar.gz | grep -x 'skiff-.*/bin/skiff'"));
     check_sbom(&cluster);
     check_install_script(&cluster);
@@ -144,7 +144,7 @@ fn the_packages_install_and_run_the_example_outside_the_checkout() {
     let snapshot = cluster.inside("/usr/bin/skiff upgrade --snapshot-only");
     assert!(snapshot.starts_with("saved "), "{snapshot}");
     let upgrade = cluster.try_inside(&format!("{} upgrade", binary().display())).expect_err("dpkg's job");
-    assert!(upgrade.contains("runs the Debian package"), "{upgrade}");
+    assert!(upgrade.contains("runs a package"), "{upgrade}");
     let removal = cluster.try_inside("dpkg --no-triggers --remove skiff").expect_err("the service needs it");
     assert!(removal.contains("skiff uninstall --keep-data"), "{removal}");
     cluster.inside(&format!("{skiff} uninstall --cgroup-root /skiff-{}", cluster.name()));

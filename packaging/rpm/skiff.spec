@@ -1,0 +1,52 @@
+# scripts/package defines the version, and provides the files that the .deb has too.
+Name: skiff
+Version: %{skiff_version}
+Release: 1
+Summary: Kubernetes as one small binary
+License: Apache-2.0
+AutoReqProv: no
+Requires: nftables
+Recommends: ca-certificates, iproute, passt
+
+%description
+The API server, datastore, scheduler, controllers, kubelet, kube-proxy, pod
+network, DNS and container runtime of a Kubernetes cluster.
+
+The package starts nothing. Run "skiff install server", or "skiff install
+agent" with the server's URL and a token.
+
+%files
+%defattr(-, root, root)
+/usr/bin/skiff
+/usr/share/skiff
+/usr/share/bash-completion/completions/skiff
+/usr/share/fish/vendor_completions.d/skiff.fish
+/usr/share/zsh/site-functions/_skiff
+%doc /usr/share/doc/skiff
+%doc /usr/share/man/man1/*
+
+# After an upgrade, takes a snapshot, then updates and restarts the units that run the packaged binary. Containers keep running.
+%post
+runs_package() { grep -qs '^ExecStart="/usr/bin/skiff"' "/etc/systemd/system/skiff-$1.service"; }
+if [ -e /usr/local/bin/skiff ]; then
+  echo "skiff: /usr/local/bin/skiff hides the packaged binary. To switch, repeat your 'skiff install' command with /usr/bin/skiff, then remove the old file." >&2
+fi
+[ -d /run/systemd/system ] || exec /usr/bin/skiff service refresh
+
+if runs_package server && systemctl is-active --quiet skiff-server && ! /usr/bin/skiff upgrade --snapshot-only; then
+  echo "skiff: the server was not restarted. To upgrade without a snapshot, run: systemctl restart skiff-server" >&2
+  exit 1
+fi
+/usr/bin/skiff service refresh || exit
+for role in server agent; do
+  if runs_package $role; then
+    systemctl try-restart skiff-$role || echo "skiff: skiff-$role failed to start, and keeps trying" >&2
+  fi
+done
+
+# Only this binary can stop the containers and remove the packet rules.
+%preun
+if [ "$1" = 0 ] && grep -qs '^ExecStart="/usr/bin/skiff"' /etc/systemd/system/skiff-server.service /etc/systemd/system/skiff-agent.service; then
+  echo "skiff: a service still uses this package. Run 'skiff uninstall --keep-data' first, or 'skiff uninstall' to delete the cluster too." >&2
+  exit 1
+fi

@@ -117,8 +117,9 @@ fn prometheus_discovers_all_components_and_sees_what_happened() {
     require_files(&["out/prometheus/bin/prometheus"]);
     let cluster = Cluster::machine("prometheus", Form::Server);
     cluster.prepare();
+    // The self-test's container would count among the runtime's operations.
     let flags = "--kube-scheduler-arg bind-address=0.0.0.0 --kube-controller-manager-arg bind-address=0.0.0.0 \
-        --kube-proxy-arg metrics-bind-address=0.0.0.0 --kubelet-arg volume-stats-agg-period=1s";
+        --kube-proxy-arg metrics-bind-address=0.0.0.0 --kubelet-arg volume-stats-agg-period=1s --disable-self-test";
     cluster.start_skiff("server.log", &format!("{} {flags}", cluster.server_arguments()));
     cluster.wait_for_server();
     start_prometheus(&cluster);

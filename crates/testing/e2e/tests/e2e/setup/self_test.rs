@@ -1,0 +1,126 @@
+//! A node finds out what its machine breaks, and says so until it is repaired.
+
+use std::path::Path;
+
+use crate::harness::machine::{Cluster, Form, NODE, binary, until};
+use crate::harness::neighbour::Neighbour;
+use crate::harness::runtime::Runtime;
+use crate::operations::stalls::{pod_with_volume, wait_for_explanation};
+use crate::setup::system::use_private_directories;
+
+const DENY_ALL: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny}, \
+                        spec: {podSelector: {}, policyTypes: [Ingress, Egress]}}";
+
+fn wait_for_conditions(cluster: &Cluster, node: &str, expected: &str) {
+    cluster.wait_for(
+        180,
+        &format!("node {node}"),
+        ".status.conditions[?(@.status==\"True\")].type",
+        |found| found == expected,
+    );
+}
+
+/// Waits for a report that has this text, and in which all checks have passed.
+fn wait_until_passed(data_dir: &Path, text: &str) {
+    until(180, "the self-test has passed", || {
+        let report = std::fs::read_to_string(data_dir.join("agent/self-test.json")).unwrap_or_default();
+        report.contains(text) && report.matches("\"outcome\"").count() == report.matches("\"Passed\"").count()
+    });
+}
+
+/// Installs a wrapper of `program` that fails while the returned file exists.
+fn make_breakable(cluster: &mut Cluster, program: &str, arguments: &str) -> String {
+    let directory = cluster.state().join("programs");
+    let switch = cluster.state().join("broken").display().to_string();
+    let real = cluster.inside(&format!("command -v {program}"));
+    let script = format!(
+        "#!/bin/sh\ncase $* in {arguments}) [ ! -e {switch} ] || kill -9 $$ ;; esac\nexec {real} \"$@\""
+    );
+    cluster.inside(&format!("echo '{script}' | install -D /dev/stdin {}/{program}", directory.display()));
+    cluster.prefer(&directory);
+    switch
+}
+
+#[test]
+fn a_node_that_starts_no_container_gets_no_pod_and_keeps_those_that_run() {
+    let mut cluster =
+        Cluster::machine("self-test-containers", Form::Server).with_runtime(Runtime::Containerd);
+    let switch = make_breakable(&mut cluster, "runc", "*create*");
+    cluster.inside(&format!("touch {switch}"));
+    cluster.prepare();
+    cluster.start_control_plane();
+    wait_for_conditions(&cluster, "skiff-node", "PodsCannotStart");
+    wait_for_explanation(&cluster, "node/skiff-node", "a container does not start");
+
+    cluster.inside(&format!("rm {switch}"));
+    wait_for_conditions(&cluster, "skiff-node", "Ready");
+    wait_until_passed(&cluster.data(), "a second pod");
+    assert_eq!(cluster.inside("ip -brief link show type veth; pgrep -x pause; ls /run/netns"), "");
+    cluster.apply(&pod_with_volume("resident", "skiff-node", "emptyDir: {}"));
+    cluster.kubectl("wait --for=condition=Ready pod/resident --timeout=90s");
+
+    cluster.inside(&format!("touch {switch}"));
+    std::fs::remove_file(cluster.data().join("agent/self-test.json")).expect("a report");
+    wait_for_conditions(&cluster, "skiff-node", "PodsCannotStart Ready");
+    cluster
+        .wait_for(60, "node skiff-node", ".spec.taints[*].key", |keys| keys == "skiff.dev/pods-cannot-start");
+    assert_eq!(cluster.get("node skiff-node")["spec"]["taints"][0]["effect"], "NoSchedule");
+}
+
+#[test]
+fn rules_are_written_beside_a_newer_nfts_set_and_later_failures_are_reported() {
+    let mut cluster = Cluster::machine("self-test-rules", Form::Server);
+    let switch = make_breakable(&mut cluster, "nft", "-f*");
+    cluster.inside("nft add table inet other && python3 crates/testing/e2e/tests/e2e/setup/newer_set.py");
+    cluster.begin();
+    wait_until_passed(&cluster.data(), "its Service");
+
+    cluster.inside(&format!("touch {switch}"));
+    cluster.apply(DENY_ALL);
+    wait_for_conditions(&cluster, "skiff-node", "PacketRulesProblem Ready");
+    wait_for_explanation(&cluster, "node/skiff-node", "nft was ended by signal 9");
+
+    cluster.inside(&format!("rm {switch}"));
+    wait_for_conditions(&cluster, "skiff-node", "Ready");
+
+    let (skiff, data) = (binary(), cluster.data());
+    use_private_directories(&cluster);
+    cluster.inside(&format!(
+        "{} stop --data-dir {} --cgroup-root /skiff-{}",
+        skiff.display(),
+        data.display(),
+        cluster.name()
+    ));
+    assert!(!cluster.inside("nft list chains").contains("table ip skiff"));
+}
+
+#[test]
+fn a_firewall_and_a_small_mtu_are_found_but_a_default_deny_policy_is_no_failure() {
+    let cluster = Cluster::start("self-test-network", Form::Server);
+    wait_until_passed(&cluster.data(), "DNS at");
+    cluster.apply(DENY_ALL);
+
+    let worker = Neighbour::connect(&cluster, "worker", "172.30.0.3");
+    let nft = |rules: &str| cluster.inside(&format!("ip netns exec worker nft '{rules}'"));
+    nft(
+        "table inet wall { chain input { type filter hook input priority 0; policy drop; udp dport 8472 udp length > 1300 drop; \
+         iifname { lo, eth0 } accept; }; }",
+    );
+    let agent = format!(
+        "agent --server https://{NODE}:6443 --token-file {}/server/node-token --data-dir {} --cgroup-root {}",
+        cluster.data().display(),
+        worker.data().display(),
+        worker.cgroup()
+    );
+    worker.start(&[("agent.log", agent)]);
+
+    wait_for_conditions(&cluster, "worker", "PodNetworkProblem Ready");
+    for phrase in ["does not reach DNS", "ip saddr 10.42.0.0/16 accept", "those of 1450 bytes do not"] {
+        wait_for_explanation(&cluster, "node/worker", phrase);
+    }
+
+    nft("delete table inet wall");
+    wait_until_passed(&worker.data(), "packets of 1450 bytes from a pod reach skiff-node");
+    wait_for_conditions(&cluster, "worker", "Ready");
+    until(30, "the policy's exceptions are gone", || !nft("list ruleset").contains("self-test"));
+}

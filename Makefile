@@ -26,12 +26,17 @@ release: setup-build ## Build the static release binary, with LTO; fails above 5
 build: setup-build ## Build a barely optimised static binary, much faster
 	SKIFF_PROFILE=quick scripts/release
 
-package: setup-package release ## Build a .deb and a tarball with checksums in out/packages
+package: setup-package release ## Build a .deb, an RPM and a tarball with checksums in out/packages
 	scripts/package
 
-package-arm64: setup ## Cross-compile for arm64, smoke-test it under qemu, and package it
+# Set-up installs this Rust only if rustup cannot add the target.
+release-arm64 package-arm64: PATH := $(CURDIR)/out/rust-arm64/bin:$(PATH)
+
+release-arm64: ## Cross-compile the release binary for arm64
 	scripts/setup --arm64
 	SKIFF_ARCH=arm64 scripts/release
+
+package-arm64: release-arm64 ## Smoke-test that binary under qemu, and package it
 	scripts/checks/smoke-test qemu-aarch64-static $(BIN)/skiff-arm64
 	scripts/package $(BIN)/skiff-arm64
 
@@ -65,6 +70,9 @@ manual: setup-tests ## Build the manual in out/manual, and check its links
 vm-test: setup-tests build ## Run the kernel tests in a virtual machine with Debian's kernel
 	cargo xtask vm --skiff $(BIN)/skiff
 
+arm64-test: build release-arm64 ## Run a server with pods on the arm64 binary, in a virtual machine
+	scripts/checks/other-hosts/run arm64
+
 bench: setup release images ## Run the benchmarks
 	scripts/bench
 
@@ -87,4 +95,4 @@ fuzz: setup ## Fuzz every parser for ten minutes with cargo-fuzz
 	scripts/fuzz
 
 .PHONY: help setup setup-tests setup-build setup-package setup-quickstart release build package package-arm64 image images quickstart
-.PHONY: check test test-full release-test manual vm-test bench bench-stock train-profile soak fuzz
+.PHONY: check test test-full release-test manual vm-test bench bench-stock train-profile soak fuzz release-arm64 arm64-test

@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        job: [tests, release]
+        job: [tests, release, arm64]
     steps:
       - uses: actions/checkout@v5
         with:

@@ -55,3 +55,17 @@ jobs:
         with:
           path: out/cache.tar
           key: ${{ steps.cache.outputs.cache-primary-key }}
+
+  # On the runner itself, with Ubuntu's kernel, AppArmor and Docker's firewall rules.
+  quickstart:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: .ci/quickstart

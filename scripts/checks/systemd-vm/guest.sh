@@ -2,9 +2,10 @@
 # Runs in the machine after each boot, and calls the function that $STAGE names. Each stage ends the boot in its own way.
 set -eEuo pipefail
 export HOME=/root PATH=$PATH:/test DEBIAN_FRONTEND=noninteractive
+# shellcheck source=scripts/checks/guest-helpers.sh
+. /test/guest-helpers.sh
 
 address=192.0.2.10
-data=/var/lib/skiff
 unit=/etc/systemd/system/skiff-server.service
 pods=/api/v1/namespaces/default/pods
 
@@ -18,29 +19,6 @@ report_failure() {
 }
 trap 'report_failure "$BASH_COMMAND"' ERR
 
-step() { echo "$STAGE, ${SECONDS}s: $*"; }
-
-eventually() {
-  local deadline=$((SECONDS + 400))
-  until "$@" >/dev/null 2>&1; do
-    [ $SECONDS -lt $deadline ] || { echo "timed out: $*"; return 1; }
-    sleep 3
-  done
-}
-
-prints() { # prints TEXT COMMAND…
-  local found
-  found=$("${@:2}") || true
-  [ "$found" = "$1" ] || { echo "${*:2} printed '$found', not '$1'"; return 1; }
-}
-
-# kubectl takes seconds to start in emulation.
-api() { # api PATH [CURL ARGUMENT…]
-  curl --silent --show-error --fail --max-time 60 --cacert $data/server/tls/ca.pem --cert $data/server/tls/admin.pem \
-    "https://127.0.0.1:6443$1" "${@:2}"
-}
-create() { api "$1" --header 'Content-Type: application/yaml' --data-binary "$2" >/dev/null; }
-field() { api "$1" | jq --raw-output "$2"; }
 property() { systemctl show --value --property "$1" skiff-server; }
 witnessed() { xargs </srv/witness/log; }
 witness_pid() { pgrep --full '^sleep 99999'; }

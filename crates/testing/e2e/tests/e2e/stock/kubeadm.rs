@@ -91,6 +91,8 @@ fn kubeadm_makes_a_cluster_of_skiff() {
     // Stands in for a pod network add-on.
     cluster.inside(&format!("ip route add 10.42.1.0/24 via {}", OTHER.1));
     other.inside(&format!("ip route add 10.42.0.0/24 via {NODE}"));
+    // `kubeadm join` returns when the kubelet has its certificate, which is before it registers.
+    cluster.kubectl("wait --for=create node/second --timeout=60s");
     cluster.kubectl("wait --for=condition=Ready node --all --timeout=60s");
     cluster.kubectl("rollout status daemonset/kube-proxy -n kube-system --timeout=60s");
     let versions = cluster.kubectl("get nodes -o jsonpath='{.items[*].status.nodeInfo.kubeletVersion}'");

@@ -49,7 +49,7 @@ fn plan(stored: &[NodeCondition], report: &Report, now: Timestamp) -> Vec<Value>
 
 #[cfg(test)]
 mod tests {
-    use pod_rules::node_problems::POD_NETWORK_PROBLEM;
+    use pod_rules::node_problems::{POD_NETWORK_PROBLEM, PODS_CANNOT_START};
 
     use super::*;
     use crate::report::{Check, Outcome};
@@ -69,6 +69,9 @@ mod tests {
             serde_json::from_value(changes(&[], Outcome::Failed).into()).expect("conditions");
         assert!(changes(&stored, Outcome::Failed).is_empty());
         assert!(changes(&stored, Outcome::Postponed).is_empty());
+
+        let no_runtime = Report::new(vec![Check::new(PODS_CANNOT_START, Outcome::Postponed, "no runtime")]);
+        assert!(plan(&stored, &no_runtime, Timestamp::UNIX_EPOCH).is_empty());
         assert_eq!(
             changes(&stored, Outcome::Passed),
             [json!({"type": POD_NETWORK_PROBLEM, "$patch": "delete"})]

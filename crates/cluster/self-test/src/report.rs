@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use api_machinery::terminal::escape;
+use pod_rules::node_problems::{PACKET_RULES_PROBLEM, PODS_CANNOT_START};
 use serde::{Deserialize, Serialize};
 
 const FORMAT: u32 = 1;
@@ -86,8 +87,12 @@ impl Report {
         self.checks.iter().all(|check| check.outcome != Outcome::Postponed)
     }
 
+    /// Whether this report cannot tell that a condition is over. All checks but those of packet rules need a pod that starts.
     pub(crate) fn is_postponed(&self, condition: &str) -> bool {
-        self.checks.iter().any(|check| check.condition == condition && check.outcome == Outcome::Postponed)
+        let needs_pod = condition != PACKET_RULES_PROBLEM;
+        let mut postponed = self.checks.iter().filter(|check| check.outcome == Outcome::Postponed);
+        postponed
+            .any(|check| check.condition == condition || (needs_pod && check.condition == PODS_CANNOT_START))
     }
 
     /// The message of a node condition, if it is true.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::join;
 use kubelet::self_test_link::{PodSettings, Verdict};
 use offload::PathExt;
 use pod_rules::node_problems::{self, PACKET_RULES_PROBLEM, PODS_CANNOT_START};
@@ -36,8 +37,18 @@ pub async fn run(node: TestedNode) {
         sleep(SHUTDOWN_GRACE).await;
     };
     tokio::select! {
-        () = keep_testing(&node) => {}
+        _ = join(keep_testing(&node), clean_up_if_disabled(&node)) => {}
         () = grace_over => {}
+    }
+}
+
+/// An earlier agent may have been killed during its test.
+async fn clean_up_if_disabled(node: &TestedNode) {
+    if node.is_enabled || wait_for_kubelet(node).await.is_none() {
+        return;
+    }
+    if let Err(error) = sandboxes::remove_all(node).await {
+        tracing::warn!(%error, "failed to remove the pods of an earlier self-test");
     }
 }
 
@@ -73,7 +84,8 @@ async fn keep_testing(node: &TestedNode) {
 
         // Removing the report asks for another test.
         let deadline = Instant::now() + delay;
-        let is_due = || Instant::now() >= deadline || (is_saved && !has_report_file(node));
+        let is_due =
+            || Instant::now() >= deadline || (is_saved && !has_report_file(node)) || is_kubelet_waiting(node);
         if shutdown.run_until_cancelled(publish_until(node, &report, is_due)).await.is_none() {
             return;
         }
@@ -157,6 +169,11 @@ async fn try_packet_rules(node: &TestedNode) -> Vec<Check> {
     checks.collect()
 }
 
+/// Whether the runtime has come up after the last test, so that only the test keeps the node from being Ready.
+fn is_kubelet_waiting(node: &TestedNode) -> bool {
+    *node.kubelet.verdict.borrow() == Verdict::Pending && node.kubelet.pod_settings.borrow().is_some()
+}
+
 fn stop_delaying_ready(node: &TestedNode) {
     if *node.kubelet.verdict.borrow() == Verdict::Pending {
         node.kubelet.verdict.send_replace(Verdict::MayBeReady);
@@ -169,6 +186,12 @@ async fn update_verdict(node: &TestedNode, report: &Report) {
         Some(_) if !containers::pods_are_running(node).await => Verdict::NotReady(format!(
             "the node's self-test has failed; see the condition {PODS_CANNOT_START}"
         )),
+        // Nothing was tried, since the runtime is not up yet.
+        None if report.is_postponed(PODS_CANNOT_START)
+            && *node.kubelet.verdict.borrow() == Verdict::Pending =>
+        {
+            return;
+        }
         _ => Verdict::MayBeReady,
     };
     node.kubelet.verdict.send_replace(verdict);
@@ -192,6 +215,7 @@ fn log(report: &Report) {
 /// Keeps the conditions current until the next test: those of the report, and the components' failures to write their real rules.
 async fn publish_until(node: &TestedNode, report: &Report, is_due: impl Fn() -> bool) {
     let mut published = None;
+    let mut has_warned = false;
     let mut earlier_failures = write_failures(node);
     loop {
         // A single failed write is usually repeated with success.
@@ -205,6 +229,13 @@ async fn publish_until(node: &TestedNode, report: &Report, is_due: impl Fn() -> 
         if published.as_ref() != Some(&current) {
             match conditions::publish(node, &current).await {
                 Ok(()) => published = Some(current),
+                Err(kube::Error::Api(status)) if status.code != 404 && !has_warned => {
+                    has_warned = true;
+                    tracing::warn!(
+                        error = status.message,
+                        "the API server refuses the self-test's conditions; retrying"
+                    );
+                }
                 // The kubelet reports an API server that is down, or a Node that is missing.
                 Err(error) => {
                     tracing::debug!(%error, "failed to publish the self-test's conditions; retrying")

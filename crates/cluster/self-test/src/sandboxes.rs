@@ -1,6 +1,6 @@
 //! The sandboxes of a test. They lack the labels of pods, so the kubelet leaves them alone.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use cri::messages::{
     LinuxPodSandboxConfig, LinuxSandboxSecurityContext, ListPodSandboxRequest, NamespaceMode,
     NamespaceOption, PodSandboxConfig, PodSandboxFilter, PodSandboxMetadata, RemovePodSandboxRequest,
@@ -13,8 +13,13 @@ use crate::report::{Check, Outcome};
 
 pub const LABEL: &str = "skiff.dev/self-test";
 
+/// Those of a test and of its confirmation. If the runtime cannot remove them, further ones would use up the pods' addresses.
+const MAX_SANDBOXES: usize = 8;
+const TOO_MANY_SANDBOXES: &str = "the pods of earlier tests are still there";
+
 /// Errors that say that the node is full. It has other conditions for that, or it is the scheduler's concern.
-const SHORTAGES: [&str; 5] = [
+const SHORTAGES: [&str; 6] = [
+    TOO_MANY_SANDBOXES,
     "no space left",
     "no ip addresses available",
     "cannot allocate memory",
@@ -41,6 +46,8 @@ pub fn namespaces(network: NamespaceMode) -> Option<NamespaceOption> {
 
 /// The sandbox stays until [`remove_all`].
 pub async fn start(node: &TestedNode, pods: &PodSettings, network: NamespaceMode) -> Result<Sandbox> {
+    ensure!(list_ids(node).await?.len() < MAX_SANDBOXES, TOO_MANY_SANDBOXES);
+
     // The runtime may still be working on a request of an agent that was killed.
     let uid = format!("self-test-{:x}", node.context.entropy.below(u64::MAX));
     let security =
@@ -71,13 +78,23 @@ pub async fn remove_all(node: &TestedNode) -> Result<()> {
         policy.set_addresses(Vec::new());
     }
 
+    let mut result = Ok(());
+    for id in list_ids(node).await? {
+        result = result.and(remove(node, id).await);
+    }
+    result
+}
+
+async fn list_ids(node: &TestedNode) -> Result<Vec<String>> {
     let filter = Some(PodSandboxFilter { label_selector: labels(), ..Default::default() });
     let listed = node.runtime.list_pod_sandbox(ListPodSandboxRequest { filter }).await?.items;
     // A pod's own labels are its sandbox's too.
-    for sandbox in listed.into_iter().filter(|sandbox| sandbox.labels == labels()) {
-        node.runtime.stop_pod_sandbox(StopPodSandboxRequest { pod_sandbox_id: sandbox.id.clone() }).await?;
-        node.runtime.remove_pod_sandbox(RemovePodSandboxRequest { pod_sandbox_id: sandbox.id }).await?;
-    }
+    Ok(listed.into_iter().filter(|sandbox| sandbox.labels == labels()).map(|sandbox| sandbox.id).collect())
+}
+
+async fn remove(node: &TestedNode, id: String) -> Result<()> {
+    node.runtime.stop_pod_sandbox(StopPodSandboxRequest { pod_sandbox_id: id.clone() }).await?;
+    node.runtime.remove_pod_sandbox(RemovePodSandboxRequest { pod_sandbox_id: id }).await?;
     Ok(())
 }
 

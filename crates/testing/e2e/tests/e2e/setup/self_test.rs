@@ -31,7 +31,7 @@ fn wait_until_passed(data_dir: &Path, text: &str) {
 /// Installs a wrapper of `program` that fails while the returned file exists.
 fn make_breakable(cluster: &mut Cluster, program: &str, arguments: &str) -> String {
     let directory = cluster.state().join("programs");
-    let switch = cluster.state().join("broken").display().to_string();
+    let switch = cluster.state().join(format!("broken-{program}")).display().to_string();
     let real = cluster.inside(&format!("command -v {program}"));
     let script = format!(
         "#!/bin/sh\ncase $* in {arguments}) [ ! -e {switch} ] || kill -9 $$ ;; esac\nexec {real} \"$@\""
@@ -65,6 +65,45 @@ fn a_node_that_starts_no_container_gets_no_pod_and_keeps_those_that_run() {
     cluster
         .wait_for(60, "node skiff-node", ".spec.taints[*].key", |keys| keys == "skiff.dev/pods-cannot-start");
     assert_eq!(cluster.get("node skiff-node")["spec"]["taints"][0]["effect"], "NoSchedule");
+}
+
+#[test]
+fn a_node_whose_runtime_comes_up_late_is_tested_before_it_is_ready() {
+    let mut cluster = Cluster::machine("self-test-late", Form::Server).with_runtime(Runtime::Containerd);
+    let runc = make_breakable(&mut cluster, "runc", "*create*");
+    let containerd = make_breakable(&mut cluster, "containerd", "*--config*");
+    cluster.inside(&format!("touch {runc} {containerd}"));
+    cluster.prepare();
+    cluster.start_control_plane();
+    until(120, "the test is postponed", || cluster.data().join("agent/self-test.json").exists());
+
+    cluster.inside(&format!("rm {containerd}"));
+    wait_for_conditions(&cluster, "skiff-node", "PodsCannotStart");
+    assert_eq!(cluster.kubectl("get events --field-selector reason=NodeReady -o name"), "");
+}
+
+/// Fedora's directory of CNI plugins, LXC's `/proc/meminfo`, and Vagrant's one address for all machines.
+#[test]
+fn another_hosts_plugins_memory_and_shared_address_are_found() {
+    let cluster = Cluster::machine("self-test-other-host", Form::Server).with_runtime(Runtime::Containerd);
+    let meminfo = cluster.state().join("meminfo").display().to_string();
+    cluster.inside(&format!(
+        "set -e; mount -t tmpfs own /usr/libexec; mkdir /usr/libexec/cni; \
+         mount --bind /usr/lib/cni /usr/libexec/cni; mount -t tmpfs own /usr/lib/cni; \
+         sed -E 's/^(Mem[A-Za-z]+:).*/\\1 1048576 kB/' /proc/meminfo >{meminfo}; mount --bind {meminfo} /proc/meminfo"
+    ));
+    cluster.begin();
+    wait_until_passed(&cluster.data(), "a second pod");
+
+    let quota = cluster.kubectl("get --raw /metrics | sed -n 's/^skiff_store_quota_bytes //p'");
+    assert_eq!(quota.parse(), Ok(f64::from(256 << 20)));
+
+    cluster.apply(&format!(
+        "{{apiVersion: v1, kind: Node, metadata: {{name: twin}}, spec: {{podCIDR: 10.42.9.0/24}}, \
+         status: {{addresses: [{{type: InternalIP, address: {NODE}}}], conditions: [{{type: Ready, status: 'True'}}]}}}}"
+    ));
+    std::fs::remove_file(cluster.data().join("agent/self-test.json")).expect("a report");
+    wait_for_explanation(&cluster, "node/skiff-node", "node twin has this node's address");
 }
 
 #[test]

@@ -203,3 +203,22 @@ pub fn rotate_log(files: &MemberFiles, limit: u64) -> Result<()> {
     let path = files.member_path(LOG);
     host::daemon_log::rotate(&path, limit).with_context(|| format!("cannot rotate {}", path.display()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::Phase;
+
+    #[test]
+    fn etcd_3_6_gets_no_experimental_setting() {
+        let record = MemberRecord::new(Phase::Member, [192, 0, 2, 1].into());
+        let config_of = |version| {
+            let program = Program { version, ..Program::default() };
+            render_config(&MemberFiles::new("data".as_ref()), "server-1", &record, &program)
+        };
+
+        assert!(config_of((3, 5)).contains("experimental-snapshot-catch-up-entries"));
+        assert!(config_of((3, 6)).contains("snapshot-catchup-entries"));
+        assert!(!config_of((3, 6)).contains("experimental-"));
+    }
+}

@@ -109,6 +109,19 @@ after_the_remedy() {
   prints "" find /etc /var/lib /var/log /usr/local -name '*skiff*'
 }
 
+# As in LXC without systemd, the root of the visible cgroups has processes, and is not the real root.
+system_container() {
+  echo +cpu +cpuset +io +memory +pids >/sys/fs/cgroup/cgroup.subtree_control
+  mkdir /sys/fs/cgroup/container
+  echo $$ >/sys/fs/cgroup/container/cgroup.procs
+  install -D --target-directory $data/agent/images /test/busybox.tar
+
+  step "a pod gets its memory limit"
+  unshare --cgroup --mount --propagation slave sh -ec \
+    'umount /sys/fs/cgroup; mount -t cgroup2 none /sys/fs/cgroup; exec /test/skiff server' &>/var/log/skiff-server.log &
+  pod_succeeds limited 'grep 67108864 /sys/fs/cgroup/memory.max'
+}
+
 restricted_host() {
   systemctl --version | sed -n 1p
   sysctl kernel.apparmor_restrict_unprivileged_unconfined=1

@@ -26,6 +26,14 @@ enum Manager {
     Nftables(String),
 }
 
+impl Manager {
+    /// A table of the family `ip` or `ip6` sees only that family's packets.
+    fn filters_family(&self, is_v4: bool) -> bool {
+        let other_family = if is_v4 { "ip6 " } else { "ip " };
+        !matches!(self, Manager::Nftables(table) if table.starts_with(other_family))
+    }
+}
+
 /// A set of rules that is not Skiff's.
 #[derive(Debug)]
 struct Firewall {
@@ -141,7 +149,8 @@ fn find_blocked_traffic(firewall: &Firewall, setup: &Setup) -> Vec<Finding> {
             format!("If other machines join or use the cluster, admit them: {}", commands.join("; ")),
         ));
     }
-    let pods = setup.node.iter().flat_map(|node| &node.pod_cidrs).map(ToString::to_string);
+    let pods = setup.node.iter().flat_map(|node| &node.pod_cidrs);
+    let pods = pods.filter(|cidr| firewall.manager.filters_family(cidr.is_v4())).map(ToString::to_string);
     let mut pods = pods.filter(|cidr| !words.contains(&cidr.as_str()) && !words.contains(&BRIDGE));
     let drops = firewall.drops_input || firewall.drops_forwarded;
     if let Some(cidr) = pods.next().filter(|_| drops)
@@ -227,6 +236,12 @@ mod tests {
         };
         assert!(native("")[0].contains("ip saddr 10.42.0.0/16 accept"));
         assert!(native("ip saddr 10.42.0.0/16 accept").is_empty());
+
+        let manager = Manager::Nftables("ip6 filter".into());
+        assert!(
+            findings(&Firewall { manager, drops_input: false, drops_forwarded: true, rules: String::new() })
+                .is_empty()
+        );
     }
 
     #[test]

@@ -75,6 +75,7 @@ pub fn check(setup: &Setup, node: &Node) -> Vec<Finding> {
         findings.extend(file_system.as_deref().and_then(check_file_system));
         if matches!(node.runtime, Runtime::Builtin { .. }) {
             findings.extend(check_builtin_runtime(release, file_system.as_deref()));
+            findings.extend(check_noexec(setup));
         }
     }
     findings
@@ -124,6 +125,20 @@ fn check_builtin_runtime(release: &str, file_system: Option<&str>) -> Vec<Findin
         ));
     }
     findings
+}
+
+/// The built-in runtime runs its helper programs from its directory.
+fn check_noexec(setup: &Setup) -> Option<Finding> {
+    let directory = setup.data_dir.join("agent/runtime");
+    let existing = directory.ancestors().find(|path| path.is_present())?;
+    match offload::in_place(|| rustix::fs::statvfs(existing)) {
+        Ok(mount) if mount.f_flag.contains(rustix::fs::StatVfsMountFlags::NOEXEC) => Some(Finding::failure(
+            "the data directory is mounted with noexec, so the built-in runtime does not start",
+            "Run `mount -o remount,exec` on its file system and remove noexec from /etc/fstab, or pass another --data-dir.",
+        )),
+        Ok(_) => None,
+        Err(error) => Some(Finding::unknown(format!("the mount options of {}: {error}", existing.display()))),
+    }
 }
 
 fn parse_version(release: &str) -> Option<(u32, u32)> {

@@ -3,6 +3,7 @@
 //! `containers`, `traffic` and `peers` are the checks. They use `sandboxes` and `probes`, and give a `report`. `runner` repeats them,
 //! and publishes failures as `conditions`. Only the answer to a real attempt counts as a failure; `preflight` then looks for its cause.
 
+mod between_tests;
 mod conditions;
 mod containers;
 mod node;

@@ -155,7 +155,7 @@ impl Pings<'_> {
 
     /// A Node stays Ready for a while after `skiff stop` or a restore. Its machine then refuses connections to the kubelet.
     async fn is_running(&self, peer: &Peer) -> bool {
-        let kubelet = Probe::Connect(vec![(peer.node_address, KUBELET_PORT).into()]);
+        let kubelet = Probe::Connect((peer.node_address, KUBELET_PORT).into());
         let connected = kubelet.send(self.node, self.host, KUBELET_LIMIT).await;
         let is_stopped = connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
         !is_stopped && self.responds(self.host, peer.node_address, SMALL_PACKET_BYTES).await

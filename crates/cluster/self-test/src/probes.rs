@@ -23,8 +23,8 @@ pub type Network = Arc<File>;
 
 #[derive(Clone)]
 pub enum Probe {
-    /// A TCP connection to any of these.
-    Connect(Vec<SocketAddr>),
+    /// A TCP connection.
+    Connect(SocketAddr),
     /// A query for a name that exists.
     Resolve {
         server: IpAddr,
@@ -64,7 +64,7 @@ impl Probe {
 
     fn send_once(&self, timeout: Duration) -> io::Result<()> {
         match self {
-            Self::Connect(addresses) => connect_to_any(addresses, timeout),
+            Self::Connect(address) => TcpStream::connect_timeout(address, timeout).map(drop),
             Self::Resolve { server, name } => resolve(*server, name, timeout),
             Self::Deliver { network, address } => {
                 let receiver = in_namespace(network, || UdpSocket::bind((*address, 0)))??;
@@ -75,17 +75,6 @@ impl Probe {
             Self::Ping { target, packet_bytes } => send_ping(*target, *packet_bytes, timeout),
         }
     }
-}
-
-fn connect_to_any(addresses: &[SocketAddr], timeout: Duration) -> io::Result<()> {
-    let mut last_error = ErrorKind::AddrNotAvailable.into();
-    for address in addresses {
-        match TcpStream::connect_timeout(address, timeout) {
-            Ok(_) => return Ok(()),
-            Err(error) => last_error = error,
-        }
-    }
-    Err(last_error)
 }
 
 fn udp_to(target: SocketAddr) -> io::Result<UdpSocket> {

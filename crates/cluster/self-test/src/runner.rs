@@ -12,7 +12,7 @@ use transport::retry::Backoff;
 
 use crate::node::TestedNode;
 use crate::report::{Check, Outcome, Report};
-use crate::{conditions, containers, sandboxes, traffic};
+use crate::{between_tests, conditions, containers, sandboxes, traffic};
 
 /// The time between tests that pass.
 const INTERVAL: Duration = Duration::from_hours(1);
@@ -119,11 +119,16 @@ async fn wait_for_kubelet(node: &TestedNode) -> Option<PodSettings> {
     node.context.shutdown.run_until_cancelled(known).await?.ok()?.ok()?.clone()
 }
 
-/// The runtime may only be slow to start, or to import archives. The Ready condition reports one that is down.
+/// Without a known cause, the runtime may only be slow to start, or to import archives.
 fn without_runtime(node: &TestedNode) -> Check {
+    let causes = preflight::container_problems(&node.setup);
+    if causes.iter().any(|cause| cause.status == Status::Failure) {
+        return Check::failed(PODS_CANNOT_START, "the container runtime is not ready", &causes, "");
+    }
+
     let mut check =
         Check::new(PODS_CANNOT_START, Outcome::Postponed, "containers: the runtime is not ready yet");
-    check.remedies = preflight::container_problems(&node.setup).iter().map(ToString::to_string).collect();
+    check.remedies = causes.iter().map(ToString::to_string).collect();
     check
 }
 
@@ -182,16 +187,16 @@ fn stop_delaying_ready(node: &TestedNode) {
 
 /// The pods of a node that is not Ready lose their endpoints and are evicted. So one with running pods only gets a taint.
 async fn update_verdict(node: &TestedNode, report: &Report) {
+    // While the runtime is not up, nothing was tried.
+    let is_untried = node.kubelet.pod_settings.borrow().is_none() || report.is_postponed(PODS_CANNOT_START);
+    if node.is_enabled && is_untried && *node.kubelet.verdict.borrow() == Verdict::Pending {
+        return;
+    }
+
     let verdict = match report.problem(PODS_CANNOT_START) {
         Some(_) if !containers::pods_are_running(node).await => Verdict::NotReady(format!(
             "the node's self-test has failed; see the condition {PODS_CANNOT_START}"
         )),
-        // Nothing was tried, since the runtime is not up yet.
-        None if report.is_postponed(PODS_CANNOT_START)
-            && *node.kubelet.verdict.borrow() == Verdict::Pending =>
-        {
-            return;
-        }
         _ => Verdict::MayBeReady,
     };
     node.kubelet.verdict.send_replace(verdict);
@@ -212,14 +217,14 @@ fn log(report: &Report) {
     }
 }
 
-/// Keeps the conditions current until the next test: those of the report, and the components' failures to write their real rules.
+/// Keeps the conditions current until the next test: those of the report, and later failures.
 async fn publish_until(node: &TestedNode, report: &Report, is_due: impl Fn() -> bool) {
     let mut published = None;
     let mut has_warned = false;
-    let mut earlier_failures = write_failures(node);
+    let mut earlier_failures = between_tests::failures(node);
     loop {
         // A single failed write is usually repeated with success.
-        let failures = write_failures(node);
+        let failures = between_tests::failures(node);
         let mut current = report.clone();
         if !earlier_failures.is_empty() {
             current.checks.extend(failures.clone());
@@ -252,27 +257,4 @@ async fn publish_until(node: &TestedNode, report: &Report, is_due: impl Fn() -> 
             update_verdict(node, report).await;
         }
     }
-}
-
-fn write_failures(node: &TestedNode) -> Vec<Check> {
-    let errors = [
-        ("Services", node.proxy.last_error()),
-        ("NetworkPolicies", node.policy.as_ref().and_then(|policy| policy.last_error())),
-    ];
-    let mut checks = Vec::new();
-    for (feature, error) in errors {
-        if let Some(error) = error {
-            let message = format!(
-                "the rules for {feature} are no longer updated: {}",
-                error.lines().next().unwrap_or_default()
-            );
-            checks.push(Check::failed(
-                PACKET_RULES_PROBLEM,
-                &message,
-                &[],
-                "The agent keeps trying, and its log has the whole error.",
-            ));
-        }
-    }
-    checks
 }

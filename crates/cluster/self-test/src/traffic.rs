@@ -1,4 +1,4 @@
-//! Sends packets from a sandbox to a second one, to DNS, to the API server and to its Service.
+//! Sends packets from a sandbox to a second one, to DNS and to the API server's Service.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -96,6 +96,7 @@ async fn try_network(node: &TestedNode, pods: &PodSettings, limit: Duration) -> 
     checks.insert(0, local);
     if checks.iter().any(|check| check.outcome == Outcome::Failed) {
         cluster_targets(node).await?;
+        ensure!(node.proxy.last_error().is_none(), "the rules for Services are not up to date");
         ensure!(
             node.policy.as_ref().is_none_or(|policy| policy.is_open()),
             "the NetworkPolicy rules have changed"
@@ -117,31 +118,29 @@ async fn cluster_targets(node: &TestedNode) -> Result<Vec<Target>> {
         targets.push(Target { name: format!("DNS at {server}"), probe: Probe::Resolve { server, name } });
     }
 
-    let client = &node.context.client;
-    let named = api_client::selector::named("kubernetes");
-    let named = kube::api::ListParams { field_selector: Some(named.to_string()), ..Default::default() };
-    let slices = Api::<EndpointSlice>::namespaced(client.clone(), "default").list(&named).await?.items;
-    let servers = slices.first().and_then(endpoints_of).context("the API server has published no address")?;
-    targets
-        .push(Target { name: format!("the API server at {}", servers[0]), probe: Probe::Connect(servers) });
-
     if node.settings.kube_proxy {
-        let services = Api::<Service>::namespaced(client.clone(), "default").list(&named).await?.items;
-        let address =
-            services.first().and_then(cluster_address_of).context("the Service kubernetes is missing")?;
-        targets
-            .push(Target { name: format!("its Service at {address}"), probe: Probe::Connect(vec![address]) });
+        targets.push(api_server_target(node).await?);
     }
     Ok(targets)
 }
 
-/// At least one, or `None`.
-fn endpoints_of(slice: &EndpointSlice) -> Option<Vec<SocketAddr>> {
-    let port = slice.ports.as_ref()?.first()?.port?.try_into().ok()?;
-    let addresses = slice.endpoints.iter().flatten().flat_map(|endpoint| &endpoint.addresses);
-    let endpoints: Vec<_> =
-        addresses.filter_map(|address| Some(SocketAddr::new(address.parse().ok()?, port))).collect();
-    (!endpoints.is_empty()).then_some(endpoints)
+/// Pods use the Service. A firewall such as ufw may well keep them from the server's own address.
+async fn api_server_target(node: &TestedNode) -> Result<Target> {
+    let client = &node.context.client;
+    let named = api_client::selector::named("kubernetes");
+    let named = kube::api::ListParams { field_selector: Some(named.to_string()), ..Default::default() };
+
+    let slices = Api::<EndpointSlice>::namespaced(client.clone(), "default").list(&named).await?.items;
+    let has_endpoint = slices.iter().any(|slice| slice.endpoints.iter().flatten().next().is_some());
+    ensure!(has_endpoint, "the API server has published no address");
+
+    let services = Api::<Service>::namespaced(client.clone(), "default").list(&named).await?.items;
+    let address =
+        services.first().and_then(cluster_address_of).context("the Service kubernetes is missing")?;
+    Ok(Target {
+        name: format!("the API server through its Service at {address}"),
+        probe: Probe::Connect(address),
+    })
 }
 
 fn cluster_address_of(service: &Service) -> Option<SocketAddr> {

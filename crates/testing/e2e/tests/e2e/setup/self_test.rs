@@ -107,6 +107,31 @@ fn another_hosts_plugins_memory_and_shared_address_are_found() {
 }
 
 #[test]
+fn a_hardened_machine_is_told_about_noexec_and_forwarding_but_may_drop_input() {
+    let cluster = Cluster::machine("self-test-hardened", Form::Server).with_runtime(Runtime::Builtin);
+    cluster.prepare();
+    let data = cluster.data().display().to_string();
+    cluster.inside(&format!(
+        "mount -o bind,noexec {data} {data} && iptables -A INPUT -i lo -j ACCEPT && iptables -P INPUT DROP"
+    ));
+
+    let report =
+        cluster.inside(&format!("! {} check-config {}", binary().display(), cluster.server_arguments()));
+    assert!(report.contains("mounted with noexec"), "{report}");
+    cluster.start_control_plane();
+    wait_for_conditions(&cluster, "skiff-node", "PodsCannotStart");
+    wait_for_explanation(&cluster, "node/skiff-node", "mounted with noexec");
+
+    cluster.inside(&format!("mount -o remount,bind,exec {data}"));
+    wait_until_passed(&cluster.data(), "the API server");
+
+    cluster.inside("sysctl -w net.ipv4.ip_forward=0");
+    wait_for_explanation(&cluster, "node/skiff-node", "sysctl -w net.ipv4.ip_forward=1");
+    cluster.inside("sysctl -w net.ipv4.ip_forward=1");
+    wait_for_conditions(&cluster, "skiff-node", "Ready");
+}
+
+#[test]
 fn rules_are_written_beside_a_newer_nfts_set_and_later_failures_are_reported() {
     let mut cluster = Cluster::machine("self-test-rules", Form::Server);
     let switch = make_breakable(&mut cluster, "nft", "-f*");

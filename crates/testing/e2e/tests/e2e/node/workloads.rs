@@ -39,7 +39,6 @@ spec:
   parallelism: 3
   completionMode: Indexed
   backoffLimitPerIndex: 0
-  ttlSecondsAfterFinished: 5
   template:
     spec:
       restartPolicy: Never
@@ -56,6 +55,9 @@ spec:
     );
     let of_two = "logs -l batch.kubernetes.io/job-completion-index=2";
     assert_eq!(cluster.kubectl(of_two), "indexed-2");
+
+    // Only now, since a slow machine would lose the Job before it is inspected.
+    cluster.kubectl(r#"patch job indexed -p '{"spec": {"ttlSecondsAfterFinished": 5}}'"#);
     until(60, "it goes by itself", || {
         cluster.kubectl("get jobs -o name").lines().all(|job| !job.ends_with("/indexed"))
     });

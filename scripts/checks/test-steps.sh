@@ -7,6 +7,9 @@ target=$(rustc --print host-tuple)
 static=(--target "$target" --config .cargo/release.toml)
 built=target/$target/checked
 export RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/rustc-quick-tests
+# With RUST_BACKTRACE set, every anyhow error captures a backtrace, and in this build a process's first one takes a second of CPU time.
+# Panics keep theirs.
+export RUST_LIB_BACKTRACE=0
 
 # The packages whose tests are built and run.
 packages=(--workspace)

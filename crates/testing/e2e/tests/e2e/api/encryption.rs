@@ -94,7 +94,7 @@ fn health(cluster: &Cluster, path: &str) -> String {
 /// Restarts Skiff's API server, and waits until it is alive.
 fn restart(cluster: &Cluster, flags: &str) {
     let old = cluster.process("secure-port 7443").expect("it runs");
-    cluster.inside(&format!("kill -9 {old}"));
+    cluster.kill_process(&old);
     cluster.wait_for_end(&old);
     let arguments = format!("kube-apiserver {flags} --secure-port 7443 {}", upstream::flags(cluster));
     cluster.start_skiff("kube-apiserver.log", &arguments);
@@ -221,7 +221,7 @@ fn the_embedded_store_changes_its_own_key_and_gains_providers() {
     };
     let kill = || {
         let server = cluster.process(&format!("server --data-dir {data} ")).expect("it runs");
-        cluster.inside(&format!("kill -9 {server}"));
+        cluster.kill_process(&server);
         cluster.wait_for_end(&server);
     };
     start("");

@@ -187,7 +187,7 @@ fn record(cluster: &Cluster, planted: &str) -> Recorder {
 /// Kills the server, runs a command, and starts the server again.
 fn restart(cluster: &Cluster, meanwhile: &str) {
     if let Ok(server) = cluster.process("skiff server") {
-        cluster.inside(&format!("kill -9 {server}"));
+        cluster.kill_process(&server);
         cluster.wait_for_end(&server);
     }
     cluster.inside(meanwhile);

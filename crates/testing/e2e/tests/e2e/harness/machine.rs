@@ -236,7 +236,8 @@ impl Cluster {
 
     /// Waits until the API server is ready.
     pub fn wait_for_server(&self) {
-        until(60, "the API server is ready", || self.try_kubectl("get --raw /readyz").is_ok());
+        let is_ready = waiting::poll(60, || self.try_kubectl("get --raw /readyz").is_ok());
+        assert!(is_ready, "the API server is not ready after 60 s\n{}", self.diagnosis());
     }
 
     /// Starts the node's side, unless the server does.
@@ -402,10 +403,39 @@ impl Cluster {
         last
     }
 
-    /// Kills every process inside the machine whose command line matches, with SIGKILL.
+    /// Kills every process inside the machine whose command line matches, with SIGKILL, and waits for their exit.
     pub fn kill_nine(&self, pattern: &str) {
+        self.try_kill_nine(pattern)
+            .unwrap_or_else(|error| panic!("{pattern}: {error}\n{}", self.diagnosis()));
+    }
+
+    /// The same, but returns an error if no process matches.
+    pub fn try_kill_nine(&self, pattern: &str) -> Result<(), String> {
         // `exec`, or the shell's own command line would match.
-        self.inside(&format!("exec pkill --signal 9 --full '{pattern}'"));
+        let report = self.try_inside(&format!("exec pkill --echo --signal 9 --full '{pattern}'"))?;
+        for line in report.lines() {
+            let (_, process) = line.rsplit_once("(pid ").expect("pkill names each process");
+            self.wait_for_exit(process.trim_end_matches(')'));
+        }
+        Ok(())
+    }
+
+    /// Kills processes by their IDs with SIGKILL, and waits for their exit.
+    pub fn kill_process(&self, ids: &str) {
+        self.inside(&format!("kill -9 {ids}"));
+        for process in ids.split_whitespace() {
+            self.wait_for_exit(process);
+        }
+    }
+
+    /// A killed process keeps its ports and locks until its last thread has returned from the kernel, which takes
+    /// seconds if that is in fsync. A successor that starts earlier fails. The process need not have been reaped.
+    fn wait_for_exit(&self, process: &str) {
+        let status = format!("/proc/{}/root/proc/{process}/status", self.holder);
+        until(60, "the killed process has exited", || match std::fs::read_to_string(&status) {
+            Ok(status) => status.contains("\nState:\tZ") && status.contains("\nThreads:\t1\n"),
+            Err(_) => true,
+        });
     }
 
     /// The PID of a container, in the machine's PID namespace.

@@ -100,7 +100,7 @@ fn policies_are_enforced_explained_and_can_be_disabled() {
     a_static_pod_starts(&cluster);
 
     let server = cluster.process("skiff server").expect("the server");
-    cluster.inside(&format!("kill -9 {server}"));
+    cluster.kill_process(&server);
     cluster.wait_for_end(&server);
     cluster.start_skiff("server.log", &format!("{} --disable-network-policy", cluster.server_arguments()));
     until(120, "the policy has no effect", || reaches("near"));

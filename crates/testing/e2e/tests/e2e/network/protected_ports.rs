@@ -90,7 +90,7 @@ fn a_console_keeps_its_port_from_a_later_service(cluster: &Cluster) {
     until(60, "the table is restored", || is_console(cluster, 30001));
 
     let console = cluster.process("console --port 800[1]").expect("the console runs");
-    cluster.inside(&format!("kill -9 {console}"));
+    cluster.kill_process(&console);
     wait_for_pod(cluster, "127.0.0.1", 8001);
 }
 

@@ -50,11 +50,7 @@ impl Host<'_> {
 
     fn stop(&self) {
         self.cluster.inside(&format!("touch {}.stopped", self.data));
-        until(60, "no process is left to kill", || {
-            self.cluster
-                .try_inside(&format!("exec pkill --signal 9 --full '{}'", self.main_process()))
-                .is_err()
-        });
+        until(60, "no process is left to kill", || self.cluster.try_kill_nine(&self.main_process()).is_err());
     }
 
     fn start(&self) {

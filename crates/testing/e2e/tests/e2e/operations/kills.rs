@@ -159,17 +159,17 @@ fn kill(cluster: &Cluster, entropy: &Entropy) {
     if entropy.below(3) == 0
         && let Ok(daemon) = cluster.process(cluster.runtime().daemon())
     {
-        cluster.inside(&format!("kill -9 {daemon}"));
+        cluster.kill_process(&daemon);
     }
     if choice != 0 {
         // It may still be dead from the last round: restarts back off.
         if let Ok(agent) = cluster.process("skiff agent") {
-            cluster.inside(&format!("kill -9 {agent}"));
+            cluster.kill_process(&agent);
         }
     }
     if choice != 1 {
         let server = cluster.process("skiff server").expect("a server");
-        cluster.inside(&format!("kill -9 {server}"));
+        cluster.kill_process(&server);
         cluster.wait_for_end(&server);
         std::thread::sleep(Duration::from_millis(entropy.below(1000)));
         cluster.start_skiff("server.log", &cluster.server_arguments());

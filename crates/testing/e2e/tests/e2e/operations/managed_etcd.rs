@@ -49,7 +49,7 @@ fn etcd_process(cluster: &Cluster, data: &Path) -> Result<String, String> {
 }
 
 fn kill(cluster: &Cluster, process: &str) {
-    cluster.inside(&format!("kill -9 {process}"));
+    cluster.kill_process(process);
     cluster.wait_for_end(process);
 }
 

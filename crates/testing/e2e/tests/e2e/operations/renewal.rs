@@ -124,7 +124,7 @@ fn start_etcd(cluster: &Cluster, directory: &str) {
 
 fn restart_etcd(cluster: &Cluster, directory: &str) {
     let process = cluster.inside(&format!("cat {}/etcd.pid", cluster.state().display()));
-    cluster.inside(&format!("kill -9 {process}"));
+    cluster.kill_process(&process);
     cluster.wait_for_end(&process);
     start_etcd(cluster, directory);
 }

@@ -106,7 +106,7 @@ fn everything_is_rotated_without_a_failed_request() {
     assert_eq!(processes(), before, "neither the container nor the agent was restarted");
 
     let server = cluster.process(&format!("server --data-dir {data} ")).expect("it runs");
-    cluster.inside(&format!("kill -9 {server}"));
+    cluster.kill_process(&server);
     cluster.wait_for_end(&server);
     cluster.start_skiff("server.log", &arguments);
     cluster.wait_for_server();

@@ -336,7 +336,7 @@ fn a_server_rolls_back_without_the_command(network: &Cluster, server: &Host<'_>)
 fn a_killed_upgrade_is_rolled_back(network: &Cluster, server: &Host<'_>) {
     server.upgrade_and_pause("--binary new");
     let upgrade = network.process("^/usr/local/bin/skiff service upgrade").expect("it runs");
-    network.inside(&format!("kill -9 {upgrade}"));
+    network.kill_process(&upgrade);
 
     assert_shows(&wait_for_command(network), "stopped at server server-1: its upgrade was interrupted");
     server.wait_for_binary("old");

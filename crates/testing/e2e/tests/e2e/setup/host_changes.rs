@@ -27,7 +27,7 @@ fn wait_for_log(cluster: &Cluster, text: &str) {
 
 fn kill(cluster: &Cluster, pattern: &str) {
     let process = cluster.process(pattern).expect(pattern);
-    cluster.inside(&format!("kill -9 {process}"));
+    cluster.kill_process(&process);
     cluster.wait_for_end(&process);
 }
 

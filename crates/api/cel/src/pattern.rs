@@ -1,12 +1,16 @@
 //! Regular expressions in RE2 syntax, bounded in size and matched in linear time.
-//!
-//! The engine's syntax differs and is translated: in RE2 `\d`, `\w`, `\s` and `\b` are ASCII, and brackets in a class
-//! are literal.
 
+mod alphabet;
+
+use std::borrow::Cow;
+
+use api_machinery::go_regexp;
 use regex_automata::nfa::thompson::{self, NFA, pikevm::PikeVM};
 use regex_syntax::ast::parse::ParserBuilder;
 use regex_syntax::ast::{self, Ast, ClassSetItem, ErrorKind, Flag, Flags};
 use regex_syntax::hir::translate::TranslatorBuilder;
+
+use self::alphabet::Alphabet;
 
 /// The size limit of an automaton, in bytes: a few thousand states.
 const MAX_AUTOMATON: usize = 1 << 20;
@@ -44,6 +48,8 @@ pub enum PatternError {
 #[derive(Debug)]
 pub struct Pattern {
     engine: PikeVM,
+    /// The characters that `engine` reads, unless it reads the text itself.
+    alphabet: Option<Alphabet>,
     /// The size for matching costs: the larger of its length and its number of states.
     pub weight: u64,
 }
@@ -60,7 +66,7 @@ impl Pattern {
         if source.len() > MAX_PATTERN {
             return (Err(PatternError::TooLarge), 1);
         }
-        let translated = translate(source);
+        let translated = go_regexp::translate(source);
         let mut effort = source.len() as u64;
         let parsed = match ParserBuilder::new().nest_limit(MAX_NESTING).build().parse(&translated) {
             Ok(parsed) => parsed,
@@ -74,6 +80,10 @@ impl Pattern {
             Ok(hir) => hir,
             Err(error) => return (Err(syntax_error(&error.into(), source)), effort),
         };
+
+        let alphabet = Alphabet::of(&hir);
+        effort += alphabet.as_ref().map_or(0, |alphabet| alphabet.work as u64 / 2);
+        let hir = alphabet.as_ref().map(|alphabet| alphabet.rewrite(&hir)).unwrap_or(hir);
         let limits = thompson::Config::new().nfa_size_limit(Some(MAX_AUTOMATON));
         let Ok(automaton) = NFA::compiler().configure(limits).build_from_hir(&hir) else {
             let error = match max_repetitions(&parsed) {
@@ -88,19 +98,43 @@ impl Pattern {
         effort += automaton.memory_usage() as u64 / BYTES;
         let weight = (source.chars().count() as u64).max(automaton.states().len() as u64);
         let engine = PikeVM::new_from_nfa(automaton).map_err(|error| PatternError::Engine(error.to_string()));
-        (engine.map(|engine| Pattern { engine, weight }), effort)
+        (engine.map(|engine| Pattern { engine, alphabet, weight }), effort)
     }
 
     /// Whether it is found anywhere.
     pub fn is_match(&self, text: &str) -> bool {
-        self.engine.is_match(&mut self.engine.create_cache(), text)
+        self.engine.is_match(&mut self.engine.create_cache(), &*self.encode(text))
     }
 
     /// The first `most` matches.
     pub fn find<'t>(&self, text: &'t str, most: usize) -> Vec<&'t str> {
         let mut cache = self.engine.create_cache();
-        self.engine.find_iter(&mut cache, text).take(most).map(|found| &text[found.range()]).collect()
+        let encoded = self.encode(text);
+
+        // Both texts have the same number of characters, but not of bytes.
+        let mut rest = text;
+        let mut position = 0;
+        let mut matches = Vec::new();
+        for found in self.engine.find_iter(&mut cache, &*encoded).take(most) {
+            take_characters(&mut rest, encoded[position..found.start()].chars().count());
+            matches.push(take_characters(&mut rest, encoded[found.range()].chars().count()));
+            position = found.end();
+        }
+        matches
     }
+
+    fn encode<'t>(&self, text: &'t str) -> Cow<'t, str> {
+        match &self.alphabet {
+            Some(alphabet) if !text.is_ascii() => alphabet.encode(text).into(),
+            _ => text.into(),
+        }
+    }
+}
+
+fn take_characters<'t>(text: &mut &'t str, count: usize) -> &'t str {
+    let (taken, rest) = text.split_at(text.chars().take(count).map(char::len_utf8).sum());
+    *text = rest;
+    taken
 }
 
 /// How often the most repeated part of a pattern occurs, or the first operator that exceeds [`MAX_REPETITIONS`].
@@ -206,93 +240,6 @@ fn syntax_error(error: &regex_syntax::Error, source: &str) -> PatternError {
     PatternError::Syntax { problem, text: source.to_owned() }
 }
 
-/// RE2's syntax in the engine's.
-fn translate(source: &str) -> String {
-    let mut out = String::with_capacity(source.len() + 16);
-    let mut characters = source.chars().peekable();
-    let mut in_class = false;
-    while let Some(character) = characters.next() {
-        match character {
-            '\\' => {
-                let Some(escaped) = characters.next() else {
-                    out.push('\\');
-                    break;
-                };
-                if escaped == 'Q' && !in_class {
-                    let rest: String = characters.clone().collect();
-                    let quoted = rest.split("\\E").next().unwrap_or("");
-                    out.push_str(&regex_syntax::escape(quoted));
-                    let skip = quoted.chars().count() + if rest.contains("\\E") { 2 } else { 0 };
-                    for _ in 0..skip {
-                        characters.next();
-                    }
-                } else {
-                    translate_escape(escaped, in_class, &mut out);
-                }
-            }
-            '[' if in_class => {
-                // Only `[:name:]` has a meaning in a class.
-                let named = characters.peek() == Some(&':');
-                out.push_str(if named { "[" } else { "\\[" });
-                if named {
-                    for inner in characters.by_ref() {
-                        out.push(inner);
-                        if inner == ']' {
-                            break;
-                        }
-                    }
-                }
-            }
-            '[' => {
-                in_class = true;
-                out.push('[');
-                if characters.next_if_eq(&'^').is_some() {
-                    out.push('^');
-                }
-                if characters.next_if_eq(&']').is_some() {
-                    out.push_str("\\]");
-                }
-            }
-            ']' if in_class => {
-                in_class = false;
-                out.push(']');
-            }
-            // Set operations of the engine's, which RE2 does not have.
-            '&' | '~' if in_class => {
-                out.push('\\');
-                out.push(character);
-            }
-            '-' if in_class && characters.peek() == Some(&'-') => out.push_str("\\-"),
-            plain => out.push(plain),
-        }
-    }
-    out
-}
-
-fn translate_escape(escaped: char, in_class: bool, out: &mut String) {
-    let ascii = match escaped {
-        'd' => "0-9",
-        'w' => "0-9A-Za-z_",
-        's' => "\\t\\n\\x0C\\r ",
-        _ => "",
-    };
-    match escaped {
-        'd' | 'w' | 's' if in_class => out.push_str(ascii),
-        'd' | 'w' | 's' => out.push_str(&format!("[{ascii}]")),
-        'D' => out.push_str("[^0-9]"),
-        'W' => out.push_str("[^0-9A-Za-z_]"),
-        'S' => out.push_str("[^\\t\\n\\x0C\\r ]"),
-        'b' if !in_class => out.push_str("(?-u:\\b)"),
-        'B' if !in_class => out.push_str("(?-u:\\B)"),
-        // Word boundaries in the engine's syntax, characters in RE2's.
-        '<' | '>' if !in_class => out.push(escaped),
-        other => {
-            out.push('\\');
-            out.push(other);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -318,6 +265,17 @@ mod tests {
             ("(?i)ABC", "abc", true),
             ("(?P<name>a)", "a", true),
             ("", "", true),
+            (r"^\p{L}{1,1000}$", "Zürich東京", true),
+            (r"^[\p{L}\p{Z}\p{N}_.:/=+@-]{0,256}$", "what¿", false),
+            (r"^é\p{^Greek}\pL$", "éжλ", true),
+            (r"^é\p{^Greek}\pL$", "èжλ", false),
+            (r"^[\w-.]+$", "a-b.c", true),
+            (r"^[\s-a]$", "A", false),
+            (r"^[\pL-_]+$", "é-_", true),
+            ("^[+--]$", ",", true),
+            (r"^\${[a-z]+}{{a{,2}$", "${x}{{a{,2}", true),
+            (r"^[\0-\177\<]\101$", "~A", true),
+            ("^(?P<1>a)(?P<n>b)(?<n>c)$", "abc", true),
         ];
         for (pattern, text, expected) in cases {
             let found = Pattern::new(pattern).map(|pattern| pattern.is_match(text));
@@ -351,5 +309,11 @@ mod tests {
     fn weight_follows_the_automaton() {
         assert_eq!(Pattern::new("^[a-z]+$").expect("is well formed").weight, 8);
         assert!(Pattern::new("(a{100}){30}").expect("is well formed").weight > 500);
+    }
+
+    #[test]
+    fn matches_are_parts_of_the_original_text() {
+        let words = Pattern::new(r"\pL+").expect("is well formed");
+        assert_eq!(words.find("🙂 東京 → Zürich, x", 2), ["東京", "Zürich"]);
     }
 }

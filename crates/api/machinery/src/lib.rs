@@ -13,6 +13,8 @@ pub mod empty_fields;
 pub mod encode;
 pub mod entropy;
 pub mod field;
+pub mod go_regexp;
+pub mod go_time;
 pub mod meta;
 pub mod names;
 pub mod negotiate;

@@ -88,7 +88,10 @@ fn compile(pattern: &str) -> Result<PikeVM, PluginError> {
     // Names are ASCII, and Unicode classes are large.
     let syntax = regex_automata::util::syntax::Config::new().unicode(false).utf8(false);
     let limits = thompson::Config::new().utf8(false).nfa_size_limit(Some(MAX_PATTERN_BYTES));
-    let compiled = PikeVM::builder().syntax(syntax).thompson(limits).build(pattern);
+    let compiled = PikeVM::builder()
+        .syntax(syntax)
+        .thompson(limits)
+        .build(&api_machinery::go_regexp::translate(pattern));
     compiled.map_err(|_| PluginError::Pattern(pattern.to_owned()))
 }
 

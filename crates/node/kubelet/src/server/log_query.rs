@@ -171,7 +171,8 @@ impl JournalOptions {
             errors.invalid(&FieldPath::new("tailLines"), lines, detail);
         }
         if let Some(pattern) = &self.pattern
-            && let Err(error) = regex_syntax::ast::parse::Parser::new().parse(pattern)
+            && let Err(error) =
+                regex_syntax::ast::parse::Parser::new().parse(&api_machinery::go_regexp::translate(pattern))
         {
             errors.invalid(&FieldPath::new("pattern"), pattern.as_str(), error.kind().to_string());
         }

@@ -24,7 +24,7 @@ pub(super) fn valid_rules<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<Rul
     }
     let compile = |(text, replacement): (String, String)| {
         let limits = thompson::Config::new().nfa_size_limit(Some(MAX_PATTERN_BYTES));
-        let pattern = PikeVM::builder().thompson(limits).build(&text);
+        let pattern = PikeVM::builder().thompson(limits).build(&api_machinery::go_regexp::translate(&text));
         let pattern = pattern.map_err(|_| {
             D::Error::custom(format!("{text:?} is not a valid regular expression, or is too large"))
         })?;

@@ -1,0 +1,193 @@
+//! Translates regular expressions from the syntax of Go's `regexp` to that of the `regex-syntax` crate.
+//!
+//! In Go, `\d`, `\w`, `\s` and `\b` are ASCII, and a brace, dash or bracket that cannot be an operator is a literal.
+//! Errors are left in place for the parser to report.
+
+use std::collections::BTreeSet;
+
+/// The longest name of a class, such as `Inscriptional_Parthian`, is well below this.
+const MAX_NAME_BYTES: usize = 64;
+
+/// The same expression in the syntax of `regex-syntax`.
+pub fn translate(source: &str) -> String {
+    let mut translator = Translator { rest: source, out: String::new(), group_names: BTreeSet::new() };
+    while let Some(character) = translator.next() {
+        match character {
+            '\\' if translator.skip("Q") => translator.quoted_text(),
+            '\\' if translator.skip("b") => translator.out.push_str(r"(?-u:\b)"),
+            '\\' if translator.skip("B") => translator.out.push_str(r"(?-u:\B)"),
+            '\\' => translator.escape(),
+            '[' => translator.class(),
+            '(' => translator.group(),
+            '{' if !starts_with_repeat_count(translator.rest) => translator.literal('{'),
+            other => translator.out.push(other),
+        }
+    }
+    translator.out
+}
+
+/// Whether the text after an opening brace is `n}`, `n,}` or `n,m}`.
+fn starts_with_repeat_count(text: &str) -> bool {
+    let (count, after) =
+        text.split_at(text.bytes().take_while(|byte| matches!(byte, b'0'..=b'9' | b',')).count());
+    let (min, max) = count.split_once(',').unwrap_or((count, ""));
+
+    let is_number = |digits: &str| digits == "0" || !(digits.starts_with('0') || digits.contains(','));
+    after.starts_with('}') && !min.is_empty() && is_number(min) && is_number(max)
+}
+
+fn starts_with_class(text: &str) -> bool {
+    matches!(text.as_bytes(), [b'\\', letter, ..] if b"dDwWsSpP".contains(letter))
+}
+
+struct Translator<'a> {
+    rest: &'a str,
+    out: String,
+    group_names: BTreeSet<&'a str>,
+}
+
+impl<'a> Translator<'a> {
+    fn next(&mut self) -> Option<char> {
+        let character = self.rest.chars().next()?;
+        self.rest = &self.rest[character.len_utf8()..];
+        Some(character)
+    }
+
+    fn skip(&mut self, prefix: &str) -> bool {
+        let rest = self.rest.strip_prefix(prefix);
+        self.rest = rest.unwrap_or(self.rest);
+        rest.is_some()
+    }
+
+    /// Takes a name and its delimiters, if that comes next.
+    fn delimited(&mut self, start: &str, end: &str) -> Option<&'a str> {
+        let text = self.rest.strip_prefix(start)?;
+        let length = text
+            .as_bytes()
+            .windows(end.len())
+            .take(MAX_NAME_BYTES)
+            .position(|part| part == end.as_bytes())?;
+
+        self.rest = &text[length + end.len()..];
+        Some(&text[..length])
+    }
+
+    fn literal(&mut self, character: char) {
+        // With a backslash, angle brackets would be word boundaries.
+        if character.is_ascii() && !character.is_ascii_alphanumeric() && !matches!(character, '<' | '>') {
+            self.out.push('\\');
+        }
+        self.out.push(character);
+    }
+
+    fn quoted_text(&mut self) {
+        let (text, rest) = self.rest.split_once(r"\E").unwrap_or((self.rest, ""));
+        self.rest = rest;
+        text.chars().for_each(|character| self.literal(character));
+    }
+
+    /// Go allows a name to repeat, and to start with a digit. Such a group keeps only its number.
+    fn group(&mut self) {
+        self.out.push('(');
+
+        let start = self.rest;
+        let Some(name) = self.delimited("?P<", ">").or_else(|| self.delimited("?<", ">")) else { return };
+        let is_word = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+        let is_supported = !name.starts_with(|c: char| c.is_ascii_digit()) && self.group_names.insert(name);
+        if is_supported || !is_word {
+            self.rest = start;
+        }
+    }
+
+    /// Translates what follows a backslash.
+    fn escape(&mut self) {
+        let octal_digits = self.rest.bytes().take(3).take_while(|byte| matches!(byte, b'0'..=b'7')).count();
+        // A single digit other than 0 would be a backreference.
+        if octal_digits > 1 || self.rest.starts_with('0') {
+            let (digits, rest) = self.rest.split_at(octal_digits);
+            let code = digits.bytes().fold(0, |code, digit| code * 8 + u32::from(digit - b'0'));
+            self.rest = rest;
+            return self.out.push_str(&format!(r"\x{{{code:x}}}"));
+        }
+
+        match self.next() {
+            Some('d') => self.out.push_str("[0-9]"),
+            Some('D') => self.out.push_str("[^0-9]"),
+            Some('w') => self.out.push_str("[0-9A-Za-z_]"),
+            Some('W') => self.out.push_str("[^0-9A-Za-z_]"),
+            Some('s') => self.out.push_str(r"[\t\n\f\r\x20]"),
+            Some('S') => self.out.push_str(r"[^\t\n\f\r\x20]"),
+            Some(letter @ ('p' | 'P')) => self.escape_with_argument(letter, 1),
+            Some('x') => self.escape_with_argument('x', 2),
+            // Go lacks these two, but stored CRDs may have them.
+            Some('u') => self.escape_with_argument('u', 4),
+            Some('U') => self.escape_with_argument('U', 8),
+            Some(bracket @ ('<' | '>')) => self.out.push(bracket),
+            other => {
+                self.out.push('\\');
+                self.out.extend(other);
+            }
+        }
+    }
+
+    /// The argument is in braces, or has `length` characters.
+    fn escape_with_argument(&mut self, letter: char, length: usize) {
+        let Some(argument) = self.delimited("{", "}") else {
+            let argument: String = (0..length).filter_map(|_| self.next()).collect();
+            return self.out.push_str(&format!(r"\{letter}{argument}"));
+        };
+
+        let (letter, argument) = match (letter, argument.strip_prefix('^')) {
+            ('p', Some(name)) => ('P', name),
+            ('P', Some(name)) => ('p', name),
+            _ => (letter, argument),
+        };
+        match (letter, argument) {
+            // `regex-syntax` has no class of surrogates, which no text contains.
+            ('p', "Cs") => self.out.push_str(r"\P{Any}"),
+            ('P', "Cs") => self.out.push_str(r"\p{Any}"),
+            _ => self.out.push_str(&format!(r"\{letter}{{{argument}}}")),
+        }
+    }
+
+    fn class(&mut self) {
+        self.out.push('[');
+        if self.skip("^") {
+            self.out.push('^');
+        }
+
+        // The first item may be a closing bracket.
+        while !self.rest.is_empty() {
+            self.class_item();
+            if self.skip("]") {
+                return self.out.push(']');
+            }
+        }
+    }
+
+    /// A named class, a character or a range.
+    fn class_item(&mut self) {
+        if let Some(name) = self.delimited("[:", ":]") {
+            return self.out.push_str(&format!("[:{name}:]"));
+        }
+
+        // Next to a class such as `\w`, a dash is a literal.
+        let is_class = starts_with_class(self.rest);
+        self.class_character();
+        if let Some(end) = self.rest.strip_prefix('-')
+            && !(is_class || starts_with_class(end) || end.starts_with(']'))
+        {
+            self.rest = end;
+            self.out.push('-');
+            self.class_character();
+        }
+    }
+
+    fn class_character(&mut self) {
+        match self.next() {
+            Some('\\') => self.escape(),
+            Some(character) => self.literal(character),
+            None => {}
+        }
+    }
+}

@@ -5,6 +5,8 @@
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::Instant;
 
+use crate::go_time::GoTime;
+
 /// The source of the current time. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Clock(Source);
@@ -59,10 +61,13 @@ pub fn rfc3339_micro(time: Timestamp) -> String {
     format!("{time:.6}")
 }
 
-/// Reads either form.
+/// Reads either form. The last day of the year 9999 becomes the latest time that a `Timestamp` has.
 pub fn parse(text: &str) -> Option<Timestamp> {
     // Absent fields are read as empty text, and an error costs more than a time.
-    if text.is_empty() { None } else { text.parse().ok() }
+    if text.is_empty() {
+        return None;
+    }
+    text.parse().ok().or_else(|| GoTime::parse(text).map(GoTime::saturated))
 }
 
 #[cfg(test)]

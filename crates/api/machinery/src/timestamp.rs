@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::clock;
+use crate::go_time::GoTime;
 use crate::schema::{Format, View};
 
 /// Go's zero time, which is also what Go clients decode an absent time as.
@@ -46,15 +47,15 @@ pub(crate) fn is_zero(text: &str) -> bool {
 
 /// A time as Go writes it: in UTC, to the second or microsecond. `None` if the text is that already, or is no such time.
 pub(crate) fn canonical(text: &str, format: Format) -> Option<String> {
-    let (write, length): (fn(Timestamp) -> String, _) = match format {
-        Format::DateTime => (clock::rfc3339, ZERO.len()),
-        Format::MicroTime => (clock::rfc3339_micro, ZERO.len() + ".000000".len()),
+    let (write, length): (fn(GoTime) -> String, _) = match format {
+        Format::DateTime => (GoTime::rfc3339, ZERO.len()),
+        Format::MicroTime => (GoTime::rfc3339_micro, ZERO.len() + ".000000".len()),
         _ => return None,
     };
     if text.len() == length && text.ends_with('Z') && has_go_layout(text.as_bytes(), format) {
         return None;
     }
-    clock::parse(text).filter(is_in_range).map(write)
+    GoTime::parse(text).filter(|time| is_in_range(&time.saturated())).map(write)
 }
 
 /// Sets absent times that the schema requires, such as `lastTransitionTime` of a `metav1.Condition`, to [`ZERO`].

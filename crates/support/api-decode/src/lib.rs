@@ -93,13 +93,13 @@ decoded_here! {
 
 impl Decode for k8s_openapi::api::core::v1::PodTemplateSpec {
     fn decode(json: &str) -> serde_json::Result<Self> {
-        serde_json::from_str(json)
+        decode_leniently(json, |json| serde_json::from_str(json))
     }
 }
 
 impl Decode for PartialPod {
     fn decode(json: &str) -> serde_json::Result<Self> {
-        Self::from_json(json).map_err(without_values)
+        decode_leniently(json, Self::from_json)
     }
 
     fn decode_compact(json: &str) -> serde_json::Result<Self> {
@@ -109,7 +109,7 @@ impl Decode for PartialPod {
 
 impl Decode for DynamicObject {
     fn decode(json: &str) -> serde_json::Result<Self> {
-        serde_json::from_str(json)
+        decode_leniently(json, |json| serde_json::from_str(json))
     }
 }
 
@@ -126,7 +126,7 @@ impl Decode for PartialObjectMeta<DynamicObject> {
             #[serde(default, deserialize_with = "pod_rules::partial::metadata")]
             metadata: ObjectMeta,
         }
-        let Envelope { mut metadata } = serde_json::from_str(json).map_err(without_values)?;
+        let Envelope { mut metadata } = decode_leniently(json, |json| serde_json::from_str(json))?;
         let sizes = metadata.annotations.iter().flatten().map(|(key, value)| key.len() + value.len());
         if sizes.sum::<usize>() > MAX_CACHED_ANNOTATION_BYTES {
             metadata.annotations = None;
@@ -162,5 +162,30 @@ mod tests {
 
         let other_order = r#"{"kind":"ConfigMap","metadata":{"managedFields":[{}]}}"#;
         assert_eq!(without_managed_fields(other_order), other_order);
+    }
+
+    #[test]
+    fn the_end_of_9999_is_saturated_only_in_times() {
+        let never = "9999-12-31T23:59:59Z";
+        let pod = serde_json::json!({
+            "metadata": {"labels": {"é": never}, "deletionTimestamp": never},
+            "status": {"startTime": never, "conditions": [{"type": "A", "status": "True", "lastTransitionTime": never}]},
+        });
+
+        for json in [format!("{pod}"), format!("{pod:#}")] {
+            let decoded = [
+                k8s_openapi::api::core::v1::Pod::decode(&json).expect("a pod").metadata,
+                PartialPod::decode(&json).expect("a partial pod").metadata,
+                PartialObjectMeta::decode(&json).expect("metadata").metadata,
+                DynamicObject::decode(&json).expect("an object").metadata,
+            ];
+            for metadata in decoded {
+                assert_eq!(metadata.labels.expect("labels")["é"], never);
+                assert_eq!(
+                    metadata.deletion_timestamp.expect("a time").0,
+                    api_machinery::go_time::LAST_TIMESTAMP
+                );
+            }
+        }
     }
 }

@@ -4,7 +4,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use http::Method;
-use jiff::Timestamp;
 use serde_json::Value;
 
 use super::credential_source::{self, Role, Source};
@@ -176,13 +175,14 @@ fn parse_credentials(origin: &str, field: &dyn Fn(&str) -> String) -> ProviderRe
     let optional = |name: &str| Some(field(name)).filter(|value| !value.is_empty());
     let (access_key, secret_key) =
         optional("AccessKeyId").zip(optional("SecretAccessKey")).ok_or_else(|| invalid("no credentials"))?;
-    let expires = optional("Expiration").map(|text| text.parse::<Timestamp>()).transpose();
+    let expires = optional("Expiration")
+        .map(|text| api_machinery::clock::parse(&text).ok_or_else(|| invalid("an invalid expiry time")));
     Ok(Expiring {
         value: Credentials {
             access_key,
             secret_key,
             session_token: optional("SessionToken").or(optional("Token")),
         },
-        expires: expires.map_err(|_| invalid("an invalid expiry time"))?,
+        expires: expires.transpose()?,
     })
 }

@@ -20,6 +20,6 @@ fn secret_value<'a>(secret: &'a Secret, key: &str) -> &'a str {
 fn expiration(secret: &Secret) -> Option<Timestamp> {
     match secret_value(secret, "expiration") {
         "" => None,
-        text => Some(text.parse().unwrap_or(Timestamp::UNIX_EPOCH)),
+        text => Some(api_machinery::clock::parse(text).unwrap_or(Timestamp::UNIX_EPOCH)),
     }
 }

@@ -58,7 +58,7 @@ fn validate_secret(stored: &Value, id: &str, secret: &str, now: Timestamp) -> an
         bail!("the token secret does not match");
     }
     let expiration = entry("expiration");
-    if !expiration.is_empty() && expiration.parse::<Timestamp>().map_or(true, |end| end <= now) {
+    if !expiration.is_empty() && api_machinery::clock::parse(&expiration).is_none_or(|end| end <= now) {
         bail!("the token has expired");
     }
     if entry("usage-bootstrap-authentication") != "true" {
@@ -134,7 +134,11 @@ mod tests {
                 "system:authenticated"
             ]
         );
-        assert!(validate_secret(&secret(&[("expiration", "")]), "abcdef", "0123456789abcdef", now).is_ok());
+        for never in ["", "9999-12-31T23:59:59Z"] {
+            assert!(
+                validate_secret(&secret(&[("expiration", never)]), "abcdef", "0123456789abcdef", now).is_ok()
+            );
+        }
         let table: [&[(&str, &str)]; 6] = [
             &[("expiration", "2026-06-01T12:00:00Z")],
             &[("expiration", "soon")],

@@ -81,9 +81,10 @@ fn parse_credential(output: &[u8]) -> Result<Issued, PluginError> {
     let status = &credential["status"];
 
     let expires = match non_empty(&status["expirationTimestamp"]) {
-        Some(time) => {
-            Some(time.parse().map_err(|_| PluginError::Invalid("expirationTimestamp is not a time"))?)
-        }
+        Some(time) => Some(
+            api_machinery::clock::parse(time)
+                .ok_or(PluginError::Invalid("expirationTimestamp is not a time"))?,
+        ),
         None => None,
     };
 

@@ -103,6 +103,7 @@ fn read_node(arena: &mut Arena, schema: &Value) -> Node {
         "double" => Format::Double,
         "byte" => Format::Byte,
         "date-time" => Format::DateTime,
+        "duration" => Format::Duration,
         _ => Format::None,
     };
     node.presence = match schema["x-presence"].as_str() {

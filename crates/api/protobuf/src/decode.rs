@@ -1,23 +1,38 @@
 //! Decodes protobuf bodies, as kubectl and client-go send them, into the JSON value of the same object.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 
-use api_machinery::clock::{rfc3339, rfc3339_micro};
 use api_machinery::decode::{self, DecodeError, MAX_DEPTH, MemoryBudget};
+use api_machinery::go_time::GoTime;
 use api_machinery::resource::Resource;
 use api_machinery::schema::{Format, Kind, Presence, View};
 use api_machinery::status::ApiError;
+use api_machinery::timestamp;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use crate::tags::{self, Entry, MESSAGES};
 use crate::unions::{SCHEMA, Union};
 use crate::wire::{self, MAGIC, ProtobufError, Reader, WireValue};
 
-/// Decodes an object of a known resource.
+/// A decoded request body.
+#[derive(Debug)]
+pub struct DecodedRequest {
+    /// The object, without the fields that this version does not know.
+    pub object: Value,
+    /// Describes the first such field that was set.
+    pub unknown_field: Option<String>,
+}
+
+/// Decodes a stored object. An unknown field is an error, because the next write would lose it.
 pub fn decode_object(bytes: &[u8], resource: &Resource) -> Result<Value, ApiError> {
+    let DecodedRequest { object, unknown_field } = decode_request(bytes, resource)?;
+    unknown_field.map_or(Ok(object), |message| Err(invalid_body(message)))
+}
+
+/// Decodes a client's object. A client of a later version may set unknown fields, which upstream drops.
+pub fn decode_request(bytes: &[u8], resource: &Resource) -> Result<DecodedRequest, ApiError> {
     let envelope = Envelope::read(bytes)?;
     envelope.decode(&resource.definition, resource.schema.view())
 }
@@ -30,7 +45,7 @@ pub fn decode_any(bytes: &[u8]) -> Result<Value, ApiError> {
     let id = arena.definition(&name).ok_or_else(|| {
         ApiError::bad_request(format!("no kind {:?} in version {:?}", envelope.kind, envelope.api_version))
     })?;
-    envelope.decode(&name, arena.view(id))
+    Ok(envelope.decode(&name, arena.view(id))?.object)
 }
 
 /// The version of the object in a body, if that is protobuf.
@@ -77,21 +92,23 @@ impl<'a> Envelope<'a> {
         Ok(())
     }
 
-    fn decode(&self, name: &str, schema: View<'_>) -> Result<Value, ApiError> {
+    fn decode(&self, name: &str, schema: View<'_>) -> Result<DecodedRequest, ApiError> {
         let mut fields = Map::new();
         for (key, text) in [("apiVersion", self.api_version), ("kind", self.kind)] {
             if !text.is_empty() {
                 fields.insert(key.to_owned(), text.into());
             }
         }
+
         let memory = RefCell::default();
-        decode_message(schema, name, self.raw, &mut fields, DecodeState { depth: 0, memory: &memory })
-            .map_err(invalid_body)?;
-        Ok(Value::Object(fields))
+        let unknown_field = OnceCell::new();
+        let state = DecodeState { depth: 0, memory: &memory, unknown_field: &unknown_field };
+        decode_message(schema, name, self.raw, &mut fields, state).map_err(invalid_body)?;
+        Ok(DecodedRequest { object: Value::Object(fields), unknown_field: unknown_field.into_inner() })
     }
 }
 
-fn invalid_body(error: ProtobufError) -> ApiError {
+fn invalid_body(error: impl std::fmt::Display) -> ApiError {
     ApiError::bad_request(format!("invalid protobuf body: {error}"))
 }
 
@@ -100,6 +117,7 @@ fn invalid_body(error: ProtobufError) -> ApiError {
 struct DecodeState<'a> {
     depth: usize,
     memory: &'a RefCell<MemoryBudget>,
+    unknown_field: &'a OnceCell<String>,
 }
 
 impl DecodeState<'_> {
@@ -131,7 +149,9 @@ fn decode_message(
                 decode_field(inner, field, wire, out, state)?;
             }
             None if wire.is_zero() => {}
-            None => return Err(ProtobufError::UnknownField { number, message: name.to_owned() }),
+            None => {
+                state.unknown_field.get_or_init(|| format!("unknown field number {number} in {name}"));
+            }
         }
     }
     Ok(())
@@ -206,6 +226,7 @@ fn decode_map_entry(
         Kind::Object(_) | Kind::Map(_) => json!({}),
         Kind::Array(_) => json!([]),
         Kind::Quantity => json!("0"),
+        Kind::String if values.format() == Format::DateTime => json!(timestamp::ZERO),
         _ => json!(""),
     };
     Ok((key, item.unwrap_or_else(absent)))
@@ -220,9 +241,14 @@ fn decode_value(
     Ok(Some(match schema.kind() {
         Kind::String => match schema.format() {
             Format::Byte => STANDARD.encode(wire.bytes()?).into(),
-            Format::DateTime => return decode_time(wire.bytes()?, rfc3339),
-            Format::MicroTime => return decode_time(wire.bytes()?, rfc3339_micro),
-            _ => wire::text(wire.bytes()?)?.into(),
+            Format::DateTime => return decode_time(wire.bytes()?, GoTime::rfc3339),
+            Format::MicroTime => return decode_time(wire.bytes()?, GoTime::rfc3339_micro),
+            Format::Duration => {
+                let nanos = first_field(wire.bytes()?)?.map_or(Ok(0), WireValue::integer)?;
+                format!("{nanos}ns").into()
+            }
+            // Go's strings hold any bytes, such as a message that was cut within a character. Its JSON replaces them too.
+            _ => String::from_utf8_lossy(wire.bytes()?).into(),
         },
         Kind::Integer => wire.integer()?.into(),
         Kind::Boolean => (wire.integer()? != 0).into(),
@@ -265,7 +291,7 @@ fn first_field(bytes: &[u8]) -> Result<Option<WireValue<'_>>, ProtobufError> {
     Ok(None)
 }
 
-fn decode_time(bytes: &[u8], write: fn(Timestamp) -> String) -> Result<Option<Value>, ProtobufError> {
+fn decode_time(bytes: &[u8], write: fn(GoTime) -> String) -> Result<Option<Value>, ProtobufError> {
     if bytes.is_empty() {
         return Ok(None);
     }
@@ -275,11 +301,11 @@ fn decode_time(bytes: &[u8], write: fn(Timestamp) -> String) -> Result<Option<Va
     while let Some((number, wire)) = reader.next()? {
         match number {
             1 => seconds = wire.integer()?,
-            2 => nanos = i32::try_from(wire.integer()?).map_err(|_| ProtobufError::NanosecondsOutOfRange)?,
+            2 => nanos = i32::try_from(wire.integer()?).map_err(|_| ProtobufError::TimeOutOfRange)?,
             _ => {}
         }
     }
-    let time = Timestamp::new(seconds, nanos)?;
+    let time = GoTime::from_unix(seconds, nanos).ok_or(ProtobufError::TimeOutOfRange)?;
     Ok(Some(write(time).into()))
 }
 

@@ -1,16 +1,16 @@
-//! Encodes responses as protobuf, for clients that accept nothing else.
+//! Encodes responses as protobuf.
 //!
 //! A field without a published number is an error: if it were omitted, a client that writes the object back would
 //! delete it.
 
 use std::collections::BTreeSet;
 
+use api_machinery::go_time::GoTime;
 use api_machinery::schema::{Format, Kind, View};
 use api_machinery::status::{ApiError, Reason};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use jiff::Timestamp;
 use serde_json::{Map, Value};
 
 use crate::tags::{self, Entry, MESSAGES};
@@ -82,7 +82,15 @@ pub(crate) fn envelope_start(api_version: &str, kind: &str) -> Writer {
 pub(crate) fn encode_by_kind(object: &Value) -> Result<Writer, ApiError> {
     let text = |field: &str| object[field].as_str().unwrap_or_default();
     let name = tags::kind_definition(text("apiVersion"), text("kind"));
-    encode_message(schema_of(&name)?, &name, object)
+    let schema = schema_of(&name)?;
+
+    // A custom resource in an adopted etcd may have metadata that Kubernetes has removed since, such as `clusterName`.
+    if text("kind") == "PartialObjectMetadata" {
+        let mut known = object.clone();
+        drop(api_machinery::structural::prune(&mut known, schema));
+        return encode_message(schema, &name, &known);
+    }
+    encode_message(schema, &name, object)
 }
 
 fn schema_of(name: &str) -> Result<View<'static>, ApiError> {
@@ -176,6 +184,7 @@ fn encode_value(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) 
                 out.bytes(number, &bytes);
             }
             Format::DateTime | Format::MicroTime => out.bytes(number, &encode_time(text)?.0),
+            Format::Duration => out.bytes(number, &encode_duration(text)?.0),
             _ => out.bytes(number, text.as_bytes()),
         },
         Kind::Integer => out.integer(number, value.as_i64().unwrap_or_default()),
@@ -221,10 +230,19 @@ pub(crate) fn encode_named_message(name: &str, value: &Value) -> Result<Vec<u8>,
 }
 
 fn encode_time(text: &str) -> Result<Writer, ApiError> {
-    let time: Timestamp = text.parse().map_err(|error: jiff::Error| not_encodable(error.to_string()))?;
+    let time = GoTime::parse(text).ok_or_else(|| not_encodable(format!("{text:?} is not a time")))?;
+    let (seconds, nanos) = time.to_unix();
+
     let mut out = Writer::default();
-    out.integer(1, time.as_second());
-    out.integer(2, time.subsec_nanosecond().into());
+    out.integer(1, seconds);
+    out.integer(2, nanos.into());
+    Ok(out)
+}
+
+fn encode_duration(text: &str) -> Result<Writer, ApiError> {
+    let nanos = api_machinery::duration::parse_nanoseconds(text);
+    let mut out = Writer::default();
+    out.integer(1, nanos.ok_or_else(|| not_encodable(format!("{text:?} is not a duration")))?);
     Ok(out)
 }
 

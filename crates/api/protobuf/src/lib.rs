@@ -12,7 +12,7 @@ mod transcode;
 mod unions;
 mod wire;
 
-pub use decode::{api_version, decode_any, decode_object};
+pub use decode::{DecodedRequest, api_version, decode_any, decode_object, decode_request};
 pub use encode::{ENVELOPE_END, encode_response, encode_watch_events};
 pub use transcode::Transcoder;
 

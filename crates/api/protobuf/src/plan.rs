@@ -95,6 +95,7 @@ impl Type {
             Kind::String => match schema.format() {
                 Format::Byte => Type::Base64,
                 Format::DateTime | Format::MicroTime => Type::Time,
+                Format::Duration => Type::Other,
                 _ => Type::Text,
             },
             Kind::Integer => Type::Integer,

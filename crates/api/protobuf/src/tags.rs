@@ -97,6 +97,7 @@ pub fn kind_definition(api_version: &str, kind: &str) -> String {
     let package = match (group, kind) {
         (_, "DeleteOptions" | "Status") => "io.k8s.apimachinery.pkg.apis.meta",
         ("apiextensions.k8s.io", _) => "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions",
+        ("metrics.k8s.io", _) => return format!("io.k8s.metrics.pkg.apis.metrics.{version}.{kind}"),
         ("why.skiff.dev", _) => "dev.skiff.why",
         ("apiregistration.k8s.io", _) => "io.k8s.kube-aggregator.pkg.apis.apiregistration",
         // It has the first field of every kind, and no other.

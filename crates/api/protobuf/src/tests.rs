@@ -144,8 +144,9 @@ fn full<'a>(schema: View<'a>, within: &[&str]) -> Value {
     match schema.kind() {
         Kind::String => match schema.format() {
             Format::Byte => "AP8=".into(),
-            Format::DateTime => "2026-01-01T00:00:00Z".into(),
+            Format::DateTime => "9999-12-31T23:59:59Z".into(),
             Format::MicroTime => "2026-01-01T00:00:00.000001Z".into(),
+            Format::Duration => "15ns".into(),
             _ => "text".into(),
         },
         Kind::Integer => (-7).into(),
@@ -184,8 +185,7 @@ fn full<'a>(schema: View<'a>, within: &[&str]) -> Value {
 
 #[test]
 fn every_kind_round_trips() {
-    // Metrics are served as JSON only: no other kind has their duration type.
-    for resource in api_catalog::catalog().iter().filter(|resource| resource.group != "metrics.k8s.io") {
+    for resource in api_catalog::catalog().iter() {
         let mut written = full(resource.schema.view(), &[]);
         written["apiVersion"] = resource.api_version().into();
         written["kind"] = resource.kind.as_ref().into();
@@ -216,7 +216,7 @@ fn zeroed(value: &Value, schema: View<'_>) -> Value {
 
 #[test]
 fn zero_values_mean_the_same_in_json_and_protobuf() {
-    for resource in api_catalog::catalog().iter().filter(|resource| resource.group != "metrics.k8s.io") {
+    for resource in api_catalog::catalog().iter() {
         let schema = resource.schema.view();
         let mut json = zeroed(&full(schema, &[]), schema);
         json["apiVersion"] = resource.api_version().into();
@@ -256,7 +256,7 @@ fn transcodes(object: &Value) -> bool {
 #[test]
 fn every_kind_is_transcoded_to_the_bytes_of_its_decoded_value() {
     let mut decoded = std::collections::BTreeSet::new();
-    for resource in api_catalog::catalog().iter().filter(|resource| resource.group != "metrics.k8s.io") {
+    for resource in api_catalog::catalog().iter() {
         let schema = resource.schema.view();
         let all = full(schema, &[]);
         for mut object in [zeroed(&all, schema), all, json!({})] {
@@ -267,8 +267,11 @@ fn every_kind_is_transcoded_to_the_bytes_of_its_decoded_value() {
             }
         }
     }
-    // Admission policies inline a message within an inlined one, and CRDs have unions.
-    assert_eq!(Vec::from_iter(decoded), ["admissionregistration.k8s.io", "apiextensions.k8s.io"]);
+    // Admission policies inline a message within an inlined one, CRDs have unions, and metrics have durations.
+    assert_eq!(
+        Vec::from_iter(decoded),
+        ["admissionregistration.k8s.io", "apiextensions.k8s.io", "metrics.k8s.io"]
+    );
 }
 
 #[test]
@@ -335,4 +338,27 @@ fn a_field_without_a_number_is_an_error() {
     assert!(frame.windows(5).any(|part| part == b"ERROR"));
     job["spec"] = json!({"parallelism": 1});
     assert!(encode_response(&job).is_ok());
+}
+
+#[test]
+fn a_request_may_have_what_go_accepts() {
+    let budgets = api_catalog::catalog().get("policy", "v1", "poddisruptionbudgets").expect("a kind");
+    let cut_annotation = bytes(1, bytes(12, [bytes(1, "k"), bytes(2, b"caf\xc3")].concat()));
+    let unset_time = bytes(3, bytes(2, [bytes(1, "pod"), bytes(2, "")].concat()));
+    let raw = [cut_annotation, bytes(2, number(40, 1)), unset_time].concat();
+
+    let decoded = decode_request(&body("policy/v1", "PodDisruptionBudget", &raw), budgets).expect("decodes");
+
+    assert_eq!(decoded.object["metadata"]["annotations"]["k"], "caf\u{fffd}");
+    assert_eq!(decoded.object["spec"], json!({}));
+    assert_eq!(decoded.object["status"]["disruptedPods"]["pod"], api_machinery::timestamp::ZERO);
+    assert!(decoded.unknown_field.expect("a field").starts_with("unknown field number 40 in"));
+}
+
+#[test]
+fn obsolete_metadata_is_left_out_of_partial_objects() {
+    let partial = |metadata| json!({"apiVersion": "meta.k8s.io/v1", "kind": "PartialObjectMetadata", "metadata": metadata});
+    let expected = encode_response(&partial(json!({"name": "a"}))).expect("it has numbers");
+
+    assert_eq!(encode_response(&partial(json!({"name": "a", "clusterName": ""}))), Ok(expected));
 }

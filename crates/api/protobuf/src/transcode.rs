@@ -6,11 +6,11 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use api_machinery::encode::parse_nested;
+use api_machinery::go_time::GoTime;
 use api_machinery::reprint;
 use api_machinery::scan::{self, Cursor};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use jiff::Timestamp;
 
 use crate::encode::{ENVELOPE_END, encode_by_kind, envelope_start};
 use crate::plan::{Plan, Type};
@@ -215,9 +215,9 @@ fn write_scalar(kind: &Type, number: u32, json: &[u8], out: &mut Writer) -> Opti
 fn write_wrapper_fields(kind: &Type, json: &[u8], out: &mut Writer) -> Option<()> {
     match kind {
         Type::Time => {
-            let time: Timestamp = scan::decode_string(json)?.parse().ok()?;
-            out.integer(1, time.as_second());
-            out.integer(2, time.subsec_nanosecond().into());
+            let (seconds, nanos) = GoTime::parse(&scan::decode_string(json)?)?.to_unix();
+            out.integer(1, seconds);
+            out.integer(2, nanos.into());
         }
         Type::Quantity => out.bytes(1, &string_bytes(json)?),
         Type::IntOrString => {

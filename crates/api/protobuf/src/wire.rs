@@ -19,8 +19,6 @@ pub enum ProtobufError {
     ExpectedNumber,
     #[error("expected a floating-point number")]
     ExpectedDouble,
-    #[error("unknown field number {number} in {message}")]
-    UnknownField { number: u32, message: String },
     #[error("{message} has no protobuf field numbers")]
     NoFieldNumbers { message: String },
     #[error("unnamed message type")]
@@ -29,10 +27,8 @@ pub enum ProtobufError {
     NestedList,
     #[error("the definition of JSONSchemaProps is missing")]
     NoSchemaDefinition,
-    #[error("nanoseconds")]
-    NanosecondsOutOfRange,
-    #[error(transparent)]
-    Time(#[from] jiff::Error),
+    #[error("a time is out of range")]
+    TimeOutOfRange,
     #[error(transparent)]
     Utf8(#[from] std::str::Utf8Error),
     /// An exceeded limit, or invalid embedded JSON.

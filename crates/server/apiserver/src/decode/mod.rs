@@ -115,7 +115,12 @@ pub fn object(
     let schema = Some(resource.schema.view());
     let Decoded { mut value, findings } = match body.media.as_str() {
         PROTOBUF => {
-            Decoded { value: api_protobuf::decode_object(&body.bytes, resource)?, findings: Vec::new() }
+            let decoded = api_protobuf::decode_request(&body.bytes, resource)?;
+            // Upstream does not validate the fields of protobuf, so even `Strict` only warns.
+            if validation != FieldValidation::Ignore {
+                warnings.extend(decoded.unknown_field);
+            }
+            Decoded { value: decoded.object, findings: Vec::new() }
         }
         _ if body_format(body)? == Format::Json => decode::json(&body.bytes, schema).map_err(unrecognized)?,
         _ => decode::yaml(&body.bytes, schema).map_err(|error| redact::syntax_error(resource, error))?,
@@ -267,7 +272,9 @@ fn check_kind(resource: &Resource, value: &mut Value) -> Result<(), ApiError> {
     let expected = resource.api_version();
     let version = meta::api_version(value);
     let kind = meta::kind(value);
-    if !version.is_empty() && version != expected {
+    // Clients that join the group and version write the core group as `/v1`.
+    let is_expected = version == expected || (version == "/v1" && expected == "v1");
+    if !version.is_empty() && !is_expected {
         return Err(ApiError::bad_request(format!(
             "the API version in the data ({version}) does not match the expected API version ({expected})"
         )));

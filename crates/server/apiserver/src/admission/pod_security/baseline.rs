@@ -46,7 +46,7 @@ const CAPABILITIES: [&str; 13] = [
 const PROFILES: [&str; 2] = ["Localhost", "RuntimeDefault"];
 const APP_ARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
 /// The safe sysctls, each with the minor version that allowed it.
-const SYSCTLS: [(u32, &str); 12] = [
+const SYSCTLS: [(u32, &str); 14] = [
     (0, "kernel.shm_rmid_forced"),
     (0, "net.ipv4.ip_local_port_range"),
     (0, "net.ipv4.tcp_syncookies"),
@@ -59,6 +59,8 @@ const SYSCTLS: [(u32, &str); 12] = [
     (29, "net.ipv4.tcp_keepalive_probes"),
     (32, "net.ipv4.tcp_rmem"),
     (32, "net.ipv4.tcp_wmem"),
+    (37, "net.ipv4.tcp_slow_start_after_idle"),
+    (37, "net.ipv4.tcp_notsent_lowat"),
 ];
 
 /// Whether a text field of a security context is set to something that is not allowed.

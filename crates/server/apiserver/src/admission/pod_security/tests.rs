@@ -156,6 +156,9 @@ fn baseline_checks_of_kernels() {
             (29, sysctl("net.ipv4.tcp_fin_timeout"), ""),
             (31, sysctl("net.ipv4.tcp_rmem"), "forbidden sysctls (net.ipv4.tcp_rmem)"),
             (32, sysctl("net.ipv4.tcp_rmem"), ""),
+            (36, sysctl("net.ipv4.tcp_notsent_lowat"), "forbidden sysctls (net.ipv4.tcp_notsent_lowat)"),
+            (37, sysctl("net.ipv4.tcp_notsent_lowat"), ""),
+            (37, sysctl("net.ipv4.tcp_slow_start_after_idle"), ""),
             (LATEST, own(json!({"windowsOptions": {"hostProcess": false}})), ""),
             (
                 LATEST,

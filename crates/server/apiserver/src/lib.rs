@@ -66,6 +66,7 @@ pub mod tls;
 pub mod tokens;
 mod turns;
 pub mod types;
+mod unread_body;
 pub mod watch;
 mod webhooks;
 

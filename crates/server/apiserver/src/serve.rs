@@ -13,7 +13,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response};
-use http_body_util::BodyExt;
 use http_connection::{MAX_HEADER_BYTES, MAX_HEADERS};
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::server::conn::{http1, http2};
@@ -34,6 +33,7 @@ use crate::config::{Config, Serving};
 use crate::handshakes::HandshakeQueue;
 use crate::server::ApiServer;
 use crate::types::{Body, BoxError, LocalConnection, PeerAddress};
+use crate::unread_body;
 
 use crate::tls::{CurrentTls, Peer, Tls, TlsError};
 
@@ -294,11 +294,15 @@ impl Service<Request<Incoming>> for Handler {
         if !self.connection.is_authenticated() {
             parts.extensions.insert(self.connection.clone());
         }
-        let body = body.map_err(Into::into).boxed_unsync();
+
+        let (body, unread) = unread_body::track(&parts, body);
         let reply = self.server.handle(Request::from_parts(parts, body));
         let directives = self.server.config().serving.strict_transport_security.clone();
         Box::pin(async move {
             let mut response = reply.await.map(ResponseBody);
+            if let Some(unread) = unread {
+                unread.finish(response.headers_mut()).await;
+            }
             if let Some(directives) = directives {
                 response.headers_mut().insert(http::header::STRICT_TRANSPORT_SECURITY, directives);
             }

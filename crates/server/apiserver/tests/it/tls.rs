@@ -414,7 +414,7 @@ async fn slow_clients_are_disconnected() {
     secured.stop().await;
 }
 
-/// A selector of 40 kB is read and gets 414 (`scenarios/bad_input.txt`); one of 1 MiB exceeds the
+/// A selector of 62 kB is read and gets 414 (`scenarios/bad_input.txt`); one of 1 MiB exceeds the
 /// limit on a request's head.
 #[tokio::test]
 async fn a_selector_of_a_mebibyte_is_not_read() {
@@ -475,4 +475,29 @@ fn a_stored_pki_configures_tls_and_gives_the_same_token_keys() {
     Tls::from_pki(&first).expect("a listener's TLS");
     let pods = api_client::connect::any_certificate().expect("TLS");
     apiserver::kubelets::TlsKubelets::from_pki(&first, pods).expect("a client's TLS");
+}
+
+#[tokio::test]
+async fn after_a_refused_write_the_connection_is_kept_or_its_close_is_announced() {
+    let secured = Secured::start(Fixture::new().await, Config::default()).await;
+    let client = secured.client(Version::Http1).await;
+    let next_request = "GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+
+    // The first body is more than the server reads with the headers. The second never comes.
+    for rest in [" ".repeat(200_000) + next_request, String::new()] {
+        let mut stream = client.connect().await.expect("a connection");
+        let head = "POST /api/v1/nothing HTTP/1.1\r\nHost: localhost\r\nContent-Length: 200000\r\n\r\n";
+        stream.write_all([head, &rest].concat().as_bytes()).await.expect("the body is read");
+        stream.flush().await.expect("it is sent");
+
+        let mut responses = String::new();
+        let reading = tokio::time::timeout(WAIT_TIMEOUT, stream.read_to_string(&mut responses));
+        reading.await.expect("the connection ends").expect("it is not reset");
+        assert!(
+            responses.starts_with("HTTP/1.1 404 ") && responses.contains("connection: close"),
+            "{responses}"
+        );
+        assert_eq!(responses.contains("HTTP/1.1 200 "), !rest.is_empty(), "{responses}");
+    }
+    secured.stop().await;
 }

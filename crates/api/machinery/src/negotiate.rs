@@ -1,7 +1,6 @@
 //! Content negotiation: the formats of the request body and of the response.
 //!
-//! A client that accepts JSON and protobuf equally gets JSON, the storage format. The API server decodes protobuf
-//! bodies itself.
+//! The API server decodes protobuf bodies itself.
 
 use small_code::StableSort;
 
@@ -31,6 +30,8 @@ pub struct Offer {
     pub transforms: bool,
     /// Whether protobuf is supported.
     pub protobuf: bool,
+    /// Whether protobuf is supported for metadata, although not for whole objects.
+    pub protobuf_metadata: bool,
 }
 
 /// The `as=` parameter of an `Accept` header.
@@ -92,6 +93,7 @@ impl Clause<'_> {
             "application/json" | "application/*" | "*/*" => Media::Json,
             "application/yaml" => Media::Yaml,
             PROTOBUF if offer.protobuf => Media::Protobuf,
+            PROTOBUF if offer.protobuf_metadata && !self.parameter("as").is_empty() => Media::Protobuf,
             _ => return None,
         };
         let transform = match self.parameter("as") {
@@ -123,15 +125,12 @@ pub fn accept(header: Option<&str>, offer: Offer) -> Result<Accepted, ApiError> 
     }
     let mut clauses: Vec<Clause<'_>> =
         header.split(',').filter_map(Clause::parse).filter(|clause| clause.quality > 0.0).collect();
-    clauses.stable_sort_by(|a, b| b.quality.total_cmp(&a.quality));
-    let mut found = clauses.iter().filter_map(|clause| Some((clause.quality, clause.accepted(offer)?)));
-    let (quality, first) = found.next().ok_or_else(|| not_acceptable(&clauses, offer))?;
-    if first.format != Media::Protobuf {
-        return Ok(first);
-    }
-    let as_good =
-        |(other, accepted): &(f32, Accepted)| *other == quality && accepted.transform == first.transform;
-    Ok(found.find(as_good).map_or(first, |(_, accepted)| accepted))
+    // Among equals the header's order decides, but a named type comes before a wildcard.
+    let wildcards = |clause: &Clause<'_>| clause.media.matches('*').count();
+    clauses.stable_sort_by(|a, b| b.quality.total_cmp(&a.quality).then(wildcards(a).cmp(&wildcards(b))));
+
+    let preferred = clauses.iter().find_map(|clause| clause.accepted(offer));
+    preferred.ok_or_else(|| not_acceptable(&clauses, offer))
 }
 
 /// Upstream's router refuses unknown media types for built-in resources; its handlers refuse the rest, in other words.
@@ -166,7 +165,8 @@ mod tests {
     fn replies() {
         let table = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
         let metadata = "as=PartialObjectMetadata;g=meta.k8s.io;v=v1";
-        let everything = Offer { transforms: true, protobuf: true };
+        let everything = Offer { transforms: true, protobuf: true, protobuf_metadata: true };
+        let custom = Offer { protobuf: false, ..everything };
         let plain = Offer::default();
         let cases = [
             (None, everything, Ok((Media::Json, Transform::None))),
@@ -187,7 +187,15 @@ mod tests {
             ),
             (Some(PROTOBUF), everything, Ok((Media::Protobuf, Transform::None))),
             (Some(PROTOBUF), plain, Err(406)),
-            (Some(&format!("{PROTOBUF}, application/json")), everything, Ok((Media::Json, Transform::None))),
+            (
+                Some(&format!("{PROTOBUF}, application/json")),
+                everything,
+                Ok((Media::Protobuf, Transform::None)),
+            ),
+            (Some(&format!("{PROTOBUF}, */*")), everything, Ok((Media::Protobuf, Transform::None))),
+            (Some(&format!("*/*, {PROTOBUF}")), everything, Ok((Media::Protobuf, Transform::None))),
+            (Some(&format!("application/json, {PROTOBUF}")), everything, Ok((Media::Json, Transform::None))),
+            (Some(&format!("{PROTOBUF}, */*")), custom, Ok((Media::Json, Transform::None))),
             (
                 Some(&format!("{PROTOBUF}, application/json;q=0.5")),
                 everything,
@@ -195,8 +203,8 @@ mod tests {
             ),
             (
                 Some(&format!("{PROTOBUF};{metadata}, application/json;{metadata}, application/json")),
-                everything,
-                Ok((Media::Json, Transform::PartialObjectMetadata)),
+                custom,
+                Ok((Media::Protobuf, Transform::PartialObjectMetadata)),
             ),
             (Some("application/json;as=Table;v=v9;g=meta.k8s.io"), everything, Err(406)),
             (Some("text/html"), everything, Err(406)),

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 use api_machinery::negotiate::{self, Media, Offer, Transform};
 use api_machinery::status::ApiError;
-use http::HeaderMap;
-use http::header::{ACCEPT, ACCEPT_ENCODING, HeaderValue};
+use http::header::{ACCEPT, ACCEPT_ENCODING, HeaderValue, USER_AGENT};
+use http::{HeaderMap, Uri};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Accept {
@@ -14,9 +14,8 @@ pub struct Accept {
     /// The version of `meta.k8s.io` for the transformation.
     pub meta_version: &'static str,
     pub gzip: bool,
-    /// The client offered protobuf for a built-in kind. It gets JSON if it accepts that too, but expects the items of a
-    /// metadata list as protobuf has them: without `apiVersion` and `kind`.
-    pub offers_protobuf: bool,
+    /// Whether JSON is indented.
+    pub indent: bool,
 }
 
 impl Accept {
@@ -26,26 +25,27 @@ impl Accept {
         transform: Transform::None,
         meta_version: "v1",
         gzip: false,
-        offers_protobuf: false,
+        indent: false,
     };
 
     /// Chooses among the representations that an endpoint offers.
-    pub fn negotiate(headers: &HeaderMap, offer: Offer) -> Result<Accept, ApiError> {
+    pub fn negotiate(headers: &HeaderMap, target: &Uri, offer: Offer) -> Result<Accept, ApiError> {
+        let indent = wants_indentation(headers, target);
         let header = join_header_values(headers, &ACCEPT);
         if matches!(&*header, "" | "*/*" | "application/json" | "application/json, */*") {
-            return Ok(Accept { gzip: accepts_gzip(headers), ..Accept::PLAIN });
+            return Ok(Accept { gzip: accepts_gzip(headers), indent, ..Accept::PLAIN });
         }
+
         let chosen = negotiate::accept(Some(&header), offer)?;
         // Only v1 has protobuf field numbers.
         let meta_version =
             if chosen.version == "v1beta1" && chosen.format != Media::Protobuf { "v1beta1" } else { "v1" };
-        let offers_protobuf = offer.protobuf && header.contains(negotiate::PROTOBUF);
         Ok(Accept {
             format: chosen.format,
             transform: chosen.transform,
             meta_version,
             gzip: accepts_gzip(headers),
-            offers_protobuf,
+            indent: indent && chosen.format == Media::Json,
         })
     }
 }
@@ -53,8 +53,25 @@ impl Accept {
 /// The format for an error response; JSON if the `Accept` header is missing or unsupported.
 pub fn error_format(header: Option<&HeaderValue>) -> Media {
     let header = header.and_then(|value| value.to_str().ok());
-    let offer = Offer { transforms: true, protobuf: true };
+    let offer = Offer { transforms: true, protobuf: true, protobuf_metadata: true };
     negotiate::accept(header, offer).map_or(Media::Json, |accepted| accepted.format)
+}
+
+/// Whether JSON is indented for this request, as in upstream's `isPrettyPrint`. Shell scripts grep such responses by line.
+pub fn wants_indentation(headers: &HeaderMap, target: &Uri) -> bool {
+    if join_header_values(headers, &ACCEPT).contains("pretty=1") {
+        return true;
+    }
+
+    let mut parameters = target.query().unwrap_or_default().split('&');
+    if let Some(value) = parameters.find_map(|parameter| parameter.strip_prefix("pretty="))
+        && !value.is_empty()
+    {
+        return matches!(value, "1" | "t" | "T" | "true" | "True" | "TRUE");
+    }
+
+    let agent = join_header_values(headers, &USER_AGENT);
+    ["curl", "Wget", "Mozilla/5.0"].iter().any(|name| agent.starts_with(name))
 }
 
 fn join_header_values<'a>(headers: &'a HeaderMap, name: &http::HeaderName) -> Cow<'a, str> {

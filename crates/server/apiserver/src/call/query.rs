@@ -12,10 +12,12 @@ use api_machinery::structural::FieldValidation;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
-const MAX_QUERY_BYTES: usize = 32 * 1024;
+/// `kubectl exec` sends its whole command in the query. The `http` crate ends a URI at 64 KiB.
+const MAX_QUERY_BYTES: usize = 60 * 1024;
 /// The limit on the name of a field manager.
 pub const MAX_MANAGER_BYTES: usize = 128;
-const MAX_PARAMETERS: usize = 256;
+/// Go's limit. Each argument of `kubectl exec` is a parameter.
+const MAX_PARAMETERS: usize = 10_000;
 /// The parameters that authorization depends on.
 const SCOPE_PARAMETERS: [&str; 3] = ["fieldSelector", "labelSelector", "watch"];
 

@@ -21,8 +21,9 @@ pub fn respond(document: &TaggedDocument, call: &Call, media: &'static str) -> R
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         response
     } else {
-        let accept = Accept::negotiate(&call.headers, Offer::default()).unwrap_or(Accept::PLAIN);
-        let accept = Accept { format: Media::Json, ..accept };
+        let accept =
+            Accept::negotiate(&call.headers, &call.target, Offer::default()).unwrap_or(Accept::PLAIN);
+        let accept = Accept { format: Media::Json, indent: false, ..accept };
         encode::bytes_response(document.bytes.clone(), accept)
     };
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media));

@@ -4,11 +4,12 @@ mod etag;
 mod health;
 mod metrics;
 mod openapi;
+mod resource_list;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use api_machinery::negotiate::Offer;
+use api_machinery::negotiate::{Media, Offer};
 use api_machinery::status::ApiError;
 use http::header::{CONTENT_TYPE, HeaderValue, VARY};
 use http::{Method, Response};
@@ -50,23 +51,25 @@ pub async fn serve(handler: &NonResourceHandler, call: &Call) -> Result<Response
     let catalog = handler.cache.catalog();
     let discovery = handler.aggregation.root_discovery(&catalog);
     match segments.as_slice() {
-        [""] => respond_with(call, &discovery.root),
-        ["version"] => respond_with(call, &version_info(&handler.openapi.git_version)),
+        [""] => respond_indented(call, &discovery.root, true),
+        ["version"] => respond_indented(call, &version_info(&handler.openapi.git_version), true),
         ["api"] => {
             respond_with_discovery(call, || discovery.core(handler.advertised), &discovery.core_aggregated)
         }
         ["apis"] => respond_with_discovery(call, || discovery.groups.clone(), &discovery.groups_aggregated),
-        ["apis", group] => respond_or_not_found(call, discovery.group(group).as_ref()),
-        ["api", version] => respond_or_not_found(call, resources(&catalog, "", version)),
-        ["apis", group, version] => respond_or_not_found(call, resources(&catalog, group, version)),
+        ["apis", group] => respond_with(call, &discovery.group(group).ok_or_else(ApiError::no_such_path)?),
+        ["api", version] => resource_list::respond(call, resources(&catalog, "", version)),
+        ["apis", group, version] => resource_list::respond(call, resources(&catalog, group, version)),
         ["openapi", rest @ ..] => openapi::serve(&handler.openapi, call, rest).await,
         ["healthz" | "livez" | "readyz", ..] => Ok(health::serve(&handler.health, call, &segments).await),
         ["metrics"] => Ok(metrics::serve(&handler.cache, &handler.openapi.git_version)),
         ["metrics", "slis"] => Ok(metrics::serve_slis(&handler.health).await),
         ["v1-skiff", "store"] => dump::serve(handler.dump.as_deref(), &call.user),
-        [".well-known", "openid-configuration"] => respond_with(call, &handler.gate.openid_configuration()),
+        [".well-known", "openid-configuration"] => {
+            respond_indented(call, &handler.gate.openid_configuration(), false)
+        }
         ["openid", "v1", "jwks"] => {
-            let mut response = respond_with(call, &handler.gate.jwks())?;
+            let mut response = respond_indented(call, &handler.gate.jwks(), false)?;
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/jwk-set+json"));
             Ok(response)
         }
@@ -75,15 +78,17 @@ pub async fn serve(handler: &NonResourceHandler, call: &Call) -> Result<Response
 }
 
 fn respond_with(call: &Call, value: &Value) -> Result<Response<Body>, ApiError> {
-    encode::value_response(value, Accept::negotiate(&call.headers, Offer::default())?)
+    encode::value_response(value, Accept::negotiate(&call.headers, &call.target, Offer::default())?)
+}
+
+/// For the documents that upstream indents for every client, or for none.
+fn respond_indented(call: &Call, value: &Value, indent: bool) -> Result<Response<Body>, ApiError> {
+    let accept = Accept::negotiate(&call.headers, &call.target, Offer::default())?;
+    encode::value_response(value, Accept { indent: indent && accept.format == Media::Json, ..accept })
 }
 
 fn resources<'a>(catalog: &'a Catalog, group: &str, version: &str) -> Option<&'a Value> {
     catalog.group(group)?.discovery().resources(version)
-}
-
-fn respond_or_not_found(call: &Call, value: Option<&Value>) -> Result<Response<Body>, ApiError> {
-    respond_with(call, value.ok_or_else(ApiError::no_such_path)?)
 }
 
 /// Aggregated discovery for clients that request it, and legacy discovery otherwise.

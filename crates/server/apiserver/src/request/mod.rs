@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::deadline::Deadline;
+use api_machinery::negotiate::Media;
 use api_machinery::resource::Storage;
 use api_machinery::status::ApiError;
 use futures::future::{BoxFuture, FutureExt};
@@ -46,7 +47,7 @@ use crate::metrics::with_webhook_time;
 use crate::non_resource::{self, NonResourceHandler};
 use crate::proxy::{self, Proxy, ProxyRequest};
 use crate::registry::{self, Registry, Reply};
-use crate::response::{self, Responder, encode, websocket};
+use crate::response::{self, Responder, encode, indent, websocket};
 use crate::telemetry::{self, Telemetry};
 use crate::types::{
     ANONYMOUS, Body, Gate, InProcessUser, Permit, RequestBody, UntrustedCertificate, UserInfo,
@@ -104,6 +105,7 @@ impl RequestHandler {
         let is_head = parts.method == http::Method::HEAD;
         let is_safe = parts.method.is_safe();
         let accept = parts.headers.get(ACCEPT).cloned();
+        let wants_indentation = negotiate::wants_indentation(&parts.headers, &parts.uri);
         let mut state = RequestState {
             observation: Observation::received(&parts),
             flow: FlowState::default(),
@@ -121,7 +123,11 @@ impl RequestHandler {
         }
         let mut response = served.unwrap_or_else(|error| {
             telemetry::record_failure(&error);
-            let mut response = encode::error_response(&error, negotiate::error_format(accept.as_ref()));
+            let format = negotiate::error_format(accept.as_ref());
+            let mut response = encode::error_response(&error, format);
+            if wants_indentation && format == Media::Json {
+                response.extensions_mut().insert(encode::Indentation { gzip: false });
+            }
             encode::add_warnings(&mut response, &state.warnings);
             response
         });
@@ -140,7 +146,7 @@ impl RequestHandler {
         if let Some(account) = account {
             response = response.map(|body| account.meter(state.tenant, body));
         }
-        state.observation.responded(response, state.upgrade)
+        state.observation.responded(indent::apply(response), state.upgrade)
     }
 
     /// Runs the stages. Large and rare futures are boxed, so that common requests do not pay for their size.

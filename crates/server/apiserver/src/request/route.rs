@@ -16,7 +16,7 @@ use crate::call::negotiate::Accept;
 use crate::call::query::Query;
 use crate::call::{Call, ResourceCall};
 use crate::catalog::Catalog;
-use crate::crd::Crd;
+use crate::crd::{Conversion, Crd};
 use crate::proxy::streams;
 use crate::types::{RequestInfo, UserInfo};
 use crate::watch::Cache;
@@ -62,6 +62,10 @@ pub async fn find(
     let namespace = object_namespace(&resource, info, names_object)?;
     let permitted = supports_verb(&resource, info).ok_or_else(ApiError::no_such_path)?;
     let writes_to_watch = info.verb == "watch" && !matches!(call.method, Method::GET | Method::HEAD);
+    // Upstream has no route for these, while those of built-in kinds exist for other methods.
+    if resource.defined.is_some() && !has_required_namespace(&resource, &namespace, info) {
+        return Err(ApiError::no_such_path());
+    }
     if !permitted || writes_to_watch || !has_required_namespace(&resource, &namespace, info) {
         return Err(ApiError::method_not_allowed());
     }
@@ -83,8 +87,15 @@ pub async fn find(
     }
 
     // Negotiated first, so that a client that cannot read the response changes nothing.
-    let offer = Offer { transforms: resource.storage != Storage::Review, protobuf: custom.is_none() };
-    let accept = Accept::negotiate(&call.headers, offer)?;
+    let offer = Offer {
+        transforms: resource.storage != Storage::Review,
+        protobuf: custom.is_none(),
+        // A protobuf list starts with its length, which a webhook would change by adding labels.
+        protobuf_metadata: custom
+            .as_ref()
+            .is_some_and(|crd| !matches!(*crd.conversion, Conversion::Webhook(_))),
+    };
+    let accept = Accept::negotiate(&call.headers, &call.target, offer)?;
     let call = ResourceCall { call, resource, stored, custom, deprecation, accept, namespace };
     Ok(if is_read { Route::Read(call) } else { Route::Write(call) })
 }

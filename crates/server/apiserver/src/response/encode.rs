@@ -17,6 +17,13 @@ use crate::types::Body;
 /// Bodies of at least this size are compressed for clients that accept gzip.
 pub const MIN_COMPRESSED_BYTES: usize = 128 << 10;
 
+/// Marks a response whose body is uncompressed JSON that is yet to be indented.
+#[derive(Clone, Copy, Debug)]
+pub struct Indentation {
+    /// Whether the result is compressed.
+    pub gzip: bool,
+}
+
 pub fn add_warnings(response: &mut Response<Body>, warnings: &[String]) {
     for warning in warning_limits::select(warnings) {
         if let Some(value) = warning_header(warning) {
@@ -46,6 +53,12 @@ fn serialize(value: &Value, format: Media) -> Result<Bytes, ApiError> {
 
 /// A body in one piece, compressed when that pays.
 pub fn bytes_response(bytes: Bytes, accept: Accept) -> Response<Body> {
+    if accept.indent {
+        let mut response = new_response(accept.format, full(bytes));
+        response.extensions_mut().insert(Indentation { gzip: false });
+        return response;
+    }
+
     if accept.gzip && bytes.len() >= MIN_COMPRESSED_BYTES {
         let mut gzip = Gzip::new();
         let mut response = new_response(accept.format, full([gzip.push(&bytes), gzip.finish()].concat()));
@@ -72,6 +85,7 @@ pub fn text_response(code: StatusCode, text: impl Into<Bytes>) -> Response<Body>
     let mut response = Response::new(full(text));
     *response.status_mut() = code;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
     response
 }
 

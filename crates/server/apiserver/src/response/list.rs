@@ -16,7 +16,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::Responder;
 use super::chunks::{CHUNK_BYTES, ListEncoder};
-use super::encode::{self, Gzip, MIN_COMPRESSED_BYTES};
+use super::encode::{self, Gzip, Indentation, MIN_COMPRESSED_BYTES};
 use super::{shared, table};
 use crate::call::ResourceCall;
 use crate::conversion::Converter;
@@ -138,7 +138,7 @@ async fn long_list(
         encoder,
         backlog: Some(responder.cache.retention().backlog(page.objects)),
         conversion: call.custom.is_some().then(|| (responder.converter.clone(), call.clone())),
-        gzip: compress.then(Gzip::new),
+        gzip: (compress && !call.accept.indent).then(Gzip::new),
         chunks: 0,
         _limits: (claim, permit),
     };
@@ -146,7 +146,9 @@ async fn long_list(
         Ok::<_, BoxError>(stream.next().await?.map(|chunk| (http_body::Frame::data(chunk), stream)))
     });
     let mut response = encode::new_response(call.accept.format, StreamBody::new(frames).boxed_unsync());
-    if compress {
+    if call.accept.indent {
+        response.extensions_mut().insert(Indentation { gzip: compress });
+    } else if compress {
         response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
     Ok(response)

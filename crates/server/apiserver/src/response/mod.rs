@@ -8,6 +8,7 @@ mod chunks;
 pub mod encode;
 mod error_limits;
 mod events;
+pub mod indent;
 mod list;
 mod protobuf;
 mod shared;

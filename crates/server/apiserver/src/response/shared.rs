@@ -13,6 +13,8 @@ use crate::call::ResourceCall;
 use crate::watch::CachedObject;
 
 const MAX_CACHE_BYTES: usize = 8 << 20;
+/// Watchers get an event at about the same time, so older entries would only take memory.
+const MAX_ENTRIES: usize = 256;
 /// The memory of an entry besides its buffer.
 const ENTRY_BYTES: usize = 256;
 /// Objects above this size are sent in a frame of their own, which is always shared.
@@ -67,7 +69,7 @@ impl SharedEncodings {
         let resource = &call.resource;
         let accept = call.accept;
         let form = format!(
-            "{}/{}/{} {:?} {:?} {:?} {} {} {:?}",
+            "{}/{}/{} {:?} {:?} {:?} {} {:?}",
             resource.group,
             resource.version,
             resource.plural,
@@ -75,7 +77,6 @@ impl SharedEncodings {
             accept.format,
             accept.transform,
             accept.meta_version,
-            accept.offers_protobuf,
             super::table::include_object(call),
         );
         Sharing { encodings: self.clone(), form: form.into() }
@@ -111,7 +112,7 @@ impl Sharing {
         entries.bytes += encoded.len() + ENTRY_BYTES;
         entries.all.insert(key.clone(), encoded.clone());
         entries.order.push_back(key);
-        while entries.bytes > MAX_CACHE_BYTES
+        while (entries.bytes > MAX_CACHE_BYTES || entries.order.len() > MAX_ENTRIES)
             && let Some(oldest) = entries.order.pop_front()
         {
             entries.bytes -= entries.all.remove(&oldest).map_or(0, |bytes| bytes.len() + ENTRY_BYTES);

@@ -31,15 +31,31 @@ pub fn build_table(clock: &Clock, call: &ResourceCall, objects: &[Value], page: 
         }
         (None, []) => json!({}),
     };
+
     let now = clock.now();
-    table::table(
+    let mut table = table::table(
         &call.resource.columns,
-        objects,
+        [],
         metadata,
         call.accept.meta_version,
         include_object(call),
         now,
-    )
+    );
+    table[ROWS] = objects.iter().map(|object| build_row(call, object, now)).collect();
+    table
+}
+
+/// The row of an object in the requested version.
+fn build_row(call: &ResourceCall, object: &Value, now: Timestamp) -> Value {
+    let columns = &call.resource.columns;
+    let mut row = table::row(columns, object, call.accept.meta_version, include_object(call), now);
+
+    // All versions of a built-in kind have the same columns, which read the stored one.
+    if call.is_view() {
+        let stored = call.to_stored(object.clone());
+        row["cells"] = columns.iter().map(|column| table::cell(column, &stored, now)).collect();
+    }
+    row
 }
 
 /// `None` unless the response is a table of objects in their stored version.
@@ -149,11 +165,6 @@ impl ItemRenderer {
         match &self.form {
             ItemForm::Stored if self.is_untyped => object.write_untyped_json(out),
             ItemForm::Stored => object.write_json(out),
-            ItemForm::Metadata if self.is_untyped => {
-                out.extend_from_slice(br#"{"metadata":"#);
-                object.write_metadata(out);
-                out.extend_from_slice(b"}");
-            }
             ItemForm::Metadata => write_metadata(object, out),
             ItemForm::Rendered(_) => write_value(out, &self.value(object)),
         }
@@ -169,14 +180,9 @@ pub fn remove_type(item: &mut Value) {
 
 pub fn item_renderer(clock: &Clock, call: &ResourceCall) -> ItemRenderer {
     // As upstream, the items of a built-in list do not repeat their type. The protobuf encoder needs it, and omits it.
-    let is_untyped = match call.accept.transform {
-        _ if call.accept.format == Media::Protobuf => false,
-        Transform::None => call.resource.defined.is_none(),
-        Transform::Table => false,
-        Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => {
-            call.accept.offers_protobuf
-        }
-    };
+    let is_untyped = call.accept.transform == Transform::None
+        && call.accept.format != Media::Protobuf
+        && call.resource.defined.is_none();
     if is_plain(call) {
         return ItemRenderer { is_untyped, ..ItemRenderer::stored() };
     }
@@ -191,13 +197,7 @@ pub fn item_renderer(clock: &Clock, call: &ResourceCall) -> ItemRenderer {
         let value = decode_as_requested(&call, object).unwrap_or_else(|error| error.to_value());
         match call.accept.transform {
             Transform::None => value,
-            Transform::Table => table::row(
-                &call.resource.columns,
-                &value,
-                call.accept.meta_version,
-                include_object(&call),
-                now,
-            ),
+            Transform::Table => build_row(&call, &value, now),
             Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => {
                 metadata_of(&call, &value)
             }

@@ -226,11 +226,26 @@ async fn the_items_of_built_in_lists_have_no_kind() {
     expected.as_object_mut().expect("an object").retain(|key, _| key != "kind" && key != "apiVersion");
     assert_eq!(fixture.must("GET", MAPS, None).await["items"][0], expected);
     let partial = ";as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
-    for (form, expected) in [("", expected.clone()), (partial, json!({"metadata": expected["metadata"]}))] {
+    for (form, expected) in [
+        ("", expected.clone()),
+        (
+            partial,
+            json!({"apiVersion": "meta.k8s.io/v1", "kind": "PartialObjectMetadata", "metadata": expected["metadata"]}),
+        ),
+    ] {
         let mut list = request("GET", MAPS, None);
-        let accept = format!("application/vnd.kubernetes.protobuf{form},application/json{form}");
+        let accept = format!("application/json{form}");
         list.headers_mut().insert("accept", accept.parse().expect("a value"));
         let (_, list) = crate::fixture::read(fixture.call(list).await).await;
         assert_eq!(list["items"][0], expected);
+    }
+}
+
+/// `kubectl exec` sends each argument of its command as a parameter.
+#[tokio::test(start_paused = true)]
+async fn a_query_may_have_thousands_of_parameters() {
+    let fixture = Fixture::new().await;
+    for (query, code) in [("command=some-file&".repeat(3000), 200), ("a&".repeat(10_001), 400)] {
+        assert_eq!(fixture.send("GET", &format!("{MAPS}?{query}"), None).await.0, code);
     }
 }

@@ -1,5 +1,7 @@
 //! Classifies API errors for controllers.
 
+pub(crate) use api_client::errors::is_conflict;
+
 /// The object or its namespace does not exist.
 pub(crate) fn is_not_found(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 404)
@@ -20,11 +22,6 @@ pub(crate) fn is_method_not_allowed(error: &kube::Error) -> bool {
 /// Whether a failed write may have taken effect: there was no response, or a 5xx.
 pub(crate) fn outcome_is_unknown(error: &kube::Error) -> bool {
     !matches!(error, kube::Error::Api(status) if status.code < 500)
-}
-
-/// A 409: the object has changed or already exists.
-pub(crate) fn is_conflict(error: &kube::Error) -> bool {
-    matches!(error, kube::Error::Api(status) if status.code == 409)
 }
 
 /// The namespace is terminating and rejects new objects.

@@ -807,7 +807,7 @@ fn status_of<E>(result: &Result<(), E>) -> &'static str {
 /// Nothing is reported for a pod that was deleted or bound by another scheduler: the informer will show that.
 fn reportable_message(error: &BindError) -> Option<String> {
     match error {
-        BindError::Api(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => None,
+        BindError::Api(error) if api_client::errors::is_outdated(error) => None,
         BindError::Api(kube::Error::Api(status)) => Some(rejection_message(&status.message)),
         // A PVC or PV changed concurrently: the pod is retried.
         BindError::Volumes(volumes::Error::Api(kube::Error::Api(status)))

@@ -1,5 +1,6 @@
 //! The scheduler's writes to pods: bindings, conditions and the deletion of victims.
 
+use api_client::errors::is_outdated;
 use api_client::{Api, ObjectKey};
 use k8s_openapi::api::core::v1::{Binding, ObjectReference, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
@@ -87,8 +88,6 @@ pub(crate) async fn evict(
     let key = ObjectKey::of(victim);
     let uid = &victim.metadata.uid;
     let api: Api<PartialPod> = Api::namespaced(client, &key.namespace);
-    let is_gone =
-        |error: &kube::Error| matches!(error, kube::Error::Api(status) if matches!(status.code, 404 | 409));
 
     // The condition comes first, so that a Job's failure policy can tell the preemption from a failure.
     let condition = json!({
@@ -98,14 +97,14 @@ pub(crate) async fn evict(
     });
     let patch = Patch::Strategic(json!({"metadata": {"uid": uid}, "status": {"conditions": [condition]}}));
     match api.patch_status(&key.name, &PatchParams::default(), &patch).await {
-        Err(error) if is_gone(&error) => return Ok(()),
+        Err(error) if is_outdated(&error) => return Ok(()),
         Err(error) => return Err(error),
         Ok(_) => {}
     }
 
     let preconditions = Preconditions { uid: uid.clone(), resource_version: None };
     match api.delete(&key.name, &DeleteParams::default().preconditions(preconditions)).await {
-        Err(error) if is_gone(&error) => Ok(()),
+        Err(error) if is_outdated(&error) => Ok(()),
         deleted => deleted,
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use api_client::Api;
 use api_client::controller::{self, Next};
+use api_client::errors::is_outdated;
 use api_client::informer::{Index, Informer, Selection};
 use api_client::selector;
 use api_client::workqueue::WorkQueue;
@@ -197,7 +198,7 @@ impl Kubelet {
         let pods: Api<PartialPod> = Api::namespaced(self.context.client.clone(), &key.namespace);
         match pods.patch_status(&key.name, &PatchParams::default(), &patch).await {
             Ok(_) => Ok(Next::Done),
-            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(Next::Done),
+            Err(error) if is_outdated(&error) => Ok(Next::Done),
             Err(error) => Err(error),
         }
     }
@@ -215,7 +216,7 @@ impl Kubelet {
         let parameters = DeleteParams::default().grace_period(0).preconditions(preconditions);
         match pods.delete(&key.name, &parameters).await {
             Ok(_) => Ok(Next::Done),
-            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(Next::Done),
+            Err(error) if is_outdated(&error) => Ok(Next::Done),
             Err(error) => Err(error),
         }
     }

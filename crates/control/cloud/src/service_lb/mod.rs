@@ -250,7 +250,7 @@ impl Controller {
                 }
                 WriteOutcome::Written
             }
-            Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => WriteOutcome::Skipped,
+            Err(error) if api_client::errors::is_outdated(&error) => WriteOutcome::Skipped,
             Err(error) => {
                 tracing::warn!(service = %key, %error, "failed to update the load balancer status; retrying");
                 WriteOutcome::Failed

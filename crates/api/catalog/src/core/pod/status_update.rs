@@ -192,9 +192,11 @@ fn validate_extended_resource_claim(status: &At, spec: &Value, errors: &mut Erro
         // Upstream's path leaves the mapping out.
         let request = status.child_with_value("requestName", mapping.get("requestName").value());
         request.all_invalid(errors, LABEL(request.text()));
-        if !seen.insert((container.text(), resource.text())) {
+        // An init container may borrow one resource from the requests of several later containers.
+        if !seen.insert((container.text(), resource.text(), request.text())) {
             container.duplicate(errors);
             resource.duplicate(errors);
+            mapping.get("requestName").duplicate(errors);
         }
     }
     check::required_name(&status.get("resourceClaimName"), SUBDOMAIN, errors);

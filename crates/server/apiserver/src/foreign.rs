@@ -101,6 +101,9 @@ impl Foreign {
         if object["apiVersion"] == CRD_STORAGE_VERSION {
             convert_v1beta1_crd(&mut object["spec"]);
         }
+        if stored.kind == "Service" {
+            add_dual_stack_fields(&mut object);
+        }
         object["apiVersion"] = stored.api_version().into();
         let (mut object, _) = prune_unknown(stored, object)?;
         // The stock server also applies defaults on read.
@@ -119,6 +122,23 @@ impl Foreign {
         }
         Ok(object)
     }
+}
+
+/// A Service that was last written before Kubernetes 1.20 has only `clusterIP`. The stock server completes it on read.
+fn add_dual_stack_fields(service: &mut Value) {
+    let Some(spec) = service.get_mut("spec").and_then(Value::as_object_mut) else { return };
+    let address = spec.get("clusterIP").and_then(Value::as_str).unwrap_or_default().to_owned();
+    if address.is_empty() {
+        return;
+    }
+
+    // A headless Service gets the cluster's families at its next update.
+    if address != "None" && !spec.contains_key("ipFamilies") {
+        let family = if address.contains(':') { "IPv6" } else { "IPv4" };
+        spec.insert("ipFamilies".to_owned(), [family].into());
+        spec.insert("ipFamilyPolicy".to_owned(), "SingleStack".into());
+    }
+    spec.entry("clusterIPs").or_insert([address].into());
 }
 
 /// Checks that a value is JSON and is the object that its key names: stored bytes are copied into responses unparsed.
@@ -252,5 +272,15 @@ mod tests {
         assert_eq!(spec["conversion"]["webhook"], webhook);
         let left = ["version", "validation", "additionalPrinterColumns", "preserveUnknownFields"];
         assert!(left.iter().all(|field| spec.get(field).is_none()), "{spec}");
+    }
+
+    #[test]
+    fn a_service_from_before_dual_stack_is_completed() {
+        let stored =
+            br#"{"kind":"Service","apiVersion":"v1","metadata":{"name":"a"},"spec":{"clusterIP":"fd00::1"}}"#;
+        let service = read("/registry/services/specs/n/a", stored).expect("a Service");
+
+        assert_eq!(service["spec"]["clusterIPs"], json!(["fd00::1"]));
+        assert_eq!(service["spec"]["ipFamilies"], json!(["IPv6"]));
     }
 }

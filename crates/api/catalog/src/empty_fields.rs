@@ -112,13 +112,19 @@ pub fn for_field_manager<'a>(resource: &Resource, empty: &EmptyFields, object: &
     // Only an absent one is defaulted before its manager is recorded.
     let undefaulted = empty.filter(object, &|path, _| matches!(path, ["status", "allocatable"]));
     let nil = nil_bytes(resource, empty, object);
-    if changes.is_empty() && undefaulted.is_empty() && nil.is_empty() {
+    let no_managers = empty.filter(object, &|path, _| matches!(path, ["metadata", "managedFields"]));
+    if changes.is_empty() && undefaulted.is_empty() && nil.is_empty() && no_managers.is_empty() {
         return Cow::Borrowed(object);
     }
+
     let mut object = object.clone();
     changes.restore(&mut object);
     nil.restore(&mut object);
     undefaulted.remove(&mut object);
+    // Upstream's `isResetManagedFields` takes an empty list like one with an empty entry, although its manual does not.
+    if !no_managers.is_empty() {
+        object["metadata"]["managedFields"] = serde_json::json!([{}]);
+    }
     Cow::Owned(object)
 }
 

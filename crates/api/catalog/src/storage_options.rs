@@ -27,8 +27,8 @@ pub(crate) fn install(resource: &mut Resource) {
         DeviceTaintRule Event HorizontalPodAutoscaler Lease LeaseCandidate PodCertificateRequest PodTemplate \
         PriorityClass ReplicaSet ResourceQuota ResourceSlice Service ServiceCIDR StatefulSet StorageVersion";
     /// Kinds in which a write to `/status` owns no metadata.
-    const STATUS_WITHOUT_METADATA: &str = "APIService CustomResourceDefinition FlowSchema \
-        PriorityLevelConfiguration StorageVersionMigration ValidatingAdmissionPolicy VolumeAttachment";
+    const STATUS_WITHOUT_METADATA: &str = "APIService FlowSchema PriorityLevelConfiguration ResourceClaim \
+        ServiceCIDR StorageVersionMigration ValidatingAdmissionPolicy VolumeAttachment";
     let group = &*resource.group;
     let kind = &*resource.kind;
     resource.rules.return_deleted_object = match group {
@@ -46,15 +46,17 @@ pub(crate) fn install(resource: &mut Resource) {
     }
     resource.rules.managed_spec = kind != "CertificateSigningRequest";
     resource.rules.status_resets = match kind {
-        "CertificateSigningRequest" => &["conditions"],
+        "CertificateSigningRequest" => &["status.conditions"],
         "Deployment" => &["labels"],
         "Pod" => &["ownerReferences"],
-        _ if STATUS_WITHOUT_METADATA.split(' ').any(|name| name == kind) => {
-            &["annotations", "finalizers", "generateName", "labels", "ownerReferences"]
-        }
+        _ if STATUS_WITHOUT_METADATA.split(' ').any(|name| name == kind) => OWNABLE_METADATA,
         _ => &[],
     };
     resource.rules.qualified_finalizers = resource.storage == Storage::Stored
         && !ANY_FINALIZER.contains(&group)
         && (group, kind) != ("", "Event");
 }
+
+/// The metadata that a field manager can own.
+pub(crate) const OWNABLE_METADATA: &[&str] =
+    &["annotations", "finalizers", "generateName", "labels", "ownerReferences"];

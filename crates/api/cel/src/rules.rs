@@ -560,7 +560,7 @@ impl RuleEvaluator {
         };
         self.report_failure(
             rule,
-            type_name,
+            pair.new,
             detail,
             self.ratchets && !transition && pair.is_unchanged(),
             path,
@@ -571,14 +571,14 @@ impl RuleEvaluator {
     fn report_failure(
         &mut self,
         rule: &Rule,
-        type_name: &str,
+        value: &Json,
         detail: String,
         unchanged: bool,
         path: &Path<'_>,
     ) {
         let below = rule.field_path.as_deref().map(|below| path.child(below));
         let path = below.as_ref().unwrap_or(path);
-        let value = Some(&Json::from(type_name));
+        let value = if value.is_object() || value.is_array() { None } else { Some(value) };
         let mut found = match rule.reason.as_deref() {
             Some("FieldValueForbidden") => FieldError::new(ErrorKind::Forbidden, path, None, detail),
             Some("FieldValueRequired") => FieldError::new(ErrorKind::Required, path, None, detail),
@@ -657,18 +657,15 @@ mod tests {
         let new = json!({"spec": {"a": 2, "b": 1}});
         let cases = [
             (json!({"rule": "self.a > self.b"}), ""),
-            (
-                json!({"rule": "self.a < self.b"}),
-                "spec: Invalid value: \"object\": failed rule: self.a < self.b",
-            ),
-            (json!({"rule": "self.a < self.b", "message": "no"}), "spec: Invalid value: \"object\": no"),
+            (json!({"rule": "self.a < self.b"}), "spec: Invalid value: failed rule: self.a < self.b"),
+            (json!({"rule": "self.a < self.b", "message": "no"}), "spec: Invalid value: no"),
             (
                 json!({"rule": "self.a < self.b", "messageExpression": "'a is %d'.format([self.a])"}),
-                "spec: Invalid value: \"object\": a is 2",
+                "spec: Invalid value: a is 2",
             ),
             (
                 json!({"rule": "self.a < self.b", "messageExpression": "self.s", "message": "no"}),
-                "spec: Invalid value: \"object\": no",
+                "spec: Invalid value: no",
             ),
             (
                 json!({"rule": "false", "reason": "FieldValueForbidden", "fieldPath": ".a"}),
@@ -681,7 +678,7 @@ mod tests {
             (json!({"rule": "oldSelf.a == self.a"}), ""),
             (
                 json!({"rule": "oldSelf.hasValue()", "optionalOldSelf": true}),
-                "spec: Invalid value: \"object\": failed rule: oldSelf.hasValue()",
+                "spec: Invalid value: failed rule: oldSelf.hasValue()",
             ),
         ];
         for (rule, expected) in cases {
@@ -695,12 +692,12 @@ mod tests {
         let new = json!({"spec": {"a": 1, "b": 3, "list": [{"k": "y", "v": 0}, {"k": "x", "v": 2}]}});
         let (errors, warnings) = evaluated(json!({"rule": "self.b == oldSelf.b"}), &new, Some(&old));
         let expected = [
-            "spec: Invalid value: \"object\": failed rule: self.b == oldSelf.b",
-            "spec.list[1].v: Invalid value: \"integer\": failed rule: self >= oldSelf",
+            "spec: Invalid value: failed rule: self.b == oldSelf.b",
+            "spec.list[1].v: Invalid value: 2: failed rule: self >= oldSelf",
         ];
         assert_eq!((errors, warnings), (expected.map(str::to_owned).to_vec(), Vec::new()));
         let (errors, warnings) = evaluated(json!({"rule": "self.a > self.b"}), &old, Some(&old));
-        let expected = "spec: Invalid value: \"object\": failed rule: self.a > self.b".to_owned();
+        let expected = "spec: Invalid value: failed rule: self.a > self.b".to_owned();
         assert_eq!((errors, warnings), (Vec::new(), vec![expected]));
     }
 
@@ -712,7 +709,7 @@ mod tests {
         let rules = compile(&schema, &Path::root(), &mut Errors::new());
         let findings = validate(&rules, &json!({"name": "b"}), Some(&json!({"name": "a"})), &Path::root());
         let errors: Vec<String> = findings.errors.iter().map(ToString::to_string).collect();
-        assert_eq!(errors, ["name: Invalid value: \"string\": failed rule: self == oldSelf"]);
+        assert_eq!(errors, ["name: Invalid value: \"b\": failed rule: self == oldSelf"]);
     }
 
     #[test]

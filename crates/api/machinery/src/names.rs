@@ -74,15 +74,18 @@ pub fn is_qualified_name(value: &str) -> Vec<String> {
     match prefix {
         Some("") => messages.push("prefix part must be non-empty".to_owned()),
         Some(prefix) => {
-            messages
-                .extend(is_dns1123_subdomain(prefix).into_iter().map(|text| format!("prefix part {text}")));
+            let mut of_prefix = is_dns1123_subdomain(prefix);
+            if prefix.len() > DNS1123_SUBDOMAIN_MAX {
+                of_prefix[0] = max_bytes_error(DNS1123_SUBDOMAIN_MAX);
+            }
+            messages.extend(of_prefix.into_iter().map(|text| format!("prefix part {text}")));
         }
         None => {}
     }
     if name.is_empty() {
         messages.push("name part must be non-empty".to_owned());
     } else if name.len() > QUALIFIED_NAME_MAX {
-        messages.push(format!("name part {}", max_len_error(QUALIFIED_NAME_MAX)));
+        messages.push(format!("name part {}", max_bytes_error(QUALIFIED_NAME_MAX)));
     }
     if !matches_qualified_name(name) {
         let shape = regex_error(QUALIFIED_NAME_MESSAGE, QUALIFIED_NAME, &["MyName", "my.name", "123-abc"]);
@@ -95,7 +98,7 @@ pub fn is_qualified_name(value: &str) -> Vec<String> {
 pub fn is_valid_label_value(value: &str) -> Vec<String> {
     let mut messages = Vec::new();
     if value.len() > LABEL_VALUE_MAX {
-        messages.push(max_len_error(LABEL_VALUE_MAX));
+        messages.push(max_bytes_error(LABEL_VALUE_MAX));
     }
     if !value.is_empty() && !matches_qualified_name(value) {
         messages.push(regex_error(LABEL_VALUE_MESSAGE, LABEL_VALUE, &["MyValue", "my_value", "12345"]));
@@ -255,6 +258,11 @@ const CONFIG_MAP_KEY_MESSAGE: &str =
     "a valid config key must consist of alphanumeric characters, '-', '_' or '.'";
 
 fn max_len_error(length: usize) -> String {
+    format!("must be no more than {length} characters")
+}
+
+/// Upstream's wording for the keys and values of labels.
+fn max_bytes_error(length: usize) -> String {
     format!("must be no more than {length} bytes")
 }
 
@@ -338,7 +346,7 @@ mod tests {
             ]
         );
         assert_eq!(is_dns1123_label("a.b"), ["must not contain dots"]);
-        assert_eq!(is_dns1123_subdomain(&"a".repeat(254)), ["must be no more than 253 bytes"]);
+        assert_eq!(is_dns1123_subdomain(&"a".repeat(254)), ["must be no more than 253 characters"]);
         assert_eq!(is_path_segment("a/%"), ["may not contain '/'", "may not contain '%'"]);
     }
 

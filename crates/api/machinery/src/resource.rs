@@ -352,7 +352,7 @@ pub struct Rules {
     pub metadata_validation: MetadataValidation,
     /// Whether field managers own `spec`. They do not in a CertificateSigningRequest.
     pub managed_spec: bool,
-    /// The fields of `metadata` or `status` that no field manager owns through `/status`.
+    /// The fields of `metadata`, and those that start with `status.`, that no field manager owns through `/status`.
     pub status_resets: &'static [&'static str],
     /// Whether PUT to a name that does not exist creates the object.
     pub allow_create_on_update: bool,

@@ -97,10 +97,17 @@ pub fn store_error(error: StoreError) -> ApiError {
             tracing::warn!(%error, "the store is unavailable");
             ApiError::new(Reason::Unknown, error.to_string()).with_code(500)
         }
-        StoreError::BadTransaction(_) => ApiError::new(Reason::Unknown, error.to_string()).with_code(500),
+        StoreError::BadTransaction(message) => ApiError::new(Reason::Unknown, message).with_code(500),
         other => {
             tracing::error!(error = %other, "the store failed");
             ApiError::internal(format_args!("the store failed: {other}"))
         }
     }
+}
+
+/// Whether etcd has refused a write for its size. `managedFields` can double that of a valid object, such as a
+/// ConfigMap with many keys. Upstream then drops them, unless the request is an apply.
+pub fn is_too_large(error: &ApiError) -> bool {
+    let starts = ["etcdserver: request is too large", "grpc: received message larger than max"];
+    error.code() == 500 && starts.iter().any(|start| error.message().starts_with(start))
 }

@@ -57,7 +57,7 @@ static TEXTS: [Format; 28] = [
     format("k8s-long-name", |text| names::is_dns1123_subdomain(text).is_empty()),
 ];
 
-/// Numeric formats only affect the message about a value of the wrong type.
+/// The formats of numbers, whose ranges `validate` checks.
 static NUMBERS: [(&str, Format); 4] = [
     ("integer", format("int32", |_| true)),
     ("integer", format("int64", |_| true)),

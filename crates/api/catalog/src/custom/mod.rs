@@ -174,6 +174,7 @@ fn reverse_domain(group: &str) -> String {
 fn rules(has_status_subresource: bool) -> Rules {
     let common = Rules {
         prepare_status: keep_all_but_status,
+        status_resets: crate::storage_options::OWNABLE_METADATA,
         warnings: &crate::warnings::CUSTOM_RESOURCE,
         allow_unconditional_update: false,
         ..Rules::default()

@@ -11,6 +11,7 @@ use serde_json::{Map, Value};
 use small_code::CollectBTree;
 
 use super::check::{List, ValueValidations};
+use super::structure::OBJECT_META;
 
 /// The indices of duplicate items, once per value.
 pub(super) fn duplicates<'a>(items: impl Iterator<Item = &'a Value>) -> impl Iterator<Item = usize> {
@@ -87,6 +88,7 @@ pub(super) fn validate_embedded(
         Value::Object(fields) => {
             if check.embedded {
                 validate_type_meta(fields, path, errors);
+                validate_metadata_types(&value["metadata"], &path.child("metadata"), errors);
                 validate_embedded_meta(value, path, errors);
             }
             for (name, value) in fields {
@@ -104,6 +106,17 @@ pub(super) fn validate_embedded(
             }
         }
         _ => {}
+    }
+}
+
+/// A typed client could not decode the list that has this object.
+fn validate_metadata_types(metadata: &Value, path: &Path<'_>, errors: &mut Errors) {
+    let arena = crate::schemas::arena();
+    let schema = arena.view(arena.definition(OBJECT_META).expect("a built-in definition"));
+    if !metadata.is_null()
+        && let Some(error) = api_machinery::unmarshal::first_error(metadata, schema)
+    {
+        errors.invalid(path, metadata.clone(), error);
     }
 }
 

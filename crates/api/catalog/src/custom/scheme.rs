@@ -67,7 +67,7 @@ impl VersionSchema {
         if let Some(paths) = &self.scale {
             objects::validate_scale(paths, new, errors);
         }
-        objects::validate_embedded(check, new, &root, errors);
+        errors.extend(new_embedded_errors(check, new, old));
         let mut duplicates = Errors::new();
         objects::validate_list_uniqueness(check, new, &root, &mut duplicates);
         if !duplicates.is_empty() {
@@ -96,6 +96,24 @@ impl VersionSchema {
         errors.extend(findings.errors.into_vec());
         findings.warnings
     }
+}
+
+/// The errors of embedded resources, without those that the stored object has too: earlier releases checked less.
+fn new_embedded_errors(check: &ValueValidations, new: &Value, old: Option<&Value>) -> Vec<FieldError> {
+    let errors_of = |object: &Value| {
+        let mut errors = Errors::new();
+        objects::validate_embedded(check, object, &Path::root(), &mut errors);
+        errors.into_vec()
+    };
+
+    let mut errors = errors_of(new);
+    if let Some(old) = old
+        && !errors.is_empty()
+    {
+        let stored = errors_of(old);
+        errors.retain(|error| error.is_omission() || !stored.contains(error));
+    }
+    errors
 }
 
 /// The errors that prevent the evaluation of CEL rules.

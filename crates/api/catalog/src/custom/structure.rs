@@ -37,7 +37,9 @@ struct ArenaBuilder<'b> {
 impl ArenaBuilder<'_> {
     fn add(&mut self, schema: &Value, depth: usize) -> NodeId {
         let node = self.read(schema, false, depth);
-        self.arena.add(node)
+        let id = self.arena.add(node);
+        self.set_default(id, schema);
+        id
     }
 
     fn read(&mut self, schema: &Value, root: bool, depth: usize) -> Node {
@@ -52,9 +54,6 @@ impl ArenaBuilder<'_> {
             Some("date-time") => Format::DateTime,
             _ => Format::None,
         };
-        if !schema["default"].is_null() {
-            node.extra_mut().default = Some(schema["default"].clone());
-        }
         match schema["x-kubernetes-list-type"].as_str() {
             Some("set") => node.extra_mut().list_type = ListType::Set,
             Some("map") => {
@@ -114,10 +113,40 @@ impl ArenaBuilder<'_> {
             let text = self.arena.add(Node::of(Kind::String));
             let metadata = self.metadata();
             for (name, node) in [("apiVersion", text), ("kind", text), ("metadata", metadata)] {
+                let node = if root { node } else { self.with_defaults(node, &schema["properties"][name]) };
                 fields.push(Field { name: name.to_owned(), node, required: is_required(name) });
             }
         }
         Kind::Object(fields)
+    }
+
+    /// A built-in part of an embedded resource, with the defaults that `schema` gives it and its fields.
+    fn with_defaults(&mut self, built_in: NodeId, schema: &Value) -> NodeId {
+        let mut node =
+            Node { kind: self.arena.view(built_in).kind().clone(), ..self.arena.node(built_in).clone() };
+        if let Kind::Object(fields) = &mut node.kind
+            && schema["properties"].is_object()
+        {
+            for field in fields {
+                field.node = self.with_defaults(field.node, &schema["properties"][&field.name]);
+            }
+        }
+        if schema["default"].is_null() && node.kind == *self.arena.view(built_in).kind() {
+            return built_in;
+        }
+
+        let id = self.arena.add(node);
+        self.set_default(id, schema);
+        id
+    }
+
+    /// The metadata of an embedded resource is the one place where a default may have unknown fields.
+    fn set_default(&mut self, id: NodeId, schema: &Value) {
+        let mut default = schema["default"].clone();
+        if !default.is_null() {
+            drop(api_machinery::structural::prune(&mut default, self.arena.view(id)));
+            self.arena.node_mut(id).extra_mut().default = Some(default);
+        }
     }
 
     /// The schema of metadata, copied once.

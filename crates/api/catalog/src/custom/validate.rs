@@ -28,6 +28,8 @@ pub(super) fn validate_value(
 /// Errors after so many, or after one with a longer path, are only counted.
 const MAX_ERRORS: usize = 1000;
 const MAX_PATH_BYTES: usize = 4096;
+/// A floating-point number counts as an integer only up to here, since it skips integers beyond.
+const MAX_EXACT_INTEGER: f64 = ((1u64 << 53) - 1) as f64;
 
 /// How well a value matches a schema. If it satisfies no alternative, the errors of the best match are reported.
 type MatchScore = u64;
@@ -56,7 +58,10 @@ impl Validator<'_> {
             }
             score += match value {
                 Value::String(text) => self.validate_string(rare, text, path),
-                Value::Number(number) => self.validate_number(rare, number, path),
+                Value::Number(number) => {
+                    self.validate_number_format(check, number, path);
+                    self.validate_number(rare, number, path)
+                }
                 Value::Array(items) => self.validate_items(check, items, old, path),
                 _ => 0,
             };
@@ -66,7 +71,7 @@ impl Validator<'_> {
             }
         }
         // Ratcheting: an unchanged value passes, with everything below it.
-        if self.errors.len() > start && old == Some(value) {
+        if self.errors.len() > start && old.is_some_and(|old| is_unchanged(check, value, old)) {
             self.errors.truncate(start);
         }
         score
@@ -103,7 +108,8 @@ impl Validator<'_> {
             Value::Array(_) => ("array", ""),
             Value::Object(_) => ("object", ""),
         };
-        let whole = value.as_f64().is_some_and(|number| number.fract() == 0.0);
+        let whole =
+            value.as_f64().is_some_and(|number| number.fract() == 0.0 && number.abs() <= MAX_EXACT_INTEGER);
         let as_integer = name == "number" && whole && check.types.has("integer");
         if check.types.has(name) || as_integer || (name == "integer" && check.types.has("number")) {
             return 1;
@@ -263,6 +269,25 @@ impl Validator<'_> {
         1
     }
 
+    /// A typed Go client cannot decode a list in which one number overflows its field.
+    fn validate_number_format(&mut self, check: &ValueValidations, number: &Number, path: &Path<'_>) {
+        let Some(format) = check.format() else { return };
+
+        let number = number.as_f64().unwrap_or_default();
+        let fits = match format.name {
+            "int32" => (f64::from(i32::MIN)..=f64::from(i32::MAX)).contains(&number),
+            "float" => (number as f32).is_finite(),
+            _ => true,
+        };
+        if !fits {
+            let types = check.types.names();
+            self.push_without_path(format!(
+                "Checked value must be of type {types} with format {} in {path}",
+                format.name
+            ));
+        }
+    }
+
     fn validate_number(
         &mut self,
         rare: Option<&RareValidations>,
@@ -367,6 +392,29 @@ impl Validator<'_> {
             }
         }
         score
+    }
+}
+
+/// Whether two values are equal apart from the order of their `map` lists, like upstream's `CachedDeepEqual`.
+fn is_unchanged(check: &ValueValidations, new: &Value, old: &Value) -> bool {
+    let is_same = |check: Option<&ValueValidations>, new: &Value, old: Option<&Value>| match (check, old) {
+        (Some(check), Some(old)) => is_unchanged(check, new, old),
+        (_, old) => old == Some(new),
+    };
+
+    match (new, old, check.list()) {
+        (Value::Object(fields), Value::Object(old_fields), _) => {
+            fields.len() == old_fields.len()
+                && fields
+                    .iter()
+                    .all(|(name, value)| is_same(check.property(name), value, old_fields.get(name)))
+        }
+        (Value::Array(items), Value::Array(old_items), List::Map(keys)) if items != old_items => {
+            let by_key = OldItems::new(keys, Some(old), items.len());
+            items.len() == old_items.len()
+                && items.iter().all(|item| is_same(check.items.as_deref(), item, by_key.old_value_of(item)))
+        }
+        _ => new == old,
     }
 }
 

@@ -69,7 +69,7 @@ fn unchanged_values_ratchet() {
         [
             "spec.atomic[0]: Invalid value: 1: spec.atomic[0] in body should be greater than or equal to 5",
             "spec.list[1].v: Invalid value: 3: spec.list[1].v in body should be greater than or equal to 5",
-            r#"spec: Invalid value: "object": failed rule: !has(self.a) || self.a != 'no'"#,
+            r#"spec: Invalid value: failed rule: !has(self.a) || self.a != 'no'"#,
         ]
     );
 }
@@ -79,10 +79,7 @@ fn blocking_errors_skip_cel_rules() {
     let resource =
         resource(json!({"type": "object", "required": ["a"], "properties": {"a": {"type": "integer"}},
         "x-kubernetes-validations": [{"rule": "self.a > 1", "message": "too small"}]}));
-    assert_eq!(
-        said(&resource, &json!({"spec": {"a": 1}}), None),
-        [r#"spec: Invalid value: "object": too small"#]
-    );
+    assert_eq!(said(&resource, &json!({"spec": {"a": 1}}), None), [r#"spec: Invalid value: too small"#]);
     assert_eq!(
         said(&resource, &json!({"spec": {}}), None),
         [
@@ -117,4 +114,44 @@ fn scale_paths_are_validated() {
             ".status.selector: Invalid value: \"\": .status.selector accessor error: 1 is of the type int64, expected string",
         ]
     );
+}
+
+#[test]
+fn numbers_must_fit_their_format_unless_they_are_stored() {
+    let cases = [
+        ("integer", "int32", json!(i32::MAX), json!(1_i64 << 31)),
+        ("integer", "int32", json!(i32::MIN), json!(-3e9)),
+        ("integer", "int64", json!(i64::MAX), json!(u64::MAX)),
+        ("integer", "", json!(1e15), json!(1e19)),
+        ("number", "float", json!(3e38), json!(-1e60)),
+    ];
+    for (ty, format, fitting, overflowing) in cases {
+        let resource = resource(json!({"type": ty, "format": format}));
+        assert_eq!(said(&resource, &json!({"spec": fitting}), None), [""; 0]);
+
+        let object = json!({"spec": overflowing});
+        assert!(said(&resource, &object, None).concat().contains("must be of type"), "{object}");
+        assert_eq!(said(&resource, &object, Some(&object)), [""; 0]);
+    }
+}
+
+#[test]
+fn a_map_list_in_another_order_is_unchanged() {
+    let resource = resource(json!({
+        "type": "array", "maxItems": 1, "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["k"],
+        "items": {"type": "object", "properties": {"k": {"type": "integer"}}},
+    }));
+    let old = json!({"spec": [{"k": 1}, {"k": 2}]});
+
+    assert_eq!(said(&resource, &json!({"spec": [{"k": 2}, {"k": 1}]}), Some(&old)), [""; 0]);
+    assert_eq!(said(&resource, &json!({"spec": [{"k": 2}, {"k": 3}]}), Some(&old)).len(), 1);
+}
+
+#[test]
+fn embedded_metadata_must_have_its_types_unless_it_is_stored() {
+    let resource = resource(json!({"type": "object", "x-kubernetes-embedded-resource": true}));
+    let object = json!({"spec": {"apiVersion": "v1", "kind": "Pod", "metadata": {"namespace": 42}}});
+
+    assert!(said(&resource, &object, None).concat().contains("cannot unmarshal number"));
+    assert_eq!(said(&resource, &object, Some(&object)), [""; 0]);
 }

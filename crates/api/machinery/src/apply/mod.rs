@@ -60,7 +60,7 @@ pub enum OwnableFields {
     ButStatus,
     /// `status` and metadata.
     Status,
-    /// `status` and metadata, except for these of their fields.
+    /// `status` and metadata, except for these fields of the metadata, and those of the status that start with `status.`.
     StatusExcept(&'static [&'static str]),
     /// Only metadata.
     Metadata,
@@ -82,6 +82,11 @@ impl OwnableFields {
 
     fn resets(self, field: &str) -> bool {
         matches!(self, OwnableFields::StatusExcept(reset) if reset.contains(&field))
+    }
+
+    fn resets_status(self, field: &str) -> bool {
+        let OwnableFields::StatusExcept(reset) = self else { return false };
+        reset.iter().any(|name| name.strip_prefix("status.") == Some(field))
     }
 }
 
@@ -371,9 +376,9 @@ fn strip_unownable_fields(set: &mut FieldSet<'_>, part: OwnableFields) {
                 !inner.is_empty()
             }
             "status" if matches!(part, OwnableFields::StatusExcept(_)) => {
-                inner
-                    .children
-                    .retain(|(element, _)| !matches!(element, PathElement::Field(name) if part.resets(name)));
+                inner.children.retain(
+                    |(element, _)| !matches!(element, PathElement::Field(name) if part.resets_status(name)),
+                );
                 !inner.is_empty()
             }
             name => part.includes(name),

@@ -120,6 +120,11 @@ impl ResourceCall {
         ApiError::not_found(group, plural, &self.info.name)
     }
 
+    /// Whether an error says that the requested object is missing, and not another one such as its namespace.
+    pub fn is_not_found(&self, error: &ApiError) -> bool {
+        error.code() == 404 && error.message() == self.not_found().message()
+    }
+
     /// The objects that a list, watch or collection delete selects.
     pub fn selection(&self) -> Result<Selection, ApiError> {
         let RequestInfo { name, label_selector, field_selector, .. } = &self.info;

@@ -11,7 +11,7 @@ use api_machinery::structural::FieldValidation;
 use api_machinery::{decode as format, meta};
 use serde_json::Value;
 
-use super::context::{MAX_ATTEMPTS, Registry, read_from_store};
+use super::context::{MAX_ATTEMPTS, Registry};
 use super::create::DesiredObject;
 use super::field_manager::FieldManager;
 use super::reply::Reply;
@@ -40,11 +40,7 @@ pub async fn apply(
         let changed =
             apply_to_existing(registry, call, &lens, &field_manager, &applied, &options, warnings).await;
         match changed {
-            // A 404 may be about something else, such as the namespace, so the store has to confirm it.
-            Err(error)
-                if error.code() == 404
-                    && lens == Lens::Main
-                    && read_from_store(&registry.backend, call).await?.is_none() => {}
+            Err(error) if lens == Lens::Main && call.is_not_found(&error) => {}
             changed => return changed,
         }
 

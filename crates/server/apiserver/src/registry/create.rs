@@ -314,6 +314,8 @@ async fn create_named(
     let key = storage_keys::key(&call.namespace, &name);
     let store_key = call.prefix() + &key;
     let earlier_warnings = warnings.len();
+    let no_managers = Tracked::default();
+    let mut managed_fields = managed_fields;
     for _ in 0..MAX_ATTEMPTS {
         // Admission runs again, and would repeat its warnings.
         warnings.truncate(earlier_warnings);
@@ -348,23 +350,38 @@ async fn create_named(
         registry.sections.add(&call.stored, &bytes, || has_warnings);
         let txn = storage::create_txn(&store_key, bytes.clone());
         let commit = |txn| charge.commit(&registry.backend, txn);
-        if let Committed::Done(revision) = allocations.commit(&registry.allocator, txn, commit).await? {
-            changes::record(registry, call, &store_key, revision, None, Some(&bytes));
-            return Ok(Some(CachedObject::new(&key, bytes, revision)));
+        let may_drop_managers = call.info.verb != "patch" && !managed_fields.json.is_empty();
+        match allocations.commit(&registry.allocator, txn, commit).await {
+            Ok(Committed::Done(revision)) => {
+                changes::record(registry, call, &store_key, revision, None, Some(&bytes));
+                return Ok(Some(CachedObject::new(&key, bytes, revision)));
+            }
+            Ok(_) => {}
+            Err(error) if may_drop_managers && storage::is_too_large(&error) => managed_fields = &no_managers,
+            Err(error) => return Err(error),
         }
 
         if is_taken(registry, call, &store_key, &name).await? {
             return Ok(None);
         }
-        // An allocation was taken, or the object with this name is gone again.
+        // An allocation was taken, the object with this name is gone again, or this one was too large.
         object = match &before_allocation {
             Some(before_allocation) => before_allocation.clone(),
-            None => Arc::unwrap_or_clone(
-                registry.converter.decode_as_requested(call, &CachedObject::new(&key, bytes, 0)).await?,
-            ),
+            None => decode_for_retry(registry, call, &CachedObject::new(&key, bytes, 0)).await?,
         };
     }
 
     let (group, plural) = call.group_and_plural();
     Err(ApiError::server_timeout(group, plural, "create", 1))
+}
+
+/// The object of a failed commit as it was before it was encoded.
+async fn decode_for_retry(
+    registry: &Registry,
+    call: &ResourceCall,
+    encoded: &CachedObject,
+) -> Result<Value, ApiError> {
+    let mut object = Arc::unwrap_or_clone(registry.converter.decode_as_requested(call, encoded).await?);
+    meta::metadata_mut(&mut object).remove("managedFields");
+    Ok(object)
 }

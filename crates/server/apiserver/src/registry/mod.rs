@@ -11,6 +11,7 @@ mod create;
 mod delete;
 mod delete_collection;
 mod delete_options;
+mod equality;
 mod eviction;
 mod field_manager;
 mod intake;

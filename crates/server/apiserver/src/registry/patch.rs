@@ -258,6 +258,14 @@ impl ParsedPatch {
             },
         };
 
+        // Upstream converts the result of a strategic patch without its JSON decoder, so it has another message.
+        let is_string_for_map =
+            detail.starts_with("json: cannot unmarshal string ") && detail.contains(" of type map[");
+        let detail = match self.patch {
+            Patch::Strategic(_) if is_string_for_map => format!("cannot restore map from string: {detail}"),
+            _ => detail,
+        };
+
         let mut errors = Errors::new();
         errors.invalid(&Path::new("patch"), quoted_value, detail);
         ApiError::invalid("", "", "", errors)

@@ -3,12 +3,12 @@
 use api_machinery::empty_fields::EmptyFields;
 use api_machinery::meta;
 use api_machinery::outline::{Outline, Section};
-use api_machinery::status::ApiError;
+use api_machinery::status::{ApiError, Reason};
 use api_machinery::structural::FieldValidation;
 use bytes::Bytes;
 use serde_json::Value;
 
-use super::context::Registry;
+use super::context::{MAX_ATTEMPTS, Registry};
 use super::create::DesiredObject;
 use super::field_manager::FieldManager;
 use super::reply::Reply;
@@ -49,20 +49,30 @@ pub async fn replace(
         admit: true,
         field_manager: &field_manager,
     };
+
     let earlier_warnings = warnings.len();
-    match change.edit(registry, warnings, &replacement).await {
-        Err(error) if error.code() == 404 && error.message() == call.not_found().message() => {
-            // An error in the body comes first.
-            warnings.truncate(earlier_warnings);
-            let (object, empty) = replacement.decode(None, None, warnings)?;
-            if lens != Lens::Main || !call.stored.rules.allow_create_on_update {
-                return Err(error);
-            }
-            let desired = DesiredObject::new(object, empty);
-            Box::pin(create_instead(registry, call, desired, &options, warnings)).await
+    for _ in 0..MAX_ATTEMPTS {
+        match change.edit(registry, warnings, &replacement).await {
+            Err(error) if call.is_not_found(&error) => warnings.truncate(earlier_warnings),
+            changed => return reply(registry, call, &lens, changed?.into_object()).await,
         }
-        changed => reply(registry, call, &lens, changed?.into_object()).await,
+
+        // An error in the body comes first.
+        let (object, empty) = replacement.decode(None, None, warnings)?;
+        if lens != Lens::Main || !call.stored.rules.allow_create_on_update {
+            return Err(call.not_found());
+        }
+
+        let desired = DesiredObject::new(object, empty);
+        match Box::pin(create_instead(registry, call, desired, &options, warnings)).await {
+            // Created concurrently.
+            Err(error) if error.reason() == Reason::AlreadyExists => warnings.truncate(earlier_warnings),
+            created => return created,
+        }
     }
+
+    let (group, plural) = call.group_and_plural();
+    Err(ApiError::stale(group, plural, &call.info.name))
 }
 
 impl Replacement<'_> {

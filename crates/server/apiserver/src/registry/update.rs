@@ -9,8 +9,8 @@ use std::sync::Arc;
 use api_catalog::empty_fields;
 use api_machinery::apply::Tracked;
 use api_machinery::empty_fields::EmptyFields;
+use api_machinery::field::{Errors, Path};
 use api_machinery::outline::{Outline, Section};
-use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
 use api_machinery::{meta, normalize};
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use serde_json::Value;
 
 use super::context::{MAX_ATTEMPTS, Registry, has_resource_version};
 use super::create::{self, DesiredObject};
+use super::equality::{is_same, is_stored_as, spec_changed};
 use super::field_manager::FieldManager;
 use super::owner_references::{self, Stage};
 use super::quota::{self, Charge};
@@ -76,6 +77,8 @@ struct AttemptBase<'a> {
     built_in_only: bool,
     /// The number of warnings before the attempt.
     warnings: usize,
+    /// Whether the object was too large for the store with its `managedFields`.
+    drops_managers: bool,
 }
 
 impl AttemptBase<'_> {
@@ -213,8 +216,13 @@ impl Update<'_> {
         for _ in 0..MAX_ATTEMPTS {
             let stored = states.read().await?;
             let outline = if built_in_only { self.outline(registry, &stored, edit).await } else { None };
-            let mut base =
-                AttemptBase { stored: &stored, outline, built_in_only, warnings: earlier_warnings };
+            let mut base = AttemptBase {
+                stored: &stored,
+                outline,
+                built_in_only,
+                warnings: earlier_warnings,
+                drops_managers: false,
+            };
 
             let outcome = loop {
                 warnings.truncate(earlier_warnings);
@@ -225,6 +233,10 @@ impl Update<'_> {
                     // The error may be about a withheld part, or must be worded for the whole object.
                     Err(error) if base.outline.is_some() && matches!(error.code(), 400 | 422) => {
                         base.outline = None
+                    }
+                    Err(error) if !base.drops_managers && storage::is_too_large(&error) => {
+                        base.drops_managers = true;
+                        base.outline = None;
                     }
                     Err(error) => break Some(Err(error)),
                 }
@@ -294,6 +306,10 @@ impl Update<'_> {
         empty: &EmptyFields,
         old: &Value,
     ) -> Option<Tracked> {
+        if base.drops_managers {
+            return Some(Tracked { json: String::new(), changed: true });
+        }
+
         let compared = empty_fields::for_field_manager(&self.call.stored, empty, new);
         let new = &*compared;
 
@@ -380,21 +396,31 @@ impl Update<'_> {
         self.admit_and_commit(registry, warnings, base, OldAndNew { old, new, empty, managed_fields }).await
     }
 
-    /// Another UID than the stored is a conflict, if the client names one.
+    /// Refuses another UID than the stored one, if the client names one.
     fn check_uid(&self, new: &Value, old: &Value) -> Result<(), ApiError> {
         let call = self.call;
         let (group, plural) = call.group_and_plural();
         let uid = meta::uid(new);
-        if !uid.is_empty() && uid != meta::uid(old) {
-            let why = format!(
-                "StorageError: invalid object, Code: 4, Key: {}, ResourceVersion: 0, AdditionalErrorMsg: \
-                 Precondition failed: UID in precondition: {uid}, UID in object meta: {}",
-                call.store_key(),
-                meta::uid(old)
-            );
-            return Err(ApiError::conflict(group, plural, &call.info.name, why));
+        if uid.is_empty() || uid == meta::uid(old) {
+            return Ok(());
         }
-        Ok(())
+
+        // Upstream takes only the UID of a PUT as a precondition. That of a patch fails validation, which is how its
+        // controllers recognize an object that was replaced.
+        if call.info.verb == "patch" && !matches!(self.lens, Lens::Scale(_)) {
+            self.check_revision(new, old)?;
+            let mut errors = Errors::new();
+            errors.invalid(&Path::new("metadata").child("uid"), uid, "field is immutable");
+            return Err(ApiError::invalid(group, &call.resource.kind, &call.info.name, errors));
+        }
+
+        let why = format!(
+            "StorageError: invalid object, Code: 4, Key: {}, ResourceVersion: 0, AdditionalErrorMsg: \
+             Precondition failed: UID in precondition: {uid}, UID in object meta: {}",
+            call.store_key(),
+            meta::uid(old)
+        );
+        Err(ApiError::conflict(group, plural, &call.info.name, why))
     }
 
     /// Another revision than the stored is a conflict, if the client names one.
@@ -403,8 +429,8 @@ impl Update<'_> {
         let (group, plural) = call.group_and_plural();
         if !has_resource_version(new) {
             if *self.lens == Lens::Main && !call.stored.rules.allow_unconditional_update {
-                let mut errors = api_machinery::field::Errors::new();
-                let path = api_machinery::field::Path::new("metadata");
+                let mut errors = Errors::new();
+                let path = Path::new("metadata");
                 errors.invalid(&path.child("resourceVersion"), 0, "must be specified for an update");
                 return Err(ApiError::invalid(group, &call.resource.kind, &call.info.name, errors));
             }
@@ -423,8 +449,20 @@ impl Update<'_> {
         create::set_namespace_from_path(resource, &self.call.namespace, new)?;
         keep_metadata(new, old);
         self.lens.prepare(resource, new, old);
-        decode::apply_defaults(resource, new);
+        self.apply_defaults(new, old);
         Ok(())
+    }
+
+    fn apply_defaults(&self, new: &mut Value, old: &Value) {
+        let resource = &*self.call.stored;
+        decode::apply_defaults(resource, new);
+
+        // The request's version may have defaults that the storage version lacks. A write to the status must not add
+        // them to the spec.
+        let has_versions = self.call.custom.as_ref().is_some_and(|crd| crd.definition.versions.len() > 1);
+        if has_versions && *self.lens == Lens::Status {
+            self.lens.prepare(resource, new, old);
+        }
     }
 
     /// Increments the generation if the spec has changed. This follows mutating admission, which may undo a change.
@@ -485,13 +523,13 @@ impl Update<'_> {
                 warnings.extend(owner_references::deduplicate(new, Stage::Admission));
                 self.check_revision(new, old)?;
                 self.prepare_for_update(new, old)?;
-                // The strategy of a subresource may have copied them from the old object.
-                meta::metadata_mut(new).remove("managedFields");
             }
             // In an update of a kind with a section, the built-in plugins change nothing else.
             if !base.withholds_section() {
-                decode::apply_defaults(resource, new);
+                self.apply_defaults(new, old);
             }
+            // The strategy of a subresource may have copied them from the old object.
+            meta::metadata_mut(new).remove("managedFields");
         }
 
         self.update_generation(new, old, empty);
@@ -575,8 +613,9 @@ impl Update<'_> {
 
         // An update that changes nothing is not written, so that it wakes no watcher. But an object in another storage
         // version is rewritten, which is how storage migration works.
-        let is_in_storage_version = call.custom.is_none() || bytes == stored.bytes();
-        let is_unchanged = !managed_fields.changed && is_same(&new, old) && is_in_storage_version;
+        let is_unchanged = !managed_fields.changed
+            && is_same(&new, old)
+            && (call.custom.is_none() || is_stored_as(stored, &bytes));
         // So is one that is encrypted with an old key.
         if is_unchanged && !registry.backend.store.is_stale(&store_key).await.map_err(storage::store_error)? {
             return Ok(Attempt::Done(Updated::Stored(stored.at_revision(stored.revision))));
@@ -639,64 +678,5 @@ fn keep_metadata(new: &mut Value, old: &Value) {
             Some(value) => metadata.insert(field.to_owned(), value.clone()),
             None => metadata.remove(field),
         };
-    }
-}
-
-/// Whether two objects are equal apart from `managedFields`.
-fn is_same(new: &Value, old: &Value) -> bool {
-    let rest = |object| {
-        let fields = Value::as_object(object).into_iter().flatten();
-        fields.filter(|(key, _)| *key != "metadata")
-    };
-    let metadata = |object| {
-        let fields = meta::metadata(object).into_iter().flatten();
-        fields.filter(|(key, _)| *key != "managedFields")
-    };
-    rest(new).eq(rest(old)) && metadata(new).eq(metadata(old))
-}
-
-/// Whether anything but metadata and status differs. The status counts for a CRD without a status subresource.
-fn spec_changed(resource: &Resource, new: &Value, old: &Value) -> bool {
-    let (Some(new), Some(old)) = (new.as_object(), old.as_object()) else { return new != old };
-    let status_counts = resource.defined.is_some() && !resource.subresources.status;
-    let relevant = |key: &str| match key {
-        "metadata" | "apiVersion" | "kind" => false,
-        key => key != "status" || status_counts,
-    };
-    let differs = |key: &String| match (new.get(key), old.get(key)) {
-        (Some(new), Some(old)) if new == old => false,
-        (Some(new), Some(old)) => !normalize::is_equivalent(new, old, resource.schema.view().field(key)),
-        _ => true,
-    };
-
-    let removed = old.keys().filter(|key| !new.contains_key(*key));
-    new.keys().chain(removed).any(|key| relevant(key) && differs(key))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn status_that_is_not_set_apart_counts() {
-        let definition = |subresources: Value| {
-            json!({"spec": {"group": "example.com", "names": {"kind": "Widget", "plural": "widgets"}, "versions": [
-                {"name": "v1", "served": true, "storage": true, "subresources": subresources}]}})
-        };
-        let old = json!({"metadata": {"name": "a"}, "spec": {"x": 1}, "status": {"s": 1}});
-        for (subresources, status_counts) in [(json!({}), true), (json!({"status": {}}), false)] {
-            let defined =
-                api_catalog::custom::define(&definition(subresources)).expect("has the form of a definition");
-            let changed = |field: &str| {
-                let mut new = old.clone();
-                new[field] = json!({"other": 1});
-                spec_changed(&defined.storage().resource, &new, &old)
-            };
-            assert_eq!(
-                (changed("metadata"), changed("spec"), changed("status")),
-                (false, true, status_counts)
-            );
-        }
     }
 }

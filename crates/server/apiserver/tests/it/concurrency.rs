@@ -110,3 +110,22 @@ async fn one_of_concurrent_creates_wins() {
         15
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn of_concurrent_writes_to_a_new_name_one_creates_and_the_others_update() {
+    let fixture = Arc::new(Fixture::new().await);
+    let writes = [("PATCH", "application/apply-patch+yaml"), ("PUT", "application/json")];
+
+    for (round, (method, media)) in writes.into_iter().cycle().take(100).enumerate() {
+        let mut codes = run_in_parallel(&fixture, 6, |fixture, _| async move {
+            let path = format!("/api/v1/namespaces/default/endpoints/e{round}?fieldManager=test");
+            let body =
+                json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": {"name": format!("e{round}")}});
+            fixture.send_as(method, &path, media, body.to_string()).await.0
+        })
+        .await;
+
+        codes.retain(|code| *code != 200);
+        assert_eq!(codes, [201], "{method}");
+    }
+}

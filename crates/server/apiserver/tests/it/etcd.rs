@@ -288,3 +288,19 @@ async fn unreadable_values_block_neither_other_objects_nor_a_start() {
         running.must("GET", &path, None).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_object_that_fits_only_without_its_managers_loses_them() {
+    let etcd = Etcd::start(1).await;
+    let server = Replica::new(&etcd, 1, Config::default()).await;
+    let data: Value = (0..4000).map(|number| (format!("{number:0>220}"), "")).collect();
+    server.must("POST", MAPS, Some(&map("updated"))).await;
+
+    for (method, path, name) in
+        [("POST", MAPS.to_owned(), "created"), ("PUT", format!("{MAPS}/updated"), "updated")]
+    {
+        let written =
+            server.must(method, &path, Some(&json!({"metadata": {"name": name}, "data": data}))).await;
+        assert!(written["data"] == data && written["metadata"].get("managedFields").is_none(), "{method}");
+    }
+}

@@ -18,6 +18,8 @@ CHOSEN_BY_SERVER = [
         (r"kube-api-access-[a-z0-9]{5}", "kube-api-access-SUFFIX"),
         (r"\b3[0-2]\d{3}\b", "30000"),
         (r"X509SHA256=\w+", "CREDENTIAL"),
+        # After 1.34, the error of a failed CEL rule no longer has the type in place of the value.
+        (r'(Invalid|Duplicate) value: "object"(?!: \S+ in body)', r"\1 value"),
     ]
 ]
 # Messages that upstream reworded after the stock server's version, as they were then.

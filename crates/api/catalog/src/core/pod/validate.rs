@@ -189,7 +189,7 @@ fn search_domain_errors(name: &str) -> Vec<String> {
     };
     let mut messages = Vec::new();
     if name.len() > 253 {
-        messages.push("must be no more than 253 bytes".to_owned());
+        messages.push("must be no more than 253 characters".to_owned());
     }
     if !name.split('.').all(is_label) {
         messages.push(format!("a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '_', '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '{LABEL_FORMAT}(\\.{LABEL_FORMAT})*')"));

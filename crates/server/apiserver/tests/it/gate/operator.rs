@@ -221,7 +221,7 @@ async fn an_operator_on_kube_rs_converges() {
     tokio::time::timeout(WAIT_TIMEOUT, drawn).await.expect("its status says so");
 
     for (patch, why) in [
-        (json!({"note": "second"}), "note: Invalid value: \"string\": a note stays"),
+        (json!({"note": "second"}), "note: Invalid value: \"second\": a note stays"),
         (json!({"diameter": -2}), "nothing is left of the first"),
     ] {
         let reported = refused(&v2, "io", patch).await;

@@ -77,7 +77,7 @@ fn values(cluster: &Cluster) {
     assert!(cluster.kubectl("get boats --field-selector spec.colour=red").contains("ida"));
     assert!(!cluster.kubectl("get boats --field-selector spec.colour=green").contains("ida"));
     for (spec, words) in [
-        ("{oars: 3}", "spec: Invalid value: \"object\": oars come in pairs"),
+        ("{oars: 3}", "spec: Invalid value: oars come in pairs"),
         (
             "{oars: -2}",
             "spec.oars: Invalid value: -2: spec.oars in body should be greater than or equal to 0",

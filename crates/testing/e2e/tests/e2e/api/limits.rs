@@ -73,13 +73,13 @@ fn a_pod_at_every_limit_runs_and_one_beyond_is_refused() {
     let name = long(253, 0);
     cluster.kubectl(&format!("create namespace {namespace}"));
     for (field, value, why) in [
-        ("/metadata/name", json!(long(254, 0)), "must be no more than 253 bytes"),
+        ("/metadata/name", json!(long(254, 0)), "must be no more than 253 characters"),
         ("/metadata/annotations", json!({"a": "a".repeat(ANNOTATIONS)}), "may not be more than 262144 bytes"),
         ("/metadata/labels", json!({"a": long(64, 0)}), "must be no more than 63 bytes"),
-        ("/spec/containers/0/name", json!(long(64, 0)), "must be no more than 63 bytes"),
-        ("/spec/containers/0/ports/0/name", json!(long(16, 0)), "must be no more than 15 bytes"),
+        ("/spec/containers/0/name", json!(long(64, 0)), "must be no more than 63 characters"),
+        ("/spec/containers/0/ports/0/name", json!(long(16, 0)), "must be no more than 15 characters"),
         ("/spec/containers/0/ports/0/containerPort", json!(65_536), "must be between 1 and 65535, inclusive"),
-        ("/spec/volumes/0/name", json!(long(64, 0)), "must be no more than 63 bytes"),
+        ("/spec/volumes/0/name", json!(long(64, 0)), "must be no more than 63 characters"),
         ("/spec/activeDeadlineSeconds", json!(1_i64 << 31), "must be between 1 and 2147483647, inclusive"),
         ("/spec/dnsConfig/nameservers", json!(vec!["192.0.2.1"; 4]), "must not have more than 3 nameservers"),
         ("/spec/dnsConfig/searches/0", json!(long(65, 0)), "must not have more than 2048 characters"),

@@ -121,7 +121,7 @@ fn rejects_invalid_posters(cluster: &Cluster) {
     refused(
         cluster,
         &create("lines: [A], print: {paper: A0, copies: 3}"),
-        "spec.print: Invalid value: \"object\": large paper is scarce",
+        "spec.print: Invalid value: large paper is scarce",
     );
     refused(cluster, &create("lines: [], print: {}"), "spec.lines in body should have at least 1 items");
     let same = "admission webhook \"compare.print.example.com\" denied the request: fair says that already";
@@ -129,7 +129,7 @@ fn rejects_invalid_posters(cluster: &Cluster) {
     let older = manifest(&[poster("v1", "other", "text: \"Fair\\non Sunday\", print: {}")]);
     refused(cluster, &format!("create {older}"), same);
     let grown = "patch poster fair --type=merge -p '{\"spec\":{\"print\":{\"paper\":\"A0\"}}}'";
-    refused(cluster, grown, "spec.print.paper: Invalid value: \"string\": paper does not grow");
+    refused(cluster, grown, "spec.print.paper: Invalid value: \"A0\": paper does not grow");
 }
 
 fn resumes_after_a_kill(cluster: &Cluster) {
@@ -138,7 +138,7 @@ fn resumes_after_a_kill(cluster: &Cluster) {
     let pod = cluster.kubectl("get pod -n operator -o name");
     let process = cluster.container_process(&format!("-n operator {}", pod.trim_start_matches("pod/")));
     cluster.kubectl(&format!("create {}", manifest(&posters)));
-    cluster.inside(&format!("kill -9 {process}"));
+    cluster.kill_process(&process);
     // The conversion webhook is down: stored objects can still be marked for deletion, and the operator's objects
     // changed.
     cluster.kubectl("delete posters.v1.print.example.com sale --wait=false");

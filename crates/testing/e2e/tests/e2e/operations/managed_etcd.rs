@@ -200,7 +200,7 @@ fn failed_joins_change_nothing(cluster: &Cluster, two: &Neighbour<'_>) {
         let curl =
             format!("curl -s --noproxy '*' --cacert {} {credentials} -d {{}}", cluster.authority().display());
         let response = cluster.inside(&format!("{curl} https://{NODE}:6443/v1-skiff/join/add-server"));
-        assert!(response.contains("\"code\":401"), "{response}");
+        assert!(response.contains("\"code\": 401"), "{response}");
     }
     let broken = format!("PATH={}:$PATH", broken_etcd(cluster).display());
     let error = join(&broken, &format!("--token {TOKEN} --node-name two"));

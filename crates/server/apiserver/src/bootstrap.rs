@@ -30,6 +30,8 @@ const RETRY_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
 const LOAD_BALANCER_NAMESPACE: &str = "skiff-load-balancers";
 /// Objects that are created concurrently, so that they share the store's commits.
 const MAX_CONCURRENT_WRITES: usize = 32;
+/// Each attempt has waited some seconds for the watch cache.
+const MAX_LAGGING_RETRIES: usize = 20;
 
 /// Writes the objects that must exist.
 #[derive(Clone)]
@@ -159,8 +161,16 @@ async fn ensure_all(bootstrap: &Bootstrap, objects: Vec<Value>) -> Result<(), St
 /// An unreadable object, a webhook or a policy can block a write, and removing it takes a running server. In that case the start
 /// goes on and the write is retried.
 async fn ensure_at_start(bootstrap: Bootstrap, desired: Value) -> Result<(), StartError> {
-    let result = ensure(&bootstrap, &desired).await;
+    let mut result = ensure(&bootstrap, &desired).await;
     let cache = &bootstrap.context.cache;
+
+    // On a slow machine, a write times out if it needs a watch cache that is still behind the store.
+    for _ in 0..MAX_LAGGING_RETRIES {
+        if !result.as_ref().is_err_and(|error| error.to_string().contains("Too large resource version")) {
+            break;
+        }
+        result = ensure(&bootstrap, &desired).await;
+    }
     if result.is_ok() || (cache.unreadable_count() == 0 && !has_dynamic_admission(cache)) {
         return result;
     }

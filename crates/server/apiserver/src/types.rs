@@ -261,6 +261,17 @@ impl InProcessUser {
     }
 }
 
+/// Where a request's identity comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sender {
+    /// A component of this process.
+    InProcess,
+    /// A client with the user's own credentials.
+    Remote,
+    /// A client that acts as another user.
+    Impersonator,
+}
+
 /// The decision of the authorizers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {

@@ -20,8 +20,16 @@ pub struct WebhookCall<'a> {
     pub object: Option<&'a Value>,
 }
 
+/// The webhook's Service has no ready pod.
+#[derive(Debug, thiserror::Error)]
+#[error("no endpoints available for service {service:?}")]
+pub struct NoEndpoints {
+    /// The Service's name.
+    pub service: String,
+}
+
 /// Responds in place of webhooks. The API server still matches requests and applies failure policies.
 pub trait WebhookStandIn: Send + Sync + std::fmt::Debug {
     /// Returns a JSON patch, no bytes to admit the object as it is, or why the call fails.
-    fn review(&self, call: &WebhookCall<'_>) -> Result<Vec<u8>, String>;
+    fn review(&self, call: &WebhookCall<'_>) -> Result<Vec<u8>, NoEndpoints>;
 }

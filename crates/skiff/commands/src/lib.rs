@@ -21,6 +21,7 @@ mod local_storage;
 mod logging;
 mod node_name;
 mod node_process;
+mod node_token;
 mod policy_enforcement;
 #[cfg(test)]
 mod quoted_commands;

@@ -34,7 +34,7 @@ use tokio_util::task::TaskTracker;
 use crate::flags::{AgentFlags, ServerFlags};
 use crate::tasks::{election_identity, run_in_server, supervise};
 use crate::why::Explainer;
-use crate::{control_plane_vip, load_balancers, local_storage, node_process};
+use crate::{control_plane_vip, load_balancers, local_storage, node_process, node_token};
 
 /// Runs until shutdown, or until a control plane component fails.
 pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<()> {
@@ -67,10 +67,11 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let pki = &certificates.pki;
     let tls = certificates.serving.subscribe();
     let loopback = server.client(apiserver::loopback::identity());
-    // Before serving, because scripts read the token as soon as the server is ready.
-    join::token_command::create_node_token(&loopback, &plan.data_dir, pki.signing_ca(), &plan.entropy)
-        .await?;
+    let context = BaseContext::new(&shutdown).context(loopback.clone());
+
     let mut components: JoinSet<Result<()>> = JoinSet::new();
+    let authority = pki.signing_ca().to_owned();
+    components.spawn_boxed(node_token::create(context.clone(), plan.data_dir.clone(), authority).await);
     let tls = move || tls.borrow().clone();
     let serving = apiserver::serve::listen_reloading(server.clone(), listener, tls, shutdown.clone());
     components.spawn_boxed(futures::FutureExt::map(serving, Ok));
@@ -83,7 +84,6 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
         &mut components,
     )?;
     components.spawn_boxed(ha.run(loopback.clone()));
-    let context = BaseContext::new(&shutdown).context(loopback.clone());
     components.spawn_boxed(plan.shared.clone().publish(context.clone(), &plan.data_dir).await?);
     components.spawn_boxed(control_plane_vip::run(plan.vip, plan.listen.port(), context.clone()));
     let connection = certificates.agent_connection();

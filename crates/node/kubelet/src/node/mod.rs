@@ -363,8 +363,13 @@ impl NodeStatusManager {
                 );
                 return api.get(&self.config.node_name).await;
             }
+            // A webhook fails the request while its pod, which may be one of this node, does not run.
+            Err(kube::Error::Api(status)) if status.code == 500 => {
+                return api.get_opt(&self.config.node_name).await?.ok_or(kube::Error::Api(status));
+            }
             other => return other,
         }
+
         let known = api.get(&self.config.node_name).await?;
         let stored_labels = known.metadata.labels.clone().unwrap_or_default();
         let attaches = pod_rules::volumes::annotation(&known.metadata, CONTROLLER_ATTACHES) == Some("true");

@@ -14,7 +14,7 @@ use super::negotiate::Accept;
 use super::query::Query;
 use crate::crd::Crd;
 use crate::storage_keys;
-use crate::types::{RequestInfo, UserInfo};
+use crate::types::{RequestInfo, Sender, UserInfo};
 use crate::watch::Selection;
 
 /// Everything about a request but its body.
@@ -29,6 +29,7 @@ pub struct Call {
     pub query: Query,
     pub headers: HeaderMap,
     pub user: UserInfo,
+    pub sender: Sender,
     /// The deadline, unless the response streams.
     pub deadline: Instant,
 }

@@ -50,7 +50,7 @@ use crate::registry::{self, Registry, Reply};
 use crate::response::{self, Responder, encode, indent, websocket};
 use crate::telemetry::{self, Telemetry};
 use crate::types::{
-    ANONYMOUS, Body, Gate, InProcessUser, Permit, RequestBody, UntrustedCertificate, UserInfo,
+    ANONYMOUS, Body, Gate, InProcessUser, Permit, RequestBody, Sender, UntrustedCertificate, UserInfo,
 };
 
 /// The stages of a request.
@@ -169,6 +169,7 @@ impl RequestHandler {
         let (parsed, remote) = self.parse_path(&mut parts, &query)?;
         state.observation.parsed(&parsed.info);
 
+        let sender = identify_sender(&parts);
         let user = self.authenticate(&mut parts, &parsed).await;
         // A failed authentication is audited too, so its error is returned only afterwards.
         telemetry::record_authentication(&parts, &parsed.info, user.as_ref().ok()).await?;
@@ -210,7 +211,8 @@ impl RequestHandler {
         }
 
         registry::unreadable::check_registration(&self.registry.cache, &parsed.info)?;
-        match route::find(&self.registry.cache, self.request_timeout, &mut parts, parsed, query, user).await?
+        match route::find(&self.registry.cache, self.request_timeout, &mut parts, parsed, query, user, sender)
+            .await?
         {
             Route::Document(call) if call.info.path.starts_with(DUMP_PATH) => {
                 self.flow.dump(&call, self.registry.clock.now())
@@ -427,4 +429,15 @@ fn parse_query(uri: &http::Uri) -> Result<Query, ApiError> {
         return Ok(Query::default());
     }
     Query::parse(uri.query().unwrap_or_default())
+}
+
+/// Authentication removes the headers of an impersonation, so this comes before it.
+fn identify_sender(parts: &Parts) -> Sender {
+    if parts.extensions.get::<InProcessUser>().is_some() {
+        Sender::InProcess
+    } else if parts.headers.contains_key("impersonate-user") {
+        Sender::Impersonator
+    } else {
+        Sender::Remote
+    }
 }

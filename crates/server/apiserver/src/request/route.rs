@@ -18,7 +18,7 @@ use crate::call::{Call, ResourceCall};
 use crate::catalog::Catalog;
 use crate::crd::{Conversion, Crd};
 use crate::proxy::streams;
-use crate::types::{RequestInfo, UserInfo};
+use crate::types::{RequestInfo, Sender, UserInfo};
 use crate::watch::Cache;
 
 /// The limit on the names of most kinds.
@@ -45,6 +45,7 @@ pub async fn find(
     parsed: ParsedPath,
     query: Query,
     user: UserInfo,
+    sender: Sender,
 ) -> Result<Route, ApiError> {
     let names_object = parsed.names_object();
     let ParsedPath { info, rest, tail, .. } = parsed;
@@ -52,7 +53,7 @@ pub async fn find(
     let method = parts.method.clone();
     let target = parts.uri.clone();
     let headers = std::mem::take(&mut parts.headers);
-    let call = Call { info, rest, query, user, method, target, headers, deadline };
+    let call = Call { info, rest, query, user, sender, method, target, headers, deadline };
     if !call.info.is_resource {
         return Ok(Route::Document(call));
     }

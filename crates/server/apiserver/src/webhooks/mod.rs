@@ -5,6 +5,7 @@
 
 mod annotations;
 mod bound;
+mod cold_start;
 mod conditions;
 mod dynamic;
 mod hook;
@@ -163,7 +164,8 @@ impl<'a> Mutation<'a> {
         let outcome =
             call_webhook(self.dynamic, hook, &subject, &matched_resource, object.as_deref(), phase, warnings)
                 .await;
-        record_call(self.admission.operation, hook, phase, &outcome, started);
+        let fails_open = ignores_failure(hook, &subject, object.as_deref());
+        record_call(self.admission.operation, hook, fails_open, phase, &outcome, started);
         add_webhook_time(started);
 
         let invocation = Invocation { hook, round: self.round, index };
@@ -177,7 +179,7 @@ impl<'a> Mutation<'a> {
                 changed
             }
             CallOutcome::Denied(error) => Err(error),
-            CallOutcome::Failed(message) => apply_failure_policy(hook, message).and_then(|()| {
+            CallOutcome::Failed(message) => apply_failure_policy(hook, fails_open, message).and_then(|()| {
                 invocation.failed_open("mutation");
                 check_deadline(self.admission.call).map(|()| false)
             }),
@@ -270,7 +272,8 @@ async fn validate_by_webhooks(
         let phase = AdmissionPhase::Validating;
         let outcome =
             call_webhook(dynamic, hook, subject, matched_resource, object, phase, &mut hook_warnings).await;
-        record_call(subject.operation(), hook, phase, &outcome, started);
+        let fails_open = ignores_failure(hook, subject, object);
+        record_call(subject.operation(), hook, fails_open, phase, &outcome, started);
         (outcome, hook_warnings)
     });
     let responses = join_all(validation).await;
@@ -289,10 +292,12 @@ async fn validate_by_webhooks(
         match outcome {
             CallOutcome::Allowed(_) => {}
             CallOutcome::Denied(error) => first_denial = first_denial.or(Some(error)),
-            CallOutcome::Failed(message) => match apply_failure_policy(hook, message) {
-                Ok(()) => Invocation { hook, round: 0, index }.failed_open("validating"),
-                Err(error) => first_failure = first_failure.or(Some(error)),
-            },
+            CallOutcome::Failed(message) => {
+                match apply_failure_policy(hook, ignores_failure(hook, subject, object), message) {
+                    Ok(()) => Invocation { hook, round: 0, index }.failed_open("validating"),
+                    Err(error) => first_failure = first_failure.or(Some(error)),
+                }
+            }
         }
     }
 
@@ -377,7 +382,10 @@ async fn call_webhook(
         span.set_text("webhook", &hook.name);
     }
 
-    let timeout = hook.timeout.min(subject.deadline().saturating_duration_since(Instant::now()));
+    let mut timeout = hook.timeout.min(subject.deadline().saturating_duration_since(Instant::now()));
+    if cold_start::is_needed(subject, object) {
+        timeout = timeout.min(cold_start::CALL_TIMEOUT);
+    }
     let options = dynamic.call_options(phase, endpoint);
     let response = match webhook::post(&dynamic.routes, endpoint, &options, body, timeout).await {
         Ok(response) => response,
@@ -423,13 +431,14 @@ fn call_stand_in(
 
     match stand_in.review(&call) {
         Ok(patch) => CallOutcome::Allowed(patch),
-        Err(message) => CallOutcome::Failed(message),
+        Err(error) => CallOutcome::Failed(error.to_string()),
     }
 }
 
 fn record_call(
     operation: Operation,
     hook: &Hook,
+    fails_open: bool,
     phase: AdmissionPhase,
     outcome: &CallOutcome,
     started: Instant,
@@ -437,17 +446,28 @@ fn record_call(
     let result = match outcome {
         CallOutcome::Allowed(_) => WebhookResult::Allowed,
         CallOutcome::Denied(error) => WebhookResult::Denied { code: error.code() },
-        CallOutcome::Failed(_) if hook.ignores_failure => WebhookResult::FailedOpen,
+        CallOutcome::Failed(_) if fails_open => WebhookResult::FailedOpen,
         CallOutcome::Failed(_) => WebhookResult::Failed,
     };
     AdmissionStep { operation, phase }.record_webhook(&hook.name, result, started);
 }
 
+fn ignores_failure(hook: &Hook, subject: &Subject<'_>, object: Option<&Value>) -> bool {
+    hook.ignores_failure || cold_start::is_needed(subject, object)
+}
+
 /// Applies the failure policy to a failed call.
-fn apply_failure_policy(hook: &Hook, message: String) -> Result<(), ApiError> {
+fn apply_failure_policy(hook: &Hook, fails_open: bool, message: String) -> Result<(), ApiError> {
     let text = format!("failed calling webhook {}: {message}", go_quote(&hook.name));
     if hook.ignores_failure {
         tracing::warn!(text, "webhook call failed; failurePolicy is Ignore");
+        return Ok(());
+    }
+    if fails_open {
+        tracing::warn!(
+            text,
+            "webhook call failed; admitting a write that the cluster needs in order to start"
+        );
         return Ok(());
     }
     Err(ApiError::internal(text))

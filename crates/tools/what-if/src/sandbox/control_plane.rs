@@ -23,7 +23,7 @@ use tokio_util::task::TaskTracker;
 
 use super::kubelets::Kubelets;
 use super::no_disk::NoDisk;
-use super::webhooks::Webhooks;
+use super::webhooks::{SANDBOX_USER, Webhooks};
 use crate::objects::mentions;
 use crate::prepare::PreparedCluster;
 use crate::state::State;
@@ -122,7 +122,7 @@ impl ControlPlane {
 
     /// A client whose requests take no time, for the parts of the sandbox itself.
     pub fn direct_client(&self) -> kube::Client {
-        self.server.client(administrator("what-if:sandbox"))
+        self.server.client(administrator(SANDBOX_USER))
     }
 
     /// A client whose writes take a random time.

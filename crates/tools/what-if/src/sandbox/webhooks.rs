@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use api_machinery::value_ext::ValueExt;
-use apiserver::webhook_stand_in::{WebhookCall, WebhookStandIn};
+use apiserver::webhook_stand_in::{NoEndpoints, WebhookCall, WebhookStandIn};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use why::{Text, text};
@@ -20,6 +20,8 @@ use crate::state::State;
 
 /// Who makes the change in the copy.
 pub const USER: &str = "what-if";
+/// As whom the parts of the sandbox itself act, such as the simulated nodes.
+pub const SANDBOX_USER: &str = "what-if:sandbox";
 
 #[derive(Debug)]
 pub struct Webhooks {
@@ -136,10 +138,16 @@ impl Webhooks {
 }
 
 impl WebhookStandIn for Webhooks {
-    fn review(&self, call: &WebhookCall<'_>) -> Result<Vec<u8>, String> {
+    fn review(&self, call: &WebhookCall<'_>) -> Result<Vec<u8>, NoEndpoints> {
         // The copy's API server writes its own objects at its start, which the real one has long done.
         let user = field(call, "userInfo").str_field("username");
         if user == apiserver::loopback::identity().name {
+            return Ok(Vec::new());
+        }
+
+        // A real node's heartbeats do not wait for a webhook either.
+        if user == SANDBOX_USER && matches!(field(call, "resource").str_field("resource"), "leases" | "nodes")
+        {
             return Ok(Vec::new());
         }
 
@@ -163,7 +171,7 @@ impl WebhookStandIn for Webhooks {
                     call.webhook
                 ));
             }
-            return Err(format!("no endpoints available for service {name:?}"));
+            return Err(NoEndpoints { service: name.to_owned() });
         }
 
         // Apart from new pods, controllers write only what they write every day.

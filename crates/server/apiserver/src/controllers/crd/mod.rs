@@ -27,7 +27,7 @@ use crate::call::{Call, ResourceCall};
 use crate::crd::Crd;
 use crate::loopback::{self, ControllerContext};
 use crate::registry::{DeleteOptions, Registry, delete_object};
-use crate::types::RequestInfo;
+use crate::types::{RequestInfo, Sender};
 use crate::watch::{CachedObject, ResourceCache, Selection};
 
 const GROUP: &str = "apiextensions.k8s.io";
@@ -234,6 +234,7 @@ impl CrdFinalizer {
         };
         let call = Call {
             info,
+            sender: Sender::InProcess,
             method: Method::DELETE,
             target: Uri::default(),
             rest: Vec::new(),

@@ -1,5 +1,6 @@
 //! Failures, recovery and the duties of a long-lived cluster.
 
+pub mod cold_start;
 pub mod console;
 mod double_mishaps;
 pub mod etcd;

@@ -72,9 +72,13 @@ impl Connector {
 
         let tunnel = tokio::time::timeout(HANDSHAKE_TIMEOUT, proxy.clone().tunnel(server.clone())).await;
         match tunnel.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-            Err(error) if proxy.has_direct_fallback => dial(server, None).await.map_err(|direct| {
-                format!("through the proxy {}: {error}; directly: {direct}", proxy.url).into()
-            }),
+            Err(error) if proxy.has_direct_fallback => {
+                let socket = dial(server, None).await.map_err(|direct| {
+                    format!("through the proxy {}: {error}; directly: {direct}", proxy.url)
+                })?;
+                tracing::warn!(proxy = %proxy.url, %error, "the proxy failed, so the API server was reached directly; add it to NO_PROXY");
+                Ok(socket)
+            }
             tunnel => tunnel,
         }
     }

@@ -223,12 +223,16 @@ impl Helm<'_> {
                     .iter()
                     .chain(&self.release.hooks)
                     .any(|object| meta::kind(object) == "Secret" && meta::name(object) == source.name);
-                if is_in_chart || self.read(&secret).await?.is_some() {
+                // A hook that mounts the Secret could not start in order to create it.
+                let is_needed_by_hook = why::pod_sources(&pod["spec"])
+                    .iter()
+                    .any(|own| own.kind == "Secret" && own.name == source.name && !own.is_optional);
+                if is_in_chart || is_needed_by_hook || self.read(&secret).await?.is_some() {
                     continue;
                 }
 
                 self.apply(secret).await?;
-                if pod["spec"]["containers"].to_string().contains(&source.name) {
+                if has_argument(pod, &source.name) {
                     self.log.assumptions.push(text!(
                         "The hook {} creates the Secret {}, which it names.",
                         meta::name(hook),
@@ -270,4 +274,14 @@ fn has_entry(hook: &Value, annotation: &str, wanted: &str) -> bool {
 /// Helm reads an invalid weight as 0.
 fn weight(hook: &Value) -> i64 {
     meta::annotation(hook, "helm.sh/hook-weight").and_then(|weight| weight.parse().ok()).unwrap_or(0)
+}
+
+/// Whether a container is told a name in its command, its arguments or the literal value of a variable.
+fn has_argument(pod: &Value, name: &str) -> bool {
+    pod.array_at("/spec/containers").iter().any(|container| {
+        let variables = container.array_field("env").iter().map(|variable| &variable["value"]);
+        let mut words =
+            container.array_field("command").iter().chain(container.array_field("args")).chain(variables);
+        words.any(|word| word.str_or_empty().contains(name))
+    })
 }

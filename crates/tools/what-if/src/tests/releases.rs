@@ -70,6 +70,8 @@ fn hooks_run_in_order_before_the_objects_exist() {
 
     let first = annotated(hook(account), "helm.sh/hook-weight", "-1");
     let test = annotated(job("test", json!({"serviceAccountName": "absent"})), release::HOOK, "test");
+    let reader = with_container(sign.clone(), "envFrom", json!([{"secretRef": {"name": "tls"}}]));
+    expect_release(&copy, &[reader, first.clone(), app.clone()], &blocked);
     expect_release(&copy, &[sign, first, app, test], &["Safe", "The hook sign creates the Secret tls"]);
 }
 

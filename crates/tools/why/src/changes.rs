@@ -138,6 +138,7 @@ pub fn before_failure(snapshot: &ClusterSnapshot, object: &Value) -> Vec<Cause> 
         "DaemonSet" => ("apps/v1/daemonsets", "/spec/template/spec"),
         "CronJob" => ("batch/v1/cronjobs", "/spec/jobTemplate/spec/template/spec"),
         "Service" => ("v1/services", ""),
+        "HTTPRoute" => ("gateway.networking.k8s.io/v1/httproutes", ""),
         "Ingress" => ("networking.k8s.io/v1/ingresses", ""),
         "Pod" if object["spec"]["nodeName"].is_string() => ("v1/pods", "/spec"),
         _ => return Vec::new(),

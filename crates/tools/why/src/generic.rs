@@ -25,7 +25,7 @@ const FAILURE_CONDITIONS: [&str; 4] = ["Failed", "Degraded", "Stalled", "Denied"
 
 /// Failing conditions, or else the latest warning event, and then `dependents`, the problems of what it owns.
 pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value, dependents: Vec<Cause>) -> Diagnosis {
-    // A Gateway API route has conditions for each of its parents.
+    // A route, such as one of a service mesh, has conditions for each of its parents.
     let statuses = [&object["status"]].into_iter().chain(object["status"]["parents"].array_or_empty());
     let mut causes: Vec<Cause> = statuses
         .flat_map(|status| status["conditions"].array_or_empty())
@@ -75,34 +75,6 @@ fn references(object: &Value, fails: bool) -> Vec<Cause> {
             .iter()
             .filter_map(|webhook| service_reference(&webhook["clientConfig"]["service"]))
             .collect(),
-        ("gateway.networking.k8s.io", _) => {
-            let backends =
-                spec["rules"].array_or_empty().iter().flat_map(|rule| rule["backendRefs"].array_or_empty());
-            let services =
-                backends.filter(|backend| ["", "Service"].contains(&backend["kind"].str_or_empty()));
-            let of = |backend: &Value| {
-                Reference::object(
-                    "services",
-                    backend["namespace"].as_str().unwrap_or(namespace),
-                    backend["name"].str_or_empty(),
-                )
-            };
-            let parents = spec["parentRefs"]
-                .array_or_empty()
-                .iter()
-                .filter(|parent| ["", "Gateway"].contains(&parent.str_field("kind")));
-            let gateways = parents.map(|parent| {
-                Reference::object(
-                    "gateways.gateway.networking.k8s.io",
-                    parent["namespace"].as_str().unwrap_or(namespace),
-                    parent.str_field("name"),
-                )
-            });
-            let class = spec["gatewayClassName"]
-                .as_str()
-                .map(|name| Reference::object("gatewayclasses.gateway.networking.k8s.io", "", name));
-            services.map(of).chain(gateways).chain(class).collect()
-        }
         ("", "Endpoints") => {
             vec![Reference::object("services", namespace, object["metadata"]["name"].str_or_empty())]
         }

@@ -30,6 +30,9 @@ pub fn diagnose(snapshot: &ClusterSnapshot, chart: &Value) -> Diagnosis {
         "UntrustedRelease" => {
             "Read each revision with helm get all. Then remove the annotation skiff.dev/written-by from the records, or delete them."
         }
+        _ if ready.str_field("message").contains("from current release manifest") => {
+            "The installed revision has an API version that Kubernetes has removed. Update its record with Helm's plugin mapkubeapis."
+        }
         "Retrying" => {
             "Correct the chart or its values. Helm is run again with a growing delay, and at once after a change."
         }

@@ -24,8 +24,8 @@ pub struct Backend<'a> {
     pub host: &'a str,
     pub path: &'a Value,
     pub service: &'a Value,
-    /// Where `service` is in the Ingress.
-    pointer: String,
+    /// Where `service` is in the Ingress or route.
+    pub(crate) pointer: String,
 }
 
 /// The rules of an Ingress that lead to a Service, with its default backend last.
@@ -116,7 +116,8 @@ fn no_address(snapshot: &ClusterSnapshot, ingress: &Value) -> Cause {
     }
 }
 
-fn backend_causes(snapshot: &ClusterSnapshot, ingress: &Value, backend: &Backend<'_>) -> Vec<Cause> {
+/// Also for a route of the Gateway API, where the port is a plain number.
+pub fn backend_causes(snapshot: &ClusterSnapshot, ingress: &Value, backend: &Backend<'_>) -> Vec<Cause> {
     let name = backend.service.str_field("name");
     let service = snapshot.services.iter().find(|service| service.metadata.name.as_deref() == Some(name));
     let Some(service) = service.and_then(|service| to_json_value(service).ok()) else {
@@ -130,20 +131,24 @@ fn backend_causes(snapshot: &ClusterSnapshot, ingress: &Value, backend: &Backend
     };
 
     let mut causes = Vec::new();
-    let wanted = backend.service["port"].get("name").unwrap_or(&backend.service["port"]["number"]);
+    let port = &backend.service["port"];
+    let wanted = if port.is_number() { port } else { port.get("name").unwrap_or(&port["number"]) };
     let ports = service.array_at("/spec/ports");
     let index = ports.iter().position(|port| port["port"] == *wanted || port["name"] == *wanted);
     if index.is_none() && !wanted.is_null() && service["spec"]["type"] != "ExternalName" {
         let known: Vec<String> = ports.iter().map(|port| port["port"].to_string()).collect();
-        let cause = Cause::new(text!("has no port {}", wanted))
-            .fix(advice!("Use one of its ports ({}) in the Ingress backend.", Name::list(&known)));
+        let cause = Cause::new(text!("has no port {}", wanted)).fix(advice!(
+            "Use one of its ports ({}) in the {} backend.",
+            Name::list(&known),
+            Name::new(ingress.str_field("kind"))
+        ));
         causes.push(match ports {
             [only] => cause.command(
                 Effect::Fixes,
                 remedy::set_field(
                     ingress,
                     &format!("{}/port", backend.pointer),
-                    json!({"number": only["port"]}),
+                    if port.is_number() { only["port"].clone() } else { json!({"number": only["port"]}) },
                 ),
             ),
             _ => cause,

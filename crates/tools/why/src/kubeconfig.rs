@@ -72,6 +72,11 @@ impl KubeconfigFlags {
         self.context.is_some()
     }
 
+    /// Selects the current context of a file.
+    pub fn of_file(path: &Path) -> KubeconfigFlags {
+        KubeconfigFlags { kubeconfig: Some(path.to_owned()), context: None }
+    }
+
     /// Selects another context of the same kubeconfig.
     pub fn with_context(&self, context: &str) -> KubeconfigFlags {
         KubeconfigFlags { context: Some(context.to_owned()), ..self.clone() }

@@ -35,6 +35,7 @@ mod evidence;
 mod explanation;
 mod file_errors;
 mod follow;
+mod gateways;
 mod generic;
 mod helm_charts;
 mod hints;

@@ -258,7 +258,10 @@ async fn find_unhealthy(
 
     // A Service or an Ingress usually fails because of a workload, so that comes first.
     found.stable_sort_by_key(|explanation| {
-        (Reverse(explanation.severity()), matches!(explanation.kind.as_str(), "Service" | "Ingress"))
+        (
+            Reverse(explanation.severity()),
+            matches!(explanation.kind.as_str(), "Service" | "Ingress" | "HTTPRoute"),
+        )
     });
     Ok((found, unseen))
 }

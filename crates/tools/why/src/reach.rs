@@ -17,7 +17,7 @@ use crate::snapshot::{ClusterSnapshot, decode_as};
 use crate::sockets::{self, Port};
 use crate::subject::PodSubject;
 use crate::text::Text;
-use crate::{ingresses, pruning, rules};
+use crate::{gateways, ingresses, pruning, rules};
 
 /// The value of `--to`.
 enum Target {
@@ -60,9 +60,19 @@ impl Target {
     }
 }
 
+/// Whether the object's pods are those of the ingress controller.
+fn is_served_by_controller(object: &Value) -> bool {
+    let is_of_gateway_api = object.str_field("apiVersion").starts_with(gateways::GROUP);
+    object["kind"] == "Ingress"
+        || (is_of_gateway_api && matches!(object.str_field("kind"), "Gateway" | "HTTPRoute"))
+}
+
 fn require_pods(object: Value) -> Result<Value, Error> {
     let kind = object.str_field("kind");
-    if matches!(kind, "Pod" | "Service" | "Ingress" | "CronJob") || object["spec"]["selector"].is_object() {
+    if matches!(kind, "Pod" | "Service" | "CronJob")
+        || is_served_by_controller(&object)
+        || object["spec"]["selector"].is_object()
+    {
         return Ok(object);
     }
     Err(Error::NoPods(kind.to_owned()))
@@ -117,7 +127,7 @@ fn pod_of<'a>(snapshot: &'a ClusterSnapshot, object: &Value) -> Option<PodSubjec
     let selector = &object["spec"]["selector"];
     let mut pods = match object.str_field("kind") {
         "Pod" => vec![decode_as(object).map(std::sync::Arc::new)?],
-        "Ingress" => return ingresses::controller_pods(snapshot).pop(),
+        _ if is_served_by_controller(object) => return ingresses::controller_pods(snapshot).pop(),
         "CronJob" => snapshot.owners(object).iter().flat_map(|owner| snapshot.pods_of(owner)).collect(),
         "Service" | "ReplicationController" => snapshot.pods_with(object["spec"].get("selector")?),
         _ => {
@@ -136,7 +146,7 @@ fn pod_of<'a>(snapshot: &'a ClusterSnapshot, object: &Value) -> Option<PodSubjec
 }
 
 fn without_pod(snapshot: &ClusterSnapshot, object: &Value) -> Route {
-    if object["kind"] == "Ingress" || !snapshot.has_listed("pods") {
+    if is_served_by_controller(object) || !snapshot.has_listed("pods") {
         let step = text!(
             "the pods of {} {} were not found among what you may read",
             object.str_field("kind"),
@@ -179,7 +189,7 @@ fn follow(near: &ClusterSnapshot, far: &ClusterSnapshot, source: &Value, target:
                 format!("{}.{}.svc", object.str_at("/metadata/name"), object.str_at("/metadata/namespace"));
             route = Route::to_address(&client, &Address { host, port: number });
         }
-        "Ingress" => follow_ingress(&mut route, &client, object),
+        _ if is_served_by_controller(object) => follow_ingress(&mut route, &client, object),
         _ => {
             let Some(server) = pod_of(far, object).filter(|pod| pod.object["status"]["phase"] == "Running")
             else {
@@ -198,24 +208,27 @@ fn follow(near: &ClusterSnapshot, far: &ClusterSnapshot, source: &Value, target:
 
     if source["kind"] == "Ingress" {
         route.obstacles.extend(ingresses::diagnose(near, source).1);
+    } else if is_served_by_controller(source) {
+        route.obstacles.extend(rules::diagnose(near, source).causes);
     }
     route
 }
 
-/// A name that is no Service's may be the host of an Ingress.
+/// A name that is no Service's may be the host of an Ingress or an HTTPRoute.
 fn follow_address(client: &PodSubject<'_>, address: &Address) -> Route {
     let mut route = Route::to_address(client, address);
     if route.is_target_known {
         return route;
     }
 
-    let list =
-        |namespace| client.snapshot.evidence.get(Request::list("networking.k8s.io/v1/ingresses", namespace));
-    let all = ["", client.namespace()].into_iter().find_map(list).unwrap_or_default();
-    for ingress in all.array_field("items").iter().take_while(|_| client.snapshot.has_time()) {
-        if ingresses::backends(ingress)
-            .iter()
-            .any(|backend| ingresses::matches_host(backend.host, &address.host))
+    let all_ingresses = list_visible(client, "networking.k8s.io/v1/ingresses");
+    let all_routes = list_visible(client, gateways::HTTP_ROUTES);
+    let all = all_ingresses.array_field("items").iter().chain(all_routes.array_field("items"));
+    for ingress in all.take_while(|_| client.snapshot.has_time()) {
+        if gateways::serves_host(ingress, &address.host)
+            || ingresses::backends(ingress)
+                .iter()
+                .any(|backend| ingresses::matches_host(backend.host, &address.host))
         {
             route.steps = vec![text!(
                 "it is not checked whether DNS resolves {} to the ingress controller",
@@ -228,6 +241,14 @@ fn follow_address(client: &PodSubject<'_>, address: &Address) -> Route {
     route
 }
 
+/// The objects of all namespaces or, for a user who may not list those, of the client's.
+fn list_visible(client: &PodSubject<'_>, resource: &str) -> std::sync::Arc<Value> {
+    let evidence = &client.snapshot.evidence;
+    let everywhere = evidence.get(Request::list(resource, ""));
+    everywhere.or_else(|| evidence.get(Request::list(resource, client.namespace()))).unwrap_or_default()
+}
+
+/// Follows an Ingress, a Gateway or an HTTPRoute.
 fn follow_ingress(route: &mut Route, client: &PodSubject<'_>, ingress: &Value) {
     let (namespace, name) = (ingress.str_at("/metadata/namespace"), ingress.str_at("/metadata/name"));
     if let Some(controller) = ingresses::controller_pods(client.snapshot).pop() {
@@ -236,15 +257,24 @@ fn follow_ingress(route: &mut Route, client: &PodSubject<'_>, ingress: &Value) {
         route.follow_pod(client, &controller, http.map(|(_, port)| port));
     }
 
-    for backend in ingresses::backends(ingress) {
-        let rule = format!("{}{}", backend.host, backend.path.str_field("path"));
+    // The items of a list of Ingresses have no kind.
+    let kind = ingress["kind"].as_str().unwrap_or("Ingress");
+    let (resource, backends) = match kind {
+        "Gateway" => ("gateways.gateway.networking.k8s.io", Vec::new()),
+        "HTTPRoute" => ("httproutes.gateway.networking.k8s.io", gateways::backends(ingress)),
+        _ => ("ingresses.networking.k8s.io", ingresses::backends(ingress)),
+    };
+    for backend in backends {
+        let path = backend.path["path"].as_str().unwrap_or(backend.path.str_field("value"));
+        let rule = format!("{}{path}", backend.host);
         route.steps.push(text!(
-            "Ingress {}/{} routes {} to Service {}",
+            "{} {}/{} routes {} to Service {}",
+            kind,
             namespace,
             name,
             rule,
             backend.service.str_field("name")
         ));
     }
-    route.obstacles.push(Reference::object("ingresses.networking.k8s.io", namespace, name));
+    route.obstacles.push(Reference::object(resource, namespace, name));
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::explanation::{Cause, Diagnosis, Explanation, NO_PROBLEM, merge_causes, replace_placeholders};
 use crate::snapshot::{self, ClusterSnapshot};
 use crate::{
-    autoscalers, changes, deletion, generic, helm_charts, ingresses, jobs, network_policies, nodes,
+    autoscalers, changes, deletion, gateways, generic, helm_charts, ingresses, jobs, network_policies, nodes,
     permissions, pods, pruning, pvcs, services, workloads,
 };
 
@@ -57,6 +57,8 @@ fn is_down(object: &Value) -> bool {
         "Pod" | "Node" => workloads::condition(object, "Ready", "True").is_none(),
         "Service"
         | "Ingress"
+        | "Gateway"
+        | "HTTPRoute"
         | "APIService"
         | "MutatingWebhookConfiguration"
         | "ValidatingWebhookConfiguration" => true,
@@ -110,6 +112,11 @@ fn by_kind(snapshot: &ClusterSnapshot, object: &Value) -> Option<Diagnosis> {
         ("", "Service") => Some(services::diagnose(snapshot, object)),
         ("", "Node") => snapshot::decode_as(object).map(|node| nodes::diagnose(snapshot, &node)),
         ("networking.k8s.io", "Ingress") => Some(ingresses::diagnose(snapshot, object)),
+        (gateways::GROUP, "GatewayClass") => Some(gateways::diagnose_class(snapshot, object)),
+        (gateways::GROUP, "Gateway") => Some(gateways::diagnose_gateway(snapshot, object)),
+        (gateways::GROUP, kind) if kind.ends_with("Route") => {
+            Some(gateways::diagnose_route(snapshot, object))
+        }
         ("networking.k8s.io", "NetworkPolicy") => {
             let unmatched = object["spec"]["podSelector"]
                 .get("matchLabels")

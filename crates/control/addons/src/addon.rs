@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use crate::api::{ADDON_KEY, Location, ObjectClient};
 use crate::directory::ManifestFile;
+use crate::handover::take_over_fields;
 use crate::manifest::{self, Document, Manifest};
 use crate::object::ObjectRef;
 use crate::ownership::leave_fields_to_controllers;
@@ -162,6 +163,7 @@ impl Addon {
         {
             return Ok(());
         }
+        take_over_fields(client, &location.path).await?;
         if !self.is_new_version {
             self.yield_to_controllers(client, &location.path, document).await?;
         }

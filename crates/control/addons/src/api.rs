@@ -17,7 +17,8 @@ use crate::object::ObjectRef;
 /// The annotation that names the add-on of an object, and the label of records.
 pub(crate) const ADDON_KEY: &str = "skiff.dev/addon";
 pub(crate) const FIELD_MANAGER: &str = "skiff-addons";
-const ONLY_METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json";
+pub(crate) const ONLY_METADATA: &str =
+    "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json";
 const ONLY_METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
 /// Few, because each object may have over 1 MiB.
 const PAGE_SIZE: usize = 20;

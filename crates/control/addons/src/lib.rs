@@ -4,7 +4,7 @@
 //! which says whose version of the file counts and which objects it has created.
 //!
 //! Layers, from the bottom: `object`, `manifest`, `directory` and `crds` read files and tables; `api` and `record` talk to
-//! the API server; `ownership` and `strategy` adapt an apply to the live object; `addon` syncs one file; `helm` is the controller of
+//! the API server; `handover`, `ownership` and `strategy` adapt an apply to the live object; `addon` syncs one file; `helm` is the controller of
 //! HelmCharts; `traefik` writes the packaged manifest; `controller` loops over all files; `options` has the flags.
 
 mod addon;
@@ -12,6 +12,7 @@ mod api;
 mod controller;
 mod crds;
 mod directory;
+mod handover;
 pub mod helm;
 mod manifest;
 mod object;
@@ -22,4 +23,6 @@ mod strategy;
 mod traefik;
 
 pub use controller::{Config, run};
+pub use handover::K3S_MANAGER_PREFIX;
 pub use manifest::parse_objects;
+pub use traefik::{TraefikPreview, preview_traefik};

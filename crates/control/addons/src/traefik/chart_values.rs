@@ -4,10 +4,14 @@
 
 use anyhow::{Context as _, Result};
 use api_machinery::meta;
-use api_machinery::patch::merge;
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Map, Value, json};
 
+use super::gateway;
+use super::value_tree::{
+    append, collect_leaves, copy_fields, overlay, override_fields, take, take_bool, take_if, take_list,
+    take_listed, take_map, text,
+};
 use crate::crds::parse_table;
 
 const METRICS_PORT: u16 = 9100;
@@ -16,8 +20,8 @@ pub(super) struct Configured {
     pub objects: Vec<Value>,
     /// The PVC of `persistence`, unless it names an existing one.
     pub claim: Option<Value>,
-    /// The paths of the values that have no effect.
-    pub unused: Vec<String>,
+    /// What of the values has no effect.
+    pub problems: Vec<String>,
 }
 
 struct Builder {
@@ -29,14 +33,22 @@ struct Builder {
     flags: Vec<String>,
 }
 
-pub(super) fn apply(mut objects: Vec<Value>, values: &Value) -> Result<Configured> {
+/// `gateway_resources` are those that the cluster serves of the Gateway API.
+pub(super) fn apply(
+    mut objects: Vec<Value>,
+    user_values: &Value,
+    gateway_resources: &[String],
+) -> Result<Configured> {
     let table = parse_table(include_str!("values.yaml"))?;
-    let mut class = remove_object(&mut objects, "IngressClass")?;
+    let mut values = table["defaults"].clone();
+    overlay(&mut values, user_values);
+
+    let class = remove_object(&mut objects, "IngressClass")?;
     let mut workload = remove_object(&mut objects, "Deployment")?;
     let mut pod = workload["spec"]["template"]["spec"].take();
     let container = pod["containers"][0].take();
     let mut builder = Builder {
-        values: merge::apply(&table["defaults"], values),
+        values,
         flags: container.array_field("args").iter().map(text).collect(),
         service: remove_object(&mut objects, "Service")?,
         table,
@@ -51,13 +63,14 @@ pub(super) fn apply(mut objects: Vec<Value>, values: &Value) -> Result<Configure
     builder.set_ports();
     builder.set_flags();
     objects.extend(builder.custom_resources());
+    let mut problems = Vec::from_iter(builder.add_gateway_provider(&mut objects, gateway_resources));
 
     let Builder { table, mut values, mut pod, mut container, mut service, flags } = builder;
     container["args"] = flags.into();
-    copy_fields(&mut values, &table["container"], &mut container);
+    override_fields(&mut values, &table["container"], &mut container);
     pod["containers"][0] = container;
     append(&mut pod["containers"], take_list(&mut values, "deployment.additionalContainers"));
-    copy_fields(&mut values, &table["pod"], &mut pod);
+    override_fields(&mut values, &table["pod"], &mut pod);
     workload["spec"]["template"]["spec"] = pod;
 
     if let Some(kind) =
@@ -73,26 +86,45 @@ pub(super) fn apply(mut objects: Vec<Value>, values: &Value) -> Result<Configure
     if take_bool(&mut values, "service.enabled") != Some(false) {
         objects.push(service);
     }
-    if let Some(is_default) = take_bool(&mut values, "ingressClass.isDefaultClass") {
-        meta::set_annotation(
-            &mut class,
-            "ingressclass.kubernetes.io/is-default-class",
-            &is_default.to_string(),
-        );
-    }
-    if take_bool(&mut values, "ingressClass.enabled") != Some(false) {
-        objects.push(class);
-    }
+    objects.extend(configure_ingress_class(class, &mut values));
 
     for always_true in ["deployment.enabled", "rbac.enabled"] {
         take_if(&mut values, always_true, |value| value == true);
     }
     let mut unused = Vec::new();
     collect_leaves(&values, "", &mut unused);
-    Ok(Configured { objects, claim, unused })
+    if !unused.is_empty() {
+        problems.push(format!("the packaged Traefik uses all values but these: {}", unused.join(", ")));
+    }
+    Ok(Configured { objects, claim, problems })
+}
+
+/// `None` if the values disable it.
+fn configure_ingress_class(mut class: Value, values: &mut Value) -> Option<Value> {
+    if let Some(is_default) = take_bool(values, "ingressClass.isDefaultClass") {
+        meta::set_annotation(
+            &mut class,
+            "ingressclass.kubernetes.io/is-default-class",
+            &is_default.to_string(),
+        );
+    }
+    if take_bool(values, "ingressClass.enabled") == Some(false) { None } else { Some(class) }
 }
 
 impl Builder {
+    /// Returns why the provider stays off although the values enable it.
+    fn add_gateway_provider(&mut self, objects: &mut Vec<Value>, served: &[String]) -> Option<String> {
+        let role = objects.iter_mut().find(|object| object["kind"] == "ClusterRole")?;
+        let provider = gateway::take_provider(&mut self.values, role)?;
+
+        let problem = gateway::check_crds(served);
+        if problem.is_none() {
+            self.set_flag("providers.kubernetesgateway", &provider.settings);
+            objects.extend(provider.objects);
+        }
+        problem
+    }
+
     fn set_image(&mut self) {
         let [registry, repository, name, tag] =
             ["image.registry", "image.repository", "image.name", "image.tag"]
@@ -179,7 +211,9 @@ impl Builder {
     fn set_metrics(&mut self) {
         if self.values["metrics"]["prometheus"].is_object() || self.values["ports"]["metrics"].is_object() {
             take_if(&mut self.values, "metrics.prometheus.enabled", |value| value == true);
-            self.values = merge::apply(&json!({"ports": {"metrics": {"port": METRICS_PORT}}}), &self.values);
+            let mut values = json!({"ports": {"metrics": {"port": METRICS_PORT}}});
+            overlay(&mut values, &self.values);
+            self.values = values;
             self.flags.push("--metrics.prometheus.entrypoint=metrics".to_owned());
         }
     }
@@ -190,8 +224,12 @@ impl Builder {
         self.service["spec"]["ports"] = json!([]);
 
         for (name, mut port) in ports.clone() {
-            let Some(number) = take(&mut port, "port") else { continue };
             let prefix = format!("entrypoints.{name}");
+            let Some(number) = take(&mut port, "port") else {
+                self.remove_flags(&prefix);
+                continue;
+            };
+
             let protocol = take(&mut port, "protocol").unwrap_or_else(|| "TCP".into());
             self.set_flag(
                 &format!("{prefix}.address"),
@@ -218,6 +256,8 @@ impl Builder {
             if let Some(redirection) = take_redirection(&mut port, &ports) {
                 self.set_flag(&format!("{prefix}.http.redirections.entrypoint"), &redirection);
             }
+            // The port's `http` has no default of its own, and must not take those of `tls` with it.
+            take_if(&mut port, "http", Value::is_null);
             for (flag, value) in take_listed(&mut port, &self.table["portFlags"]) {
                 self.set_flag(&format!("{prefix}.{flag}"), &value);
             }
@@ -231,7 +271,9 @@ impl Builder {
         let published =
             take(&mut self.values, "providers.kubernetesIngress.publishedService").unwrap_or_default();
         let published = if published["enabled"] == false { &published } else { &published["pathOverride"] };
-        self.set_flag("providers.kubernetesingress.ingressendpoint.publishedservice", published);
+        if !published.is_null() {
+            self.set_flag("providers.kubernetesingress.ingressendpoint.publishedservice", published);
+        }
         let fields = take(&mut self.values, "logs.access.fields.general").unwrap_or_default();
         self.set_flag("accesslog.fields", &fields);
 
@@ -246,14 +288,18 @@ impl Builder {
         }
     }
 
-    /// Sets a flag, or those below it. A map with `enabled: false` removes them.
+    /// Removes a flag, and those below it.
+    fn remove_flags(&mut self, name: &str) {
+        let prefix = format!("--{name}");
+        self.flags
+            .retain(|flag| !flag.strip_prefix(&prefix).is_some_and(|rest| rest.starts_with(['=', '.'])));
+    }
+
+    /// Sets a flag, or those below it. Null, or a map with `enabled: false`, removes them.
     fn set_flag(&mut self, name: &str, value: &Value) {
         let assignment = format!("--{name}=");
         match value {
-            Value::Object(_) if value["enabled"] == false => {
-                let below = format!("--{name}.");
-                self.flags.retain(|flag| !flag.starts_with(&assignment) && !flag.starts_with(&below));
-            }
+            _ if value.is_null() || value["enabled"] == false => self.remove_flags(name),
             Value::Object(fields) => {
                 for (key, field) in fields {
                     let name = if key == "enabled" { name.to_owned() } else { format!("{name}.{key}") };
@@ -278,7 +324,9 @@ impl Builder {
         let mut objects = Vec::new();
         for (path, kind) in [("tlsOptions", "TLSOption"), ("tlsStore", "TLSStore")] {
             for (name, spec) in take_map(&mut self.values, path) {
-                objects.push(object(API_VERSION, kind, &name, spec));
+                if !spec.is_null() {
+                    objects.push(object(API_VERSION, kind, &name, spec));
+                }
             }
         }
 
@@ -324,67 +372,4 @@ fn object(api_version: &str, kind: &str, name: &str, spec: Value) -> Value {
 fn remove_object(objects: &mut Vec<Value>, kind: &str) -> Result<Value> {
     let index = objects.iter().position(|object| object["kind"] == kind);
     Ok(objects.remove(index.with_context(|| format!("the manifest has no {kind}"))?))
-}
-
-/// A value as it is written in a flag.
-fn text(value: &Value) -> String {
-    match value {
-        Value::Null => String::new(),
-        Value::String(text) => text.clone(),
-        Value::Array(items) => items.iter().map(text).collect::<Vec<_>>().join(","),
-        other => other.to_string(),
-    }
-}
-
-fn append(list: &mut Value, items: Vec<Value>) {
-    if let Value::Array(list) = list {
-        list.extend(items);
-    }
-}
-
-/// Removes the value at a dotted path. One that does not fit stays, and is thus reported.
-fn take_if(values: &mut Value, path: &str, fits: fn(&Value) -> bool) -> Option<Value> {
-    let value = path.split('.').try_fold(values, |value, key| value.get_mut(key))?;
-    fits(value).then(|| value.take())
-}
-
-fn take(values: &mut Value, path: &str) -> Option<Value> {
-    take_if(values, path, |value| !value.is_null())
-}
-
-fn take_bool(values: &mut Value, path: &str) -> Option<bool> {
-    take_if(values, path, Value::is_boolean)?.as_bool()
-}
-
-fn take_list(values: &mut Value, path: &str) -> Vec<Value> {
-    take_if(values, path, Value::is_array).unwrap_or_default().array_or_empty().to_vec()
-}
-
-fn take_map(values: &mut Value, path: &str) -> Map<String, Value> {
-    take_if(values, path, Value::is_object).unwrap_or_default().as_object().cloned().unwrap_or_default()
-}
-
-/// Removes the values that a section of the table lists, and returns each with its target.
-fn take_listed(values: &mut Value, section: &Value) -> Vec<(String, Value)> {
-    let entries = section.as_object().into_iter().flatten();
-    entries.filter_map(|(path, target)| Some((text(target), take(values, path)?))).collect()
-}
-
-fn copy_fields(values: &mut Value, section: &Value, object: &mut Value) {
-    for (target, value) in take_listed(values, section) {
-        let patch = target.rsplit('.').fold(value, |value, key| json!({key: value}));
-        *object = merge::apply(object, &patch);
-    }
-}
-
-fn collect_leaves(value: &Value, path: &str, leaves: &mut Vec<String>) {
-    match value {
-        Value::Object(fields) => {
-            for (key, field) in fields {
-                collect_leaves(field, &format!("{path}.{key}"), leaves);
-            }
-        }
-        _ if text(value).is_empty() => {}
-        _ => leaves.push(path.trim_start_matches('.').to_owned()),
-    }
 }

@@ -31,14 +31,14 @@ kind: Deployment
 metadata:
   name: traefik
   namespace: kube-system
-  labels: {app.kubernetes.io/name: traefik}
+  labels: {app.kubernetes.io/name: traefik, app.kubernetes.io/instance: traefik-kube-system}
 spec:
   # Without replicas, so that kubectl scale lasts.
   selector:
     matchLabels: {app.kubernetes.io/name: traefik}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: traefik}
+      labels: {app.kubernetes.io/name: traefik, app.kubernetes.io/instance: traefik-kube-system}
     spec:
       serviceAccountName: traefik
       priorityClassName: system-cluster-critical
@@ -81,11 +81,11 @@ kind: Service
 metadata:
   name: traefik
   namespace: kube-system
-  labels: {app.kubernetes.io/name: traefik}
+  labels: {app.kubernetes.io/name: traefik, app.kubernetes.io/instance: traefik-kube-system}
 spec:
   type: LoadBalancer
   ipFamilyPolicy: PreferDualStack
-  selector: {app.kubernetes.io/name: traefik}
+  selector: {app.kubernetes.io/name: traefik, app.kubernetes.io/instance: traefik-kube-system}
   ports:
     - {name: web, port: 80, targetPort: web}
     - {name: websecure, port: 443, targetPort: websecure}

@@ -2,6 +2,10 @@
 //! HelmChartConfig.
 
 mod chart_values;
+mod gateway;
+#[cfg(test)]
+mod tests;
+mod value_tree;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,7 +15,7 @@ use api_client::ObjectKey;
 use api_client::events::{EventType, Recorder};
 use api_machinery::decode::yaml;
 use api_machinery::meta;
-use api_machinery::patch::merge;
+use api_machinery::value_ext::ValueExt;
 use offload::PathExt;
 use serde_json::{Value, json};
 
@@ -27,6 +31,47 @@ const TEMPLATE: &str = include_str!("manifest.yaml");
 /// The start of a file that Skiff may rewrite and remove.
 const MARKER: &[u8] = b"# Managed by Skiff";
 const CLAIMS: &str = "/api/v1/namespaces/kube-system/persistentvolumeclaims";
+/// The chart's second label, as it stands in the manifest. NetworkPolicies and Services select Traefik's pods by it.
+const INSTANCE_LABEL: &str = ", app.kubernetes.io/instance: traefik-kube-system";
+
+/// What the packaged Traefik would make of a HelmChartConfig.
+pub struct TraefikPreview {
+    /// The objects of its manifest.
+    pub objects: Vec<Value>,
+    /// What of the values would have no effect.
+    pub problems: Vec<String>,
+}
+
+/// Renders the packaged Traefik with these values files. `gateway_resources` are those of `gateway.networking.k8s.io/v1`.
+pub fn preview_traefik(files: &[Vec<u8>], gateway_resources: &[String]) -> Result<TraefikPreview> {
+    let mut values = json!({});
+    for file in files {
+        add_values(&mut values, file)?;
+    }
+
+    let configured = render(&plain_manifest(DEFAULT_IMAGE), &values, gateway_resources)?;
+    Ok(TraefikPreview { objects: configured.objects, problems: configured.problems })
+}
+
+fn plain_manifest(image: &str) -> String {
+    TEMPLATE.replace("TRAEFIK_IMAGE", &Value::from(image).to_string())
+}
+
+fn add_values(values: &mut Value, file: &[u8]) -> Result<()> {
+    for document in yaml::documents(file).map_err(|error| anyhow!("{error}"))? {
+        match document.value {
+            Value::Null => {}
+            Value::Object(_) => value_tree::overlay(values, &document.value),
+            _ => bail!("must be a map"),
+        }
+    }
+    Ok(())
+}
+
+fn render(plain: &str, values: &Value, gateway_resources: &[String]) -> Result<chart_values::Configured> {
+    let objects = manifest::parse(plain.as_bytes())?.documents.into_iter().map(|document| document.body);
+    chart_values::apply(objects.collect(), values, gateway_resources)
+}
 
 pub(crate) fn manifest_path(directory: &Path) -> PathBuf {
     directory.join("traefik.yaml")
@@ -51,6 +96,8 @@ pub(crate) struct Traefik {
     directory: PathBuf,
     image: String,
     has_crds: bool,
+    /// Whether release 0.3 has created the pods, without [`INSTANCE_LABEL`]. An upgrade must not replace them.
+    lacks_instance_label: bool,
     /// The HelmChartConfig of the last refresh, and what of it has no effect.
     config: Option<Value>,
     config_problem: Option<String>,
@@ -63,6 +110,7 @@ impl Traefik {
             directory: directory.to_owned(),
             image: image.to_owned(),
             has_crds: false,
+            lacks_instance_label: false,
             config: None,
             config_problem: None,
         };
@@ -88,14 +136,39 @@ impl Traefik {
             return Ok(());
         }
         if !self.has_crds {
+            self.lacks_instance_label = self.has_workload_of_old_release().await?;
             self.install_crds().await.context("cannot install the CRDs")?;
             self.has_crds = true;
         }
 
-        let plain = TEMPLATE.replace("TRAEFIK_IMAGE", &Value::from(self.image.as_str()).to_string());
+        let mut plain = plain_manifest(&self.image);
+        if self.lacks_instance_label {
+            plain = plain.replace(INSTANCE_LABEL, "");
+        }
         let Some(config) = &self.config else { return self.write_manifest(&plain) };
         self.config_problem = self.configure(&plain, config).await.err().map(|error| format!("{error:#}"));
         Ok(())
+    }
+
+    async fn has_workload_of_old_release(&self) -> Result<bool> {
+        for plural in ["deployments", "daemonsets"] {
+            let path = format!("/apis/apps/v1/namespaces/kube-system/{plural}/{TRAEFIK}");
+            if let Some(workload) = self.client.get_object(&path).await? {
+                let labels = &workload["spec"]["template"]["metadata"]["labels"];
+                return Ok(labels["app.kubernetes.io/instance"] != "traefik-kube-system");
+            }
+        }
+        Ok(false)
+    }
+
+    async fn served_gateway_resources(&self) -> Result<Vec<String>> {
+        let list =
+            self.client.get_object(&format!("/apis/{}", gateway::API_VERSION)).await?.unwrap_or_default();
+        Ok(list
+            .array_field("resources")
+            .iter()
+            .map(|resource| resource.str_field("name").to_owned())
+            .collect())
     }
 
     /// The HelmChartConfig, unless it belongs to a HelmChart or to another controller.
@@ -138,19 +211,12 @@ impl Traefik {
         ensure!(chart::service_account(config).is_none(), InvalidChart::UntrustedConfig);
         let mut merged = json!({});
         for file in values::read(&self.client, config).await? {
-            for document in
-                yaml::documents(&file.content).map_err(|error| anyhow!("{}: {error}", file.name))?
-            {
-                match document.value {
-                    Value::Null => {}
-                    Value::Object(_) => merged = merge::apply(&merged, &document.value),
-                    _ => bail!("{}: must be a map", file.name),
-                }
-            }
+            add_values(&mut merged, &file.content).context(file.name)?;
         }
 
-        let objects = manifest::parse(plain.as_bytes())?.documents.into_iter().map(|document| document.body);
-        let configured = chart_values::apply(objects.collect(), &merged)?;
+        let served =
+            if gateway::is_enabled(&merged) { self.served_gateway_resources().await? } else { Vec::new() };
+        let configured = render(plain, &merged, &served)?;
 
         // The PVC holds certificates. Outside the manifest, it is never deleted.
         if let Some(claim) = &configured.claim
@@ -165,11 +231,7 @@ impl Traefik {
         }
         self.write_manifest(&text)?;
 
-        ensure!(
-            configured.unused.is_empty(),
-            "the packaged Traefik uses all values but these: {}",
-            configured.unused.join(", ")
-        );
+        ensure!(configured.problems.is_empty(), "{}", configured.problems.join("; "));
         Ok(())
     }
 

@@ -2,6 +2,7 @@
 
 mod control_plane_vip;
 mod dns_daemon;
+pub mod gateway_api;
 pub mod internet;
 pub mod load_balancers;
 pub mod network_policy;

@@ -117,10 +117,12 @@ fn check_beside_new_server(machine: &Machine, to: &str) -> Result<()> {
     } else if machine.is_server {
         ensure!(
             skew::check_upgrade(version, to).is_ok() || skew::check_upgrade(to, version).is_ok(),
-            "it would stay at {version}, and servers may be only one minor version apart"
+            "it would stay at {version}, and servers may be only one minor version apart. If the machine is gone, run: \
+             kubectl delete node {}",
+            machine.name
         );
     } else if let Skew::Refused(message) = skew::check_node(version, to) {
-        bail!(message);
+        bail!("{message}. If the machine is gone, run: kubectl delete node {}", machine.name);
     }
     Ok(())
 }

@@ -241,6 +241,9 @@ async fn remove_containers(data_dir: &Path) -> Result<()> {
         .ensure_running()
         .await
         .with_context(|| format!("cannot start {} to remove its containers", daemon.name))?;
+    // After going back from an import, the old kubelet runs pods with the same UIDs, and so with the same log directories.
+    let shares_logs = find_other_node()?.is_some();
+
     let client = cri::Client::new(&daemon.socket);
     let pods = client
         .list_pod_sandbox(ListPodSandboxRequest::default())
@@ -255,7 +258,9 @@ async fn remove_containers(data_dir: &Path) -> Result<()> {
             }
             removed => removed?,
         }
-        remove_pod_logs(pod.metadata.as_ref().map_or("", |metadata| &metadata.uid))?;
+        if !shares_logs {
+            remove_pod_logs(pod.metadata.as_ref().map_or("", |metadata| &metadata.uid))?;
+        }
     }
     if !pods.is_empty() {
         println!("removed {} pods", pods.len());

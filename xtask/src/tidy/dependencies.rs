@@ -85,6 +85,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "import",
         &[
+            "addons",
             "api-client",
             "api-machinery",
             "apiserver",
@@ -92,6 +93,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cloud",
             "data-dir",
             "datastore",
+            "dns",
+            "host",
             "pki",
             "pod-rules",
             "settings",

@@ -1,13 +1,21 @@
 //! The command `skiff import`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::terminal::escape;
-use clap::Args;
+use clap::{Args, Command};
+use futures::future::LocalBoxFuture;
+use serde_json::Value;
+use settings::config_file;
 
+use crate::arguments;
+use crate::concerns::Concern;
+use crate::configuration::Configuration;
 use crate::copy::{self, ClusterCopy, ReadOptions, Secrets};
+use crate::machine::{K3S_DATA_DIR, Locations, Machine};
 use crate::plan::{self, Plan};
+use crate::report::{self, Report};
 use crate::target::Target;
 
 /// The most unreadable resources that an error names.
@@ -18,37 +26,77 @@ const MAX_ERRORS: usize = 10;
 pub struct ImportFlags {
     /// Kubeconfig whose current context is an administrator of the old cluster, which is only read
     #[arg(long)]
-    kubeconfig: PathBuf,
+    pub kubeconfig: PathBuf,
     /// Data directory of the new server
     #[arg(long, short = 'd', env = "SKIFF_DATA_DIR", default_value = "/var/lib/skiff")]
     data_dir: PathBuf,
-    /// List what would be left out and imported, and write nothing
+    /// Rehearse the move in memory and list what would be worse than today, without importing
     #[arg(long)]
     dry_run: bool,
+    /// Write each machine's config.yaml into this directory, as NODE.yaml
+    #[arg(long, value_name = "DIRECTORY")]
+    write_config: Option<PathBuf>,
     /// Go on without these resources if they cannot be read, such as widgets.example.com
     #[arg(long, value_name = "RESOURCES", value_delimiter = ',')]
     skip_unreadable: Vec<String>,
 }
 
+/// Starts the result of a plan in memory, and compares it with the old cluster.
+pub type Rehearse = fn(&ClusterCopy, &Plan) -> LocalBoxFuture<'static, Result<Vec<Concern>>>;
+
+/// What the command needs of the layers above this crate.
+pub struct Dependencies {
+    /// A client of the old cluster.
+    pub client: kube::Client,
+    /// Skiff's commands and flags.
+    pub program: Command,
+    /// Validates a server's `--kube-apiserver-arg` and its like.
+    pub check_component_args: fn(&[String]) -> Result<()>,
+    /// For a dry run.
+    pub rehearse: Rehearse,
+}
+
 /// Runs the command.
-pub async fn run(flags: ImportFlags) -> Result<()> {
-    let client = api_client::connect::from_kubeconfig(&flags.kubeconfig).context("--kubeconfig")?;
+pub async fn run(flags: ImportFlags, dependencies: Dependencies) -> Result<()> {
     let target = Target::open(&flags.data_dir);
+    let mut target_error = None;
     let target = match target {
         // Anyone who may read the old cluster can see the list.
         Err(error) if flags.dry_run => {
-            tracing::warn!("the import itself would fail: {error:#}");
+            target_error = Some(error);
             None
         }
         target => Some(target?),
     };
 
     let options = ReadOptions { secrets: Secrets::Whole, own_namespaces: &[], progress: &|_| {} };
-    let copy = copy::read(&client, &options).await.context("cannot read the old cluster")?;
+    let copy = copy::read(&dependencies.client, &options).await.context("cannot read the old cluster")?;
     check_version(&copy.version)?;
     check_complete(&copy, &flags.skip_unreadable)?;
     let plan = plan::plan(&copy)?;
-    print_plan(&copy, &plan, flags.dry_run);
+
+    let hostname = host::system::machine().context("cannot read the hostname")?.hostname;
+    let first_server = report::find_first_server(&copy.objects, &hostname.to_lowercase());
+    let machine = read_machine(&first_server, &flags.data_dir);
+    let mut report = Report::new(&copy, &plan, &first_server, &machine, &dependencies.program)?;
+    report.concerns.extend(check_component_args(&report.configurations[0], &dependencies));
+
+    if !flags.dry_run {
+        report.unchecked.push("Whether every workload starts; --dry-run rehearses that.".to_owned());
+    } else {
+        match (dependencies.rehearse)(&copy, &plan).await {
+Ok(concerns) => report.concerns.extend(concerns),
+Err(error) => report.concerns.push(Concern::new(format!("The rehearsal has failed: {error:#}."), "Before you stop the old cluster, import into another --data-dir and try a server with --disable-agent on it.")),
+}
+    }
+
+    report.print(&copy, &plan, flags.dry_run);
+    if let Some(error) = target_error {
+        tracing::warn!("the import itself would fail: {error:#}");
+    }
+    if let Some(directory) = &flags.write_config {
+        report.write_configurations(directory).context("--write-config")?;
+    }
 
     match target {
         Some(target) if !flags.dry_run => {
@@ -56,12 +104,56 @@ pub async fn run(flags: ImportFlags) -> Result<()> {
             println!("\nWrote {}. The old cluster is unchanged.", escape(&flags.data_dir.to_string_lossy()));
             println!("Stop it and its pods before you start Skiff: both use the same volumes.");
         }
+        _ if flags.write_config.is_some() => println!("\nThis was a dry run; nothing was imported."),
         _ => println!("\nThis was a dry run; nothing was written."),
     }
     if !plan.flags.is_empty() {
-        println!("The first server needs: {}", escape(&plan.flags.join(" ")));
+        println!("The first server needs: {}", escape(&report::format_flags(&plan)));
     }
     Ok(())
+}
+
+fn read_machine(first_server: &Value, data_dir: &Path) -> Machine {
+    let recorded = arguments::of_node(first_server);
+    let k3s_data_dir =
+        arguments::value(&recorded, "data-dir").or(arguments::value(&recorded, "d")).unwrap_or(K3S_DATA_DIR);
+    // k3s's launcher sets K3S_DATA_DIR to the directory of its programs, which is `data/HASH` in the data directory.
+    let k3s_data_dir = match k3s_data_dir.rsplit_once("/data/") {
+        Some((parent, hash)) if hash.len() == 64 => parent,
+        _ => k3s_data_dir,
+    };
+
+    let config = std::env::var_os(config_file::VARIABLE).filter(|file| !file.is_empty());
+    Machine::read(&Locations {
+        root: Path::new("/"),
+        k3s_data_dir: Path::new(k3s_data_dir),
+        skiff_data_dir: data_dir,
+        skiff_config: Path::new(config.as_deref().unwrap_or(config_file::DEFAULT_FILE.as_ref())),
+    })
+}
+
+fn check_component_args(first_server: &Configuration, dependencies: &Dependencies) -> Option<Concern> {
+    let mut words = Vec::new();
+    for key in [
+        "kube-apiserver-arg",
+        "kube-controller-manager-arg",
+        "kube-scheduler-arg",
+        "kube-proxy-arg",
+        "kubelet-arg",
+    ] {
+        for value in first_server.settings.get(key).into_iter().flatten() {
+            words.push(format!("--{key}={value}"));
+        }
+    }
+    if words.is_empty() {
+        return None;
+    }
+
+    let error = (dependencies.check_component_args)(&words).err()?;
+    Some(Concern::new(
+        format!("With k3s's flags, a server would not start on this machine: {error:#}."),
+        "Correct or remove that entry of the configuration, and run skiff check-config.",
+    ))
 }
 
 /// A newer Kubernetes has fields that would be dropped.
@@ -94,29 +186,4 @@ fn check_complete(copy: &ClusterCopy, skipped: &[String]) -> Result<()> {
         );
     }
     Ok(())
-}
-
-fn print_plan(copy: &ClusterCopy, plan: &Plan, names_objects: bool) {
-    println!("Left out, besides Events:");
-    for (reason, names) in &plan.left_out {
-        println!("  {reason} ({})", names.len());
-        if names_objects {
-            names.iter().for_each(|name| println!("    {}", escape(name)));
-        }
-    }
-    for unread in &copy.unread {
-        println!("  {}: {}", escape(&unread.resource), escape(&unread.reason));
-    }
-
-    println!("\nKept, of Kubernetes {}:", escape(&copy.version));
-    for (kind, count) in &plan.counts {
-        println!("{count:>7} {}", escape(kind));
-    }
-
-    println!("\nNotes:");
-    println!("  The cluster has a new CA, so users need new kubeconfigs.");
-    println!("  Every volume gets the reclaim policy Retain.");
-    for note in &plan.notes {
-        println!("  {}", escape(note));
-    }
 }

@@ -1,13 +1,24 @@
 //! `skiff import`: moves any Kubernetes cluster into a new data directory.
 //!
-//! [`copy`] reads a cluster, also for `skiff what-if`. `plan` decides what is left out and what changes, and is pure. `target`
-//! writes the data directory.
+//! [`copy`] reads a cluster, also for `skiff what-if`, and `machine` reads the files of k3s and Skiff on this machine. `plan`
+//! decides what is left out and what changes, `configuration` derives each machine's `config.yaml`, and `concerns` lists what
+//! would be worse than today. These three are pure. `report` prints the result, and `target` writes the data directory.
 
 #[macro_use]
 extern crate printing;
 
+mod arguments;
 pub mod command;
+mod concerns;
+mod configuration;
 pub mod copy;
+mod machine;
 pub mod networks;
 mod plan;
+mod report;
 mod target;
+#[cfg(test)]
+mod tests;
+
+pub use concerns::Concern;
+pub use plan::{Plan, plan};

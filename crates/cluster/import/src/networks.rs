@@ -9,26 +9,26 @@ use api_machinery::range::Range;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
+use crate::arguments::{self, Argument};
 use crate::copy::Objects;
 
+/// The backend that encrypts the traffic between pods.
+pub(crate) const WIREGUARD: &str = "wireguard-native";
+
 /// The flags that need not be given.
-const DEFAULTS: [&str; 5] = [
-    "--service-node-port-range 30000-32767",
-    "--cluster-cidr 10.42.0.0/16",
-    "--service-cidr 10.43.0.0/16",
-    "--cluster-dns 10.43.0.10",
-    "--cluster-domain cluster.local",
+const DEFAULTS: [(&str, &str); 5] = [
+    ("service-node-port-range", "30000-32767"),
+    ("cluster-cidr", "10.42.0.0/16"),
+    ("service-cidr", "10.43.0.0/16"),
+    ("cluster-dns", "10.43.0.10"),
+    ("cluster-domain", "cluster.local"),
 ];
 
 /// The values of `cluster-cidr` and `service-cidr`, as far as the cluster has addresses from them.
 pub fn cidrs(objects: &Objects) -> BTreeMap<String, String> {
-    let arguments = server_arguments(objects);
-    let configured = |flag: &str| {
-        let value = &arguments.windows(2).find(|pair| pair[0] == flag)?[1];
-        value.split(',').all(|range| range.parse::<Range>().is_ok()).then(|| value.clone())
-    };
+    let arguments = arguments::of_servers(objects);
 
-    let pods = configured("--cluster-cidr").unwrap_or_else(|| {
+    let pods = configured_ranges(&arguments, "cluster-cidr").unwrap_or_else(|| {
         let ranges = objects.list("nodes").flat_map(|node| strings(&node, "/spec/podCIDRs"));
         enclosing_ranges(ranges.collect(), 56)
     });
@@ -37,8 +37,8 @@ pub fn cidrs(objects: &Objects) -> BTreeMap<String, String> {
     let declared = objects.get("servicecidrs.networking.k8s.io", "", "kubernetes");
     let declared = declared.map(|range| strings(&range, "/spec/cidrs").join(","));
     let services = declared
-        .or_else(|| configured("--service-cidr"))
-        .or_else(|| configured("--service-cluster-ip-range"));
+        .or_else(|| configured_ranges(&arguments, "service-cidr"))
+        .or_else(|| configured_ranges(&arguments, "service-cluster-ip-range"));
     let services = services.unwrap_or_else(|| {
         // The API server's Service is of the primary family, which comes first.
         let all =
@@ -55,27 +55,65 @@ pub fn cidrs(objects: &Objects) -> BTreeMap<String, String> {
     cidrs
 }
 
-/// The flags with which a server continues the old cluster's network.
-pub fn flags(objects: &Objects, cidrs: &BTreeMap<String, String>) -> Vec<String> {
-    let mut flags = Vec::from_iter(cidrs.iter().map(|(name, value)| format!("--{name} {value}")));
-    if let Some(dns) = objects.get("services", "kube-system", "kube-dns") {
-        flags.push(format!("--cluster-dns {}", strings(&dns, "/spec/clusterIPs").join(",")));
+/// A dual-stack cluster has its two ranges in one value, or repeats the flag. Each server repeats them again.
+fn configured_ranges(arguments: &[Argument], flag: &str) -> Option<String> {
+    let mut ranges: Vec<&str> = Vec::new();
+    for argument in arguments.iter().filter(|argument| argument.name == flag) {
+        for range in argument.value.split(',') {
+            range.parse::<Range>().ok()?;
+            match ranges.iter_mut().find(|known| known.contains(':') == range.contains(':')) {
+                Some(same_family) => *same_family = range,
+                None => ranges.push(range),
+            }
+        }
     }
+    if ranges.is_empty() { None } else { Some(ranges.join(",")) }
+}
 
-    let coredns = objects.get("configmaps", "kube-system", "coredns").unwrap_or_default();
-    let zones =
-        coredns.str_at("/data/Corefile").lines().find_map(|line| line.trim().strip_prefix("kubernetes "));
-    let domain = zones.and_then(|zones| settings::cluster::parse_domain(zones.split(' ').next()?).ok());
-    flags.extend(domain.map(|domain| format!("--cluster-domain {domain}")));
+/// The flags with which a server continues the old cluster's network.
+pub(crate) fn flags(objects: &Objects, cidrs: &BTreeMap<String, String>) -> Vec<Argument> {
+    let mut flags = Vec::from_iter(cidrs.iter().map(|(name, value)| Argument::new(name, value)));
+    if let Some(dns) = objects.get("services", "kube-system", "kube-dns") {
+        flags.push(Argument::new("cluster-dns", &strings(&dns, "/spec/clusterIPs").join(",")));
+    }
+    if let Some(domain) = cluster_domain(objects) {
+        flags.push(Argument::new("cluster-domain", &domain));
+    }
 
     let ports = node_ports(objects);
-    flags.push(format!("--service-node-port-range {}-{}", ports.start(), ports.end()));
-
-    if objects.list("daemonsets.apps").any(|set| installs_cni_plugin(&set)) {
-        flags.push("--flannel-backend none".to_owned());
+    flags.push(Argument::new("service-node-port-range", &format!("{}-{}", ports.start(), ports.end())));
+    if let Some(backend) = backend(objects) {
+        flags.push(Argument::new("flannel-backend", backend));
     }
-    flags.retain(|flag| !DEFAULTS.contains(&flag.as_str()));
+
+    flags.retain(|flag| !DEFAULTS.contains(&(&flag.name, &flag.value)));
     flags
+}
+
+/// The first zone of CoreDNS's `kubernetes` plugin.
+pub(crate) fn cluster_domain(objects: &Objects) -> Option<String> {
+    let coredns = objects.get("configmaps", "kube-system", "coredns")?;
+    let zones =
+        coredns.str_at("/data/Corefile").lines().find_map(|line| line.trim().strip_prefix("kubernetes "))?;
+    settings::cluster::parse_domain(zones.split(' ').next()?).ok()
+}
+
+/// The value of `--flannel-backend`, unless the default will do.
+pub(crate) fn backend(objects: &Objects) -> Option<&'static str> {
+    let arguments = arguments::of_servers(objects);
+    let has_plugin = objects.list("daemonsets.apps").any(|set| installs_cni_plugin(&set));
+    let has_wireguard_node = objects
+        .list("nodes")
+        .any(|node| meta::annotation(&node, "flannel.alpha.coreos.com/backend-type") == Some("wireguard"));
+
+    match arguments::value(&arguments, "flannel-backend") {
+        Some("ipsec" | "wireguard" | WIREGUARD) => Some(WIREGUARD),
+        Some("none") => Some("none"),
+        _ if has_plugin => Some("none"),
+        Some("host-gw") => Some("host-gw"),
+        None if has_wireguard_node => Some(WIREGUARD),
+        _ => None,
+    }
 }
 
 /// The default range of node ports, widened to include those in use.
@@ -102,21 +140,6 @@ fn installs_cni_plugin(daemon_set: &Value) -> bool {
         "weave-net",
     ];
     plugins.contains(&meta::name(daemon_set))
-}
-
-/// The servers' flags and values, which k3s records on its Nodes and kubeadm has in its static pods.
-fn server_arguments(objects: &Objects) -> Vec<String> {
-    let mut words = Vec::new();
-    for node in objects.list("nodes") {
-        let recorded = meta::annotation(&node, "k3s.io/node-args").unwrap_or_default();
-        words.extend(strings(&serde_json::from_str(recorded).unwrap_or_default(), ""));
-
-        for program in ["kube-apiserver", "kube-controller-manager"] {
-            let pod = objects.get("pods", "kube-system", &format!("{program}-{}", meta::name(&node)));
-            words.extend(strings(&pod.unwrap_or_default(), "/spec/containers/0/command"));
-        }
-    }
-    words.iter().flat_map(|word| word.splitn(2, '=')).map(str::to_owned).collect()
 }
 
 fn strings(object: &Value, pointer: &str) -> Vec<String> {

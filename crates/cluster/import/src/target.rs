@@ -76,7 +76,7 @@ fn write_cluster(data_dir: &Path, plan: &Plan) -> Result<()> {
     };
     Pki::load(data_dir, &names, pki::DEFAULT_LIFETIME, &clock, &Entropy::from_os())?.save_cluster_keys()?;
     let encryption = datastore::load_encryption_keys(data_dir)?;
-    ClusterSettings::record_imported(plan.cidrs.clone(), data_dir)?;
+    ClusterSettings::record_imported(plan.recorded.clone(), data_dir)?;
 
     // A higher revision supersedes what an interrupted import wrote.
     let disk = FileDisk::new(data_dir.join(EMBEDDED_STORE))?;

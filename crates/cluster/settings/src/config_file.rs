@@ -1,5 +1,6 @@
 //! Finds and reads `config.yaml` and the drop-ins in `config.yaml.d`. Knows no flags.
 
+use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 
@@ -78,6 +79,21 @@ pub fn value(file: Option<&Path>, key: &str) -> Result<Option<String>> {
         .and_then(|mut setting| setting.values.pop())
         .map(|value| value.text)
         .filter(|text| !text.is_empty()))
+}
+
+/// The values of all keys in a file and its drop-ins, which may be missing. k3s's files have the same form.
+pub fn values(file: &Path) -> Result<BTreeMap<String, Vec<String>>> {
+    let mut merged = BTreeMap::<String, Vec<String>>::new();
+    for file in read_all(file, true)? {
+        for setting in file.settings {
+            let values = merged.entry(setting.key.trim_end_matches('+').to_owned()).or_default();
+            if !setting.key.ends_with('+') {
+                values.clear();
+            }
+            values.extend(setting.values.into_iter().map(|value| value.text));
+        }
+    }
+    Ok(merged)
 }
 
 /// The data directory for commands that run beside a server or agent: from `SKIFF_DATA_DIR`, `config.yaml` or the default.

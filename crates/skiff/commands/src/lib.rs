@@ -16,6 +16,7 @@ mod flag_reference;
 mod flags;
 mod high_availability;
 mod host_changes;
+mod import;
 mod load_balancers;
 mod local_storage;
 mod logging;
@@ -165,7 +166,7 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         Command::SecretsEncrypt(flags) => rotation::command::secrets_encrypt(flags).await,
         Command::Snapshot(flags) => backup::command::run(*flags, shutdown).await,
         Command::Import(flags) => shutdown
-            .run_until_cancelled(import::command::run(flags))
+            .run_until_cancelled(import::run(flags))
             .await
             .context("interrupted; nothing was written")?,
         Command::Store(flags) => backup::repair::run(flags, shutdown).await,

@@ -4,7 +4,7 @@
 //! scheduler and controllers run with hollow nodes on virtual time. It lets the copy settle, performs the `actions`, and lets it
 //! settle again. Webhooks and provisioners act there as the `precedents` in today's cluster show. `effects` compares the two
 //! states, and `checks` runs `why` on both and tries a pod of each workload. `trials` repeats that with other seeds, and
-//! `forecast` merges the results.
+//! `forecast` merges the results. `rehearsal` uses the same sandbox for `skiff import --dry-run`.
 
 #[macro_use]
 extern crate printing;
@@ -23,6 +23,7 @@ mod pods;
 mod precedents;
 mod prepare;
 mod progress;
+mod rehearsal;
 mod release;
 mod report;
 mod requests;
@@ -41,4 +42,5 @@ pub use finding::{Category, Finding, Subject};
 pub use forecast::{Forecast, Verdict};
 pub use prepare::{AddedNodes, Options, PreparedCluster};
 pub use progress::Progress;
+pub use rehearsal::rehearse_import;
 pub use trials::{forecast, read_cluster};

@@ -53,6 +53,15 @@ impl StartTimes {
         times
     }
 
+    /// For a copy in which all pods start again. Only those that are ready today become ready.
+    pub fn for_restart(today: &State) -> StartTimes {
+        let mut times = StartTimes::learn(today);
+        for pod in today.pods.values().filter(|pod| pod.is_ready) {
+            times.existing.remove(&pod.uid);
+        }
+        times
+    }
+
     /// The median for a workload that has ready pods.
     pub fn known(&self, workload: &Subject) -> Option<Duration> {
         let samples = &self.workloads.get(workload)?.samples;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use futures::FutureExt as _;
+use futures::future::LocalBoxFuture;
 use tokio::runtime::Builder;
 use tokio_util::sync::CancellationToken;
 use why::{ObjectQuery, text};
@@ -27,12 +28,12 @@ pub fn run(
     seed: u64,
     cancel: &CancellationToken,
 ) -> Result<Outcome> {
-    simulate(seed, Box::pin(cancel.run_until_cancelled(try_change(cluster, change, seed))))?
-        .context("cancelled")?
+    let trial = cancel.run_until_cancelled(try_change(cluster, change, seed));
+    simulate(seed, Box::pin(async { trial.await.context("cancelled")? }))?
 }
 
 /// Runs `work` and the tasks that it starts on virtual time. A panic of a task fails the trial, and not the console that runs it.
-fn simulate<T>(seed: u64, work: impl Future<Output = T>) -> Result<T> {
+pub fn simulate<T>(seed: u64, work: LocalBoxFuture<'_, T>) -> Result<T> {
     // Without an I/O driver, no component can open a connection.
     let runtime = seeded_builder(seed).enable_time().start_paused(true).build()?;
 
@@ -140,7 +141,7 @@ fn needs_explanation(finding: &Finding) -> bool {
 }
 
 /// Adds the root causes that `skiff why` finds in the copy.
-async fn explain(client: &kube::Client, finding: &mut Finding) {
+pub async fn explain(client: &kube::Client, finding: &mut Finding) {
     let query = ObjectQuery { kind: finding.subject.kind.clone(), name: finding.subject.name.clone() };
     match why::explain_object(client, &finding.subject.namespace, &query).await {
         Ok(explanation) => add_root_causes(&explanation.causes, &mut finding.reasons),
@@ -161,14 +162,17 @@ mod tests {
             panic!("on purpose");
         }
 
-        let error = simulate(0, async {
-            TaskTracker::new().spawn_boxed(component());
-            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-        });
+        let error = simulate(
+            0,
+            Box::pin(async {
+                TaskTracker::new().spawn_boxed(component());
+                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            }),
+        );
 
         assert_eq!(error.unwrap_err().to_string(), "a component of the copy has panicked");
-        assert!(simulate(0, component()).is_err());
+        assert!(simulate(0, Box::pin(component())).is_err());
         assert_eq!(small_code::fatal_panic().now_or_never(), None);
-        assert_eq!(simulate(0, async { "the next trial" }).unwrap(), "the next trial");
+        assert_eq!(simulate(0, Box::pin(async { "the next trial" })).unwrap(), "the next trial");
     }
 }

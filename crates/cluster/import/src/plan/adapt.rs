@@ -7,14 +7,18 @@ use pod_rules::local_path;
 use pod_rules::volumes::PROVISIONED_BY;
 use serde_json::{Value, json};
 
-use super::distribution::{Distribution, built_in_kind};
-use crate::copy::describe;
+use super::distribution::{Distribution, built_in_kind, is_in_traefik_release};
+use crate::copy::{Objects, describe};
 
 /// The annotation with the policy that a volume or a snapshot had in the old cluster.
 const OLD_POLICY: &str = "skiff.dev/policy-before-import";
 
 /// Returns what the user must know about the object.
 pub fn adapt(object: &mut Value, distribution: &Distribution<'_>, now: Timestamp) -> Option<String> {
+    if distribution.has_packaged_traefik && is_in_traefik_release(object) {
+        hand_over_from_helm(object);
+    }
+
     match built_in_kind(object) {
         "PersistentVolume" => return protect_volume(object),
         "Pod" => return reset_pod(object),
@@ -57,9 +61,36 @@ pub fn adapt(object: &mut Value, distribution: &Distribution<'_>, now: Timestamp
             let has_default = object["spec"]["failurePolicy"] == "reinstall";
             remove_entries(object, "/spec", &|field| has_default && field == "failurePolicy");
         }
+        "" if meta::kind(object) == "HelmChart" && !distribution.has_own_helm_controller => {
+            return mark_unfinished_chart(object, distribution.objects);
+        }
         _ => {}
     }
     None
+}
+
+/// Makes Helm's fields look like those of k3s's manifests, which the packaged Traefik's manifest then takes over.
+fn hand_over_from_helm(object: &mut Value) {
+    let Some(Value::Array(entries)) = object.pointer_mut("/metadata/managedFields") else { return };
+    for entry in entries {
+        let manager = entry.str_field("manager");
+        if manager.starts_with("helm") {
+            entry["manager"] = format!("{}{manager}", addons::K3S_MANAGER_PREFIX).into();
+        }
+    }
+}
+
+/// k3s sets `Failed` only after 1,000 retries. Until then only the Job, which is left out, shows that the spec is not installed.
+fn mark_unfinished_chart(chart: &mut Value, objects: &Objects) -> Option<String> {
+    let job =
+        objects.get("jobs.batch", meta::namespace(chart), &format!("helm-install-{}", meta::name(chart)))?;
+    if job["status"]["succeeded"].as_u64().unwrap_or(0) > 0 {
+        return None;
+    }
+
+    let failed = json!({"type": "Failed", "status": "True", "reason": "Unfinished", "message": "k3s's Job had not succeeded"});
+    chart["status"] = json!({"conditions": [failed]});
+    Some(format!("k3s has not finished installing {}, so Skiff runs Helm for it.", describe(chart)))
 }
 
 /// The old cluster still uses the volume's data if the user goes back.

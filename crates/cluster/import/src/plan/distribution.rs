@@ -10,10 +10,11 @@ const COMPONENT: &str = "components that Skiff has built in";
 const CREDENTIAL: &str = "credentials and settings of the old control plane";
 const RECREATED: &str = "created again by the new cluster";
 const TRAEFIK: &str = "k3s's Traefik, which --enable traefik replaces";
+const PACKAGED_CRDS: &str = "k3s's chart of the Gateway API, whose CRDs are kept";
 
 /// k3s marks what it applies with the kind and the name of the object that it came from.
 const OWNER_KIND: &str = "objectset.rio.cattle.io/owner-gvk";
-const OWNER_NAME: &str = "objectset.rio.cattle.io/owner-name";
+pub(super) const OWNER_NAME: &str = "objectset.rio.cattle.io/owner-name";
 const SERVICE_LB_LABEL: &str = "svccontroller.k3s.cattle.io/svcname";
 
 /// The files that k3s puts into its manifests directory. Those with RuntimeClasses and CRDs are not here: users' objects need them.
@@ -33,8 +34,10 @@ const K3S_MANIFESTS: [&str; 11] = [
 
 /// What the old cluster runs.
 pub struct Distribution<'a> {
-    objects: &'a Objects,
+    pub objects: &'a Objects,
     pub has_packaged_traefik: bool,
+    has_packaged_gateway_crds: bool,
+    keeps_coredns: bool,
     /// Whether k3s's ServiceLB provides the LoadBalancer Services.
     pub has_service_lb: bool,
     /// Whether another program does, such as MetalLB.
@@ -44,16 +47,15 @@ pub struct Distribution<'a> {
 }
 
 impl<'a> Distribution<'a> {
-    pub fn detect(objects: &'a Objects) -> Self {
-        let traefik = objects.get("helmcharts.helm.cattle.io", "kube-system", "traefik").unwrap_or_default();
+    pub fn detect(objects: &'a Objects, keeps_coredns: bool) -> Self {
         let has_service_lb =
             objects.list("daemonsets.apps").any(|set| meta::label(&set, SERVICE_LB_LABEL).is_some());
         let has_address = |service: Value| !service.array_at("/status/loadBalancer/ingress").is_empty();
         Distribution {
             objects,
-            has_packaged_traefik: traefik
-                .str_at("/spec/chart")
-                .contains("%{KUBERNETES_API}%/static/charts/traefik"),
+            has_packaged_traefik: has_packaged_chart(objects, "traefik"),
+            has_packaged_gateway_crds: has_packaged_chart(objects, "gateway-api-crd"),
+            keeps_coredns,
             has_service_lb,
             has_other_load_balancer: !has_service_lb && objects.list("services").any(has_address),
             has_own_helm_controller: objects.contains(
@@ -69,12 +71,14 @@ impl<'a> Distribution<'a> {
         if is_k3s_state(object) {
             return Some(CREDENTIAL);
         }
-        if holds_data(object) {
+        if holds_data(object) || (self.keeps_coredns && is_coredns(object)) {
             return None;
         }
 
-        if self.has_packaged_traefik && is_traefik(object) {
+        if self.has_packaged_traefik && is_replaced_traefik(object) {
             Some(TRAEFIK)
+        } else if self.has_packaged_gateway_crds && described_release(object) == Some("gateway-api-crd") {
+            Some(PACKAGED_CRDS)
         } else if self.is_k3s_component(object) || is_stock_component(object) {
             Some(COMPONENT)
         } else if is_credential(object) {
@@ -156,16 +160,41 @@ fn is_k3s_state(object: &Value) -> bool {
         || (is_plan && object.str_at("/spec/upgrade/image").contains("k3s-upgrade"))
 }
 
-fn is_traefik(object: &Value) -> bool {
-    let (namespace, release) = if meta::kind(object) == "HelmChart" {
-        (Some(meta::namespace(object)), Some(meta::name(object)))
+/// Whether the chart is installed from an archive inside k3s's binary.
+fn has_packaged_chart(objects: &Objects, name: &str) -> bool {
+    let chart = objects.get("helmcharts.helm.cattle.io", "kube-system", name).unwrap_or_default();
+    chart.str_at("/spec/chart").contains(&format!("%{{KUBERNETES_API}}%/static/charts/{name}"))
+}
+
+/// The release in `kube-system` that a HelmChart or one of Helm's records describes.
+fn described_release(object: &Value) -> Option<&str> {
+    if meta::namespace(object) != "kube-system" {
+        None
+    } else if meta::kind(object) == "HelmChart" {
+        Some(meta::name(object))
     } else if object["type"] == "helm.sh/release.v1" {
-        (Some(meta::namespace(object)), meta::label(object, "name"))
+        meta::label(object, "name")
     } else {
-        let namespace = meta::annotation(object, "meta.helm.sh/release-namespace");
-        (namespace, meta::annotation(object, "meta.helm.sh/release-name"))
-    };
-    namespace == Some("kube-system") && matches!(release, Some("traefik" | "traefik-crd"))
+        None
+    }
+}
+
+pub fn is_in_traefik_release(object: &Value) -> bool {
+    meta::annotation(object, "meta.helm.sh/release-namespace") == Some("kube-system")
+        && meta::annotation(object, "meta.helm.sh/release-name") == Some("traefik")
+}
+
+/// The rest of the release is kept, so that its Service keeps its addresses and node ports. A workload's selector cannot change.
+fn is_replaced_traefik(object: &Value) -> bool {
+    let is_workload = matches!(identity(object), ("Deployment" | "DaemonSet", "kube-system", "traefik"));
+    is_workload || matches!(described_release(object), Some("traefik" | "traefik-crd"))
+}
+
+/// The Endpoints have the addresses of the old pods.
+fn is_coredns(object: &Value) -> bool {
+    let (kind, namespace, name) = identity(object);
+    kind != "Endpoints"
+        && matches!((namespace, name), ("kube-system", "coredns" | "kube-dns") | ("", "system:coredns"))
 }
 
 /// What kubeadm installs, and most other distributions under the same names.

@@ -1,18 +1,20 @@
 //! Decides what a new cluster keeps of a copy. Pure.
 
 mod adapt;
+mod coredns;
 mod distribution;
-#[cfg(test)]
-mod tests;
+mod traefik;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use addons::TraefikPreview;
 use anyhow::{Result, ensure};
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
+use crate::arguments::{self, Argument};
 use crate::copy::{ClusterCopy, Objects, describe};
 use crate::networks;
 use distribution::Distribution;
@@ -20,16 +22,19 @@ use distribution::Distribution;
 /// The contents of the new cluster, and what the user must know about them.
 #[derive(Default)]
 pub struct Plan {
+    /// The imported objects.
     pub objects: Objects,
+    /// What the first server adds in place of k3s's Traefik.
+    pub traefik: Option<TraefikPreview>,
     /// The number of imported objects by kind.
-    pub counts: BTreeMap<String, usize>,
+    pub(crate) counts: BTreeMap<String, usize>,
     /// The names of the other objects, by the reason.
-    pub left_out: BTreeMap<String, Vec<String>>,
-    /// The CIDRs that the imported addresses are from, by the name of their flag.
-    pub cidrs: BTreeMap<String, String>,
-    /// The flags that the first server needs.
-    pub flags: Vec<String>,
-    pub notes: BTreeSet<String>,
+    pub(crate) left_out: BTreeMap<String, Vec<String>>,
+    /// The settings that the first start must not drop by mistake, by the names of their flags: the CIDRs, and encryption.
+    pub(crate) recorded: BTreeMap<String, String>,
+    /// The flags that every server needs for these objects.
+    pub(crate) flags: Vec<Argument>,
+    pub(crate) notes: BTreeSet<String>,
 }
 
 /// What is needed of each object to follow its owners.
@@ -39,8 +44,11 @@ struct Entry {
     owners: Vec<String>,
 }
 
+/// Fails if the copy is not consistent.
 pub fn plan(copy: &ClusterCopy) -> Result<Plan> {
-    let distribution = Distribution::detect(&copy.objects);
+    let coredns_reason = coredns::reason_to_keep(&copy.objects);
+    let distribution = Distribution::detect(&copy.objects, coredns_reason.is_some());
+
     let mut reasons = BTreeMap::new();
     let mut entries = Vec::new();
     for (key, stored) in &copy.objects.0 {
@@ -77,10 +85,19 @@ pub fn plan(copy: &ClusterCopy) -> Result<Plan> {
         plan.objects.insert_at(key.clone(), &object)?;
     }
 
-    plan.cidrs = networks::cidrs(&copy.objects);
-    plan.flags = networks::flags(&copy.objects, &plan.cidrs);
+    plan.recorded = networks::cidrs(&copy.objects);
+    plan.flags = networks::flags(&copy.objects, &plan.recorded);
+    if arguments::value(&plan.flags, "flannel-backend") == Some(networks::WIREGUARD) {
+        plan.recorded.insert("flannel-backend".to_owned(), networks::WIREGUARD.to_owned());
+    }
+
+    if let Some(reason) = coredns_reason {
+        plan.flags.push(Argument::new("disable", "coredns"));
+        plan.notes.insert(format!("CoreDNS is kept, and is yours to upgrade, because {reason}."));
+    }
     if distribution.has_packaged_traefik {
-        plan.flags.push("--enable traefik".to_owned());
+        plan.flags.push(Argument::new("enable", "traefik"));
+        plan.traefik = Some(traefik::preview(&copy.objects));
     }
     Ok(plan)
 }

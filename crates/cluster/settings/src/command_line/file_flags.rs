@@ -106,7 +106,7 @@ fn unknown_setting_message(parser: &mut Command, key: &str) -> String {
 }
 
 /// The value as the flag takes it. The error quotes a value only if the flag's own parser does.
-fn validate(parser: &mut Command, flag: &Arg, name: &str, value: &SettingValue) -> Result<String> {
+pub(super) fn validate(parser: &mut Command, flag: &Arg, name: &str, value: &SettingValue) -> Result<String> {
     if !flag.get_action().takes_values() {
         return value.boolean.map(|value| value.to_string()).context("must be true or false");
     }

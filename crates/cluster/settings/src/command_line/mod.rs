@@ -4,6 +4,7 @@
 //! The command line takes precedence over the environment, and that over the files.
 
 mod file_flags;
+pub mod from_k3s;
 mod k3s;
 mod paths;
 #[cfg(test)]

@@ -90,6 +90,18 @@ impl Observer {
         self.state.clone()
     }
 
+    /// Treats the pods that are on nodes already as if they had just been bound.
+    pub async fn start_bound_pods(&mut self) -> Result<()> {
+        for (key, facts) in self.state.pods.clone() {
+            if self.state.is_running(&facts) {
+                let pod = self.state.objects.at(&key).unwrap_or_default();
+                self.kubelets.examine(&self.state, &key, &pod);
+                self.open_gates(&pod).await?;
+            }
+        }
+        Ok(())
+    }
+
     pub fn power_off(&mut self, nodes: &[String]) {
         for node in nodes {
             self.kubelets.power_off(node);

@@ -8,6 +8,7 @@ disk=$(mktemp -d "$state/$(hostname)/disk.XXXX")
 mount -t tmpfs run /run
 mkdir -p /run/systemd/system /run/etc /run/work "$disk/lib" "$disk/bin"
 mount -t overlay etc -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/work /etc
+umount /var/lib/kubelet
 mount --bind "$disk/lib" /var/lib
 mount --bind "$disk/bin" /usr/local/bin
 

@@ -10,14 +10,14 @@ use crate::harness::waiting;
 
 const BOOT: &str = "crates/testing/e2e/tests/e2e/setup/procedures/boot.sh";
 
-struct Host<'a> {
+pub struct Host<'a> {
     network: &'a Cluster,
-    name: &'a str,
-    machine: Neighbour<'a>,
+    pub name: &'a str,
+    pub machine: Neighbour<'a>,
 }
 
 impl<'a> Host<'a> {
-    fn start(network: &'a Cluster, name: &'a str, address: &'a str) -> Host<'a> {
+    pub fn start(network: &'a Cluster, name: &'a str, address: &'a str) -> Host<'a> {
         let host = Host { network, name, machine: Neighbour::connect(network, name, address) };
         host.boot_with_empty_disk();
         host
@@ -30,11 +30,11 @@ impl<'a> Host<'a> {
         until(60, "the machine has booted", || std::fs::remove_file(format!("{state}/booted")).is_ok());
     }
 
-    fn add_binary(&self) {
+    pub fn add_binary(&self) {
         self.run(&format!("ln -s {} /usr/local/bin/skiff", binary().display()));
     }
 
-    fn try_run(&self, commands: &str) -> Result<String, String> {
+    pub fn try_run(&self, commands: &str) -> Result<String, String> {
         let state = self.network.state().display();
         let script = format!(
             "exec 2>&1; set -e; cd {state}; unset KUBECONFIG; export HOME={} PATH=/usr/local/bin:$PATH\n{commands}",
@@ -44,12 +44,12 @@ impl<'a> Host<'a> {
         self.machine.try_inside(&format!("bash {state}/step.sh"))
     }
 
-    fn run(&self, commands: &str) -> String {
+    pub fn run(&self, commands: &str) -> String {
         self.try_run(commands).unwrap_or_else(|error| panic!("{}: {commands}\n{error}", self.name))
     }
 
     /// Repeats commands until they print the text, which may be an error.
-    fn wait_for(&self, commands: &str, expected: &str) {
+    pub fn wait_for(&self, commands: &str, expected: &str) {
         let mut last = String::new();
         waiting::poll(180, || {
             let (Ok(output) | Err(output)) = self.try_run(commands);
@@ -83,7 +83,7 @@ fn read_steps(page: &str, heading: &str) -> Vec<Step> {
     steps
 }
 
-fn follow(hosts: &[Host<'_>], page: &str, heading: &str) {
+pub fn follow(hosts: &[Host<'_>], page: &str, heading: &str) {
     for Step { commands, expected } in read_steps(page, heading) {
         let comment = commands.lines().next().unwrap_or_default();
         let named = Vec::from_iter(hosts.iter().filter(|host| comment.contains(host.name)));

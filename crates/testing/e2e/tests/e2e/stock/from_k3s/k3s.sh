@@ -52,7 +52,7 @@ END
 {apiVersion: kubelet.config.k8s.io/v1beta1, kind: KubeletConfiguration, cgroupDriver: cgroupfs, cgroupRoot: "$CGROUP",
  authentication: {x509: {clientCAFile: "$PKI/ca.crt"}}, authorization: {mode: AlwaysAllow}, enforceNodeAllocatable: [],
  failSwapOn: false, evictionHard: {nodefs.available: 1Mi}, imageGCHighThresholdPercent: 100, nodeStatusUpdateFrequency: 2s,
- providerID: "k3s://skiff-node", containerRuntimeEndpoint: "unix://$socket"}
+ providerID: "k3s://server-1", containerRuntimeEndpoint: "unix://$socket"}
 END
 
   start
@@ -67,12 +67,12 @@ start() {
   run etcd --data-dir $data/server/db/etcd --listen-client-urls http://127.0.0.1:2379 \
     --advertise-client-urls http://127.0.0.1:2379 --listen-peer-urls http://127.0.0.1:2380
   printf -- '---\n{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: Metadata, users: [kubernetes-admin]}]}' >/run/k3s/audit.yaml
-  run "$STOCK/kube-apiserver" --etcd-servers http://127.0.0.1:2379 --advertise-address 172.30.0.2 \
+  run "$STOCK/kube-apiserver" --etcd-servers http://127.0.0.1:2379 --advertise-address 172.30.0.11 \
     --tls-cert-file "$PKI/apiserver.crt" --tls-private-key-file "$PKI/apiserver.key" --client-ca-file "$PKI/ca.crt" \
     --service-cluster-ip-range 10.43.0.0/16 --service-account-issuer https://kubernetes.default.svc.cluster.local \
     --service-account-signing-key-file "$PKI/sa.key" --service-account-key-file "$PKI/sa.pub" \
     --kubelet-client-certificate "$PKI/kubelet-client.crt" --kubelet-client-key "$PKI/kubelet-client.key" \
-    --kubelet-preferred-address-types InternalIP --authorization-mode Node,RBAC \
+    --kubelet-preferred-address-types InternalIP --authorization-mode Node,RBAC --disable-admission-plugins TaintNodesByCondition \
     --audit-policy-file /run/k3s/audit.yaml --audit-log-path /var/log/k3s-audit.log
   retry kubectl --kubeconfig /etc/rancher/k3s/k3s.yaml get --raw /readyz
   retry ctr --address $socket version
@@ -80,8 +80,8 @@ start() {
   run "$STOCK/kube-scheduler" --kubeconfig "$PKI/scheduler.kubeconfig" --leader-elect=false --secure-port 0
   run "$STOCK/kube-controller-manager" --kubeconfig "$PKI/controller-manager.kubeconfig" --leader-elect=false --secure-port 0 \
     --root-ca-file "$PKI/ca.crt" --service-account-private-key-file "$PKI/sa.key" --use-service-account-credentials \
-    --allocate-node-cidrs --cluster-cidr 10.42.0.0/16 --kube-api-qps 500 --kube-api-burst 500
-  run "$STOCK/kubelet" --config $data/agent/etc/kubelet.yaml --kubeconfig "$PKI/skiff-node.kubeconfig" --node-ip 172.30.0.2
+    --controllers '*,-nodelifecycle' --allocate-node-cidrs --cluster-cidr 10.42.0.0/16 --kube-api-qps 500 --kube-api-burst 500
+  run "$STOCK/kubelet" --config $data/agent/etc/kubelet.yaml --kubeconfig "$PKI/server-1.kubeconfig" --node-ip 172.30.0.11
 }
 
 descendants() {
@@ -105,7 +105,7 @@ killall() {
   kill_all "${pids[@]}"
 
   awk '$2 ~ "^/(run/k3s|var/lib/kubelet|run/netns/cni-)" { print $2 }' /proc/mounts | tac | xargs --no-run-if-empty -n 1 umount
-  ip link delete cni0
+  [ ! -e /proc/sys/net/ipv4/conf/cni0 ] || ip link delete cni0
   rm -rf /run/k3s /run/netns/cni-* /var/lib/cni
 }
 

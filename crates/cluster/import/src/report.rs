@@ -1,0 +1,166 @@
+//! Gathers what the user must know before a move, and prints it.
+
+use anyhow::{Context as _, Result};
+use api_machinery::terminal::escape;
+use api_machinery::{meta, names};
+use clap::Command;
+use serde_json::Value;
+
+use crate::arguments;
+use crate::concerns::{Concern, machines, routes, workloads};
+use crate::configuration::Configuration;
+use crate::copy::{ClusterCopy, Objects};
+use crate::machine::Machine;
+use crate::plan::Plan;
+
+pub struct Report {
+    /// That of the first server, and then those of the other machines.
+    pub configurations: Vec<Configuration>,
+    pub lost_encryption: Vec<Concern>,
+    pub concerns: Vec<Concern>,
+    /// What was not looked at.
+    pub unchecked: Vec<String>,
+}
+
+/// The Node of this machine if it is a server, or else that of any server, or null.
+pub fn find_first_server(objects: &Objects, own_name: &str) -> Value {
+    let mut servers = Vec::from_iter(objects.list("nodes").filter(arguments::is_server));
+    if servers.is_empty() {
+        return Value::Null;
+    }
+
+    // k3s records the hostname, which need not be the node's name.
+    let is_own = |node: &Value| {
+        meta::name(node) == own_name || meta::annotation(node, "k3s.io/hostname") == Some(own_name)
+    };
+    servers.swap_remove(servers.iter().position(is_own).unwrap_or(0))
+}
+
+impl Report {
+    /// `program` defines Skiff's flags.
+    pub fn new(
+        copy: &ClusterCopy,
+        plan: &Plan,
+        first_server: &Value,
+        machine: &Machine,
+        program: &Command,
+    ) -> Result<Report> {
+        let server = program.find_subcommand("server").context("there is no command `server`")?;
+        let agent = program.find_subcommand("agent").context("there is no command `agent`")?;
+
+        let mut configurations =
+            vec![Configuration::derive(server, first_server, &machine.k3s_arguments, &plan.flags)];
+        for node in copy.objects.list("nodes").filter(|node| meta::name(node) != meta::name(first_server)) {
+            configurations.push(if arguments::is_server(&node) {
+                Configuration::derive(server, &node, &[], &plan.flags)
+            } else {
+                Configuration::derive(agent, &node, &[], &[])
+            });
+        }
+
+        let mut concerns = routes::check(plan);
+        concerns.extend(workloads::check(&plan.objects, &machine.skiff_settings));
+        concerns.extend(workloads::check_cron_jobs(&plan.objects, copy.time));
+        concerns.extend(machines::check_settings(&configurations, machine));
+        concerns.extend(machines::check_files(machine));
+
+        let mut unchecked = machine.unreadable.clone();
+        if !arguments::is_k3s(first_server) {
+            unchecked.push("The flags of the old servers, which only k3s records.".to_owned());
+        }
+        if !machine.has_k3s || configurations.len() > 1 {
+            unchecked.push("The files and the environment on other machines than this one.".to_owned());
+        }
+        unchecked.push(
+            "Whether every image can still be pulled, and whether the applications survive a restart."
+                .to_owned(),
+        );
+
+        let lost_encryption = machines::lost_encryption(&configurations[0], machine);
+        Ok(Report { configurations, lost_encryption, concerns, unchecked })
+    }
+
+    pub fn print(&self, copy: &ClusterCopy, plan: &Plan, names_objects: bool) {
+        for concern in &self.lost_encryption {
+            println!("{}\n", escape(&concern.problem));
+        }
+        print_plan(copy, plan, names_objects);
+
+        println!("\nWorse than today:");
+        for Concern { problem, remedy } in self.lost_encryption.iter().chain(&self.concerns) {
+            println!("  {}\n    {}", escape(problem), escape(remedy));
+        }
+        if self.lost_encryption.is_empty() && self.concerns.is_empty() {
+            println!("  Nothing was found.");
+        }
+
+        println!("\nNot checked:");
+        for line in &self.unchecked {
+            println!("  {}", escape(line));
+        }
+
+        let first_server = &self.configurations[0];
+        if !first_server.settings.is_empty() {
+            println!("\nThe first server's config.yaml:");
+            for line in first_server.to_yaml().lines() {
+                println!("  {line}");
+            }
+        }
+    }
+
+    /// Writes `NODE.yaml` for each machine. A file that the user has changed is kept.
+    pub fn write_configurations(&self, directory: &std::path::Path) -> Result<()> {
+        offload::fs::create_dir_all(directory)
+            .with_context(|| format!("cannot create {}", directory.display()))?;
+
+        println!();
+        for configuration in &self.configurations {
+            let has_name = names::is_dns1123_subdomain(&configuration.node).is_empty();
+            let path = directory
+                .join(format!("{}.yaml", if has_name { &configuration.node } else { "first_server" }));
+            let shown = escape(&path.to_string_lossy()).to_string();
+
+            let text = configuration.to_yaml();
+            if offload::fs::read(&path).is_ok_and(|existing| existing != text.as_bytes()) {
+                println!("Kept {shown}, which differs; delete it to have it written again.");
+            } else {
+                host::files::write_atomic(&path, text.as_bytes(), 0o600)
+                    .with_context(|| format!("cannot write {shown}"))?;
+                println!("Wrote {shown}.");
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The flags that the imported objects need, as they are typed.
+pub fn format_flags(plan: &Plan) -> String {
+    Vec::from_iter(plan.flags.iter().map(|flag| format!("--{} {}", flag.name, flag.value))).join(" ")
+}
+
+fn print_plan(copy: &ClusterCopy, plan: &Plan, names_objects: bool) {
+    println!("Left out, besides Events:");
+    for (reason, names) in &plan.left_out {
+        println!("  {reason} ({})", names.len());
+        if names_objects {
+            for name in names {
+                println!("    {}", escape(name));
+            }
+        }
+    }
+    for unread in &copy.unread {
+        println!("  {}: {}", escape(&unread.resource), escape(&unread.reason));
+    }
+
+    println!("\nKept, of Kubernetes {}:", escape(&copy.version));
+    for (kind, count) in &plan.counts {
+        println!("{count:>7} {}", escape(kind));
+    }
+
+    println!("\nNotes:");
+    println!("  The cluster has a new CA, so users need new kubeconfigs.");
+    println!("  Every volume gets the reclaim policy Retain.");
+    for note in &plan.notes {
+        println!("  {}", escape(note));
+    }
+}

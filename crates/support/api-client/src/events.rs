@@ -145,7 +145,7 @@ impl Recorder {
 
     /// Records that something happened to an object.
     pub fn event(&self, object: &ObjectReference, kind: EventType, reason: &str, note: impl Into<String>) {
-        let note = truncate_message(note.into());
+        let note = truncate_message(crate::error_text::remove_status_dumps(note.into()));
         let at = self.clock.now();
         let record = Box::new(Record { object: object.clone(), kind, reason: reason.to_owned(), note, at });
         if let Some(dropped) = self.backlog.push(record) {

@@ -11,6 +11,7 @@ mod context;
 pub mod controller;
 pub mod deadline;
 pub mod discovery;
+pub mod error_text;
 pub mod errors;
 pub mod events;
 pub mod failover;

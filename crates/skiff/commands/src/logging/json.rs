@@ -44,7 +44,7 @@ pub(crate) fn write(out: &mut dyn fmt::Write, event: &Event<'_>, micros: i64, om
 
 /// A JSON string of limited length, without characters that could drive a terminal.
 fn quote(text: &str) -> String {
-    terminal::json(&Value::from(shorten(text)))
+    terminal::json(&Value::from(shorten(&api_client::error_text::remove_status_dumps(text.to_owned()))))
 }
 
 #[derive(Default)]

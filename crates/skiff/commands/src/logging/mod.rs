@@ -12,6 +12,7 @@ use std::fmt;
 use std::io;
 use std::sync::{Mutex, PoisonError};
 
+use api_client::error_text::remove_status_dumps;
 use api_client::options::{LogFormat, extend_log_filter, log_format, on_log_directives, set_log_format};
 use api_machinery::clock::Clock;
 use api_machinery::terminal::escape;
@@ -31,10 +32,10 @@ pub const FORMAT_VARIABLE: &str = "SKIFF_LOGGING_FORMAT";
 #[derive(Args, Clone, Debug)]
 pub struct LoggingFlags {
     /// Log level (error, warn, info, debug, trace), or a filter such as `info,kubelet=debug`
-    #[arg(long, global = true, env = "SKIFF_LOG", default_value = "info")]
+    #[arg(long, global = true, help_heading = "Logging", env = "SKIFF_LOG", default_value = "info")]
     pub log_level: String,
     /// Format of the log: text (the default) or json
-    #[arg(long, global = true, env = FORMAT_VARIABLE, value_enum, hide_possible_values = true)]
+    #[arg(long, global = true, help_heading = "Logging", env = FORMAT_VARIABLE, value_enum, hide_possible_values = true)]
     pub logging_format: Option<LogFormat>,
 }
 
@@ -115,7 +116,7 @@ fn log_panics_as_records() {
 
 /// Logs the error that terminates the process. In text, further lines such as a YAML excerpt are indented below the record.
 pub fn fatal(error: &anyhow::Error) {
-    let text = format!("{error:#}");
+    let text = remove_status_dumps(format!("{error:#}"));
     if log_format() == LogFormat::Json {
         return tracing::error!(target: "skiff", "{text}");
     }
@@ -131,7 +132,7 @@ pub fn print_error(error: &anyhow::Error) {
     if log_format() == LogFormat::Json {
         return fatal(error);
     }
-    let lines: Vec<String> = format!("{error:#}").lines().map(escape).collect();
+    let lines: Vec<String> = remove_status_dumps(format!("{error:#}")).lines().map(escape).collect();
     eprintln!("error: {}", lines.join("\n    "));
 }
 
@@ -172,6 +173,7 @@ impl FormatEvent<Registry, DefaultFields> for SelectedFormat {
 
         let mut record = String::new();
         self.text.format_event(context, Writer::new(&mut record), event)?;
+        let record = remove_status_dumps(record);
         let line = escape(record.strip_suffix('\n').unwrap_or(&record));
         writer.write_str(&shorten(&line))?;
         if omitted > 0 {

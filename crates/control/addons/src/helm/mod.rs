@@ -98,10 +98,13 @@ async fn follow_crds(context: &Context, config: Config) {
                 workers = context.shutdown.child_token();
                 match availability.obstacle() {
                     Some(reason) => tracing::info!(reason, "the Helm controller is not running"),
-                    None => start_workers(
-                        &Context { shutdown: workers.clone(), ..context.clone() },
-                        config.clone(),
-                    ),
+                    None => {
+                        wait_until_served(&client).await;
+                        start_workers(
+                            &Context { shutdown: workers.clone(), ..context.clone() },
+                            config.clone(),
+                        );
+                    }
                 }
             }
             Err(error) => {
@@ -113,6 +116,19 @@ async fn follow_crds(context: &Context, config: Config) {
         tokio::time::sleep(CRD_CHECK_INTERVAL).await;
         if is_running {
             prerequisites_changed.notified().await;
+        }
+    }
+}
+
+/// A new CRD is served a moment after it is written. If that takes longer, the watches report it.
+async fn wait_until_served(client: &ObjectClient) {
+    for plural in [chart::CHARTS, chart::CONFIGS] {
+        let collection = format!("/apis/{}/{plural}", chart::API_VERSION);
+        for _ in 0..SERVING_POLLS {
+            if client.pages(&collection, "").only_metadata().next().await.is_ok() {
+                break;
+            }
+            tokio::time::sleep(SERVING_POLL_INTERVAL).await;
         }
     }
 }

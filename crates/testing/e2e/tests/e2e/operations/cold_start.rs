@@ -76,6 +76,8 @@ fn a_power_cut_and_a_restore_do_not_wait_for_webhooks() {
     machines.kubectl("expose pod server --port 80").expect("a Service");
     machines.wait_until_serving();
 
+    a_healthy_start_logs_no_warning(&machines);
+
     machines.kubectl(&format!("create -f {WEBHOOKS}")).expect("the webhooks");
     let data_dir = machines.server.data().display().to_string();
     let snapshot = format!("{}/cluster.snapshot", network.state().display());
@@ -93,6 +95,20 @@ fn a_power_cut_and_a_restore_do_not_wait_for_webhooks() {
     machines.power_on();
     machines.wait_until_serving();
     users_get_no_exemption(&machines);
+}
+
+fn a_healthy_start_logs_no_warning(machines: &Machines<'_>) {
+    let state = machines.network.state().display();
+    let logs = machines
+        .network
+        .inside(&format!("cd {state}; cat server-server.log server/agent/agent.log agent-agent.log"));
+
+    // Other tests can make the disk slow, and the host's checks warn of what this host lacks.
+    let is_about_host = |line: &str| line.contains("slow") || line.contains(" preflight");
+    let warnings = logs
+        .lines()
+        .filter(|line| (line.contains(" WARN ") || line.contains(" ERROR ")) && !is_about_host(line));
+    assert_eq!(Vec::from_iter(warnings), [""; 0]);
 }
 
 fn users_get_no_exemption(machines: &Machines<'_>) {

@@ -4,6 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
 use anyhow::{Result, anyhow, bail};
+use clap::error::ErrorKind;
 use clap::{Parser, Subcommand};
 use cloud::options::CloudControllerManagerFlags;
 use controllers::options::KubeControllerManagerFlags;
@@ -92,8 +93,7 @@ pub fn stock_command_line(words: impl Iterator<Item = OsString>) -> (CommandLine
     let mut words = insert_component_subcommand(words);
     let absent_features = envtest::api_server::remove_absent_features(&mut words);
     let line = field_support::flags::translate(PROGRAMS, <Flags as clap::CommandFactory>::command, words);
-    let line = line
-        .unwrap_or_else(|error| clap::Error::raw(clap::error::ErrorKind::InvalidValue, error + "\n").exit());
+    let line = line.unwrap_or_else(|error| clap::Error::raw(ErrorKind::InvalidValue, error + "\n").exit());
     if line.version {
         println!("Kubernetes {}", api_machinery::VERSION);
         std::process::exit(0);
@@ -121,19 +121,27 @@ fn exit_with_invalid_settings(error: anyhow::Error) -> ! {
     };
     let lines: Vec<_> = problems.iter().map(|problem| api_machinery::terminal::escape(problem)).collect();
     let message = lines.join("\nerror: ");
-    clap::Error::raw(clap::error::ErrorKind::InvalidValue, message + "\n").exit()
+    clap::Error::raw(ErrorKind::InvalidValue, message + "\n").exit()
 }
 
 /// Parses a command line. `--help` works beside a flag whose value is refused, such as a file that does not exist yet.
 pub fn parse(words: &[OsString]) -> Result<Flags, clap::Error> {
     let help = OsString::from("--help");
-    Flags::try_parse_from(words).or_else(|error| {
-        if error.kind() != clap::error::ErrorKind::ValueValidation || !words.contains(&help) {
-            return Err(error);
+    let error = match Flags::try_parse_from(words) {
+        Ok(flags) => return Ok(flags),
+        Err(error) => error,
+    };
+
+    let words = match error.kind() {
+        ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => words.to_vec(),
+        ErrorKind::ValueValidation if words.contains(&help) => {
+            let commands = words.iter().take_while(|word| !word.as_encoded_bytes().starts_with(b"-"));
+            commands.cloned().chain([help]).collect()
         }
-        let commands = words.iter().take_while(|word| !word.as_encoded_bytes().starts_with(b"-"));
-        Flags::try_parse_from(commands.chain([&help]))
-    })
+        _ => return Err(error),
+    };
+    // Only those who ask for help pay for arranging it.
+    Err(crate::help::command().try_get_matches_from(words).err().unwrap_or(error))
 }
 
 #[derive(Subcommand)]
@@ -286,9 +294,9 @@ mod tests {
             parse(&words).err().expect("no command runs")
         };
         let refused = error("skiff server --resolv-conf=/missing");
-        assert_eq!(refused.kind(), clap::error::ErrorKind::ValueValidation);
+        assert_eq!(refused.kind(), ErrorKind::ValueValidation);
         let help = error("skiff server --resolv-conf=/missing --help");
-        assert_eq!(help.kind(), clap::error::ErrorKind::DisplayHelp);
+        assert_eq!(help.kind(), ErrorKind::DisplayHelp);
         assert!(help.to_string().contains("--disable-agent"), "{help}");
     }
 

@@ -12,8 +12,11 @@ mod component_args;
 mod components;
 mod control_plane_vip;
 #[cfg(test)]
+mod field_names;
+#[cfg(test)]
 mod flag_reference;
 mod flags;
+mod help;
 mod high_availability;
 mod host_changes;
 mod import;
@@ -39,8 +42,7 @@ use std::pin::Pin;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use clap::CommandFactory;
-use cli::{Command, Flags};
+use cli::Command;
 use small_code::SpawnBoxedInSet;
 use tokio_util::sync::CancellationToken;
 
@@ -115,7 +117,7 @@ fn build_runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> 
 
 fn run(command: Command) -> Result<()> {
     if let Command::Tool(tool) = command {
-        return tool.run(Flags::command(), settings::config_file::data_dir);
+        return tool.run(help::command, settings::config_file::data_dir);
     }
     // These change namespaces, which must happen before any thread starts.
     if let Command::Cluster(flags) = command {

@@ -8,7 +8,7 @@ use offload::fs;
 
 use crate::cli::Flags;
 
-fn sources_and_pages(directory: &Path) -> Vec<PathBuf> {
+pub fn sources_and_pages(directory: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory).expect("the directory is readable") {
         let path = entry.expect("the entry is readable").path();

@@ -36,7 +36,7 @@ pub enum Tool {
 
 impl Tool {
     /// Runs the command. `root` describes the whole command line, and `data_dir` finds this machine's data directory.
-    pub fn run(self, mut root: Command, data_dir: fn() -> Result<PathBuf>) -> Result<()> {
+    pub fn run(self, root: fn() -> Command, data_dir: fn() -> Result<PathBuf>) -> Result<()> {
         match self {
             Tool::Kubectl(flags) => stock::kubectl(flags, data_dir),
             Tool::Ctr(flags) => stock::ctr(flags, data_dir),
@@ -44,10 +44,10 @@ impl Tool {
             Tool::Version(flags) => print(version::text(&flags)?.as_bytes()),
             Tool::Completion { shell } => {
                 let mut script = Vec::new();
-                clap_complete::generate(shell, &mut root, "skiff", &mut script);
+                clap_complete::generate(shell, &mut root(), "skiff", &mut script);
                 print(&script)
             }
-            Tool::Man { directory } => write_man_pages(root, &directory)
+            Tool::Man { directory } => write_man_pages(root(), &directory)
                 .with_context(|| format!("cannot write man pages to {}", directory.display())),
         }
     }

@@ -145,7 +145,9 @@ fn released_commands_and_flags_still_exist() {
             .collect();
         for flag in flags {
             let exists = match flag.strip_prefix('$') {
-                Some(variable) => help.contains(&format!("[env: {variable}")),
+                Some(variable) => {
+                    help.split("[env:").skip(1).any(|rest| rest.trim_start().starts_with(variable))
+                }
                 None => declared.contains(&flag),
             };
             assert!(exists, "`{command}` lost {flag}");

@@ -2,11 +2,11 @@
 
 use crate::types::Type;
 
-/// One node.
+/// A node of the syntax tree, with its position in the source.
 #[derive(Clone, Debug)]
 pub struct Expr {
     pub offset: u32,
-    /// Levels below it, itself included.
+    /// The height of the subtree, counting this node.
     pub depth: u32,
     pub node: Node,
     /// The kind of its type: set by the checker.
@@ -24,7 +24,7 @@ pub enum CostClass {
     Map,
     Object,
     Optional,
-    /// A type that only functions know.
+    /// A library's type, such as `net.IP`.
     Opaque,
     /// Anything else, including `dyn`.
     #[default]
@@ -170,7 +170,7 @@ pub struct Comprehension {
     pub first: String,
     /// The value, with two variables.
     pub second: Option<String>,
-    /// A condition that selects, of `map` and `transform*` with one more argument.
+    /// The optional filter argument of `map` and of the `transform*` macros.
     pub filter: Option<Expr>,
     /// The predicate or transformation.
     pub body: Expr,
@@ -193,18 +193,18 @@ pub enum Fold {
 /// The cost of a comprehension besides its range and body.
 #[derive(Clone, Copy, Debug)]
 pub struct ComprehensionCost {
-    /// Once.
+    /// The cost of initializing the accumulator and reading the result.
     pub once: u64,
-    /// Each item.
+    /// The cost of every iteration.
     pub each: u64,
-    /// Each item that is taken.
+    /// The additional cost of an item that satisfies the predicate or filter.
     pub taken: u64,
-    /// Each item that is not.
+    /// The additional cost of any other item.
     pub skipped: u64,
 }
 
 impl Fold {
-    /// As upstream counts: each name that its expansion reads is one, an operator one, a new list ten.
+    /// The cost of the macro's expansion in cel-go, where a variable or operator costs 1 and a new list 10.
     pub fn cost(self) -> ComprehensionCost {
         match self {
             Fold::All => ComprehensionCost { once: 1, each: 3, taken: 0, skipped: 0 },
@@ -243,8 +243,10 @@ impl Expr {
     pub fn converts_constant(&self) -> bool {
         const CONVERSIONS: [&str; 10] =
             ["bool", "bytes", "double", "duration", "dyn", "int", "string", "timestamp", "type", "uint"];
+
         let Node::Call(call) = &self.node else { return false };
         let (None, [argument]) = (&call.target, &call.arguments[..]) else { return false };
+
         CONVERSIONS.contains(&call.function.as_str())
             && (matches!(argument.node, Node::Literal(_)) || argument.converts_constant())
     }

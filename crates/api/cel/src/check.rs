@@ -21,13 +21,13 @@ const PATTERN_COMPILE_BUDGET: u64 = 250_000;
 pub(crate) struct Checked {
     pub result: Type,
     pub issues: Vec<Issue>,
-    /// Patterns that are constants.
+    /// The compiled constant regular expressions, by their source.
     pub patterns: BTreeMap<String, Arc<Pattern>>,
     /// Declared variables that are used.
     pub variables: BTreeSet<String>,
 }
 
-/// Checks, and notes in the tree what its calls are.
+/// Type-checks an expression, and annotates its tree with the resolved overloads and variables.
 pub(crate) fn check(
     expr: &mut Expr,
     variables: &BTreeMap<String, Arc<Schema>>,
@@ -44,6 +44,7 @@ pub(crate) fn check(
         pattern_effort: 0,
         used: BTreeSet::new(),
     };
+
     let found = checker.check_expr(expr);
     let result = checker.resolved_or_dyn(&found);
     Checked { result, issues: checker.issues, patterns: checker.patterns, variables: checker.used }
@@ -81,13 +82,33 @@ fn is_wider(one: &Type, other: &Type) -> bool {
     }
 }
 
+/// The type of `a.f`, `a.?f` or `has(a.f)`, given the type of the field.
+fn selection_type(select: &Select, field: Type, is_optional: bool) -> Type {
+    if select.test_only {
+        Type::Bool
+    } else if is_optional {
+        Type::optional(field)
+    } else {
+        field
+    }
+}
+
+fn string_literal(expr: &Expr) -> Option<&str> {
+    match &expr.node {
+        Node::Literal(Literal::String(text)) => Some(text),
+        _ => None,
+    }
+}
+
 struct Checker<'e> {
     variables: &'e BTreeMap<String, Arc<Schema>>,
     /// Whether objects and JSON patches may be constructed.
     may_construct: bool,
     /// Inside a call of `format`, where literals may mix types.
     in_format: bool,
+    /// The variables of the enclosing macros, innermost last.
     scopes: Vec<(String, Type)>,
+    /// What each type parameter is bound to, by its number.
     bindings: Vec<Option<Type>>,
     issues: Vec<Issue>,
     patterns: BTreeMap<String, Arc<Pattern>>,
@@ -111,7 +132,7 @@ impl Checker<'_> {
         Type::Param(u32::try_from(self.bindings.len() - 1).unwrap_or(u32::MAX))
     }
 
-    /// With everything that is known put in; what is not known stays.
+    /// Substitutes the bound type parameters, and leaves the unbound ones.
     fn resolved(&self, ty: &Type) -> Type {
         match ty {
             Type::Param(number) => match self.bindings.get(*number as usize) {
@@ -126,7 +147,7 @@ impl Checker<'_> {
         }
     }
 
-    /// The same, with `dyn` for what is not known.
+    /// Like [`Self::resolved`], but unbound parameters become `dyn`.
     fn resolved_or_dyn(&self, ty: &Type) -> Type {
         match self.resolved(ty) {
             Type::Param(_) => Type::Dyn,
@@ -138,7 +159,7 @@ impl Checker<'_> {
         }
     }
 
-    /// Whether a value of type `from` may be where `to` is wanted; binds parameters on the way.
+    /// Whether `from` is assignable to `to`. Binds type parameters as a side effect.
     fn assignable(&mut self, from: &Type, to: &Type) -> bool {
         match (from, to) {
             (Type::Param(a), Type::Param(b)) if a == b => true,
@@ -172,6 +193,7 @@ impl Checker<'_> {
         }
     }
 
+    /// Binds a type parameter. Returns false if that would create an infinite type.
     fn bind(&mut self, number: u32, ty: &Type) -> bool {
         if self.mentions(ty, number) {
             return false;
@@ -189,13 +211,14 @@ impl Checker<'_> {
         }
     }
 
-    /// The type that holds both, if there is one.
+    /// The more general of two types, if they are compatible.
     fn common_type(&mut self, so_far: &Type, next: &Type) -> Option<Type> {
         let saved = self.bindings.clone();
         if !self.assignable(next, so_far) {
             self.bindings = saved;
             return self.in_format.then_some(Type::Dyn);
         }
+
         let so_far = self.resolved(so_far);
         let next = self.resolved(next);
         Some(if is_wider(&next, &so_far) { next } else { so_far })
@@ -205,9 +228,7 @@ impl Checker<'_> {
         let offset = expr.offset;
         let ty = match &mut expr.node {
             Node::Literal(literal) => literal.ty(),
-            Node::Ident(name) => {
-                self.lookup_name(name).unwrap_or_else(|| self.undeclared(offset, &name.clone()))
-            }
+            Node::Ident(name) => self.lookup_name(name).unwrap_or_else(|| self.undeclared(offset, name)),
             Node::Select(_) => self.check_select(expr),
             Node::Call(call) => self.check_call(call, offset),
             Node::List(items) => self.check_list(items),
@@ -220,6 +241,7 @@ impl Checker<'_> {
             }
             Node::OptionalMap { bind, flat } => self.check_optional_map(bind, *flat, offset),
         };
+
         expr.class = CostClass::of(&self.resolved(&ty));
         ty
     }
@@ -232,14 +254,17 @@ impl Checker<'_> {
         ty
     }
 
-    fn is_local(&self, name: &str) -> bool {
-        self.scopes.iter().any(|(known, _)| known == name)
+    /// Whether a dotted name starts with the variable of an enclosing macro.
+    fn starts_with_local(&self, name: &str) -> bool {
+        let root = name.split('.').next().unwrap_or(name);
+        self.scopes.iter().any(|(known, _)| known == root)
     }
 
     fn lookup_name(&mut self, name: &str) -> Option<Type> {
         if let Some((_, ty)) = self.scopes.iter().rev().find(|(known, _)| known == name) {
             return Some(ty.clone());
         }
+
         if let Some(schema) = self.variables.get(name) {
             self.used.insert(name.to_owned());
             return Some(schema.ty.clone());
@@ -250,18 +275,17 @@ impl Checker<'_> {
     fn check_select(&mut self, expr: &mut Expr) -> Type {
         let offset = expr.offset;
         let Node::Select(select) = &mut expr.node else { return Type::Dyn };
+
+        // A variable with a dotted name, such as `variables.x`, takes precedence over field selection.
         let dotted = select.operand.dotted_name().map(|operand| format!("{operand}.{}", select.field));
-        let local = |name: &String| name.split('.').next().is_some_and(|root| self.is_local(root));
-        if let Some(name) = dotted.filter(|name| !local(name))
+        if let Some(name) = dotted
+            && !self.starts_with_local(&name)
             && let Some(ty) = self.lookup_name(&name)
         {
             select.variable = Some(name);
-            return match (select.test_only, select.optional) {
-                (true, _) => Type::Bool,
-                (false, true) => Type::optional(ty),
-                (false, false) => ty,
-            };
+            return selection_type(select, ty, select.optional);
         }
+
         self.select_field(select, offset)
     }
 
@@ -273,6 +297,7 @@ impl Checker<'_> {
             optional = true;
             target = self.resolved(&inner.clone());
         }
+
         let found = match &target {
             Type::Dyn | Type::Param(_) => Type::Dyn,
             Type::Map(_, value) => Type::clone(value),
@@ -283,30 +308,32 @@ impl Checker<'_> {
             },
             other => self.report(offset, format!("type '{other}' does not support field selection")),
         };
-        match (select.test_only, optional) {
-            (true, _) => Type::Bool,
-            (false, true) => Type::optional(found),
-            (false, false) => found,
-        }
+
+        selection_type(select, found, optional)
     }
 
     fn check_call(&mut self, call: &mut Call, offset: u32) -> Type {
-        let namespaced =
-            call.target.as_ref().and_then(Expr::dotted_name).map(|name| format!("{name}.{}", call.function));
-        if let Some(name) = namespaced.filter(|name| self.function(name).is_some()) {
-            call.target = None;
-            call.function = name;
+        // The parser reads a namespaced function, such as `sets.contains`, as a method of `sets`.
+        if let Some(namespace) = call.target.as_ref().and_then(Expr::dotted_name) {
+            let name = format!("{namespace}.{}", call.function);
+            if self.function(&name).is_some() {
+                call.target = None;
+                call.function = name;
+            }
         }
+
         let mut types = Vec::new();
-        let outside = self.in_format;
+        let was_in_format = self.in_format;
         self.in_format |= call.function == "format";
         for operand in call.target.iter_mut().chain(&mut call.arguments) {
             types.push(self.check_expr(operand));
         }
-        self.in_format = outside;
+        self.in_format = was_in_format;
+
         let Some(function) = self.function(&call.function) else {
-            return self.undeclared(offset, &call.function.clone());
+            return self.undeclared(offset, &call.function);
         };
+
         if matches!(call.function.as_str(), "_&&_" | "_||_") {
             let issues = self.issues.len();
             for (operand, ty) in call.arguments.iter().zip(&types) {
@@ -316,17 +343,10 @@ impl Checker<'_> {
                 return Type::Dyn;
             }
         }
-        let method = call.target.is_some();
-        let Some((overloads, result)) = self.resolve_overloads(function, method, &types) else {
-            let shown: Vec<String> = types.iter().map(|ty| self.resolved_or_dyn(ty).to_string()).collect();
-            let shown = if method {
-                format!("{}.({})", shown[0], shown[1..].join(", "))
-            } else {
-                format!("({})", shown.join(", "))
-            };
-            let name = &call.function;
-            return self
-                .report(offset, format!("found no matching overload for '{name}' applied to '{shown}'"));
+
+        let Some((overloads, result)) = self.resolve_overloads(function, call.target.is_some(), &types)
+        else {
+            return self.report_missing_overload(call, &types, offset);
         };
         call.resolved.function = Some(function);
         call.resolved.overloads = overloads;
@@ -334,11 +354,26 @@ impl Checker<'_> {
         result
     }
 
-    fn function(&self, name: &str) -> Option<&'static Function> {
-        library::function(name).filter(|_| self.may_construct || name != mutation::ESCAPE)
+    fn report_missing_overload(&mut self, call: &Call, types: &[Type], offset: u32) -> Type {
+        let names: Vec<String> = types.iter().map(|ty| self.resolved_or_dyn(ty).to_string()).collect();
+        let signature = if call.target.is_some() {
+            format!("{}.({})", names[0], names[1..].join(", "))
+        } else {
+            format!("({})", names.join(", "))
+        };
+
+        let name = &call.function;
+        self.report(offset, format!("found no matching overload for '{name}' applied to '{signature}'"))
     }
 
-    /// The overloads that fit, and what they give.
+    fn function(&self, name: &str) -> Option<&'static Function> {
+        if name == mutation::ESCAPE && !self.may_construct {
+            return None;
+        }
+        library::function(name)
+    }
+
+    /// The indices of the overloads that accept `types`, and the type of the call.
     fn resolve_overloads(
         &mut self,
         function: &Function,
@@ -352,40 +387,46 @@ impl Checker<'_> {
             if overload.method != method || overload.params.len() != types.len() {
                 continue;
             }
+
             let saved = self.bindings.clone();
             let mut names = BTreeMap::new();
             let params: Vec<Type> =
                 overload.params.iter().map(|ty| self.instantiate(ty, &mut names)).collect();
             let result_type = self.instantiate(&overload.result, &mut names);
+
             let fits = types.iter().zip(&params).all(|(ty, param)| self.assignable(ty, param));
             if fits {
                 found.push(index);
                 let result_type = self.resolved(&result_type);
                 result = Some(match result {
                     None => result_type,
-                    Some(earlier) => {
-                        match (self.resolved_or_dyn(&earlier), self.resolved_or_dyn(&result_type)) {
-                            (earlier, result_type) if earlier == result_type => earlier,
-                            _ => Type::Dyn,
-                        }
-                    }
+                    Some(earlier) => self.same_type_or_dyn(&earlier, &result_type),
                 });
                 first_match_bindings.get_or_insert(std::mem::take(&mut self.bindings));
             }
+
             // Numbers of parameters must stay unique, whether the overload fits or not.
             let used = first_match_bindings.as_ref().map_or(0, Vec::len).max(self.bindings.len());
             self.bindings = saved;
             self.bindings.resize(used.max(self.bindings.len()), None);
         }
+
         // Type parameters stay bound only if the call is unambiguous.
-        if let (1, Some(mut first_match_bindings)) = (found.len(), first_match_bindings) {
+        if found.len() == 1
+            && let Some(mut first_match_bindings) = first_match_bindings
+        {
             first_match_bindings.resize(self.bindings.len().max(first_match_bindings.len()), None);
             self.bindings = first_match_bindings;
         }
         result.map(|result| (found, result))
     }
 
-    /// A signature's type with parameters of its own.
+    fn same_type_or_dyn(&self, one: &Type, other: &Type) -> Type {
+        let one = self.resolved_or_dyn(one);
+        if one == self.resolved_or_dyn(other) { one } else { Type::Dyn }
+    }
+
+    /// Replaces the type parameters of a signature with fresh ones.
     fn instantiate(&mut self, ty: &Type, names: &mut BTreeMap<u32, Type>) -> Type {
         match ty {
             Type::Param(number) => match names.get(number) {
@@ -404,38 +445,25 @@ impl Checker<'_> {
         }
     }
 
-    /// Constants that are read when the expression is evaluated are read now.
+    /// Reports constant regular expressions, durations and timestamps that would fail to parse during evaluation.
     fn check_literal_arguments(&mut self, call: &Call) {
         let function = call.function.as_str();
         let Some(argument) = call.arguments.last() else { return };
+
         let pattern = match function {
             "matches" => Some(argument),
             "find" | "findAll" => call.arguments.first(),
             _ => None,
         };
-        let text = |expr: &Expr| match &expr.node {
-            Node::Literal(Literal::String(text)) => Some(text.clone()),
-            _ => None,
-        };
-        if let Some((source, offset)) = pattern.and_then(|expr| Some((text(expr)?, expr.offset))) {
-            if self.pattern_effort > PATTERN_COMPILE_BUDGET {
-                self.report(offset, format!("too many large patterns before this {function} argument"));
-            } else if !self.patterns.contains_key(&source) {
-                let (pattern, effort) = Pattern::compile_measured(&source);
-                self.pattern_effort += effort;
-                match pattern {
-                    Ok(pattern) => {
-                        self.patterns.insert(source, Arc::new(pattern));
-                    }
-                    Err(_) => {
-                        self.report(offset, format!("invalid {function} argument"));
-                    }
-                }
-            }
+        if let Some(pattern) = pattern
+            && let Some(source) = string_literal(pattern)
+        {
+            self.compile_constant_pattern(function, source, pattern.offset);
         }
-        let is_invalid = match (function, text(argument)) {
-            ("duration", Some(source)) => crate::time::Duration::parse(&source).is_none(),
-            ("timestamp", Some(source)) => crate::time::Timestamp::parse(&source).is_none(),
+
+        let is_invalid = match (function, string_literal(argument)) {
+            ("duration", Some(source)) => crate::time::Duration::parse(source).is_none(),
+            ("timestamp", Some(source)) => crate::time::Timestamp::parse(source).is_none(),
             _ => false,
         };
         if is_invalid {
@@ -443,7 +471,25 @@ impl Checker<'_> {
         }
     }
 
-    /// The item behind `?item`.
+    fn compile_constant_pattern(&mut self, function: &str, source: &str, offset: u32) {
+        if self.pattern_effort > PATTERN_COMPILE_BUDGET {
+            self.report(offset, format!("too many large patterns before this {function} argument"));
+            return;
+        }
+        if self.patterns.contains_key(source) {
+            return;
+        }
+
+        let (pattern, effort) = Pattern::compile_measured(source);
+        self.pattern_effort += effort;
+        if let Ok(pattern) = pattern {
+            self.patterns.insert(source.to_owned(), Arc::new(pattern));
+        } else {
+            self.report(offset, format!("invalid {function} argument"));
+        }
+    }
+
+    /// The type of the element that `?item` adds to a literal.
     fn unwrap_optional(&mut self, ty: Type, offset: u32) -> Type {
         let inner = self.new_type_param();
         if self.assignable(&ty, &Type::optional(inner.clone())) {
@@ -474,6 +520,7 @@ impl Checker<'_> {
             }
             inner = self.join_element_type(inner, ty, item.offset);
         }
+
         let inner = inner.unwrap_or_else(|| self.new_type_param());
         Type::list(inner)
     }
@@ -484,24 +531,28 @@ impl Checker<'_> {
         for entry in entries {
             let key = self.check_expr(&mut entry.key);
             keys = self.join_element_type(keys, key, entry.key.offset);
+
             let mut value = self.check_expr(&mut entry.value);
             if entry.optional {
                 value = self.unwrap_optional(value, entry.value.offset);
             }
             values = self.join_element_type(values, value, entry.value.offset);
         }
+
         let keys = keys.unwrap_or_else(|| self.new_type_param());
         let values = values.unwrap_or_else(|| self.new_type_param());
         Type::map(keys, values)
     }
 
     fn check_message(&mut self, message: &mut Message, offset: u32) -> Type {
-        let ty = mutation::constructible_type(&message.name).filter(|_| self.may_construct);
+        let ty = if self.may_construct { mutation::constructible_type(&message.name) } else { None };
+
         for field in &mut message.fields {
             let mut given = self.check_expr(&mut field.value);
             if field.optional {
                 given = self.unwrap_optional(given, field.value.offset);
             }
+
             let Some(ty) = ty.as_ref().filter(|ty| !mutation::is_open(&ty.name)) else { continue };
             let at = field.value.offset;
             let name = &field.name;
@@ -516,10 +567,11 @@ impl Checker<'_> {
                 self.report(at, format!("expected type of field '{name}' {types}"));
             }
         }
+
         message.ty = ty.clone();
         match ty {
             Some(ty) => Type::Object(ty),
-            None => self.undeclared(offset, &message.name.clone()),
+            None => self.undeclared(offset, &message.name),
         }
     }
 
@@ -532,10 +584,12 @@ impl Checker<'_> {
             return self
                 .report(offset, format!("found no matching overload for '{name}' applied to '{shown}.()'"));
         }
+
         let body = self.check_in_scope(vec![(bind.name.clone(), inner)], &mut bind.body);
         if !flat {
             return Type::optional(body);
         }
+
         let result = self.new_type_param();
         if !self.assignable(&body, &Type::optional(result.clone())) {
             let shown = self.resolved_or_dyn(&body);
@@ -557,12 +611,15 @@ impl Checker<'_> {
                 (Type::Dyn, Type::Dyn)
             }
         };
+
         let is_list = matches!(self.resolved(&range), Type::List(_));
-        let one = if is_list { value.clone() } else { key.clone() };
+        // A single variable ranges over the items of a list, but over the keys of a map.
+        let single_variable = if is_list { value.clone() } else { key.clone() };
         let names = match &fold.second {
             Some(second) => vec![(fold.first.clone(), key.clone()), (second.clone(), value)],
-            None => vec![(fold.first.clone(), one.clone())],
+            None => vec![(fold.first.clone(), single_variable.clone())],
         };
+
         if let Some(filter) = &mut fold.filter {
             let ty = self.check_in_scope(names.clone(), filter);
             self.check_condition(&ty, offset);
@@ -573,10 +630,11 @@ impl Checker<'_> {
             Fold::ExistsOne | Fold::Filter => self.check_condition(&body, offset),
             _ => {}
         }
+
         match fold.fold {
             Fold::All | Fold::Exists | Fold::ExistsOne => Type::Bool,
             Fold::Map | Fold::TransformList => Type::list(body),
-            Fold::Filter => Type::list(one),
+            Fold::Filter => Type::list(single_variable),
             Fold::SortBy => self.check_sort_by(range, &body, offset),
             Fold::TransformMap => Type::map(key, body),
             Fold::TransformMapEntry => match self.resolved(&body) {
@@ -591,6 +649,7 @@ impl Checker<'_> {
         let list = self.resolved_or_dyn(&range);
         let key = self.resolved_or_dyn(key);
         let comparable = key.is_scalar() || matches!(key, Type::String | Type::Bytes | Type::Dyn);
+
         match list {
             Type::List(_) if comparable => range,
             Type::Dyn if comparable => Type::list(Type::Dyn),

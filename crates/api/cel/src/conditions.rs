@@ -31,7 +31,8 @@ pub(crate) fn environment_without_authorizer() -> Environment {
     environment.with("request", request_schema()).with("namespaceObject", namespace_schema())
 }
 
-/// The declared type of `namespaceObject`: upstream's fields, and as `dyn` the others that a Namespace has.
+/// The declared type of `namespaceObject`: the fields of upstream's `BuildNamespaceType`, and as `dyn` the others that a
+/// Namespace has.
 fn namespace_schema() -> Arc<Schema> {
     static NAMESPACE: LazyLock<Arc<Schema>> = LazyLock::new(|| {
         let text = json!({"type": "string"});
@@ -40,6 +41,7 @@ fn namespace_schema() -> Arc<Schema> {
         let object = |properties: Json| json!({"type": "object", "properties": properties});
         let list = |items: &Json| json!({"type": "array", "items": items});
         let map = json!({"type": "object", "additionalProperties": text});
+
         let condition = object(
             json!({"type": text, "status": text, "reason": text, "message": text, "lastTransitionTime": any}),
         );
@@ -53,6 +55,7 @@ fn namespace_schema() -> Arc<Schema> {
             "apiVersion": text, "kind": text, "metadata": metadata, "spec": object(json!({"finalizers": list(&text)})),
             "status": object(json!({"phase": text, "conditions": list(&condition)})),
         }));
+
         declare_named(&namespace, false, "kubernetes.Namespace").expect("the schema above is an object's")
     });
     Arc::clone(&NAMESPACE)
@@ -62,22 +65,29 @@ fn namespace_schema() -> Arc<Schema> {
 pub fn request_schema() -> Arc<Schema> {
     static REQUEST: LazyLock<Arc<Schema>> = LazyLock::new(|| {
         let text = || json!({"type": "string"});
-        let of = |last: &str| json!({"type": "object", "properties": {"group": text(), "version": text(), last: text()}});
+        let group_version_and = |last: &str| {
+            let properties = json!({"group": text(), "version": text(), last: text()});
+            json!({"type": "object", "properties": properties})
+        };
+        let kind = group_version_and("kind");
+        let resource = group_version_and("resource");
         let texts = || json!({"type": "array", "items": text()});
         let user = json!({"type": "object", "properties": {
             "username": text(), "uid": text(), "groups": texts(),
             "extra": {"type": "object", "additionalProperties": texts()},
         }});
         let request = json!({"type": "object", "properties": {
-            "kind": of("kind"), "resource": of("resource"), "subResource": text(),
-            "requestKind": of("kind"), "requestResource": of("resource"), "requestSubResource": text(),
+            "kind": kind, "resource": resource, "subResource": text(),
+            "requestKind": kind, "requestResource": resource, "requestSubResource": text(),
             "name": text(), "namespace": text(), "operation": text(), "userInfo": user,
             "dryRun": {"type": "boolean"},
         }});
+
         let declared = declare(&request, false);
         let Some(Type::Object(object)) = declared.as_ref().map(|schema| &schema.ty) else {
             unreachable!("the schema above is an object's")
         };
+
         let mut fields = object.fields.clone();
         let options = Field { json: "options".to_owned(), schema: Arc::new(Schema::of(Type::Dyn)) };
         fields.insert("options".to_owned(), options);
@@ -102,9 +112,9 @@ struct Condition {
 /// The result of evaluating match conditions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MatchResult {
-    /// Every one is true.
+    /// All conditions are true.
     Matches,
-    /// This one is false.
+    /// The condition with this name is false.
     Excluded(String),
     /// None is false, but some failed, for these reasons.
     Failed(Vec<String>),
@@ -127,6 +137,7 @@ impl Conditions {
                 errors.required(&at, "");
                 continue;
             }
+
             match environment.compile(source) {
                 Ok(program) if *program.result() == Type::Bool => {
                     program.check_instantiation(&at, errors);
@@ -147,13 +158,14 @@ impl Conditions {
         self.0.is_empty()
     }
 
-    /// Evaluates them over the variables of a request.
+    /// Evaluates the conditions for a request.
     pub fn evaluate<'a>(&'a self, variables: &dyn Activation<'a>) -> MatchResult {
         let mut budget = BUDGET;
         let mut failures = Vec::new();
         for Condition { name, expression, program } in &self.0 {
             let evaluation = program.evaluate(variables, budget.min(PER_CALL_LIMIT));
             budget = budget.saturating_sub(evaluation.cost);
+
             match evaluation.result {
                 Ok(Value::Bool(true)) => {}
                 Ok(Value::Bool(false)) => return MatchResult::Excluded(name.clone()),
@@ -164,6 +176,7 @@ impl Conditions {
                 Err(error) => failures.push(format!("expression '{expression}' resulted in error: {error}")),
             }
         }
+
         if failures.is_empty() { MatchResult::Matches } else { MatchResult::Failed(failures) }
     }
 }

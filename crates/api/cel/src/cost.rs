@@ -15,9 +15,9 @@ pub const PER_OBJECT_BUDGET: u64 = 10_000_000;
 /// A range of sizes or costs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Range {
-    /// The least.
+    /// The lower bound.
     pub min: u64,
-    /// The most.
+    /// The upper bound, inclusive.
     pub max: u64,
 }
 
@@ -88,7 +88,7 @@ impl Range {
 /// The cost of a call, and the size of its result if known.
 #[derive(Clone, Copy, Debug)]
 pub struct Estimate {
-    /// Beside its arguments.
+    /// The cost of the call itself, without that of evaluating its arguments.
     pub cost: Range,
     /// The size of the result.
     pub result: Option<Range>,
@@ -97,45 +97,45 @@ pub struct Estimate {
 /// The cost formula of a function. Numbers are argument positions, with the target first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Charge {
-    /// Nothing of its own: the evaluator counts what is evaluated.
+    /// Nothing beyond the operands that are evaluated.
     Free,
     /// A cost of one.
     One,
-    /// A question to the authorizer: two of them fit into a call.
+    /// An authorization check. Upstream's `CallCost` prices it so that an expression can afford two.
     Authorization,
-    /// A walk over a text; the result is no longer.
+    /// A traversal of the string at this position; the result is no longer than it.
     Text(usize),
-    /// A walk over the first text, which the estimate counts as one.
+    /// A traversal of the first string. The static estimate counts it as one.
     Parse,
     /// Two traversals of the first string; the result has at most that many parts.
     Split,
-    /// Two walks; the length of the result follows from what is replaced.
+    /// Two traversals; the length of the result depends on the replacement.
     Replace,
     /// A traversal of the result.
     Join,
-    /// The first text by the second as a pattern.
+    /// The length of the string times that of the regular expression.
     Matches,
-    /// The same, which the estimate counts as one.
+    /// Like `Matches`, but the static estimate counts it as one.
     MatchesFunction,
-    /// The same, with parts of the text as the result.
+    /// Like `Matches`, with substrings as the result.
     Find,
-    /// The first text by the second.
+    /// The product of the traversals of both strings.
     Contains,
     /// The size of the list at that position.
     Items(usize),
-    /// Items of the first list, with their texts.
+    /// A traversal of the first list, and of its items if they are strings.
     Walk,
-    /// A walk over both texts.
+    /// A traversal of both strings.
     AddText,
-    /// One; the result is as long as both.
+    /// A cost of one; the result is as long as both lists together.
     AddList,
     /// A traversal of the smaller operand.
     Compare,
-    /// Text to bytes.
+    /// Converting a string to bytes: up to four for each character.
     Encode,
-    /// Bytes to text.
+    /// Converting bytes to a string.
     Decode,
-    /// Text with escapes.
+    /// Quoting a string, which at most doubles its length.
     Quote,
     /// `containsIP`.
     InRange {
@@ -147,26 +147,24 @@ pub enum Charge {
         /// Whether the argument is a string.
         parses_text: bool,
     },
-    /// Each item of one with each of the other, so many times.
+    /// The product of the sizes of two lists, times this factor.
     Pairs(u64),
 }
 
 impl Charge {
-    /// Over the sizes of target and arguments; `elements` is that of the first one's items, if they are texts.
+    /// Applies the formula to the sizes of the target and the arguments. `elements` is the size of the target's items, if
+    /// they are strings.
     pub fn estimate(self, sizes: &[Range], elements: Option<Range>) -> Estimate {
         let size = |index: usize| sizes.get(index).copied().unwrap_or(Range::ZERO);
         let one = Range::exactly(1);
+
         let (cost, result) = match self {
             Charge::Free => (Range::ZERO, None),
             Charge::One => (one, None),
             Charge::Authorization => (Range::exactly(350_000), None),
-            Charge::Text(index) => {
-                (size(index).traversal_cost(), Some(Range { min: 0, max: size(index).max }))
-            }
+            Charge::Text(index) => (size(index).traversal_cost(), Some(Range::up_to(size(index).max))),
             Charge::Parse => (size(0).traversal_cost(), None),
-            Charge::Split => {
-                (size(0).scaled(2.0 * STRING_TRAVERSAL_COST), Some(Range { min: 0, max: size(0).max }))
-            }
+            Charge::Split => (size(0).scaled(2.0 * STRING_TRAVERSAL_COST), Some(Range::up_to(size(0).max))),
             Charge::Replace => (
                 size(0).scaled(2.0 * STRING_TRAVERSAL_COST),
                 Some(replaced_length(size(0), size(1), size(2))),
@@ -178,11 +176,12 @@ impl Charge {
                 (length.traversal_cost(), Some(length))
             }
             Charge::Matches | Charge::MatchesFunction => (regex_cost(size(0), size(1)), None),
-            Charge::Find => (regex_cost(size(0), size(1)), Some(Range { min: 0, max: size(0).max })),
+            Charge::Find => (regex_cost(size(0), size(1)), Some(Range::up_to(size(0).max))),
             Charge::Contains => (size(0).traversal_cost().times(size(1).traversal_cost()), None),
             Charge::Items(index) => (size(index), None),
             Charge::Walk => {
-                (size(0).times(one.plus(elements.map_or(Range::ZERO, Range::traversal_cost))), None)
+                let item_cost = one.plus(elements.map_or(Range::ZERO, Range::traversal_cost));
+                (size(0).times(item_cost), None)
             }
             Charge::AddText => {
                 let length = size(0).plus(size(1));
@@ -210,16 +209,17 @@ impl Charge {
             }
             Charge::Pairs(times) => (size(0).times(size(1)).times(Range::exactly(times)).plus(one), None),
         };
+
         Estimate { cost, result }
     }
 }
 
-/// Comparing each item of a list with each other one.
-pub(crate) fn pairwise_cost(size: Range, texts: bool) -> Range {
-    size.times(size).scaled(if texts { 2.0 + STRING_TRAVERSAL_COST } else { 2.0 })
+/// The cost of comparing every pair of a list's items.
+pub(crate) fn pairwise_cost(size: Range, has_string_items: bool) -> Range {
+    size.times(size).scaled(if has_string_items { 2.0 + STRING_TRAVERSAL_COST } else { 2.0 })
 }
 
-/// An empty text is matched too, so that an expensive pattern is never free.
+/// Adds one to the string's length, so that an expensive pattern is not free on an empty string.
 fn regex_cost(text: Range, pattern: Range) -> Range {
     text.plus(Range::exactly(1)).traversal_cost().times(pattern.scaled(REGEX_COST_FACTOR))
 }
@@ -229,7 +229,7 @@ fn address_comparison_cost(parses_text: bool, other: Range) -> Range {
     if parses_text { compared.plus(other.traversal_cost()) } else { compared }
 }
 
-/// The length after replacing: longest when the shortest is replaced by the longest.
+/// The length of the result of `replace`. It is greatest if the shortest `from` is replaced by the longest `to`.
 fn replaced_length(text: Range, from: Range, to: Range) -> Range {
     let max = if from.min == 0 {
         text.max.saturating_add(1).saturating_mul(to.max).saturating_add(text.max)
@@ -238,6 +238,7 @@ fn replaced_length(text: Range, from: Range, to: Range) -> Range {
     } else {
         text.max.div_ceil(from.min).saturating_mul(to.max)
     };
+
     let min = match text.min.checked_div(from.max) {
         Some(count) if to.min < from.max => count.saturating_mul(to.min),
         _ => text.min,

@@ -2,6 +2,7 @@
 //! Recursion is as deep as the expression.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::rc::Rc;
 
 use crate::ast::{Bind, Call, Comprehension, Entry, Expr, Fold, ListItem, Literal, Message, Node, Select};
@@ -66,12 +67,14 @@ impl<'p, 'a> Evaluator<'p, 'a> {
 
     fn lookup_name(&mut self, name: &'a str) -> Outcome<'a> {
         self.meter.charge(1)?;
+
         if let Some((_, value)) = self.locals.iter().rev().find(|(known, _)| *known == name) {
             return Ok(value.clone());
         }
         if let Some(found) = self.variables.variable(name) {
             return found;
         }
+
         match crate::check::type_named(name) {
             Some(ty) => Ok(Value::Type(Rc::new(ty))),
             None => Err(EvalError::NoAttribute(name.to_owned())),
@@ -87,10 +90,12 @@ impl<'p, 'a> Evaluator<'p, 'a> {
                 (false, false) => found,
             });
         }
+
         let operand = self.eval(&select.operand)?;
         if !select.test_only {
             self.meter.charge(1)?;
         }
+
         let (found, optional) = match &operand {
             Value::Optional(None) => (None, true),
             Value::Optional(Some(inner)) => (select_field(inner, &select.field)?, true),
@@ -99,6 +104,7 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         if select.test_only {
             return Ok(Value::Bool(found.is_some()));
         }
+
         match found {
             Some(value) if optional => Ok(Value::some(value)),
             Some(value) => Ok(value),
@@ -118,9 +124,10 @@ impl<'p, 'a> Evaluator<'p, 'a> {
                     _ => Err(EvalError::NoOverload),
                 };
             }
-            ("or" | "orValue", [fallback]) => return self.or_else(call, fallback),
+            ("or" | "orValue", [fallback]) => return self.eval_optional_fallback(call, fallback),
             _ => {}
         }
+
         let mut values = Vec::with_capacity(call.arguments.len() + 1);
         for argument in call.target.iter().chain(&call.arguments) {
             values.push(self.eval(argument)?);
@@ -135,27 +142,27 @@ impl<'p, 'a> Evaluator<'p, 'a> {
             self.meter.charge(1)?;
             return library::index(operand, key, function == "_[?_]");
         }
+
         let function = call.resolved.function.ok_or(EvalError::NoOverload)?;
-        let candidates = call.resolved.overloads.iter().map(|index| &function.overloads[*index]);
-        let mut fitting = candidates.filter(|overload| {
-            overload.params.iter().zip(values).all(|(ty, value)| library::value_has_type(ty, value))
-        });
-        let overload = fitting.next().ok_or(EvalError::NoOverload)?;
+        let mut candidates = call.resolved.overloads.iter().map(|index| &function.overloads[*index]);
+        let overload = candidates.find(|overload| overload.accepts(values)).ok_or(EvalError::NoOverload)?;
+
         let cost = match overload.charge {
             Charge::Free => 0,
             Charge::One => 1,
-            // Membership ends where the item is found, but is charged as if it were last.
+            // The charge is for the worst case, even if a function such as `in` can stop early.
             charge => {
                 let sizes: Vec<Range> = values.iter().map(|value| Range::exactly(value.size())).collect();
                 charge.estimate(&sizes, None).cost.max
             }
         };
+
         self.meter.charge(cost)?;
         (overload.call)(&mut self.meter, values)
     }
 
     /// `or` and `orValue`, which evaluate their argument only for an empty optional.
-    fn or_else(&mut self, call: &'a Call, fallback: &'a Expr) -> Outcome<'a> {
+    fn eval_optional_fallback(&mut self, call: &'a Call, fallback: &'a Expr) -> Outcome<'a> {
         match self.eval(call.target.as_ref().ok_or(EvalError::NoOverload)?)? {
             Value::Optional(None) => self.eval(fallback),
             Value::Optional(Some(inner)) if call.function == "orValue" => Ok(Value::clone(&inner)),
@@ -164,7 +171,7 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         }
     }
 
-    /// `&&` and `||`: one side that decides is enough, even if the other one fails.
+    /// `&&` and `||` are commutative in CEL: if either operand decides the result, an error in the other is ignored.
     fn eval_logical(&mut self, left: &'a Expr, right: &'a Expr, short_circuit_value: bool) -> Outcome<'a> {
         let first = self.eval(left);
         match first {
@@ -174,6 +181,7 @@ impl<'p, 'a> Evaluator<'p, 'a> {
             Err(EvalError::CostExceeded) => return first,
             _ => {}
         }
+
         let second = self.eval(right);
         match (first, second) {
             (_, Ok(Value::Bool(value))) if value == short_circuit_value => {
@@ -193,11 +201,9 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         self.meter.charge(if is_constant { NEW_LIST.min(1 + items.len() as u64 / 4) } else { NEW_LIST })?;
 
         let mut values = Vec::with_capacity(items.len());
-        for ListItem { optional, value: item } in items {
-            match self.eval(item)? {
-                Value::Optional(inner) if *optional => values.extend(inner.map(|inner| Value::clone(&inner))),
-                _ if *optional => return Err(EvalError::NoOverload),
-                value => values.push(value),
+        for item in items {
+            if let Some(value) = literal_element(self.eval(&item.value)?, item.optional)? {
+                values.push(value);
             }
         }
         Ok(Value::list(values))
@@ -209,16 +215,16 @@ impl<'p, 'a> Evaluator<'p, 'a> {
 
         let mut map = BTreeMap::new();
         for entry in entries {
-            let key = self.eval(&entry.key)?;
-            let key = Key::from_value(&key).filter(|_| !matches!(key, Value::Double(_)));
-            let key = key.ok_or(EvalError::failed("unsupported key type"))?;
-            let value = match self.eval(&entry.value)? {
-                Value::Optional(None) if entry.optional => continue,
-                Value::Optional(Some(inner)) if entry.optional => Value::clone(&inner),
-                _ if entry.optional => return Err(EvalError::NoOverload),
-                value => value,
+            let key = match self.eval(&entry.key)? {
+                // A double can look up a key, but cannot be one.
+                Value::Double(_) => None,
+                key => Key::from_value(&key),
             };
-            map.insert(key, value);
+            let key = key.ok_or(EvalError::failed("unsupported key type"))?;
+
+            if let Some(value) = literal_element(self.eval(&entry.value)?, entry.optional)? {
+                map.insert(key, value);
+            }
         }
         Ok(Value::Map(Map::Owned(Rc::new(map))))
     }
@@ -226,15 +232,12 @@ impl<'p, 'a> Evaluator<'p, 'a> {
     fn eval_message(&mut self, message: &'a Message) -> Outcome<'a> {
         self.meter.charge(NEW_MESSAGE)?;
         let ty = message.ty.clone().ok_or_else(|| EvalError::NoAttribute(message.name.clone()))?;
+
         let mut fields = BTreeMap::new();
         for field in &message.fields {
-            let value = match self.eval(&field.value)? {
-                Value::Optional(None) if field.optional => continue,
-                Value::Optional(Some(inner)) if field.optional => Value::clone(&inner),
-                _ if field.optional => return Err(EvalError::NoOverload),
-                value => value,
-            };
-            fields.insert(mutation::key(&field.name), value);
+            if let Some(value) = literal_element(self.eval(&field.value)?, field.optional)? {
+                fields.insert(mutation::field_key(&field.name), value);
+            }
         }
         Ok(mutation::new_message(ty, fields))
     }
@@ -254,24 +257,24 @@ impl<'p, 'a> Evaluator<'p, 'a> {
     fn eval_comprehension(&mut self, fold: &'a Comprehension) -> Outcome<'a> {
         let range = self.eval(&fold.range)?;
         self.meter.charge(fold.fold.cost().once)?;
+
+        let has_two_variables = fold.second.is_some();
         let depth = self.locals.len();
         let result = match &range {
             Value::List(list) => {
-                let has_two_variables = fold.second.is_some();
                 let items = list.iter().enumerate().map(|(index, item)| {
                     if has_two_variables { (Value::Int(index as i64), Some(item)) } else { (item, None) }
                 });
                 self.fold_over(fold, items)
             }
             Value::Map(map) => {
-                let has_two_variables = fold.second.is_some();
-                self.fold_over(
-                    fold,
-                    map.iter().map(|(key, value)| (key.to_value(), has_two_variables.then_some(value))),
-                )
+                let entries =
+                    map.iter().map(|(key, value)| (key.to_value(), has_two_variables.then_some(value)));
+                self.fold_over(fold, entries)
             }
             _ => Err(EvalError::NoOverload),
         };
+
         self.locals.truncate(depth);
         result
     }
@@ -283,34 +286,49 @@ impl<'p, 'a> Evaluator<'p, 'a> {
     ) -> Outcome<'a> {
         let mut state = Accumulator::of(fold.fold);
         let price = fold.fold.cost();
+
         for (first, second) in items {
             self.meter.charge(price.each)?;
             self.locals.push((&fold.first, first));
             if let (Some(name), Some(second)) = (&fold.second, second) {
                 self.locals.push((name, second));
             }
-            let done = self.fold_item(fold, &mut state)?;
-            self.locals.truncate(self.locals.len() - 1 - usize::from(fold.second.is_some()));
-            if done {
+
+            let flow = self.fold_item(fold, &mut state)?;
+            self.locals.truncate(self.first_variable_index(fold));
+            if flow.is_break() {
                 break;
             }
         }
+
         state.finish(&mut self.meter)
     }
 
-    /// Processes one item and returns whether the comprehension is done.
-    fn fold_item(&mut self, fold: &'a Comprehension, state: &mut Accumulator<'a>) -> Result<bool, EvalError> {
+    /// Where the variables of the innermost comprehension start in `locals`.
+    fn first_variable_index(&self, fold: &Comprehension) -> usize {
+        self.locals.len() - 1 - usize::from(fold.second.is_some())
+    }
+
+    /// Evaluates the body for one item, and breaks if that decides the comprehension.
+    fn fold_item(
+        &mut self,
+        fold: &'a Comprehension,
+        state: &mut Accumulator<'a>,
+    ) -> Result<ControlFlow<()>, EvalError> {
         let price = fold.fold.cost();
         if let Some(filter) = &fold.filter
             && !expect_bool(self.eval(filter)?)?
         {
             self.meter.charge(price.skipped)?;
-            return Ok(false);
+            return Ok(ControlFlow::Continue(()));
         }
-        let variables = self.locals.len() - 1 - usize::from(fold.second.is_some());
+
+        let variable_index = self.first_variable_index(fold);
         let found = self.eval(&fold.body);
         let taken = !fold.fold.has_predicate_body() || matches!(found, Ok(Value::Bool(true)));
         self.meter.charge(if taken { price.taken } else { price.skipped })?;
+
+        let (_, variable) = &self.locals[variable_index];
         match state {
             Accumulator::Any { short_circuit_value, failed, decided } => {
                 match found {
@@ -319,18 +337,20 @@ impl<'p, 'a> Evaluator<'p, 'a> {
                     Err(EvalError::CostExceeded) => return Err(EvalError::CostExceeded),
                     Err(error) => *failed = failed.take().or(Some(error)),
                 }
-                return Ok(*decided);
+                if *decided {
+                    return Ok(ControlFlow::Break(()));
+                }
             }
             Accumulator::Count(count) => *count += u64::from(expect_bool(found?)?),
             Accumulator::List(items) if fold.fold == Fold::Filter => {
                 if expect_bool(found?)? {
-                    items.push(self.locals[variables].1.clone());
+                    items.push(variable.clone());
                 }
             }
             Accumulator::List(items) => items.push(found?),
-            Accumulator::Keyed(pairs) => pairs.push((found?, self.locals[variables].1.clone())),
+            Accumulator::Keyed(pairs) => pairs.push((found?, variable.clone())),
             Accumulator::Map(map) if fold.fold == Fold::TransformMap => {
-                let key = Key::from_value(&self.locals[variables].1).ok_or(EvalError::NoOverload)?;
+                let key = Key::from_value(variable).ok_or(EvalError::NoOverload)?;
                 map.insert(key, found?);
             }
             Accumulator::Map(map) => {
@@ -340,7 +360,7 @@ impl<'p, 'a> Evaluator<'p, 'a> {
                 }
             }
         }
-        Ok(false)
+        Ok(ControlFlow::Continue(()))
     }
 }
 
@@ -384,6 +404,15 @@ impl<'a> Accumulator<'a> {
             Accumulator::Map(map) => Ok(Value::Map(Map::Owned(Rc::new(map)))),
         }
     }
+}
+
+/// What an element adds to a list, map or object literal. One marked with `?` adds nothing if it is an empty optional.
+fn literal_element(value: Value<'_>, is_optional: bool) -> Result<Option<Value<'_>>, EvalError> {
+    if !is_optional {
+        return Ok(Some(value));
+    }
+    let Value::Optional(inner) = value else { return Err(EvalError::NoOverload) };
+    Ok(inner.as_deref().cloned())
 }
 
 fn expect_bool(value: Value<'_>) -> Result<bool, EvalError> {

@@ -2,14 +2,16 @@
 
 use serde_json::Value as Json;
 
-/// The path as errors show it, relative to the rule's place; `None` if it is malformed or leads to no field.
+/// The path as errors show it, relative to the rule's schema; `None` if it is malformed or leads to no field. See upstream's
+/// `ValidFieldPath`.
 pub fn resolve(schema: &Json, path: &str) -> Option<String> {
     let mut at = schema;
     let mut rest = path;
     let mut shown = String::new();
     while !rest.is_empty() {
-        let name;
-        (name, rest) = parse_step(rest)?;
+        let (name, after_step) = parse_step(rest)?;
+        rest = after_step;
+
         if at["properties"].is_object() {
             at = &at["properties"][&name];
             shown = if shown.is_empty() { name } else { format!("{shown}.{name}") };
@@ -30,6 +32,7 @@ fn parse_step(path: &str) -> Option<(String, &str)> {
         let (name, rest) = rest.split_at(rest.find(['.', '[', ']']).unwrap_or(rest.len()));
         return (!name.is_empty()).then(|| (name.to_owned(), rest));
     }
+
     let mut characters = path.strip_prefix("['")?.chars();
     let mut name = String::new();
     loop {

@@ -21,6 +21,7 @@ pub struct Meter<'a> {
     cached_patterns: Vec<(String, Arc<Pattern>)>,
     cost: u64,
     limit: u64,
+    /// Visited values that do not yet add up to a unit of cost.
     work: usize,
 }
 
@@ -38,7 +39,7 @@ impl<'a> Meter<'a> {
         if self.cost > self.limit { Err(EvalError::CostExceeded) } else { Ok(()) }
     }
 
-    /// Looking at so many values inside of others.
+    /// Charges for visiting values inside a list or map.
     pub(crate) fn charge_work(&mut self, values: usize) -> Result<(), EvalError> {
         self.work = self.work.saturating_add(values);
         let cost = self.work / 8;
@@ -46,12 +47,12 @@ impl<'a> Meter<'a> {
         self.charge(cost as u64)
     }
 
-    /// Making a list of so many items.
+    /// Charges for allocating a list.
     pub(crate) fn charge_new_list(&mut self, items: usize) -> Result<(), EvalError> {
         self.charge(items as u64 / 4)
     }
 
-    /// Making so many bytes of text.
+    /// Charges for allocating a string.
     pub(crate) fn charge_text(&mut self, bytes: usize) -> Result<(), EvalError> {
         self.charge(bytes as u64 / 16)
     }
@@ -59,25 +60,31 @@ impl<'a> Meter<'a> {
     /// A compiled pattern. Charges for matching `subject` if the automaton is larger than the pattern's length
     /// suggests.
     pub(crate) fn pattern(&mut self, source: &str, subject: &str) -> Result<Arc<Pattern>, EvalError> {
-        let cached =
-            || self.cached_patterns.iter().find(|(known, _)| known == source).map(|(_, pattern)| pattern);
-        let pattern = match self.patterns.get(source).or_else(cached) {
+        let pattern = match self.patterns.get(source) {
             Some(pattern) => Arc::clone(pattern),
-            None => {
-                self.charge(COMPILE_COST)?;
-                let (pattern, effort) = Pattern::compile_measured(source);
-                self.charge(COMPILE_COST_PER_UNIT * effort)?;
-                let pattern = Arc::new(pattern.map_err(|error| EvalError::failed(error.to_string()))?);
-                if self.cached_patterns.len() == MAX_CACHED_PATTERNS {
-                    self.cached_patterns.remove(0);
-                }
-                self.cached_patterns.push((source.to_owned(), Arc::clone(&pattern)));
-                pattern
-            }
+            None => self.compile_cached(source)?,
         };
-        let extra = pattern.weight - (source.chars().count() as u64).min(pattern.weight);
+
+        let extra = pattern.weight.saturating_sub(source.chars().count() as u64);
         let sizes = [Range::exactly(subject.len() as u64), Range::exactly(extra)];
         self.charge(if extra == 0 { 0 } else { Charge::Matches.estimate(&sizes, None).cost.max })?;
+        Ok(pattern)
+    }
+
+    fn compile_cached(&mut self, source: &str) -> Result<Arc<Pattern>, EvalError> {
+        if let Some((_, pattern)) = self.cached_patterns.iter().find(|(known, _)| known == source) {
+            return Ok(Arc::clone(pattern));
+        }
+
+        self.charge(COMPILE_COST)?;
+        let (pattern, effort) = Pattern::compile_measured(source);
+        self.charge(COMPILE_COST_PER_UNIT * effort)?;
+        let pattern = Arc::new(pattern.map_err(|error| EvalError::failed(error.to_string()))?);
+
+        if self.cached_patterns.len() == MAX_CACHED_PATTERNS {
+            self.cached_patterns.remove(0);
+        }
+        self.cached_patterns.push((source.to_owned(), Arc::clone(&pattern)));
         Ok(pattern)
     }
 }

@@ -45,17 +45,18 @@ pub(crate) fn is_open(name: &str) -> bool {
     name.strip_prefix(OBJECT).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
-/// The type that an expression of this kind must have.
+/// The type of an `applyConfiguration` expression.
 pub fn object_type() -> Type {
     Type::Object(Arc::new(Object { name: OBJECT.to_owned(), fields: BTreeMap::new() }))
 }
 
-/// The same for patches.
+/// The type of a `jsonPatch` expression.
 pub fn patch_type() -> Type {
     Type::list(Type::Object(Arc::clone(&PATCH_OPERATION)))
 }
 
-/// Errors for nested objects whose type names do not match their field paths.
+/// Errors for nested objects whose type names do not match their field paths, as in upstream's
+/// `CheckTypeNamesMatchFieldPathNames`.
 pub fn type_name_errors(value: &Value<'_>) -> Vec<String> {
     let mut errors = Vec::new();
     let Value::Map(Map::Message(message)) = value else { return errors };
@@ -75,6 +76,7 @@ fn check_type_names(value: &Value<'_>, path: &mut Vec<String>, errors: &mut Vec<
                     "unexpected type name {name:?}, expected {expected:?}, which matches field name path from root Object type"
                 ));
             }
+
             for (key, value) in &message.fields {
                 if let Key::String(field) = key {
                     path.push(field.as_str().to_owned());
@@ -116,13 +118,14 @@ pub enum ToJsonError {
 
 /// A value as JSON.
 pub fn to_json(value: &Value<'_>) -> Result<Json, ToJsonError> {
-    json_at(value, 0)
+    to_json_at_depth(value, 0)
 }
 
-fn json_at(value: &Value<'_>, depth: usize) -> Result<Json, ToJsonError> {
+fn to_json_at_depth(value: &Value<'_>, depth: usize) -> Result<Json, ToJsonError> {
     if depth > MAX_VALUE_DEPTH {
         return Err(ToJsonError::TooDeep);
     }
+
     Ok(match value {
         Value::Null => Json::Null,
         Value::Bool(value) => (*value).into(),
@@ -136,7 +139,7 @@ fn json_at(value: &Value<'_>, depth: usize) -> Result<Json, ToJsonError> {
         Value::Timestamp(at) => at.to_string().into(),
         Value::Duration(of) => of.to_string().into(),
         Value::List(list) => {
-            Json::Array(list.iter().map(|item| json_at(&item, depth + 1)).collect::<Result<_, _>>()?)
+            Json::Array(list.iter().map(|item| to_json_at_depth(&item, depth + 1)).collect::<Result<_, _>>()?)
         }
         Value::Map(map) => {
             let mut fields = JsonMap::new();
@@ -144,11 +147,11 @@ fn json_at(value: &Value<'_>, depth: usize) -> Result<Json, ToJsonError> {
                 let Key::String(key) = &key else {
                     return Err(ToJsonError::NonStringKey(key.to_value().ty()));
                 };
-                fields.insert(key.as_str().to_owned(), json_at(&value, depth + 1)?);
+                fields.insert(key.as_str().to_owned(), to_json_at_depth(&value, depth + 1)?);
             }
             Json::Object(fields)
         }
-        Value::Optional(Some(inner)) => json_at(inner, depth + 1)?,
+        Value::Optional(Some(inner)) => to_json_at_depth(inner, depth + 1)?,
         Value::Optional(None) => Json::Null,
         Value::Type(_) | Value::Opaque(_) => {
             return Err(ToJsonError::UnsupportedType(value.ty()));
@@ -160,7 +163,7 @@ pub(crate) fn new_message<'a>(ty: Arc<Object>, fields: BTreeMap<Key<'a>, Value<'
     Value::Map(Map::Message(Rc::new(Message { ty, fields })))
 }
 
-pub(crate) fn key<'a>(name: &'a str) -> Key<'a> {
+pub(crate) fn field_key<'a>(name: &'a str) -> Key<'a> {
     Key::String(Text::Borrowed(name))
 }
 

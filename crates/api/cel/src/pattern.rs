@@ -21,9 +21,9 @@ const MAX_REPETITIONS: u32 = 1000;
 /// The limit on the work of compiling one pattern, in the unit of [`Pattern::compile_measured`].
 const MAX_EFFORT: u64 = 250_000;
 /// The work charged for a pattern whose automaton exceeds the size limit.
-const TOO_LARGE: u64 = MAX_AUTOMATON as u64 / BYTES;
+const TOO_LARGE_EFFORT: u64 = MAX_AUTOMATON as u64 / BYTES_PER_EFFORT;
 /// One unit of work, in bytes of an automaton or in case-folded characters.
-const BYTES: u64 = 16;
+const BYTES_PER_EFFORT: u64 = 16;
 
 /// A pattern that does not compile, with Go's message.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -66,42 +66,41 @@ impl Pattern {
         if source.len() > MAX_PATTERN {
             return (Err(PatternError::TooLarge), 1);
         }
+
         let translated = go_regexp::translate(source);
         let mut effort = source.len() as u64;
         let parsed = match ParserBuilder::new().nest_limit(MAX_NESTING).build().parse(&translated) {
             Ok(parsed) => parsed,
             Err(error) => return (Err(syntax_error(&error.into(), source)), effort),
         };
+
         effort += class_effort(&parsed);
         if effort > MAX_EFFORT {
             return (Err(PatternError::TooLarge), source.len() as u64);
         }
-        let hir = match TranslatorBuilder::new().build().translate(&translated, &parsed) {
+        let mut hir = match TranslatorBuilder::new().build().translate(&translated, &parsed) {
             Ok(hir) => hir,
             Err(error) => return (Err(syntax_error(&error.into(), source)), effort),
         };
 
         let alphabet = Alphabet::of(&hir);
-        effort += alphabet.as_ref().map_or(0, |alphabet| alphabet.work as u64 / 2);
-        let hir = alphabet.as_ref().map(|alphabet| alphabet.rewrite(&hir)).unwrap_or(hir);
+        if let Some(alphabet) = &alphabet {
+            effort += alphabet.work as u64 / 2;
+            hir = alphabet.rewrite(&hir);
+        }
+
         let limits = thompson::Config::new().nfa_size_limit(Some(MAX_AUTOMATON));
         let Ok(automaton) = NFA::compiler().configure(limits).build_from_hir(&hir) else {
-            let error = match max_repetitions(&parsed) {
-                Ok(_) => Err(PatternError::TooLarge),
-                Err(span) => {
-                    let operator = &translated[span.start.offset..span.end.offset];
-                    Err(PatternError::Syntax { problem: "invalid repeat count", text: operator.to_owned() })
-                }
-            };
-            return (error, effort + TOO_LARGE);
+            return (Err(size_limit_error(&parsed, &translated)), effort + TOO_LARGE_EFFORT);
         };
-        effort += automaton.memory_usage() as u64 / BYTES;
+        effort += automaton.memory_usage() as u64 / BYTES_PER_EFFORT;
+
         let weight = (source.chars().count() as u64).max(automaton.states().len() as u64);
         let engine = PikeVM::new_from_nfa(automaton).map_err(|error| PatternError::Engine(error.to_string()));
         (engine.map(|engine| Pattern { engine, alphabet, weight }), effort)
     }
 
-    /// Whether it is found anywhere.
+    /// Whether it matches anywhere in `text`.
     pub fn is_match(&self, text: &str) -> bool {
         self.engine.is_match(&mut self.engine.create_cache(), &*self.encode(text))
     }
@@ -137,6 +136,13 @@ fn take_characters<'t>(text: &mut &'t str, count: usize) -> &'t str {
     taken
 }
 
+/// Blames a repetition operator if Go would, and otherwise the whole pattern.
+fn size_limit_error(parsed: &Ast, source: &str) -> PatternError {
+    let Err(span) = max_repetitions(parsed) else { return PatternError::TooLarge };
+    let operator = &source[span.start.offset..span.end.offset];
+    PatternError::Syntax { problem: "invalid repeat count", text: operator.to_owned() }
+}
+
 /// How often the most repeated part of a pattern occurs, or the first operator that exceeds [`MAX_REPETITIONS`].
 fn max_repetitions(pattern: &Ast) -> Result<u32, ast::Span> {
     use ast::RepetitionRange::{AtLeast, Bounded, Exactly};
@@ -154,31 +160,32 @@ fn max_repetitions(pattern: &Ast) -> Result<u32, ast::Span> {
         Ast::Concat(concat) => &concat.asts,
         _ => return Ok(1),
     };
+
     parts.iter().try_fold(1, |most: u32, part| max_repetitions(part).map(|count| most.max(count)))
 }
 
 fn class_effort(parsed: &Ast) -> u64 {
     let mut classes = Classes::default();
     let Ok(()) = ast::visit(parsed, &mut classes);
-    if classes.fold { classes.folded } else { classes.named * 50 }
+    if classes.ignores_case { classes.folding_effort } else { classes.unicode_classes * 50 }
 }
 
 /// Counts character classes, and the characters that need case folding.
 #[derive(Default)]
 struct Classes {
-    fold: bool,
-    folded: u64,
-    named: u64,
+    ignores_case: bool,
+    folding_effort: u64,
+    unicode_classes: u64,
 }
 
 impl Classes {
-    fn flags(&mut self, flags: &Flags) {
-        self.fold |= flags.flag_state(Flag::CaseInsensitive) == Some(true);
+    fn record_flags(&mut self, flags: &Flags) {
+        self.ignores_case |= flags.flag_state(Flag::CaseInsensitive) == Some(true);
     }
 
-    fn named(&mut self) {
-        self.named += 1;
-        self.folded += 2_500;
+    fn count_unicode_class(&mut self) {
+        self.unicode_classes += 1;
+        self.folding_effort += 2_500;
     }
 }
 
@@ -192,13 +199,13 @@ impl ast::Visitor for &mut Classes {
 
     fn visit_pre(&mut self, part: &Ast) -> Result<(), Self::Err> {
         match part {
-            Ast::Flags(set) => self.flags(&set.flags),
+            Ast::Flags(set) => self.record_flags(&set.flags),
             Ast::Group(group) => {
                 if let Some(flags) = group.flags() {
-                    self.flags(flags);
+                    self.record_flags(flags);
                 }
             }
-            Ast::ClassUnicode(_) => self.named(),
+            Ast::ClassUnicode(_) => self.count_unicode_class(),
             _ => {}
         }
         Ok(())
@@ -206,9 +213,10 @@ impl ast::Visitor for &mut Classes {
 
     fn visit_class_set_item_pre(&mut self, item: &ClassSetItem) -> Result<(), Self::Err> {
         match item {
-            ClassSetItem::Unicode(_) => self.named(),
+            ClassSetItem::Unicode(_) => self.count_unicode_class(),
             ClassSetItem::Range(range) => {
-                self.folded += u64::from(u32::from(range.end.c) - u32::from(range.start.c)) / BYTES;
+                let characters = u32::from(range.end.c) - u32::from(range.start.c);
+                self.folding_effort += u64::from(characters) / BYTES_PER_EFFORT;
             }
             _ => {}
         }
@@ -216,7 +224,7 @@ impl ast::Visitor for &mut Classes {
     }
 }
 
-/// Go's words for what is wrong.
+/// Translates a parse error to the message of Go's `regexp` package.
 fn syntax_error(error: &regex_syntax::Error, source: &str) -> PatternError {
     let problem = match error {
         regex_syntax::Error::Parse(error) => match error.kind() {

@@ -46,9 +46,9 @@ struct Mutation {
 /// The result of one mutation.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// The object is to have this.
+    /// An apply configuration to merge into the object.
     Merge(Json),
-    /// These steps, as a JSON patch, are to be taken.
+    /// The operations of a JSON patch.
     Patch(Json),
 }
 
@@ -94,12 +94,14 @@ pub struct FailedValidation {
 pub(crate) fn environment(spec: &Json, authorizer: bool) -> Environment {
     let mut environment =
         if authorizer { conditions::environment() } else { conditions::environment_without_authorizer() };
+
     // Upstream does not declare `variables` in a validating policy that has none.
     if !spec.array_field("variables").is_empty() || !spec.array_field("mutations").is_empty() {
         // Each variable is declared by its dotted name; this makes any other one an undefined field.
         let variables = Object { name: "kubernetes.variables".to_owned(), fields: BTreeMap::new() };
         environment = environment.with_type("variables", Type::Object(Arc::new(variables)));
     }
+
     if spec["paramKind"].is_object() { environment.with_type("params", Type::Dyn) } else { environment }
 }
 
@@ -140,6 +142,7 @@ impl Policy {
             &path.child("matchConditions"),
             errors,
         );
+
         let mut variables = Vec::new();
         for (index, variable) in spec.array_field("variables").iter().enumerate() {
             let list = path.child("variables");
@@ -148,6 +151,7 @@ impl Policy {
             if source.trim().is_empty() {
                 continue;
             }
+
             let compiled =
                 compile(&with_authorizer, &item.child("expression"), source, source, &[], "", errors);
             // An invalid variable is still declared, so that its uses are no further errors.
@@ -155,52 +159,37 @@ impl Policy {
             let name = variable_name(variable);
             with_authorizer = with_authorizer.with_type(&name, ty.clone());
             without_authorizer = without_authorizer.with_type(&name, ty);
-            variables.extend(compiled.map(|compiled| (name, compiled.program)));
+            if let Some(compiled) = compiled {
+                variables.push((name, compiled.program));
+            }
         }
-        let validations = spec
-            .array_field("validations")
-            .iter()
-            .enumerate()
-            .filter_map(|(index, entry)| {
-                compile_validation(
-                    &with_authorizer,
-                    &without_authorizer,
-                    entry,
-                    &path.child("validations").index(index),
-                    errors,
-                )
-            })
-            .collect();
-        let annotations = spec
-            .array_field("auditAnnotations")
-            .iter()
-            .enumerate()
-            .filter_map(|(index, entry)| {
-                let list = path.child("auditAnnotations");
-                let source = entry.str_field("valueExpression");
-                let item = list.index(index);
-                let at = item.child("valueExpression");
-                let wanted = [Type::String, Type::Null];
-                let described = "must evaluate to one of [string null_type]";
-                // Upstream compiles the trimmed text, and shows it as it was sent.
-                let trimmed = Some(source.trim()).filter(|trimmed| !trimmed.is_empty())?;
-                let compiled = compile(&with_authorizer, &at, trimmed, source, &wanted, described, errors)?;
-                Some((entry.str_field("key").to_owned(), compiled))
-            })
-            .collect();
+
+        let mut validations = Vec::new();
+        let list = path.child("validations");
+        for (index, entry) in spec.array_field("validations").iter().enumerate() {
+            let at = list.index(index);
+            validations.extend(compile_validation(&with_authorizer, &without_authorizer, entry, &at, errors));
+        }
+
+        let mut annotations = Vec::new();
+        let list = path.child("auditAnnotations");
+        for (index, entry) in spec.array_field("auditAnnotations").iter().enumerate() {
+            if let Some(value) = compile_annotation(&with_authorizer, entry, &list.index(index), errors) {
+                annotations.push((entry.str_field("key").to_owned(), value));
+            }
+        }
+
         let for_mutations = with_authorizer.with_object_construction();
-        let mutations = spec
-            .array_field("mutations")
-            .iter()
-            .enumerate()
-            .filter_map(|(index, entry)| {
-                compile_mutation(&for_mutations, entry, &path.child("mutations").index(index), errors)
-            })
-            .collect();
+        let mut mutations = Vec::new();
+        let list = path.child("mutations");
+        for (index, entry) in spec.array_field("mutations").iter().enumerate() {
+            mutations.extend(compile_mutation(&for_mutations, entry, &list.index(index), errors));
+        }
+
         Policy { conditions, variables, validations, annotations, mutations }
     }
 
-    /// Whether its conditions hold of a request.
+    /// Evaluates the policy's `matchConditions` for a request.
     pub fn evaluate_match_conditions<'a>(&'a self, request: &dyn Activation<'a>) -> MatchResult {
         self.conditions.evaluate(&self.scope(request, conditions::BUDGET))
     }
@@ -218,6 +207,7 @@ impl Policy {
         let Mutation { expression, is_apply_configuration } = &self.mutations[index];
         let result = self.scope(request, BUDGET).evaluate(&expression.program);
         let result = result.map_err(|error| expression.describe_error(&error))?;
+
         let values = match &result {
             Value::List(steps) if !is_apply_configuration => {
                 let steps = steps.iter().filter_map(|step| match step {
@@ -232,6 +222,7 @@ impl Policy {
         if !mismatches.is_empty() {
             return Err(format!("type mismatch: {}", mismatches.join("\n")));
         }
+
         match (to_json(&result), is_apply_configuration) {
             (Ok(value), true) => Ok(Change::Merge(value)),
             (Ok(value), false) => Ok(Change::Patch(value)),
@@ -257,7 +248,14 @@ impl Policy {
                 return Some(Findings { complaints: vec![complaint], ..Findings::default() });
             }
         }
+
         let mut findings = Findings::default();
+        self.evaluate_validations(request, &mut findings);
+        self.evaluate_annotations(request, &mut findings);
+        Some(findings)
+    }
+
+    fn evaluate_validations<'a>(&'a self, request: &dyn Activation<'a>, findings: &mut Findings) {
         let scope = self.scope(request, BUDGET);
         for (index, validation) in self.validations.iter().enumerate() {
             match scope.evaluate(&validation.expression.program) {
@@ -278,6 +276,9 @@ impl Policy {
                 }
             }
         }
+    }
+
+    fn evaluate_annotations<'a>(&'a self, request: &dyn Activation<'a>, findings: &mut Findings) {
         let scope = self.scope(request, BUDGET);
         for (key, expression) in &self.annotations {
             match scope.evaluate(&expression.program) {
@@ -291,7 +292,6 @@ impl Policy {
                 Err(error) => findings.unreadable.push(expression.describe_error(&error)),
             }
         }
-        Some(findings)
     }
 }
 
@@ -312,9 +312,31 @@ fn compile_validation(
     let expression = compile_field(with_authorizer, "expression", Type::Bool, "must evaluate to bool");
     let message_expression =
         compile_field(without_authorizer, "messageExpression", Type::String, "must evaluate to string");
-    let reason = Some(entry.str_field("reason")).filter(|reason| !reason.is_empty()).unwrap_or("Invalid");
+
+    let reason = match entry.str_field("reason") {
+        "" => "Invalid",
+        reason => reason,
+    };
     let message = entry.str_field("message").trim().to_owned();
     Some(Validation { expression: expression?, message, message_expression, reason: reason.to_owned() })
+}
+
+fn compile_annotation(
+    environment: &Environment,
+    entry: &Json,
+    path: &Path<'_>,
+    errors: &mut Errors,
+) -> Option<Expression> {
+    let source = entry.str_field("valueExpression");
+    let trimmed = source.trim();
+    if trimmed.is_empty() {
+        return None;
+    }
+
+    // Upstream's `validateAuditAnnotation` compiles the trimmed text, and shows it as it was sent.
+    let wanted = [Type::String, Type::Null];
+    let described = "must evaluate to one of [string null_type]";
+    compile(environment, &path.child("valueExpression"), trimmed, source, &wanted, described, errors)
 }
 
 fn compile_mutation(
@@ -330,10 +352,12 @@ fn compile_mutation(
         "JSONPatch" => ("jsonPatch", false, mutation::patch_type(), "must evaluate to list(JSONPatch)"),
         _ => return None,
     };
+
     let source = entry[field].str_field("expression").trim();
     if source.is_empty() {
         return None;
     }
+
     let child = path.child(field);
     let at = child.child("expression");
     let expression = compile(for_mutations, &at, source, source, &[wanted], described, errors)?;
@@ -356,17 +380,19 @@ impl Expression {
 impl Validation {
     /// The result of `messageExpression` if it is usable, otherwise the static message.
     fn message<'a>(&'a self, scope: &Scope<'_, 'a>) -> String {
-        let computed = self.message_expression.as_ref().and_then(|expression| {
-            let value = scope.evaluate(&expression.program).ok()?;
-            let Value::String(text) = value else { return None };
+        if let Some(expression) = &self.message_expression
+            && let Ok(Value::String(text)) = scope.evaluate(&expression.program)
+        {
             let text = text.as_str().trim();
-            let fits = !text.is_empty() && text.len() <= MAX_MESSAGE_BYTES && !text.contains('\n');
-            fits.then(|| text.to_owned())
-        });
-        match computed {
-            Some(text) => text,
-            None if self.message.is_empty() => format!("failed expression: {}", self.expression.text),
-            None => self.message.clone(),
+            if !text.is_empty() && text.len() <= MAX_MESSAGE_BYTES && !text.contains('\n') {
+                return text.to_owned();
+            }
+        }
+
+        if self.message.is_empty() {
+            format!("failed expression: {}", self.expression.text)
+        } else {
+            self.message.clone()
         }
     }
 }
@@ -392,9 +418,11 @@ impl<'a> Activation<'a> for Scope<'_, 'a> {
         let Some((own, program)) = self.policy.variables.iter().find(|(own, _)| own == name) else {
             return self.request.variable(name);
         };
+
         if let Some(value) = self.values.borrow().get(own.as_str()) {
             return Some(value.clone());
         }
+
         // A variable refers only to earlier ones, so this terminates.
         let value = self.evaluate(program).map_err(|error| match error {
             EvalError::CostExceeded => error,

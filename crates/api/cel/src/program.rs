@@ -36,14 +36,14 @@ impl Environment {
         Environment::default()
     }
 
-    /// With one more variable; its name may have dots, such as `variables.limit`.
+    /// Declares a variable. Its name may have dots, such as `variables.limit`.
     #[must_use]
     pub fn with(mut self, name: &str, schema: impl Into<Arc<Schema>>) -> Environment {
         self.variables.insert(name.to_owned(), schema.into());
         self
     }
 
-    /// With one more variable of which only the type is known.
+    /// Declares a variable of which only the type is known.
     #[must_use]
     pub fn with_type(self, name: &str, ty: Type) -> Environment {
         self.with(name, Schema::of(ty))
@@ -56,13 +56,14 @@ impl Environment {
         self
     }
 
-    /// Parses, checks and estimates.
+    /// Parses and type-checks an expression, and estimates its cost.
     pub fn compile(&self, source: &str) -> Result<Program, CompileError> {
         let mut expr = parse::parse(source)?;
         let checked = check::check(&mut expr, &self.variables, self.may_construct);
         if !checked.issues.is_empty() {
             return Err(CompileError::new(source, checked.issues));
         }
+
         let cost = estimate::estimate(&expr, &self.variables);
         let check::Checked { result, patterns, variables, .. } = checked;
         Ok(Program { expr, result, patterns, variables, cost })
@@ -123,6 +124,7 @@ impl Program {
                 pending.extend(expr.children().into_iter().rev());
                 continue;
             }
+
             let variables = Variables::default();
             let mut evaluator = Evaluator::new(&variables, Meter::new(&self.patterns, PER_CALL_LIMIT));
             if let Err(error) = evaluator.eval(expr) {

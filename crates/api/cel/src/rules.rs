@@ -4,6 +4,7 @@
 //! Rules below `allOf` are not evaluated.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use api_machinery::correlate::{self, MapLists, OldItems};
@@ -14,7 +15,7 @@ use small_code::StableSort;
 use crate::cost::{BUDGET_EXHAUSTED, PER_CALL_LIMIT, PER_OBJECT_BUDGET};
 use crate::eval::Variables;
 use crate::program::{Environment, Program};
-use crate::schema::{MAX_REQUEST, declare};
+use crate::schema::{MAX_REQUEST, declare, is_embedded_resource};
 use crate::source::CompileError;
 use crate::types::{Schema, Type};
 use crate::value::{EvalError, Value};
@@ -40,7 +41,7 @@ pub struct Rules(Option<RuleNode>);
 /// A schema node with rules in it or below it, or on the way from a rule to a `map` list.
 #[derive(Debug)]
 struct RuleNode {
-    /// Only with rules.
+    /// The type of `self`, if the node has rules.
     declared: Option<Arc<Schema>>,
     type_name: String,
     rules: Vec<Rule>,
@@ -87,32 +88,29 @@ impl Rules {
 /// Compiles all rules of the schema at `path`. Invalid rules are reported in `errors` and left out.
 pub fn compile(schema: &Json, path: &Path<'_>, errors: &mut Errors) -> Rules {
     let mut compiler = Compiler::new(errors, Purpose::New);
-    let level = compiler.compile_node(schema, true, Some(1), path, 0);
-    let total = compiler.total;
-    let mut costs = compiler.costs;
+    let root = compiler.compile_node(schema, true, Some(1), path, 0);
+
+    let Compiler { total, mut costs, .. } = compiler;
     if total > SCHEMA_LIMIT {
         costs.stable_sort_by_key(|(cost, _)| std::cmp::Reverse(*cost));
-        for (_, place) in costs.into_iter().take(MAX_NAMED_EXPRESSIONS) {
-            let culprit =
+        for (_, expression_path) in costs.into_iter().take(MAX_NAMED_EXPRESSIONS) {
+            let detail =
                 "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
-            errors.forbidden(&Path::new(&place), culprit);
+            errors.forbidden(&Path::new(&expression_path), detail);
         }
         let name = "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
         errors.forbidden(path, budget_exceeded_detail(name, total, SCHEMA_LIMIT));
     }
-    Rules(level)
+
+    Rules(root)
 }
 
 /// Compiles the rules of a stored schema. A rule with a conversion that always fails is kept: earlier releases stored
 /// such rules, and leaving one out would accept the objects that it refuses.
 pub fn load(schema: &Json) -> Rules {
-    Rules(Compiler::new(&mut Errors::new(), Purpose::Stored).compile_node(
-        schema,
-        true,
-        Some(1),
-        &Path::root(),
-        0,
-    ))
+    let mut ignored = Errors::new();
+    let mut compiler = Compiler::new(&mut ignored, Purpose::Stored);
+    Rules(compiler.compile_node(schema, true, Some(1), &Path::root(), 0))
 }
 
 /// Whether expressions see values of a schema at all.
@@ -120,14 +118,12 @@ fn has_cel_type(schema: &Json) -> bool {
     schema["type"].is_string() || schema["x-kubernetes-int-or-string"] == Json::Bool(true)
 }
 
-fn is_embedded_resource(schema: &Json) -> bool {
-    schema["x-kubernetes-embedded-resource"] == Json::Bool(true)
-}
-
 fn map_keys(schema: &Json) -> Vec<Box<str>> {
+    if schema["x-kubernetes-list-type"] != "map" {
+        return Vec::new();
+    }
     let keys = schema["x-kubernetes-list-map-keys"].as_array().into_iter().flatten();
-    let keys = keys.filter(|_| schema["x-kubernetes-list-type"] == "map").filter_map(Json::as_str);
-    keys.map(Box::from).collect()
+    keys.filter_map(Json::as_str).map(Box::from).collect()
 }
 
 /// The variables of a rule on a value of the type `declared`.
@@ -141,6 +137,7 @@ fn environment(declared: &Arc<Schema>, optional_old: bool) -> Environment {
     Environment::new().with("self", Arc::clone(declared)).with("oldSelf", old)
 }
 
+/// The message of upstream's `getCostErrorMessage`.
 fn budget_exceeded_detail(name: &str, cost: u64, limit: u64) -> String {
     let factor = cost as f64 / limit as f64;
     let factor = if factor > 100.0 {
@@ -150,6 +147,7 @@ fn budget_exceeded_detail(name: &str, cost: u64, limit: u64) -> String {
     } else {
         format!("{factor:.1}x")
     };
+
     format!(
         "{name} exceeds budget by factor of {factor} (try simplifying the rule, or adding maxItems, maxProperties, \
          and maxLength where arrays, maps, and strings are declared)"
@@ -198,7 +196,7 @@ struct Compiler<'e> {
     errors: &'e mut Errors,
     purpose: Purpose,
     scope: Scope,
-    /// The failures of the level that is being compiled.
+    /// The failures of the node that is being compiled.
     failures: Vec<String>,
     total: u64,
     /// The cost and path of each expensive expression.
@@ -220,7 +218,7 @@ impl<'e> Compiler<'e> {
         }
     }
 
-    /// `count` is how often the level can be in an object, if the schema bounds that.
+    /// `count` is how often the node can occur in an object, if the schema bounds that.
     fn compile_node(
         &mut self,
         schema: &Json,
@@ -233,11 +231,10 @@ impl<'e> Compiler<'e> {
         if depth >= MAX_DEPTH || (self.purpose == Purpose::Stored && !has_cel_type(schema)) {
             return None;
         }
-        let mut rules = Vec::new();
-        let list = path.child("x-kubernetes-validations");
+
         let given = schema["x-kubernetes-validations"].as_array().filter(|given| !given.is_empty());
-        // Types are worked out where rules need them only: that is a walk over all below.
-        let declared = given.and_then(|_| declare(schema, root));
+        // Declaring a type walks the whole subtree, so it is done only for nodes with rules.
+        let declared = if given.is_some() { declare(schema, root) } else { None };
         let outer = self.scope;
         self.scope = match outer {
             _ if given.is_some() && declared.is_none() => Scope::Untyped,
@@ -245,6 +242,9 @@ impl<'e> Compiler<'e> {
             Scope::Outside if given.is_some() => Scope::Typed,
             _ => outer,
         };
+
+        let mut rules = Vec::new();
+        let list = path.child("x-kubernetes-validations");
         if given.is_some() && self.scope == Scope::Untyped {
             self.errors.internal(&list, UNTYPED);
             self.note_failure(UNTYPED_DEFAULT.to_owned());
@@ -254,29 +254,17 @@ impl<'e> Compiler<'e> {
             }
         }
         let failures = std::mem::take(&mut self.failures);
+
         let mut properties = BTreeMap::new();
         for (name, inner) in schema["properties"].as_object().into_iter().flatten() {
             let at = path.child("properties");
-            if let Some(level) =
+            if let Some(node) =
                 self.compile_node(inner, is_embedded_resource(inner), count, &at.key(name), depth + 1)
             {
-                properties.insert(name.clone(), level);
+                properties.insert(name.clone(), node);
             }
         }
-        let mut inner = None;
-        for (key, bound) in [("items", "maxItems"), ("additionalProperties", "maxProperties")] {
-            let below = &schema[key];
-            let times = schema[bound].as_u64().and_then(|most| count.map(|count| count.saturating_mul(most)));
-            if below.is_object() {
-                let outside = self.uncorrelatable.clone();
-                if key == "items" && schema["x-kubernetes-list-type"] != "map" {
-                    self.uncorrelatable.get_or_insert_with(|| path.to_string());
-                }
-                inner =
-                    self.compile_node(below, is_embedded_resource(below), times, &path.child(key), depth + 1);
-                self.uncorrelatable = outside;
-            }
-        }
+        let inner = self.compile_elements(schema, count, path, depth);
         self.scope = outer;
 
         // Ratcheting a rule needs the keys of all lists below it.
@@ -286,9 +274,38 @@ impl<'e> Compiler<'e> {
         {
             return None;
         }
+
         let type_name = schema["type"].as_str().unwrap_or_default().to_owned();
         let inner = inner.map(Box::new);
         Some(RuleNode { declared, type_name, rules, failures, properties, inner, keys })
+    }
+
+    /// Compiles the rules on the items of a list or the values of a map.
+    fn compile_elements(
+        &mut self,
+        schema: &Json,
+        count: Option<u64>,
+        path: &Path<'_>,
+        depth: usize,
+    ) -> Option<RuleNode> {
+        let mut node = None;
+        for (key, bound) in [("items", "maxItems"), ("additionalProperties", "maxProperties")] {
+            let element = &schema[key];
+            if !element.is_object() {
+                continue;
+            }
+
+            let enclosing = self.uncorrelatable.clone();
+            if key == "items" && schema["x-kubernetes-list-type"] != "map" {
+                self.uncorrelatable.get_or_insert_with(|| path.to_string());
+            }
+
+            let times = count.zip(schema[bound].as_u64()).map(|(count, max)| count.saturating_mul(max));
+            node =
+                self.compile_node(element, is_embedded_resource(element), times, &path.child(key), depth + 1);
+            self.uncorrelatable = enclosing;
+        }
+        node
     }
 
     fn compile_rule(
@@ -304,6 +321,7 @@ impl<'e> Compiler<'e> {
             self.errors.required(&path.child("rule"), "rule is not specified");
             return None;
         }
+
         // As upstream, a rule with an invalid path or message is evaluated only for a default.
         let is_lenient = self.purpose == Purpose::Default;
         let mut field_path = None;
@@ -314,6 +332,7 @@ impl<'e> Compiler<'e> {
                 return None;
             }
         }
+
         let optional_old = rule["optionalOldSelf"] == Json::Bool(true);
         let environment = environment(declared, optional_old);
         let program = match self.compile_expression(&environment, source, &Type::Bool) {
@@ -326,29 +345,34 @@ impl<'e> Compiler<'e> {
                 return None;
             }
         };
-        // Without a bound in the schema, the value can occur as often as it fits into a request.
+
+        // Without a bound in the schema, upstream's `maxCardinality` assumes as many values as fit into a request.
         let times = count.unwrap_or(MAX_REQUEST / (declared.min_size + 1));
         self.add_estimated_cost(&program, times, "estimated rule cost", &path.child("rule"));
+
         let at = path.child("messageExpression");
         let message_source = rule["messageExpression"].as_str().filter(|source| !source.is_empty());
-        let message_expression = message_source.and_then(|source| {
-            let compiled = self.compile_expression(&environment, source, &Type::String);
-            compiled.map_err(|error| self.errors.invalid(&at, rule.clone(), error.to_string())).ok()
-        });
-        if let Some(program) = &message_expression {
-            self.add_estimated_cost(program, 1, "estimated messageExpression cost", &at);
+        let mut message_expression = None;
+        if let Some(source) = message_source {
+            match self.compile_expression(&environment, source, &Type::String) {
+                Ok(program) => {
+                    self.add_estimated_cost(&program, 1, "estimated messageExpression cost", &at);
+                    message_expression = Some(program);
+                }
+                Err(error) => self.errors.invalid(&at, rule.clone(), error.to_string()),
+            }
         }
+
         self.check_old_self_use(rule, program.uses("oldSelf"), path);
         if message_source.is_some() && message_expression.is_none() && !is_lenient {
             return None;
         }
+
+        let message = rule["message"].as_str().map(str::trim).filter(|text| !text.is_empty());
         Some(Rule {
             source: source.trim().to_owned(),
             program,
-            message: rule["message"]
-                .as_str()
-                .map(|text| text.trim().to_owned())
-                .filter(|text| !text.is_empty()),
+            message: message.map(str::to_owned),
             message_expression,
             reason: rule["reason"].as_str().map(str::to_owned),
             field_path,
@@ -382,22 +406,27 @@ impl<'e> Compiler<'e> {
         ty: &Type,
     ) -> Result<Program, ExpressionError> {
         let is_rule = *ty == Type::Bool;
-        match environment.compile(source) {
-            Ok(program) if program.result() == ty => {
-                let Some(error) = program.instantiation_error().filter(|_| self.purpose != Purpose::Stored)
-                else {
-                    return Ok(program);
-                };
-                if is_rule {
-                    Err(ExpressionError::RuleInstantiation(error))
-                } else {
-                    Err(ExpressionError::MessageInstantiation(error))
-                }
-            }
-            Ok(_) if is_rule => Err(ExpressionError::RuleNotBool),
-            Ok(_) => Err(ExpressionError::MessageNotString),
-            Err(error) if is_rule => Err(ExpressionError::RuleCompilation(error)),
-            Err(error) => Err(ExpressionError::MessageCompilation(error)),
+        let program = match environment.compile(source) {
+            Ok(program) => program,
+            Err(error) if is_rule => return Err(ExpressionError::RuleCompilation(error)),
+            Err(error) => return Err(ExpressionError::MessageCompilation(error)),
+        };
+
+        if program.result() != ty {
+            return Err(if is_rule {
+                ExpressionError::RuleNotBool
+            } else {
+                ExpressionError::MessageNotString
+            });
+        }
+        if self.purpose == Purpose::Stored {
+            return Ok(program);
+        }
+
+        match program.instantiation_error() {
+            None => Ok(program),
+            Some(error) if is_rule => Err(ExpressionError::RuleInstantiation(error)),
+            Some(error) => Err(ExpressionError::MessageInstantiation(error)),
         }
     }
 
@@ -422,14 +451,12 @@ pub struct Findings {
     pub warnings: Vec<String>,
 }
 
-/// Evaluates the rules over an object, and over what it was before if there was one.
+/// Evaluates the rules over an object. `old` is the stored object, on an update.
 pub fn validate(rules: &Rules, new: &Json, old: Option<&Json>, path: &Path<'_>) -> Findings {
     let mut evaluator =
         RuleEvaluator { findings: Findings::default(), budget: PER_OBJECT_BUDGET, ratchets: true };
-    let pair = CorrelatedValue { new, old, nearest: None };
-    // If evaluation stops early, an error says why.
-    if let Some(level) = &rules.0 {
-        evaluator.evaluate_node(level, pair, path);
+    if let Some(root) = &rules.0 {
+        evaluator.evaluate_root(root, new, old, path);
     }
     evaluator.findings
 }
@@ -439,14 +466,15 @@ pub fn validate(rules: &Rules, new: &Json, old: Option<&Json>, path: &Path<'_>) 
 pub fn validate_default(schema: &Json, is_resource: bool, default: &Json, path: &Path<'_>) -> Errors {
     let mut reported_later = Errors::new();
     let mut compiler = Compiler::new(&mut reported_later, Purpose::Default);
-    let Some(level) = compiler.compile_node(schema, is_resource, Some(1), path, 0) else {
+    let Some(node) = compiler.compile_node(schema, is_resource, Some(1), path, 0) else {
         return Errors::new();
     };
+
     let mut evaluator =
         RuleEvaluator { findings: Findings::default(), budget: PER_OBJECT_BUDGET, ratchets: false };
     for old in [Some(default), None] {
         if evaluator.findings.errors.is_empty() {
-            evaluator.evaluate_node(&level, CorrelatedValue { new: default, old, nearest: None }, path);
+            evaluator.evaluate_root(&node, default, old, path);
         }
     }
     evaluator.findings.errors
@@ -457,7 +485,7 @@ pub fn validate_default(schema: &Json, is_resource: bool, default: &Json, path: 
 struct CorrelatedValue<'a> {
     new: &'a Json,
     old: Option<&'a Json>,
-    /// The nearest level above that was there before.
+    /// The new and old value of the nearest ancestor that has an old value.
     nearest: Option<(&'a Json, &'a Json)>,
 }
 
@@ -466,9 +494,9 @@ impl<'a> CorrelatedValue<'a> {
         CorrelatedValue { new, old, nearest: self.old.map(|old| (self.new, old)).or(self.nearest) }
     }
 
-    fn is_unchanged(self, level: &RuleNode) -> bool {
+    fn is_unchanged(self, node: &RuleNode) -> bool {
         match (self.old, self.nearest) {
-            (Some(_), _) => correlate::is_unchanged(Some(level), self.new, self.old),
+            (Some(_), _) => correlate::is_unchanged(Some(node), self.new, self.old),
             (None, Some((new, old))) => new == old,
             (None, None) => false,
         }
@@ -482,107 +510,115 @@ struct RuleEvaluator {
     ratchets: bool,
 }
 
-/// `None` stops the evaluation of further rules.
-type Continue = Option<()>;
-
 impl RuleEvaluator {
-    fn evaluate_node(&mut self, level: &RuleNode, pair: CorrelatedValue<'_>, path: &Path<'_>) -> Continue {
+    fn evaluate_root(&mut self, root: &RuleNode, new: &Json, old: Option<&Json>, path: &Path<'_>) {
+        // If evaluation stops early, the findings already say why.
+        let _stopped = self.evaluate_node(root, CorrelatedValue { new, old, nearest: None }, path);
+    }
+
+    /// Breaks when a cost limit forbids evaluating further rules.
+    fn evaluate_node(
+        &mut self,
+        node: &RuleNode,
+        pair: CorrelatedValue<'_>,
+        path: &Path<'_>,
+    ) -> ControlFlow<()> {
         if pair.new.is_null() {
-            return Some(());
+            return ControlFlow::Continue(());
         }
-        for failure in &level.failures {
-            self.findings.errors.invalid(path, level.type_name.as_str(), failure.as_str());
+
+        for failure in &node.failures {
+            self.findings.errors.invalid(path, node.type_name.as_str(), failure.as_str());
         }
-        for rule in &level.rules {
-            self.evaluate_rule(rule, level, pair, path)?;
+        for rule in &node.rules {
+            self.evaluate_rule(rule, node, pair, path)?;
         }
+
         match pair.new {
             Json::Object(entries) => {
                 for (name, value) in entries {
                     let before = pair.old.and_then(|old| old.get(name)).filter(|old| !old.is_null());
-                    if let Some(inner) = level.properties.get(name) {
+                    if let Some(inner) = node.properties.get(name) {
                         self.evaluate_node(inner, pair.child(value, before), &path.child(name))?;
-                    } else if let Some(inner) = &level.inner {
+                    } else if let Some(inner) = &node.inner {
                         self.evaluate_node(inner, pair.child(value, before), &path.key(name))?;
                     }
                 }
             }
             Json::Array(items) => {
-                let Some(inner) = &level.inner else { return Some(()) };
-                let old_items = OldItems::new(&level.keys, pair.old, items.len());
+                let Some(inner) = &node.inner else { return ControlFlow::Continue(()) };
+                let old_items = OldItems::new(&node.keys, pair.old, items.len());
                 for (index, item) in items.iter().enumerate() {
-                    self.evaluate_node(
-                        inner,
-                        pair.child(item, old_items.old_value_of(item)),
-                        &path.index(index),
-                    )?;
+                    let item_pair = pair.child(item, old_items.old_value_of(item));
+                    self.evaluate_node(inner, item_pair, &path.index(index))?;
                 }
             }
             _ => {}
         }
-        Some(())
+        ControlFlow::Continue(())
     }
 
     fn evaluate_rule(
         &mut self,
         rule: &Rule,
-        level: &RuleNode,
+        node: &RuleNode,
         pair: CorrelatedValue<'_>,
         path: &Path<'_>,
-    ) -> Continue {
-        let transition = rule.program.uses("oldSelf");
-        if transition && pair.old.is_none() && !rule.optional_old {
-            return Some(());
+    ) -> ControlFlow<()> {
+        let is_transition_rule = rule.program.uses("oldSelf");
+        if is_transition_rule && pair.old.is_none() && !rule.optional_old {
+            return ControlFlow::Continue(());
         }
-        let schema = level.declared.as_deref();
-        let mut variables = Variables(vec![("self", Value::from_json(pair.new, schema))]);
+
+        let schema = node.declared.as_deref();
+        let mut bindings = vec![("self", Value::from_json(pair.new, schema))];
         let old = pair.old.map(|old| Value::from_json(old, schema));
         if rule.optional_old {
-            variables.0.push(("oldSelf", old.map_or(Value::Optional(None), Value::some)));
+            bindings.push(("oldSelf", old.map_or(Value::Optional(None), Value::some)));
         } else if let Some(old) = old {
-            variables.0.push(("oldSelf", old));
+            bindings.push(("oldSelf", old));
         }
-        let type_name = level.type_name.as_str();
+        let variables = Variables(bindings);
+
+        let type_name = node.type_name.as_str();
         let rule_text = rule.message.as_deref().unwrap_or(&rule.source);
         let evaluation = rule.program.evaluate(&variables, PER_CALL_LIMIT);
         let errors = &mut self.findings.errors;
         let Some(remaining) = self.budget.checked_sub(evaluation.cost) else {
             errors.invalid(path, type_name, BUDGET_EXHAUSTED);
-            return None;
+            return ControlFlow::Break(());
         };
         self.budget = remaining;
+
         match evaluation.result {
-            Ok(Value::Bool(true)) => return Some(()),
+            Ok(Value::Bool(true)) => return ControlFlow::Continue(()),
             Ok(_) => {}
             Err(error @ EvalError::CostExceeded) => {
                 let detail =
                     "no further validation rules will be run due to call cost exceeds limit for rule";
                 errors.invalid(path, type_name, format!("'{error}': {detail}: {rule_text}"));
-                return None;
+                return ControlFlow::Break(());
             }
             Err(error @ EvalError::NoOverload) => {
                 let detail =
                     "call arguments did not match a supported operator, function or macro signature for rule";
                 errors.invalid(path, type_name, format!("'{error}': {detail}: {rule_text}"));
-                return Some(());
+                return ControlFlow::Continue(());
             }
             Err(error) => {
                 errors.invalid(path, type_name, format!("{error} evaluating rule: {rule_text}"));
-                return Some(());
+                return ControlFlow::Continue(());
             }
         }
+
         let detail = match self.evaluate_message(rule, &variables, path, type_name)? {
             Some(message) => message,
             None => rule.message.clone().unwrap_or_else(|| format!("failed rule: {}", rule.source)),
         };
-        self.report_failure(
-            rule,
-            pair.new,
-            detail,
-            self.ratchets && !transition && pair.is_unchanged(level),
-            path,
-        );
-        Some(())
+        // As in upstream's `validateExpressions`, a transition rule is never ratcheted.
+        let is_ratcheted = self.ratchets && !is_transition_rule && pair.is_unchanged(node);
+        self.report_failure(rule, pair.new, detail, is_ratcheted, path);
+        ControlFlow::Continue(())
     }
 
     fn report_failure(
@@ -590,12 +626,13 @@ impl RuleEvaluator {
         rule: &Rule,
         value: &Json,
         detail: String,
-        unchanged: bool,
+        is_ratcheted: bool,
         path: &Path<'_>,
     ) {
         let below = rule.field_path.as_deref().map(|below| path.child(below));
         let path = below.as_ref().unwrap_or(path);
         let value = if value.is_object() || value.is_array() { None } else { Some(value) };
+
         let mut found = match rule.reason.as_deref() {
             Some("FieldValueForbidden") => FieldError::new(ErrorKind::Forbidden, path, None, detail),
             Some("FieldValueRequired") => FieldError::new(ErrorKind::Required, path, None, detail),
@@ -605,36 +642,37 @@ impl RuleEvaluator {
         if found.field.is_empty() {
             found.field = "<nil>".to_owned();
         }
-        if unchanged {
+
+        if is_ratcheted {
             self.findings.warnings.push(found.to_string());
         } else {
             self.findings.errors.push(found);
         }
     }
 
-    /// The result of `messageExpression`; `Some(None)` if it is unusable.
+    /// The result of `messageExpression`, if there is a usable one.
     fn evaluate_message<'a>(
         &mut self,
         rule: &'a Rule,
         variables: &Variables<'a>,
         path: &Path<'_>,
         type_name: &str,
-    ) -> Option<Option<String>> {
-        let Some(program) = &rule.message_expression else { return Some(None) };
+    ) -> ControlFlow<(), Option<String>> {
+        let Some(program) = &rule.message_expression else { return ControlFlow::Continue(None) };
+
         let evaluation = program.evaluate(variables, PER_CALL_LIMIT);
-        let remaining = self.budget.checked_sub(evaluation.cost);
-        let exceeded = matches!(evaluation.result, Err(EvalError::CostExceeded));
-        let Some(remaining) = remaining.filter(|_| !exceeded) else {
+        if evaluation.cost > self.budget || matches!(evaluation.result, Err(EvalError::CostExceeded)) {
             let detail = "messageExpression evaluation failed due to running out of cost budget, no further validation \
                         rules will be run";
             self.findings.errors.invalid(path, type_name, detail);
-            return None;
-        };
-        self.budget = remaining;
-        let Ok(Value::String(text)) = evaluation.result else { return Some(None) };
+            return ControlFlow::Break(());
+        }
+        self.budget -= evaluation.cost;
+
+        let Ok(Value::String(text)) = evaluation.result else { return ControlFlow::Continue(None) };
         let text = text.as_str().trim();
-        let fits = !text.is_empty() && text.len() <= MAX_MESSAGE_BYTES && !text.contains('\n');
-        Some(fits.then(|| text.to_owned()))
+        let is_usable = !text.is_empty() && text.len() <= MAX_MESSAGE_BYTES && !text.contains('\n');
+        ControlFlow::Continue(is_usable.then(|| text.to_owned()))
     }
 }
 

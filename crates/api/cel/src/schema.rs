@@ -1,7 +1,7 @@
 //! CEL types from the structural schemas of CRDs (`openAPIV3Schema`).
 //!
-//! An unbounded size defaults to what fits into a request. As upstream, untyped properties and preserved unknown fields
-//! are not exposed.
+//! An unbounded size defaults to what fits into a request. As in upstream's `SchemaDeclType`, untyped properties and
+//! preserved unknown fields are not exposed.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +14,8 @@ use crate::types::{Field, ListKind, Object, Schema, Type, escape};
 
 /// The size limit of a request, in bytes.
 pub const MAX_REQUEST: u64 = 3 * 1024 * 1024;
+/// What a request leaves for the content of a string, list or map, between its two quotes or brackets.
+const MAX_CONTENT: u64 = MAX_REQUEST - 2;
 const MAX_DEPTH: usize = 100;
 /// The JSON size of an empty string.
 const MIN_STRING: u64 = 2;
@@ -36,10 +38,12 @@ fn declare_node(schema: &Json, root: bool, name: &str, depth: usize) -> Option<S
     if depth > MAX_DEPTH {
         return None;
     }
+
     if has_flag(schema, "x-kubernetes-int-or-string") {
-        let most = bound(schema, "maxLength").map_or(MAX_REQUEST - 2, |length| length.saturating_mul(4));
-        return Some(sized(Type::Dyn, most.min(MAX_REQUEST - 2), 1));
+        let max_bytes = bound(schema, "maxLength").map_or(MAX_CONTENT, |length| length.saturating_mul(4));
+        return Some(sized(Type::Dyn, max_bytes.min(MAX_CONTENT), 1));
     }
+
     match schema["type"].as_str()? {
         "array" => declare_array(schema, name, depth),
         "object" => declare_object(schema, root, name, depth),
@@ -59,32 +63,35 @@ fn sized(ty: Type, max_elements: u64, min_size: u64) -> Schema {
     Schema { max_elements, min_size, ..Schema::of(ty) }
 }
 
-/// A bound that the schema sets; negative ones are none at all.
+/// A bound that the schema sets. A negative one counts as zero, as in upstream's `zeroIfNegative`.
 fn bound(schema: &Json, name: &str) -> Option<u64> {
     let value = &schema[name];
-    value.as_u64().or_else(|| value.is_number().then_some(0))
+    if !value.is_number() {
+        return None;
+    }
+    Some(value.as_u64().unwrap_or(0))
 }
 
-fn is_embedded_resource(schema: &Json) -> bool {
+pub(crate) fn is_embedded_resource(schema: &Json) -> bool {
     has_flag(schema, "x-kubernetes-embedded-resource")
 }
 
 fn declare_array(schema: &Json, name: &str, depth: usize) -> Option<Schema> {
-    let items = declare_node(
-        &schema["items"],
-        is_embedded_resource(&schema["items"]),
-        &format!("{name}.@items"),
-        depth + 1,
-    )?;
-    let most = bound(schema, "maxItems").unwrap_or((MAX_REQUEST - 2) / (items.min_size + 1));
+    let item_schema = &schema["items"];
+    let items =
+        declare_node(item_schema, is_embedded_resource(item_schema), &format!("{name}.@items"), depth + 1)?;
+    // Each item also takes a comma.
+    let max_elements = bound(schema, "maxItems").unwrap_or(MAX_CONTENT / (items.min_size + 1));
+
     let keys = schema["x-kubernetes-list-map-keys"].as_array().into_iter().flatten();
     let list = match schema["x-kubernetes-list-type"].as_str() {
         Some("set") => ListKind::Set,
         Some("map") => ListKind::Map(keys.filter_map(Json::as_str).map(str::to_owned).collect()),
         _ => ListKind::Atomic,
     };
+
     let ty = Type::list(items.ty.clone());
-    Some(Schema { ty, max_elements: most, min_size: 2, inner: Some(Arc::new(items)), list })
+    Some(Schema { ty, max_elements, min_size: 2, inner: Some(Arc::new(items)), list })
 }
 
 fn declare_object(schema: &Json, root: bool, name: &str, depth: usize) -> Option<Schema> {
@@ -92,19 +99,22 @@ fn declare_object(schema: &Json, root: bool, name: &str, depth: usize) -> Option
     if values.is_object() {
         let inner =
             declare_node(values, is_embedded_resource(values), &format!("{name}.@values"), depth + 1)?;
-        let most = bound(schema, "maxProperties").unwrap_or((MAX_REQUEST - 2) / (inner.min_size + 6));
+        // Upstream's `estimateMaxAdditionalPropertiesFromMinSize` allows six bytes for a key and its punctuation.
+        let max_entries = bound(schema, "maxProperties").unwrap_or(MAX_CONTENT / (inner.min_size + 6));
         let ty = Type::map(Type::String, inner.ty.clone());
-        return Some(Schema { inner: Some(Arc::new(inner)), ..sized(ty, most, 2) });
+        return Some(Schema { inner: Some(Arc::new(inner)), ..sized(ty, max_entries, 2) });
     }
+
     let mut properties: BTreeMap<&str, Cow<'_, Json>> = BTreeMap::new();
     for (property, inner) in schema["properties"].as_object().into_iter().flatten() {
         properties.insert(property, Cow::Borrowed(inner));
     }
     if root {
-        add_identity(&mut properties);
+        add_type_and_object_meta(&mut properties);
     }
     let required = schema["required"].as_array().into_iter().flatten();
     let required: BTreeSet<&str> = required.filter_map(Json::as_str).collect_btree();
+
     let mut object = Object { name: name.to_owned(), fields: BTreeMap::new() };
     let mut min_size = 2;
     for (property, inner) in &properties {
@@ -113,24 +123,28 @@ fn declare_object(schema: &Json, root: bool, name: &str, depth: usize) -> Option
         else {
             continue;
         };
+
         if required.contains(property) && inner["default"].is_null() {
+            // Two quotes, a colon and a comma.
             min_size += property.len() as u64 + field.min_size + 4;
         }
         if let Some(escaped) = escape(property) {
             object.fields.insert(escaped, Field { json: (*property).to_owned(), schema: Arc::new(field) });
         }
     }
+
     Some(sized(Type::Object(Arc::new(object)), 0, min_size))
 }
 
-/// Adds what every resource has, where the schema does not declare it.
-fn add_identity(properties: &mut BTreeMap<&str, Cow<'_, Json>>) {
+/// Adds the fields that every resource has, where the schema does not declare them. See upstream's `WithTypeAndObjectMeta`.
+fn add_type_and_object_meta(properties: &mut BTreeMap<&str, Cow<'_, Json>>) {
     let text = json!({"type": "string"});
     for name in ["apiVersion", "kind"] {
         if properties.get(name).is_none_or(|declared| declared["type"] != "string") {
             properties.insert(name, Cow::Owned(text.clone()));
         }
     }
+
     let declared = properties.get("metadata").and_then(|metadata| metadata["properties"].as_object());
     let mut metadata = declared.cloned().unwrap_or_default();
     for name in ["name", "generateName"] {
@@ -143,16 +157,16 @@ fn add_identity(properties: &mut BTreeMap<&str, Cow<'_, Json>>) {
 fn declare_string(schema: &Json) -> Schema {
     let length = bound(schema, "maxLength");
     match schema["format"].as_str() {
-        Some("byte") => sized(Type::Bytes, length.unwrap_or(MAX_REQUEST - 2), MIN_STRING),
+        Some("byte") => sized(Type::Bytes, length.unwrap_or(MAX_CONTENT), MIN_STRING),
         Some("duration") => sized(Type::Duration, TIME, 3),
         Some("date") => sized(Type::Timestamp, DATE, DATE),
         Some("date-time") => sized(Type::Timestamp, TIME, 21),
         _ => {
-            let words = schema["enum"].as_array().into_iter().flatten().filter_map(Json::as_str);
-            let longest = words.map(|word| word.len() as u64).max();
-            // Lengths count characters, requests count bytes.
-            let most = length.map(|length| length.saturating_mul(4)).or(longest).unwrap_or(MAX_REQUEST - 2);
-            sized(Type::String, most, MIN_STRING)
+            let variants = schema["enum"].as_array().into_iter().flatten().filter_map(Json::as_str);
+            let longest = variants.map(|variant| variant.len() as u64).max();
+            // `maxLength` counts characters, each of which can take four bytes.
+            let max_bytes = length.map(|length| length.saturating_mul(4)).or(longest).unwrap_or(MAX_CONTENT);
+            sized(Type::String, max_bytes, MIN_STRING)
         }
     }
 }

@@ -36,26 +36,34 @@ impl CompileError {
     }
 }
 
+/// The line of a character, counted from 1, and its column, counted from 0.
+fn line_and_column(text: &str, offset: u32) -> (usize, usize) {
+    let mut line = 1;
+    let mut column = 0;
+    for character in text.chars().take(offset as usize) {
+        if character == '\n' {
+            line += 1;
+            column = 0;
+        } else {
+            column += 1;
+        }
+    }
+    (line, column)
+}
+
 impl fmt::Display for CompileError {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, issue) in self.issues.iter().enumerate() {
             if index > 0 {
                 out.write_str("\n")?;
             }
-            let before = self.text.chars().take(issue.offset as usize);
-            let mut line = 1;
-            let mut column = 0;
-            for character in before {
-                if character == '\n' {
-                    (line, column) = (line + 1, 0);
-                } else {
-                    column += 1;
-                }
-            }
+
             // Upstream finds no line in an empty expression.
             if self.text.is_empty() && issue.message.starts_with("Syntax error") {
                 return write!(out, "ERROR: <input>:1:0: {}", issue.message);
             }
+
+            let (line, column) = line_and_column(&self.text, issue.offset);
             write!(out, "ERROR: <input>:{line}:{}: {}", column + 1, issue.message)?;
             if let Some(text) = self.text.split('\n').nth(line - 1) {
                 write!(out, "\n | {}\n | {}^", text.replace('\t', " "), ".".repeat(column))?;

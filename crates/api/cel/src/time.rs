@@ -57,6 +57,7 @@ impl Duration {
         if let Some(duration) = Duration::parse(text) {
             return Some(duration);
         }
+
         let mut rest = text.trim();
         let mut total = None::<i64>;
         while !rest.is_empty() {
@@ -64,6 +65,7 @@ impl Duration {
             let after = after.trim_start();
             let (word, after) =
                 after.split_at(after.find(|c: char| !c.is_alphabetic()).unwrap_or(after.len()));
+
             let word = word.to_lowercase();
             let unit = UNITS
                 .iter()
@@ -86,6 +88,7 @@ impl fmt::Display for Duration {
         if nanos == 0 {
             return write!(out, "{sign}{seconds}s");
         }
+
         let fraction = format!("{nanos:09}");
         write!(out, "{sign}{seconds}.{}s", fraction.trim_end_matches('0'))
     }
@@ -108,21 +111,27 @@ impl Timestamp {
             Some(local) => (local, 0),
             None => {
                 let (local, zone) = text.split_at_checked(text.len().checked_sub(6)?)?;
-                (local, parse_fixed_offset(zone).filter(|_| zone.starts_with(['+', '-']))?)
+                if !zone.starts_with(['+', '-']) {
+                    return None;
+                }
+                (local, parse_fixed_offset(zone)?)
             }
         };
-        // jiff reads more than the standard has, but no digits beyond nanoseconds.
+
+        // jiff accepts more forms than RFC 3339, so the shape is checked here.
         let (whole, fraction) = local.split_at_checked(19)?;
         let shape = whole.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte });
         let strict = shape.eq(*b"0000-00-00T00:00:00") && !whole.ends_with("60");
         if !strict || !fraction.bytes().skip(1).all(|byte| byte.is_ascii_digit()) {
             return None;
         }
+
+        // jiff rejects digits beyond nanoseconds.
         let local: DateTime = local.get(..local.len().min(29))?.parse().ok()?;
         Timestamp::from_nanos(local.duration_since(EPOCH).as_nanos() - i128::from(offset) * SECOND, offset)
     }
 
-    /// A day, at its start.
+    /// Parses a date as its midnight in UTC.
     pub fn parse_date(text: &str) -> Option<Timestamp> {
         if text.len() != "YYYY-MM-DD".len() {
             return None;
@@ -180,7 +189,11 @@ fn parse_fixed_offset(text: &str) -> Option<i32> {
     let (hours, minutes) = digits.split_once(':')?;
     let hours: u8 = hours.parse().ok()?;
     let minutes: u8 = minutes.parse().ok()?;
-    (hours <= 24 && minutes <= 60).then(|| sign * (i32::from(hours) * 3600 + i32::from(minutes) * 60))
+    if hours > 24 || minutes > 60 {
+        return None;
+    }
+
+    Some(sign * (i32::from(hours) * 3600 + i32::from(minutes) * 60))
 }
 
 impl PartialEq for Timestamp {
@@ -205,12 +218,15 @@ impl Ord for Timestamp {
 
 impl fmt::Display for Timestamp {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let sign = if self.offset < 0 { '-' } else { '+' };
-        let minutes = self.offset.abs() / 60;
-        match self.at_offset(self.offset).filter(|_| self.offset != 0) {
-            Some(local) => write!(out, "{local}{sign}{:02}:{:02}", minutes / 60, minutes % 60),
-            None => write!(out, "{}Z", self.at_offset(0).unwrap_or(DateTime::MAX)),
+        if self.offset != 0
+            && let Some(local) = self.at_offset(self.offset)
+        {
+            let sign = if self.offset < 0 { '-' } else { '+' };
+            let minutes = self.offset.abs() / 60;
+            return write!(out, "{local}{sign}{:02}:{:02}", minutes / 60, minutes % 60);
         }
+
+        write!(out, "{}Z", self.at_offset(0).unwrap_or(DateTime::MAX))
     }
 }
 

@@ -26,12 +26,14 @@ pub fn check(spec: &Json, object: &Arc<Schema>, params: Option<&Arc<Schema>>) ->
     if let Some(params) = params {
         environment = environment.with("params", Arc::clone(params));
     }
+
     for variable in spec.array_field("variables") {
         // Upstream reports nothing about variables, and takes one that does not compile to be `dyn`.
         let compiled = environment.compile(variable.str_field("expression"));
         let ty = compiled.map_or(Type::Dyn, |program| erase_to_variable_type(program.result()));
         environment = environment.with_type(&variable_name(variable), ty);
     }
+
     let mut mismatches = Vec::new();
     for (index, validation) in spec.array_field("validations").iter().enumerate() {
         for field in ["expression", "messageExpression"] {
@@ -46,7 +48,7 @@ pub fn check(spec: &Json, object: &Arc<Schema>, params: Option<&Arc<Schema>>) ->
     mismatches
 }
 
-/// The type of a variable upstream, which keeps only primitive types, lists and maps.
+/// The type that upstream gives a variable: its `convertCelTypeToDeclType` keeps only primitive types, lists and maps.
 fn erase_to_variable_type(ty: &Type) -> Type {
     match ty {
         Type::List(items) => Type::list(erase_to_variable_type(items)),

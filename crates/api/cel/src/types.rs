@@ -49,14 +49,14 @@ pub enum Type {
     Type(Arc<Type>),
     /// An object with named fields.
     Object(Arc<Object>),
-    /// A type that only functions know.
+    /// A library's type, such as `net.IP`.
     Opaque(&'static str),
-    /// A type that is found by looking at how the expression is used.
+    /// A type parameter, which the checker infers.
     Param(u32),
 }
 
 impl Type {
-    /// A list of this.
+    /// A list with items of this type.
     pub fn list(items: Type) -> Type {
         Type::List(Arc::new(items))
     }
@@ -71,7 +71,7 @@ impl Type {
         Type::Optional(Arc::new(inner))
     }
 
-    /// Whether every value of it is as large as any other.
+    /// Whether its values have a fixed size.
     pub(crate) fn is_scalar(&self) -> bool {
         use Type::{Bool, Double, Duration, Int, Timestamp, Uint};
         matches!(self, Bool | Int | Uint | Double | Timestamp | Duration)
@@ -131,8 +131,10 @@ pub struct Object {
 impl Object {
     /// A field by its escaped name. A reserved word such as `namespace` needs no escaping.
     pub fn field(&self, name: &str) -> Option<&Field> {
-        let reserved = || RESERVED_WORDS.contains(&name).then(|| self.fields.get(&format!("__{name}__")))?;
-        self.fields.get(name).or_else(reserved)
+        match self.fields.get(name) {
+            None if RESERVED_WORDS.contains(&name) => self.fields.get(&format!("__{name}__")),
+            found => found,
+        }
     }
 }
 
@@ -148,12 +150,12 @@ pub struct Field {
 /// `x-kubernetes-list-type`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ListKind {
-    /// By position.
+    /// Items are identified by position.
     #[default]
     Atomic,
-    /// They are a set.
+    /// Items are identified by value.
     Set,
-    /// By these fields.
+    /// Items are identified by these key fields.
     Map(Vec<String>),
 }
 
@@ -162,13 +164,13 @@ pub enum ListKind {
 pub struct Schema {
     /// The type in expressions.
     pub ty: Type,
-    /// The most items, entries or bytes.
+    /// The maximum number of items, entries or bytes.
     pub max_elements: u64,
-    /// The fewest bytes as JSON.
+    /// The minimum size of its JSON, in bytes.
     pub min_size: u64,
     /// Items of a list, values of a map.
     pub inner: Option<Arc<Schema>>,
-    /// With lists.
+    /// The list type, if it is a list.
     pub list: ListKind,
 }
 
@@ -195,14 +197,14 @@ impl Schema {
 /// CEL's keywords. Like reserved identifiers, they are escaped in field names.
 const KEYWORDS: &[&str] = &["true", "false", "null", "in"];
 
-/// The name of a property in expressions, or nothing if it has none.
+/// The identifier of a property in expressions, as in upstream's `Escape`; `None` if expressions cannot access it.
 pub fn escape(name: &str) -> Option<String> {
-    let mut characters = name.chars();
-    let first = characters.next()?;
+    let first = name.chars().next()?;
     let may_start = first.is_ascii_alphabetic() || "_.-/".contains(first);
     if !may_start || !name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-/".contains(c)) {
         return None;
     }
+
     if KEYWORDS.contains(&name) || RESERVED_WORDS.contains(&name) {
         return Some(format!("__{name}__"));
     }

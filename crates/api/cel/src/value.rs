@@ -98,6 +98,7 @@ pub enum Key<'a> {
 }
 
 impl Key<'_> {
+    /// Orders keys by kind, and then by numeric value.
     fn rank(&self) -> (u8, i128) {
         match self {
             Key::Bool(value) => (0, i128::from(*value)),
@@ -132,7 +133,7 @@ impl Ord for Key<'_> {
 }
 
 impl<'a> Key<'a> {
-    /// A value as a key. A double that is whole finds the key that is that number.
+    /// Converts a value to a key. A double without a fraction becomes the equal integer.
     pub fn from_value(value: &Value<'a>) -> Option<Key<'a>> {
         Some(match value {
             Value::Bool(value) => Key::Bool(*value),
@@ -200,7 +201,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Its size as costs count it: characters, bytes, items, or one.
+    /// Its size in cost formulas: the number of characters, bytes or items, and otherwise one.
     pub fn size(&self) -> u64 {
         let size = match self {
             Value::String(text) => text.as_str().chars().count(),
@@ -236,7 +237,7 @@ impl<'a> Value<'a> {
     }
 }
 
-/// Strings of a format that expressions see as something else.
+/// Parses a string whose OpenAPI format gives it another CEL type.
 fn parse_formatted_string<'a>(text: &str, ty: &Type) -> Option<Value<'a>> {
     match ty {
         Type::Bytes => STANDARD.decode(text).ok().map(|bytes| Value::Bytes(bytes.into())),
@@ -272,7 +273,7 @@ impl<'a> List<'a> {
         }
     }
 
-    /// All of them.
+    /// Iterates over the items.
     pub fn iter(&self) -> impl Iterator<Item = Value<'a>> + '_ {
         (0..self.len()).filter_map(|index| self.get(index))
     }
@@ -291,6 +292,13 @@ fn element_schema(schema: Option<&Schema>) -> Option<&Schema> {
     schema.and_then(|schema| schema.inner.as_deref())
 }
 
+/// The schema of a map's value, or of the object field with this JSON name.
+fn entry_schema<'a>(schema: Option<&'a Schema>, name: &str) -> Option<&'a Schema> {
+    let Type::Object(object) = &schema?.ty else { return element_schema(schema) };
+    let field = object.field(&crate::types::escape(name)?)?;
+    Some(&field.schema)
+}
+
 impl<'a> Map<'a> {
     /// How many entries.
     pub fn len(&self) -> usize {
@@ -306,7 +314,7 @@ impl<'a> Map<'a> {
         self.len() == 0
     }
 
-    /// The value of a key; of a field by the name that expressions use.
+    /// The value of a key. The fields of an object are looked up by their escaped names.
     pub fn get(&self, key: &Key<'a>) -> Option<Value<'a>> {
         match (self, key) {
             (Map::Json(..), Key::String(name)) => self.field(name.as_str()),
@@ -336,7 +344,7 @@ impl<'a> Map<'a> {
         }
     }
 
-    /// All keys and values; of objects by the names in JSON, those that no schema knows included.
+    /// Iterates over the entries. An object's keys are its JSON names, including those that the schema lacks.
     pub fn iter(&self) -> Box<dyn Iterator<Item = (Key<'a>, Value<'a>)> + '_> {
         match self {
             Map::Owned(entries) => Box::new(entries.iter().map(|(key, value)| (key.clone(), value.clone()))),
@@ -344,13 +352,7 @@ impl<'a> Map<'a> {
                 Box::new(message.fields.iter().map(|(key, value)| (key.clone(), value.clone())))
             }
             Map::Json(entries, schema) => Box::new(entries.iter().map(move |(name, value)| {
-                let schema = match schema {
-                    Some(schema) if matches!(schema.ty, Type::Object(_)) => crate::types::escape(name)
-                        .and_then(|name| schema.field(&name))
-                        .map(|field| &*field.schema),
-                    other => element_schema(*other),
-                };
-                (Key::String(Text::Borrowed(name)), Value::from_json(value, schema))
+                (Key::String(Text::Borrowed(name)), Value::from_json(value, entry_schema(*schema, name)))
             })),
         }
     }
@@ -362,7 +364,7 @@ pub enum EvalError {
     /// The values have types that the function does not take.
     #[error("no such overload")]
     NoOverload,
-    /// A map or object does not have it.
+    /// A map or object lacks this key.
     #[error("no such key: {0}")]
     NoKey(String),
     /// A variable that is not set.
@@ -371,13 +373,13 @@ pub enum EvalError {
     /// An error of a library function.
     #[error("{0}")]
     Failed(Cow<'static, str>),
-    /// More than may be spent.
+    /// The evaluation exceeded its cost limit.
     #[error("operation cancelled: actual cost limit exceeded")]
     CostExceeded,
 }
 
 impl EvalError {
-    /// A failure with a reason of its own.
+    /// An error with a custom message.
     pub fn failed(message: impl Into<Cow<'static, str>>) -> EvalError {
         EvalError::Failed(message.into())
     }

@@ -90,7 +90,9 @@ impl<'e> Bounds<'e> {
             (_, Parts::Absent) => self.clone(),
             (Parts::Declared(one), Parts::Declared(two)) if std::ptr::eq(*one, *two) => self.resized(size),
             _ => match (self.entries(), other.entries()) {
-                (Some(one), Some(two)) => Bounds::map(size, one.0.union(two.0), one.1.union(&two.1)),
+                (Some((keys, items)), Some((other_keys, other_items))) => {
+                    Bounds::map(size, keys.union(other_keys), items.union(&other_items))
+                }
                 _ => Bounds::sized(size),
             },
         }

@@ -8,15 +8,18 @@ const ONE: Range = Range::exactly(1);
 
 /// `operands` are the target, if there is one, and the arguments.
 pub(super) fn estimate<'e>(call: &Call, operands: &[Bounds<'e>], items: Range) -> (Range, Bounds<'e>) {
-    let mut classes = call.target.iter().chain(&call.arguments).map(|operand| operand.class);
-    let class = classes.next().unwrap_or_default();
+    let first_operand = call.target.as_ref().or(call.arguments.first());
+    let class = first_operand.map(|operand| operand.class).unwrap_or_default();
     if let Some(found) = list_function(call, operands, class) {
         return found;
     }
+
     let sizes: Vec<Range> = operands.iter().map(|operand| operand.size).collect();
-    let elements = (class == CostClass::TextList && items.max < u64::MAX).then_some(items);
+    let has_bounded_strings = class == CostClass::TextList && items.max < u64::MAX;
+    let elements = has_bounded_strings.then_some(items);
     let Estimate { cost, result } = estimate_overloads(call, &sizes, elements, class);
     let size = result.unwrap_or(Range::ANY);
+
     match (call.function.as_str(), operands) {
         ("_[_]" | "_[?_]" | "first" | "last", [base, ..]) => (cost, base.items()),
         ("value" | "orValue" | "or", [base, ..])
@@ -41,12 +44,13 @@ fn estimate_overloads(call: &Call, sizes: &[Range], elements: Option<Range>, fir
         let charge = match overloads[*index].charge {
             // Upstream has no estimate for these, and counts them as one.
             Charge::Free | Charge::Parse | Charge::MatchesFunction => Charge::One,
-            // It takes a target without an item type for a string.
+            // Upstream's `EstimateCallCost` treats a target without an item type as a string.
             Charge::Walk if first == CostClass::Other => Charge::Text(0),
             other => other,
         };
         charge.estimate(sizes, elements)
     });
+
     let union = estimates.reduce(|one, other| Estimate {
         cost: one.cost.union(other.cost),
         result: one.result.into_iter().chain(other.result).reduce(Range::union),
@@ -59,6 +63,7 @@ fn list_function<'e>(call: &Call, operands: &[Bounds<'e>], class: CostClass) -> 
     let list = operands.first()?;
     let argument =
         |index: usize| integer_literal(call.arguments.get(index)).map(|value| value.max(0).unsigned_abs());
+
     let (work, result) = match call.function.as_str() {
         "lists.range" => {
             let size = Range::up_to(argument(0).unwrap_or(u64::MAX));
@@ -78,6 +83,7 @@ fn list_function<'e>(call: &Call, operands: &[Bounds<'e>], class: CostClass) -> 
         "sort" => (pairwise_cost(list.size, class == CostClass::TextList), list.clone()),
         _ => return None,
     };
+
     Some((work.plus(Range::exactly(1 + NEW_LIST)), result))
 }
 

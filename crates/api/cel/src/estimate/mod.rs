@@ -22,7 +22,7 @@ const STEP: Range = Range::exactly(1);
 
 pub(crate) fn estimate(expr: &Expr, variables: &BTreeMap<String, Arc<Schema>>) -> Range {
     let root = variables.get("self").map(|schema| &**schema);
-    Estimator { variables, root, scopes: Vec::new() }.estimate_expr(expr).0
+    Estimator { variables, root, scopes: Vec::new() }.cost_of(expr)
 }
 
 /// The size bounds and field path of a value.
@@ -56,22 +56,28 @@ struct Estimator<'e> {
 }
 
 impl<'e> Estimator<'e> {
+    fn cost_of(&mut self, expr: &'e Expr) -> Range {
+        let (cost, _) = self.estimate_expr(expr);
+        cost
+    }
+
     fn estimate_expr(&mut self, expr: &'e Expr) -> (Range, Operand<'e>) {
         let (cost, Operand { mut bounds, path }) = match &expr.node {
             Node::Literal(literal) => (Range::ZERO, Operand::computed(literal_bounds(literal))),
-            Node::Ident(name) => (STEP, self.name(name)),
-            Node::Select(select) => self.select(select),
-            Node::Call(call) => self.call(call),
-            Node::List(items) => self.list(items),
-            Node::Map(entries) => self.map(entries),
+            Node::Ident(name) => (STEP, self.lookup_name(name)),
+            Node::Select(select) => self.estimate_select(select),
+            Node::Call(call) => self.estimate_call(call),
+            Node::List(items) => self.estimate_list(items),
+            Node::Map(entries) => self.estimate_map(entries),
             Node::Message(message) => {
-                let fields = message.fields.iter().map(|field| self.estimate_expr(&field.value).0);
+                let fields = message.fields.iter().map(|field| self.cost_of(&field.value));
                 (fields.fold(Range::exactly(NEW_MESSAGE), Range::plus), Operand::computed(Bounds::UNKNOWN))
             }
-            Node::Fold(fold) => self.fold(fold),
-            Node::Bind(bind) => self.bind(bind, true),
-            Node::OptionalMap { bind, .. } => self.bind(bind, false),
+            Node::Fold(fold) => self.estimate_comprehension(fold),
+            Node::Bind(bind) => self.estimate_bind(bind, true),
+            Node::OptionalMap { bind, .. } => self.estimate_bind(bind, false),
         };
+
         let looked_up = path.size(self.root, None);
         if expr.class == CostClass::Scalar && looked_up.is_none() {
             bounds = bounds.capped(Some(1));
@@ -79,26 +85,30 @@ impl<'e> Estimator<'e> {
         (cost, Operand { bounds: bounds.capped(looked_up), path })
     }
 
-    fn name(&self, name: &'e str) -> Operand<'e> {
+    fn lookup_name(&self, name: &'e str) -> Operand<'e> {
         if let Some((_, known)) = self.scopes.iter().rev().find(|(known, _)| *known == name) {
             return known.clone();
         }
+
         // A variable of which only the type is known can be of any size.
         let schema = self.variables.get(name).filter(|schema| {
             schema.max_elements > 0 || schema.inner.is_some() || matches!(schema.ty, Type::Object(_))
         });
-        let bounds = match schema.map(|schema| (&**schema, &schema.ty, schema.inner.as_deref())) {
-            Some((_, Type::Optional(_), Some(inner))) => Bounds::declared(inner),
-            Some((schema, ..)) => Bounds::declared(schema),
+        let bounds = match schema {
+            Some(schema) => match (&schema.ty, &schema.inner) {
+                (Type::Optional(_), Some(inner)) => Bounds::declared(inner),
+                _ => Bounds::declared(schema),
+            },
             None => Bounds::UNKNOWN,
         };
         Operand { bounds, path: FieldPath::default().then(Step::Field(name)) }
     }
 
-    fn select(&mut self, select: &'e Select) -> (Range, Operand<'e>) {
+    fn estimate_select(&mut self, select: &'e Select) -> (Range, Operand<'e>) {
         if let Some(name) = &select.variable {
-            return (STEP, self.name(name));
+            return (STEP, self.lookup_name(name));
         }
+
         let (cost, operand) = self.estimate_expr(&select.operand);
         if select.test_only {
             return (cost, Operand::computed(Bounds::UNKNOWN));
@@ -106,17 +116,23 @@ impl<'e> Estimator<'e> {
         if select.optional {
             return (cost.plus(STEP), Operand::computed(operand.bounds.field(&select.field)));
         }
-        let charged = matches!(select.operand.class, CostClass::Map | CostClass::Object);
-        (if charged { cost.plus(STEP) } else { cost }, operand.part(Step::Field(&select.field)))
+
+        let is_charged = matches!(select.operand.class, CostClass::Map | CostClass::Object);
+        let cost = if is_charged { cost.plus(STEP) } else { cost };
+        (cost, operand.part(Step::Field(&select.field)))
     }
 
-    fn call(&mut self, call: &'e Call) -> (Range, Operand<'e>) {
+    fn estimate_call(&mut self, call: &'e Call) -> (Range, Operand<'e>) {
         // Arguments come before the target, as upstream: the order matters to paths.
         let mut found: Vec<(Range, Operand<'e>)> = Vec::with_capacity(call.arguments.len() + 1);
         for operand in call.arguments.iter().chain(&call.target) {
             found.push(self.estimate_expr(operand));
         }
-        found.rotate_right(usize::from(call.target.is_some()));
+
+        // The cost formulas expect the target first.
+        if call.target.is_some() {
+            found.rotate_right(1);
+        }
         self.combine_call(call, &found)
     }
 
@@ -150,7 +166,7 @@ impl<'e> Estimator<'e> {
         *bounds = bounds.union(&operand.bounds);
     }
 
-    fn list(&mut self, items: &'e [ListItem]) -> (Range, Operand<'e>) {
+    fn estimate_list(&mut self, items: &'e [ListItem]) -> (Range, Operand<'e>) {
         let mut cost = Range::exactly(NEW_LIST);
         let mut inner = Bounds::ABSENT;
         for item in items {
@@ -159,7 +175,7 @@ impl<'e> Estimator<'e> {
         (cost, Operand::computed(Bounds::list(Range::exactly(items.len() as u64), inner)))
     }
 
-    fn map(&mut self, entries: &'e [Entry]) -> (Range, Operand<'e>) {
+    fn estimate_map(&mut self, entries: &'e [Entry]) -> (Range, Operand<'e>) {
         let mut cost = Range::exactly(NEW_MAP);
         let mut keys = Bounds::ABSENT;
         let mut values = Bounds::ABSENT;
@@ -170,7 +186,7 @@ impl<'e> Estimator<'e> {
         (cost, Operand::computed(Bounds::map(Range::exactly(entries.len() as u64), keys.size, values)))
     }
 
-    fn bind(&mut self, bind: &'e Bind, keeps_path: bool) -> (Range, Operand<'e>) {
+    fn estimate_bind(&mut self, bind: &'e Bind, keeps_path: bool) -> (Range, Operand<'e>) {
         let (cost, value) = self.estimate_expr(&bind.value);
         self.scopes.push((&bind.name, if keeps_path { value } else { Operand::computed(value.bounds) }));
         let (body, result) = self.estimate_expr(&bind.body);
@@ -179,7 +195,7 @@ impl<'e> Estimator<'e> {
     }
 
     /// Declares the variables of a comprehension, and returns the bounds of the first.
-    fn declare(&mut self, fold: &'e Comprehension, range: &Operand<'e>) -> Bounds<'e> {
+    fn declare_variables(&mut self, fold: &'e Comprehension, range: &Operand<'e>) -> Bounds<'e> {
         let step = match (fold.range.class, &fold.second) {
             (CostClass::List | CostClass::TextList, Some(_)) => Step::Indices,
             (CostClass::List | CostClass::TextList, None) => Step::Items,
@@ -190,6 +206,7 @@ impl<'e> Estimator<'e> {
             // A dynamic range may be a list.
             first.bounds = first.bounds.union(&range.bounds.items());
         }
+
         let bounds = first.bounds.clone().capped(first.path.size(self.root, None));
         self.scopes.push((&fold.first, first));
         if let Some(second) = &fold.second {
@@ -198,15 +215,19 @@ impl<'e> Estimator<'e> {
         bounds
     }
 
-    fn fold(&mut self, fold: &'e Comprehension) -> (Range, Operand<'e>) {
+    fn estimate_comprehension(&mut self, fold: &'e Comprehension) -> (Range, Operand<'e>) {
         let (range_cost, range) = self.estimate_expr(&fold.range);
+
         let depth = self.scopes.len();
-        let first = self.declare(fold, &range);
-        let filter = fold.filter.as_ref().map(|filter| self.estimate_expr(filter).0);
+        let first = self.declare_variables(fold, &range);
+        let filter = fold.filter.as_ref().map(|filter| self.cost_of(filter));
         let (body, result) = self.estimate_expr(&fold.body);
+
         // The body may have overwritten the paths of the variable and of the range.
-        let first = first.capped(self.scopes[depth].1.path.size(self.root, None));
+        let (_, variable) = &self.scopes[depth];
+        let first = first.capped(variable.path.size(self.root, None));
         self.scopes.truncate(depth);
+
         let count = range.bounds.capped(range.path.size(self.root, None)).size;
         let size = Range::up_to(count.max);
         let bounds = match fold.fold {
@@ -230,8 +251,10 @@ fn loop_cost(fold: Fold, count: Range, filter: Option<Range>, body: Range) -> Ra
         None if fold.has_predicate_body() => body.plus(taken.union(skipped)),
         None => body.plus(taken),
     };
+
     let sorting = if fold == Fold::SortBy { pairwise_cost(count, false) } else { Range::ZERO };
-    count.times(step.plus(Range::exactly(price.each))).plus(Range::exactly(price.once)).plus(sorting)
+    let iterations = count.times(step.plus(Range::exactly(price.each)));
+    iterations.plus(Range::exactly(price.once)).plus(sorting)
 }
 
 fn literal_bounds<'e>(literal: &Literal) -> Bounds<'e> {

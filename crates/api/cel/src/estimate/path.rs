@@ -1,4 +1,4 @@
-//! The sizes that upstream's estimator finds by looking up an expression's field path in the schema of `self`.
+//! The sizes that upstream's `EstimateSize` finds by looking up an expression's field path in the schema of `self`.
 //!
 //! Published CRDs are tuned to pass that estimator, so its two quirks matter wherever they give a smaller size:
 //!
@@ -36,12 +36,14 @@ impl<'e> FieldPath<'e> {
         } else {
             Rc::clone(&self.shared)
         };
+
         let mut steps = shared.borrow_mut();
         match steps.get_mut(self.length) {
             Some(slot) => *slot = step,
             None => steps.push(step),
         }
         drop(steps);
+
         FieldPath { shared, length: self.length + 1 }
     }
 
@@ -49,6 +51,7 @@ impl<'e> FieldPath<'e> {
     pub fn size(&self, root: Option<&Schema>, extra: Option<Step<'e>>) -> Option<u64> {
         let steps = self.shared.borrow();
         let mut steps = steps.get(1..self.length)?.iter().copied().chain(extra);
+
         let mut at = root?;
         while let Some(step) = steps.next() {
             at = match step {

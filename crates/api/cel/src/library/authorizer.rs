@@ -123,10 +123,9 @@ fn advance_stage<'a>(
     args: &[Value<'a>],
     next: impl FnOnce(Stage<'a>, &str) -> Option<Stage<'a>>,
 ) -> Outcome<'a> {
-    next(expect_stage(&args[0])?.clone(), expect_str(&args[1])?)
-        .map(Opaque::Authorization)
-        .map(Value::opaque)
-        .ok_or(EvalError::NoOverload)
+    let stage = expect_stage(&args[0])?.clone();
+    let next_stage = next(stage, expect_str(&args[1])?).ok_or(EvalError::NoOverload)?;
+    Ok(Value::opaque(Opaque::Authorization(next_stage)))
 }
 
 fn check<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {

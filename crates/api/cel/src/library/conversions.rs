@@ -85,7 +85,7 @@ fn to_int<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let overflow = || EvalError::failed("integer overflow");
     Ok(Value::Int(match &args[0] {
         Value::Uint(value) => i64::try_from(*value).map_err(|_| overflow())?,
-        // Both ends of the range are not numbers that a double can hold.
+        // The bounds are exclusive, because `i64::MAX` rounds up as a double.
         Value::Double(value) if value.abs() < 9_223_372_036_854_775_807.0 => *value as i64,
         Value::Double(_) => return Err(overflow()),
         Value::String(text) => text.as_str().parse().map_err(|_| conversion_error(&args[0], "int"))?,
@@ -101,10 +101,11 @@ fn to_uint<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
         Value::Int(value) => u64::try_from(*value).map_err(|_| overflow())?,
         Value::Double(value) if (0.0..18_446_744_073_709_551_615.0).contains(value) => *value as u64,
         Value::Double(_) => return Err(overflow()),
-        Value::String(text) => {
-            let parsed = text.as_str().parse::<u64>().ok().filter(|_| !text.as_str().starts_with('+'));
-            parsed.ok_or_else(|| conversion_error(&args[0], "uint"))?
+        // Rust's parser accepts a plus sign, and Go's does not.
+        Value::String(text) if text.as_str().starts_with('+') => {
+            return Err(conversion_error(&args[0], "uint"));
         }
+        Value::String(text) => text.as_str().parse().map_err(|_| conversion_error(&args[0], "uint"))?,
         _ => return Err(EvalError::NoOverload),
     }))
 }
@@ -114,14 +115,17 @@ fn to_double<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
         Value::Int(value) => *value as f64,
         Value::Uint(value) => *value as f64,
         Value::String(text) => {
-            // Digits that are too large for a double are an error; `inf` is not.
-            let overflows =
-                |value: &f64| value.is_infinite() && text.as_str().contains(|c: char| c.is_ascii_digit());
-            let parsed = text.as_str().parse::<f64>().ok().filter(|value| !overflows(value));
-            parsed.ok_or_else(|| conversion_error(&args[0], "double"))?
+            parse_double(text.as_str()).ok_or_else(|| conversion_error(&args[0], "double"))?
         }
         _ => return Err(EvalError::NoOverload),
     }))
+}
+
+/// A number that is too large for a double is an error, but the literal `inf` is not.
+fn parse_double(text: &str) -> Option<f64> {
+    let value: f64 = text.parse().ok()?;
+    let overflows = value.is_infinite() && text.contains(|c: char| c.is_ascii_digit());
+    if overflows { None } else { Some(value) }
 }
 
 fn to_bool<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
@@ -162,7 +166,7 @@ pub(crate) fn display_value(value: &Value<'_>) -> String {
     }
 }
 
-/// The name of a type at run time, which knows nothing of what is inside.
+/// The runtime name of a type, which has no type parameters: `list`, not `list(int)`.
 pub(super) fn type_name(ty: &crate::types::Type) -> String {
     use crate::types::Type;
     match ty {
@@ -173,15 +177,17 @@ pub(super) fn type_name(ty: &crate::types::Type) -> String {
     }
 }
 
-/// The shortest text that reads back, with an exponent for what is very large or small, as Go writes it.
+/// Formats like Go's `%g`: the shortest digits that round-trip, with an exponent for very large or small values.
 fn format_double(value: f64) -> String {
     if value.is_infinite() {
         return if value > 0.0 { "+Inf".to_owned() } else { "-Inf".to_owned() };
     }
+
     let magnitude = value.abs();
     if value == 0.0 || (1e-4..1e6).contains(&magnitude) || value.is_nan() {
         return value.to_string();
     }
+
     let text = format!("{value:e}");
     let Some((mantissa, exponent)) = text.split_once('e') else { return text };
     let (sign, digits) = exponent.strip_prefix('-').map_or(('+', exponent), |digits| ('-', digits));

@@ -10,8 +10,11 @@ use crate::time::Timestamp;
 use crate::value::{EvalError, Value};
 
 fn check_prefix(value: &str, check: fn(&str) -> Vec<String>) -> Vec<String> {
-    // A prefix may end where a generated suffix begins.
-    check(&value.strip_suffix('-').map_or(value.to_owned(), |rest| format!("{rest}a")))
+    // A prefix may end with a dash, because a generated suffix will follow it.
+    match value.strip_suffix('-') {
+        Some(rest) => check(&format!("{rest}a")),
+        None => check(value),
+    }
 }
 
 fn message_unless(is_valid: bool, message: &str) -> Vec<String> {
@@ -66,11 +69,11 @@ fn is_uuid(value: &str) -> bool {
 
 macro_rules! named {
     ($($function:literal => $index:literal),* $(,)?) => {
-        &[$(($function, "() -> kubernetes.NamedFormat", One, |_, _| Ok(value(&FORMATS[$index])))),*,
+        &[$(($function, "() -> kubernetes.NamedFormat", One, |_, _| Ok(format_value(&FORMATS[$index])))),*,
             ("format.named", "(string) -> optional_type(kubernetes.NamedFormat)", One, |_, args| {
                 let wanted = expect_str(&args[0])?;
                 let found = FORMATS.iter().find(|format| format.name == wanted);
-                Ok(found.map_or(Value::Optional(None), |format| Value::some(value(format))))
+                Ok(found.map_or(Value::Optional(None), |format| Value::some(format_value(format))))
             }),
             ("validate", "kubernetes.NamedFormat.(string) -> optional_type(list(string))", Walked(1), |_, args| validate(args)),
         ]
@@ -93,13 +96,14 @@ pub(super) const DECLARATIONS: &[Declaration] = named! {
     "format.uri" => 12,
 };
 
-fn value<'a>(format: &'static NamedFormat) -> Value<'a> {
+fn format_value<'a>(format: &'static NamedFormat) -> Value<'a> {
     Value::opaque(Opaque::Format(format))
 }
 
 fn validate<'a>(args: &[Value<'a>]) -> Outcome<'a> {
     let Value::Opaque(opaque) = &args[0] else { return Err(EvalError::NoOverload) };
     let Opaque::Format(format) = &**opaque else { return Err(EvalError::NoOverload) };
+
     let errors = (format.check)(expect_str(&args[1])?);
     if errors.is_empty() {
         return Ok(Value::Optional(None));

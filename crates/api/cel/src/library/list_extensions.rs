@@ -12,8 +12,7 @@ use super::{Declaration, Outcome, expect_int};
 use crate::cost::Charge::One;
 use crate::cost::{NEW_LIST, Range, pairwise_cost};
 use crate::meter::Meter;
-use crate::value::MAX_VALUE_DEPTH;
-use crate::value::{EvalError, List, Value};
+use crate::value::{EvalError, List, MAX_VALUE_DEPTH, Value};
 
 pub(super) const DECLARATIONS: &[Declaration] = &[
     ("slice", "list(A).(int, int) -> list(A)", One, slice),
@@ -44,6 +43,7 @@ fn slice<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let list = expect_list(&args[0])?;
     let start = expect_int(&args[1])?;
     let end = expect_int(&args[2])?;
+
     let refused = |why: &str| Err(EvalError::failed(format!("cannot slice({start}, {end}), {why}")));
     let (Ok(start), Ok(end)) = (usize::try_from(start), usize::try_from(end)) else {
         return refused("negative indexes not supported");
@@ -54,15 +54,17 @@ fn slice<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     if end > list.len() {
         return refused(&format!("list is length {}", list.len()));
     }
+
     meter.charge(NEW_LIST + (end - start) as u64)?;
     Ok(Value::list((start..end).filter_map(|index| list.get(index)).collect()))
 }
 
 fn flatten<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let levels = usize::try_from(args.get(1).map_or(Ok(1), expect_int)?);
-    let levels = levels.map_err(|_| EvalError::failed("level must be non-negative"))?;
+    let requested = args.get(1).map_or(Ok(1), expect_int)?;
+    let levels = usize::try_from(requested).map_err(|_| EvalError::failed("level must be non-negative"))?;
     let list = expect_list(&args[0])?;
     meter.charge(NEW_LIST + list.len() as u64)?;
+
     let mut items = Vec::new();
     flatten_into(meter, list, 0, levels, &mut items)?;
     Ok(Value::list(items))
@@ -79,6 +81,7 @@ fn flatten_into<'a>(
         return Err(EvalError::failed("value nests too deeply"));
     }
     meter.charge_work(2 * list.len())?;
+
     for item in list.iter() {
         match item {
             Value::List(inner) if depth < levels => flatten_into(meter, &inner, depth + 1, levels, items)?,
@@ -92,6 +95,7 @@ fn distinct<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let list = expect_list(&args[0])?;
     meter.charge(NEW_LIST)?;
     meter.charge(pairwise_cost(Range::exactly(list.len() as u64), false).max)?;
+
     let mut unique: Vec<Value<'a>> = Vec::new();
     'items: for item in list.iter() {
         for seen in &unique {
@@ -112,6 +116,7 @@ fn sort<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
 /// The items of `(key, item)` pairs in the order of their keys.
 pub(crate) fn sort_by_keys<'a>(meter: &mut Meter<'a>, mut pairs: Vec<(Value<'a>, Value<'a>)>) -> Outcome<'a> {
     meter.charge(pairwise_cost(Range::exactly(pairs.len() as u64), false).max)?;
+
     if let Some((first, _)) = pairs.first() {
         if compare(first, first).is_err() {
             return Err(EvalError::failed("list elements must be comparable"));
@@ -120,6 +125,7 @@ pub(crate) fn sort_by_keys<'a>(meter: &mut Meter<'a>, mut pairs: Vec<(Value<'a>,
             return Err(EvalError::failed("list elements must have the same type"));
         }
     }
+
     pairs.stable_sort_by(|(a, _), (b, _)| match (a, b) {
         // Sorting needs a total order, also of NaN.
         (Value::Double(a), Value::Double(b)) => a.total_cmp(b),

@@ -110,20 +110,20 @@ fn min_or_max<'a>(args: &[Value<'a>], wanted: Ordering) -> Outcome<'a> {
             best = Some(item);
         }
     }
+
     let name = if wanted.is_lt() { "min" } else { "max" };
     best.ok_or_else(|| EvalError::failed(format!("{name} called on empty list")))
 }
 
 fn sum<'a>(meter: &mut Meter<'a>, args: &[Value<'a>], zero: Value<'a>) -> Outcome<'a> {
     let add = super::function("_+_").ok_or(EvalError::NoOverload)?;
+
     let mut total = zero;
     for item in expect_list(&args[0])?.iter() {
         let pair = [total, item];
-        let fitting = add
-            .overloads
-            .iter()
-            .find(|o| o.params.iter().zip(&pair).all(|(ty, v)| super::value_has_type(ty, v)));
-        total = (fitting.ok_or(EvalError::NoOverload)?.call)(meter, &pair)?;
+        let overload = add.overloads.iter().find(|overload| overload.accepts(&pair));
+        let call = overload.ok_or(EvalError::NoOverload)?.call;
+        total = call(meter, &pair)?;
     }
     Ok(total)
 }

@@ -47,7 +47,7 @@ pub struct Function {
 pub struct Overload {
     /// Whether it is called on its first parameter.
     pub method: bool,
-    /// The target of methods first.
+    /// The parameter types, starting with the target for a method.
     pub params: Vec<Type>,
     /// The result type.
     pub result: Type,
@@ -55,6 +55,13 @@ pub struct Overload {
     pub charge: Charge,
     /// The implementation.
     pub call: Call,
+}
+
+impl Overload {
+    /// Whether the runtime types of the arguments match the parameters.
+    pub(crate) fn accepts(&self, args: &[Value<'_>]) -> bool {
+        self.params.iter().zip(args).all(|(ty, value)| value_has_type(ty, value))
+    }
 }
 
 /// The implementation of an overload. Its arguments have the overload's types.
@@ -82,15 +89,13 @@ static FUNCTIONS: LazyLock<BTreeMap<&'static str, Function>> = LazyLock::new(|| 
         formats::DECLARATIONS,
         authorizer::DECLARATIONS,
     ];
+
     let mut functions: BTreeMap<&'static str, Function> = BTreeMap::new();
     for (name, signature, charge, call) in tables.into_iter().flatten() {
         let Signature { method, params, result } = parse_signature(signature);
         let overload = Overload { method, params, result, charge: *charge, call: *call };
-        functions
-            .entry(name)
-            .or_insert_with(|| Function { name, overloads: Vec::new() })
-            .overloads
-            .push(overload);
+        let function = functions.entry(name).or_insert_with(|| Function { name, overloads: Vec::new() });
+        function.overloads.push(overload);
     }
     functions
 });
@@ -111,6 +116,7 @@ fn parse_signature(signature: &'static str) -> Signature {
     let (left, result) = signature.split_once(" -> ").expect("a signature has a result");
     let open = if left.starts_with('(') { 0 } else { left.find(".(").map_or(0, |dot| dot + 1) };
     let (target, arguments) = left.split_at(open);
+
     let method = !target.is_empty();
     let mut params = Vec::new();
     if method {
@@ -135,6 +141,7 @@ fn split_type_list(text: &'static str) -> Vec<&'static str> {
             _ => {}
         }
     }
+
     let last = text[start..].trim();
     if !last.is_empty() {
         parts.push(last);
@@ -157,6 +164,7 @@ fn parse_type(text: &'static str) -> Type {
         let parts = split_type_list(entry);
         return Type::map(parse_type(parts[0]), parse_type(parts[1]));
     }
+
     match text {
         "dyn" => Type::Dyn,
         "null" => Type::Null,
@@ -173,8 +181,8 @@ fn parse_type(text: &'static str) -> Type {
     }
 }
 
-/// Whether a value can be an argument of that type; what is inside lists and maps is looked at as far as it decides.
-pub(crate) fn value_has_type(ty: &Type, value: &Value<'_>) -> bool {
+/// Whether a value can be an argument of that type. The first item of a list stands for all of them.
+fn value_has_type(ty: &Type, value: &Value<'_>) -> bool {
     match (ty, value) {
         (Type::Dyn | Type::Param(_), _)
         | (Type::Null, Value::Null)
@@ -190,7 +198,7 @@ pub(crate) fn value_has_type(ty: &Type, value: &Value<'_>) -> bool {
         | (Type::Type(_), Value::Type(_))
         | (Type::Optional(_), Value::Optional(_)) => true,
         (Type::List(inner), Value::List(list)) => match **inner {
-            // `flatten` leaves items that are no lists as they are.
+            // `flatten` also accepts items that are not lists.
             Type::Dyn | Type::Param(_) | Type::List(_) => true,
             _ => list.get(0).is_none_or(|first| value_has_type(inner, &first)),
         },
@@ -209,6 +217,12 @@ pub(crate) fn expect_str<'v>(value: &'v Value<'_>) -> Result<&'v str, EvalError>
 fn expect_opaque<'v, 'a>(value: &'v Value<'a>) -> Result<&'v Opaque<'a>, EvalError> {
     let Value::Opaque(opaque) = value else { return Err(EvalError::NoOverload) };
     Ok(&**opaque)
+}
+
+/// An optional argument that limits a number of matches or parts. A negative one means no limit.
+fn expect_limit(value: Option<&Value<'_>>) -> Result<usize, EvalError> {
+    let Some(value) = value else { return Ok(usize::MAX) };
+    Ok(usize::try_from(expect_int(value)?).unwrap_or(usize::MAX))
 }
 
 pub(crate) fn expect_int(value: &Value<'_>) -> Result<i64, EvalError> {

@@ -34,14 +34,14 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
     ("isLinkLocalUnicast", "net.IP.() -> bool", One, |_, args| {
         Ok(Value::Bool(match expect_ip(&args[0])? {
             IpAddr::V4(ip) => ip.is_link_local(),
-            IpAddr::V6(ip) => ip.segments()[0] & 0xffc0 == 0xfe80,
+            IpAddr::V6(ip) => ip.is_unicast_link_local(),
         }))
     }),
     ("isGlobalUnicast", "net.IP.() -> bool", One, |_, args| {
         let ip = expect_ip(&args[0])?;
         let local = match ip {
             IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
-            IpAddr::V6(ip) => ip.segments()[0] & 0xffc0 == 0xfe80,
+            IpAddr::V6(ip) => ip.is_unicast_link_local(),
         };
         Ok(Value::Bool(!(local || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast())))
     }),
@@ -90,13 +90,17 @@ fn parse_ip(source: &str) -> Result<IpAddr, EvalError> {
 }
 
 fn parse_cidr(source: &str) -> Result<IpNet, EvalError> {
-    let wrong = || EvalError::failed("network address parse error during conversion from string");
-    let (address, prefix) = source.split_once('/').ok_or_else(wrong)?;
+    let parse_error = || EvalError::failed("network address parse error during conversion from string");
+    let (address, prefix) = source.split_once('/').ok_or_else(parse_error)?;
     let address = parse_ip(address)?;
-    let plain =
-        prefix.bytes().all(|byte| byte.is_ascii_digit()) && (prefix == "0" || !prefix.starts_with('0'));
-    let prefix = prefix.parse().ok().filter(|_| plain).ok_or_else(wrong)?;
-    IpNet::new(address, prefix).map_err(|_| wrong())
+
+    let has_leading_zero = prefix != "0" && prefix.starts_with('0');
+    if has_leading_zero || !prefix.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(parse_error());
+    }
+
+    let prefix_length = prefix.parse().map_err(|_| parse_error())?;
+    IpNet::new(address, prefix_length).map_err(|_| parse_error())
 }
 
 fn expect_ip(value: &Value<'_>) -> Result<IpAddr, EvalError> {

@@ -32,7 +32,7 @@ macro_rules! comparison {
         ]
     };
     ($name:literal, $signature:literal, $charge:expr, $test:expr) => {
-        ($name, $signature, $charge, (|_, args| ordered(args, $test)) as super::Call)
+        ($name, $signature, $charge, (|_, args| test_order(args, $test)) as super::Call)
     };
 }
 
@@ -189,7 +189,7 @@ fn subtract_time<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     }
 }
 
-fn ordered<'a>(args: &[Value<'a>], test: fn(Ordering) -> bool) -> Outcome<'a> {
+fn test_order<'a>(args: &[Value<'a>], test: fn(Ordering) -> bool) -> Outcome<'a> {
     let order =
         compare(&args[0], &args[1])?.ok_or_else(|| EvalError::failed("NaN values cannot be ordered"))?;
     Ok(Value::Bool(test(order)))
@@ -215,7 +215,7 @@ fn as_integer(value: &Value<'_>) -> Option<i128> {
     }
 }
 
-/// The order of two numbers of any kind; nothing if one of them is none, `Some(None)` for what is not a number.
+/// The order of two numbers of any types: `None` if either value is not numeric, and `Some(None)` if either is NaN.
 fn compare_numbers(a: &Value<'_>, b: &Value<'_>) -> Option<Option<Ordering>> {
     match (a, b) {
         (Value::Double(a), Value::Double(b)) => Some(a.partial_cmp(b)),
@@ -227,13 +227,13 @@ fn compare_numbers(a: &Value<'_>, b: &Value<'_>) -> Option<Option<Ordering>> {
     }
 }
 
-/// A double and a whole number. The language rounds the latter to a double.
+/// CEL rounds the integer to a double before it compares them.
 fn compare_double_with_integer(double: f64, whole: i128) -> Option<Ordering> {
     double.partial_cmp(&(whole as f64))
 }
 
-/// Whether two values are equal. Values of different types are not; numbers are compared as numbers. Charges for
-/// what it looks at beyond the first level.
+/// Whether two values are equal. Values of different types are not, except for numbers. Charges for the nested values
+/// that it visits.
 pub fn equal<'a>(meter: &mut Meter<'a>, a: &Value<'a>, b: &Value<'a>) -> Result<bool, EvalError> {
     Ok(match (a, b) {
         (Value::Null, Value::Null) => true,
@@ -267,16 +267,13 @@ fn equal_lists<'a>(meter: &mut Meter<'a>, a: &List<'a>, b: &List<'a>) -> Result<
         return Ok(false);
     }
     meter.charge_work(a.len())?;
+
     // Unordered lists are usually in the same order too, which saves comparing all pairs.
-    let mut in_order = true;
-    for (a, b) in a.iter().zip(b.iter()) {
-        if !equal(meter, &a, &b)? {
-            in_order = false;
-            break;
-        }
+    if equal_in_order(meter, a, b)? {
+        return Ok(true);
     }
+
     match a.kind() {
-        _ if in_order => Ok(true),
         ListKind::Atomic => Ok(false),
         ListKind::Set => {
             meter.charge_work(a.len().saturating_mul(a.len()))?;
@@ -302,7 +299,16 @@ fn equal_lists<'a>(meter: &mut Meter<'a>, a: &List<'a>, b: &List<'a>) -> Result<
     }
 }
 
-/// Whether two items of a list of objects are the same item. Keys are scalars.
+fn equal_in_order<'a>(meter: &mut Meter<'a>, a: &List<'a>, b: &List<'a>) -> Result<bool, EvalError> {
+    for (a, b) in a.iter().zip(b.iter()) {
+        if !equal(meter, &a, &b)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Whether two items of a `map` list have the same keys, which are scalars.
 fn same_keys(keys: &[String], a: &Value<'_>, b: &Value<'_>) -> bool {
     let (Value::Map(a), Value::Map(b)) = (a, b) else { return false };
     keys.iter().all(|key| {
@@ -320,6 +326,7 @@ fn equal_maps<'a>(meter: &mut Meter<'a>, a: &Map<'a>, b: &Map<'a>) -> Result<boo
         return Ok(false);
     }
     meter.charge_work(a.len())?;
+
     // Both sides are in the order of their keys.
     for ((key, value), (other_key, other)) in a.iter().zip(b.iter()) {
         if key != other_key || !equal(meter, &value, &other)? {
@@ -364,18 +371,19 @@ pub(crate) fn index<'a>(operand: &Value<'a>, key: &Value<'a>, optional: bool) ->
         Value::Optional(None) => return Ok(Value::Optional(None)),
         Value::Optional(Some(inner)) => return index(inner, key, true),
         Value::List(list) => {
-            let position = whole_index(key)?;
+            let position = list_index(key)?;
             let item = usize::try_from(position).ok().and_then(|position| list.get(position));
             item.ok_or_else(|| EvalError::failed(format!("index out of bounds: {position}")))
         }
-        // A value that is no valid key is in no map.
+        // A value that cannot be a key is reported as a missing key.
         Value::Map(map) => Key::from_value(key).and_then(|key| map.get(&key)).ok_or_else(missing),
         _ => Err(missing()),
     };
+
     if optional { Ok(found.map_or(Value::Optional(None), Value::some)) } else { found }
 }
 
-fn whole_index(position: &Value<'_>) -> Result<i64, EvalError> {
+fn list_index(position: &Value<'_>) -> Result<i64, EvalError> {
     match position {
         Value::Int(index) => Ok(*index),
         Value::Uint(index) => Ok(i64::try_from(*index).unwrap_or(i64::MAX)),
@@ -388,6 +396,7 @@ fn whole_index(position: &Value<'_>) -> Result<i64, EvalError> {
 /// `a + b`. Sets and map lists are merged: an item in both keeps its position.
 pub fn join_lists<'a>(meter: &mut Meter<'a>, a: &List<'a>, b: &List<'a>) -> Outcome<'a> {
     meter.charge_new_list(a.len() + b.len())?;
+
     let mut items: Vec<Value<'a>> = a.iter().collect();
     match a.kind() {
         ListKind::Atomic => items.extend(b.iter()),
@@ -409,5 +418,6 @@ pub fn join_lists<'a>(meter: &mut Meter<'a>, a: &List<'a>, b: &List<'a>) -> Outc
             }
         }
     }
+
     Ok(Value::List(List::Merged(Rc::new(items), a.kind())))
 }

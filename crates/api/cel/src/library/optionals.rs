@@ -34,10 +34,11 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
     ("unwrapOpt", "list(optional_type(A)).() -> list(A)", One, unwrap_present),
 ];
 
-/// The values of those optionals of a list that have one.
+/// Unwraps a list of optionals, dropping the empty ones.
 fn unwrap_present<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let list = expect_list(&args[0])?;
     meter.charge_new_list(list.len())?;
+
     let mut values = Vec::new();
     for item in list.iter() {
         let Value::Optional(inner) = item else { return Err(EvalError::NoOverload) };

@@ -1,6 +1,6 @@
 //! Regular expressions.
 
-use super::{Declaration, Outcome, expect_int, expect_str};
+use super::{Declaration, Outcome, expect_limit, expect_str};
 use crate::cost::Charge::{Find, Matches, MatchesFunction};
 use crate::meter::Meter;
 use crate::value::Value;
@@ -26,10 +26,8 @@ fn matches<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
 fn find_all<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let subject = expect_str(&args[0])?;
     let pattern = meter.pattern(expect_str(&args[1])?, subject)?;
-    let limit = match args.get(2) {
-        Some(limit) => usize::try_from(expect_int(limit)?).unwrap_or(usize::MAX),
-        None => usize::MAX,
-    };
+    let limit = expect_limit(args.get(2))?;
+
     let found = pattern.find(subject, limit);
     meter.charge_new_list(found.len())?;
     Ok(Value::list(found.into_iter().map(Value::text).collect()))

@@ -23,10 +23,10 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
         Ok(Value::Int(expect_quantity(&args[0])?.nanos().signum() as i64))
     }),
     ("isInteger", "kubernetes.Quantity.() -> bool", One, |_, args| {
-        Ok(Value::Bool(units(&args[0])?.is_some()))
+        Ok(Value::Bool(exact_integer(&args[0])?.is_some()))
     }),
     ("asInteger", "kubernetes.Quantity.() -> int", One, |_, args| {
-        let found = units(&args[0])?.map(Value::Int);
+        let found = exact_integer(&args[0])?.map(Value::Int);
         found.ok_or(EvalError::failed("cannot convert value to integer"))
     }),
     ("asApproximateFloat", "kubernetes.Quantity.() -> double", One, |_, args| {
@@ -55,7 +55,7 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
     }),
 ];
 
-/// Upstream reads a sign, a dot or a suffix without digits before it as zero.
+/// Upstream's `ParseQuantity` reads a sign, a dot or a suffix without digits before it as zero.
 fn parse(text: &str) -> Result<Quantity, QuantityError> {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
     let suffix = unsigned.strip_prefix('.').unwrap_or(unsigned);
@@ -78,13 +78,15 @@ fn quantity_from_int(value: &Value<'_>) -> Result<Quantity, EvalError> {
     super::expect_int(value).map(|units| Quantity::from_units(units, Notation::DecimalSi))
 }
 
-fn units(value: &Value<'_>) -> Result<Option<i64>, EvalError> {
+fn exact_integer(value: &Value<'_>) -> Result<Option<i64>, EvalError> {
     let nanos = expect_quantity(value)?.nanos();
+    if nanos % 1_000_000_000 != 0 {
+        return Ok(None);
+    }
+
     // Parsing caps larger amounts at `i64::MAX`, so that one is not known to fit.
-    let units = i64::try_from(nanos / 1_000_000_000)
-        .ok()
-        .filter(|units| units.unsigned_abs() < i64::MAX.unsigned_abs());
-    Ok(units.filter(|_| nanos % 1_000_000_000 == 0))
+    let units = i64::try_from(nanos / 1_000_000_000).ok();
+    Ok(units.filter(|units| units.unsigned_abs() < i64::MAX.unsigned_abs()))
 }
 
 fn compare_quantities(args: &[Value<'_>]) -> Result<Ordering, EvalError> {

@@ -25,6 +25,7 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
     }),
 ];
 
+/// The inner error is that of an invalid version, which `isSemver` turns into false.
 fn parse_arguments(args: &[Value<'_>]) -> Result<Result<Semver, &'static str>, EvalError> {
     let source = expect_str(&args[0])?;
     Ok(match args.get(1) {

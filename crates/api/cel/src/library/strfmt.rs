@@ -1,5 +1,8 @@
 //! `"...%s...".format([...])` and `strings.quote`.
 
+use std::iter::Peekable;
+use std::str::Chars;
+
 use small_code::StableSort;
 
 use super::conversions::{display_value, type_name};
@@ -11,6 +14,7 @@ const MAX_PRECISION: usize = 1000;
 
 pub(super) fn format<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let Value::List(list) = &args[1] else { return Err(EvalError::NoOverload) };
+
     let mut out = String::new();
     let mut characters = expect_str(&args[0])?.chars().peekable();
     let mut next = 0;
@@ -23,27 +27,36 @@ pub(super) fn format<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'
             out.push('%');
             continue;
         }
-        let mut precision = None;
-        if characters.next_if_eq(&'.').is_some() {
-            let mut digits = String::new();
-            while let Some(digit) = characters.next_if(char::is_ascii_digit) {
-                digits.push(digit);
-            }
-            let parsed: usize =
-                digits.parse().map_err(|_| clause_syntax_error("unable to find end of precision"))?;
-            if parsed > MAX_PRECISION {
-                return Err(clause_syntax_error("precision is too large"));
-            }
-            precision = Some(parsed);
-        }
+
+        let precision = parse_precision(&mut characters)?;
         let verb = characters.next().ok_or_else(|| clause_syntax_error("unexpected end of string"))?;
         let value = list.get(next).ok_or_else(|| EvalError::failed(format!("index {next} out of range")))?;
         next += 1;
+
         let before = out.len();
         write_clause(meter, verb, precision, &value, &mut out)?;
         meter.charge_text(out.len() - before)?;
     }
     Ok(Value::text(out))
+}
+
+/// Consumes the `.3` of a clause such as `%.3f`, if it has one.
+fn parse_precision(characters: &mut Peekable<Chars<'_>>) -> Result<Option<usize>, EvalError> {
+    if characters.next_if_eq(&'.').is_none() {
+        return Ok(None);
+    }
+
+    let mut digits = String::new();
+    while let Some(digit) = characters.next_if(char::is_ascii_digit) {
+        digits.push(digit);
+    }
+
+    let precision: usize =
+        digits.parse().map_err(|_| clause_syntax_error("unable to find end of precision"))?;
+    if precision > MAX_PRECISION {
+        return Err(clause_syntax_error("precision is too large"));
+    }
+    Ok(Some(precision))
 }
 
 fn clause_syntax_error(what: &str) -> EvalError {
@@ -81,37 +94,23 @@ fn write_clause<'a>(
             _ => return Err(wrong_type_error(verb, value)),
         },
         'f' | 'e' => {
-            let number = match value {
-                Value::Double(number) => *number,
-                Value::Int(number) => *number as f64,
-                Value::Uint(number) => *number as f64,
-                Value::String(text) if text.as_str() == "NaN" => f64::NAN,
-                Value::String(text) if text.as_str() == "Infinity" => f64::INFINITY,
-                Value::String(text) if text.as_str() == "-Infinity" => f64::NEG_INFINITY,
-                _ => return Err(wrong_type_error(verb, value)),
-            };
-            let precision = precision.unwrap_or(6);
-            out.push_str(&match verb {
-                _ if number.is_nan() => "NaN".to_owned(),
-                _ if number.is_infinite() => if number > 0.0 { "∞" } else { "-∞" }.to_owned(),
-                'f' => fixed_point(number, precision),
-                _ => scientific(number, precision),
-            });
+            let number = as_double(value).ok_or_else(|| wrong_type_error(verb, value))?;
+            out.push_str(&format_double(number, verb, precision.unwrap_or(6)));
         }
         'b' => match value {
-            Value::Int(number) => out.push_str(&signed(*number, |n| format!("{n:b}"))),
+            Value::Int(number) => out.push_str(&format_signed(*number, |n| format!("{n:b}"))),
             Value::Uint(number) => out.push_str(&format!("{number:b}")),
             Value::Bool(flag) => out.push(if *flag { '1' } else { '0' }),
             _ => return Err(wrong_type_error(verb, value)),
         },
         'o' => match value {
-            Value::Int(number) => out.push_str(&signed(*number, |n| format!("{n:o}"))),
+            Value::Int(number) => out.push_str(&format_signed(*number, |n| format!("{n:o}"))),
             Value::Uint(number) => out.push_str(&format!("{number:o}")),
             _ => return Err(wrong_type_error(verb, value)),
         },
         'x' | 'X' => {
             let digits = match value {
-                Value::Int(number) => signed(*number, |n| format!("{n:x}")),
+                Value::Int(number) => format_signed(*number, |n| format!("{n:x}")),
                 Value::Uint(number) => format!("{number:x}"),
                 Value::String(text) => text.as_str().bytes().map(|byte| format!("{byte:02x}")).collect(),
                 Value::Bytes(bytes) => bytes.iter().map(|byte| format!("{byte:02x}")).collect(),
@@ -124,7 +123,31 @@ fn write_clause<'a>(
     Ok(())
 }
 
-fn signed(number: i64, digits: impl Fn(u64) -> String) -> String {
+/// The number that `%f` and `%e` take a value for.
+fn as_double(value: &Value<'_>) -> Option<f64> {
+    match value {
+        Value::Double(number) => Some(*number),
+        Value::Int(number) => Some(*number as f64),
+        Value::Uint(number) => Some(*number as f64),
+        Value::String(text) if text.as_str() == "NaN" => Some(f64::NAN),
+        Value::String(text) if text.as_str() == "Infinity" => Some(f64::INFINITY),
+        Value::String(text) if text.as_str() == "-Infinity" => Some(f64::NEG_INFINITY),
+        _ => None,
+    }
+}
+
+fn format_double(number: f64, verb: char, precision: usize) -> String {
+    if number.is_nan() {
+        return "NaN".to_owned();
+    }
+    if number.is_infinite() {
+        return String::from(if number > 0.0 { "∞" } else { "-∞" });
+    }
+
+    if verb == 'f' { fixed_point(number, precision) } else { scientific(number, precision) }
+}
+
+fn format_signed(number: i64, digits: impl Fn(u64) -> String) -> String {
     let sign = if number < 0 { "-" } else { "" };
     format!("{sign}{}", digits(number.unsigned_abs()))
 }
@@ -132,6 +155,7 @@ fn signed(number: i64, digits: impl Fn(u64) -> String) -> String {
 /// `1.500000×10⁰³`. Upstream takes the precision for a width.
 fn scientific(number: f64, width: usize) -> String {
     const SUPERSCRIPTS: [char; 10] = ['⁰', '¹', '²', '³', '⁴', '⁵', '⁶', '⁷', '⁸', '⁹'];
+
     let text = format!("{number:.6e}");
     let Some((mantissa, exponent)) = text.split_once('e') else { return text };
     let (sign, digits) = exponent.strip_prefix('-').map_or(("", exponent), |digits| ("⁻", digits));
@@ -144,6 +168,7 @@ fn scientific(number: f64, width: usize) -> String {
 fn fixed_point(number: f64, precision: usize) -> String {
     let text = format!("{:.precision$}", number.abs());
     let whole = text.find('.').unwrap_or(text.len());
+
     let mut out = String::from(if number < 0.0 { "-" } else { "" });
     for (index, digit) in text.char_indices() {
         if index > 0 && index < whole && (whole - index) % 3 == 0 {
@@ -164,6 +189,7 @@ fn write_as_string<'a>(
     if depth > crate::value::MAX_VALUE_DEPTH {
         return Err(EvalError::failed("value nests too deeply"));
     }
+
     match value {
         Value::List(list) => {
             out.push('[');
@@ -178,8 +204,9 @@ fn write_as_string<'a>(
         }
         Value::Map(map) => {
             let mut entries: Vec<_> =
-                map.iter().map(|(key, item)| (literal(&key.to_value()), item)).collect();
+                map.iter().map(|(key, item)| (format_literal(&key.to_value()), item)).collect();
             entries.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
+
             out.push('{');
             for (index, (key, item)) in entries.iter().enumerate() {
                 meter.charge_work(1 + key.len() / 2)?;
@@ -194,7 +221,7 @@ fn write_as_string<'a>(
         }
         Value::Optional(_) | Value::Opaque(_) => return Err(wrong_type_error('s', value)),
         scalar if depth > 0 => {
-            let text = literal(scalar);
+            let text = format_literal(scalar);
             meter.charge_work(text.len() / 2)?;
             out.push_str(&text);
         }
@@ -204,7 +231,7 @@ fn write_as_string<'a>(
     Ok(())
 }
 
-fn literal(scalar: &Value<'_>) -> String {
+fn format_literal(scalar: &Value<'_>) -> String {
     match scalar {
         Value::String(text) => quote(text.as_str()),
         Value::Bytes(bytes) => format!("b{}", quote(&String::from_utf8_lossy(bytes))),

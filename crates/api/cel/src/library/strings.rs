@@ -1,7 +1,7 @@
 //! Strings. Positions and lengths count characters, not bytes.
 
 use super::strfmt::quote;
-use super::{Declaration, Outcome, expect_int, expect_str};
+use super::{Declaration, Outcome, expect_int, expect_limit, expect_str};
 use crate::cost::Charge::{Contains, Join, Parse, Quote, Replace, Split, Text as Walked};
 use crate::meter::Meter;
 use crate::value::{EvalError, Value};
@@ -43,12 +43,12 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
     ("format", "string.(list(dyn)) -> string", Walked(0), super::strfmt::format),
 ];
 
-/// The byte where a character begins, or the end.
+/// The byte offset of a character, or the length of the string if `position` is past its end.
 fn byte_offset(text: &str, position: usize) -> usize {
     text.char_indices().nth(position).map_or(text.len(), |(byte, _)| byte)
 }
 
-fn in_range(position: i64, length: usize) -> Result<usize, EvalError> {
+fn checked_position(position: i64, length: usize) -> Result<usize, EvalError> {
     match usize::try_from(position) {
         Ok(found) if found <= length => Ok(found),
         _ => Err(EvalError::failed(format!("index out of range: {position}"))),
@@ -57,32 +57,36 @@ fn in_range(position: i64, length: usize) -> Result<usize, EvalError> {
 
 fn char_at<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let text = expect_str(&args[0])?;
-    let position = in_range(expect_int(&args[1])?, text.chars().count())?;
+    let position = checked_position(expect_int(&args[1])?, text.chars().count())?;
     Ok(Value::text(text.chars().nth(position).map(String::from).unwrap_or_default()))
 }
 
 fn character_position(found: Option<usize>, text: &str) -> Value<'static> {
-    let count = found.map(|byte| text[..byte].chars().count());
-    Value::Int(count.and_then(|count| i64::try_from(count).ok()).unwrap_or(-1))
+    let Some(byte) = found else { return Value::Int(-1) };
+    Value::Int(i64::try_from(text[..byte].chars().count()).unwrap_or(-1))
 }
 
 fn index_of<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let (text, wanted) = (expect_str(&args[0])?, expect_str(&args[1])?);
+    let text = expect_str(&args[0])?;
+    let wanted = expect_str(&args[1])?;
     let from = args.get(2).map_or(Ok(0), expect_int)?;
     if wanted.is_empty() {
         return Ok(Value::Int(from));
     }
-    let start = byte_offset(text, in_range(from, text.chars().count())?);
+
+    let start = byte_offset(text, checked_position(from, text.chars().count())?);
     Ok(character_position(text[start..].find(wanted).map(|byte| byte + start), text))
 }
 
 fn last_index_of<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let (text, wanted) = (expect_str(&args[0])?, expect_str(&args[1])?);
+    let text = expect_str(&args[0])?;
+    let wanted = expect_str(&args[1])?;
     let length = text.chars().count();
     let until = match args.get(2) {
-        Some(last) => in_range(expect_int(last)?, length)?,
+        Some(last) => checked_position(expect_int(last)?, length)?,
         None => length,
     };
+
     // A match must begin at or before `until`.
     let end = byte_offset(text, until.saturating_add(wanted.chars().count()));
     Ok(character_position(text[..end].rfind(wanted), text))
@@ -92,10 +96,8 @@ fn replace<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let source = expect_str(&args[0])?;
     let from = expect_str(&args[1])?;
     let to = expect_str(&args[2])?;
-    let limit = match args.get(3) {
-        Some(limit) => usize::try_from(expect_int(limit)?).unwrap_or(usize::MAX),
-        None => usize::MAX,
-    };
+    let limit = expect_limit(args.get(3))?;
+
     let found = if from.is_empty() { source.chars().count() + 1 } else { source.matches(from).count() };
     meter.charge_text(source.len().saturating_add(found.min(limit).saturating_mul(to.len())))?;
     Ok(Value::text(source.replacen(from, to, limit)))
@@ -104,14 +106,15 @@ fn replace<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
 fn split<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let source = expect_str(&args[0])?;
     let separator = expect_str(&args[1])?;
-    let limit = match args.get(2).map(expect_int).transpose()? {
-        Some(0) => return Ok(Value::list(Vec::new())),
-        Some(limit) => usize::try_from(limit).unwrap_or(usize::MAX),
-        None => usize::MAX,
-    };
+    let limit = expect_limit(args.get(2))?;
+    if limit == 0 {
+        return Ok(Value::list(Vec::new()));
+    }
+
     let count =
         if separator.is_empty() { source.chars().count() } else { source.matches(separator).count() + 1 };
     meter.charge_new_list(count.min(limit))?;
+
     let parts = if separator.is_empty() {
         split_characters(source, limit)
     } else {
@@ -120,15 +123,11 @@ fn split<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     Ok(Value::list(parts.into_iter().map(Value::text).collect()))
 }
 
-/// Single characters; the last part is what is left.
+/// Splits into single characters. If there are more than `limit`, the last part is the remainder.
 fn split_characters(source: &str, limit: usize) -> Vec<&str> {
     let mut starts: Vec<usize> = source.char_indices().map(|(byte, _)| byte).take(limit).collect();
     starts.push(source.len());
-    let mut parts: Vec<&str> = starts.windows(2).map(|pair| &source[pair[0]..pair[1]]).collect();
-    if let Some(last) = parts.last_mut() {
-        *last = &source[starts[starts.len() - 2]..];
-    }
-    parts
+    starts.windows(2).map(|pair| &source[pair[0]..pair[1]]).collect()
 }
 
 fn substring<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
@@ -136,17 +135,21 @@ fn substring<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let length = source.chars().count();
     let start = expect_int(&args[1])?;
     let end = args.get(2).map(expect_int).transpose()?;
-    if let Some(end) = end.filter(|end| start > *end) {
+    if let Some(end) = end
+        && start > end
+    {
         return Err(EvalError::failed(format!("invalid substring range. start: {start}, end: {end}")));
     }
-    let start = in_range(start, length)?;
-    let end = end.map_or(Ok(length), |end| in_range(end, length))?;
+
+    let start = checked_position(start, length)?;
+    let end = end.map_or(Ok(length), |end| checked_position(end, length))?;
     Ok(Value::text(&source[byte_offset(source, start)..byte_offset(source, end)]))
 }
 
 fn join<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let Value::List(list) = &args[0] else { return Err(EvalError::NoOverload) };
     let separator = args.get(1).map_or(Ok(""), expect_str)?;
+
     let mut joined = String::new();
     for (index, item) in list.iter().enumerate() {
         let item = expect_str(&item)?.to_owned();

@@ -9,13 +9,13 @@ use crate::value::{EvalError, Value};
 macro_rules! parts {
     ($($name:literal => $part:expr;)*) => {
         &[$(
-            ($name, "timestamp.() -> int", One, |_, args| part(args, $part)),
-            ($name, "timestamp.(string) -> int", One, |_, args| part(args, $part)),
+            ($name, "timestamp.() -> int", One, |_, args| timestamp_field(args, $part)),
+            ($name, "timestamp.(string) -> int", One, |_, args| timestamp_field(args, $part)),
         )*
-            ("getHours", "duration.() -> int", One, |_, args| whole(args, 3_600_000_000_000)),
-            ("getMinutes", "duration.() -> int", One, |_, args| whole(args, 60_000_000_000)),
-            ("getSeconds", "duration.() -> int", One, |_, args| whole(args, 1_000_000_000)),
-            ("getMilliseconds", "duration.() -> int", One, |_, args| whole(args, 1_000_000)),
+            ("getHours", "duration.() -> int", One, |_, args| duration_in_units(args, 3_600_000_000_000)),
+            ("getMinutes", "duration.() -> int", One, |_, args| duration_in_units(args, 60_000_000_000)),
+            ("getSeconds", "duration.() -> int", One, |_, args| duration_in_units(args, 1_000_000_000)),
+            ("getMilliseconds", "duration.() -> int", One, |_, args| duration_in_units(args, 1_000_000)),
         ]
     };
 }
@@ -33,18 +33,15 @@ pub(super) const DECLARATIONS: &[Declaration] = parts! {
     "getMilliseconds" => |at| i64::from(at.millisecond());
 };
 
-fn part<'a>(args: &[Value<'a>], part: fn(&DateTime) -> i64) -> Outcome<'a> {
-    let zone = args.get(1).map(expect_str).transpose()?.unwrap_or("UTC");
-    match &args[0] {
-        Value::Timestamp(at) => match at.in_zone(zone) {
-            Some(local) => Ok(Value::Int(part(&local))),
-            None => Err(EvalError::failed(format!("unknown time zone {zone}"))),
-        },
-        _ => Err(EvalError::NoOverload),
-    }
+fn timestamp_field<'a>(args: &[Value<'a>], read_field: fn(&DateTime) -> i64) -> Outcome<'a> {
+    let zone = args.get(1).map_or(Ok("UTC"), expect_str)?;
+    let Value::Timestamp(at) = &args[0] else { return Err(EvalError::NoOverload) };
+
+    let local = at.in_zone(zone).ok_or_else(|| EvalError::failed(format!("unknown time zone {zone}")))?;
+    Ok(Value::Int(read_field(&local)))
 }
 
-fn whole<'a>(args: &[Value<'a>], unit: i64) -> Outcome<'a> {
+fn duration_in_units<'a>(args: &[Value<'a>], unit: i64) -> Outcome<'a> {
     match &args[0] {
         Value::Duration(value) => Ok(Value::Int(value.0 / unit)),
         _ => Err(EvalError::NoOverload),

@@ -14,8 +14,7 @@ use crate::value::{EvalError, Key, Map, Text, Value};
 pub(super) const DECLARATIONS: &[Declaration] = &[
     ("url", "(string) -> kubernetes.URL", Walked(0), |_, args| {
         let source = expect_str(&args[0])?;
-        let url = Url::parse(source);
-        let url = url.ok_or_else(|| {
+        let url = Url::parse(source).ok_or_else(|| {
             EvalError::failed(format!("URL parse error during conversion from string: {source}"))
         })?;
         Ok(Value::opaque(Opaque::Url(url)))
@@ -30,10 +29,10 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
         expect_url(args).map(|url| Value::text(url.host.as_str()))
     }),
     ("getHostname", "kubernetes.URL.() -> string", One, |_, args| {
-        expect_url(args).map(|url| Value::text(url.host_parts().0))
+        expect_url(args).map(|url| Value::text(url.host_parts().name))
     }),
     ("getPort", "kubernetes.URL.() -> string", One, |_, args| {
-        expect_url(args).map(|url| Value::text(url.host_parts().1))
+        expect_url(args).map(|url| Value::text(url.host_parts().port))
     }),
     ("getEscapedPath", "kubernetes.URL.() -> string", One, |_, args| {
         expect_url(args).map(|url| Value::text(url.path.as_str()))
@@ -49,6 +48,7 @@ fn expect_url<'v>(args: &'v [Value<'_>]) -> Result<&'v Url, EvalError> {
 fn query<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let url = expect_url(args)?;
     meter.charge_text(url.query.len())?;
+
     let mut values: BTreeMap<String, Vec<Value<'a>>> = BTreeMap::new();
     for pair in url.query.split('&').filter(|pair| !pair.is_empty() && !pair.contains(';')) {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -57,6 +57,7 @@ fn query<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
             values.entry(key).or_default().push(Value::text(value));
         }
     }
+
     let entries =
         values.into_iter().map(|(key, list)| (Key::String(Text::Owned(key.into())), Value::list(list)));
     Ok(Value::Map(Map::Owned(Rc::new(entries.collect_btree()))))

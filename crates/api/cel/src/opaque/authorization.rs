@@ -11,11 +11,11 @@ pub trait Authorizer {
 /// The attributes of an authorization check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Attributes {
-    /// Namespace and name of the one who would act, if it is not the user of the request.
+    /// The namespace and name of the ServiceAccount to check instead of the request's user.
     pub service_account: Option<(String, String)>,
     /// The verb.
     pub verb: String,
-    /// A path that is not a resource's; the rest is empty then.
+    /// The path of a non-resource check, which leaves the remaining fields empty.
     pub path: Option<String>,
     /// API group.
     pub group: String,
@@ -23,7 +23,7 @@ pub struct Attributes {
     pub resource: String,
     /// Subresource.
     pub subresource: String,
-    /// Namespace; empty for all or for what has none.
+    /// Namespace; empty for all namespaces or a cluster-scoped resource.
     pub namespace: String,
     /// Name.
     pub name: String,
@@ -36,7 +36,7 @@ pub struct Attributes {
 /// The result of an authorization check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
-    /// Yes.
+    /// Whether the action is allowed.
     pub allowed: bool,
     /// The authorizer's reason.
     pub reason: String,

@@ -47,7 +47,7 @@ impl Opaque<'_> {
         })
     }
 
-    /// Its size as costs count it.
+    /// Its size in cost formulas.
     pub fn size(&self) -> u64 {
         match self {
             Opaque::Ip(IpAddr::V4(_)) | Opaque::Cidr(IpNet::V4(_)) => 4,
@@ -60,7 +60,7 @@ impl Opaque<'_> {
 /// A named string format and its validation.
 #[derive(Debug)]
 pub struct NamedFormat {
-    /// As `format.named` knows it.
+    /// The argument of `format.named` that selects it.
     pub name: &'static str,
     pub(crate) check: fn(&str) -> Vec<String>,
 }

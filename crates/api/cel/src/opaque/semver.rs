@@ -18,35 +18,29 @@ enum Identifier {
 
 impl Semver {
     pub(crate) fn parse(source: &str) -> Result<Semver, &'static str> {
-        let (rest, build) =
-            source.split_once('+').map_or((source, None), |(rest, build)| (rest, Some(build)));
-        let (core, pre) = rest.split_once('-').map_or((rest, None), |(core, pre)| (core, Some(pre)));
+        let (rest, build) = split_suffix(source, '+');
+        let (core, pre) = split_suffix(rest, '-');
+
         let parts: Vec<&str> = core.split('.').collect();
         let [major, minor, patch] = parts[..] else { return Err("No Major.Minor.Patch elements found") };
         let numbers = [parse_number(major)?, parse_number(minor)?, parse_number(patch)?];
-        let words = |text: &str| text.split('.').all(|part| !part.is_empty() && part.chars().all(is_word));
-        if !pre.is_none_or(words) || !build.is_none_or(words) {
+
+        if !pre.is_none_or(are_valid_identifiers) || !build.is_none_or(are_valid_identifiers) {
             return Err("Invalid character(s) found in prerelease or build");
         }
         let pre_release = pre.map_or(Ok(Vec::new()), |pre| pre.split('.').map(parse_identifier).collect())?;
         Ok(Semver { numbers, pre_release })
     }
 
-    /// Without a leading `v`, missing parts or leading zeros.
+    /// Removes a leading `v` and leading zeros, and adds a missing minor or patch number, like upstream's `normalizeAndParse`.
     pub(crate) fn normalised(source: &str) -> String {
         let source = source.strip_prefix('v').unwrap_or(source);
         let end = source.find(['-', '+']).unwrap_or(source.len());
         let (core, rest) = source.split_at(end);
-        let mut parts: Vec<&str> = core.split('.').collect();
+
+        let mut parts: Vec<&str> = core.split('.').map(trim_leading_zeros).collect();
         parts.resize(parts.len().max(3), "0");
-        let trimmed: Vec<&str> = parts
-            .iter()
-            .map(|part| match part.trim_start_matches('0') {
-                "" if !part.is_empty() => "0",
-                trimmed => trimmed,
-            })
-            .collect();
-        format!("{}{rest}", trimmed.join("."))
+        format!("{}{rest}", parts.join("."))
     }
 
     pub(crate) fn compare(&self, other: &Semver) -> Ordering {
@@ -61,8 +55,23 @@ impl Semver {
     }
 }
 
-fn is_word(character: char) -> bool {
-    character.is_ascii_alphanumeric() || character == '-'
+fn split_suffix(text: &str, separator: char) -> (&str, Option<&str>) {
+    match text.split_once(separator) {
+        Some((before, suffix)) => (before, Some(suffix)),
+        None => (text, None),
+    }
+}
+
+fn trim_leading_zeros(number: &str) -> &str {
+    match number.trim_start_matches('0') {
+        "" if !number.is_empty() => "0",
+        trimmed => trimmed,
+    }
+}
+
+fn are_valid_identifiers(text: &str) -> bool {
+    text.split('.')
+        .all(|part| !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || c == '-'))
 }
 
 fn parse_number(text: &str) -> Result<u64, &'static str> {

@@ -9,19 +9,23 @@ pub struct Url {
     pub(crate) query: String,
 }
 
+/// A host without the brackets of an IPv6 address, and its port, which may be empty.
+pub(crate) struct HostParts<'a> {
+    pub name: &'a str,
+    pub port: &'a str,
+}
+
 impl Url {
     pub(crate) fn parse(source: &str) -> Option<Url> {
         if source.chars().any(|c| c.is_ascii_control()) {
             return None;
         }
+
         let (rest, _) = source.split_once('#').unwrap_or((source, ""));
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let is_scheme = |text: &str| {
-            text.starts_with(|c: char| c.is_ascii_alphabetic())
-                && text.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
-        };
         let (scheme, rest) =
             rest.split_once(':').filter(|(scheme, _)| is_scheme(scheme)).unwrap_or(("", rest));
+
         let Some(rest) = rest.strip_prefix("//") else {
             let path = match rest {
                 path if path.starts_with('/') || source == "*" => escaped_path(path)?,
@@ -36,6 +40,7 @@ impl Url {
                 query: query.to_owned(),
             });
         };
+
         let end = rest.find('/').unwrap_or(rest.len());
         let (authority, path) = rest.split_at(end);
         let host = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
@@ -45,25 +50,39 @@ impl Url {
             path: escaped_path(path)?,
             query: query.to_owned(),
         };
-        let (_, port) = url.host_parts();
-        let port_fits = port.bytes().all(|byte| byte.is_ascii_digit());
-        let brackets = host.starts_with('[') == host.contains(']');
-        let hosts = |c: char| c.is_ascii_alphanumeric() || "-._~!$&'()*+,;=:[]%".contains(c) || !c.is_ascii();
-        (port_fits && brackets && host.chars().all(hosts)).then_some(url)
+        url.has_valid_host().then_some(url)
     }
 
-    pub(crate) fn host_parts(&self) -> (&str, &str) {
+    fn has_valid_host(&self) -> bool {
+        let has_numeric_port = self.host_parts().port.bytes().all(|byte| byte.is_ascii_digit());
+        let has_matching_brackets = self.host.starts_with('[') == self.host.contains(']');
+        has_numeric_port && has_matching_brackets && self.host.chars().all(is_host_character)
+    }
+
+    pub(crate) fn host_parts(&self) -> HostParts<'_> {
         if let Some(rest) = self.host.strip_prefix('[') {
             let (name, rest) = rest.split_once(']').unwrap_or((rest, ""));
-            return (name, rest.strip_prefix(':').unwrap_or(rest));
+            return HostParts { name, port: rest.strip_prefix(':').unwrap_or(rest) };
         }
-        self.host.rsplit_once(':').unwrap_or((&self.host, ""))
+
+        let (name, port) = self.host.rsplit_once(':').unwrap_or((&self.host, ""));
+        HostParts { name, port }
     }
 }
 
-/// The path with everything escaped that must be; nothing if an escape is wrong.
+fn is_scheme(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphabetic())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
+}
+
+fn is_host_character(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "-._~!$&'()*+,;=:[]%".contains(c) || !c.is_ascii()
+}
+
+/// Percent-encodes the characters that a path may not contain; `None` if it has a malformed escape.
 fn escaped_path(path: &str) -> Option<String> {
     percent_decode(path, false)?;
+
     let mut out = String::with_capacity(path.len());
     for byte in path.bytes() {
         if byte.is_ascii_alphanumeric() || b"-_.~!$&'()*+,;=:@/%".contains(&byte) {
@@ -75,7 +94,7 @@ fn escaped_path(path: &str) -> Option<String> {
     Some(out)
 }
 
-pub(crate) fn percent_decode(text: &str, plus: bool) -> Option<String> {
+pub(crate) fn percent_decode(text: &str, plus_is_space: bool) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let [first, tail @ ..] = rest {
@@ -86,7 +105,7 @@ pub(crate) fn percent_decode(text: &str, plus: bool) -> Option<String> {
                 bytes.push(u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()?);
                 rest = &tail[2..];
             }
-            b'+' if plus => bytes.push(b' '),
+            b'+' if plus_is_space => bytes.push(b' '),
             other => bytes.push(*other),
         }
     }

@@ -14,6 +14,7 @@ const SYMBOLS: &[&str] = &[
 pub(super) fn tokenize(source: &str) -> Result<Vec<Token>, Issue> {
     let characters: Vec<char> = source.chars().collect();
     let mut lexer = Lexer { characters: &characters, at: 0 };
+
     let mut tokens = Vec::new();
     loop {
         lexer.skip_blanks();
@@ -50,12 +51,14 @@ impl Lexer<'_> {
         self.characters.get(self.at + ahead).copied()
     }
 
+    fn is_digit_at(&self, ahead: usize) -> bool {
+        self.peek(ahead).is_some_and(|c| c.is_ascii_digit())
+    }
+
     fn skip_blanks(&mut self) {
         while let Some(character) = self.peek(0) {
             if character == '/' && self.peek(1) == Some('/') {
-                while self.peek(0).is_some_and(|c| c != '\n') {
-                    self.at += 1;
-                }
+                self.skip_while(|c| c != '\n');
             } else if matches!(character, ' ' | '\t' | '\r' | '\n' | '\u{c}') {
                 self.at += 1;
             } else {
@@ -66,8 +69,8 @@ impl Lexer<'_> {
 
     fn token(&mut self) -> Result<TokenKind, Issue> {
         let Some(first) = self.peek(0) else { return Ok(TokenKind::End) };
-        let second_is_digit = self.peek(1).is_some_and(|c| c.is_ascii_digit());
-        if first.is_ascii_digit() || (first == '.' && second_is_digit) {
+
+        if first.is_ascii_digit() || (first == '.' && self.is_digit_at(1)) {
             return self.number();
         }
         if let Some(prefix) = self.string_prefix() {
@@ -76,6 +79,7 @@ impl Lexer<'_> {
         if first.is_ascii_alphabetic() || first == '_' {
             return Ok(self.word());
         }
+
         for symbol in SYMBOLS {
             if symbol.chars().enumerate().all(|(index, c)| self.peek(index) == Some(c)) {
                 self.at += symbol.len();
@@ -96,9 +100,8 @@ impl Lexer<'_> {
 
     fn word(&mut self) -> TokenKind {
         let start = self.at;
-        while self.peek(0).is_some_and(|c| c.is_ascii_alphanumeric() || c == '_') {
-            self.at += 1;
-        }
+        self.skip_while(|c| c.is_ascii_alphanumeric() || c == '_');
+
         let word: String = self.characters[start..self.at].iter().collect();
         match word.as_str() {
             "true" => TokenKind::Literal(Literal::Bool(true)),
@@ -109,7 +112,7 @@ impl Lexer<'_> {
         }
     }
 
-    fn skip_digits(&mut self, allowed: impl Fn(char) -> bool) {
+    fn skip_while(&mut self, allowed: impl Fn(char) -> bool) {
         while self.peek(0).is_some_and(&allowed) {
             self.at += 1;
         }
@@ -120,25 +123,27 @@ impl Lexer<'_> {
         let hexadecimal = self.peek(0) == Some('0')
             && matches!(self.peek(1), Some('x' | 'X'))
             && self.peek(2).is_some_and(|c| c.is_ascii_hexdigit());
+
         let mut fractional = false;
         if hexadecimal {
             self.at += 2;
-            self.skip_digits(|c| c.is_ascii_hexdigit());
+            self.skip_while(|c| c.is_ascii_hexdigit());
         } else {
-            self.skip_digits(|c| c.is_ascii_digit());
-            if self.peek(0) == Some('.') && self.peek(1).is_some_and(|c| c.is_ascii_digit()) {
+            self.skip_while(|c| c.is_ascii_digit());
+            if self.peek(0) == Some('.') && self.is_digit_at(1) {
                 fractional = true;
                 self.at += 1;
-                self.skip_digits(|c| c.is_ascii_digit());
+                self.skip_while(|c| c.is_ascii_digit());
             }
-            let signed = usize::from(matches!(self.peek(1), Some('+' | '-')));
-            let exponent = matches!(self.peek(0), Some('e' | 'E'));
-            if exponent && self.peek(1 + signed).is_some_and(|c| c.is_ascii_digit()) {
+
+            let sign_length = usize::from(matches!(self.peek(1), Some('+' | '-')));
+            if matches!(self.peek(0), Some('e' | 'E')) && self.is_digit_at(1 + sign_length) {
                 fractional = true;
-                self.at += 1 + signed;
-                self.skip_digits(|c| c.is_ascii_digit());
+                self.at += 1 + sign_length;
+                self.skip_while(|c| c.is_ascii_digit());
             }
         }
+
         let text: String = self.characters[start..self.at].iter().collect();
         let unsigned = !fractional && matches!(self.peek(0), Some('u' | 'U'));
         self.at += usize::from(unsigned);
@@ -170,6 +175,7 @@ impl Lexer<'_> {
         let triple = self.peek(1) == Some(quote) && self.peek(2) == Some(quote);
         let width = if triple { 3 } else { 1 };
         self.at += width;
+
         let content = self.at;
         loop {
             match self.peek(0) {
@@ -180,6 +186,7 @@ impl Lexer<'_> {
                 Some(_) => self.at += 1,
             }
         }
+
         let body = &self.characters[content..self.at];
         let decoded = if bytes { literal::bytes(body, raw) } else { literal::string(body, raw) };
         self.at += width;

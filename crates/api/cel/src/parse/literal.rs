@@ -27,6 +27,7 @@ pub(super) fn integer(text: &str, unsigned: bool) -> Result<TokenKind, InvalidNu
         Some(digits) => u64::from_str_radix(digits, 16),
         None => text.parse::<u64>(),
     };
+
     match (magnitude, unsigned) {
         (Ok(value), true) => Ok(TokenKind::Literal(Literal::Uint(value))),
         (Err(_), true) => Err(InvalidNumber::Uint),
@@ -43,6 +44,7 @@ pub(super) fn string(body: &[char], raw: bool) -> Option<Literal> {
     if raw {
         return Some(Literal::String(normalize_line_ends(body)));
     }
+
     let mut text = String::with_capacity(body.len());
     visit_pieces(body, |piece| match piece {
         Piece::Plain(c) | Piece::Code(c) => text.push(c),
@@ -55,6 +57,7 @@ pub(super) fn bytes(body: &[char], raw: bool) -> Option<Literal> {
     if raw {
         return Some(Literal::Bytes(normalize_line_ends(body).into_bytes()));
     }
+
     let mut bytes = Vec::with_capacity(body.len());
     let mut has_unicode_escape = false;
     visit_pieces(body, |piece| match piece {
@@ -62,6 +65,7 @@ pub(super) fn bytes(body: &[char], raw: bool) -> Option<Literal> {
         Piece::Byte(byte) => bytes.push(byte),
         Piece::Code(_) => has_unicode_escape = true,
     })?;
+
     // Unicode escapes are not allowed in bytes.
     (!has_unicode_escape).then_some(Literal::Bytes(bytes))
 }
@@ -94,12 +98,9 @@ fn visit_pieces(body: &[char], mut report: impl FnMut(Piece)) -> Option<()> {
             report(Piece::Plain(character));
             continue;
         }
+
         let escape = *body.get(at)?;
         at += 1;
-        let number = |start: usize, length: usize, radix: u32| -> Option<u32> {
-            let digits: String = body.get(start..start + length)?.iter().collect();
-            digits.chars().all(|c| c.is_digit(radix)).then(|| u32::from_str_radix(&digits, radix).ok())?
-        };
         let piece = match escape {
             'a' => Piece::Plain('\u{7}'),
             'b' => Piece::Plain('\u{8}'),
@@ -109,22 +110,27 @@ fn visit_pieces(body: &[char], mut report: impl FnMut(Piece)) -> Option<()> {
             't' => Piece::Plain('\t'),
             'v' => Piece::Plain('\u{b}'),
             '\\' | '\'' | '"' | '`' | '?' => Piece::Plain(escape),
-            'x' | 'X' => {
-                at += 2;
-                Piece::Byte(u8::try_from(number(at - 2, 2, 16)?).ok()?)
-            }
-            'u' | 'U' => {
-                let length = if escape == 'u' { 4 } else { 8 };
-                at += length;
-                Piece::Code(char::from_u32(number(at - length, length, 16)?)?)
-            }
+            'x' | 'X' => Piece::Byte(u8::try_from(take_digits(body, &mut at, 2, 16)?).ok()?),
+            'u' => Piece::Code(char::from_u32(take_digits(body, &mut at, 4, 16)?)?),
+            'U' => Piece::Code(char::from_u32(take_digits(body, &mut at, 8, 16)?)?),
             '0'..='3' => {
-                at += 2;
-                Piece::Byte(u8::try_from(number(at - 3, 3, 8)?).ok()?)
+                // An octal escape has no letter, so this was its first digit.
+                at -= 1;
+                Piece::Byte(u8::try_from(take_digits(body, &mut at, 3, 8)?).ok()?)
             }
             _ => return None,
         };
         report(piece);
     }
     Some(())
+}
+
+/// Reads a number of exactly `length` digits, and advances `at` past it.
+fn take_digits(body: &[char], at: &mut usize, length: usize, radix: u32) -> Option<u32> {
+    let mut number = 0;
+    for digit in body.get(*at..*at + length)? {
+        number = number * radix + digit.to_digit(radix)?;
+    }
+    *at += length;
+    Some(number)
 }

@@ -4,36 +4,32 @@ use super::{Parsed, new_call, new_node};
 use crate::ast::{Bind, Comprehension, Expr, Fold, Node};
 use crate::source::Issue;
 
-/// The node of a call: a macro if name and number of arguments are one's.
+/// The node of a call, or of the macro that has this name and number of arguments.
 pub(super) fn expand(target: Option<Expr>, name: &str, mut arguments: Vec<Expr>, offset: u32) -> Parsed {
-    let on_cel =
-        target.as_ref().is_some_and(|target| matches!(&target.node, Node::Ident(name) if name == "cel"));
-    match (&target, name, arguments.len()) {
-        (None, "has", 1) => return expand_has(arguments.remove(0), offset),
-        (Some(_), "bind", 3) if on_cel => return expand_bind(arguments, offset),
-        (Some(_), "optMap" | "optFlatMap", 2) => {
-            let body = arguments.remove(1);
-            let name_of = variable_name(&arguments[0], "")?;
-            let value = target.ok_or_else(|| missing_part_issue(offset, "a target"))?;
-            let child_depth = value.depth.max(body.depth);
-            let bind = Bind { name: name_of, value, body };
-            return new_node(
-                offset,
-                Node::OptionalMap { bind: Box::new(bind), flat: name == "optFlatMap" },
-                child_depth,
-            );
+    let Some(target) = target else {
+        if name == "has" && arguments.len() == 1 {
+            return expand_has(arguments.remove(0), offset);
         }
-        _ => {}
-    }
-    let Some(fold) = fold_by_name(name, arguments.len()).filter(|_| target.is_some()) else {
-        return new_call(offset, name, target, arguments);
+        return new_call(offset, name, None, arguments);
     };
-    let range = target.ok_or_else(|| missing_part_issue(offset, "a target"))?;
-    expand_comprehension(fold, range, arguments, offset)
+
+    if let Some(fold) = fold_by_name(name, arguments.len()) {
+        return expand_comprehension(fold, target, arguments, offset);
+    }
+
+    let is_cel_namespace = matches!(&target.node, Node::Ident(name) if name == "cel");
+    match (name, arguments.len()) {
+        ("bind", 3) if is_cel_namespace => expand_bind(arguments, offset),
+        ("optMap" | "optFlatMap", 2) => expand_optional_map(target, arguments, name == "optFlatMap", offset),
+        _ => new_call(offset, name, Some(target), arguments),
+    }
 }
 
-fn missing_part_issue(offset: u32, what: &str) -> Issue {
-    Issue { offset, message: format!("macro needs {what}") }
+fn expand_optional_map(value: Expr, mut arguments: Vec<Expr>, flat: bool, offset: u32) -> Parsed {
+    let body = arguments.remove(1);
+    let name = variable_name(&arguments[0], "")?;
+    let child_depth = value.depth.max(body.depth);
+    new_node(offset, Node::OptionalMap { bind: Box::new(Bind { name, value, body }), flat }, child_depth)
 }
 
 /// A macro by its name and how many arguments it is given.
@@ -53,17 +49,20 @@ fn fold_by_name(name: &str, arguments: usize) -> Option<Fold> {
 }
 
 fn expand_comprehension(fold: Fold, range: Expr, mut arguments: Vec<Expr>, offset: u32) -> Parsed {
-    let body = arguments.pop().ok_or_else(|| missing_part_issue(offset, "a body"))?;
+    let body = arguments.pop().ok_or_else(|| Issue { offset, message: "macro needs a body".to_owned() })?;
     // `map` has one variable and perhaps a filter; the others with more than a body have two variables.
     let has_two_variables = fold != Fold::Map && arguments.len() >= 2;
     let filter = if arguments.len() > 1 + usize::from(has_two_variables) { arguments.pop() } else { None };
+
     let first = variable_name(&arguments[0], "")?;
     let second = if has_two_variables { Some(variable_name(&arguments[1], "")?) } else { None };
     if second.as_ref() == Some(&first) {
         let message = format!("duplicate variable name: {first}");
         return Err(Issue { offset: arguments[1].offset, message });
     }
-    let child_depth = filter.iter().map(|filter| filter.depth).fold(range.depth.max(body.depth), u32::max);
+
+    let filter_depth = filter.as_ref().map_or(0, |filter| filter.depth);
+    let child_depth = range.depth.max(body.depth).max(filter_depth);
     let node = Comprehension { fold, range, first, second, filter, body };
     new_node(offset, Node::Fold(Box::new(node)), child_depth)
 }

@@ -22,20 +22,26 @@ const MAX_NESTING: u32 = 100;
 const PRIMARY: &str = "{'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, \
                        BYTES, IDENTIFIER}";
 
-/// Binary operators and their precedence. `||` and `&&` are parsed separately, into balanced trees.
-const OPERATORS: &[(&str, &str, u8)] = &[
-    ("==", "_==_", 1),
-    ("!=", "_!=_", 1),
-    ("<=", "_<=_", 1),
-    ("<", "_<_", 1),
-    (">=", "_>=_", 1),
-    (">", "_>_", 1),
-    ("in", "@in", 1),
-    ("+", "_+_", 2),
-    ("-", "_-_", 2),
-    ("*", "_*_", 3),
-    ("/", "_/_", 3),
-    ("%", "_%_", 3),
+struct BinaryOperator {
+    symbol: &'static str,
+    function: &'static str,
+    precedence: u8,
+}
+
+/// `||` and `&&` are parsed separately, into balanced trees.
+const OPERATORS: &[BinaryOperator] = &[
+    BinaryOperator { symbol: "==", function: "_==_", precedence: 1 },
+    BinaryOperator { symbol: "!=", function: "_!=_", precedence: 1 },
+    BinaryOperator { symbol: "<=", function: "_<=_", precedence: 1 },
+    BinaryOperator { symbol: "<", function: "_<_", precedence: 1 },
+    BinaryOperator { symbol: ">=", function: "_>=_", precedence: 1 },
+    BinaryOperator { symbol: ">", function: "_>_", precedence: 1 },
+    BinaryOperator { symbol: "in", function: "@in", precedence: 1 },
+    BinaryOperator { symbol: "+", function: "_+_", precedence: 2 },
+    BinaryOperator { symbol: "-", function: "_-_", precedence: 2 },
+    BinaryOperator { symbol: "*", function: "_*_", precedence: 3 },
+    BinaryOperator { symbol: "/", function: "_/_", precedence: 3 },
+    BinaryOperator { symbol: "%", function: "_%_", precedence: 3 },
 ];
 
 pub fn parse(source: &str) -> Result<Expr, CompileError> {
@@ -45,25 +51,26 @@ pub fn parse(source: &str) -> Result<Expr, CompileError> {
         let message = format!("expression code point size exceeds limit: size: {size}, limit {MAX_SOURCE}");
         return Err(refuse(Issue { offset: 0, message }));
     }
+
     let tokens = lexer::tokenize(source).map_err(refuse)?;
     let mut parser = Parser { tokens, at: 0, depth: 0 };
-    let parsed = parser.expression().and_then(|expr| match parser.peek() {
-        TokenKind::End => Ok(expr),
-        _ => Err(parser.unexpected("<EOF>")),
-    });
-    parsed.map_err(refuse)
+    let expr = parser.expression().map_err(refuse)?;
+    if *parser.peek() != TokenKind::End {
+        return Err(refuse(parser.unexpected("<EOF>")));
+    }
+    Ok(expr)
 }
 
 struct Parser {
     tokens: Vec<Token>,
     at: usize,
-    /// Levels of recursion now.
+    /// The current recursion depth.
     depth: u32,
 }
 
 type Parsed = Result<Expr, Issue>;
 
-/// A node over others; too deep a tree is refused.
+/// Creates a node, unless the tree would exceed [`MAX_DEPTH`].
 fn new_node(offset: u32, node: Node, child_depth: u32) -> Parsed {
     let depth = child_depth + 1;
     // Upstream does not count the leaves.
@@ -120,6 +127,7 @@ impl Parser {
     fn unexpected(&self, expected: &str) -> Issue {
         let token = self.token();
         let found = if token.kind == TokenKind::End { "<EOF>" } else { &token.text };
+
         // ANTLR calls a token extraneous if the expected one follows it.
         let is_extraneous = self.tokens.get(self.at + 1).is_some_and(|next| match &next.kind {
             TokenKind::End => expected == "<EOF>",
@@ -128,6 +136,7 @@ impl Parser {
             }
             TokenKind::Ident(_) | TokenKind::Literal(_) | TokenKind::SmallestInt => expected == PRIMARY,
         });
+
         let problem = if is_extraneous { "extraneous" } else { "mismatched" };
         let message = format!("Syntax error: {problem} input '{found}' expecting {expected}");
         Issue { offset: token.offset, message }
@@ -139,6 +148,7 @@ impl Parser {
             let message = format!("expression recursion limit exceeded: {MAX_NESTING}");
             return Err(Issue { offset: self.offset(), message });
         }
+
         let condition = self.logical_chain("||", "_||_")?;
         let offset = self.offset();
         let parsed = if self.eat("?") {
@@ -149,6 +159,7 @@ impl Parser {
         } else {
             Ok(condition)
         };
+
         self.depth -= 1;
         parsed
     }
@@ -167,57 +178,55 @@ impl Parser {
         balance(terms, &offsets, function)
     }
 
-    /// Operators that bind at least so strongly.
+    /// Parses a chain of operators with at least this precedence.
     fn binary(&mut self, min_precedence: u8) -> Parsed {
         let mut left = self.unary()?;
         loop {
             let found = OPERATORS
                 .iter()
-                .find(|(symbol, _, precedence)| *precedence >= min_precedence && self.is_at(symbol));
-            let Some((_, function, precedence)) = found else { return Ok(left) };
+                .find(|operator| operator.precedence >= min_precedence && self.is_at(operator.symbol));
+            let Some(operator) = found else { return Ok(left) };
+
             let offset = self.advance().offset;
-            let right = self.binary(precedence + 1)?;
-            left = new_call(offset, function, None, vec![left, right])?;
+            let right = self.binary(operator.precedence + 1)?;
+            left = new_call(offset, operator.function, None, vec![left, right])?;
         }
     }
 
     fn unary(&mut self) -> Parsed {
-        for (symbol, function) in [("!", "!_"), ("-", "-_")] {
-            if !self.is_at(symbol) {
-                continue;
+        let (symbol, function) = match self.peek() {
+            TokenKind::Symbol("!") => ("!", "!_"),
+            TokenKind::Symbol("-") => ("-", "-_"),
+            _ => return self.member(),
+        };
+
+        // Pairs of the same operator cancel out.
+        let offset = self.offset();
+        let mut is_negated = false;
+        while self.is_at(symbol) {
+            if symbol == "-"
+                && !is_negated
+                && let Some(expr) = self.negative_literal()?
+            {
+                return self.member_suffixes(expr);
             }
-            let offset = self.offset();
-            let mut count = 0;
-            while self.is_at(symbol) {
-                let negative = self.tokens[self.at + 1].kind.clone();
-                if symbol == "-"
-                    && count % 2 == 0
-                    && !matches!(negative, TokenKind::Symbol(_))
-                    && let Some(expr) = self.negative_literal(&negative)?
-                {
-                    return self.member_suffixes(expr);
-                }
-                self.advance();
-                count += 1;
-            }
-            let operand = self.member()?;
-            return if count % 2 == 0 {
-                Ok(operand)
-            } else {
-                new_call(offset, function, None, vec![operand])
-            };
+            self.advance();
+            is_negated = !is_negated;
         }
-        self.member()
+
+        let operand = self.member()?;
+        if is_negated { new_call(offset, function, None, vec![operand]) } else { Ok(operand) }
     }
 
-    /// `-1` is a constant, not a call.
-    fn negative_literal(&mut self, next: &TokenKind) -> Result<Option<Expr>, Issue> {
-        let literal = match next {
+    /// Parses the current minus sign as part of a number, if one follows: `-1` is a constant, not a call.
+    fn negative_literal(&mut self) -> Result<Option<Expr>, Issue> {
+        let literal = match &self.tokens[self.at + 1].kind {
             TokenKind::SmallestInt => Literal::Int(i64::MIN),
             TokenKind::Literal(Literal::Int(value)) => Literal::Int(-value),
             TokenKind::Literal(Literal::Double(value)) => Literal::Double(-value),
             _ => return Ok(None),
         };
+
         let offset = self.advance().offset;
         self.advance();
         new_node(offset, Node::Literal(literal), 0).map(Some)
@@ -271,6 +280,7 @@ impl Parser {
             }
         }
         self.expect("}")?;
+
         let child_depth = fields.iter().map(|field| field.value.depth).max().unwrap_or(0);
         new_node(offset, Node::Message(Box::new(Message { name, fields, ty: None })), child_depth)
     }
@@ -326,6 +336,7 @@ impl Parser {
         if RESERVED_WORDS.contains(&name.as_str()) {
             return Err(Issue { offset, message: format!("Syntax error: reserved identifier: {name}") });
         }
+
         if self.is_at("(") {
             let at = self.offset();
             let arguments = self.arguments()?;
@@ -340,6 +351,7 @@ impl Parser {
         if self.eat(")") {
             return Ok(arguments);
         }
+
         loop {
             arguments.push(self.expression()?);
             if !self.eat(",") {
@@ -360,6 +372,7 @@ impl Parser {
             }
         }
         self.expect("]")?;
+
         let child_depth = items.iter().map(|item| item.value.depth).max().unwrap_or(0);
         new_node(offset, Node::List(items), child_depth)
     }
@@ -377,17 +390,19 @@ impl Parser {
             }
         }
         self.expect("}")?;
+
         let child_depth =
             entries.iter().map(|entry| entry.key.depth.max(entry.value.depth)).max().unwrap_or(0);
         new_node(offset, Node::Map(entries), child_depth)
     }
 }
 
-/// Halves, so that the depth is the logarithm of the length.
+/// Joins the terms into a balanced tree, whose depth is logarithmic in their number.
 fn balance(mut terms: Vec<Expr>, offsets: &[u32], function: &str) -> Parsed {
     if terms.len() == 1 {
         return Ok(terms.remove(0));
     }
+
     let middle = terms.len().div_ceil(2);
     let right = balance(terms.split_off(middle), &offsets[middle..], function)?;
     let left = balance(terms, &offsets[..middle], function)?;

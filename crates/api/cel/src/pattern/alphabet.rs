@@ -48,10 +48,12 @@ impl Alphabet {
                 memberships[interval].push(number);
             }
         }
+
         let mut codes = BTreeMap::new();
         for membership in memberships {
             let unused = FIRST_NON_ASCII + codes.len() as u32;
-            alphabet.substitutes.push(char::from_u32(*codes.entry(membership).or_insert(unused))?);
+            let code = *codes.entry(membership).or_insert(unused);
+            alphabet.substitutes.push(char::from_u32(code)?);
         }
         Some(alphabet)
     }
@@ -107,7 +109,11 @@ fn collect_sets(pattern: &Hir, sets: &mut Vec<CharacterSet>) {
             sets.extend(codes.map(|code| vec![(code, code + 1)]));
         }
         HirKind::Class(Class::Unicode(class)) => sets.push(non_ascii_part(class)),
-        other => other.subs().iter().for_each(|part| collect_sets(part, sets)),
+        other => {
+            for part in other.subs() {
+                collect_sets(part, sets);
+            }
+        }
     }
 }
 

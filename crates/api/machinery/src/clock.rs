@@ -39,7 +39,7 @@ impl Clock {
         }
     }
 
-    /// The current time as `metadata.creationTimestamp` and its like write it.
+    /// The current time as a `metav1.Time`.
     pub fn now_rfc3339(&self) -> String {
         rfc3339(self.now())
     }
@@ -63,7 +63,7 @@ pub fn rfc3339_micro(time: Timestamp) -> String {
 
 /// Reads either form. The last day of the year 9999 becomes the latest time that a `Timestamp` has.
 pub fn parse(text: &str) -> Option<Timestamp> {
-    // Absent fields are read as empty text, and an error costs more than a time.
+    // Absent fields are read as empty text, and building a parse error costs more than parsing a time.
     if text.is_empty() {
         return None;
     }

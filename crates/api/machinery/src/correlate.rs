@@ -46,14 +46,18 @@ pub struct OldItems<'a> {
 impl<'a> OldItems<'a> {
     /// Indexes `old` for `times` lookups. Without keys no item is correlated.
     pub fn new<K: AsRef<str>>(keys: &'a [K], old: Option<&'a Value>, times: usize) -> OldItems<'a> {
-        let items = old.and_then(Value::as_array).filter(|_| !keys.is_empty()).map_or(&[][..], Vec::as_slice);
-        let mut earlier = OldItems { keys: keys.iter().map(AsRef::as_ref).collect(), items, index: None };
+        let items: &[Value] = match old {
+            Some(Value::Array(items)) if !keys.is_empty() => items,
+            _ => &[],
+        };
+        let mut old_items = OldItems { keys: keys.iter().map(AsRef::as_ref).collect(), items, index: None };
+
         if items.len().saturating_mul(times) > MAX_UNINDEXED_COMPARISONS {
             // Among items with equal keys the first wins, as without an index.
-            let named = items.iter().rev().map(|item| (earlier.index_key(item), item));
-            earlier.index = Some(named.collect_btree());
+            let keyed = items.iter().rev().map(|item| (old_items.index_key(item), item));
+            old_items.index = Some(keyed.collect_btree());
         }
-        earlier
+        old_items
     }
 
     fn index_key(&self, item: &Value) -> String {
@@ -66,6 +70,7 @@ impl<'a> OldItems<'a> {
         if self.items.is_empty() {
             return None;
         }
+
         match &self.index {
             Some(index) => index.get(&self.index_key(item)).copied(),
             None => {

@@ -60,19 +60,21 @@ const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 const MAX_SEARCH_YEARS: i16 = 5;
 
 impl Schedule {
-    /// Reads a schedule.
-    /// Errors have upstream's messages.
+    /// Parses a schedule. Errors have upstream's messages.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text.is_empty() {
             return Err("empty spec string".to_owned());
         }
+
         if let Some(every) = text.strip_prefix("@every ") {
-            let wrong = || format!("failed to parse duration {text}: time: invalid duration {every:?}");
-            let every = crate::duration::parse_nanoseconds(every).ok_or_else(wrong)?;
-            let seconds = u64::try_from(every / 1_000_000_000).unwrap_or(0).max(1);
+            let Some(nanos) = crate::duration::parse_nanoseconds(every) else {
+                return Err(format!("failed to parse duration {text}: time: invalid duration {every:?}"));
+            };
+            let seconds = u64::try_from(nanos / 1_000_000_000).unwrap_or(0).max(1);
             return Ok(Self::Every(Duration::from_secs(seconds)));
         }
-        let spelled = match text {
+
+        let expanded = match text {
             "@yearly" | "@annually" => "0 0 1 1 *",
             "@monthly" => "0 0 1 * *",
             "@weekly" => "0 0 * * 0",
@@ -81,10 +83,11 @@ impl Schedule {
             other if other.starts_with('@') => return Err(format!("unrecognized descriptor: {text}")),
             other => other,
         };
-        let fields: Vec<&str> = spelled.split_whitespace().collect();
+        let fields: Vec<&str> = expanded.split_whitespace().collect();
         let [minutes, hours, days, months, weekdays] = fields[..] else {
             return Err(format!("expected exactly 5 fields, found {}: [{}]", fields.len(), fields.join(" ")));
         };
+
         let days = parse_field(days, &DAY)?;
         let weekdays = parse_field(weekdays, &WEEKDAY)?;
         Ok(Self::Calendar(Calendar {
@@ -98,7 +101,7 @@ impl Schedule {
         }))
     }
 
-    /// The first time after this one; `None` if there is none.
+    /// The first scheduled time after `after`, if there is one.
     pub fn next(&self, after: &Zoned) -> Option<Zoned> {
         match self {
             Self::Every(every) => {
@@ -131,21 +134,25 @@ fn parse_range(part: &str, bounds: &FieldBounds) -> Result<FieldValues, String> 
     if halves.next().is_some() {
         return Err(format!("too many slashes: {part}"));
     }
+
     let mut ends = range.split('-');
     let first = ends.next().unwrap_or_default();
     let last = ends.next();
     if ends.next().is_some() {
         return Err(format!("too many hyphens: {part}"));
     }
-    let any = matches!(first, "*" | "?");
-    let (begin, end) = match (any, last) {
-        (true, _) => (low, high),
-        (false, Some(last)) => (parse_number(first, low, names)?, parse_number(last, low, names)?),
-        // One number with a step goes on to the highest.
-        (false, None) if step.is_some() => (parse_number(first, low, names)?, high),
-        (false, None) => parse_number(first, low, names).map(|only| (only, only))?,
+
+    let is_wildcard = matches!(first, "*" | "?");
+    let begin = if is_wildcard { low } else { parse_number(first, low, names)? };
+    let end = match last {
+        _ if is_wildcard => high,
+        Some(last) => parse_number(last, low, names)?,
+        // `5/10` means every tenth value from 5 to the maximum.
+        None if step.is_some() => high,
+        None => begin,
     };
     let step = step.map_or(Ok(1), |step| parse_number(step, low, &[]))?;
+
     if begin < low {
         return Err(format!("beginning of range ({begin}) below minimum ({low}): {part}"));
     }
@@ -158,11 +165,12 @@ fn parse_range(part: &str, bounds: &FieldBounds) -> Result<FieldValues, String> 
     if step == 0 {
         return Err(format!("step of range should be a positive number: {part}"));
     }
+
     let numbers = (begin..=end).step_by(step as usize).fold(0, |set, number| set | 1 << number);
-    Ok(FieldValues { numbers, is_wildcard: any && step == 1 })
+    Ok(FieldValues { numbers, is_wildcard: is_wildcard && step == 1 })
 }
 
-/// A number, or a name of which the first is `low`.
+/// Parses a number or one of `names`, which are numbered from `low`.
 fn parse_number(text: &str, low: u32, names: &[&str]) -> Result<u32, String> {
     if let Some(at) = names.iter().position(|name| name.eq_ignore_ascii_case(text)) {
         return Ok(low + u32::try_from(at).unwrap_or(0));
@@ -190,16 +198,18 @@ impl Calendar {
     fn next(&self, after: &Zoned) -> Option<Zoned> {
         let minute = ZonedRound::new().smallest(Unit::Minute).mode(jiff::RoundMode::Trunc);
         let mut at = after.round(minute).ok()?.checked_add(1.minute()).ok()?;
-        let last = at.year().saturating_add(MAX_SEARCH_YEARS);
-        while at.year() <= last {
+        let last_year = at.year().saturating_add(MAX_SEARCH_YEARS);
+
+        // Each round skips the rest of the largest unit that does not match.
+        while at.year() <= last_year {
             at = if !has_bit(self.months, at.month()) {
                 let month = at.date().first_of_month().checked_add(1.month()).ok()?;
                 month.to_zoned(at.time_zone().clone()).ok()?
             } else if !self.has_day(at.date()) {
                 at.tomorrow().ok()?.start_of_day().ok()?
             } else if !has_bit(self.hours, at.hour()) {
-                let into = i64::from(at.minute());
-                at.checked_sub(into.minutes()).ok()?.checked_add(1.hour()).ok()?
+                let start_of_hour = at.checked_sub(i64::from(at.minute()).minutes()).ok()?;
+                start_of_hour.checked_add(1.hour()).ok()?
             } else if !has_bit(self.minutes, at.minute()) {
                 at.checked_add(1.minute()).ok()?
             } else {

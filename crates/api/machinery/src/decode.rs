@@ -61,7 +61,7 @@ pub enum DecodeError {
     /// More than [`MAX_DEPTH`] levels.
     #[error("exceeded max depth")]
     TooDeep,
-    /// More values than memory should hold.
+    /// More than [`MAX_DECODED_BYTES`] in memory.
     #[error("the body holds too many values")]
     TooMany,
     /// Not JSON or not YAML.
@@ -95,17 +95,21 @@ pub fn json(bytes: &[u8], schema: Option<View<'_>>) -> Result<Decoded, DecodeErr
     if brackets_too_deep(bytes) {
         return Err(DecodeError::TooDeep);
     }
+
     let findings = RefCell::default();
     let mut reader = serde_json::Deserializer::from_slice(bytes);
     let seed = ValueSeed { path: Path::root(), schema, findings: &findings, depth: 0 };
     let value = seed.deserialize(&mut reader).and_then(|value| reader.end().map(|()| value));
-    let value = value.map_err(|error| match classify_error(&error, error.is_eof()) {
+    with_findings(value.map_err(|error| classify_json_error(&error)), findings)
+}
+
+fn classify_json_error(error: &serde_json::Error) -> DecodeError {
+    match classify_error(error, error.is_eof()) {
         DecodeError::Malformed(text) if !error.is_eof() => {
             DecodeError::Malformed(format!("json parse error: {text}"))
         }
         other => other,
-    });
-    with_findings(value, findings)
+    }
 }
 
 /// Whether JSON nests deeper than [`MAX_DEPTH`]. This runs first, since unknown fields are skipped without being
@@ -115,6 +119,7 @@ pub fn brackets_too_deep(bytes: &[u8]) -> bool {
     if memchr::memchr_iter(b'[', bytes).count() + memchr::memchr_iter(b'{', bytes).count() <= MAX_DEPTH {
         return false;
     }
+
     let mut depth = 0_usize;
     let mut at = 0;
     while let Some(byte) = bytes.get(at) {
@@ -162,14 +167,14 @@ fn with_findings(
 
 /// Whether a value is nested too deeply to be stored, such as after a patch.
 pub fn is_too_deep(value: &Value) -> bool {
-    fn deeper(value: &Value, left: usize) -> bool {
+    fn exceeds_depth(value: &Value, left: usize) -> bool {
         match value {
-            Value::Object(fields) => left == 0 || fields.values().any(|value| deeper(value, left - 1)),
-            Value::Array(items) => left == 0 || items.iter().any(|value| deeper(value, left - 1)),
+            Value::Object(fields) => left == 0 || fields.values().any(|value| exceeds_depth(value, left - 1)),
+            Value::Array(items) => left == 0 || items.iter().any(|value| exceeds_depth(value, left - 1)),
             _ => false,
         }
     }
-    deeper(value, MAX_DEPTH)
+    exceeds_depth(value, MAX_DEPTH)
 }
 
 /// The approximate memory used by a value that is being decoded.
@@ -289,12 +294,12 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
         let depth = self.child_depth()?;
         let schema = self.schema.and_then(View::items);
+
         let mut list = Vec::new();
         loop {
             let path = self.path.index(list.len());
-            let Some(item) =
-                items.next_element_seed(ValueSeed { path, schema, findings: self.findings, depth })?
-            else {
+            let seed = ValueSeed { path, schema, findings: self.findings, depth };
+            let Some(item) = items.next_element_seed(seed)? else {
                 return Ok(Value::Array(list));
             };
             self.findings.borrow_mut().memory.charge_item().map_err(de::Error::custom)?;
@@ -309,27 +314,25 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
             let others = fields.len();
             let entry = fields.entry(key);
             let path = self.path.child(entry.key());
-            let schema = match (self.schema, self.schema.and_then(|schema| schema.field(entry.key()))) {
-                (Some(here), None) if is_closed(here) => {
-                    entries.next_value::<de::IgnoredAny>()?;
-                    self.findings.borrow_mut().add_unknown(&path);
-                    continue;
-                }
-                (_, schema) => schema,
-            };
+            let schema = self.schema.and_then(|parent| parent.field(entry.key()));
+
+            if schema.is_none() && self.schema.is_some_and(is_closed) {
+                entries.next_value::<de::IgnoredAny>()?;
+                self.findings.borrow_mut().add_unknown(&path);
+                continue;
+            }
             if matches!(entry, Entry::Occupied(_)) {
                 self.findings.borrow_mut().add_duplicate(&path);
             }
+
             let seed = ValueSeed { path, schema, findings: self.findings, depth };
             let value = entries.next_value_seed(seed)?;
+
             let is_absent = value.is_null()
                 && self.schema.zip(schema).is_some_and(|(parent, schema)| null_is_absence(parent, schema));
             if !is_absent {
-                self.findings
-                    .borrow_mut()
-                    .memory
-                    .charge_field(entry.key(), others)
-                    .map_err(de::Error::custom)?;
+                let charged = self.findings.borrow_mut().memory.charge_field(entry.key(), others);
+                charged.map_err(de::Error::custom)?;
                 *entry.or_insert(Value::Null) = value;
             } else if let Entry::Occupied(earlier) = entry {
                 earlier.remove();
@@ -339,6 +342,7 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
     }
 }
 
+/// Whether an object may have only the fields that its schema declares.
 pub(crate) fn is_closed(schema: View<'_>) -> bool {
     matches!(schema.kind(), Kind::Object(_)) && !schema.preserve_unknown()
 }

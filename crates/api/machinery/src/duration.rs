@@ -2,7 +2,7 @@
 
 const SECOND: i128 = 1_000_000_000;
 
-/// Reads a span in nanoseconds; `None` if it is none, or too long.
+/// Parses a duration like Go's `time.ParseDuration`; `None` if it is malformed or overflows.
 pub fn parse_nanoseconds(text: &str) -> Option<i64> {
     let (negative, mut rest) = match text.strip_prefix('-') {
         Some(rest) => (true, rest),
@@ -11,10 +11,11 @@ pub fn parse_nanoseconds(text: &str) -> Option<i64> {
     if rest == "0" {
         return Some(0);
     }
-    let mut total: i128 = 0;
     if rest.is_empty() {
         return None;
     }
+
+    let mut total: i128 = 0;
     while !rest.is_empty() {
         let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
         let (number, tail) = rest.split_at(end);
@@ -23,15 +24,17 @@ pub fn parse_nanoseconds(text: &str) -> Option<i64> {
         total = total.checked_add(component_nanoseconds(number, unit)?)?;
         rest = tail;
     }
+
     i64::try_from(if negative { -total } else { total }).ok()
 }
 
 /// Parses the non-negative duration of a flag or a configuration file. Besides Go's syntax it accepts ISO 8601 (`PT90S`)
 /// and spelled-out units (`1 hour 30 mins`), as released versions did.
 pub fn parse_setting(text: &str) -> Result<std::time::Duration, String> {
-    let duration =
-        parse_nanoseconds(text).map(jiff::SignedDuration::from_nanos).or_else(|| text.parse().ok());
-    let duration = duration.ok_or_else(|| format!("{text:?} is not a duration such as 15s or 1m30s"))?;
+    let duration = match parse_nanoseconds(text) {
+        Some(nanos) => jiff::SignedDuration::from_nanos(nanos),
+        None => text.parse().map_err(|_| format!("{text:?} is not a duration such as 15s or 1m30s"))?,
+    };
     duration.try_into().map_err(|_| format!("{text:?} is negative"))
 }
 
@@ -45,10 +48,12 @@ fn component_nanoseconds(number: &str, unit: &str) -> Option<i128> {
         "h" => 3600 * SECOND,
         _ => return None,
     };
+
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') || whole.len() > 19 {
         return None;
     }
+
     let whole: i128 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
     let mut nanos = whole.checked_mul(unit)?;
     let mut scale = unit;

@@ -49,6 +49,7 @@ impl EmptyFields {
                 None => {}
             }
         }
+
         if let (Some(items), Some(inner)) = (value.as_array(), schema.items()) {
             for (index, item) in items.iter().enumerate() {
                 let start = self.count();
@@ -89,20 +90,24 @@ impl EmptyFields {
         let mut kept = Vec::new();
         for (name, entry) in &self.0 {
             path.push(name);
-            let entry = match entry {
-                Entry::Sent(_) => keep(path.as_slice(), parent).then(|| entry.clone()),
+            match entry {
+                Entry::Sent(_) => {
+                    if keep(path.as_slice(), parent) {
+                        kept.push((name.clone(), entry.clone()));
+                    }
+                }
                 Entry::Below(below) => {
                     let child = match name.parse::<usize>() {
                         Ok(index) if parent.is_array() => &parent[index],
                         _ => &parent[name.as_str()],
                     };
-                    Some(below.filter_at(child, path, keep))
-                        .filter(|below| !below.is_empty())
-                        .map(Entry::Below)
+                    let kept_below = below.filter_at(child, path, keep);
+                    if !kept_below.is_empty() {
+                        kept.push((name.clone(), Entry::Below(kept_below)));
+                    }
                 }
-            };
+            }
             path.pop();
-            kept.extend(entry.map(|entry| (name.clone(), entry)));
         }
         EmptyFields(kept)
     }

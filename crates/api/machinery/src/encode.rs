@@ -59,31 +59,35 @@ fn write_stored(
 ) -> Result<Bytes, EncodeError> {
     let fields = object.as_object().ok_or(EncodeError::NoMetadata)?;
     let metadata = fields.get("metadata").and_then(Value::as_object).ok_or(EncodeError::NoMetadata)?;
-    let mut out = Vec::with_capacity(
-        4096 + managed_fields.map_or(0, <[u8]>::len) + section.map_or(0, |(_, json)| json.len()),
-    );
-    out.extend_from_slice(b"{\"metadata\":{");
-    let empty = out.len();
-    let kept = |key: &str| key != "resourceVersion" && (managed_fields.is_none() || key != "managedFields");
-    for (key, value) in metadata.iter().filter(|(key, _)| kept(key)) {
-        if out.len() > empty {
+    let spliced_size = managed_fields.map_or(0, <[u8]>::len) + section.map_or(0, |(_, json)| json.len());
+    let mut out = Vec::with_capacity(4096 + spliced_size);
+
+    out.extend_from_slice(PREFIX.as_bytes());
+    for (key, value) in metadata {
+        if key == "resourceVersion" || (managed_fields.is_some() && key == "managedFields") {
+            continue;
+        }
+        if out.len() > PREFIX.len() {
             out.push(b',');
         }
         write_member(&mut out, key, value, None);
     }
-    if out.len() == empty {
+    if out.len() == PREFIX.len() {
         return Err(EncodeError::NoMetadata);
     }
+
     if let Some(list) = managed_fields.filter(|list| !list.is_empty()) {
         out.extend_from_slice(b",\"managedFields\":");
         out.extend_from_slice(list);
     }
     out.push(b'}');
+
     for (key, value) in fields.iter().filter(|(key, _)| *key != "metadata") {
         out.push(b',');
         write_member(&mut out, key, value, section);
     }
     out.push(b'}');
+
     // Copied to drop spare capacity, since the bytes live as long as the object.
     Ok(Bytes::copy_from_slice(&out))
 }
@@ -91,6 +95,7 @@ fn write_stored(
 fn write_member(out: &mut Vec<u8>, key: &str, value: &Value, section: Option<Splice<'_>>) {
     serde_json::to_writer(&mut *out, key).expect("writing a string to memory cannot fail");
     out.push(b':');
+
     match (section, value) {
         (Some(([last], json)), _) if *last == key => out.extend_from_slice(json),
         (Some(([first, rest @ ..], json)), Value::Object(fields)) if *first == key => {
@@ -112,6 +117,7 @@ pub fn chunks_at_revision(stored: &Bytes, revision: u64) -> Result<[Bytes; 3], E
     if !stored.starts_with(PREFIX.as_bytes()) {
         return Err(EncodeError::NotStored);
     }
+
     let mut member = BytesMut::with_capacity(MAX_REVISION_BYTES);
     write_revision(&mut member, revision);
     Ok([stored.slice(..PREFIX.len()), member.freeze(), stored.slice(PREFIX.len()..)])
@@ -153,7 +159,7 @@ pub fn splice_metadata_into(out: &mut BytesMut, stored: &[u8], revision: u64) ->
     Ok(())
 }
 
-/// The metadata of an object in stored form, and what is behind it.
+/// Splits a stored object into its metadata and the bytes after it.
 fn split_metadata(stored: &[u8]) -> Option<(&[u8], &[u8])> {
     let metadata = stored.strip_prefix(&PREFIX.as_bytes()[..PREFIX.len() - 1])?;
     Some(metadata.split_at(crate::scan::value_end(metadata, 0)?))
@@ -161,13 +167,14 @@ fn split_metadata(stored: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// The `apiVersion` of a stored object, if it directly follows the metadata, as it does unless a field sorts before it.
 pub fn api_version(stored: &[u8]) -> Option<&str> {
-    let rest = split_metadata(stored)?.1.strip_prefix(b",\"apiVersion\":\"")?;
+    let (_, after_metadata) = split_metadata(stored)?;
+    let rest = after_metadata.strip_prefix(b",\"apiVersion\":\"")?;
     let end = rest.iter().position(|byte| *byte == b'"')?;
     std::str::from_utf8(&rest[..end]).ok()
 }
 
 /// Where a stored object has its `apiVersion` and `kind`, each with the comma before it, in order. Ranges are empty at the
-/// end of the object for members that it lacks. Nothing behind them is read, and `spec` and `status` sort behind both.
+/// end of the object for members that it lacks. The scan stops after them, and so before `spec` and `status`.
 pub fn type_members(stored: &[u8]) -> [Range<usize>; 2] {
     let mut ranges = [stored.len()..stored.len(), stored.len()..stored.len()];
     let mut found = 0;

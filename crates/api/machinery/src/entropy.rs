@@ -27,12 +27,13 @@ enum Source {
 struct RandomBuffer(Vec<u8>);
 
 impl RandomBuffer {
-    /// Returns unused bytes and removes them from the buffer.
+    /// Moves unused bytes into `buffer`, refilling first if there are too few.
     fn take(&mut self, buffer: &mut [u8], random: &SystemRandom) {
         if self.0.len() < buffer.len() {
             self.0.resize(1024, 0);
             fill_from_os(random, &mut self.0);
         }
+
         let rest = self.0.len() - buffer.len();
         buffer.copy_from_slice(&self.0[rest..]);
         self.0[rest..].fill(0);
@@ -44,6 +45,7 @@ fn fill_from_os(random: &SystemRandom, buffer: &mut [u8]) {
     random.fill(buffer).expect("a Linux that booted always answers getrandom");
 }
 
+/// The SplitMix64 generator.
 struct SplitMix(u64);
 
 impl SplitMix {
@@ -105,11 +107,12 @@ impl Entropy {
         if bound == 0 {
             return 0;
         }
-        // Numbers of the last, incomplete run would favour small results: draw again.
-        let fair = u64::MAX - u64::MAX % bound;
+
+        // Rejection sampling: numbers above the last multiple of `bound` would favour small results.
+        let unbiased_limit = u64::MAX - u64::MAX % bound;
         loop {
             let drawn = self.u64();
-            if drawn < fair {
+            if drawn < unbiased_limit {
                 return drawn % bound;
             }
         }
@@ -129,6 +132,7 @@ impl Entropy {
     pub fn suffix(&self, len: usize) -> String {
         let mut drawn = vec![0; 8 * len];
         self.fill(&mut drawn);
+
         let letters = drawn.chunks_exact(8).map(|bytes| {
             let number = u64::from_le_bytes(bytes.try_into().expect("eight bytes"));
             // The modulo bias is negligible.
@@ -141,8 +145,10 @@ impl Entropy {
     pub fn uuid(&self) -> String {
         let mut bytes = [0u8; 16];
         self.fill(&mut bytes);
+        // The version and variant bits of RFC 4122.
         bytes[6] = (bytes[6] & 0x0f) | 0x40;
         bytes[8] = (bytes[8] & 0x3f) | 0x80;
+
         let mut text = String::with_capacity(36);
         for (index, byte) in bytes.iter().enumerate() {
             if matches!(index, 4 | 6 | 8 | 10) {

@@ -52,13 +52,14 @@ impl<'a> Path<'a> {
 
 impl fmt::Display for Path<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Walked with a stack of our own: values may be nested deeper than a thread's stack.
+        // Iterative, because recursion over a deeply nested path could overflow the stack.
         let mut steps = Vec::new();
         let mut cursor = Some(self);
         while let Some(path) = cursor {
             steps.push(path.step);
             cursor = path.parent;
         }
+
         let mut first = true;
         for step in steps.into_iter().rev() {
             match step {
@@ -77,30 +78,30 @@ impl fmt::Display for Path<'_> {
 /// The type of a field error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ErrorKind {
-    /// The named thing does not exist.
+    /// The value refers to something that does not exist.
     NotFound,
-    /// Must be there.
+    /// A required field is missing.
     Required,
-    /// Must be unique.
+    /// The value must be unique.
     Duplicate,
-    /// Breaks a rule.
+    /// The value is malformed or out of range.
     Invalid,
-    /// Not one of a fixed set.
+    /// The value is not one of a fixed set.
     NotSupported,
-    /// May not be set here.
+    /// The field may not be set under the current conditions.
     Forbidden,
-    /// Too long.
+    /// The value exceeds a length limit.
     TooLong,
-    /// Too many items.
+    /// The list has too many items.
     TooMany,
-    /// Our fault.
+    /// A server error that the input did not cause.
     Internal,
     /// Has the wrong JSON type.
     TypeInvalid,
 }
 
 impl ErrorKind {
-    /// The words in messages.
+    /// The phrase that names it in messages.
     pub fn as_str(self) -> &'static str {
         match self {
             ErrorKind::NotFound => "Not found",
@@ -115,7 +116,7 @@ impl ErrorKind {
         }
     }
 
-    /// The word in `details.causes[].reason`.
+    /// The value of `details.causes[].reason`.
     pub fn reason(self) -> &'static str {
         match self {
             ErrorKind::NotFound => "FieldValueNotFound",
@@ -188,6 +189,7 @@ fn format_value(value: &Value) -> String {
 /// Go's `%q`.
 pub fn go_quote(text: &str) -> String {
     use fmt::Write as _;
+
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
     for character in text.chars() {
@@ -230,7 +232,7 @@ pub fn go_value(value: &Value) -> String {
     }
 }
 
-/// Whether a letter shows as something: Go's `unicode.IsPrint`, as far as the standard library knows.
+/// Go's `unicode.IsPrint`, approximated with the tables of Rust's standard library.
 pub fn is_printable(letter: char) -> bool {
     if letter.is_ascii() {
         return (' '..='~').contains(&letter);
@@ -251,7 +253,7 @@ pub struct Errors {
 }
 
 impl Errors {
-    /// None yet.
+    /// An empty list.
     pub fn new() -> Errors {
         Errors::default()
     }
@@ -270,6 +272,7 @@ impl Errors {
             }
             return;
         }
+
         let value = error.value.as_ref().map_or(0, String::len);
         self.collected_bytes += size_of::<FieldError>() + error.field.len() + value + error.detail.len();
         self.list.push(error);
@@ -369,7 +372,7 @@ impl From<Errors> for Vec<FieldError> {
     }
 }
 
-/// Several messages as one: the only one as it is, more as `[a, b]`, equal ones once.
+/// Joins messages as upstream's `Aggregate` does: a single one as it is, and several as `[a, b]` without duplicates.
 pub fn aggregate<T: fmt::Display>(errors: &[T]) -> String {
     let mut seen = std::collections::BTreeSet::new();
     let texts: Vec<String> =

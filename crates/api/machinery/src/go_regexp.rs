@@ -19,6 +19,7 @@ pub fn translate(source: &str) -> String {
         group_names: BTreeSet::new(),
         has_literal_brace: false,
     };
+
     while let Some(character) = translator.next() {
         match character {
             '\\' if translator.skip("Q") => translator.quoted_text(),
@@ -84,13 +85,13 @@ impl<'a> Translator<'a> {
     }
 
     fn skip(&mut self, prefix: &str) -> bool {
-        let rest = self.rest.strip_prefix(prefix);
-        self.rest = rest.unwrap_or(self.rest);
-        rest.is_some()
+        let Some(rest) = self.rest.strip_prefix(prefix) else { return false };
+        self.rest = rest;
+        true
     }
 
     /// Takes a name and its delimiters, if that comes next.
-    fn delimited(&mut self, start: &str, end: &str) -> Option<&'a str> {
+    fn take_delimited(&mut self, start: &str, end: &str) -> Option<&'a str> {
         let text = self.rest.strip_prefix(start)?;
         let length = text
             .as_bytes()
@@ -102,7 +103,7 @@ impl<'a> Translator<'a> {
         Some(&text[..length])
     }
 
-    fn literal(&mut self, character: char) {
+    fn push_literal(&mut self, character: char) {
         // With a backslash, angle brackets would be word boundaries.
         if character.is_ascii() && !character.is_ascii_alphanumeric() && !matches!(character, '<' | '>') {
             self.out.push('\\');
@@ -117,7 +118,7 @@ impl<'a> Translator<'a> {
             self.out.push('{');
         } else {
             self.has_literal_brace = true;
-            self.literal('{');
+            self.push_literal('{');
         }
     }
 
@@ -132,7 +133,9 @@ impl<'a> Translator<'a> {
     fn quoted_text(&mut self) {
         let (text, rest) = self.rest.split_once(r"\E").unwrap_or((self.rest, ""));
         self.rest = rest;
-        text.chars().for_each(|character| self.literal(character));
+        for character in text.chars() {
+            self.push_literal(character);
+        }
     }
 
     /// Go allows a name to repeat, and to start with a digit. Such a group keeps only its number.
@@ -140,7 +143,9 @@ impl<'a> Translator<'a> {
         self.out.push('(');
 
         let start = self.rest;
-        let Some(name) = self.delimited("?P<", ">").or_else(|| self.delimited("?<", ">")) else { return };
+        let Some(name) = self.take_delimited("?P<", ">").or_else(|| self.take_delimited("?<", ">")) else {
+            return;
+        };
         let is_word = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
         let is_supported = !name.starts_with(|c: char| c.is_ascii_digit()) && self.group_names.insert(name);
         if is_supported || !is_word {
@@ -181,7 +186,7 @@ impl<'a> Translator<'a> {
 
     /// The argument is in braces, or has `length` characters.
     fn escape_with_argument(&mut self, letter: char, length: usize) {
-        let Some(argument) = self.delimited("{", "}") else {
+        let Some(argument) = self.take_delimited("{", "}") else {
             let argument: String = (0..length).filter_map(|_| self.next()).collect();
             return self.out.push_str(&format!(r"\{letter}{argument}"));
         };
@@ -216,7 +221,7 @@ impl<'a> Translator<'a> {
 
     /// A named class, a character or a range.
     fn class_item(&mut self) {
-        if let Some(name) = self.delimited("[:", ":]") {
+        if let Some(name) = self.take_delimited("[:", ":]") {
             return self.out.push_str(&format!("[:{name}:]"));
         }
 
@@ -239,7 +244,7 @@ impl<'a> Translator<'a> {
     fn class_character(&mut self) {
         match self.next() {
             Some('\\') => self.escape(),
-            Some(character) => self.literal(character),
+            Some(character) => self.push_literal(character),
             None => {}
         }
     }

@@ -46,11 +46,8 @@ impl GoTime {
 
     /// The nearest `Timestamp`.
     pub fn saturated(self) -> Timestamp {
-        Offset::UTC.to_timestamp(self.0).unwrap_or(if self.0 > EPOCH {
-            LAST_TIMESTAMP
-        } else {
-            Timestamp::MIN
-        })
+        let bound = if self.0 > EPOCH { LAST_TIMESTAMP } else { Timestamp::MIN };
+        Offset::UTC.to_timestamp(self.0).unwrap_or(bound)
     }
 
     /// As a `metav1.Time`.

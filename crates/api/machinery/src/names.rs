@@ -36,8 +36,8 @@ pub fn is_dns1035_label(value: &str) -> Vec<String> {
     if value.len() > DNS1035_LABEL_MAX {
         messages.push(max_len_error(DNS1035_LABEL_MAX));
     }
-    let starts = value.bytes().next().is_some_and(|byte| byte.is_ascii_lowercase());
-    if !starts || !matches_dns1123_label(value) {
+    let starts_with_letter = value.bytes().next().is_some_and(|byte| byte.is_ascii_lowercase());
+    if !starts_with_letter || !matches_dns1123_label(value) {
         messages.push(regex_error(DNS1035_LABEL_MESSAGE, DNS1035_LABEL, &["my-name", "abc-123"]));
     }
     messages
@@ -57,7 +57,6 @@ pub fn is_wildcard_dns1123_subdomain(value: &str) -> Vec<String> {
 
 /// `IsQualifiedName`: `name`, or `prefix/name` with a DNS prefix.
 pub fn is_qualified_name(value: &str) -> Vec<String> {
-    let mut messages = Vec::new();
     let (prefix, name) = match value.bytes().position(|byte| byte == b'/') {
         None => (None, value),
         Some(slash) if !value.as_bytes()[slash + 1..].contains(&b'/') => {
@@ -71,6 +70,8 @@ pub fn is_qualified_name(value: &str) -> Vec<String> {
             )];
         }
     };
+
+    let mut messages = Vec::new();
     match prefix {
         Some("") => messages.push("prefix part must be non-empty".to_owned()),
         Some(prefix) => {
@@ -82,6 +83,7 @@ pub fn is_qualified_name(value: &str) -> Vec<String> {
         }
         None => {}
     }
+
     if name.is_empty() {
         messages.push("name part must be non-empty".to_owned());
     } else if name.len() > QUALIFIED_NAME_MAX {
@@ -121,8 +123,8 @@ pub fn is_env_var_name(value: &str) -> Vec<String> {
 /// `IsCIdentifier`.
 pub fn is_c_identifier(value: &str) -> Vec<String> {
     let mut bytes = value.bytes();
-    let first = bytes.next().is_some_and(|byte| byte.is_ascii_alphabetic() || byte == b'_');
-    if first && bytes.all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
+    let has_valid_start = bytes.next().is_some_and(|byte| byte.is_ascii_alphabetic() || byte == b'_');
+    if has_valid_start && bytes.all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
         Vec::new()
     } else {
         vec![regex_error(C_IDENTIFIER_MESSAGE, C_IDENTIFIER, &["my_name", "MY_NAME", "MyName"])]
@@ -135,14 +137,15 @@ pub fn is_config_map_key(value: &str) -> Vec<String> {
     if value.len() > DNS1123_SUBDOMAIN_MAX {
         messages.push(max_len_error(DNS1123_SUBDOMAIN_MAX));
     }
-    let shape = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-    if value.is_empty() || !value.bytes().all(shape) {
+
+    if value.is_empty() || !value.bytes().all(is_name_byte) {
         messages.push(regex_error(
             CONFIG_MAP_KEY_MESSAGE,
             CONFIG_MAP_KEY,
             &["key.name", "KEY_NAME", "key-name"],
         ));
     }
+
     messages.extend(relative_path_error(value));
     messages
 }
@@ -162,13 +165,14 @@ pub fn is_valid_port_name(value: &str) -> Vec<String> {
     if value.len() > 15 {
         messages.push(max_len_error(15));
     }
-    let shape = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    if value.is_empty() || !value.bytes().all(shape) {
+
+    if value.is_empty() || !value.as_bytes().iter().all(is_dns_label_byte) {
         messages.push("must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)".to_owned());
     }
     if !value.bytes().any(|byte| byte.is_ascii_lowercase()) {
         messages.push("must contain at least one letter (a-z)".to_owned());
     }
+
     if value.contains("--") {
         messages.push("must not contain consecutive hyphens".to_owned());
     }
@@ -191,11 +195,10 @@ pub fn inclusive_range(low: i64, high: i64) -> String {
 /// Validates that a name can be a URL path segment, as every kind requires.
 pub fn is_path_segment(value: &str) -> Vec<String> {
     match value {
-        "." => return vec!["may not be '.'".to_owned()],
-        ".." => return vec!["may not be '..'".to_owned()],
-        _ => {}
+        "." => vec!["may not be '.'".to_owned()],
+        ".." => vec!["may not be '..'".to_owned()],
+        _ => path_segment_prefix(value),
     }
-    path_segment_prefix(value)
 }
 
 fn path_segment_prefix(value: &str) -> Vec<String> {
@@ -221,8 +224,8 @@ pub fn path_segment_name(name: &str, prefix: bool) -> Vec<String> {
     if prefix { path_segment_prefix(name) } else { is_path_segment(name) }
 }
 
-/// A prefix may end in a dash. As upstream, one letter stands in for the dash and the character before it, so such a
-/// prefix may be one character longer than a name.
+/// A prefix may end in a dash. Upstream's `maskTrailingDash` replaces both the dash and the character before it with one
+/// letter, so such a prefix may be one character longer than a name.
 fn mask_trailing_dash(name: &str, prefix: bool) -> String {
     match name.strip_suffix('-') {
         Some(stem) if prefix && !stem.is_empty() => {
@@ -269,7 +272,7 @@ fn max_bytes_error(length: usize) -> String {
 fn regex_error(message: &str, pattern: &str, examples: &[&str]) -> String {
     let mut text = format!("{message} (");
     if !examples.is_empty() {
-        // Two spaces before "or": upstream's, and clients compare messages.
+        // Upstream's `RegexError` puts two spaces before "or", and clients compare messages.
         let quoted: Vec<String> = examples.iter().map(|example| format!("'{example}'")).collect();
         text.push_str(&format!("e.g. {}, ", quoted.join(",  or ")));
     }
@@ -282,8 +285,11 @@ fn matches_dns1123_label(value: &str) -> bool {
 }
 
 fn is_label(label: &[u8]) -> bool {
-    let inner = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
-    !matches!(label, [] | [b'-', ..] | [.., b'-']) && label.iter().all(inner)
+    !matches!(label, [] | [b'-', ..] | [.., b'-']) && label.iter().all(is_dns_label_byte)
+}
+
+fn is_dns_label_byte(byte: &u8) -> bool {
+    matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-')
 }
 
 fn matches_dns1123_subdomain(value: &str) -> bool {
@@ -291,9 +297,14 @@ fn matches_dns1123_subdomain(value: &str) -> bool {
 }
 
 fn matches_qualified_name(value: &str) -> bool {
-    let alphanumeric = |byte: Option<u8>| byte.is_some_and(|byte| byte.is_ascii_alphanumeric());
-    let inner = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-    alphanumeric(value.bytes().next()) && alphanumeric(value.bytes().last()) && value.bytes().all(inner)
+    let bytes = value.as_bytes();
+    bytes.first().is_some_and(u8::is_ascii_alphanumeric)
+        && bytes.last().is_some_and(u8::is_ascii_alphanumeric)
+        && value.bytes().all(is_name_byte)
+}
+
+fn is_name_byte(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.')
 }
 
 /// Validates a name, or with `prefix` a `generateName`, which may end in a dash. Returns messages without a field path.

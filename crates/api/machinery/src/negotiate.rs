@@ -54,7 +54,7 @@ pub struct Accepted {
     pub format: Media,
     /// The transformation.
     pub transform: Transform,
-    /// The version of that: `v1`, or `v1beta1` from old clients.
+    /// The `meta.k8s.io` version of the transformation: `v1`, or `v1beta1` from old clients.
     pub version: String,
 }
 
@@ -68,6 +68,7 @@ pub fn content_type(header: Option<&str>) -> Result<Format, ApiError> {
     }
 }
 
+/// One comma-separated item of an `Accept` header.
 struct Clause<'a> {
     media: String,
     parameters: Vec<(&'a str, &'a str)>,
@@ -78,10 +79,16 @@ impl Clause<'_> {
     fn parse(text: &str) -> Option<Clause<'_>> {
         let mut parts = text.split(';').map(str::trim);
         let media = parts.next()?.to_ascii_lowercase();
+        if media.is_empty() {
+            return None;
+        }
+
         let parameters: Vec<(&str, &str)> = parts.filter_map(|part| part.split_once('=')).collect();
-        let quality = parameters.iter().find(|(name, _)| *name == "q");
-        let quality = quality.map_or(1.0, |(_, value)| value.parse().unwrap_or(0.0));
-        (!media.is_empty()).then_some(Clause { media, parameters, quality })
+        let quality = match parameters.iter().find(|(name, _)| *name == "q") {
+            Some((_, value)) => value.parse().unwrap_or(0.0),
+            None => 1.0,
+        };
+        Some(Clause { media, parameters, quality })
     }
 
     fn parameter(&self, name: &str) -> &str {
@@ -96,14 +103,16 @@ impl Clause<'_> {
             PROTOBUF if offer.protobuf_metadata && !self.parameter("as").is_empty() => Media::Protobuf,
             _ => return None,
         };
+
         let transform = match self.parameter("as") {
             "" => Transform::None,
-            // Cells are of any type: tables have no form in protobuf.
+            // A Table has no protobuf encoding, because its cells can be of any type.
             "Table" if offer.transforms && format != Media::Protobuf => Transform::Table,
             "PartialObjectMetadata" if offer.transforms => Transform::PartialObjectMetadata,
             "PartialObjectMetadataList" if offer.transforms => Transform::PartialObjectMetadataList,
             _ => return None,
         };
+
         let version = self.parameter("v");
         let known = self.parameter("g") == "meta.k8s.io" && matches!(version, "v1" | "v1beta1");
         if transform != Transform::None && !known {
@@ -116,6 +125,7 @@ impl Clause<'_> {
 /// Chooses the supported representation that the client prefers.
 pub fn accept(header: Option<&str>, offer: Offer) -> Result<Accepted, ApiError> {
     let header = header.map(str::trim).filter(|header| !header.is_empty()).unwrap_or("*/*");
+
     // Most clients offer one type.
     if !header.contains(',')
         && let Some(clause) = Clause::parse(header).filter(|clause| clause.quality > 0.0)
@@ -123,6 +133,7 @@ pub fn accept(header: Option<&str>, offer: Offer) -> Result<Accepted, ApiError> 
     {
         return Ok(accepted);
     }
+
     let mut clauses: Vec<Clause<'_>> =
         header.split(',').filter_map(Clause::parse).filter(|clause| clause.quality > 0.0).collect();
     // Among equals the header's order decides, but a named type comes before a wildcard.
@@ -133,12 +144,13 @@ pub fn accept(header: Option<&str>, offer: Offer) -> Result<Accepted, ApiError> 
     preferred.ok_or_else(|| not_acceptable(&clauses, offer))
 }
 
-/// Upstream's router refuses unknown media types for built-in resources; its handlers refuse the rest, in other words.
+/// Upstream's router refuses unknown media types for built-in resources; its handlers refuse the rest, with another message.
 fn not_acceptable(clauses: &[Clause<'_>], offer: Offer) -> ApiError {
     let known = |clause: &Clause<'_>| clause.media == "*/*" || MEDIA_TYPES.contains(&clause.media.as_str());
     if !offer.protobuf || clauses.iter().any(known) {
         return ApiError::not_acceptable(&MEDIA_TYPES[..2 + usize::from(offer.protobuf)]);
     }
+
     let message = format!("406: Not Acceptable\n\nAvailable representations: {}", MEDIA_TYPES.join(", "));
     ApiError::new(Reason::NotAcceptable, message).with_details(Details::default())
 }

@@ -60,14 +60,14 @@ fn normalize_to_stage(resource: &Resource, object: &mut Value, stage: Stage) -> 
 }
 
 fn run_with_defaults(resource: &Resource, value: &mut Value, stage: Stage) {
-    let pass = |value: &mut Value| {
+    // A zero value that was dropped, or a struct that was filled in, may have defaults: that takes a second pass.
+    for _ in 0..2 {
         structural::apply_defaults(value, resource.schema.view());
         (resource.rules.default)(value);
-        normalize_to_stage(resource, value, stage)
-    };
-    // A zero value that was dropped, or a struct that was filled in, may have defaults.
-    if pass(value) {
-        pass(value);
+        let changed = normalize_to_stage(resource, value, stage);
+        if !changed {
+            break;
+        }
     }
 }
 
@@ -97,15 +97,14 @@ impl Normalizer {
         match (schema.kind(), &mut *value) {
             (Kind::Object(fields), Value::Object(object)) => self.normalize_struct(object, fields, schema),
             (Kind::Map(inner), Value::Object(entries)) => {
+                let entry_schema = schema.arena.view(*inner);
                 for (key, entry) in entries {
-                    if self.records_empty_fields
-                        && entry.is_null()
-                        && schema.arena.view(*inner).format() == Format::Byte
-                    {
+                    if self.records_empty_fields && entry.is_null() && entry_schema.format() == Format::Byte {
                         self.empty.push(key, Value::Null);
                     }
+
                     let start = self.empty.count();
-                    self.normalize_element(entry, schema.arena.view(*inner));
+                    self.normalize_element(entry, entry_schema);
                     self.empty.nest(start, key);
                 }
             }
@@ -128,8 +127,8 @@ impl Normalizer {
                 (None, _) => {}
             },
             _ => {
-                if let Some(canonical) =
-                    canonical_scalar(value, schema).filter(|canonical| canonical != &*value)
+                if let Some(canonical) = canonical_scalar(value, schema)
+                    && canonical != *value
                 {
                     *value = canonical;
                     self.changed = true;
@@ -151,30 +150,38 @@ impl Normalizer {
         let mut written = 0;
         let mut dropped = Vec::new();
         for (name, value) in object.iter_mut() {
-            let keep = find_field(fields, name).is_some_and(|field| {
-                let inner = schema.arena.view(field.node);
-                written += u32::from(inner.presence().is_written());
-                if self.records_empty_fields
-                    && (is_empty_collection(value, inner) || has_fraction(value, inner))
-                {
-                    self.empty.push(name, value.clone());
-                }
-                let start = self.empty.count();
-                let keep = self.normalize_field(value, inner, field.required);
-                self.empty.nest(start, name);
-                keep
-            });
+            let Some(field) = find_field(fields, name) else {
+                dropped.push(name.clone());
+                continue;
+            };
+
+            let inner = schema.arena.view(field.node);
+            written += u32::from(inner.presence().is_written());
+            if self.records_empty_fields && (is_empty_collection(value, inner) || has_fraction(value, inner))
+            {
+                self.empty.push(name, value.clone());
+            }
+
+            let start = self.empty.count();
+            let keep = self.normalize_field(value, inner, field.required);
+            self.empty.nest(start, name);
             if !keep {
                 dropped.push(name.clone());
             }
         }
+
         for name in dropped {
             object.remove(&name);
             self.changed = true;
         }
-        if schema.written_count() == written {
-            return;
+
+        if schema.written_count() != written {
+            self.fill_absent_fields(object, fields, schema);
         }
+    }
+
+    /// Adds the fields that Go writes even when they are not set.
+    fn fill_absent_fields(&mut self, object: &mut Map<String, Value>, fields: &[Field], schema: View<'_>) {
         for field in fields.iter().filter(|field| schema.arena.node(field.node).presence.is_written()) {
             let inner = schema.arena.view(field.node);
             if !object.contains_key(&field.name) {
@@ -194,6 +201,7 @@ impl Normalizer {
             *value = absent;
         }
         self.normalize_value(value, schema);
+
         match schema.presence() {
             Presence::Optional => !is_time(schema) || !is_empty(value, schema),
             Presence::OmitEmpty => !is_empty(value, schema),
@@ -218,10 +226,10 @@ impl Normalizer {
         match value {
             _ if schema.id == metadata => self.normalize_value(value, schema),
             Value::Object(fields) => {
-                for (name, value) in
-                    fields.iter_mut().filter(|(_, value)| value.is_object() || value.is_array())
-                {
-                    if let Some(inner) = schema.field(name) {
+                for (name, value) in fields {
+                    if (value.is_object() || value.is_array())
+                        && let Some(inner) = schema.field(name)
+                    {
                         self.normalize_metadata(value, inner, metadata);
                     }
                 }
@@ -312,5 +320,6 @@ fn canonical_base64(text: &str) -> Option<String> {
     if !is_wrapped && STANDARD.decode(&bytes[bytes.len().saturating_sub(4)..]).is_ok() {
         return None;
     }
+
     Some(STANDARD.encode(LENIENT_BASE64.decode(text.replace(['\r', '\n'], "")).ok()?))
 }

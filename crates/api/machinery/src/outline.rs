@@ -37,11 +37,17 @@ impl Section {
 #[derive(Clone, Debug)]
 pub struct Outline {
     json: Bytes,
-    /// The list, and its whole member with one of the commas beside it.
-    managed_fields: Option<(Range<usize>, Range<usize>)>,
+    managed_fields: Option<ManagedFieldsSpan>,
     section: Option<Range<usize>>,
     /// The members of the section that are not withheld.
     kept: Vec<Range<usize>>,
+}
+
+#[derive(Clone, Debug)]
+struct ManagedFieldsSpan {
+    list: Range<usize>,
+    /// The key and the list, with one of the commas beside them.
+    member: Range<usize>,
 }
 
 impl Outline {
@@ -49,13 +55,17 @@ impl Outline {
     pub fn of(json: &Bytes, section: Option<&Section>) -> Option<Outline> {
         let mut outline =
             Outline { json: json.clone(), managed_fields: None, section: None, kept: Vec::new() };
-        let (path, kept) = section.map_or((&[][..], &[][..]), |section| (section.path, section.kept));
-        Cursor::new(json).members(|key, cursor| match path {
-            _ if key == b"\"metadata\"" => outline.find_managed_fields(cursor),
-            [first, rest @ ..] if unquoted(key) == first.as_bytes() => {
+
+        Cursor::new(json).members(|key, cursor| {
+            if key == b"\"metadata\"" {
+                outline.find_managed_fields(cursor)
+            } else if let Some(Section { path: [first, rest @ ..], kept, .. }) = section
+                && unquoted(key) == first.as_bytes()
+            {
                 outline.find_section(cursor, rest, kept)
+            } else {
+                cursor.skip().map(drop)
             }
-            _ => cursor.skip().map(drop),
         })?;
         Some(outline)
     }
@@ -64,6 +74,7 @@ impl Outline {
         cursor.members(|key, cursor| {
             let value = cursor.position();
             cursor.skip()?;
+
             if key == b"\"managedFields\"" {
                 let start = value - key.len() - 1;
                 let end = cursor.position();
@@ -72,7 +83,7 @@ impl Outline {
                     (_, Some(b',')) => start..end + 1,
                     _ => start..end,
                 };
-                self.managed_fields = Some((value..end, member));
+                self.managed_fields = Some(ManagedFieldsSpan { list: value..end, member });
             }
             Some(())
         })
@@ -88,6 +99,7 @@ impl Outline {
                 }
             });
         }
+
         let start = cursor.position();
         self.kept.clear();
         cursor.members(|key, cursor| {
@@ -104,7 +116,7 @@ impl Outline {
 
     /// The text of `managedFields`, if they are withheld.
     pub fn managed_fields(&self) -> Option<&[u8]> {
-        self.managed_fields.as_ref().map(|(list, _)| &self.json[list.clone()])
+        self.managed_fields.as_ref().map(|span| &self.json[span.list.clone()])
     }
 
     /// The text of the whole section, if it is withheld.
@@ -139,12 +151,17 @@ impl Outline {
 
     /// The text of the object without what is withheld.
     pub fn reduced(&self) -> Vec<u8> {
-        let list = self.managed_fields.as_ref().map(|(_, member)| (member.clone(), &[][..]));
-        // The braces of the section stay.
-        let section =
-            self.section.as_ref().map(|section| (section.start + 1..section.end - 1, &self.kept[..]));
-        let mut gaps: Vec<(Range<usize>, &[Range<usize>])> = list.into_iter().chain(section).collect();
+        // Each range to leave out, with the members inside it that stay.
+        let mut gaps: Vec<(Range<usize>, &[Range<usize>])> = Vec::new();
+        if let Some(span) = &self.managed_fields {
+            gaps.push((span.member.clone(), &[]));
+        }
+        if let Some(section) = &self.section {
+            // The braces of the section stay.
+            gaps.push((section.start + 1..section.end - 1, &self.kept));
+        }
         gaps.stable_sort_by_key(|(gap, _)| gap.start);
+
         let mut out = Vec::with_capacity(self.json.len());
         let mut copied = 0;
         for (gap, kept) in gaps {

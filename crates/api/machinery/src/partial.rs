@@ -11,7 +11,7 @@ use small_code::StableSort;
 use crate::encode::EncodeError;
 use crate::scan::{self, Cursor};
 
-/// An object with at least what the stored one has at and below these JSON pointers.
+/// Decodes a partial object that has at least the values at these JSON pointers.
 pub fn read(stored: &[u8], pointers: &[&str]) -> Result<Value, EncodeError> {
     match read_selected(&mut Cursor::new(stored), pointers) {
         Some(partial) => Ok(partial),
@@ -20,7 +20,7 @@ pub fn read(stored: &[u8], pointers: &[&str]) -> Result<Value, EncodeError> {
     }
 }
 
-/// The stored form with all that `partial` holds: objects are merged, everything else is replaced, nothing is removed.
+/// Merges `partial` into a stored object: objects are merged, other values are replaced, and nothing is removed.
 pub fn write(stored: &[u8], partial: &Value) -> Result<Bytes, EncodeError> {
     let mut out = Vec::with_capacity(stored.len() + 512);
     merge(stored, partial, Level::Object, &mut out).ok_or(EncodeError::NotStored)?;
@@ -31,24 +31,31 @@ fn read_selected(cursor: &mut Cursor<'_>, pointers: &[&str]) -> Option<Value> {
     if pointers.contains(&"") {
         return serde_json::from_slice(cursor.skip()?).ok();
     }
+
     let mut fields = Map::new();
     let mut inner = Vec::with_capacity(pointers.len());
     cursor.members(|key, cursor| {
         let key = scan::decode_string(key)?;
-        let step = if key.bytes().any(|byte| matches!(byte, b'~' | b'/')) {
-            Cow::Owned(key.replace('~', "~0").replace('/', "~1"))
-        } else {
-            Cow::Borrowed(&*key)
-        };
+        let step = escape_step(&key);
         inner.clear();
         inner.extend(pointers.iter().filter_map(|pointer| strip_step(pointer, &step)));
         if inner.is_empty() {
             return cursor.skip().map(drop);
         }
+
         fields.insert(key.into_owned(), read_selected(cursor, &inner)?);
         Some(())
     })?;
     Some(Value::Object(fields))
+}
+
+/// A key as a step of a JSON pointer (RFC 6901).
+fn escape_step(key: &str) -> Cow<'_, str> {
+    if key.bytes().any(|byte| matches!(byte, b'~' | b'/')) {
+        Cow::Owned(key.replace('~', "~0").replace('/', "~1"))
+    } else {
+        Cow::Borrowed(key)
+    }
 }
 
 /// The rest of a pointer that starts with this step.
@@ -66,29 +73,40 @@ enum Level {
 }
 
 impl Level {
-    /// The sort rank of a key relative to the alphabetically ordered ones, and the level of its value.
-    fn of(self, key: &str) -> (i8, Level) {
+    /// Whether a key sorts before (-1), among (0) or after (1) the alphabetically ordered ones.
+    fn rank(self, key: &str) -> i8 {
         match (self, key) {
-            (Level::Object, "metadata") => (-1, Level::Metadata),
-            (Level::Metadata, "managedFields") => (1, Level::Other),
-            _ => (0, Level::Other),
+            (Level::Object, "metadata") => -1,
+            (Level::Metadata, "managedFields") => 1,
+            _ => 0,
+        }
+    }
+
+    fn child(self, key: &str) -> Level {
+        match (self, key) {
+            (Level::Object, "metadata") => Level::Metadata,
+            _ => Level::Other,
         }
     }
 }
 
 fn merge(text: &[u8], partial: &Value, level: Level, out: &mut Vec<u8>) -> Option<()> {
-    let Some(changed) = partial.as_object().filter(|_| text.starts_with(b"{")) else {
-        return serde_json::to_writer(out, partial).ok();
+    let changed = match partial {
+        Value::Object(changed) if text.starts_with(b"{") => changed,
+        _ => return serde_json::to_writer(out, partial).ok(),
     };
+
     let mut members: Vec<(Cow<'_, str>, &[u8])> = Vec::with_capacity(16);
     Cursor::new(text).members(|key, cursor| {
         members.push((scan::decode_string(key)?, cursor.skip()?));
         Some(())
     })?;
     members.extend(changed.keys().map(|key| (Cow::Borrowed(key.as_str()), &b"null"[..])));
+
     // The sort is stable, so the stored value of a key comes first and stays.
-    members.stable_sort_by(|(a, _), (b, _)| level.of(a).0.cmp(&level.of(b).0).then_with(|| a.cmp(b)));
+    members.stable_sort_by(|(a, _), (b, _)| level.rank(a).cmp(&level.rank(b)).then_with(|| a.cmp(b)));
     members.dedup_by(|(a, _), (b, _)| a == b);
+
     out.push(b'{');
     for (at, (key, text)) in members.iter().enumerate() {
         if at > 0 {
@@ -97,7 +115,7 @@ fn merge(text: &[u8], partial: &Value, level: Level, out: &mut Vec<u8>) -> Optio
         serde_json::to_writer(&mut *out, &**key).ok()?;
         out.push(b':');
         match changed.get(&**key) {
-            Some(partial) => merge(text, partial, level.of(key).1, out)?,
+            Some(partial) => merge(text, partial, level.child(key), out)?,
             None => out.extend_from_slice(text),
         }
     }

@@ -57,7 +57,7 @@ impl Quantity {
         Quantity { nanos: i128::from(millis) * 1_000_000, notation: Notation::DecimalSi }
     }
 
-    /// Reads text.
+    /// Parses the syntax of upstream's `ParseQuantity`.
     pub fn parse(text: &str) -> Result<Quantity, QuantityError> {
         let (negative, digits) = match text.as_bytes().first() {
             None => return Err(QuantityError::Format),
@@ -65,6 +65,7 @@ impl Quantity {
             Some(b'+') => (false, &text[1..]),
             Some(_) => (false, text),
         };
+
         let end = digits.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(digits.len());
         let (number, suffix) = digits.split_at(end);
         if number.is_empty() || number.matches('.').count() > 1 {
@@ -73,6 +74,7 @@ impl Quantity {
         if number == "." {
             return Err(QuantityError::Numeric);
         }
+
         let (scale, notation) = Scale::parse(suffix)?;
         let magnitude = scale.apply(number).min(MAX_NANOS);
         Ok(Quantity { nanos: if negative { -magnitude } else { magnitude }, notation })
@@ -103,7 +105,7 @@ impl Quantity {
     }
 
     fn scaled(self, nanos_per: i128) -> i64 {
-        let rounded = round_up(self.nanos.unsigned_abs(), nanos_per.unsigned_abs());
+        let rounded = self.nanos.unsigned_abs().div_ceil(nanos_per.unsigned_abs());
         let magnitude = i64::try_from(rounded).unwrap_or(i64::MAX);
         if self.nanos < 0 { -magnitude } else { magnitude }
     }
@@ -113,12 +115,12 @@ impl Quantity {
         self.notation
     }
 
-    /// Whether it is nothing.
+    /// Whether it is zero.
     pub fn is_zero(self) -> bool {
         self.nanos == 0
     }
 
-    /// Whether it is less than nothing.
+    /// Whether it is less than zero.
     pub fn is_negative(self) -> bool {
         self.nanos < 0
     }
@@ -135,10 +137,6 @@ impl Quantity {
     pub fn minus(self, other: Quantity) -> Quantity {
         self.plus(Quantity { nanos: -other.nanos, notation: other.notation })
     }
-}
-
-fn round_up(value: u128, unit: u128) -> u128 {
-    value.div_ceil(unit)
 }
 
 /// The multiplier of a suffix.
@@ -169,6 +167,7 @@ impl Scale {
             "Ei" => Scale::Two(60),
             _ => return Scale::parse_exponent(suffix).map(|scale| (scale, Notation::DecimalExponent)),
         };
+
         let binary = matches!(scale, Scale::Two(_));
         Ok((scale, if binary { Notation::BinarySi } else { Notation::DecimalSi }))
     }
@@ -182,7 +181,7 @@ impl Scale {
         power.parse::<i32>().map(Scale::Ten).map_err(|_| QuantityError::Suffix)
     }
 
-    /// The nano-units of a number with this suffix, rounded up; more than there can be is the most that there can.
+    /// The nano-units of a number with this suffix, rounded up; [`MAX_NANOS`] on overflow.
     fn apply(self, number: &str) -> i128 {
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         let fraction = fraction.trim_end_matches('0');
@@ -192,6 +191,7 @@ impl Scale {
             Scale::Ten(ten) => power = power.saturating_add(i64::from(ten)),
             Scale::Two(two) => digits = multiply_digits(&digits, 1 << two),
         }
+
         // Digits below a nano only matter for rounding.
         let mut has_remainder = false;
         while power < 0 {
@@ -199,20 +199,27 @@ impl Scale {
             has_remainder |= digit != 0;
             power += 1;
         }
-        let value = digits.iter().try_fold(0u128, |sum, digit| {
-            sum.checked_mul(10).and_then(|sum| sum.checked_add(u128::from(*digit)))
-        });
-        if value == Some(0) {
-            return i128::from(has_remainder);
-        }
-        let ten = u32::try_from(power).ok().and_then(|power| 10u128.checked_pow(power));
-        let nanos = value.zip(ten).and_then(|(value, ten)| value.checked_mul(ten));
-        let nanos = nanos.and_then(|nanos| nanos.checked_add(u128::from(has_remainder)));
-        nanos.and_then(|nanos| i128::try_from(nanos).ok()).unwrap_or(MAX_NANOS)
+
+        digits_to_nanos(&digits, power, has_remainder).unwrap_or(MAX_NANOS)
     }
 }
 
-/// The digits of a multiple of a number of any length.
+/// The value of `digits` times ten to the `power`, plus one if `rounds_up`; `None` on overflow.
+fn digits_to_nanos(digits: &[u8], power: i64, rounds_up: bool) -> Option<i128> {
+    let mut value = 0_u128;
+    for digit in digits {
+        value = value.checked_mul(10)?.checked_add(u128::from(*digit))?;
+    }
+
+    // Zero does not overflow, whatever its exponent.
+    if value != 0 {
+        let scale = 10_u128.checked_pow(u32::try_from(power).ok()?)?;
+        value = value.checked_mul(scale)?;
+    }
+    i128::try_from(value.checked_add(u128::from(rounds_up))?).ok()
+}
+
+/// Long multiplication of decimal digits, for numbers of any length.
 fn multiply_digits(digits: &[u8], factor: u64) -> Vec<u8> {
     let mut product = Vec::with_capacity(digits.len() + 20);
     let mut carry = 0u128;
@@ -226,6 +233,7 @@ fn multiply_digits(digits: &[u8], factor: u64) -> Vec<u8> {
         product.push((carry % 10) as u8);
         carry /= 10;
     }
+
     product.reverse();
     product
 }
@@ -256,23 +264,27 @@ impl fmt::Display for Quantity {
         if self.nanos == 0 {
             return out.write_str("0");
         }
+
         let magnitude = self.nanos.unsigned_abs();
         if self.nanos < 0 {
             out.write_str("-")?;
         }
-        // Below 1024 upstream writes powers of ten, above it rounds fractions up.
+
+        // Below 1024, upstream's `CanonicalizeBytes` switches to powers of ten.
         if self.notation == Notation::BinarySi && magnitude >= 1024 * NANO.unsigned_abs() {
-            let units = round_up(magnitude, NANO.unsigned_abs());
+            let units = magnitude.div_ceil(NANO.unsigned_abs());
             let step = (units.trailing_zeros() / 10).min(6);
             let suffix = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"][step as usize];
             return write!(out, "{}{suffix}", units >> (10 * step));
         }
+
         let mut number = magnitude;
         let mut step = 0;
         while number.is_multiple_of(1000) && step < 9 {
             number /= 1000;
             step += 1;
         }
+
         match self.notation {
             Notation::DecimalExponent if step != 3 => write!(out, "{number}e{}", 3 * (step as i32 - 3)),
             _ => write!(out, "{number}{}", ["n", "u", "m", "", "k", "M", "G", "T", "P", "E"][step]),

@@ -34,13 +34,13 @@ pub fn check_no_overlap(cluster: &Range, services: &Range) -> Result<(), CidrOve
 }
 
 impl Range {
-    /// Whether addresses are of version 4.
+    /// Whether it is an IPv4 range.
     #[must_use]
     pub fn is_v4(&self) -> bool {
         self.0.addr().is_ipv4()
     }
 
-    /// The shared bits.
+    /// The prefix length.
     #[must_use]
     pub fn prefix(&self) -> u8 {
         self.0.prefix_len()
@@ -63,7 +63,7 @@ impl Range {
         family(self.0.addr())
     }
 
-    /// Whether an address is in the range. An IPv4 address in IPv6 clothes is in none of IPv4.
+    /// Whether an address is in the range. An IPv4-mapped IPv6 address is not in any IPv4 range.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.contains(&address)
@@ -75,7 +75,7 @@ impl Range {
         self.0.contains(&other.0)
     }
 
-    /// How many addresses there are; one less for all of IPv6.
+    /// The number of addresses; `u128::MAX` for `::/0`, which has one more.
     #[must_use]
     pub fn size(&self) -> u128 {
         1_u128.checked_shl(u32::from(self.width() - self.prefix())).unwrap_or(u128::MAX)
@@ -102,7 +102,7 @@ impl Range {
         }
     }
 
-    /// The part with this number; `None` beyond the last.
+    /// The subnet with this index; `None` beyond the last.
     #[must_use]
     pub fn nth_subnet(&self, prefix: u8, number: u128) -> Option<Range> {
         if number >= self.subnet_count(prefix) {
@@ -112,7 +112,7 @@ impl Range {
         IpNet::new(address_from_bits(bits, self.is_v4()), prefix).ok().map(Range)
     }
 
-    /// The numbers of the parts that share an address with `other`, first and last.
+    /// The indices of the first and the last subnet that overlap `other`.
     #[must_use]
     pub fn overlapping_subnets(&self, prefix: u8, other: &Range) -> Option<(u128, u128)> {
         if !self.overlaps(other) || self.subnet_count(prefix) == 0 {
@@ -121,11 +121,13 @@ impl Range {
         if other.prefix() <= self.prefix() {
             return Some((0, self.subnet_count(prefix) - 1));
         }
+
+        let host_bits = u32::from(other.width() - other.prefix());
+        let last_address = other.bits() | 1_u128.checked_shl(host_bits).map_or(u128::MAX, |size| size - 1);
+
         let shift = u32::from(self.width() - prefix);
-        let number = |bits: u128| (bits ^ self.bits()).checked_shr(shift).unwrap_or(0);
-        let host = u32::from(other.width() - other.prefix());
-        let last = other.bits() | 1_u128.checked_shl(host).map_or(u128::MAX, |size| size - 1);
-        Some((number(other.bits()), number(last)))
+        let subnet_index = |address: u128| (address ^ self.bits()).checked_shr(shift).unwrap_or(0);
+        Some((subnet_index(other.bits()), subnet_index(last_address)))
     }
 }
 

@@ -18,6 +18,7 @@ pub fn write(json: &[u8], out: &mut Vec<u8>) -> Option<()> {
         out.extend_from_slice(json);
         return Some(());
     }
+
     let value: Value = parse_nested(json).ok()?;
     serde_json::to_writer(out, &value).ok()
 }
@@ -43,17 +44,24 @@ fn printed_end(json: &[u8], mut at: usize, depth: usize) -> Option<usize> {
     if *json.get(at + 1)? == close {
         return Some(at + 2);
     }
+
     let mut previous = None;
     loop {
         at += 1;
         if close == b'}' {
-            let end = string_end(json, at).filter(|end| json[at] == b'"' && json.get(*end) == Some(&b':'))?;
-            let key = &json[at..end];
-            if previous.replace(key).is_some_and(|previous| !is_ascending(previous, key)) {
+            let end = string_end(json, at)?;
+            if json[at] != b'"' || json.get(end) != Some(&b':') {
                 return None;
             }
+
+            let key = &json[at..end];
+            if previous.is_some_and(|previous| !is_ascending(previous, key)) {
+                return None;
+            }
+            previous = Some(key);
             at = end + 1;
         }
+
         at = printed_end(json, at, depth + 1)?;
         match *json.get(at)? {
             b',' => {}
@@ -76,6 +84,8 @@ pub fn is_ascending(first: &[u8], second: &[u8]) -> bool {
     let common = a.iter().zip(b).take_while(|(a, b)| a == b).count();
     let ours = a.get(common);
     let theirs = b.get(common);
+
+    // An escape does not sort like the character that it stands for.
     if a[..common].contains(&b'\\') || ours == Some(&b'\\') || theirs == Some(&b'\\') {
         return scan::decode_string(first)
             .zip(scan::decode_string(second))

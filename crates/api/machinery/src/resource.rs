@@ -41,7 +41,7 @@ pub struct Resource {
     pub scope: Scope,
     /// The verbs of the main resource.
     pub verbs: Verbs,
-    /// Whether objects are kept at all.
+    /// Whether objects are persisted.
     pub storage: Storage,
     /// The subresources.
     pub subresources: Subresources,
@@ -77,7 +77,7 @@ pub trait Defined: fmt::Debug + Send + Sync {
     /// The same for a write to `/status`, whose messages have paths relative to the status.
     fn validate_status(&self, new: &Value, old: &Value, errors: &mut Errors) -> Vec<String>;
 
-    /// The schema in OpenAPI, of version 2 or 3; `reference` makes a reference to another definition.
+    /// The schema in OpenAPI v2 or v3; `reference` builds a `$ref` to another definition.
     fn openapi(&self, v2: bool, reference: &mut dyn FnMut(&str) -> Value) -> Value;
 }
 
@@ -95,7 +95,7 @@ pub struct ViewOf {
     pub plural: &'static str,
     /// Turns an object of the view into one of the stored resource, `apiVersion` included.
     pub to_stored: fn(&mut Value),
-    /// The way back.
+    /// The reverse conversion.
     pub from_stored: fn(&mut Value),
 }
 
@@ -130,7 +130,7 @@ impl Resource {
         self.rules.parts.iter().find(|part| part.name == subresource)
     }
 
-    /// The subresource of this name, `status` and `scale` included.
+    /// Whether it has this subresource, including `status` and `scale`.
     pub fn has_subresource(&self, name: &str) -> bool {
         match name {
             "status" => self.subresources.status,
@@ -192,7 +192,7 @@ impl Verb {
         Verb::Watch,
     ];
 
-    /// The word in discovery and in roles.
+    /// Its name in discovery and in RBAC rules.
     pub fn as_str(self) -> &'static str {
         match self {
             Verb::Create => "create",
@@ -317,7 +317,7 @@ impl SelectableField {
 pub enum Propagation {
     /// Deleted in the background: the default.
     Background,
-    /// Left behind: what a few old kinds do.
+    /// Dependents are orphaned, as a few old kinds do for compatibility.
     Orphan,
     /// The kind has no dependents, so a deletion adds no finalizer whatever it requests.
     Unsupported,
@@ -347,7 +347,7 @@ pub struct Rules {
     pub prepare_status: fn(new: &mut Value, old: &Value),
     /// The fields that the server sets. A reference, like `warnings`, because each version of each CRD has its own `Rules`.
     pub derive: &'static DerivedFields,
-    /// Warnings for the client about what is accepted but unwise.
+    /// Warnings about requests that are valid but inadvisable.
     pub warnings: &'static WarningRules,
     /// Validates names.
     pub name: NameRule,
@@ -366,7 +366,7 @@ pub struct Rules {
     pub graceful_delete: Option<fn(object: &Value, requested: Option<i64>) -> i64>,
     /// The default propagation policy.
     pub propagation: Propagation,
-    /// A finalizer that a deletion puts on an object, for those whose going leaves something to clear away.
+    /// A finalizer that deletion adds, for kinds that need cleanup before they are removed.
     pub cleanup: Option<&'static str>,
     /// Whether a DELETE that removes the object returns it, and not a Status.
     pub return_deleted_object: bool,

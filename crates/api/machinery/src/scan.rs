@@ -13,6 +13,7 @@ pub fn value_end(json: &[u8], mut at: usize) -> Option<usize> {
             return (length > 0).then_some(at + length);
         }
     }
+
     let mut depth = 0_usize;
     loop {
         match *json.get(at)? {
@@ -35,6 +36,7 @@ pub(crate) fn string_end(json: &[u8], mut at: usize) -> Option<usize> {
         let difference = word ^ (ONES * u64::from(byte));
         difference.wrapping_sub(ONES) & !difference & (ONES << 7)
     };
+
     at += 1;
     loop {
         while let Some(chunk) = json.get(at..)?.first_chunk::<8>() {
@@ -46,6 +48,7 @@ pub(crate) fn string_end(json: &[u8], mut at: usize) -> Option<usize> {
             }
             at += 8;
         }
+
         match *json.get(at)? {
             b'"' => return Some(at + 1),
             b'\\' => at += 2,
@@ -72,13 +75,14 @@ impl<'a> Cursor<'a> {
         self.at
     }
 
-    /// Passes the value and returns its text.
+    /// Advances past the value and returns its text.
     pub fn skip(&mut self) -> Option<&'a [u8]> {
-        let end = value_end(self.json, self.at)?;
-        Some(&self.json[std::mem::replace(&mut self.at, end)..end])
+        let start = self.at;
+        self.at = value_end(self.json, start)?;
+        Some(&self.json[start..self.at])
     }
 
-    /// Passes an object. `visit` gets each key as it is written, quotes included, and must pass its value.
+    /// Advances past an object. `visit` gets each key as it is written, quotes included, and must consume its value.
     pub fn members(&mut self, mut visit: impl FnMut(&'a [u8], &mut Self) -> Option<()>) -> Option<()> {
         self.sequence(b'{', b'}', |cursor| {
             let key = cursor.skip().filter(|key| key.starts_with(b"\""))?;
@@ -89,7 +93,7 @@ impl<'a> Cursor<'a> {
         })
     }
 
-    /// Passes a list. `visit` must pass each item.
+    /// Advances past a list. `visit` must consume each item.
     pub fn items(&mut self, visit: impl FnMut(&mut Self) -> Option<()>) -> Option<()> {
         self.sequence(b'[', b']', visit)
     }
@@ -106,6 +110,7 @@ impl<'a> Cursor<'a> {
         if self.consume(close) {
             return Some(());
         }
+
         loop {
             visit(self)?;
             if !self.consume(b',') {

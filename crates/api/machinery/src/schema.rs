@@ -56,8 +56,10 @@ impl Derived {
     fn find_defaulted(nodes: &[Node]) -> Box<[bool]> {
         let mut found = vec![false; nodes.len()];
         let mut changed = true;
+
         // Schemas can be recursive, so this repeats until it reaches a fixed point.
-        while std::mem::take(&mut changed) {
+        while changed {
+            changed = false;
             for (at, node) in nodes.iter().enumerate().rev() {
                 let is_defaulted = |id: &NodeId| found[id.0 as usize];
                 let below = match &node.kind {
@@ -66,6 +68,7 @@ impl Derived {
                     _ => false,
                 };
                 let own = node.extra.as_ref().is_some_and(|extra| extra.default.is_some());
+
                 if !found[at] && (below || own) {
                     found[at] = true;
                     changed = true;
@@ -84,7 +87,7 @@ pub enum Kind {
     Any,
     /// An object with named fields, sorted by name.
     Object(Vec<Field>),
-    /// An object with keys of the user's choice.
+    /// An object with arbitrary keys.
     Map(NodeId),
     /// A list.
     Array(NodeId),
@@ -100,7 +103,7 @@ pub enum Kind {
     IntOrString,
     /// A quantity, as a string or a number.
     Quantity,
-    /// Another node, mostly a definition; attributes here add to those there.
+    /// A reference to another node, usually a definition. This node's attributes add to the target's.
     Ref(NodeId),
 }
 
@@ -120,7 +123,7 @@ pub enum Format {
 }
 
 impl Format {
-    /// The word in OpenAPI.
+    /// Its name in OpenAPI.
     pub fn as_str(self) -> &'static str {
         match self {
             Format::None => "",
@@ -142,7 +145,7 @@ pub enum ListType {
     Atomic,
     /// A set of scalars.
     Set,
-    /// Items are known by `map_keys`.
+    /// Items are identified by `map_keys`.
     Map,
 }
 
@@ -209,13 +212,13 @@ pub struct Extra {
     /// The default value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default: Option<Value>,
-    /// The only values.
+    /// The allowed values (`enum`).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub enumeration: Vec<Value>,
     /// `x-kubernetes-list-type`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub list_type: ListType,
-    /// With [`ListType::Map`].
+    /// The key fields of a [`ListType::Map`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub map_keys: Vec<String>,
     /// The strategic merge patch strategy.
@@ -239,7 +242,7 @@ pub struct Field {
     pub name: String,
     /// Its schema.
     pub node: NodeId,
-    /// Whether it must be there.
+    /// Whether it is required.
     #[serde(default, skip_serializing_if = "is_false")]
     pub required: bool,
 }
@@ -249,16 +252,23 @@ pub struct Field {
 pub(crate) fn find_field<'a>(fields: &'a [Field], name: &str) -> Option<&'a Field> {
     const SLOT_BITS: u32 = 14;
     static POSITIONS: [AtomicU8; 1 << SLOT_BITS] = [const { AtomicU8::new(0) }; 1 << SLOT_BITS];
+
+    // A cheap hash of the struct's address, and of the name's length and three of its bytes.
     let bytes = name.as_bytes();
     let byte = |at: usize| u64::from(bytes.get(at).copied().unwrap_or(0));
     let sample = byte(0) | (byte(bytes.len() / 2) << 8) | (byte(bytes.len().wrapping_sub(1)) << 16);
     let key = ((fields.as_ptr().addr() as u64) << 29) ^ ((bytes.len() as u64) << 24) ^ sample;
     let position = &POSITIONS[(key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - SLOT_BITS)) as usize];
-    fields.get(usize::from(position.load(Relaxed))).filter(|field| field.name == name).or_else(|| {
-        let at = fields.binary_search_by(|field| field.name.as_str().cmp(name)).ok()?;
-        position.store(u8::try_from(at).unwrap_or(0), Relaxed);
-        Some(&fields[at])
-    })
+
+    if let Some(field) = fields.get(usize::from(position.load(Relaxed)))
+        && field.name == name
+    {
+        return Some(field);
+    }
+
+    let at = fields.binary_search_by(|field| field.name.as_str().cmp(name)).ok()?;
+    position.store(u8::try_from(at).unwrap_or(0), Relaxed);
+    Some(&fields[at])
 }
 
 fn is_false(flag: &bool) -> bool {
@@ -282,7 +292,7 @@ impl Node {
 }
 
 impl Arena {
-    /// No nodes yet.
+    /// An empty arena.
     pub fn new() -> Arena {
         Arena::default()
     }
@@ -350,12 +360,13 @@ impl Arena {
     /// Whether all references resolve and none is cyclic, which makes an arena from outside safe to traverse.
     pub fn is_sound(&self) -> bool {
         let known = |id: &NodeId| (id.0 as usize) < self.nodes.len();
-        let links = self.nodes.iter().all(|node| match &node.kind {
+        let links_resolve = self.nodes.iter().all(|node| match &node.kind {
             Kind::Object(fields) => fields.iter().all(|field| known(&field.node)),
             Kind::Map(id) | Kind::Array(id) | Kind::Ref(id) => known(id),
             _ => true,
         });
-        links
+
+        links_resolve
             && self.definitions.values().all(known)
             && (0..self.nodes.len()).all(|start| self.is_reference_acyclic(start))
     }
@@ -410,8 +421,9 @@ impl<'a> View<'a> {
         })
     }
 
-    fn extra<T>(self, get: impl Fn(&'a Extra) -> Option<T>) -> Option<T> {
-        self.chain().filter_map(|node| node.extra.as_deref()).find_map(get)
+    /// The attributes of the first node in the chain for which `is_set` holds.
+    fn find_extra(self, is_set: impl Fn(&Extra) -> bool) -> Option<&'a Extra> {
+        self.chain().filter_map(|node| node.extra.as_deref()).find(|extra| is_set(extra))
     }
 
     /// Whether this node or a descendant has a default.
@@ -427,34 +439,33 @@ impl<'a> View<'a> {
 
     /// The default value.
     pub fn default(self) -> Option<&'a Value> {
-        self.extra(|extra| extra.default.as_ref())
+        self.find_extra(|extra| extra.default.is_some())?.default.as_ref()
     }
 
-    /// The only values; empty when any will do.
+    /// The allowed values; empty if there is no `enum`.
     pub fn enumeration(self) -> &'a [Value] {
-        self.extra(|extra| (!extra.enumeration.is_empty()).then_some(&extra.enumeration[..])).unwrap_or(&[])
+        self.find_extra(|extra| !extra.enumeration.is_empty()).map_or(&[], |extra| &extra.enumeration)
     }
 
     /// The strategic merge patch strategy.
     pub fn patch(self) -> Option<&'a PatchStrategy> {
-        self.extra(|extra| extra.patch.as_ref())
+        self.find_extra(|extra| extra.patch.is_some())?.patch.as_ref()
     }
 
     /// `x-kubernetes-list-type`.
     pub fn list_type(self) -> ListType {
-        self.extra(|extra| (extra.list_type != ListType::Atomic).then_some(extra.list_type))
-            .unwrap_or_default()
+        let declared = self.find_extra(|extra| extra.list_type != ListType::Atomic);
+        declared.map_or(ListType::Atomic, |extra| extra.list_type)
     }
 
     /// `x-kubernetes-list-map-keys`.
     pub fn map_keys(self) -> &'a [String] {
-        self.extra(|extra| (!extra.map_keys.is_empty()).then_some(&extra.map_keys[..])).unwrap_or(&[])
+        self.find_extra(|extra| !extra.map_keys.is_empty()).map_or(&[], |extra| &extra.map_keys)
     }
 
     /// Whether an object or map is owned and applied as a whole.
     pub fn map_atomic(self) -> bool {
-        self.extra(|extra| (extra.map_atomic || extra.map_granular).then_some(extra.map_atomic))
-            .unwrap_or_default()
+        self.find_extra(|extra| extra.map_atomic || extra.map_granular).is_some_and(|extra| extra.map_atomic)
     }
 
     /// How Go holds this field.
@@ -464,7 +475,8 @@ impl<'a> View<'a> {
 
     /// The struct that Go decodes a free-form value as, if there is one.
     pub fn decoded_as(self) -> Option<View<'a>> {
-        self.extra(|extra| extra.decoded_as).map(|id| self.arena.view(id))
+        let id = self.find_extra(|extra| extra.decoded_as.is_some())?.decoded_as?;
+        Some(self.arena.view(id))
     }
 
     /// The OpenAPI format.
@@ -528,7 +540,7 @@ impl SharedArena {
         SharedArena(MaybeLazy::Lazy(Arc::new(LazyLock::new(build))))
     }
 
-    /// Whether it is there already.
+    /// Whether the arena has been built.
     pub fn is_built(&self) -> bool {
         match &self.0 {
             MaybeLazy::Built(_) => true,

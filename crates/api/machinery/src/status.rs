@@ -56,7 +56,7 @@ impl Reason {
         Reason::StorageReadError,
     ];
 
-    /// The word on the wire; empty for `Unknown`.
+    /// Its name on the wire; empty for `Unknown`.
     pub fn as_str(self) -> &'static str {
         match self {
             Reason::Unknown => "",
@@ -82,7 +82,7 @@ impl Reason {
         }
     }
 
-    /// The reason with a word on the wire, if it is one of these.
+    /// The reason with this name, if it is a known one.
     pub fn parse(word: &str) -> Option<Reason> {
         Reason::ALL.into_iter().find(|reason| reason.as_str() == word)
     }
@@ -132,7 +132,7 @@ pub struct Details {
     pub uid: String,
     /// The individual causes.
     pub causes: Vec<Cause>,
-    /// 0 when there is no point in telling.
+    /// The suggested delay before a retry; 0 for none.
     pub retry_after_seconds: u32,
 }
 
@@ -144,7 +144,7 @@ pub struct ApiError(Box<Inner>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Inner {
     reason: Reason,
-    /// What another program gave as the reason, if that is none of ours.
+    /// A reason that is not in [`Reason`], from another program such as a webhook.
     custom_reason: Option<String>,
     code: u16,
     message: String,
@@ -213,7 +213,7 @@ impl ApiError {
         ApiError::new(Reason::NotFound, message).with_details(details_about(group, plural, name))
     }
 
-    /// 404 for a path that leads nowhere.
+    /// 404 for an unknown URL path.
     pub fn no_such_path() -> ApiError {
         ApiError::new(Reason::NotFound, "the server could not find the requested resource")
             .with_details(Details::default())
@@ -258,6 +258,7 @@ impl ApiError {
             message.push_str(": ");
             message.push_str(&field::aggregate(&errors));
         }
+
         let causes = errors
             .into_iter()
             .map(|error| Cause {
@@ -290,13 +291,13 @@ impl ApiError {
         ApiError::new(Reason::Unauthorized, "Unauthorized")
     }
 
-    /// 405 for a method that a path does not know at all.
+    /// 405 for a method that a path does not support.
     pub fn method_not_allowed() -> ApiError {
         let message = "the server does not allow this method on the requested resource";
         ApiError::new(Reason::MethodNotAllowed, message).with_details(Details::default())
     }
 
-    /// 406 with the media types that would do.
+    /// 406 with the supported media types.
     pub fn not_acceptable(accepted: &[&str]) -> ApiError {
         let list = accepted.join(", ");
         ApiError::new(Reason::NotAcceptable, format!("only the following media types are accepted: {list}"))
@@ -307,7 +308,7 @@ impl ApiError {
         ApiError::new(Reason::Expired, message)
     }
 
-    /// 410 in the words of a watch or list that starts too far back.
+    /// 410 for a watch or list that starts before the oldest retained revision.
     pub fn too_old_resource_version(requested: u64, oldest: u64) -> ApiError {
         ApiError::expired(format!("too old resource version: {requested} ({oldest})"))
     }
@@ -322,12 +323,12 @@ impl ApiError {
         ApiError::new(Reason::RequestEntityTooLarge, format!("Request entity too large: {why}"))
     }
 
-    /// 413 for a body over the limit, in upstream's words.
+    /// 413 for a body over the limit, with upstream's message.
     pub fn body_too_large(limit: usize) -> ApiError {
         ApiError::too_large(format_args!("limit is {limit}"))
     }
 
-    /// 415 with the media types that would do.
+    /// 415 with the supported media types.
     pub fn unsupported_media_type(accepted: &[&str]) -> ApiError {
         let list = accepted.join(", ");
         let message = format!(
@@ -359,7 +360,7 @@ impl ApiError {
             .with_details(Details { retry_after_seconds: retry_after, ..Details::default() })
     }
 
-    /// 500 that is worth trying again.
+    /// 500 for an operation that the client should retry.
     pub fn server_timeout(group: &str, plural: &str, verb: &str, retry_after: u32) -> ApiError {
         let resource = qualified(group, plural);
         let message = format!(
@@ -389,7 +390,7 @@ impl ApiError {
         self.0.details.as_ref()
     }
 
-    /// Seconds for the `Retry-After` header, if the client should come again.
+    /// Seconds for the `Retry-After` header, if the client should retry.
     pub fn retry_after(&self) -> Option<u32> {
         self.details().map(|details| details.retry_after_seconds).filter(|seconds| *seconds > 0)
     }
@@ -400,6 +401,7 @@ impl ApiError {
             "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
             "message": self.0.message, "code": self.0.code,
         });
+
         if let Some(reason) = &self.0.custom_reason {
             status["reason"] = reason.as_str().into();
         } else if self.0.reason != Reason::Unknown {
@@ -427,7 +429,7 @@ impl ApiError {
 }
 
 impl Details {
-    /// As JSON, without what is empty.
+    /// As JSON, omitting empty fields.
     pub fn to_value(&self) -> Value {
         let mut details = Map::new();
         let texts = [("name", &self.name), ("group", &self.group), ("kind", &self.kind), ("uid", &self.uid)];
@@ -436,6 +438,7 @@ impl Details {
                 details.insert(key.to_owned(), text.as_str().into());
             }
         }
+
         if !self.causes.is_empty() {
             details.insert("causes".to_owned(), self.causes.iter().map(Cause::to_value).collect());
         }

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use crate::decode::{Findings, is_closed, null_is_absence};
 use crate::field::{Errors, Path};
 use crate::quantity::Quantity;
-use crate::schema::{Field, Format, Kind, View};
+use crate::schema::{Format, Kind, View};
 use crate::status::ApiError;
 use crate::{timestamp, zero_value};
 
@@ -22,7 +22,7 @@ pub enum FieldValidation {
     /// Reported in `Warning` headers. The default.
     #[default]
     Warn,
-    /// Dropped without a word.
+    /// Dropped silently.
     Ignore,
 }
 
@@ -47,7 +47,7 @@ impl FieldValidation {
     }
 }
 
-/// 400, as upstream words what a strict decoder found in a body.
+/// Upstream's 400 for a body with unknown or duplicate fields.
 pub fn strict_error(findings: &[String], kind: &str, version: &str) -> ApiError {
     ApiError::bad_request(format!(
         "{kind} in version {version:?} cannot be handled as a {kind}: strict decoding error: {}",
@@ -96,20 +96,23 @@ pub fn apply_defaults(value: &mut Value, schema: View<'_>) {
     if !schema.is_defaulted() {
         return;
     }
+
     match (value, schema.kind()) {
         (Value::Object(object), Kind::Object(fields)) => {
-            let inner = |field: &Field| schema.arena.view(field.node);
-            for field in fields.iter().filter(|field| inner(field).is_defaulted()) {
-                let inner = inner(field);
-                match object.get_mut(&field.name) {
-                    Some(value) if !zero_value::is_unset(value, inner) => apply_defaults(value, inner),
-                    _ => {
-                        if let Some(default) = inner.default() {
-                            let mut default = default.clone();
-                            apply_defaults(&mut default, inner);
-                            object.insert(field.name.clone(), default);
-                        }
-                    }
+            for field in fields {
+                let inner = schema.arena.view(field.node);
+                if !inner.is_defaulted() {
+                    continue;
+                }
+
+                if let Some(value) = object.get_mut(&field.name)
+                    && !zero_value::is_unset(value, inner)
+                {
+                    apply_defaults(value, inner);
+                } else if let Some(default) = inner.default() {
+                    let mut default = default.clone();
+                    apply_defaults(&mut default, inner);
+                    object.insert(field.name.clone(), default);
                 }
             }
         }
@@ -162,18 +165,18 @@ impl DefaultsCounter {
         if self.total > self.limit || !schema.is_defaulted() {
             return;
         }
+
         match (value, schema.kind()) {
             (Value::Object(object), Kind::Object(fields)) => {
                 for field in fields.iter().filter(|field| schema.arena.view(field.node).is_defaulted()) {
                     let inner = schema.arena.view(field.node);
-                    match (object.get(&field.name), inner.default()) {
-                        (Some(value), _) if !zero_value::is_unset(value, inner) => self.add(value, inner),
-                        (_, Some(default)) => {
-                            self.total +=
-                                crate::decode::FIELD_BYTES + field.name.len() + (self.size_of)(default);
-                            self.add(default, inner);
-                        }
-                        (_, None) => {}
+                    if let Some(value) = object.get(&field.name)
+                        && !zero_value::is_unset(value, inner)
+                    {
+                        self.add(value, inner);
+                    } else if let Some(default) = inner.default() {
+                        self.total += crate::decode::FIELD_BYTES + field.name.len() + (self.size_of)(default);
+                        self.add(default, inner);
                     }
                 }
             }
@@ -223,7 +226,7 @@ pub fn validate(value: &Value, schema: View<'_>, checks: Checks, errors: &mut Er
     Validator { checks, errors }.validate_value(value, schema, &Path::root());
 }
 
-/// The same for one field of the object and what is in it.
+/// Like [`validate`], for one top-level field.
 pub fn validate_field(value: &Value, schema: View<'_>, field: &str, checks: Checks, errors: &mut Errors) {
     if let (Some(value), Some(schema)) = (value.get(field), schema.field(field)) {
         Validator { checks, errors }.validate_value(value, schema, &Path::new(field));
@@ -240,6 +243,7 @@ impl Validator<'_> {
         if value.is_null() && schema.nullable() {
             return;
         }
+
         match (schema.kind(), value) {
             (Kind::Any, _) | (Kind::Boolean, Value::Bool(_)) => {}
             (Kind::Object(fields), Value::Object(object)) => {
@@ -250,11 +254,9 @@ impl Validator<'_> {
                         }
                     }
                 }
-                self.validate_members(object, schema, |key| path.child(key));
+                self.validate_members(object, schema, path);
             }
-            (Kind::Map(_), Value::Object(object)) => {
-                self.validate_members(object, schema, |key| path.child(key))
-            }
+            (Kind::Map(_), Value::Object(object)) => self.validate_members(object, schema, path),
             (Kind::Array(items), Value::Array(list)) => {
                 for (index, item) in list.iter().enumerate() {
                     self.validate_value(item, schema.arena.view(*items), &path.index(index));
@@ -267,26 +269,25 @@ impl Validator<'_> {
             (Kind::Number, Value::Number(_)) | (Kind::IntOrString, Value::String(_)) => {}
             (Kind::Quantity, Value::String(text)) => self.validate_quantity(text, path),
             (Kind::Quantity, Value::Number(number)) => self.validate_quantity(&number.to_string(), path),
-            (kind, _) => self.wrong_type(value, type_name(kind), path),
+            (kind, _) => self.report_wrong_type(value, type_name(kind), path),
         }
+
         self.validate_enum(value, schema, path);
     }
 
-    fn validate_members<'p>(
-        &mut self,
-        object: &'p Map<String, Value>,
-        schema: View<'_>,
-        path: impl Fn(&'p str) -> Path<'p>,
-    ) {
+    fn validate_members(&mut self, object: &Map<String, Value>, schema: View<'_>, path: &Path<'_>) {
         let null_is_absent = self.checks.stored && matches!(schema.kind(), Kind::Object(_));
-        for (key, value) in object.iter().filter(|(_, value)| !(null_is_absent && value.is_null())) {
+        for (key, value) in object {
+            if null_is_absent && value.is_null() {
+                continue;
+            }
             if let Some(inner) = schema.field(key) {
-                self.validate_value(value, inner, &path(key));
+                self.validate_value(value, inner, &path.child(key));
             }
         }
     }
 
-    fn wrong_type(&mut self, value: &Value, expected: &str, path: &Path<'_>) {
+    fn report_wrong_type(&mut self, value: &Value, expected: &str, path: &Path<'_>) {
         let actual = match value {
             Value::Null => "null",
             Value::Bool(_) => "boolean",
@@ -296,26 +297,28 @@ impl Validator<'_> {
             Value::Array(_) => "array",
             Value::Object(_) => "object",
         };
+
         let detail = format!("{path} in body must be of type {expected}: {actual:?}");
         self.errors.type_invalid(path, actual, detail);
     }
 
-    fn wrong_format(&mut self, shown: Value, expected: &str, path: &Path<'_>) {
+    fn report_wrong_format(&mut self, shown: Value, expected: &str, path: &Path<'_>) {
         let detail = format!("{path} in body must be of type {expected}: {shown}");
         self.errors.type_invalid(path, shown, detail);
     }
 
     fn validate_string(&mut self, text: &str, schema: View<'_>, path: &Path<'_>) {
-        let (is_valid, expected) = match schema.format() {
+        let is_valid_time = match schema.format() {
             Format::Byte => return self.validate_base64(text, path),
             format @ (Format::DateTime | Format::MicroTime) if self.checks.stored => {
-                (timestamp::is_portable(text, format), "date-time")
+                timestamp::is_portable(text, format)
             }
-            Format::DateTime | Format::MicroTime => (crate::clock::parse(text).is_some(), "date-time"),
+            Format::DateTime | Format::MicroTime => crate::clock::parse(text).is_some(),
             _ => return,
         };
-        if !is_valid {
-            self.wrong_format(text.into(), expected, path);
+
+        if !is_valid_time {
+            self.report_wrong_format(text.into(), "date-time", path);
         }
     }
 
@@ -326,21 +329,23 @@ impl Validator<'_> {
             Err(base64::DecodeError::InvalidByte(offset, _)) => offset,
             Err(_) => text.len().saturating_sub(1) / 4 * 4,
         };
+
         let detail =
             format!("{path} in body must be of type byte: illegal base64 data at input byte {offset}");
         self.errors.type_invalid(path, "<redacted>", detail);
     }
 
     fn validate_integer(&mut self, number: &serde_json::Number, schema: View<'_>, path: &Path<'_>) {
-        let whole = number.as_i64();
-        let int32 = *schema.kind() == Kind::IntOrString || schema.format() == Format::Int32;
-        match whole {
-            _ if number.is_f64() => self.wrong_type(&Value::Number(number.clone()), "integer", path),
-            Some(whole) if int32 && i32::try_from(whole).is_err() => {
-                self.wrong_format(whole.into(), "int32", path);
-            }
-            Some(_) => {}
-            None => self.wrong_format(Value::Number(number.clone()), "int64", path),
+        if number.is_f64() {
+            return self.report_wrong_type(&Value::Number(number.clone()), "integer", path);
+        }
+        let Some(integer) = number.as_i64() else {
+            return self.report_wrong_format(Value::Number(number.clone()), "int64", path);
+        };
+
+        let is_int32 = *schema.kind() == Kind::IntOrString || schema.format() == Format::Int32;
+        if is_int32 && i32::try_from(integer).is_err() {
+            self.report_wrong_format(integer.into(), "int32", path);
         }
     }
 
@@ -356,6 +361,7 @@ impl Validator<'_> {
         if !self.checks.enumerations || allowed.is_empty() || unset || allowed.contains(value) {
             return;
         }
+
         // A value of the wrong type has its error already.
         if value.is_string() {
             let names: Vec<&str> = allowed.iter().filter_map(Value::as_str).collect();
@@ -384,7 +390,7 @@ mod properties;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schema::{Arena, Node, NodeId, SchemaRef};
+    use crate::schema::{Arena, Field, Node, NodeId, SchemaRef};
     use serde_json::json;
 
     fn schema() -> SchemaRef {

@@ -25,7 +25,7 @@ pub struct Column {
     pub format: Cow<'static, str>,
     /// A human-readable description.
     pub description: Cow<'static, str>,
-    /// 0 is always shown, more only in wide output.
+    /// Columns with a priority above 0 are shown only with `-o wide`.
     pub priority: i32,
     /// The source of the cells.
     pub cell: Cell,
@@ -125,6 +125,7 @@ pub fn cell(column: &Column, object: &Value, now: Timestamp) -> Value {
 /// Formats a value for the column's type.
 fn format_cell(found: &[&Value], kind: &str, now: Timestamp) -> Value {
     let Some(first) = found.first() else { return Value::Null };
+
     match (kind, first) {
         ("string", _) => {
             let texts: Vec<String> = found.iter().map(|value| unquoted_text(value)).collect();
@@ -169,7 +170,7 @@ pub fn since(then: Timestamp, now: Timestamp) -> String {
     human_duration(now.duration_since(then).as_secs())
 }
 
-/// A number of seconds for people: two units at most, and fewer the longer it is.
+/// Formats an age with the thresholds of upstream's `HumanDuration`: at most two units, and less precise as it grows.
 pub fn human_duration(seconds: i64) -> String {
     let minutes = seconds / 60;
     let hours = seconds / 3600;
@@ -179,6 +180,7 @@ pub fn human_duration(seconds: i64) -> String {
         0 => format!("{large}{unit}"),
         _ => format!("{large}{unit}{small}{smaller}"),
     };
+
     if seconds < -1 {
         "<invalid>".to_owned()
     } else if seconds < 0 {
@@ -221,6 +223,12 @@ fn steps_of(path: &str) -> &str {
     path.trim().trim_start_matches('{').trim_end_matches('}').trim_start_matches('$')
 }
 
+/// A negative index counts from the end.
+fn item_at(items: &[Value], index: i64) -> Option<&Value> {
+    let distance = usize::try_from(index.unsigned_abs()).ok()?;
+    items.get(if index < 0 { items.len().checked_sub(distance)? } else { distance })
+}
+
 /// One step of a path.
 enum Step<'a> {
     Field(Cow<'a, str>),
@@ -244,6 +252,7 @@ impl<'a> Step<'a> {
             let step = if index == "*" { Step::All } else { Step::Index(index.parse().ok()?) };
             return Some((step, after));
         }
+
         let name = text.strip_prefix('.')?;
         let mut escaped = false;
         let end = name.find(|character| {
@@ -252,8 +261,10 @@ impl<'a> Step<'a> {
             ends
         });
         let (name, after) = name.split_at(end.unwrap_or(name.len()));
+
         match name {
-            "" => after.starts_with('[').then(|| Step::parse(after)).flatten(),
+            "" if after.starts_with('[') => Step::parse(after),
+            "" => None,
             "*" => Some((Step::All, after)),
             _ => Some((Step::Field(name.replace('\\', "").into()), after)),
         }
@@ -269,12 +280,7 @@ impl<'a> Step<'a> {
     fn follow<'v>(&self, value: &'v Value) -> Vec<&'v Value> {
         match self {
             Step::Field(name) => value.get(&**name).filter(|value| !value.is_null()).into_iter().collect(),
-            Step::Index(index) => {
-                let items = value.array_or_empty();
-                let back = index.checked_neg().and_then(|back| usize::try_from(back).ok());
-                let at = usize::try_from(*index).ok().or_else(|| items.len().checked_sub(back?));
-                at.and_then(|at| items.get(at)).into_iter().collect()
-            }
+            Step::Index(index) => item_at(value.array_or_empty(), *index).into_iter().collect(),
             Step::All => match value {
                 Value::Array(items) => items.iter().collect(),
                 Value::Object(fields) => fields.values().collect(),

@@ -24,21 +24,25 @@ pub fn is_portable(text: &str, format: Format) -> bool {
     has_go_layout(text.as_bytes(), format) && clock::parse(text).is_some_and(|time| is_in_range(&time))
 }
 
+/// A digit in `layout` is the highest that is allowed at its position; other characters must match exactly.
+fn matches_layout(text: &[u8], layout: &[u8]) -> bool {
+    let is_allowed =
+        |(byte, max): (&u8, &u8)| byte == max || (max.is_ascii_digit() && (b'0'..*max).contains(byte));
+    text.len() == layout.len() && text.iter().zip(layout).all(is_allowed)
+}
+
 fn has_go_layout(text: &[u8], format: Format) -> bool {
-    // A digit in a layout is the highest that is allowed there.
-    let fits = |text: &[u8], layout: &[u8]| {
-        let allowed =
-            |(byte, max): (&u8, &u8)| byte == max || (max.is_ascii_digit() && (b'0'..*max).contains(byte));
-        text.len() == layout.len() && text.iter().zip(layout).all(allowed)
-    };
     let Some((seconds, rest)) = text.split_at_checked(19) else { return false };
     let fraction = rest.strip_prefix(b".").unwrap_or(rest);
     let digits = fraction.iter().take_while(|byte| byte.is_ascii_digit()).count();
+
     let zone_fits = match &fraction[digits..] {
-        [b'+' | b'-', offset @ ..] => fits(offset, b"19:59"),
+        [b'+' | b'-', offset @ ..] => matches_layout(offset, b"19:59"),
         zone => zone == b"Z",
     };
-    fits(seconds, b"9999-19-39T29:59:59") && zone_fits && (format != Format::MicroTime || digits == 6)
+    matches_layout(seconds, b"9999-19-39T29:59:59")
+        && zone_fits
+        && (format != Format::MicroTime || digits == 6)
 }
 
 pub(crate) fn is_zero(text: &str) -> bool {
@@ -55,6 +59,7 @@ pub(crate) fn canonical(text: &str, format: Format) -> Option<String> {
     if text.len() == length && text.ends_with('Z') && has_go_layout(text.as_bytes(), format) {
         return None;
     }
+
     GoTime::parse(text).filter(|time| is_in_range(&time.saturated())).map(write)
 }
 

@@ -18,7 +18,7 @@ pub const STREAM_BYTES: u32 = 128 << 10;
 /// The flow control window of the connection, large enough that a stalled stream blocks no other.
 pub const CONNECTION_BYTES: u32 = STREAMS * STREAM_BYTES;
 
-/// A dial error in Go's words, which clients recognize.
+/// A dial error with Go's message, which clients recognize.
 pub fn dial_error(error: &Error) -> String {
     let known = match error.kind() {
         ErrorKind::ConnectionRefused => "connect: connection refused",
@@ -31,10 +31,10 @@ pub fn dial_error(error: &Error) -> String {
     known.to_owned()
 }
 
-/// The error text for a dial that timed out, as Go words it.
+/// Go's message for a dial that timed out.
 pub const TIMEOUT: &str = "i/o timeout";
 
-/// Whether an address is unicast, and neither loopback nor a cloud metadata service. Neither end of a tunnel dials any
+/// Whether an address is unicast, and neither loopback nor link-local, as most metadata services are. Neither end of a tunnel dials any
 /// other address, whatever a Node, pod or EndpointSlice names.
 pub fn is_dialable(address: IpAddr) -> bool {
     let is_special = match address {

@@ -27,12 +27,18 @@ pub fn first_error(value: &Value, schema: View<'_>) -> Option<String> {
     let mut errors = Errors::new();
     structural::validate(value, schema, Checks::BUILT_IN, &mut errors);
     let first = errors.iter().next()?;
-    type_mismatch(value, schema, schema, &mut Vec::new(), Decoder::Json).or_else(|| {
-        // Types with a decoder of their own, such as quantities and bytes, do not name the field.
-        let starts = ["quantities must match", "unable to parse", "illegal base64"];
-        let start = starts.iter().find_map(|start| first.detail.find(start));
-        Some(start.map_or_else(|| first.to_string(), |start| first.detail[start..].to_owned()))
-    })
+
+    if let Some(message) = type_mismatch(value, schema, schema, &mut Vec::new(), Decoder::Json) {
+        return Some(message);
+    }
+
+    // Types with a decoder of their own, such as quantities and bytes, do not name the field.
+    for phrase in ["quantities must match", "unable to parse", "illegal base64"] {
+        if let Some(start) = first.detail.find(phrase) {
+            return Some(first.detail[start..].to_owned());
+        }
+    }
+    Some(first.to_string())
 }
 
 /// The first value of a wrong type in the result of a strategic merge patch, which upstream converts without JSON.
@@ -40,7 +46,7 @@ pub fn conversion_error(value: &Value, schema: View<'_>) -> Option<String> {
     type_mismatch(value, schema, schema, &mut Vec::new(), Decoder::Unstructured)
 }
 
-/// What fills the Go type.
+/// The upstream decoder whose message is wanted.
 #[derive(Clone, Copy)]
 enum Decoder {
     Json,
@@ -85,12 +91,9 @@ fn type_mismatch<'a>(
             Some(whole) if go_type(schema) == "int64" || i32::try_from(whole).is_ok() => return None,
             _ => format!("number {number}"),
         },
-        (_, Value::Bool(_)) => "bool".to_owned(),
-        (_, Value::Number(_)) => "number".to_owned(),
-        (_, Value::String(_)) => "string".to_owned(),
-        (_, Value::Array(_)) => "array".to_owned(),
-        (_, Value::Object(_)) => "object".to_owned(),
+        _ => json_type_name(value).to_owned(),
     };
+
     let parent = go_type(parent);
     let wanted = go_type(schema);
     let name = parent.rsplit('.').next().unwrap_or_default();
@@ -157,22 +160,23 @@ pub fn json_type_name(value: &Value) -> &'static str {
     }
 }
 
+/// The start of a body, as upstream's `summarizeData` shows it: as text if it looks like JSON, and otherwise in hex.
+fn summarize_body(body: &[u8]) -> String {
+    let head = &body[..body.len().min(MAX_QUOTED_BYTES)];
+    let text = match head {
+        [] => "<empty>".to_owned(),
+        [b'{', ..] => String::from_utf8_lossy(head).into_owned(),
+        _ => head.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat(),
+    };
+    if head.len() < body.len() { text + " ..." } else { text }
+}
+
 /// The 400 for a JSON body whose kind cannot be read. `body` is `None` if it must not be quoted.
 pub fn unrecognized(kind: &str, body: Option<&[u8]>, error: DecodeError) -> ApiError {
     let DecodeError::Malformed(why) = error else { return error.into() };
     let why = why.strip_prefix("json parse error: ").unwrap_or(&why);
-    let quoted = body.map_or_else(
-        || "<redacted>".to_owned(),
-        |body| {
-            let head = &body[..body.len().min(MAX_QUOTED_BYTES)];
-            let text = match head {
-                [] => "<empty>".to_owned(),
-                [b'{', ..] => String::from_utf8_lossy(head).into_owned(),
-                _ => head.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat(),
-            };
-            if head.len() < body.len() { text + " ..." } else { text }
-        },
-    );
+    let quoted = body.map_or_else(|| "<redacted>".to_owned(), summarize_body);
+
     ApiError::bad_request(format!(
         "the object provided is unrecognized (must be of type {kind}): couldn't get version/kind; json parse error: \
          {why} ({quoted})"

@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 use crate::schema::{Format, Kind, Presence, View};
 use crate::timestamp;
 
-/// What a field is in the normal form when it was left out; `None` if it stays out.
+/// The value that an omitted field has in the normal form; `None` if it stays omitted.
 pub(crate) fn absent_value(schema: View<'_>) -> Option<Value> {
     match schema.presence() {
         Presence::Optional | Presence::OmitEmpty => None,

@@ -23,13 +23,14 @@ pub(super) fn schema_violations(value: &Value, schema: View<'_>) -> Option<Strin
 
 const MAX_ERRORS: usize = 100;
 
+fn add_violation(path: &str, message: String, errors: &mut Vec<String>) {
+    if errors.len() < MAX_ERRORS {
+        errors.push(if path.is_empty() { message } else { format!("{path}: {message}") });
+    }
+}
+
 fn collect_violations(value: &Value, schema: View<'_>, path: &mut String, errors: &mut Vec<String>) {
     let parent_len = path.len();
-    let add = |path: &str, text: String, errors: &mut Vec<String>| {
-        if errors.len() < MAX_ERRORS {
-            errors.push(if path.is_empty() { text } else { format!("{path}: {text}") });
-        }
-    };
     match (schema.kind(), value) {
         (_, Value::Null) | (Kind::Any, _) => {}
         (Kind::Object(_) | Kind::Map(_), Value::Object(fields)) => {
@@ -39,7 +40,7 @@ fn collect_violations(value: &Value, schema: View<'_>, path: &mut String, errors
                 match schema.field(name) {
                     Some(inner) => collect_violations(value, inner, path, errors),
                     None if is_closed(schema) => {
-                        add(path, "field not declared in schema".to_owned(), errors);
+                        add_violation(path, "field not declared in schema".to_owned(), errors);
                     }
                     None => {}
                 }
@@ -47,34 +48,44 @@ fn collect_violations(value: &Value, schema: View<'_>, path: &mut String, errors
             }
         }
         (Kind::Array(inner), Value::Array(items)) => {
-            let inner = schema.arena.view(*inner);
-            let keyed = schema.list_type() != ListType::Atomic;
-            let mut seen = BTreeSet::new();
-            for (index, item) in items.iter().enumerate() {
-                if !keyed {
-                    path.push_str(&format!("[{index}]"));
-                } else {
-                    match element_of(item, schema) {
-                        // As upstream, the rest of the list is not checked.
-                        Err(error) => return add(path, format!("element {index}: {error}"), errors),
-                        Ok(element) => {
-                            let text = element.to_string();
-                            if !seen.insert(element) {
-                                add(path, format!("duplicate entries for key {text}"), errors);
-                            }
-                            path.push_str(&text);
-                        }
-                    }
-                }
-                collect_violations(item, inner, path, errors);
-                path.truncate(parent_len);
-            }
+            collect_item_violations(items, schema, schema.arena.view(*inner), path, errors);
         }
         (kind, value) => {
             if let Some(text) = type_mismatch_message(kind, value) {
-                add(path, text, errors);
+                add_violation(path, text, errors);
             }
         }
+    }
+}
+
+fn collect_item_violations(
+    items: &[Value],
+    list: View<'_>,
+    item_schema: View<'_>,
+    path: &mut String,
+    errors: &mut Vec<String>,
+) {
+    let parent_len = path.len();
+    let mut seen = BTreeSet::new();
+    for (index, item) in items.iter().enumerate() {
+        if list.list_type() == ListType::Atomic {
+            path.push_str(&format!("[{index}]"));
+        } else {
+            let element = match element_of(item, list) {
+                Ok(element) => element,
+                // As upstream, the rest of the list is not checked.
+                Err(error) => return add_violation(path, format!("element {index}: {error}"), errors),
+            };
+
+            let text = element.to_string();
+            if !seen.insert(element) {
+                add_violation(path, format!("duplicate entries for key {text}"), errors);
+            }
+            path.push_str(&text);
+        }
+
+        collect_violations(item, item_schema, path, errors);
+        path.truncate(parent_len);
     }
 }
 
@@ -83,6 +94,7 @@ fn type_mismatch_message(kind: &Kind, value: &Value) -> Option<String> {
         Value::String(text) => text.clone(),
         other => other.to_string(),
     };
+
     match (kind, value) {
         (Kind::String, Value::String(_))
         | (Kind::Integer | Kind::Number, Value::Number(_))

@@ -12,13 +12,13 @@ use super::set::{FieldSet, PathElement, sort_and_merge};
 /// An invalid `FieldsV1` value, with upstream's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FieldsError {
-    /// A step without a letter and a colon.
+    /// A path element without a prefix such as `f:`.
     #[error("missing colon: {0}")]
     NoColon(String),
-    /// A step too short to be one.
+    /// A path element that is shorter than a prefix.
     #[error("key must be 2 characters long:")]
     TooShort,
-    /// A step that is no JSON, or an index that is no number.
+    /// A path element whose JSON or index is malformed.
     #[error("parsing value: {0}")]
     BadValue(String),
     /// A path element's value is not an object.
@@ -26,9 +26,10 @@ pub enum FieldsError {
     NoObject,
 }
 
-/// Reads a field set. Steps of kinds that are not known here are left out, as upstream does.
+/// Decodes a field set. Path elements with an unknown prefix are dropped, as upstream does.
 pub fn decode(value: &Value) -> Result<FieldSet<'_>, FieldsError> {
     let Value::Object(steps) = value else { return Err(FieldsError::NoObject) };
+
     let mut children = Vec::with_capacity(steps.len());
     for (step, below) in steps.iter().filter(|(step, _)| *step != ".") {
         let Some(element) = parse_path_element(step)? else { continue };
@@ -37,6 +38,7 @@ pub fn decode(value: &Value) -> Result<FieldSet<'_>, FieldsError> {
         inner.is_member |= inner.children.is_empty();
         children.push((element, inner));
     }
+
     Ok(FieldSet { is_member: steps.contains_key("."), children: sort_and_merge(children) })
 }
 
@@ -47,15 +49,18 @@ pub(super) fn parse_path_element(step: &str) -> Result<Option<PathElement<'_>>, 
     if step.as_bytes()[1] != b':' {
         return Err(FieldsError::NoColon(step.to_owned()));
     }
-    let bad = |error: &dyn std::fmt::Display| FieldsError::BadValue(error.to_string());
+
+    let bad_value = |error: &dyn std::fmt::Display| FieldsError::BadValue(error.to_string());
     let letter = step.as_bytes()[0];
     let rest = step.get(2..).unwrap_or_default();
     Ok(Some(match letter {
         b'f' => PathElement::Field(Cow::Borrowed(rest)),
-        b'i' => PathElement::Index(rest.parse().map_err(|error: std::num::ParseIntError| bad(&error))?),
-        b'v' => PathElement::Value(Cow::Owned(serde_json::from_str(rest).map_err(|error| bad(&error))?)),
+        b'i' => PathElement::Index(rest.parse().map_err(|error: std::num::ParseIntError| bad_value(&error))?),
+        b'v' => {
+            PathElement::Value(Cow::Owned(serde_json::from_str(rest).map_err(|error| bad_value(&error))?))
+        }
         b'k' => {
-            let fields: Map<String, Value> = serde_json::from_str(rest).map_err(|error| bad(&error))?;
+            let fields: Map<String, Value> = serde_json::from_str(rest).map_err(|error| bad_value(&error))?;
             let pairs = fields.into_iter().map(|(name, value)| (Cow::Owned(name), Cow::Owned(value)));
             PathElement::Key(pairs.collect())
         }
@@ -74,6 +79,7 @@ fn write_field_set(set: &FieldSet<'_>, with_dot: bool, scratch: &mut String, out
     if with_dot {
         out.push_str("\".\":{}");
     }
+
     for (at, (element, inner)) in set.children.iter().enumerate() {
         if at > 0 || with_dot {
             out.push(',');
@@ -107,6 +113,7 @@ fn write_path_element(element: &PathElement<'_>, scratch: &mut String, out: &mut
             scratch.push('}');
         }
     }
+
     push_quoted(scratch, out);
 }
 

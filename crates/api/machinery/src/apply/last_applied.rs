@@ -1,6 +1,6 @@
 //! Migration from client-side apply, through kubectl's `last-applied-configuration` annotation.
 //!
-//! It applies only to the field manager `kubectl`.
+//! It applies only to the field manager `kubectl`. See upstream's `lastAppliedManager` and `lastAppliedUpdater`.
 
 use serde_json::Value;
 
@@ -17,6 +17,7 @@ pub(super) fn read_annotation(live: Option<&Value>, write: &WriteAttributes<'_>)
     if write.manager != KUBECTL {
         return None;
     }
+
     let applied: Value = serde_json::from_str(meta::annotation(live?, ANNOTATION)?).ok()?;
     let fits = meta::api_version(&applied) == write.api_version
         && check::schema_violations(&applied, write.schema).is_none();
@@ -31,33 +32,38 @@ pub(super) fn unchanged_fields<'a>(
 ) -> FieldSet<'a> {
     let mut fields = applied_field_set(applied, Some(write.schema));
     let found = difference(Some(applied), live, write.schema);
-    for gone in [&found.modified, &found.added, &found.removed] {
-        fields.subtract(gone);
+    for changed in [&found.modified, &found.added, &found.removed] {
+        fields.subtract(changed);
     }
     fields
 }
 
-/// Brings the annotation up to date where there is one, so that going back to the client's side works.
+/// Updates the annotation if the object has one, so that the user can go back to client-side apply.
 pub(super) fn update_annotation(object: &mut Value, applied: &Value, write: &WriteAttributes<'_>) {
     if write.manager != KUBECTL || meta::annotation(object, ANNOTATION).is_none_or(str::is_empty) {
         return;
     }
+
     let mut applied = applied.clone();
-    if let Some(annotations) = applied.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
-        annotations.remove(ANNOTATION);
-    }
+    remove_annotation(&mut applied);
     let text = format!("{applied}\n");
-    let rest: usize = meta::annotations(object)
+
+    // An annotation that would exceed the size limit is dropped, so that the apply still succeeds.
+    let others_size: usize = meta::annotations(object)
         .into_iter()
         .flatten()
         .filter(|(key, _)| *key != ANNOTATION)
         .map(|(key, value)| key.len() + value.as_str().map_or(0, str::len))
         .sum();
-    if rest + ANNOTATION.len() + text.len() <= meta::ANNOTATIONS_MAX_BYTES {
+    if others_size + ANNOTATION.len() + text.len() <= meta::ANNOTATIONS_MAX_BYTES {
         meta::set_annotation(object, ANNOTATION, &text);
-    } else if let Some(annotations) =
-        object.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut)
-    {
+    } else {
+        remove_annotation(object);
+    }
+}
+
+fn remove_annotation(object: &mut Value) {
+    if let Some(annotations) = object.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
         annotations.remove(ANNOTATION);
     }
 }

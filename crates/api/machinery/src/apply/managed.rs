@@ -45,7 +45,7 @@ pub(super) struct ManagedFieldsEntry<'a> {
     pub operation: Operation,
     /// The version in which the fields are named.
     pub api_version: Cow<'a, str>,
-    /// When fields were last taken.
+    /// When the manager last changed the object.
     pub time: Option<Timestamp>,
     pub subresource: Cow<'a, str>,
     pub fields: FieldSet<'a>,
@@ -53,8 +53,81 @@ pub(super) struct ManagedFieldsEntry<'a> {
     pub unchanged_fields: Option<&'a str>,
 }
 
-impl ManagedFieldsEntry<'_> {
-    /// Whether two entries are the same manager's; an applier is one whatever version it speaks.
+impl<'a> ManagedFieldsEntry<'a> {
+    fn decode(entry: &'a Value, index: usize) -> Result<Self, ManagedFieldsError> {
+        let operation = match entry.str_field("operation") {
+            "Apply" => Operation::Apply,
+            "Update" => Operation::Update,
+            _ => return Err(ManagedFieldsError::Operation),
+        };
+
+        let manager = entry.str_field("manager");
+        let subresource = entry.str_field("subresource");
+        let api_version = entry.str_field("apiVersion");
+        if manager.len() > MAX_NAME_BYTES || subresource.len() > MAX_NAME_BYTES {
+            return Err(ManagedFieldsError::TooLarge);
+        }
+        if api_version.is_empty() {
+            return Err(ManagedFieldsError::NoVersion);
+        }
+
+        match entry.str_field("fieldsType") {
+            "FieldsV1" => {}
+            "" => return Err(ManagedFieldsError::NoType(index)),
+            other => return Err(ManagedFieldsError::BadType { index, fields_type: other.to_owned() }),
+        }
+        let mut fields = match entry.get("fieldsV1") {
+            None | Some(Value::Null) => FieldSet::default(),
+            Some(fields) => fields_v1::decode(fields)?,
+        };
+        fields.is_member = false;
+
+        Ok(ManagedFieldsEntry {
+            manager: Cow::Borrowed(manager),
+            operation,
+            api_version: Cow::Borrowed(api_version),
+            time: clock::parse(entry.str_field("time")).filter(crate::timestamp::is_in_range),
+            subresource: Cow::Borrowed(subresource),
+            fields,
+            unchanged_fields: None,
+        })
+    }
+
+    fn write_json(&self, out: &mut String) {
+        out.push_str("{\"apiVersion\":");
+        push_quoted(&self.api_version, out);
+        out.push_str(",\"fieldsType\":\"FieldsV1\",\"fieldsV1\":");
+        match self.unchanged_fields {
+            Some(text) => out.push_str(text),
+            None => fields_v1::encode(&self.fields, out),
+        }
+
+        out.push_str(",\"manager\":");
+        push_quoted(&self.manager, out);
+        out.push_str(",\"operation\":\"");
+        out.push_str(self.operation.as_str());
+        out.push('"');
+
+        if !self.subresource.is_empty() {
+            out.push_str(",\"subresource\":");
+            push_quoted(&self.subresource, out);
+        }
+        if let Some(time) = self.time {
+            out.push_str(",\"time\":\"");
+            out.push_str(&clock::rfc3339(time));
+            out.push('"');
+        }
+        out.push('}');
+    }
+
+    /// Orders entries from oldest to newest, and those of the same second by manager.
+    fn compare_by_age(&self, other: &ManagedFieldsEntry<'_>) -> Ordering {
+        let seconds = |entry: &ManagedFieldsEntry<'_>| entry.time.map_or(0, Timestamp::as_second);
+        seconds(self).cmp(&seconds(other)).then_with(|| self.compare_managers(other))
+    }
+
+    /// Whether two entries belong to the same manager. As in upstream's `BuildManagerIdentifier`, the API version
+    /// distinguishes only `Update` managers.
     pub fn is_same_manager(&self, other: &ManagedFieldsEntry<'_>) -> bool {
         self.compare_managers(other).is_eq()
     }
@@ -112,14 +185,16 @@ pub enum ManagedFieldsError {
     /// Too many entries, or a manager name that is too long.
     #[error("too many managed fields entries, or the name of a manager is too long")]
     TooLarge,
-    /// The fields themselves.
+    /// An invalid `fieldsV1`.
     #[error("error decoding set from raw json: {0}")]
     Fields(#[from] FieldsError),
 }
 
 /// All managers of an object.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ManagedFields<'a>(pub Vec<ManagedFieldsEntry<'a>>);
+pub(super) struct ManagedFields<'a> {
+    pub entries: Vec<ManagedFieldsEntry<'a>>,
+}
 
 pub(super) fn managed_fields_of(object: Option<&Value>) -> &[Value] {
     let list = object.and_then(|object| object.get("metadata")?.get("managedFields")?.as_array());
@@ -128,103 +203,59 @@ pub(super) fn managed_fields_of(object: Option<&Value>) -> &[Value] {
 
 impl<'a> ManagedFields<'a> {
     pub fn decode(list: &'a [Value]) -> Result<ManagedFields<'a>, ManagedFieldsError> {
-        let mut managed = ManagedFields::default();
         if list.len() > MAX_ENTRIES {
             return Err(ManagedFieldsError::TooLarge);
         }
-        for (at, entry) in list.iter().enumerate() {
-            let text = |field: &str| entry.str_field(field);
-            let operation = match text("operation") {
-                "Apply" => Operation::Apply,
-                "Update" => Operation::Update,
-                _ => return Err(ManagedFieldsError::Operation),
-            };
-            if ["manager", "subresource"].iter().any(|field| text(field).len() > MAX_NAME_BYTES) {
-                return Err(ManagedFieldsError::TooLarge);
-            }
-            if text("apiVersion").is_empty() {
-                return Err(ManagedFieldsError::NoVersion);
-            }
-            match text("fieldsType") {
-                "FieldsV1" => {}
-                "" => return Err(ManagedFieldsError::NoType(at)),
-                other => {
-                    return Err(ManagedFieldsError::BadType { index: at, fields_type: other.to_owned() });
-                }
-            }
-            let mut fields = match entry.get("fieldsV1") {
-                None | Some(Value::Null) => FieldSet::default(),
-                Some(fields) => fields_v1::decode(fields)?,
-            };
-            fields.is_member = false;
-            let entry = ManagedFieldsEntry {
-                manager: Cow::Borrowed(text("manager")),
-                operation,
-                api_version: Cow::Borrowed(text("apiVersion")),
-                time: clock::parse(text("time")).filter(crate::timestamp::is_in_range),
-                subresource: Cow::Borrowed(text("subresource")),
-                fields,
-                unchanged_fields: None,
-            };
+
+        let mut managed = ManagedFields::default();
+        for (index, entry) in list.iter().enumerate() {
+            let entry = ManagedFieldsEntry::decode(entry, index)?;
             // Of several entries of one manager, the last counts.
-            managed.0.retain(|known| !known.is_same_manager(&entry));
-            managed.0.push(entry);
+            managed.entries.retain(|known| !known.is_same_manager(&entry));
+            managed.entries.push(entry);
         }
         Ok(managed)
     }
 
-    /// As JSON, `Apply` entries first and then by time; empty if there are no entries.
+    /// Removes and returns the entry that has the same manager as `writer`.
+    pub fn take_entry(&mut self, writer: &ManagedFieldsEntry<'_>) -> Option<ManagedFieldsEntry<'a>> {
+        let index = self.entries.iter().position(|entry| entry.is_same_manager(writer))?;
+        Some(self.entries.remove(index))
+    }
+
+    /// As JSON, `Apply` entries first and then by time, like upstream's `sortEncodedManagedFields`; empty without entries.
     pub fn encode(mut self) -> String {
-        if self.0.is_empty() {
+        if self.entries.is_empty() {
             return String::new();
         }
-        let seconds = |entry: &ManagedFieldsEntry<'_>| entry.time.map_or(0, Timestamp::as_second);
-        self.0.stable_sort_by(|a, b| {
-            let order = a.operation.cmp(&b.operation).then_with(|| seconds(a).cmp(&seconds(b)));
-            order.then_with(|| a.compare_managers(b)).then_with(|| a.api_version.cmp(&b.api_version))
+
+        self.entries.stable_sort_by(|a, b| {
+            a.operation
+                .cmp(&b.operation)
+                .then_with(|| a.compare_by_age(b))
+                .then_with(|| a.api_version.cmp(&b.api_version))
         });
-        let unchanged: usize = self.0.iter().filter_map(|entry| entry.unchanged_fields).map(str::len).sum();
+
+        let unchanged: usize =
+            self.entries.iter().filter_map(|entry| entry.unchanged_fields).map(str::len).sum();
         let mut out = String::with_capacity(1024 + unchanged);
-        for (at, entry) in self.0.iter().enumerate() {
+        for (at, entry) in self.entries.iter().enumerate() {
             out.push(if at == 0 { '[' } else { ',' });
-            out.push_str("{\"apiVersion\":");
-            push_quoted(&entry.api_version, &mut out);
-            out.push_str(",\"fieldsType\":\"FieldsV1\",\"fieldsV1\":");
-            match entry.unchanged_fields {
-                Some(text) => out.push_str(text),
-                None => fields_v1::encode(&entry.fields, &mut out),
-            }
-            out.push_str(",\"manager\":");
-            push_quoted(&entry.manager, &mut out);
-            out.push_str(",\"operation\":\"");
-            out.push_str(entry.operation.as_str());
-            out.push('"');
-            if !entry.subresource.is_empty() {
-                out.push_str(",\"subresource\":");
-                push_quoted(&entry.subresource, &mut out);
-            }
-            if let Some(time) = entry.time {
-                out.push_str(",\"time\":\"");
-                out.push_str(&clock::rfc3339(time));
-                out.push('"');
-            }
-            out.push('}');
+            entry.write_json(&mut out);
         }
         out.push(']');
         out
     }
 
-    /// Bounds the number of updaters: the oldest of one version become one entry.
+    /// Bounds the number of `Update` entries by merging the oldest of each version, like upstream's `capUpdateManagers`.
     pub fn cap_update_managers(&mut self) {
         let mut updaters: Vec<usize> =
-            (0..self.0.len()).filter(|at| self.0[*at].operation == Operation::Update).collect();
+            (0..self.entries.len()).filter(|at| self.entries[*at].operation == Operation::Update).collect();
         if updaters.len() <= MAX_UPDATERS {
             return;
         }
-        let seconds = |at: &usize| self.0[*at].time.map_or(0, Timestamp::as_second);
-        updaters.stable_sort_by(|a, b| {
-            seconds(a).cmp(&seconds(b)).then_with(|| self.0[*a].compare_managers(&self.0[*b]))
-        });
+        updaters.stable_sort_by(|a, b| self.entries[*a].compare_by_age(&self.entries[*b]));
+
         let mut remaining = updaters.len();
         let mut oldest_per_version: Vec<usize> = Vec::new();
         let mut merged_away: Vec<usize> = Vec::new();
@@ -232,17 +263,22 @@ impl<'a> ManagedFields<'a> {
             if remaining <= MAX_UPDATERS {
                 break;
             }
-            let has_same_version =
-                |first: &usize| *first != at && self.0[*first].api_version == self.0[at].api_version;
-            let bucket = (0..self.0.len()).filter(|other| self.0[*other].is_bucket()).find(has_same_version);
+
+            let has_same_version = |first: &usize| {
+                *first != at && self.entries[*first].api_version == self.entries[at].api_version
+            };
+            let bucket = (0..self.entries.len())
+                .filter(|other| self.entries[*other].is_bucket())
+                .find(has_same_version);
             let Some(first) = bucket.or_else(|| oldest_per_version.iter().copied().find(has_same_version))
             else {
                 oldest_per_version.push(at);
                 continue;
             };
-            let fields = std::mem::take(&mut self.0[at].fields);
-            let time = self.0[at].time;
-            let bucket = &mut self.0[first];
+
+            let fields = std::mem::take(&mut self.entries[at].fields);
+            let time = self.entries[at].time;
+            let bucket = &mut self.entries[first];
             bucket.fields.add(fields);
             bucket.time = time;
             bucket.manager = Cow::Borrowed(MERGED_MANAGER);
@@ -250,8 +286,9 @@ impl<'a> ManagedFields<'a> {
             merged_away.push(at);
             remaining -= 1;
         }
+
         let mut at = 0;
-        self.0.retain(|_| {
+        self.entries.retain(|_| {
             at += 1;
             !merged_away.contains(&(at - 1))
         });

@@ -9,26 +9,26 @@ use super::set::{FieldSet, PathElement};
 use super::typed::{Granularity, element_of, field_schema, granularity_of, is_empty, keyed_items};
 use crate::schema::View;
 
-/// The live object with everything that the applied one states.
+/// The live object with all fields of the apply configuration set.
 pub(super) fn merge(live: &Value, applied: &Value, schema: Option<View<'_>>) -> Value {
     if applied.is_null() {
         // A null clears only an atomic or empty value. The children of any other are left to pruning.
-        return if is_empty(live) || matches!(granularity_of(schema, live), Granularity::Leaf) {
-            Value::Null
-        } else {
-            live.clone()
-        };
+        let clears = is_empty(live) || matches!(granularity_of(schema, live), Granularity::Leaf);
+        return if clears { Value::Null } else { live.clone() };
     }
+
     match (granularity_of(schema, applied), live, applied) {
         (Granularity::Fields, Value::Object(live), Value::Object(applied)) => {
             Value::Object(merge_fields(live, applied, schema))
         }
         (Granularity::Items, Value::Array(_), Value::Array(_)) => {
-            let lists =
-                schema.and_then(|view| Some((keyed_items(live, view)?, keyed_items(applied, view)?, view)));
-            match lists {
-                Some((live, applied, view)) => Value::Array(merge_items(&live, &applied, view.items())),
-                None => applied.clone(),
+            if let Some(list) = schema
+                && let Some(live_items) = keyed_items(live, list)
+                && let Some(applied_items) = keyed_items(applied, list)
+            {
+                Value::Array(merge_items(&live_items, &applied_items, list.items()))
+            } else {
+                applied.clone()
             }
         }
         _ => applied.clone(),
@@ -44,22 +44,24 @@ fn merge_fields(
     let copy = |(name, value): (&String, &Value)| (name.clone(), value.clone());
     let mut merged = Vec::with_capacity(live.len().max(applied.len()));
     let mut live = live.iter().peekable();
+
     for (name, value) in applied {
         while let Some(kept) = live.next_if(|(other, _)| *other < name) {
             merged.push(copy(kept));
         }
         merged.push(match live.next_if(|(other, _)| *other == name) {
-            Some((_, live)) => (name.clone(), merge(live, value, field_schema(schema, name).0)),
+            Some((_, live)) => (name.clone(), merge(live, value, field_schema(schema, name).schema)),
             None => copy((name, value)),
         });
     }
+
     merged.extend(live.map(copy));
     merged.into_iter().collect_btree()
 }
 
 type Items<'a> = [(PathElement<'a>, &'a Value)];
 
-/// Items of the applied list in its order; what only the live list has stays where it was between them.
+/// Applied items take the order of the configuration. Items that only the live list has keep their positions between them.
 fn merge_items(live: &Items<'_>, applied: &Items<'_>, schema: Option<View<'_>>) -> Vec<Value> {
     // An item that the live list has twice is replaced and not merged.
     let mut live_items: BTreeMap<&PathElement<'_>, Option<&Value>> = BTreeMap::new();
@@ -68,6 +70,7 @@ fn merge_items(live: &Items<'_>, applied: &Items<'_>, schema: Option<View<'_>>) 
     }
     let applied_positions: BTreeMap<&PathElement<'_>, usize> =
         applied.iter().enumerate().map(|(at, (element, _))| (element, at)).collect_btree();
+
     let mut merged = Vec::with_capacity(live.len() + applied.len());
     let mut next = 0;
     let merged_item_at = |at: usize| {
@@ -77,10 +80,11 @@ fn merge_items(live: &Items<'_>, applied: &Items<'_>, schema: Option<View<'_>>) 
             _ => (*item).clone(),
         }
     };
+
     for (element, item) in live {
         match applied_positions.get(element) {
             None => merged.push((*item).clone()),
-            // All that is stated up to here; an item that was moved forward has been taken already.
+            // Emits the applied items up to this one, unless it moved forward and was emitted already.
             Some(at) => {
                 while next <= *at {
                     merged.push(merged_item_at(next));
@@ -89,6 +93,7 @@ fn merge_items(live: &Items<'_>, applied: &Items<'_>, schema: Option<View<'_>>) 
             }
         }
     }
+
     merged.extend((next..applied.len()).map(merged_item_at));
     merged
 }
@@ -117,18 +122,13 @@ impl Pruner {
     ) {
         match (granularity_of(schema, value), value, schema) {
             (Granularity::Fields, Value::Object(fields), _) => {
-                let mut last = last.fields_in_order();
-                let mut owned = owned.map(FieldSet::fields_in_order);
+                let mut find_last = last.fields_in_order();
+                let mut find_owned = owned.map(FieldSet::fields_in_order);
                 fields.retain(|name, value| {
-                    let Some(last) = last(name) else { return true };
-                    let (inner, is_struct_field) = field_schema(schema, name);
-                    self.prune_field(
-                        value,
-                        last,
-                        owned.as_mut().and_then(|owned| owned(name)),
-                        is_struct_field,
-                        inner,
-                    )
+                    let Some(last) = find_last(name) else { return true };
+                    let owned = find_owned.as_mut().and_then(|find| find(name));
+                    let field = field_schema(schema, name);
+                    self.prune_field(value, last, owned, field.is_struct_field, field.schema)
                 });
             }
             (Granularity::Items, Value::Array(items), Some(view)) => {
@@ -159,6 +159,7 @@ impl Pruner {
         if is_unowned && was_applied {
             return false;
         }
+
         let had_children = !is_empty(value);
         Pruner { in_last_apply, is_unowned }.prune_children(value, last, owned, schema);
         // A field that pruning emptied is removed too.

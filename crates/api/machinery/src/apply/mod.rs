@@ -54,9 +54,9 @@ const UNOWNED_METADATA: [&str; 8] = [
 /// The fields that a request path can own: the complement of upstream's reset fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OwnableFields {
-    /// All of it.
+    /// The whole object.
     Whole,
-    /// All but `status`, which is another path's.
+    /// All but `status`, which belongs to the status subresource.
     ButStatus,
     /// `status` and metadata.
     Status,
@@ -97,17 +97,17 @@ pub struct WriteAttributes<'a> {
     pub schema: View<'a>,
     /// The field manager.
     pub manager: &'a str,
-    /// Through which subresource, or empty.
+    /// The subresource of the request, or empty.
     pub subresource: &'a str,
     /// The version of the object, such as `apps/v1`.
     pub api_version: &'a str,
-    /// All versions that are served. Owners in others are forgotten.
+    /// All served versions. Managers that used any other are dropped.
     pub versions: &'a [String],
     /// The version that names fields differently, if the kind has one. It counts as served.
     pub other: Option<OtherVersion<'a>>,
     /// The fields that the request can own.
     pub part: OwnableFields,
-    /// When.
+    /// The time of the write.
     pub now: Timestamp,
 }
 
@@ -131,13 +131,13 @@ pub enum ApplyError {
         /// The schema violation.
         why: String,
     },
-    /// Ownership is not the client's to state.
+    /// The apply configuration sets `managedFields`.
     #[error("metadata.managedFields must be nil")]
     HasManagedFields,
-    /// The stored list does not read.
+    /// The stored `managedFields` are invalid.
     #[error("failed to decode managed fields: {0}")]
     Managed(#[from] ManagedFieldsError),
-    /// Others own what would change, each with the paths of it.
+    /// The other managers of the fields that would change, each with the paths.
     #[error("{}", conflict_message(.0))]
     Conflicts(Vec<(String, Vec<String>)>),
 }
@@ -149,6 +149,7 @@ fn conflict_message(conflicts: &[(String, Vec<String>)]) -> String {
     {
         return format!("Apply failed with 1 conflict: conflict with {manager}: {path}");
     }
+
     let mut lines = Vec::new();
     for (manager, paths) in conflicts {
         lines.push(format!("conflicts with {manager}:"));
@@ -188,9 +189,10 @@ impl From<ApplyError> for ApiError {
 /// are then not tracked until the next apply.
 pub fn track(live: Option<&Value>, new: &Value, write: &WriteAttributes<'_>) -> Tracked {
     let (mut managed, mut changed) = initial_managers(live, new, write);
-    if managed.0.is_empty() && live.is_some() {
+    if managed.entries.is_empty() && live.is_some() {
         return Tracked { json: String::new(), changed };
     }
+
     changed |= record_update(&mut managed, live, new, write);
     managed.cap_update_managers();
     Tracked { json: managed.encode(), changed }
@@ -199,7 +201,7 @@ pub fn track(live: Option<&Value>, new: &Value, write: &WriteAttributes<'_>) -> 
 /// The `managedFields` of a write whose list mutating admission has replaced with `list`.
 pub fn track_replaced(live: Option<&Value>, list: &[Value]) -> Result<Tracked, ManagedFieldsError> {
     let without_times = |mut managed: ManagedFields<'_>| {
-        for entry in &mut managed.0 {
+        for entry in &mut managed.entries {
             entry.time = None;
         }
         managed.encode()
@@ -219,6 +221,7 @@ fn initial_managers<'a>(
 ) -> (ManagedFields<'a>, bool) {
     let stored = managed_fields_of(live);
     let sent = managed_fields_of(Some(new));
+
     if write.subresource.is_empty() {
         if let [only] = sent
             && only.as_object().is_some_and(serde_json::Map::is_empty)
@@ -227,11 +230,12 @@ fn initial_managers<'a>(
         }
         // Clients that do not understand the list must not lose it by accident.
         if let Ok(managed) = ManagedFields::decode(sent)
-            && !managed.0.is_empty()
+            && !managed.entries.is_empty()
         {
             return (managed, sent != stored);
         }
     }
+
     match ManagedFields::decode(stored) {
         Ok(managed) => (managed, false),
         Err(_) => (ManagedFields::default(), true),
@@ -276,7 +280,10 @@ impl<'a> Changes<'a> {
         entry: &ManagedFieldsEntry<'_>,
         other: Option<&'b Changes<'b>>,
     ) -> &'b Changes<'b> {
-        other.filter(|other| entry.api_version == other.api_version).unwrap_or(self)
+        match other {
+            Some(other) if entry.api_version == other.api_version => other,
+            _ => self,
+        }
     }
 }
 
@@ -298,8 +305,9 @@ fn record_update<'a>(
 ) -> bool {
     let dropped_entries = drop_unserved_versions(managed, write);
     let changes = Changes::of_update(live, new, write, |fields| {
-        managed.0.iter().any(|entry| !entry.fields.intersection(fields).is_empty())
+        managed.entries.iter().any(|entry| !entry.fields.intersection(fields).is_empty())
     });
+
     let converted = Converted::of(managed, live, new, write);
     let in_other = converted.as_ref().map(Converted::changes);
     transfer_ownership(managed, changes, in_other.as_ref(), write) || dropped_entries
@@ -314,26 +322,30 @@ fn transfer_ownership<'a>(
 ) -> bool {
     let writer = new_entry(write, Operation::Update);
     let mut changed = false;
-    for other in &mut managed.0 {
+    for other in &mut managed.entries {
         let changes = changes.seen_by(other, in_other);
         if !other.is_same_manager(&writer) {
             changed |= other.fields.subtract(&changes.taken);
         }
         changed |= other.fields.subtract(&changes.removed);
     }
-    managed.0.retain(|entry| entry.unchanged_fields.is_some() || !entry.fields.is_empty());
+    managed.entries.retain(|entry| entry.unchanged_fields.is_some() || !entry.fields.is_empty());
+
     let taken = changes.taken;
     if taken.is_empty() {
         return changed;
     }
-    match managed.0.iter_mut().find(|entry| entry.is_same_manager(&writer)) {
+
+    match managed.entries.iter_mut().find(|entry| entry.is_same_manager(&writer)) {
         Some(own_entry) => {
-            changed |= own_entry.unchanged_fields.is_none() && own_entry.fields.add(taken);
+            if own_entry.unchanged_fields.is_none() {
+                changed |= own_entry.fields.add(taken);
+            }
             own_entry.time = writer.time.or(own_entry.time);
         }
         None => {
             changed = true;
-            managed.0.push(ManagedFieldsEntry { fields: taken, ..writer });
+            managed.entries.push(ManagedFieldsEntry { fields: taken, ..writer });
         }
     }
     changed
@@ -353,12 +365,12 @@ fn new_entry<'a>(write: &WriteAttributes<'a>, operation: Operation) -> ManagedFi
 }
 
 fn drop_unserved_versions(managed: &mut ManagedFields<'_>, write: &WriteAttributes<'_>) -> bool {
-    let before = managed.0.len();
-    managed.0.retain(|entry| {
+    let before = managed.entries.len();
+    managed.entries.retain(|entry| {
         write.versions.iter().any(|version| *version == entry.api_version)
             || write.other.is_some_and(|other| other.is_used_by(entry))
     });
-    managed.0.len() != before
+    managed.entries.len() != before
 }
 
 fn strip_unownable_fields(set: &mut FieldSet<'_>, part: OwnableFields) {
@@ -389,7 +401,7 @@ fn strip_unownable_fields(set: &mut FieldSet<'_>, part: OwnableFields) {
 /// The result of a server-side apply.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Applied {
-    /// The object as it is to be, with the list of the live one if that has one.
+    /// The merged object. It still has the `managedFields` of the live one.
     pub object: Value,
     /// Its `managedFields`.
     pub tracked: Tracked,
@@ -408,59 +420,64 @@ pub fn apply(
         return Err(ApplyError::HasManagedFields);
     }
     validate_against_schema(applied, write.schema, write.api_version)?;
+
     let mut managed = ManagedFields::decode(managed_fields_of(live))?;
     let mut changed = drop_unserved_versions(&mut managed, write);
-    if managed.0.is_empty()
+    if managed.entries.is_empty()
         && let Some(live) = live
     {
         // The fields of an untracked object get an owner first, so that changing them is a conflict.
         let first = WriteAttributes { manager: BEFORE_FIRST_APPLY, ..*write };
         changed |= record_update(&mut managed, None, live, &first);
     }
+
     let mut applied_fields = typed::applied_field_set(applied, Some(write.schema));
     // Includes unowned fields: the name keeps `metadata` when its last owned field is pruned.
     let unstripped = applied_fields.clone();
     strip_unownable_fields(&mut applied_fields, write.part);
+
     let writer = new_entry(write, Operation::Apply);
-    let last_apply =
-        managed.0.iter().position(|entry| entry.is_same_manager(&writer)).map(|at| managed.0.remove(at));
+    let last_apply = managed.take_entry(&writer);
     let empty_object = Value::Object(serde_json::Map::new());
     let before = live.unwrap_or(&empty_object);
     let mut object = merge::merge(before, applied, Some(write.schema));
     if let Some(last_apply) = &last_apply {
         versions::prune(&mut object, last_apply, unstripped, &managed, write);
     }
+
     let mut changes = Changes::between(Some(before), &object, write);
     keep_emptied(&mut changes.removed);
     let converted = Converted::of(&managed, live, &object, write);
     let in_other = converted.as_ref().map(Converted::changes);
     let object_changed = !changes.taken.is_empty() || !changes.removed.is_empty();
+
     // Only changed values conflict: applying a field's current value shares its ownership.
     let conflicts = find_conflicts(&managed, &changes, in_other.as_ref());
     if !force && !conflicts.is_empty() {
         reject_conflicts(conflicts, live, write)?;
     }
-    for other in &mut managed.0 {
+
+    for other in &mut managed.entries {
         let changes = changes.seen_by(other, in_other.as_ref());
         changed |= other.fields.subtract(&changes.taken);
         changed |= other.fields.subtract(&changes.removed);
     }
-    managed.0.retain(|entry| !entry.fields.is_empty());
-    let is_same = |last_apply: &ManagedFieldsEntry<'_>| {
-        last_apply.fields == applied_fields && last_apply.api_version == writer.api_version
+    managed.entries.retain(|entry| !entry.fields.is_empty());
+
+    let same_fields = match &last_apply {
+        Some(last) => last.fields == applied_fields && last.api_version == writer.api_version,
+        None => applied_fields.is_empty(),
     };
-    let same_fields = last_apply.as_ref().map_or(applied_fields.is_empty(), is_same);
     changed |= !same_fields;
     if !applied_fields.is_empty() {
         // An apply that changes nothing keeps its timestamp, or the timestamp alone would make it a write.
-        let previous_time =
-            last_apply.and_then(|last_apply| last_apply.time).filter(|_| same_fields && !object_changed);
-        managed.0.push(ManagedFieldsEntry {
-            fields: applied_fields,
-            time: previous_time.or(writer.time),
-            ..writer
-        });
+        let time = match last_apply {
+            Some(last) if same_fields && !object_changed => last.time.or(writer.time),
+            _ => writer.time,
+        };
+        managed.entries.push(ManagedFieldsEntry { fields: applied_fields, time, ..writer });
     }
+
     let json = managed.encode();
     last_applied::update_annotation(&mut object, applied, write);
     Ok(Applied { object, tracked: Tracked { json, changed } })
@@ -496,6 +513,7 @@ pub fn merge_unmanaged(
     api_version: &str,
 ) -> Result<Value, MergeError> {
     validate_against_schema(applied, schema, api_version).map_err(MergeError::NotTyped)?;
+
     let mut atomic = Vec::new();
     typed::collect_atomic_paths(applied, schema, &mut String::new(), &mut atomic);
     if !atomic.is_empty() {
@@ -516,7 +534,11 @@ pub fn validate_against_schema(
     }
 }
 
-type Conflict<'a, 'b> = (&'b ManagedFieldsEntry<'a>, FieldSet<'a>);
+/// The fields of another manager that an apply would change.
+struct Conflict<'a, 'b> {
+    owner: &'b ManagedFieldsEntry<'a>,
+    fields: FieldSet<'a>,
+}
 
 fn find_conflicts<'a, 'b>(
     managed: &'b ManagedFields<'a>,
@@ -524,13 +546,14 @@ fn find_conflicts<'a, 'b>(
     in_other: Option<&Changes<'_>>,
 ) -> Vec<Conflict<'a, 'b>> {
     let mut found = Vec::new();
-    for entry in &managed.0 {
+    for entry in &managed.entries {
         let fields = entry.fields.intersection(&changes.seen_by(entry, in_other).taken);
         if !fields.is_empty() {
-            found.push((entry, fields));
+            found.push(Conflict { owner: entry, fields });
         }
     }
-    found.stable_sort_by(|(a, _), (b, _)| a.compare_managers(b));
+
+    found.stable_sort_by(|a, b| a.owner.compare_managers(b.owner));
     found
 }
 
@@ -542,15 +565,17 @@ fn reject_conflicts(
 ) -> Result<(), ApplyError> {
     if let Some(last_configuration) = last_applied::read_annotation(live, write) {
         let allowed = last_applied::unchanged_fields(&last_configuration, live, write);
-        for (_, fields) in &mut conflicts {
-            fields.subtract(&allowed);
+        for conflict in &mut conflicts {
+            conflict.fields.subtract(&allowed);
         }
-        conflicts.retain(|(_, fields)| !fields.is_empty());
+        conflicts.retain(|conflict| !conflict.fields.is_empty());
         if conflicts.is_empty() {
             return Ok(());
         }
     }
-    let reported = conflicts.into_iter().map(|(entry, fields)| (entry.describe_manager(), fields.paths()));
+
+    let reported =
+        conflicts.into_iter().map(|Conflict { owner, fields }| (owner.describe_manager(), fields.paths()));
     Err(ApplyError::Conflicts(reported.collect()))
 }
 

@@ -126,7 +126,12 @@ fn bare(object: &Value) -> Value {
 
 fn owned_by<'a>(object: &'a Value, manager: &str) -> FieldSet<'a> {
     let managed = ManagedFields::decode(managed_fields_of(Some(object))).expect("what was written reads");
-    managed.0.into_iter().find(|entry| entry.manager == manager).map(|entry| entry.fields).unwrap_or_default()
+    managed
+        .entries
+        .into_iter()
+        .find(|entry| entry.manager == manager)
+        .map(|entry| entry.fields)
+        .unwrap_or_default()
 }
 
 proptest! {

@@ -71,6 +71,7 @@ impl fmt::Display for PathElement<'_> {
             Value::String(text) => go_quote(text),
             other => other.to_string(),
         };
+
         match self {
             PathElement::Field(name) => write!(out, ".{name}"),
             PathElement::Key(fields) => {
@@ -84,7 +85,7 @@ impl fmt::Display for PathElement<'_> {
     }
 }
 
-/// A total order of values in which numbers are equal when they mean the same.
+/// A total order of JSON values, in which `1` equals `1.0`.
 pub(super) fn compare_values(a: &Value, b: &Value) -> Ordering {
     let rank = |value: &Value| match value {
         Value::Null => 0,
@@ -94,6 +95,7 @@ pub(super) fn compare_values(a: &Value, b: &Value) -> Ordering {
         Value::Array(_) => 4,
         Value::Object(_) => 5,
     };
+
     match (a, b) {
         (Value::Bool(a), Value::Bool(b)) => a.cmp(b),
         (Value::Number(a), Value::Number(b)) => compare_numbers(a, b),
@@ -134,8 +136,9 @@ fn exact_number(number: &Number) -> ExactNumber {
     if let Some(value) = number.as_u64() {
         return ExactNumber::Integer(value.into());
     }
+
     let value = number.as_f64().unwrap_or(0.0);
-    #[expect(clippy::cast_possible_truncation, reason = "looked at just before")]
+    #[expect(clippy::cast_possible_truncation, reason = "the range is checked")]
     if value.fract() == 0.0 && value.abs() < 1e30 {
         ExactNumber::Integer(value as i128)
     } else {
@@ -147,7 +150,7 @@ fn compare_integer_with_float(integer: i128, float: f64) -> Ordering {
     if float.abs() >= 1e30 {
         return if float > 0.0 { Ordering::Less } else { Ordering::Greater };
     }
-    #[expect(clippy::cast_possible_truncation, reason = "looked at just before")]
+    #[expect(clippy::cast_possible_truncation, reason = "the range is checked")]
     let floor = float.floor() as i128;
     if integer <= floor { Ordering::Less } else { Ordering::Greater }
 }
@@ -160,14 +163,16 @@ pub(super) fn sort_and_merge<'a>(
     if children.is_sorted_by(|(a, _), (b, _)| a < b) {
         return children;
     }
+
     children.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
     let mut kept: Vec<(PathElement<'a>, FieldSet<'a>)> = Vec::with_capacity(children.len());
     for (element, inner) in children {
-        match kept.last_mut().filter(|(last, _)| *last == element) {
-            Some((_, mine)) => {
-                mine.add(inner);
-            }
-            None => kept.push((element, inner)),
+        if let Some((last, merged)) = kept.last_mut()
+            && *last == element
+        {
+            merged.add(inner);
+        } else {
+            kept.push((element, inner));
         }
     }
     kept
@@ -189,7 +194,8 @@ impl<'a> FieldSet<'a> {
 
     pub(super) fn get(&self, element: &PathElement<'_>) -> Option<&FieldSet<'a>> {
         let at = self.children.binary_search_by(|(known, _)| known.cmp(element)).ok()?;
-        Some(&self.children[at].1)
+        let (_, child) = &self.children[at];
+        Some(child)
     }
 
     /// A lookup of fields that needs no search, because their names must come in ascending order.
@@ -225,6 +231,7 @@ impl<'a> FieldSet<'a> {
         if other.children.is_empty() {
             return grew;
         }
+
         let mine = std::mem::take(&mut self.children);
         self.children.reserve(mine.len().max(other.children.len()));
         let mut mine = mine.into_iter().peekable();
@@ -259,6 +266,7 @@ impl<'a> FieldSet<'a> {
         if other.children.is_empty() {
             return shrank;
         }
+
         self.children.retain_mut(|(element, inner)| {
             if let Some(gone) = other.get(element) {
                 shrank |= inner.subtract(gone);

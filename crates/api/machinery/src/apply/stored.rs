@@ -16,28 +16,26 @@ pub fn track_stored(list: &[u8], live: &Value, new: &Value, write: &WriteAttribu
         entries.push(read_entry(cursor)?);
         Some(())
     })?;
+
     let is_comparable = |entry: &ManagedFieldsEntry<'_>| entry.api_version == write.api_version;
     let is_served = write.versions.iter().any(|version| version == write.api_version);
     let is_simple = (1..MAX_UPDATERS).contains(&entries.len()) && entries.iter().all(is_comparable);
     if !is_simple || !is_served || write.subresource == "scale" {
         return None;
     }
+
     let changes = Changes::between(Some(live), new, write);
     let writer = new_entry(write, Operation::Update);
     let mut decoded = Vec::with_capacity(entries.len());
     for entry in &entries {
         let text = entry.unchanged_fields?.as_bytes();
-        let common = |set: &FieldSet<'_>| {
-            if set.is_empty() { Some(0) } else { count_common(&mut Cursor::new(text), set) }
-        };
-        // An entry is unchanged if the writer's has all of the taken fields, or another manager's has none.
-        let taken_already = if entry.is_same_manager(&writer) { count_paths(&changes.taken) } else { 0 };
-        let is_unchanged = common(&changes.taken)? == taken_already && common(&changes.removed)? == 0;
+        let is_unchanged = is_unaffected(text, &changes, entry.is_same_manager(&writer))?;
         decoded.push(if is_unchanged { None } else { Some(serde_json::from_slice::<Value>(text).ok()?) });
     }
-    let mut managed = ManagedFields(Vec::with_capacity(entries.len() + 1));
+
+    let mut managed = ManagedFields { entries: Vec::with_capacity(entries.len() + 1) };
     for (entry, fields) in entries.into_iter().zip(&decoded) {
-        managed.0.push(match fields {
+        managed.entries.push(match fields {
             Some(fields) => {
                 let fields = FieldSet { is_member: false, ..fields_v1::decode(fields).ok()? };
                 ManagedFieldsEntry { fields, unchanged_fields: None, ..entry }
@@ -45,8 +43,20 @@ pub fn track_stored(list: &[u8], live: &Value, new: &Value, write: &WriteAttribu
             None => entry,
         });
     }
+
     let changed = transfer_ownership(&mut managed, changes, None, write);
     Some(Tracked { json: managed.encode(), changed })
+}
+
+/// Whether a `FieldsV1` value stays as it is: the writer's has all of the taken fields, or another manager's has none, and
+/// it has no removed field.
+fn is_unaffected(fields: &[u8], changes: &Changes<'_>, is_writer: bool) -> Option<bool> {
+    let count_owned = |set: &FieldSet<'_>| {
+        if set.is_empty() { Some(0) } else { count_common(&mut Cursor::new(fields), set) }
+    };
+
+    let expected = if is_writer { count_paths(&changes.taken) } else { 0 };
+    Some(count_owned(&changes.taken)? == expected && count_owned(&changes.removed)? == 0)
 }
 
 /// An entry whose fields stay text; `None` if it is invalid or has no fields.
@@ -55,10 +65,12 @@ fn read_entry<'a>(cursor: &mut Cursor<'a>) -> Option<ManagedFieldsEntry<'a>> {
         ["apiVersion", "fieldsType", "fieldsV1", "manager", "operation", "subresource", "time"];
     let mut values: [&'a [u8]; 7] = [b"\"\""; 7];
     cursor.members(|key, cursor| {
-        values[KEYS.iter().position(|known| known.as_bytes() == scan::unquoted(key))?] = cursor.skip()?;
+        let index = KEYS.iter().position(|known| known.as_bytes() == scan::unquoted(key))?;
+        values[index] = cursor.skip()?;
         Some(())
     })?;
     let [api_version, fields_type, fields, manager, operation, subresource, time] = values;
+
     let operation = match scan::unquoted(operation) {
         b"Apply" => Operation::Apply,
         b"Update" => Operation::Update,
@@ -67,6 +79,7 @@ fn read_entry<'a>(cursor: &mut Cursor<'a>) -> Option<ManagedFieldsEntry<'a>> {
     if scan::unquoted(fields_type) != b"FieldsV1" || !fields.starts_with(b"{\"f:") {
         return None;
     }
+
     Some(ManagedFieldsEntry {
         manager: scan::decode_string(manager)?,
         operation,
@@ -93,16 +106,18 @@ fn count_common(cursor: &mut Cursor<'_>, set: &FieldSet<'_>) -> Option<usize> {
             is_marked = true;
             return cursor.skip().map(drop);
         }
+
         has_children = true;
         if set.children.is_empty() {
             return cursor.skip().map(drop);
         }
+
         let step = scan::decode_string(key)?;
         let element = fields_v1::parse_path_element(&step).ok()??;
-        match set.get(&element) {
-            Some(inner) => count_common(cursor, inner).map(|below| common += below),
-            None => cursor.skip().map(drop),
-        }
+        let Some(inner) = set.get(&element) else { return cursor.skip().map(drop) };
+        common += count_common(cursor, inner)?;
+        Some(())
     })?;
+
     Some(common + usize::from(set.is_member && (is_marked || !has_children)))
 }

@@ -35,12 +35,17 @@ pub(super) fn granularity_of(schema: Option<View<'_>>, value: &Value) -> Granula
     }
 }
 
-/// The schema of a field; and whether the schema knows it by name.
-pub(super) fn field_schema<'s>(schema: Option<View<'s>>, name: &str) -> (Option<View<'s>>, bool) {
+pub(super) struct FieldSchema<'s> {
+    pub schema: Option<View<'s>>,
+    /// Whether it is a declared field of a struct, and not an entry of a map.
+    pub is_struct_field: bool,
+}
+
+pub(super) fn field_schema<'s>(schema: Option<View<'s>>, name: &str) -> FieldSchema<'s> {
     let field = schema.and_then(|view| view.field(name));
     let is_struct_field =
         field.is_some() && schema.is_some_and(|view| matches!(view.kind(), Kind::Object(_)));
-    (field, is_struct_field)
+    FieldSchema { schema: field, is_struct_field }
 }
 
 pub(super) fn collect_atomic_paths(
@@ -58,6 +63,7 @@ pub(super) fn collect_atomic_paths(
     if is_atomic {
         found.push(path.clone());
     }
+
     match (schema.kind(), value) {
         (Kind::Object(_), Value::Object(fields)) => {
             for (name, value) in fields {
@@ -111,24 +117,18 @@ pub(super) fn element_of<'a>(item: &'a Value, list: View<'a>) -> Result<PathElem
             scalar => Ok(PathElement::Value(Cow::Borrowed(scalar))),
         };
     }
+
     let fields = match item {
         Value::Object(fields) => fields,
         Value::Null => return Err(ListItemError::NullInMap),
         _ => return Err(ListItemError::NonObjectInMap),
     };
+
     let items = list.items();
     let mut key = Vec::with_capacity(list.map_keys().len());
     for name in list.map_keys() {
-        let field = items.and_then(|items| items.field(name));
-        // A key that Go always writes defaults to its zero value, and validation then reports it as missing.
-        let zero =
-            || implicit_zero_value(items, field, name).filter(|zero| zero.is_string() || zero.is_number());
-        // The only field of a LocalObjectReference has `omitempty`, and the empty string as its default.
-        let is_reference = items.is_some_and(|items| items.fields().len() == 1)
-            && field.is_some_and(|field| field.presence() == Presence::OmitEmpty);
-        let default = || field.and_then(View::default).or_else(zero).or(is_reference.then_some(&NO_TEXT));
         // One of several keys may be left out: that is a key of its own.
-        if let Some(value) = fields.get(name).or_else(default) {
+        if let Some(value) = fields.get(name).or_else(|| default_key(items?, name)) {
             key.push((Cow::Borrowed(name.as_str()), Cow::Borrowed(value)));
         }
     }
@@ -136,15 +136,34 @@ pub(super) fn element_of<'a>(item: &'a Value, list: View<'a>) -> Result<PathElem
         let names: Vec<String> = list.map_keys().iter().map(|name| go_quote(name)).collect();
         return Err(ListItemError::MissingKeys { quoted_keys: names.join(" ") });
     }
+
     key.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
     Ok(PathElement::Key(key))
 }
 
+/// The value of a key field that a list item omits.
+fn default_key<'a>(item: View<'a>, name: &str) -> Option<&'a Value> {
+    let field = item.field(name)?;
+    if let Some(default) = field.default() {
+        return Some(default);
+    }
+
+    // A key that Go always writes defaults to its zero value, and validation then reports it as missing.
+    if let Some(zero) = implicit_zero_value(Some(item), Some(field), name)
+        && (zero.is_string() || zero.is_number())
+    {
+        return Some(zero);
+    }
+
+    // The only field of a LocalObjectReference has `omitempty`, and the empty string as its default.
+    let is_reference = item.fields().len() == 1 && field.presence() == Presence::OmitEmpty;
+    is_reference.then_some(&NO_TEXT)
+}
+
+type KeyedItem<'a> = (PathElement<'a>, &'a Value);
+
 /// The items of a list with their path elements, in list order; `None` if an item has none.
-pub(super) fn keyed_items<'a>(
-    list: &'a Value,
-    schema: View<'a>,
-) -> Option<Vec<(PathElement<'a>, &'a Value)>> {
+pub(super) fn keyed_items<'a>(list: &'a Value, schema: View<'a>) -> Option<Vec<KeyedItem<'a>>> {
     let items = list.array_or_empty();
     items.iter().map(|item| element_of(item, schema).ok().map(|element| (element, item))).collect()
 }
@@ -155,7 +174,7 @@ pub(super) fn applied_field_set<'a>(value: &'a Value, schema: Option<View<'a>>) 
     match (granularity_of(schema, value), value, schema) {
         (Granularity::Fields, Value::Object(fields), _) => {
             for (name, value) in fields {
-                let (inner, is_struct_field) = field_schema(schema, name);
+                let FieldSchema { schema: inner, is_struct_field } = field_schema(schema, name);
                 let mut below = applied_field_set(value, inner);
                 // A struct field is a member only through its children.
                 below.is_member |=
@@ -200,14 +219,12 @@ pub(super) fn difference<'a>(
 }
 
 impl<'a> Difference<'a> {
-    fn between(
-        before: Option<&'a Value>,
-        after: Option<&'a Value>,
-        schema: Option<View<'a>>,
-    ) -> Difference<'a> {
+    fn between(old: Option<&'a Value>, new: Option<&'a Value>, schema: Option<View<'a>>) -> Difference<'a> {
         let mut difference = Difference::default();
-        let (before, after) = (null_as_empty(before, after, schema), null_as_empty(after, before, schema));
+        let before = null_as_empty(old, new, schema);
+        let after = null_as_empty(new, old, schema);
         let Some(value) = after.or(before) else { return difference };
+
         match (granularity_of(schema, value), before, after) {
             (_, Some(before), Some(after)) if before == after => return difference,
             (Granularity::Fields, Some(Value::Object(_)) | None, Some(Value::Object(_)) | None) => {
@@ -232,6 +249,7 @@ impl<'a> Difference<'a> {
             (_, Some(before), Some(after)) if compare_values(before, after).is_eq() => return difference,
             (_, before, after) => return Difference::leaf(before.is_some(), after.is_some()),
         }
+
         difference.added.is_member = before.is_none();
         difference.removed.is_member = after.is_none();
         difference
@@ -261,7 +279,7 @@ impl<'a> Difference<'a> {
         after: Option<&'a Map<String, Value>>,
         schema: Option<View<'a>>,
     ) {
-        let both = before.is_some() && after.is_some();
+        let both_exist = before.is_some() && after.is_some();
         let mut left = before.into_iter().flatten().peekable();
         let mut right = after.into_iter().flatten().peekable();
         loop {
@@ -272,24 +290,28 @@ impl<'a> Difference<'a> {
             };
             let mut before = left.next_if(|(known, _)| *known == name).map(|(_, value)| value);
             let mut after = right.next_if(|(known, _)| *known == name).map(|(_, value)| value);
-            let (inner, _) = field_schema(schema, name);
-            // A field that Go always writes is not added when it gains children.
-            let absent = both && (before.is_none() || after.is_none());
-            let empty = if absent { implicit_zero_value(schema, inner, name) } else { None };
-            before = before.or(empty);
-            after = after.or(empty);
+
+            let inner = field_schema(schema, name).schema;
+            if both_exist && (before.is_none() || after.is_none()) {
+                // A field that Go always writes is not added when it gains children.
+                let zero = implicit_zero_value(schema, inner, name);
+                before = before.or(zero);
+                after = after.or(zero);
+            }
+
             self.push(PathElement::Field(Cow::Borrowed(name)), Difference::between(before, after, inner));
         }
     }
 
     fn compare_items(
         &mut self,
-        mut before: Vec<(PathElement<'a>, &'a Value)>,
-        mut after: Vec<(PathElement<'a>, &'a Value)>,
+        mut before: Vec<KeyedItem<'a>>,
+        mut after: Vec<KeyedItem<'a>>,
         schema: Option<View<'a>>,
     ) {
         before.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
         after.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
+
         let mut left = &before[..];
         let mut right = &after[..];
         loop {
@@ -298,40 +320,56 @@ impl<'a> Difference<'a> {
                 (Some((element, _)), None) | (None, Some((element, _))) => element,
                 (None, None) => return,
             };
-            let same = |list: &[(PathElement<'a>, &'a Value)]| {
-                list.iter().take_while(|(known, _)| known == element).count()
-            };
-            let (lefts, rest_left) = left.split_at(same(left));
-            let (rights, rest_right) = right.split_at(same(right));
-            let below = match (lefts, rights) {
-                ([] | [_], [] | [_]) => {
-                    let one = |items: &[(PathElement<'a>, &'a Value)]| items.first().map(|(_, item)| *item);
-                    Difference::between(one(lefts), one(rights), schema)
-                }
-                // Items with equal keys count as one atomic value.
-                _ if lefts.iter().map(|(_, item)| item).eq(rights.iter().map(|(_, item)| item)) => {
-                    Difference::default()
-                }
-                // A single item and its duplicates have no fields in common.
-                ([(_, single)], _) => {
-                    let mut below = Difference::between(Some(*single), None, schema);
-                    below.added.is_member = true;
-                    below
-                }
-                (_, [(_, single)]) => {
-                    let mut below = Difference::between(None, Some(*single), schema);
-                    below.removed.is_member = true;
-                    below
-                }
-                _ => Difference::leaf(!lefts.is_empty(), !rights.is_empty()),
-            };
-            self.push(element.clone(), below);
-            (left, right) = (rest_left, rest_right);
+
+            let lefts = take_items_with_key(&mut left, element);
+            let rights = take_items_with_key(&mut right, element);
+            self.push(element.clone(), Difference::between_items(lefts, rights, schema));
+        }
+    }
+
+    /// Compares the items of two lists that have the same key. A list normally has at most one.
+    fn between_items(
+        lefts: &[KeyedItem<'a>],
+        rights: &[KeyedItem<'a>],
+        schema: Option<View<'a>>,
+    ) -> Difference<'a> {
+        match (lefts, rights) {
+            ([] | [_], [] | [_]) => {
+                let before = lefts.first().map(|(_, item)| *item);
+                let after = rights.first().map(|(_, item)| *item);
+                Difference::between(before, after, schema)
+            }
+            // Items with equal keys count as one atomic value.
+            _ if lefts.iter().map(|(_, item)| item).eq(rights.iter().map(|(_, item)| item)) => {
+                Difference::default()
+            }
+            // A single item and its duplicates have no fields in common.
+            ([(_, single)], _) => {
+                let mut below = Difference::between(Some(*single), None, schema);
+                below.added.is_member = true;
+                below
+            }
+            (_, [(_, single)]) => {
+                let mut below = Difference::between(None, Some(*single), schema);
+                below.removed.is_member = true;
+                below
+            }
+            _ => Difference::leaf(!lefts.is_empty(), !rights.is_empty()),
         }
     }
 }
 
-/// A null list or map is an empty one beside another state that has parts. Beside an empty one, it is a change.
+fn take_items_with_key<'l, 'a>(
+    sorted: &mut &'l [KeyedItem<'a>],
+    key: &PathElement<'a>,
+) -> &'l [KeyedItem<'a>] {
+    let count = sorted.iter().take_while(|(element, _)| element == key).count();
+    let (taken, rest) = sorted.split_at(count);
+    *sorted = rest;
+    taken
+}
+
+/// A null counts as empty when it is compared with a non-empty list or map. Compared with an empty one, it is a change.
 fn null_as_empty<'a>(
     value: Option<&'a Value>,
     other: Option<&Value>,
@@ -359,6 +397,7 @@ fn implicit_zero_value<'a>(
 ) -> Option<&'a Value> {
     static ZEROS: LazyLock<[Value; 6]> =
         LazyLock::new(|| [Value::Null, NO_FIELDS.clone(), "".into(), "0".into(), 0.into(), false.into()]);
+
     let schema = schema?;
     let field = field?;
     let known = schema.fields().iter().find(|known| known.name == name)?;

@@ -49,7 +49,11 @@ impl<'a> Converted<'a> {
         after: &Value,
         write: &WriteAttributes<'a>,
     ) -> Option<Converted<'a>> {
-        let other = write.other.filter(|other| managed.0.iter().any(|entry| other.is_used_by(entry)))?;
+        let other = write.other?;
+        if !managed.entries.iter().any(|entry| other.is_used_by(entry)) {
+            return None;
+        }
+
         Some(Converted {
             write: WriteAttributes { schema: other.schema, api_version: other.api_version, ..*write },
             before: before.map(|before| other.converted(before)),
@@ -72,11 +76,12 @@ pub(super) fn prune<'a>(
 ) {
     let mut owned = stated;
     let mut owned_in_other = FieldSet::default();
-    for entry in &others.0 {
+    for entry in &others.entries {
         let is_other = write.other.is_some_and(|other| other.is_used_by(entry));
         let set = if is_other { &mut owned_in_other } else { &mut owned };
         set.add(entry.fields.clone());
     }
+
     match write.other {
         Some(other) if other.is_used_by(last) => {
             let mut kept = owned_part(object, &owned, write.schema);

@@ -27,7 +27,7 @@ pub fn metadata(object: &Value) -> Option<&Map<String, Value>> {
     object.get("metadata")?.as_object()
 }
 
-/// `metadata`, created when missing; what is not an object becomes one.
+/// `metadata`, which is created if it is missing or is not an object.
 pub fn metadata_mut(object: &mut Value) -> &mut Map<String, Value> {
     // `entry` would allocate the key on every call.
     if object.get("metadata").is_none() {
@@ -159,7 +159,7 @@ pub fn finalizers(object: &Value) -> Vec<&str> {
     list.into_iter().flatten().filter_map(Value::as_str).collect()
 }
 
-/// Sets the finalizers; none at all removes the field.
+/// Sets the finalizers; an empty list removes the field.
 pub fn set_finalizers<T: Into<Value>>(object: &mut Value, finalizers: Vec<T>) {
     let metadata = metadata_mut(object);
     if finalizers.is_empty() {

@@ -16,7 +16,7 @@ pub const ANNOTATIONS_MAX_BYTES: usize = 256 * 1024;
 
 const IMMUTABLE: &str = "field is immutable";
 
-/// Validates the metadata of a new object, after name generation.
+/// Validates the metadata of a new object, after name generation. See upstream's `ValidateObjectMetaAccessor`.
 pub fn validate_meta(object: &Value, namespaced: bool, name_rule: NameRule, errors: &mut Errors) {
     let path = Path::new("metadata");
     let prefix = generate_name(object);
@@ -25,6 +25,7 @@ pub fn validate_meta(object: &Value, namespaced: bool, name_rule: NameRule, erro
             errors.invalid(&path.child("generateName"), prefix, message);
         }
     }
+
     let name = name(object);
     if name.is_empty() {
         errors.required(&path.child("name"), "name or generateName is required");
@@ -33,6 +34,7 @@ pub fn validate_meta(object: &Value, namespaced: bool, name_rule: NameRule, erro
             errors.invalid(&path.child("name"), name, message);
         }
     }
+
     let namespace = namespace(object);
     match (namespaced, namespace) {
         (true, "") => errors.required(&path.child("namespace"), ""),
@@ -44,12 +46,14 @@ pub fn validate_meta(object: &Value, namespaced: bool, name_rule: NameRule, erro
         (false, "") => {}
         (false, _) => errors.forbidden(&path.child("namespace"), "not allowed on this type"),
     }
+
     validate_generation(object, &path, errors);
     validate_common(object, &[], &path, errors);
     validate_finalizers(object, &path.child("finalizers"), errors);
 }
 
-/// Requires finalizers to be standard or qualified with a domain, as most built-in kinds do.
+/// Requires finalizers to be standard or qualified with a domain, as upstream's `validateKubeFinalizerName` does for most
+/// built-in kinds.
 pub fn validate_finalizer_domains(object: &Value, errors: &mut Errors) {
     const STANDARD_FINALIZERS: [&str; 3] = ["foregroundDeletion", "kubernetes", "orphan"];
     let metadata = Path::new("metadata");
@@ -72,12 +76,14 @@ pub fn validate_embedded_meta(object: &Value, place: &Path<'_>, errors: &mut Err
             }
         }
     }
+
     let namespace = namespace(object);
     if !namespace.is_empty() {
         for message in names::is_dns1123_label(namespace) {
             errors.invalid(&path.child("namespace"), namespace, message);
         }
     }
+
     validate_generation(object, &path, errors);
     validate_common(object, &[], &path, errors);
     validate_finalizers(object, &path.child("finalizers"), errors);
@@ -122,6 +128,7 @@ pub fn validate_annotations(annotations: &Map<String, Value>, path: &Path<'_>, e
         }
         size += key.len() + value.as_str().map_or(0, str::len);
     }
+
     if size > ANNOTATIONS_MAX_BYTES {
         errors.too_long(path, ANNOTATIONS_MAX_BYTES);
     }
@@ -130,25 +137,29 @@ pub fn validate_annotations(annotations: &Map<String, Value>, path: &Path<'_>, e
 fn validate_owners(owners: &[Value], old: &[Value], path: &Path<'_>, errors: &mut Errors) {
     // Earlier releases stored an `apiVersion` with several slashes, and such an object must stay writable.
     let stored = LazyCell::new(|| old.iter().map(api_version).collect_btree::<BTreeSet<_>>());
+
     let mut first_controller = None;
     for owner in owners {
-        let text = |field: &str| owner.str_field(field);
-        let version = text("apiVersion").rsplit('/').next().unwrap_or("");
-        let is_malformed = text("apiVersion").matches('/').nth(1).is_some();
-        if version.is_empty() || (is_malformed && !stored.contains(text("apiVersion"))) {
-            errors.invalid(&path.child("apiVersion"), text("apiVersion"), "version must not be empty");
+        let owner_api_version = api_version(owner);
+        let version = owner_api_version.rsplit('/').next().unwrap_or("");
+        let is_malformed = owner_api_version.matches('/').nth(1).is_some();
+        if version.is_empty() || (is_malformed && !stored.contains(owner_api_version)) {
+            errors.invalid(&path.child("apiVersion"), owner_api_version, "version must not be empty");
         }
+
         for field in ["kind", "name", "uid"] {
-            if text(field).is_empty() {
+            if owner.str_field(field).is_empty() {
                 errors.invalid(&path.child(field), "", "must not be empty");
             }
         }
-        if (text("apiVersion"), text("kind")) == ("v1", "Event") {
+        // The only entry of upstream's `BannedOwners`.
+        if owner_api_version == "v1" && owner.str_field("kind") == "Event" {
             let detail = "/v1, Kind=Event is disallowed from being an owner";
             errors.invalid(path, owner.clone(), detail);
         }
+
         if owner.get("controller") == Some(&Value::Bool(true)) {
-            let this = format!("{}/{}", text("kind"), text("name"));
+            let this = format!("{}/{}", owner.str_field("kind"), owner.str_field("name"));
             match &first_controller {
                 None => first_controller = Some(this),
                 Some(first_controller) => {
@@ -169,6 +180,7 @@ fn validate_finalizers(object: &Value, path: &Path<'_>, errors: &mut Errors) {
             errors.invalid(path, *finalizer, message);
         }
     }
+
     let orphan = "orphan";
     let foreground = "foregroundDeletion";
     if list.contains(&orphan) && list.contains(&foreground) {
@@ -177,30 +189,38 @@ fn validate_finalizers(object: &Value, path: &Path<'_>, errors: &mut Errors) {
     }
 }
 
-/// Checks `metadata` of an updated object against the stored one.
+fn forbid_new_finalizers(new: &Value, old: &Value, path: &Path<'_>, errors: &mut Errors) {
+    let before = BTreeSet::from_iter(finalizers(old));
+    let mut added = finalizers(new);
+    added.retain(|finalizer| !before.contains(finalizer));
+    if added.is_empty() {
+        return;
+    }
+
+    added.stable_sort();
+    added.dedup();
+    let quoted: Vec<String> = added.iter().map(|name| crate::field::go_quote(name)).collect();
+    let detail = format!(
+        "no new finalizers can be added if the object is being deleted, found new finalizers []string{{{}}}",
+        quoted.join(", ")
+    );
+    errors.forbidden(path, detail);
+}
+
+/// Validates the metadata of an updated object against the stored one. See upstream's `ValidateObjectMetaAccessorUpdate`.
 pub fn validate_meta_update(new: &Value, old: &Value, errors: &mut Errors) {
     let path = Path::new("metadata");
     if super::is_deleting(old) {
-        let before = BTreeSet::from_iter(finalizers(old));
-        let mut added: Vec<&str> =
-            finalizers(new).into_iter().filter(|finalizer| !before.contains(finalizer)).collect();
-        added.stable_sort();
-        added.dedup();
-        if !added.is_empty() {
-            let quoted: Vec<String> = added.iter().map(|name| crate::field::go_quote(name)).collect();
-            let detail = format!(
-                "no new finalizers can be added if the object is being deleted, found new finalizers []string{{{}}}",
-                quoted.join(", ")
-            );
-            errors.forbidden(&path.child("finalizers"), detail);
-        }
+        forbid_new_finalizers(new, old, &path.child("finalizers"), errors);
     }
+
     if super::resource_version(new).is_empty() {
         errors.invalid(&path.child("resourceVersion"), "", "must be specified for an update");
     }
     if super::generation(new) < super::generation(old) {
         errors.invalid(&path.child("generation"), super::generation(new), "must not be decremented");
     }
+
     let immutable_fields =
         ["name", "namespace", "uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"];
     for field in immutable_fields {
@@ -211,6 +231,7 @@ pub fn validate_meta_update(new: &Value, old: &Value, errors: &mut Errors) {
             errors,
         );
     }
+
     validate_common(new, owner_references(old), &path, errors);
 }
 

@@ -52,12 +52,15 @@ impl<'a> Documents<'a> {
         let mut referenced = BTreeSet::new();
         out.member("openapi", &json!("3.0.0"));
         out.member("info", &self.info());
+
         out.open("paths");
-        let resources = self.resources.iter().filter(|r| r.group == group && r.version == version);
+        let resources =
+            self.resources.iter().filter(|resource| resource.group == group && resource.version == version);
         for path in resources.flat_map(|resource| operations::paths(resource, &self.schemas)) {
             out.member(&path.path, &path.to_v3(&mut referenced));
         }
         out.close();
+
         out.open("components");
         out.open("schemas");
         self.schemas
@@ -65,6 +68,7 @@ impl<'a> Documents<'a> {
         out.close();
         out.member("securitySchemes", &security_definitions());
         out.close();
+
         out.finish()
     }
 
@@ -80,6 +84,7 @@ impl<'a> Documents<'a> {
         let mut referenced = BTreeSet::new();
         out.member("swagger", &json!("2.0"));
         out.member("info", &self.info());
+
         out.open("paths");
         for path in self.paths() {
             out.member(&path.path, &path.to_v2(&mut referenced));
@@ -88,6 +93,7 @@ impl<'a> Documents<'a> {
             out.member(path, item);
         }
         out.close();
+
         out.open("definitions");
         self.schemas
             .write_definitions(referenced, OpenApiVersion::V2, |name, schema| out.member(name, &schema));
@@ -95,6 +101,7 @@ impl<'a> Documents<'a> {
             out.member(name, schema);
         }
         out.close();
+
         out.member("securityDefinitions", &security_definitions());
         out.member("security", &json!([{"BearerToken": []}]));
         out.finish()
@@ -110,11 +117,13 @@ impl<'a> Documents<'a> {
         for (path, item) in self.aggregated_entries("paths") {
             out.path(path, item);
         }
+
         self.schemas
             .write_definitions(referenced, OpenApiVersion::V2, |name, schema| out.definition(name, &schema));
         for (name, schema) in self.aggregated_entries("definitions") {
             out.definition(name, schema);
         }
+
         out.finish()
     }
 

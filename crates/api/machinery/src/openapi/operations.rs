@@ -138,6 +138,7 @@ pub(super) fn paths(resource: &Resource, schemas: &DefinitionIndex<'_>) -> Vec<P
     } else {
         format!("{base}/{}", resource.plural)
     };
+
     let mut items = Vec::new();
     if resource.namespaced() && resource.verbs.contains(Verb::List) {
         let operation = OperationBuilder { namespaced: false, ..builder }.list("ForAllNamespaces");
@@ -149,6 +150,7 @@ pub(super) fn paths(resource: &Resource, schemas: &DefinitionIndex<'_>) -> Vec<P
     }
     items.push(builder.path_item(collection.clone(), false, builder.collection_operations()));
     items.push(builder.path_item(format!("{collection}/{{name}}"), true, builder.object_operations()));
+
     if resource.subresources.status {
         let operations =
             builder.read_write_operations("Status", Verbs::GET_PATCH_UPDATE, &resource.definition, None);
@@ -161,10 +163,12 @@ pub(super) fn paths(resource: &Resource, schemas: &DefinitionIndex<'_>) -> Vec<P
             builder.read_write_operations("Scale", Verbs::GET_PATCH_UPDATE, definition, Some(kind));
         items.push(builder.path_item(format!("{collection}/{{name}}/scale"), true, operations));
     }
+
     for other in &resource.subresources.others {
         let path = format!("{collection}/{{name}}/{}", other.name);
         items.push(builder.path_item(path, true, builder.subresource_operations(other)));
     }
+
     items.retain(|item| !item.operations.is_empty());
     items
 }
@@ -178,13 +182,16 @@ struct OperationBuilder<'a> {
 
 impl OperationBuilder<'_> {
     fn path_item(&self, path: String, named: bool, operations: Vec<Operation>) -> PathItem {
-        let name = named.then_some(&NAME);
-        let namespace = self.namespaced.then_some(&NAMESPACE);
-        PathItem {
-            path,
-            parameters: name.into_iter().chain(namespace).chain([&PRETTY]).collect(),
-            operations,
+        let mut parameters = Vec::new();
+        if named {
+            parameters.push(&NAME);
         }
+        if self.namespaced {
+            parameters.push(&NAMESPACE);
+        }
+        parameters.push(&PRETTY);
+
+        PathItem { path, parameters, operations }
     }
 
     fn operation(&self, method: &'static str, action: &'static str, verb: &str, suffix: &str) -> Operation {
@@ -192,6 +199,7 @@ impl OperationBuilder<'_> {
         let tag = identifier_words(group, version).join("_").to_lowercase();
         let camel: String = identifier_words(group, version).concat();
         let scope = if self.namespaced { "Namespaced" } else { "" };
+
         Operation {
             method,
             id: format!("{verb}{camel}{scope}{kind}{suffix}"),
@@ -219,6 +227,7 @@ impl OperationBuilder<'_> {
     fn collection_operations(&self) -> Vec<Operation> {
         let verbs = self.resource.verbs;
         let kind = &self.resource.kind;
+
         let mut operations = Vec::new();
         if verbs.contains(Verb::List) {
             operations.push(self.list(""));
@@ -253,6 +262,7 @@ impl OperationBuilder<'_> {
         let verbs = self.resource.verbs;
         let kind = &self.resource.kind;
         let mut operations = self.read_write_operations("", verbs, &self.resource.definition, None);
+
         if verbs.contains(Verb::Delete) {
             operations.push(Operation {
                 description: format!("delete {} {kind}", article(kind)),
@@ -266,7 +276,7 @@ impl OperationBuilder<'_> {
         operations
     }
 
-    /// Reading, replacing and patching an object or a part of it.
+    /// The operations that read, replace and patch an object or a subresource.
     fn read_write_operations(
         &self,
         suffix: &str,
@@ -275,7 +285,7 @@ impl OperationBuilder<'_> {
         kind: Option<Value>,
     ) -> Vec<Operation> {
         let of = if suffix.is_empty() { String::new() } else { format!("{} of ", suffix.to_lowercase()) };
-        let make = |method, action, verb: &str| {
+        let base_operation = |method, action, verb: &str| {
             let operation = self.operation(method, action, verb, suffix);
             let response = Some(definition.to_owned());
             Operation {
@@ -285,16 +295,17 @@ impl OperationBuilder<'_> {
                 ..operation
             }
         };
+
         let mut operations = Vec::new();
         if verbs.contains(Verb::Get) {
-            operations.push(make("get", "get", "read"));
+            operations.push(base_operation("get", "get", "read"));
         }
         if verbs.contains(Verb::Update) {
             operations.push(Operation {
                 parameters: WRITE.iter().collect(),
                 body: Some(RequestBody::required(definition.to_owned())),
                 codes: OK_CREATED,
-                ..make("put", "put", "replace")
+                ..base_operation("put", "put", "replace")
             });
         }
         if verbs.contains(Verb::Patch) {
@@ -302,9 +313,10 @@ impl OperationBuilder<'_> {
                 parameters: WRITE.iter().chain([&FORCE]).collect(),
                 body: Some(RequestBody::required(format!("{META}.Patch"))),
                 codes: OK_CREATED,
-                ..make("patch", "patch", "partially update")
+                ..base_operation("patch", "patch", "partially update")
             });
         }
+
         for operation in &mut operations {
             operation.id = operation.id.replacen("partially update", "patch", 1);
         }
@@ -317,28 +329,24 @@ impl OperationBuilder<'_> {
         // A subresource with its parent's kind, such as `log`, does not return an object.
         let returns_text = other.kind == self.resource.kind;
         let definition = self.schemas.of_kind(&other.group, &other.version, &other.kind);
-        let mut operations = match (&definition, returns_text) {
-            (Some(definition), false) => {
-                self.read_write_operations(&suffix, other.verbs, definition, Some(kind.clone()))
-            }
-            _ => self.read_write_operations(
-                &suffix,
-                other.verbs,
-                &self.resource.definition,
-                Some(kind.clone()),
-            ),
-        };
+        let body_definition = if returns_text { None } else { definition.clone() };
+
+        let object_definition = body_definition.as_deref().unwrap_or(&self.resource.definition);
+        let mut operations =
+            self.read_write_operations(&suffix, other.verbs, object_definition, Some(kind.clone()));
+
         if other.verbs.contains(Verb::Create) {
             operations.push(Operation {
                 description: format!("create {} of the specified {}", other.name, self.resource.kind),
                 kind,
                 parameters: WRITE.iter().collect(),
-                body: definition.clone().filter(|_| !returns_text).map(RequestBody::required),
+                body: body_definition.map(RequestBody::required),
                 response: definition,
                 codes: OK_CREATED_ACCEPTED,
                 ..self.operation("post", if returns_text { "connect" } else { "post" }, "create", &suffix)
             });
         }
+
         if returns_text {
             for operation in operations.iter_mut() {
                 operation.response = None;
@@ -348,7 +356,7 @@ impl OperationBuilder<'_> {
     }
 }
 
-/// `Core`, `V1`; `RbacAuthorization`, `V1`.
+/// The group and version as parts of an operation's id, such as `RbacAuthorization` and `V1`.
 fn identifier_words(group: &str, version: &str) -> [String; 2] {
     let group = if group.is_empty() { "core" } else { group.strip_suffix(".k8s.io").unwrap_or(group) };
     [group.split(['.', '-']).map(capitalised).collect(), capitalised(version)]
@@ -393,6 +401,11 @@ fn set_parameters(out: &mut Map<String, Value>, parameters: Vec<Value>) {
     if !parameters.is_empty() {
         out.insert("parameters".to_owned(), parameters.into());
     }
+}
+
+/// A v3 `content` map in which all media types have the same schema.
+fn content_map(media_types: &[&str], schema: &Value) -> Map<String, Value> {
+    media_types.iter().map(|media| ((*media).to_owned(), json!({"schema": schema}))).collect_btree()
 }
 
 impl PathItem {
@@ -444,12 +457,14 @@ impl Operation {
             parameters.push(json!({"name": "body", "in": "body", "required": required, "schema": schema}));
         }
         parameters.extend(self.parameters.iter().map(|parameter| parameter.to_v2()));
+
         let mut responses = Map::new();
         for (code, description) in self.codes {
             let schema = self.response_schema(OpenApiVersion::V2, referenced);
             responses.insert((*code).to_owned(), json!({"description": description, "schema": schema}));
         }
         responses.insert("401".to_owned(), json!({"description": "Unauthorized"}));
+
         out.insert("consumes".to_owned(), json!(self.consumes()));
         out.insert("produces".to_owned(), json!(self.produces()));
         out.insert("schemes".to_owned(), json!(["https"]));
@@ -461,27 +476,21 @@ impl Operation {
     fn to_v3(&self, referenced: &mut BTreeSet<String>) -> Value {
         let mut out = self.common();
         set_parameters(&mut out, self.parameters.iter().map(|parameter| parameter.to_v3()).collect());
+
         if let Some(RequestBody { definition, required }) = &self.body {
             let schema = reference(definition, OpenApiVersion::V3, referenced);
-            let content: Map<String, Value> = self
-                .consumes()
-                .iter()
-                .map(|media| ((*media).to_owned(), json!({"schema": schema})))
-                .collect_btree();
+            let content = content_map(self.consumes(), &schema);
             let mut body = json!({"content": content});
             if *required {
                 body["required"] = true.into();
             }
             out.insert("requestBody".to_owned(), body);
         }
+
         let mut responses = Map::new();
         for (code, description) in self.codes {
             let schema = self.response_schema(OpenApiVersion::V3, referenced);
-            let content: Map<String, Value> = self
-                .produces()
-                .iter()
-                .map(|media| ((*media).to_owned(), json!({"schema": schema})))
-                .collect_btree();
+            let content = content_map(&self.produces(), &schema);
             responses.insert((*code).to_owned(), json!({"description": description, "content": content}));
         }
         responses.insert("401".to_owned(), json!({"description": "Unauthorized"}));

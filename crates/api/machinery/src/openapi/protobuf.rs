@@ -44,7 +44,7 @@ impl Message {
         self.bytes(field, &inner.0);
     }
 
-    /// `NamedSomething`: a name and a value.
+    /// A message that pairs a name with a value.
     fn named(&mut self, field: u32, name: &str, write: impl FnOnce(&mut Message)) {
         self.message(field, |named| {
             named.text(1, name);
@@ -104,8 +104,11 @@ impl Document {
             info.text(1, super::TITLE);
             info.text(2, &self.version);
         });
+
         out.bytes(8, &self.paths.0);
         out.bytes(9, &self.definitions.0);
+
+        // `security` and `securityDefinitions`.
         out.message(12, |requirement| requirement.named(1, "BearerToken", |_| {}));
         out.message(13, |definitions| {
             definitions.named(1, "BearerToken", |item| {
@@ -129,11 +132,12 @@ fn write_path_item(out: &mut Message, item: &Value) {
             out.message(field, |out| write_operation(out, operation));
         }
     }
+
     write_parameters(out, 9, item);
 }
 
 fn write_parameters(out: &mut Message, field: u32, owner: &Value) {
-    for parameter in owner.get("parameters").and_then(Value::as_array).into_iter().flatten() {
+    for parameter in owner.array_field("parameters") {
         out.message(field, |item| item.message(1, |out| write_parameter(out, parameter)));
     }
 }
@@ -145,21 +149,23 @@ fn write_operation(out: &mut Message, operation: &Value) {
     out.texts(6, operation.get("produces"));
     out.texts(7, operation.get("consumes"));
     write_parameters(out, 8, operation);
+
     out.message(9, |responses| {
         for (code, response) in operation.get("responses").and_then(Value::as_object).into_iter().flatten() {
-            responses.named(1, code, |value| {
-                value.message(1, |out| {
-                    out.text(1, response.str_field("description"));
-                    if let Some(schema) = response.get("schema") {
-                        out.message(2, |item| item.message(1, |out| write_schema(out, schema)));
-                    }
-                });
-            });
+            responses.named(1, code, |value| value.message(1, |out| write_response(out, response)));
         }
     });
+
     out.texts(10, operation.get("schemes"));
     if let Some(fields) = operation.as_object() {
         out.extensions(13, fields);
+    }
+}
+
+fn write_response(out: &mut Message, response: &Value) {
+    out.text(1, response.str_field("description"));
+    if let Some(schema) = response.get("schema") {
+        out.message(2, |item| item.message(1, |out| write_schema(out, schema)));
     }
 }
 
@@ -173,16 +179,17 @@ fn write_parameter(out: &mut Message, parameter: &Value) {
                 out.message(5, |out| write_schema(out, schema));
             }
         }),
-        place => out.message(2, |out| {
-            // Query and path parameters differ in the numbers of what follows the name.
-            let (choice, kind, unique) = if place == "path" { (4, 5, 19) } else { (3, 6, 20) };
-            out.message(choice, |out| {
+        location => out.message(2, |out| {
+            // Query and path parameters are different messages, whose field numbers diverge after the name.
+            let (variant_field, type_field, unique_field) =
+                if location == "path" { (4, 5, 19) } else { (3, 6, 20) };
+            out.message(variant_field, |out| {
                 out.flag(1, is_true(parameter, "required"));
-                out.text(2, place);
+                out.text(2, location);
                 out.text(3, parameter.str_field("description"));
                 out.text(4, parameter.str_field("name"));
-                out.text(kind, parameter.str_field("type"));
-                out.flag(unique, is_true(parameter, "uniqueItems"));
+                out.text(type_field, parameter.str_field("type"));
+                out.flag(unique_field, is_true(parameter, "uniqueItems"));
             });
         }),
     }
@@ -196,10 +203,12 @@ fn write_schema(out: &mut Message, schema: &Value) {
     if let Some(default) = fields.get("default") {
         out.any(5, default);
     }
+
     out.texts(19, fields.get("required"));
-    for value in fields.get("enum").and_then(Value::as_array).into_iter().flatten() {
+    for value in schema.array_field("enum") {
         out.any(20, value);
     }
+
     if let Some(values) = fields.get("additionalProperties") {
         out.message(21, |item| item.message(1, |out| write_schema(out, values)));
     }
@@ -216,5 +225,6 @@ fn write_schema(out: &mut Message, schema: &Value) {
             }
         });
     }
+
     out.extensions(31, fields);
 }

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use small_code::CollectBTree;
 
 use crate::resource::{Defined, Resource};
-use crate::schema::{Arena, Descriptions, Extra, Format, Kind, ListType, Node, NodeId};
+use crate::schema::{Arena, Descriptions, Extra, Field, Format, Kind, ListType, Node, NodeId};
 
 /// `ObjectMeta` or `ListMeta`.
 struct MetadataType {
@@ -51,9 +51,15 @@ pub(super) struct DefinitionIndex<'a> {
     kinds: BTreeMap<&'a str, Vec<Value>>,
     /// The schemas of CRDs. Their arenas are not read, and so not built.
     custom_resources: BTreeMap<&'a str, (&'a Resource, &'a dyn Defined)>,
-    /// Definitions of list kinds that no arena has: what an item is.
-    lists: BTreeMap<String, (&'a str, Value)>,
+    /// The list kinds, whose definitions are generated unless an arena has them.
+    lists: BTreeMap<String, ListDefinition<'a>>,
     descriptions: &'a Descriptions,
+}
+
+struct ListDefinition<'a> {
+    /// The name of the items' definition.
+    item: &'a str,
+    group_version_kind: Value,
 }
 
 #[derive(Clone, Copy)]
@@ -75,18 +81,23 @@ impl<'a> DefinitionIndex<'a> {
             lists: BTreeMap::new(),
             descriptions,
         };
+
         for resource in resources {
             index.add_names(resource);
             if let Some(defined) = &resource.defined {
                 index.custom_resources.insert(&resource.definition, (*resource, &**defined));
                 continue;
             }
-            let arena_index = arenas.iter().position(|arena| std::ptr::eq(*arena, &*resource.schema.arena));
-            let arena_index = arena_index.unwrap_or_else(|| {
-                arenas.push(&resource.schema.arena);
-                index.add_arena(&resource.schema.arena)
-            });
-            let root = Definition { arena: &resource.schema.arena, arena_index, node: resource.schema.root };
+
+            let arena: &Arena = &resource.schema.arena;
+            let arena_index = match arenas.iter().position(|known| std::ptr::eq(*known, arena)) {
+                Some(position) => position,
+                None => {
+                    arenas.push(arena);
+                    index.add_arena(arena)
+                }
+            };
+            let root = Definition { arena, arena_index, node: resource.schema.root };
             index.definitions.insert(&resource.definition, root);
         }
         index
@@ -95,7 +106,9 @@ impl<'a> DefinitionIndex<'a> {
     fn add_names(&mut self, resource: &'a Resource) {
         let kind = |kind: &str| json!({"group": resource.group, "version": resource.version, "kind": kind});
         self.kinds.entry(&resource.definition).or_default().push(kind(&resource.kind));
-        self.lists.insert(list_name(resource), (&resource.definition, kind(&resource.list_kind)));
+        let list =
+            ListDefinition { item: &resource.definition, group_version_kind: kind(&resource.list_kind) };
+        self.lists.insert(list_name(resource), list);
     }
 
     fn add_arena(&mut self, arena: &'a Arena) -> usize {
@@ -114,10 +127,11 @@ impl<'a> DefinitionIndex<'a> {
     /// The definition of a kind of the built-in API, if there is one.
     pub(super) fn of_kind(&self, group: &str, version: &str, kind: &str) -> Option<String> {
         let package = if group.is_empty() { "core" } else { group.split('.').next().unwrap_or(group) };
-        Some(format!("io.k8s.api.{package}.{version}.{kind}")).filter(|name| self.has(name))
+        let name = format!("io.k8s.api.{package}.{version}.{kind}");
+        self.has(&name).then_some(name)
     }
 
-    /// Writes the wanted definitions and all that they mention, in order of discovery; names come once.
+    /// Writes the referenced definitions and all that they refer to in turn, each once.
     pub(super) fn write_definitions(
         &self,
         referenced: BTreeSet<String>,
@@ -135,27 +149,28 @@ impl<'a> DefinitionIndex<'a> {
     }
 
     fn definition(&self, name: &str, style: OpenApiVersion, referenced: &mut BTreeSet<String>) -> Value {
-        let lookup = (self.custom_resources.get(name), self.definitions.get(name), self.lists.get(name));
-        let mut schema = match lookup {
-            (Some((resource, defined)), _, _) => {
-                let mut schema = defined
-                    .openapi(style == OpenApiVersion::V2, &mut |name| reference(name, style, referenced));
-                self.describe_resources(&mut schema, true, style);
-                if !resource.selectable.is_empty() {
-                    let fields = resource.selectable.iter().map(|field| json!({"fieldPath": field.field}));
-                    schema["x-kubernetes-selectable-fields"] = fields.collect();
-                }
-                schema
+        let list = self.lists.get(name);
+        let mut schema = if let Some((resource, defined)) = self.custom_resources.get(name) {
+            let mut schema =
+                defined.openapi(style == OpenApiVersion::V2, &mut |name| reference(name, style, referenced));
+            self.describe_resources(&mut schema, true, style);
+            if !resource.selectable.is_empty() {
+                let fields = resource.selectable.iter().map(|field| json!({"fieldPath": field.field}));
+                schema["x-kubernetes-selectable-fields"] = fields.collect();
             }
-            (None, Some(found), _) => {
-                let mut writer = Writer { index: self, found, style, referenced };
-                writer.schema(found.node, true)
-            }
-            (None, None, Some((item, _))) => self.list_schema(item, style, referenced),
-            (None, None, None) => json!({"type": "object"}),
+            schema
+        } else if let Some(found) = self.definitions.get(name) {
+            Writer { index: self, found, style, referenced }.schema(found.node, true)
+        } else if let Some(list) = list {
+            self.list_schema(list.item, style, referenced)
+        } else {
+            json!({"type": "object"})
         };
+
         let mut kinds = self.kinds.get(name).cloned().unwrap_or_default();
-        kinds.extend(self.lists.get(name).map(|(_, kind)| kind.clone()));
+        if let Some(list) = list {
+            kinds.push(list.group_version_kind.clone());
+        }
         if let Some(fields) = schema.as_object_mut()
             && !kinds.is_empty()
         {
@@ -169,11 +184,12 @@ impl<'a> DefinitionIndex<'a> {
         if is_root || schema["x-kubernetes-embedded-resource"] == true {
             self.describe_identity(schema, OBJECT_META, style);
         }
+
         for (keyword, inner) in schema.as_object_mut().into_iter().flatten() {
             match (keyword.as_str(), inner) {
-                ("properties", Value::Object(all)) => {
-                    for one in all.values_mut() {
-                        self.describe_resources(one, false, style);
+                ("properties", Value::Object(properties)) => {
+                    for property in properties.values_mut() {
+                        self.describe_resources(property, false, style);
                     }
                 }
                 ("items" | "additionalProperties", inner) => self.describe_resources(inner, false, style),
@@ -182,21 +198,26 @@ impl<'a> DefinitionIndex<'a> {
         }
     }
 
-    /// Describes `apiVersion`, `kind` and `metadata` as the first built-in kind does whose metadata is of `meta_type`.
-    fn describe_identity(&self, schema: &mut Value, meta_type: MetadataType, style: OpenApiVersion) {
-        let Some(meta) = self.definitions.get(meta_type.definition).filter(|meta| meta.arena_index == 0)
-        else {
-            return;
-        };
-        let model = meta.arena.definitions().find_map(|(_, id)| {
-            let Kind::Object(fields) = &meta.arena.node(id).kind else { return None };
-            let metadata = fields.iter().find(|field| field.name == "metadata")?;
-            let refers =
+    /// The fields of the first built-in kind whose metadata is of `meta_type` and has the usual description.
+    fn model_kind_fields(&self, meta_type: MetadataType) -> Option<&'a [Field]> {
+        let meta = self.definitions.get(meta_type.definition).filter(|meta| meta.arena_index == 0)?;
+        for (_, id) in meta.arena.definitions() {
+            let Kind::Object(fields) = &meta.arena.node(id).kind else { continue };
+            let Some(metadata) = fields.iter().find(|field| field.name == "metadata") else { continue };
+
+            let has_meta_type =
                 matches!(meta.arena.node(metadata.node).kind, Kind::Ref(target) if target == meta.node);
-            let standard = self.descriptions.get(metadata.node).starts_with(meta_type.description_prefix);
-            (refers && standard && fields.iter().any(|field| field.name == "kind")).then_some(fields)
-        });
-        for field in model.into_iter().flatten() {
+            let is_standard = self.descriptions.get(metadata.node).starts_with(meta_type.description_prefix);
+            if has_meta_type && is_standard && fields.iter().any(|field| field.name == "kind") {
+                return Some(fields);
+            }
+        }
+        None
+    }
+
+    /// Gives `apiVersion`, `kind` and `metadata` the descriptions that they have in built-in kinds.
+    fn describe_identity(&self, schema: &mut Value, meta_type: MetadataType, style: OpenApiVersion) {
+        for field in self.model_kind_fields(meta_type).unwrap_or_default() {
             let property =
                 schema.get_mut("properties").and_then(|properties| properties.get_mut(&field.name));
             if let Some(Value::Object(property)) = property
@@ -218,13 +239,14 @@ impl<'a> DefinitionIndex<'a> {
         if self.has(LIST_META.definition) {
             properties.insert("metadata".to_owned(), reference(LIST_META.definition, style, referenced));
         }
+
         let mut list = json!({"type": "object", "required": ["items"], "properties": properties});
         self.describe_identity(&mut list, LIST_META, style);
         list
     }
 }
 
-/// In v3 nothing may stand beside a reference.
+/// OpenAPI v3 ignores the siblings of a `$ref`, so one that has any moves into an `allOf`.
 fn wrap_reference(schema: &mut Map<String, Value>, style: OpenApiVersion) {
     if style == OpenApiVersion::V3
         && schema.len() > 1
@@ -252,6 +274,7 @@ impl Writer<'_, '_> {
     fn schema(&mut self, id: NodeId, is_definition: bool) -> Value {
         let node = self.found.arena.node(id);
         let mut out = self.kind(node, is_definition);
+
         let description = if self.found.arena_index == 0 { self.index.descriptions.get(id) } else { "" };
         if !description.is_empty() {
             out.insert("description".to_owned(), description.into());
@@ -265,6 +288,7 @@ impl Writer<'_, '_> {
         if node.preserve_unknown {
             out.insert("x-kubernetes-preserve-unknown-fields".to_owned(), true.into());
         }
+
         wrap_reference(&mut out, self.style);
         Value::Object(out)
     }
@@ -284,6 +308,7 @@ impl Writer<'_, '_> {
                 if !required.is_empty() {
                     set("required", required.into());
                 }
+
                 let properties: Map<String, Value> = fields
                     .iter()
                     .map(|field| (field.name.clone(), self.schema(field.node, false)))
@@ -317,6 +342,7 @@ impl Writer<'_, '_> {
             "" => json!({"type": name}),
             format => json!({"type": name, "format": format}),
         };
+
         let schema = match (kind, self.style) {
             (Kind::Integer, _) => simple("integer", format.as_str()),
             (Kind::Number, _) => simple("number", format.as_str()),
@@ -342,6 +368,7 @@ fn write_attributes(out: &mut Map<String, Value>, extra: &Extra) {
     if !extra.enumeration.is_empty() {
         set("enum", extra.enumeration.clone().into());
     }
+
     match extra.list_type {
         ListType::Atomic => {}
         ListType::Set => {
@@ -354,15 +381,13 @@ fn write_attributes(out: &mut Map<String, Value>, extra: &Extra) {
     if !extra.map_keys.is_empty() {
         set("x-kubernetes-list-map-keys", extra.map_keys.clone().into());
     }
-    match (extra.map_atomic, extra.map_granular) {
-        (true, _) => {
-            set("x-kubernetes-map-type", "atomic".into());
-        }
-        (false, true) => {
-            set("x-kubernetes-map-type", "granular".into());
-        }
-        (false, false) => {}
+
+    if extra.map_atomic {
+        set("x-kubernetes-map-type", "atomic".into());
+    } else if extra.map_granular {
+        set("x-kubernetes-map-type", "granular".into());
     }
+
     if let Some(patch) = &extra.patch {
         let strategy = match (patch.merge, patch.retain_keys) {
             (true, true) => "merge,retainKeys",

@@ -19,7 +19,7 @@ pub const MAX_OPERATIONS: usize = 10_000;
 /// A JSON patch that cannot be applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PatchError {
-    /// A path leads nowhere.
+    /// A path does not exist in the document.
     #[error("{operation} operation does not apply: doc is missing {what}: {}: missing value", go_quote(.path))]
     Missing {
         /// Which operation.
@@ -32,10 +32,10 @@ pub enum PatchError {
     /// An `op` that RFC 6902 does not define.
     #[error("Unexpected kind: {0}")]
     UnknownOperation(String),
-    /// A `test` found something else.
+    /// A `test` operation found a different value.
     #[error("testing value {0} failed: test failed")]
     TestFailed(String),
-    /// An index is not one.
+    /// A list index is malformed or out of range.
     #[error("Unable to access invalid index: {0}: invalid index referenced")]
     BadIndex(String),
     /// Copies would make the document much larger.
@@ -110,7 +110,7 @@ impl Pointer {
 }
 
 impl Patch {
-    /// Reads a patch: 400 for what is none, 413 for one with too many operations.
+    /// Parses a patch. The error is a 400 if it is malformed, and a 413 if it has too many operations.
     pub fn parse(bytes: impl AsRef<[u8]>) -> Result<Patch, ApiError> {
         Patch::parse_with_findings(bytes).map(|(patch, _)| patch)
     }
@@ -122,7 +122,7 @@ impl Patch {
             Value::Array(operations) => operations,
             other => {
                 let why = crate::unmarshal::not_an_object(&other, "[]handlers.jsonPatchOp");
-                return Err(ApiError::bad_request(format!("error decoding patch: {why}")));
+                return Err(decoding_error(&why));
             }
         };
         if operations.len() > MAX_OPERATIONS {
@@ -131,6 +131,7 @@ impl Patch {
                 operations.len()
             )));
         }
+
         let operations = operations.into_iter().map(Operation::parse).collect::<Result<_, _>>()?;
         let findings = decoded.findings.iter().map(|finding| format!("json patch {finding}"));
         Ok((Patch(operations), findings.collect()))
@@ -163,41 +164,43 @@ impl Patch {
         self.try_apply(value).map_err(ApiError::from)
     }
 
-    /// As [`Patch::apply`], with the error as it is.
+    /// Like [`Patch::apply`], with a typed error.
     pub fn try_apply(&self, value: &Value) -> Result<Value, PatchError> {
         let mut document = Document { root: value.clone(), copied: 0 };
-        self.0.iter().try_for_each(|operation| document.apply_operation(operation))?;
+        for operation in &self.0 {
+            document.apply_operation(operation)?;
+        }
         Ok(document.root)
     }
 }
 
 impl Operation {
     fn parse(operation: Value) -> Result<Operation, ApiError> {
-        let bad = |why: String| ApiError::bad_request(format!("error decoding patch: {why}"));
         let Value::Object(mut fields) = operation else {
-            return Err(bad("an operation is an object".to_owned()));
+            return Err(decoding_error("an operation is an object"));
         };
-        let pointer = |fields: &Map<String, Value>, name: &str| {
-            let text = fields.get(name).and_then(Value::as_str);
-            let parsed = text.and_then(Pointer::parse);
-            parsed.ok_or_else(|| bad(format!("operation needs a JSON pointer as {name:?}")))
-        };
-        let path = pointer(&fields, "path")?;
-        let name = fields.get("op").and_then(Value::as_str).unwrap_or("").to_owned();
-        match name.as_str() {
-            "remove" => return Ok(Operation::Remove(path)),
-            "move" => return Ok(Operation::Move { from: pointer(&fields, "from")?, to: path }),
-            "copy" => return Ok(Operation::Copy { from: pointer(&fields, "from")?, to: path }),
-            "add" | "replace" | "test" => {}
-            _ => return Err(PatchError::UnknownOperation(name).into()),
-        }
+        let path = pointer_field(&fields, "path")?;
         let value = fields.remove("value").unwrap_or_default();
-        Ok(match name.as_str() {
+
+        Ok(match fields.get("op").and_then(Value::as_str).unwrap_or("") {
             "add" => Operation::Add(path, value),
+            "remove" => Operation::Remove(path),
             "replace" => Operation::Replace(path, value),
-            _ => Operation::Test(path, value),
+            "move" => Operation::Move { from: pointer_field(&fields, "from")?, to: path },
+            "copy" => Operation::Copy { from: pointer_field(&fields, "from")?, to: path },
+            "test" => Operation::Test(path, value),
+            unknown => return Err(PatchError::UnknownOperation(unknown.to_owned()).into()),
         })
     }
+}
+
+fn pointer_field(fields: &Map<String, Value>, name: &str) -> Result<Pointer, ApiError> {
+    let pointer = fields.get(name).and_then(Value::as_str).and_then(Pointer::parse);
+    pointer.ok_or_else(|| decoding_error(&format!("operation needs a JSON pointer as {name:?}")))
+}
+
+fn decoding_error(why: &str) -> ApiError {
+    ApiError::bad_request(format!("error decoding patch: {why}"))
 }
 
 struct Document {
@@ -224,22 +227,28 @@ impl Document {
             Operation::Copy { from, to } => {
                 let found = value_or_null_at(&self.root, from)?
                     .ok_or_else(|| missing_path_error("copy", "from path", from))?;
-                let value = charge_copy(&mut self.copied, found).map(|()| found.clone())?;
-                self.add("copy", to, value)
+                charge_copy(&mut self.copied, found)?;
+                self.add("copy", to, found.clone())
             }
-            Operation::Move { from, to } if from == to => get(&self.root, &from.steps)?
-                .map(drop)
-                .ok_or_else(|| missing_path_error("move", "from path", from)),
-            Operation::Move { from, to } if to.is_inside(from) => Err(missing_path_error("move", "path", to)),
-            Operation::Move { from, to } => {
-                let value = self.remove("move", from, "from path")?;
-                // Moving a value deeper needs a depth check of all of it, which is charged like a copy.
-                if to.steps.len() > from.steps.len() {
-                    charge_copy(&mut self.copied, &value)?;
-                }
-                self.add("move", to, value)
-            }
+            Operation::Move { from, to } => self.move_value(from, to),
         }
+    }
+
+    fn move_value(&mut self, from: &Pointer, to: &Pointer) -> Result<(), PatchError> {
+        if from == to {
+            get(&self.root, &from.steps)?.ok_or_else(|| missing_path_error("move", "from path", from))?;
+            return Ok(());
+        }
+        if to.is_inside(from) {
+            return Err(missing_path_error("move", "path", to));
+        }
+
+        let value = self.remove("move", from, "from path")?;
+        // Moving a value deeper needs a depth check of all of it, which is charged like a copy.
+        if to.steps.len() > from.steps.len() {
+            charge_copy(&mut self.copied, &value)?;
+        }
+        self.add("move", to, value)
     }
 
     fn add(&mut self, operation: &'static str, path: &Pointer, value: Value) -> Result<(), PatchError> {
@@ -250,6 +259,7 @@ impl Document {
             self.root = value;
             return Ok(());
         };
+
         match get_mut(&mut self.root, parents)? {
             Some(Value::Object(fields)) => {
                 fields.insert(last.clone(), value);
@@ -268,6 +278,7 @@ impl Document {
         if path.steps.len() + nesting_depth(value) > MAX_DEPTH {
             return Err(PatchError::TooDeep);
         }
+
         if let Some((last, parents)) = path.steps.split_last() {
             let parent = get_mut(&mut self.root, parents)?
                 .ok_or_else(|| missing_path_error("replace", "path", path))?;
@@ -276,6 +287,7 @@ impl Document {
                 return Ok(());
             }
         }
+
         let found = get_mut(&mut self.root, &path.steps)?
             .ok_or_else(|| missing_path_error("replace", "key", path))?;
         *found = value.clone();
@@ -312,14 +324,19 @@ fn charge_copy(copied: &mut usize, value: &Value) -> Result<(), PatchError> {
 
 /// An index below `len`; negative ones count from the end.
 fn parse_index(step: &str, len: usize) -> Result<usize, PatchError> {
-    let bad = || PatchError::BadIndex(step.to_owned());
-    let index: i64 = step.parse().map_err(|_| bad())?;
-    let len = i64::try_from(len).map_err(|_| bad())?;
-    let index = if index < 0 { index + len } else { index };
-    usize::try_from(index).ok().filter(|_| index < len).ok_or_else(bad)
+    let bad_index = || PatchError::BadIndex(step.to_owned());
+    let mut index: i64 = step.parse().map_err(|_| bad_index())?;
+    if index < 0 {
+        index += i64::try_from(len).map_err(|_| bad_index())?;
+    }
+
+    match usize::try_from(index) {
+        Ok(index) if index < len => Ok(index),
+        _ => Err(bad_index()),
+    }
 }
 
-/// The value at a pointer: null for an absent field, and `None` if what should hold it is missing too.
+/// The value at a pointer: null for an absent field, and `None` if its parent is missing too.
 fn value_or_null_at<'a>(root: &'a Value, pointer: &Pointer) -> Result<Option<&'a Value>, PatchError> {
     if let Some((last, parents)) = pointer.steps.split_last()
         && let Some(Value::Object(fields)) = get(root, parents)?
@@ -337,10 +354,8 @@ fn get<'a>(root: &'a Value, steps: &[String]) -> Result<Option<&'a Value>, Patch
             Value::Array(items) => items.get(parse_index(step, items.len())?),
             _ => None,
         };
-        match next {
-            Some(next) => at = next,
-            None => return Ok(None),
-        }
+        let Some(next) = next else { return Ok(None) };
+        at = next;
     }
     Ok(Some(at))
 }
@@ -351,15 +366,13 @@ fn get_mut<'a>(root: &'a mut Value, steps: &[String]) -> Result<Option<&'a mut V
         let next = match at {
             Value::Object(fields) => fields.get_mut(step),
             Value::Array(items) => {
-                let at = parse_index(step, items.len())?;
-                items.get_mut(at)
+                let index = parse_index(step, items.len())?;
+                items.get_mut(index)
             }
             _ => None,
         };
-        match next {
-            Some(next) => at = next,
-            None => return Ok(None),
-        }
+        let Some(next) = next else { return Ok(None) };
+        at = next;
     }
     Ok(Some(at))
 }
@@ -372,7 +385,7 @@ fn nesting_depth(value: &Value) -> usize {
     }
 }
 
-/// About as many bytes as the value has when it is written, and more for what takes much more in memory.
+/// Roughly the size of a value's JSON, with a surcharge for objects, which take much more in memory.
 fn estimated_size(value: &Value) -> usize {
     match value {
         Value::Object(fields) => {

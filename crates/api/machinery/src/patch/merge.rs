@@ -15,10 +15,12 @@ fn merge(value: &mut Value, patch: &Value) {
         *value = patch.clone();
         return drop_nulls(value);
     };
+
     if !value.is_object() {
         *value = Value::Object(Map::new());
     }
     let Value::Object(fields) = value else { return };
+
     for (key, change) in changes {
         if change.is_null() {
             fields.remove(key);
@@ -33,9 +35,15 @@ fn drop_nulls(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             fields.retain(|_, field| !field.is_null());
-            fields.values_mut().for_each(drop_nulls);
+            for field in fields.values_mut() {
+                drop_nulls(field);
+            }
         }
-        Value::Array(items) => items.iter_mut().for_each(drop_nulls),
+        Value::Array(items) => {
+            for item in items {
+                drop_nulls(item);
+            }
+        }
         _ => {}
     }
 }

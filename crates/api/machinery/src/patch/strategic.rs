@@ -20,27 +20,27 @@ const ORDER_OF: &str = "$setElementOrder/";
 /// A strategic merge patch that cannot be applied, with upstream's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PatchError {
-    /// Patch or object is no object.
+    /// The patch or its target is not a JSON object.
     #[error("invalid JSON document")]
     BadDocument,
     /// An unknown `$patch` directive.
     #[error("unknown patch type {0} in map")]
     BadDirective(String),
-    /// `$retainKeys` is no list, or the patch has keys that are not in it.
+    /// `$retainKeys` is not a list, or the patch sets keys that are not in it.
     #[error("invalid patch format of retainKeys")]
     BadRetainKeys,
-    /// `$deleteFromPrimitiveList` is no list.
+    /// `$deleteFromPrimitiveList` is not a list.
     #[error("invalid patch format of primitive list")]
     BadPrimitiveList,
-    /// `$setElementOrder` is no list.
+    /// `$setElementOrder` is not a list.
     #[error("invalid patch format of setElementOrder list")]
     BadElementOrder,
-    /// The patch's items are not in the order that it asks for.
+    /// The order of the patch's items contradicts `$setElementOrder`.
     #[error("The order in patch list:\n{patch}\n doesn't match $setElementOrder list:\n{order}\n")]
     OrderMismatch {
         /// The items of the patch.
         patch: String,
-        /// The order that it asks for.
+        /// The `$setElementOrder` list.
         order: String,
     },
     /// An item lacks its merge key.
@@ -76,7 +76,7 @@ pub fn apply(value: &Value, patch: &Value, schema: View<'_>) -> Result<Value, Ap
     try_apply(value, patch, schema).map_err(ApiError::from)
 }
 
-/// As [`apply`], with the error as it is.
+/// Like [`apply`], with a typed error.
 pub fn try_apply(value: &Value, patch: &Value, schema: View<'_>) -> Result<Value, PatchError> {
     let (Value::Object(fields), Value::Object(changes)) = (value, patch) else {
         return Err(PatchError::BadDocument);
@@ -87,12 +87,16 @@ pub fn try_apply(value: &Value, patch: &Value, schema: View<'_>) -> Result<Value
 /// Whether a patch, which may also be a JSON merge patch, can change the value that these field names lead to.
 pub fn touches(patch: &Value, path: &[&str]) -> bool {
     let (Some(fields), [first, rest @ ..]) = (patch.as_object(), path) else { return true };
-    let is_about_it =
-        |key: &String| match key.strip_prefix(DELETE_FROM).or_else(|| key.strip_prefix(ORDER_OF)) {
-            Some(name) => name == *first,
-            None => is_directive(key),
-        };
-    fields.keys().any(is_about_it) || fields.get(*first).is_some_and(|inner| touches(inner, rest))
+    let has_directive = fields.keys().any(|key| is_directive_for(key, first));
+    has_directive || fields.get(*first).is_some_and(|inner| touches(inner, rest))
+}
+
+/// Whether `key` is a directive about this field, or about the whole object.
+fn is_directive_for(key: &str, field: &str) -> bool {
+    match key.strip_prefix(DELETE_FROM).or_else(|| key.strip_prefix(ORDER_OF)) {
+        Some(name) => name == field,
+        None => is_directive(key),
+    }
 }
 
 type Fields = Map<String, Value>;
@@ -105,6 +109,8 @@ fn merge_object(mut fields: Fields, patch: &Fields, schema: Option<View<'_>>) ->
         Some(_) => return Err(PatchError::BadDirective(patch[DIRECTIVE].to_string())),
     }
     retain_keys(&mut fields, patch)?;
+
+    // As in upstream's `mergeMap`, lists with `$setElementOrder` are merged before the other fields.
     let mut ordered = BTreeSet::new();
     for (key, order) in patch {
         if let Some(name) = key.strip_prefix(ORDER_OF) {
@@ -112,6 +118,7 @@ fn merge_object(mut fields: Fields, patch: &Fields, schema: Option<View<'_>>) ->
             ordered.insert(name);
         }
     }
+
     for (key, change) in patch {
         if let Some(name) = key.strip_prefix(DELETE_FROM) {
             delete_from_primitive_list(&mut fields, name, change)?;
@@ -136,6 +143,7 @@ fn merge_field(
         fields.remove(key);
         return Ok(());
     }
+
     let inner = schema.and_then(|schema| schema.field(key));
     let merged = match (fields.remove(key), change) {
         (Some(Value::Object(old)), Value::Object(new)) if !has_replace_strategy(inner) => {
@@ -166,22 +174,24 @@ fn merge_key<'a>(schema: Option<View<'a>>) -> &'a str {
     schema.and_then(View::patch).map_or("", |patch| patch.merge_key.as_str())
 }
 
-/// `$retainKeys`: all that the object may keep.
+/// Applies `$retainKeys`, which removes every field that it does not list.
 fn retain_keys(fields: &mut Fields, patch: &Fields) -> Result<(), PatchError> {
     let Some(directive) = patch.get(RETAIN_KEYS) else { return Ok(()) };
     let keys = directive.as_array().ok_or(PatchError::BadRetainKeys)?;
     let keep: BTreeSet<&str> = keys.iter().filter_map(Value::as_str).collect_btree();
+
     let sets_unretained_key = patch
         .iter()
         .any(|(key, value)| !is_directive(key) && !value.is_null() && !keep.contains(key.as_str()));
     if sets_unretained_key {
         return Err(PatchError::BadRetainKeys);
     }
+
     fields.retain(|key, _| keep.contains(key.as_str()));
     Ok(())
 }
 
-/// `$deleteFromPrimitiveList/NAME`: scalars that go.
+/// Applies `$deleteFromPrimitiveList/NAME`, which removes scalars from a list.
 fn delete_from_primitive_list(fields: &mut Fields, name: &str, deleted: &Value) -> Result<(), PatchError> {
     let deleted = deleted.as_array().ok_or(PatchError::BadPrimitiveList)?;
     let deleted: BTreeSet<String> = deleted.iter().map(Value::to_string).collect_btree();
@@ -202,19 +212,15 @@ fn set_element_order(
     let order = order.as_array().ok_or(PatchError::BadElementOrder)?;
     let inner = schema.and_then(|schema| schema.field(name));
     let key = merge_key(inner);
-    let list = |value: Option<&Value>| match value {
-        None => Ok(None),
-        Some(Value::Array(items)) => Ok(Some(items.clone())),
-        Some(Value::Null) => Ok(None),
-        Some(_) => Err(PatchError::BadElementOrder),
-    };
-    let old = list(fields.get(name))?;
-    let new = list(patch.get(name))?;
+
+    let old = list_to_order(fields.get(name))?;
+    let new = list_to_order(patch.get(name))?;
     if let Some(new) = &new {
         check_order(new, order, key)?;
     }
+
     let merged = match (&old, &new) {
-        // The field itself goes when the patch says so.
+        // A null in the patch deletes the list.
         (_, None) if patch.get(name).is_some_and(Value::is_null) => {
             fields.remove(name);
             return Ok(());
@@ -224,17 +230,27 @@ fn set_element_order(
         (Some(old), Some(new)) if has_merge_strategy(inner) => merge_list(old.clone(), new, name, inner)?,
         (_, Some(new)) => strip_list_directives(new, Nulls::Keep),
     };
-    let merged =
-        order_merged_list(merged, &positions(order, key)?, &positions(old.iter().flatten(), key)?, key)?;
-    fields.insert(name.to_owned(), Value::Array(merged));
+
+    let wanted = positions(order, key)?;
+    let server = positions(old.iter().flatten(), key)?;
+    fields.insert(name.to_owned(), Value::Array(order_merged_list(merged, &wanted, &server, key)?));
     Ok(())
 }
 
-/// The patch's own items must appear in the order that it asks for, and all of them.
+fn list_to_order(value: Option<&Value>) -> Result<Option<Vec<Value>>, PatchError> {
+    match value {
+        None | Some(Value::Null) => Ok(None),
+        Some(Value::Array(items)) => Ok(Some(items.clone())),
+        Some(_) => Err(PatchError::BadElementOrder),
+    }
+}
+
+/// The patch's items must be a subsequence of `$setElementOrder`, as in upstream's `validatePatchWithSetOrderList`.
 fn check_order(patch: &[Value], order: &[Value], key: &str) -> Result<(), PatchError> {
     if patch.is_empty() || order.is_empty() {
         return Ok(());
     }
+
     let mut rest = order.iter();
     for item in patch.iter().filter(|item| item.get(DIRECTIVE).is_none()) {
         let wanted = item_identity(item, key)?;
@@ -281,28 +297,30 @@ fn merge_list(
     schema: Option<View<'_>>,
 ) -> Result<Vec<Value>, PatchError> {
     let Some(first) = old.first().or(patch.first()) else { return Ok(old) };
-    let objects = first.is_object();
-    if old.iter().chain(patch).any(|item| item.is_object() != objects) {
+    let has_objects = first.is_object();
+    if old.iter().chain(patch).any(|item| item.is_object() != has_objects) {
         return Err(PatchError::MixedList);
     }
     if first.is_array() {
         return Err(PatchError::ListOfLists);
     }
-    if !objects {
+
+    if !has_objects {
         let server = positions(&old, "")?;
         let mut seen = BTreeSet::new();
         let merged = old.into_iter().chain(patch.iter().cloned());
         let merged = merged.filter(|item| seen.insert(item.to_string())).collect();
         return order_merged_list(merged, &positions(patch, "")?, &server, "");
     }
+
     let key = merge_key(schema);
     if key.is_empty() {
         return Err(PatchError::NoKeyDeclared(name.to_owned()));
     }
-    merge_objects(old, patch, key, schema)
+    merge_list_by_key(old, patch, key, schema)
 }
 
-fn merge_objects(
+fn merge_list_by_key(
     old: Vec<Value>,
     patch: &[Value],
     key: &str,
@@ -322,9 +340,11 @@ fn merge_objects(
             Some(_) => return Err(PatchError::BadDirective(item[DIRECTIVE].to_string())),
         }
     }
+
     if replace {
         return Ok(changes.into_iter().map(|item| strip_directives(item, Nulls::Keep)).collect());
     }
+
     let mut merged = Vec::with_capacity(old.len());
     for item in old {
         if !deleted.contains(&item_identity(&item, key)?) {
@@ -332,6 +352,7 @@ fn merge_objects(
         }
     }
     let server = positions(&merged, key)?;
+
     let mut known = server.clone();
     let items = schema.and_then(View::items);
     for change in &changes {
@@ -347,11 +368,12 @@ fn merge_objects(
             }
         }
     }
+
     order_merged_list(merged, &positions(changes, key)?, &server, key)
 }
 
-/// Puts a merged list in order: items that `order` names in that order, the others as the server had them; where the
-/// two meet, a server's item comes first only if the server had both and in that order.
+/// Orders a merged list like upstream's `normalizeElementOrder`. Items that `order` names take that order, and the others
+/// keep the server's. A server-only item precedes an ordered one only if it did so on the server.
 fn order_merged_list(
     merged: Vec<Value>,
     order: &Positions,

@@ -41,7 +41,7 @@ impl FieldSelector {
         FieldSelector(vec![term])
     }
 
-    /// Reads the string form.
+    /// Parses the string form, like upstream's `ParseSelector`.
     pub fn parse(text: &str) -> Result<FieldSelector, SelectorError> {
         let mut terms = Vec::new();
         for part in split_terms(text) {
@@ -53,6 +53,7 @@ impl FieldSelector {
             };
             terms.push(term?);
         }
+
         terms.stable_sort();
         Ok(FieldSelector(terms))
     }
@@ -75,9 +76,11 @@ impl FieldSelector {
     /// Whether the selector matches the field values that `value_of` returns; absent fields are empty.
     pub fn matches<V: AsRef<str>>(&self, value_of: impl Fn(&str) -> Option<V>) -> bool {
         self.0.iter().all(|term| {
-            let equal =
-                value_of(&term.field).map_or(term.value.is_empty(), |value| value.as_ref() == term.value);
-            equal != term.negated
+            let is_equal = match value_of(&term.field) {
+                Some(value) => value.as_ref() == term.value,
+                None => term.value.is_empty(),
+            };
+            is_equal != term.negated
         })
     }
 }
@@ -88,6 +91,7 @@ impl fmt::Display for FieldSelector {
             let comma = if index > 0 { "," } else { "" };
             let operator = if term.negated { "!=" } else { "=" };
             write!(out, "{comma}{}{operator}", term.field)?;
+
             for character in term.value.chars() {
                 if matches!(character, '\\' | ',' | '=') {
                     out.write_str("\\")?;
@@ -99,6 +103,7 @@ impl fmt::Display for FieldSelector {
     }
 }
 
+/// Splits at the commas that are not escaped.
 fn split_terms(text: &str) -> impl Iterator<Item = &str> {
     let mut escaped = false;
     text.split(move |character| {

@@ -1,5 +1,6 @@
 //! Label selectors: the string form `a=b,c in (d,e),!f` and the object form of `spec.selector`.
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::fmt;
 
@@ -42,7 +43,7 @@ pub enum Operator {
 }
 
 impl Requirement {
-    /// A requirement whose key and values are well formed.
+    /// Validates the key and values, with the messages of upstream's `NewRequirement`.
     pub fn new(
         key: impl Into<String>,
         operator: Operator,
@@ -50,6 +51,7 @@ impl Requirement {
     ) -> Result<Requirement, SelectorError> {
         let requirement =
             Requirement { key: key.into(), operator, values: values.into_iter().collect_btree() };
+
         let mut errors = Errors::new();
         requirement.check(&mut errors);
         if errors.is_empty() {
@@ -61,8 +63,8 @@ impl Requirement {
 
     fn check(&self, errors: &mut Errors) {
         check_key(&self.key, &Path::new("key"), errors);
+
         let path = Path::new("values");
-        let shown = || Value::from_iter(self.values.iter().cloned());
         let detail = match self.operator {
             Operator::In | Operator::NotIn if self.values.is_empty() => {
                 "for 'in', 'notin' operators, values set can't be empty"
@@ -79,8 +81,9 @@ impl Requirement {
             _ => "",
         };
         if !detail.is_empty() {
-            errors.invalid(&path, shown(), detail);
+            errors.invalid(&path, Value::from_iter(self.values.iter().cloned()), detail);
         }
+
         for (index, value) in self.values.iter().enumerate() {
             let at = path.index(index);
             let ordered = matches!(self.operator, Operator::GreaterThan | Operator::LessThan);
@@ -109,7 +112,7 @@ impl Requirement {
         &self.values
     }
 
-    /// Whether a label with this value, or its absence, is what is required.
+    /// Whether a label with this value, or an absent one, satisfies the requirement.
     pub fn allows(&self, value: Option<&str>) -> bool {
         match self.operator {
             Operator::Equals | Operator::DoubleEquals | Operator::In => {
@@ -118,15 +121,16 @@ impl Requirement {
             Operator::NotEquals | Operator::NotIn => !value.is_some_and(|value| self.values.contains(value)),
             Operator::Exists => value.is_some(),
             Operator::DoesNotExist => value.is_none(),
-            Operator::GreaterThan | Operator::LessThan => {
-                let bound = self.values.first().and_then(|bound| bound.parse::<i64>().ok());
-                match (value.and_then(|value| value.parse::<i64>().ok()), bound) {
-                    (Some(value), Some(bound)) if self.operator == Operator::GreaterThan => value > bound,
-                    (Some(value), Some(bound)) => value < bound,
-                    _ => false,
-                }
-            }
+            Operator::GreaterThan => self.compare_with_bound(value) == Some(Ordering::Greater),
+            Operator::LessThan => self.compare_with_bound(value) == Some(Ordering::Less),
         }
+    }
+
+    /// `None` unless both the label and the requirement's value are integers.
+    fn compare_with_bound(&self, value: Option<&str>) -> Option<Ordering> {
+        let value: i64 = value?.parse().ok()?;
+        let bound: i64 = self.values.first()?.parse().ok()?;
+        Some(value.cmp(&bound))
     }
 }
 
@@ -148,7 +152,7 @@ impl LabelSelector {
         LabelSelector { requirements: Vec::new(), nothing: true }
     }
 
-    /// Selects what has all of these labels; the labels are taken as they are.
+    /// Requires all of these labels, which are not validated.
     pub fn from_set(labels: &Map<String, Value>) -> LabelSelector {
         let requirements = labels
             .iter()
@@ -161,13 +165,13 @@ impl LabelSelector {
         LabelSelector { requirements, nothing: false }
     }
 
-    /// Selects what meets all of these.
+    /// The conjunction of these requirements.
     pub fn of(mut requirements: Vec<Requirement>) -> LabelSelector {
         requirements.stable_sort_by(|a, b| a.key.cmp(&b.key));
         LabelSelector { requirements, nothing: false }
     }
 
-    /// Selects what meets these, too.
+    /// Adds requirements.
     pub fn and(mut self, more: impl IntoIterator<Item = Requirement>) -> LabelSelector {
         self.requirements.extend(more);
         self.requirements.stable_sort_by(|a, b| a.key.cmp(&b.key));
@@ -180,10 +184,11 @@ impl LabelSelector {
         parser.parse_selector().map(LabelSelector::of)
     }
 
-    /// Reads the object form (`matchLabels`, `matchExpressions`). Absence selects nothing, an empty object
-    /// everything.
+    /// Reads the object form (`matchLabels`, `matchExpressions`). As in upstream's `LabelSelectorAsSelector`, an absent
+    /// selector matches nothing, and an empty one everything.
     pub fn from_object(selector: Option<&Value>) -> Result<LabelSelector, SelectorError> {
         let Some(selector) = selector.and_then(Value::as_object) else { return Ok(LabelSelector::nothing()) };
+
         let mut requirements = Vec::new();
         if let Some(labels) = selector.get("matchLabels").and_then(Value::as_object) {
             for (key, value) in labels {
@@ -191,9 +196,9 @@ impl LabelSelector {
                 requirements.push(Requirement::new(key, Operator::Equals, [value])?);
             }
         }
+
         for expression in selector.get("matchExpressions").and_then(Value::as_array).into_iter().flatten() {
-            let text = |field: &str| expression.str_field(field);
-            let operator = match text("operator") {
+            let operator = match expression.str_field("operator") {
                 "In" => Operator::In,
                 "NotIn" => Operator::NotIn,
                 "Exists" => Operator::Exists,
@@ -203,10 +208,10 @@ impl LabelSelector {
                     return Err(SelectorError(message));
                 }
             };
-            let values = expression.get("values").and_then(Value::as_array).into_iter().flatten();
-            let values = values.filter_map(Value::as_str).map(str::to_owned);
-            requirements.push(Requirement::new(text("key"), operator, values)?);
+            let values = expression.array_field("values").iter().filter_map(Value::as_str).map(str::to_owned);
+            requirements.push(Requirement::new(expression.str_field("key"), operator, values)?);
         }
+
         Ok(LabelSelector::of(requirements))
     }
 
@@ -278,22 +283,21 @@ impl fmt::Display for LabelSelector {
     }
 }
 
-/// Checks the object form field by field, as validation of a spec does.
+/// Validates the object form, like upstream's `ValidateLabelSelector`.
 pub fn validate_label_selector(selector: &Value, path: &Path<'_>, errors: &mut Errors) {
     if let Some(labels) = selector.get("matchLabels").and_then(Value::as_object) {
         crate::meta::validate_labels(labels, &path.child("matchLabels"), errors);
     }
-    let expressions = selector.get("matchExpressions").and_then(Value::as_array);
-    for (index, expression) in expressions.into_iter().flatten().enumerate() {
-        let list = path.child("matchExpressions");
+
+    let list = path.child("matchExpressions");
+    for (index, expression) in selector.array_field("matchExpressions").iter().enumerate() {
         validate_expression(expression, &list.index(index), errors);
     }
 }
 
 fn validate_expression(expression: &Value, path: &Path<'_>, errors: &mut Errors) {
-    let text = |field: &str| expression.str_field(field);
-    let values: &[Value] = expression.get("values").and_then(Value::as_array).map_or(&[], Vec::as_slice);
-    match text("operator") {
+    let values = expression.array_field("values");
+    match expression.str_field("operator") {
         "In" | "NotIn" => {
             if values.is_empty() {
                 let detail = "must be specified when `operator` is 'In' or 'NotIn'";
@@ -308,8 +312,10 @@ fn validate_expression(expression: &Value, path: &Path<'_>, errors: &mut Errors)
         }
         other => errors.invalid(&path.child("operator"), other, "not a valid selector operator"),
     }
-    for message in names::is_qualified_name(text("key")) {
-        errors.invalid(&path.child("key"), text("key"), message);
+
+    let key = expression.str_field("key");
+    for message in names::is_qualified_name(key) {
+        errors.invalid(&path.child("key"), key, message);
     }
     for (index, value) in values.iter().enumerate() {
         let value = value.str_or_empty();
@@ -356,21 +362,21 @@ fn tokenize(text: &str) -> Vec<Token<'_>> {
     let mut tokens = Vec::new();
     let mut rest = text.trim_start_matches(is_space);
     while !rest.is_empty() {
-        let token = match SYMBOLS.iter().find(|sign| rest.starts_with(**sign)) {
-            Some(sign) => Token::Symbol(&rest[..sign.len()]),
-            None => {
-                let end = rest.find(|c| is_symbol(c) || is_space(c)).unwrap_or(rest.len());
-                if rest[..end].contains('\0') {
-                    Token::Bad(&rest[..end])
-                } else {
-                    Token::Identifier(&rest[..end])
-                }
-            }
-        };
+        let token = first_token(rest);
         rest = rest[token.text().len()..].trim_start_matches(is_space);
         tokens.push(token);
     }
     tokens
+}
+
+fn first_token(text: &str) -> Token<'_> {
+    if let Some(symbol) = SYMBOLS.iter().find(|symbol| text.starts_with(**symbol)) {
+        return Token::Symbol(symbol);
+    }
+
+    let end = text.find(|c| is_symbol(c) || is_space(c)).unwrap_or(text.len());
+    let identifier = &text[..end];
+    if identifier.contains('\0') { Token::Bad(identifier) } else { Token::Identifier(identifier) }
 }
 
 struct Parser<'a> {
@@ -397,10 +403,12 @@ impl<'a> Parser<'a> {
                 Token::Identifier(_) | Token::Symbol("!") => {}
                 other => return Err(other.unexpected("!, identifier, or 'end of string'")),
             }
+
             let requirement = self
                 .parse_requirement()
                 .map_err(|error| SelectorError(format!("unable to parse requirement: {error}")))?;
             requirements.push(requirement);
+
             match self.next() {
                 Token::End => return Ok(requirements),
                 Token::Symbol(",") => match self.peek() {
@@ -423,16 +431,19 @@ impl<'a> Parser<'a> {
             Token::Identifier(key) => key,
             other => return Err(other.unexpected("identifier")),
         };
+
         let mut errors = Errors::new();
         // Upstream has no path here and prints it as Go prints a nil.
         check_key(key, &Path::new("<nil>"), &mut errors);
         if let Some(error) = errors.iter().next() {
             return Err(SelectorError(error.to_string()));
         }
+
         if negated || matches!(self.peek(), Token::End | Token::Symbol(",")) {
             let operator = if negated { Operator::DoesNotExist } else { Operator::Exists };
             return Requirement::new(key, operator, []);
         }
+
         let operator = self.parse_operator()?;
         let values = match operator {
             Operator::In | Operator::NotIn => self.parse_values()?,
@@ -455,7 +466,7 @@ impl<'a> Parser<'a> {
         })
     }
 
-    /// The value after `=` and its like; the empty one may be left out.
+    /// The value after an operator such as `=`, which may be empty.
     fn parse_value(&mut self) -> Result<&'a str, SelectorError> {
         match self.peek() {
             Token::End | Token::Symbol(",") => Ok(""),
@@ -474,6 +485,7 @@ impl<'a> Parser<'a> {
             // Upstream has no comma in this message.
             other => return Err(SelectorError(format!("found '{}' expected: '('", other.text()))),
         }
+
         let mut values = Vec::new();
         loop {
             match self.peek() {
@@ -487,6 +499,7 @@ impl<'a> Parser<'a> {
                 }
                 other => return Err(other.unexpected("',', or identifier")),
             }
+
             match self.next() {
                 Token::Symbol(",") => {}
                 Token::Symbol(")") => return Ok(values),

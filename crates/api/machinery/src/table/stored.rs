@@ -10,7 +10,7 @@ use super::{Cell, Column, IncludeObject, Step, cell, steps_of};
 use crate::scan::{self, Cursor};
 use crate::{encode, meta, reprint};
 
-/// A part of an object. What it says about a list applies to each item.
+/// A tree of selected fields. The selection of a list applies to each of its items.
 #[derive(Debug, Default)]
 struct FieldSelection {
     is_whole: bool,
@@ -26,20 +26,23 @@ impl FieldSelection {
         part.is_whole = true;
     }
 
+    /// The selection below a key, which is given as it is written.
+    fn field(&self, key: &[u8]) -> Option<&FieldSelection> {
+        if key.contains(&b'\\')
+            && let Some(decoded) = scan::decode_string(key)
+        {
+            return self.fields.get(decoded.as_bytes());
+        }
+        self.fields.get(scan::unquoted(key))
+    }
+
     fn read(&self, json: &[u8], cursor: &mut Cursor<'_>) -> Option<Value> {
         match json.get(cursor.position())? {
             b'{' if !self.is_whole => {
                 let mut fields = Map::new();
                 cursor.members(|key, cursor| {
-                    let decoded = key.contains(&b'\\').then(|| scan::decode_string(key)).flatten();
-                    match self.fields.get(decoded.as_deref().map_or(scan::unquoted(key), str::as_bytes)) {
-                        Some(part) => {
-                            fields.insert(scan::decode_string(key)?.into_owned(), part.read(json, cursor)?);
-                        }
-                        None => {
-                            cursor.skip()?;
-                        }
-                    }
+                    let Some(part) = self.field(key) else { return cursor.skip().map(drop) };
+                    fields.insert(scan::decode_string(key)?.into_owned(), part.read(json, cursor)?);
                     Some(())
                 })?;
                 Some(Value::Object(fields))
@@ -82,10 +85,11 @@ impl RowWriter {
                 Cell::Fn(_) => return RowWriter { part: None, version, include },
             }
         }
+
         RowWriter { part: Some(part), version, include }
     }
 
-    /// The row of an object in stored form, with the columns that the writer was made for. `None` if it is not one.
+    /// The row of a stored object, or `None` if its bytes are malformed. `columns` must be those given to [`RowWriter::new`].
     pub fn row(&self, columns: &[Column], stored: &[u8], revision: u64, now: Timestamp) -> Option<Vec<u8>> {
         let mut object = match &self.part {
             Some(part) => part.read(stored, &mut Cursor::new(stored)).filter(Value::is_object)?,
@@ -93,9 +97,11 @@ impl RowWriter {
         };
         meta::set_resource_version(&mut object, revision);
         let cells: Vec<Value> = columns.iter().map(|column| cell(column, &object, now)).collect();
+
         let mut out = Vec::with_capacity(stored.len() + 512);
         out.extend_from_slice(br#"{"cells":"#);
         serde_json::to_writer(&mut out, &cells).ok()?;
+
         out.extend_from_slice(br#","object":"#);
         let revision = format!("\"{revision}\"");
         match self.include {
@@ -135,7 +141,7 @@ fn members(json: &[u8]) -> Option<Members<'_>> {
     let mut members = Vec::with_capacity(16);
     Cursor::new(json).members(|key, cursor| {
         members.push((key, cursor.skip()?));
-        (!key.contains(&b'\\')).then_some(())
+        if key.contains(&b'\\') { None } else { Some(()) }
     })?;
     Some(members)
 }
@@ -156,6 +162,7 @@ fn write_sorted(
     if members.windows(2).any(|pair| pair[0].0 == pair[1].0) {
         return None;
     }
+
     out.push(b'{');
     for (at, (key, json)) in members.into_iter().enumerate() {
         if at > 0 {

@@ -37,7 +37,7 @@ impl<'a> Node<'a> {
         matches!(self.content, Content::Scalar(_, Resolved::Null))
     }
 
-    fn located<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+    fn with_line<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         result.map_err(|error| Error { line: error.line.or(Some(self.line)), ..error })
     }
 
@@ -65,14 +65,14 @@ impl<'de> MapAccess<'de> for Entries<'_, '_> {
         self.current =
             self.rest.find(|(key, node)| !(node.is_null() && fields.iter().any(|field| key == field)));
         let Some((key, node)) = self.current else { return Ok(None) };
-        node.located(seed.deserialize(StrDeserializer::new(key))).map(Some)
+        node.with_line(seed.deserialize(StrDeserializer::new(key))).map(Some)
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
         let Some((key, node)) = self.current.take() else {
             return Err(de::Error::custom("a value has no key"));
         };
-        let value = node.located(seed.deserialize(node));
+        let value = node.with_line(seed.deserialize(node));
         value.map_err(|error| Error { key: error.key.or_else(|| Some(key.to_string())), ..error })
     }
 }
@@ -106,7 +106,7 @@ macro_rules! unquoted {
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
             match &self.content {
                 Content::Scalar(text, Resolved::String) => {
-                    self.located(visit_scalar(text, Resolved::plain(text), visitor))
+                    self.with_line(visit_scalar(text, Resolved::plain(text), visitor))
                 }
                 _ => self.deserialize_any(visitor),
             }
@@ -118,7 +118,7 @@ impl<'de> Deserializer<'de> for &Node<'_> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        self.located(match &self.content {
+        self.with_line(match &self.content {
             Content::Scalar(text, resolved) => visit_scalar(text, *resolved, visitor),
             Content::Sequence(items) => SeqDeserializer::new(items.iter()).deserialize_any(visitor),
             Content::Mapping(_) => visitor.visit_map(self.entries(&[])),
@@ -127,7 +127,7 @@ impl<'de> Deserializer<'de> for &Node<'_> {
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match &self.content {
-            Content::Scalar(text, _) if !self.is_null() => self.located(visitor.visit_str(text)),
+            Content::Scalar(text, _) if !self.is_null() => self.with_line(visitor.visit_str(text)),
             _ => self.deserialize_any(visitor),
         }
     }
@@ -137,7 +137,7 @@ impl<'de> Deserializer<'de> for &Node<'_> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        self.located(if self.is_null() { visitor.visit_none() } else { visitor.visit_some(self) })
+        self.with_line(if self.is_null() { visitor.visit_none() } else { visitor.visit_some(self) })
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(
@@ -145,7 +145,7 @@ impl<'de> Deserializer<'de> for &Node<'_> {
         _: &'static str,
         visitor: V,
     ) -> Result<V::Value, Error> {
-        self.located(visitor.visit_newtype_struct(self))
+        self.with_line(visitor.visit_newtype_struct(self))
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -159,7 +159,7 @@ impl<'de> Deserializer<'de> for &Node<'_> {
         visitor: V,
     ) -> Result<V::Value, Error> {
         if self.is_null() || matches!(self.content, Content::Mapping(_)) {
-            return self.located(visitor.visit_map(self.entries(fields)));
+            return self.with_line(visitor.visit_map(self.entries(fields)));
         }
         self.deserialize_any(visitor)
     }
@@ -170,7 +170,7 @@ impl<'de> Deserializer<'de> for &Node<'_> {
         _: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        self.located(match &self.content {
+        self.with_line(match &self.content {
             Content::Scalar(text, _) => visitor.visit_enum(StrDeserializer::new(text)),
             _ => visitor.visit_enum(MapAccessDeserializer::new(self.entries(&[]))),
         })

@@ -18,6 +18,7 @@ pub(super) fn for_error(text: &str, error: &ScanError) -> Option<Rewrite> {
     let (before, rest) = text.split_at_checked(at)?;
     let replace =
         |length: usize, text: String| Some(Rewrite { range: at..at + length, text, flow_line: None });
+
     match error.kind() {
         // [cat, -]
         ErrorKind::PlainScalarStartsWithDashFlowIndicator if rest.starts_with('-') => {
@@ -28,28 +29,29 @@ pub(super) fn for_error(text: &str, error: &ScanError) -> Option<Rewrite> {
         // "it\'s"
         ErrorKind::UnknownQuotedScalarEscape if rest.starts_with('"') => {
             let (length, unescaped) = unescape_apostrophes(rest)?;
-            (unescaped.len() < length).then(|| replace(length, unescaped)).flatten()
+            if unescaped.len() < length { replace(length, unescaped) } else { None }
         }
         // Embedded JSON that is indented with tabs.
-        // After a plain scalar the error points at the scalar, on an earlier line.
         ErrorKind::TabInBlockIndentation | ErrorKind::TabInPlainScalar => {
-            let mut start = before.rfind('\n').map_or(0, |end| end + 1);
-            for (index, line) in text[start..].split_inclusive('\n').enumerate() {
-                let length = line.len() - line.trim_start_matches([' ', '\t']).len();
-                if line[..length].contains('\t') {
-                    let flow_line = Some(error.marker().line() + index);
-                    return Some(Rewrite {
-                        range: start..start + length,
-                        text: " ".repeat(length),
-                        flow_line,
-                    });
-                }
-                start += line.len();
-            }
-            None
+            let line_start = before.rfind('\n').map_or(0, |end| end + 1);
+            replace_tab_indentation(text, line_start, error.marker().line())
         }
         _ => None,
     }
+}
+
+/// Rewrites the first tab-indented line from `start` on. After a plain scalar the error points at the scalar, on an
+/// earlier line.
+fn replace_tab_indentation(text: &str, mut start: usize, first_line: usize) -> Option<Rewrite> {
+    for (index, line) in text[start..].split_inclusive('\n').enumerate() {
+        let length = line.len() - line.trim_start_matches([' ', '\t']).len();
+        if line[..length].contains('\t') {
+            let flow_line = Some(first_line + index);
+            return Some(Rewrite { range: start..start + length, text: " ".repeat(length), flow_line });
+        }
+        start += line.len();
+    }
+    None
 }
 
 /// In `[error:, b]` the colon belongs to the plain scalar, and does not make it a key.
@@ -57,7 +59,11 @@ pub(super) fn for_plain_scalar(text: &str, scalar: &str, span: Span) -> Option<R
     let start = span.start.byte_offset()?;
     let end = span.end.byte_offset()?;
     let has_colon = text.get(end..)?.strip_prefix(':')?.starts_with([',', ']', '}']);
-    (has_colon && text.get(start..end) == Some(scalar)).then(|| Rewrite {
+    if !has_colon || text.get(start..end) != Some(scalar) {
+        return None;
+    }
+
+    Some(Rewrite {
         range: start..end + 1,
         text: format!("'{}:'", scalar.replace('\'', "''")),
         flow_line: None,

@@ -24,10 +24,12 @@ pub struct ManifestDocument {
 /// The first invalid document. The message begins with the line in the file.
 pub fn documents(bytes: &[u8]) -> Result<Vec<ManifestDocument>, DecodeError> {
     let text = text_with_lines(bytes)?;
+
     let mut documents = Vec::new();
     for (first_line, chunk) in split_documents(&text) {
         let Some(offset) = lines(chunk).position(is_content) else { continue };
         let line = first_line + offset;
+
         let remark = invisible_character_remark(chunk, first_line);
         let value = super::read_single_document(chunk).map_err(|error| {
             DecodeError::Malformed(locate_in_file(&error.to_string(), first_line, line) + &remark)
@@ -37,9 +39,11 @@ pub fn documents(bytes: &[u8]) -> Result<Vec<ManifestDocument>, DecodeError> {
     Ok(documents)
 }
 
+/// Decodes the text; an error names the line of the first invalid byte.
 fn text_with_lines(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
     super::decode_text(bytes).map_err(|error| {
         let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+        // The placeholder makes a line count even if the invalid byte is its first.
         let line = lines(&format!("{valid}?")).count();
         DecodeError::Malformed(locate_in_file(&error.to_string(), 1, line))
     })
@@ -60,7 +64,8 @@ pub(super) fn lines(mut text: &str) -> impl Iterator<Item = &str> {
 }
 
 fn after_separator(line: &str) -> Option<&str> {
-    line.strip_prefix("---").filter(|rest| rest.chars().next().is_none_or(char::is_whitespace))
+    let rest = line.strip_prefix("---")?;
+    if rest.is_empty() || rest.starts_with(char::is_whitespace) { Some(rest) } else { None }
 }
 
 fn is_content(line: &str) -> bool {
@@ -85,6 +90,7 @@ fn split_documents(text: &str) -> Vec<(usize, &str)> {
         }
         offset += line.len();
     }
+
     chunks.push((first_line, &text[start..]));
     chunks
 }
@@ -92,11 +98,13 @@ fn split_documents(text: &str) -> Vec<(usize, &str)> {
 /// Turns the line within a document into the line within the file.
 fn locate_in_file(error: &str, first_line: usize, fallback: usize) -> String {
     let error = error.strip_prefix("yaml: ").unwrap_or(error);
-    let located = error.strip_prefix("line ").and_then(|rest| rest.split_once(": "));
-    match located.and_then(|(line, message)| Some((line.parse::<usize>().ok()?, message))) {
-        Some((line, message)) => format!("line {}: {message}", first_line + line - 1),
-        None => format!("line {fallback}: {error}"),
+    if let Some(rest) = error.strip_prefix("line ")
+        && let Some((line, message)) = rest.split_once(": ")
+        && let Ok(line) = line.parse::<usize>()
+    {
+        return format!("line {}: {message}", first_line + line - 1);
     }
+    format!("line {fallback}: {error}")
 }
 
 #[cfg(test)]

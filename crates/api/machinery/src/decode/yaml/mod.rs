@@ -33,6 +33,7 @@ const FURTHER_DOCUMENTS: &str = "only the first YAML document is read";
 /// Reads an API object. The findings are duplicate keys, then unknown fields in alphabetical order.
 pub(super) fn decode(bytes: &[u8], schema: Option<View<'_>>) -> Result<Decoded, DecodeError> {
     let text = text(bytes)?;
+
     // Most server-side apply requests are JSON, whose parser is much faster. It does not know the lines of duplicates.
     if text.trim_ascii_start().starts_with('{')
         && let Ok(mut decoded) = json(text.as_bytes(), schema)
@@ -43,6 +44,7 @@ pub(super) fn decode(bytes: &[u8], schema: Option<View<'_>>) -> Result<Decoded, 
         }
         return Ok(decode_tree(&text, schema).unwrap_or(decoded));
     }
+
     decode_tree(&text, schema)
 }
 
@@ -52,8 +54,11 @@ fn decode_tree(text: &str, schema: Option<View<'_>>) -> Result<Decoded, DecodeEr
         let seed = ValueSeed { path: Path::root(), schema, findings: &findings, depth: 0 };
         let value = seed.deserialize(&document.root).map_err(|error| classify_error(&error, false));
         let mut decoded = with_findings(value, findings)?;
+
         decoded.findings.splice(..0, document.duplicates.into_iter().map(|duplicate| duplicate.message));
-        decoded.findings.extend(document.has_more.then(|| FURTHER_DOCUMENTS.to_owned()));
+        if document.has_more {
+            decoded.findings.push(FURTHER_DOCUMENTS.to_owned());
+        }
         Ok(decoded)
     })
 }
@@ -75,6 +80,7 @@ fn read_single_document<T: DeserializeOwned>(text: &str) -> Result<T, DecodeErro
     if text.len() > MAX_BYTES {
         return Err(DecodeError::TooLarge);
     }
+
     tree::with_document(text, |document| {
         if let Some(duplicate) = document.duplicates.iter().find(|duplicate| !duplicate.by_merge) {
             return Err(DecodeError::Malformed(format!("yaml: {}", duplicate.message)));
@@ -98,35 +104,49 @@ pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
 }
 
 fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let (pairs, rest) = bytes.as_chunks::<2>();
-        let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-        let text = text.ok().filter(|_| rest.is_empty());
-        text.map(Cow::Owned).ok_or_else(|| DecodeError::Malformed("yaml: invalid UTF-16".to_owned()))
-    };
     match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => std::str::from_utf8(rest)
             .map(Cow::Borrowed)
             .map_err(|error| DecodeError::Malformed(format!("yaml: invalid UTF-8: {error}"))),
     }
 }
 
+fn decode_utf16(bytes: &[u8], read_unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, DecodeError> {
+    let (pairs, odd_byte) = bytes.as_chunks::<2>();
+    let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(read_unit)).collect();
+    match text {
+        Ok(text) if odd_byte.is_empty() => Ok(Cow::Owned(text)),
+        _ => Err(DecodeError::Malformed("yaml: invalid UTF-16".to_owned())),
+    }
+}
+
 /// Findings as upstream's strict decoder lists them: duplicate YAML keys form one error of several lines.
 pub fn strict_message(findings: &[String]) -> String {
-    let (duplicates, others): (Vec<&str>, Vec<&str>) =
+    let (duplicates, mut messages): (Vec<&str>, Vec<&str>) =
         findings.iter().map(String::as_str).partition(|finding| finding.starts_with("line "));
+
     let block = format!("yaml: unmarshal errors:\n  {}", duplicates.join("\n  "));
-    let block = (!duplicates.is_empty()).then_some(block.as_str());
-    block.into_iter().chain(others).collect::<Vec<_>>().join(", ")
+    if !duplicates.is_empty() {
+        messages.insert(0, &block);
+    }
+    messages.join(", ")
 }
 
 /// Turns `1.0` into `1`, as the YAML parser does.
 fn convert_whole_floats(value: &mut Value) {
     match value {
-        Value::Object(fields) => fields.values_mut().for_each(convert_whole_floats),
-        Value::Array(items) => items.iter_mut().for_each(convert_whole_floats),
+        Value::Object(fields) => {
+            for field in fields.values_mut() {
+                convert_whole_floats(field);
+            }
+        }
+        Value::Array(items) => {
+            for item in items {
+                convert_whole_floats(item);
+            }
+        }
         Value::Number(number) if number.is_f64() => {
             if let Some(whole) = number.as_f64().and_then(scalar::whole_float_as_integer) {
                 *value = whole.into();

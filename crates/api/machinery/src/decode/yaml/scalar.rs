@@ -99,7 +99,12 @@ fn parse_integer(text: &str) -> Option<Resolved> {
         [b'0', ..] => (8, unsigned),
         _ => (10, unsigned),
     };
-    let magnitude = u64::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+'))?;
+    // `from_str_radix` would accept a second sign.
+    if digits.starts_with('+') {
+        return None;
+    }
+
+    let magnitude = u64::from_str_radix(digits, radix).ok()?;
     let value = if text.starts_with('-') { -i128::from(magnitude) } else { i128::from(magnitude) };
     match i64::try_from(value) {
         Ok(value) => Some(Resolved::Int(value)),
@@ -112,9 +117,12 @@ fn parse_float(text: &str) -> Option<Resolved> {
     text.parse().ok().filter(|value: &f64| value.is_finite()).map(Resolved::Float)
 }
 
-/// The integer that a float becomes on upstream's way through JSON, where `1.0` is written `1`.
+/// The integer that a float becomes when upstream converts YAML to JSON, where `1.0` is written `1`.
 pub(super) fn whole_float_as_integer(value: f64) -> Option<i64> {
-    (value.fract() == 0.0).then(|| value.to_string().parse().ok()).flatten()
+    if value.fract() != 0.0 {
+        return None;
+    }
+    value.to_string().parse().ok()
 }
 
 /// Go's shortest `%g` of a 32-bit float.
@@ -123,6 +131,7 @@ fn float_key(value: f64) -> String {
     let scientific = format!("{value:e}");
     let parts =
         scientific.split_once('e').and_then(|(digits, power)| Some((digits, power.parse::<i32>().ok()?)));
+
     match parts {
         Some((_, -4..6)) => value.to_string(),
         Some((digits, power)) => format!("{digits}e{power:+03}"),

@@ -33,6 +33,7 @@ pub struct SettingValue {
 pub fn settings(bytes: &[u8]) -> Result<Vec<Setting>, DecodeError> {
     let text = super::text(bytes)?;
     super::from_str::<serde::de::IgnoredAny>(&text)?;
+
     tree::with_document(&text, |document| match &document.root.content {
         Content::Scalar(_, Resolved::Null) => Ok(Vec::new()),
         Content::Mapping(entries) => {
@@ -51,6 +52,7 @@ fn read_setting(text: &str, key: &str, node: &Node<'_>) -> Result<Setting, Decod
         Content::Mapping(_) => (std::slice::from_ref(node), key_line(text, key, node.line)),
         Content::Scalar(..) => (std::slice::from_ref(node), node.line),
     };
+
     let mut values = Vec::new();
     for item in items {
         match &item.content {
@@ -68,28 +70,30 @@ fn read_setting(text: &str, key: &str, node: &Node<'_>) -> Result<Setting, Decod
             }
         }
     }
+
     Ok(Setting { key: key.to_owned(), line, values })
 }
 
 /// The line of a field such as `profiles[0].plugins`, if the document has it.
 pub fn line_of(text: &str, path: &str) -> Option<usize> {
-    let find = |root: &Node<'_>| {
-        let mut node = root;
-        let mut line = root.line;
-        for step in path.split(['.', '[']) {
-            node = match &node.content {
-                Content::Mapping(entries) => &entries.iter().find(|(key, _)| key == step)?.1,
-                Content::Sequence(items) => items.get(step.strip_suffix(']')?.parse::<usize>().ok()?)?,
-                Content::Scalar(..) => return None,
-            };
-            line = match node.content {
-                Content::Scalar(..) => node.line,
-                _ => key_line(text, step, node.line),
-            };
-        }
-        Some(line)
-    };
-    tree::with_document(text, |document| Ok(find(&document.root))).ok().flatten()
+    tree::with_document(text, |document| Ok(find_line(text, &document.root, path))).ok().flatten()
+}
+
+fn find_line(text: &str, root: &Node<'_>, path: &str) -> Option<usize> {
+    let mut node = root;
+    let mut line = root.line;
+    for step in path.split(['.', '[']) {
+        node = match &node.content {
+            Content::Mapping(entries) => &entries.iter().find(|(key, _)| key == step)?.1,
+            Content::Sequence(items) => items.get(step.strip_suffix(']')?.parse::<usize>().ok()?)?,
+            Content::Scalar(..) => return None,
+        };
+        line = match node.content {
+            Content::Scalar(..) => node.line,
+            _ => key_line(text, step, node.line),
+        };
+    }
+    Some(line)
 }
 
 /// The tree has only the lines of values, and a block starts below its key. Only the nearest lines are searched.

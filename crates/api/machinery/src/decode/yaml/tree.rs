@@ -60,6 +60,7 @@ pub(super) fn with_document<T>(
     if text.bytes().any(|byte| byte < b' ' && !matches!(byte, b'\t' | b'\n' | b'\r')) {
         return Err(DecodeError::Malformed("yaml: control characters are not allowed".to_owned()));
     }
+
     let mut text = Cow::Borrowed(text);
     let mut tab_lines = Vec::new();
     let mut reparsed = 0;
@@ -69,6 +70,7 @@ pub(super) fn with_document<T>(
             Ok(document) => return read(document),
             Err(failure) => failure,
         };
+
         let rewrite = match failure {
             Failure::Dialect(rewrite) => rewrite,
             Failure::Syntax(error) => {
@@ -76,6 +78,7 @@ pub(super) fn with_document<T>(
             }
             Failure::Invalid(error) => return Err(error),
         };
+
         reparsed += text.len();
         if reparsed > MAX_REPARSED_BYTES {
             return Err(DecodeError::Malformed(
@@ -98,7 +101,7 @@ fn invalid_at_line(line: usize, message: impl Display) -> Failure {
 }
 
 fn syntax_error(error: &ScanError) -> DecodeError {
-    // The usual mistakes are reported in upstream's words.
+    // The usual mistakes are reported with go-yaml's messages.
     let message = match error.kind() {
         ErrorKind::RecursionLimitExceeded => return DecodeError::TooDeep,
         ErrorKind::MappingValueNotAllowed => "mapping values are not allowed in this context".to_owned(),
@@ -161,6 +164,7 @@ impl<'a> Builder<'a> {
             flow_nesting_limit: MAX_DEPTH,
         };
         let mut parser = Parser::new_from_str_with_options(text, options);
+
         while let Some(event) = parser.next_event() {
             let in_flow = self.open.last().is_some_and(|open| open.style == StructureStyle::Flow);
             let (event, span) = match event {
@@ -175,6 +179,7 @@ impl<'a> Builder<'a> {
                 }
                 Err(error) => return Err(Failure::Syntax(error)),
             };
+
             if matches!(event, Event::DocumentEnd | Event::StreamEnd) {
                 break;
             }
@@ -185,12 +190,14 @@ impl<'a> Builder<'a> {
             }
             self.handle_event(event, span.start.line())?;
         }
+
         if let Some(line) = self.tab_lines.first() {
             return Err(invalid_at_line(
                 *line,
                 "found a tab character where an indentation space is expected",
             ));
         }
+
         let has_more = std::iter::from_fn(|| parser.next_event()).any(|event| match event {
             Ok((Event::Scalar(text, ScalarStyle::Plain, ..), _)) => Resolved::plain(&text) != Resolved::Null,
             Ok((event, _)) => event.is_node(),
@@ -205,6 +212,7 @@ impl<'a> Builder<'a> {
         if self.nodes > MAX_NODES {
             return Err(invalid_at_line(line, format!("document has more than {MAX_NODES} nodes")));
         }
+
         match event {
             Event::Scalar(text, style, anchor, tag) => {
                 self.add_scalar(text, style, tag.as_deref(), anchor, line)
@@ -216,20 +224,7 @@ impl<'a> Builder<'a> {
                 let children = Children::Entries { entries: BTreeMap::new(), key: None, merged: Vec::new() };
                 self.open_collection(children, style, anchor, line)
             }
-            Event::SequenceEnd | Event::MappingEnd => {
-                let end = line;
-                let Some(OpenCollection { children, line, anchor, size, style }) = self.open.pop() else {
-                    return Ok(());
-                };
-                if style == StructureStyle::Flow {
-                    self.tab_lines.retain(|tab| !(line + 1..=end).contains(tab));
-                }
-                let content = match children {
-                    Children::Items(items) => Content::Sequence(items.into()),
-                    Children::Entries { entries, .. } => Content::Mapping(entries.into_iter().collect()),
-                };
-                self.add_node(Node { line, content }, size, anchor)
-            }
+            Event::SequenceEnd | Event::MappingEnd => self.close_collection(line),
             Event::Alias(anchor) => {
                 let found = self.anchors.get(&anchor).cloned();
                 let (node, size) =
@@ -260,6 +255,7 @@ impl<'a> Builder<'a> {
         if self.open.len() >= MAX_DEPTH {
             return Err(Failure::Invalid(DecodeError::TooDeep));
         }
+
         self.open.push(OpenCollection {
             children,
             line,
@@ -268,6 +264,21 @@ impl<'a> Builder<'a> {
             size: Size { nodes: 1, bytes: 0, depth: 1 },
         });
         Ok(())
+    }
+
+    fn close_collection(&mut self, end_line: usize) -> Result<(), Failure> {
+        let Some(OpenCollection { children, line, anchor, size, style }) = self.open.pop() else {
+            return Ok(());
+        };
+        if style == StructureStyle::Flow {
+            self.tab_lines.retain(|tab| !(line + 1..=end_line).contains(tab));
+        }
+
+        let content = match children {
+            Children::Items(items) => Content::Sequence(items.into()),
+            Children::Entries { entries, .. } => Content::Mapping(entries.into_iter().collect()),
+        };
+        self.add_node(Node { line, content }, size, anchor)
     }
 
     fn add_scalar(
@@ -280,6 +291,7 @@ impl<'a> Builder<'a> {
     ) -> Result<(), Failure> {
         let is_plain = style == ScalarStyle::Plain && tag.is_none();
         let tag = tag.and_then(|tag| tag.suffix_in_namespace("tag:yaml.org,2002:"));
+
         if text == "<<"
             && (is_plain || tag.as_deref() == Some("merge"))
             && let Some(OpenCollection { children: Children::Entries { key: key @ None, .. }, .. }) =
@@ -288,6 +300,7 @@ impl<'a> Builder<'a> {
             *key = Some(Key::Merge);
             return Ok(());
         }
+
         let resolved = match tag {
             Some(tag) => {
                 Resolved::tagged(&tag, &mut text).map_err(|message| invalid_at_line(line, message))?
@@ -299,11 +312,12 @@ impl<'a> Builder<'a> {
         self.add_node(Node { line, content: Content::Scalar(text, resolved) }, size, anchor)
     }
 
-    /// Adds a complete node to its parent. Anchor 0 is none.
+    /// Adds a complete node to its parent. `anchor` is 0 if the node has none.
     fn add_node(&mut self, node: Node<'a>, size: Size, anchor: usize) -> Result<(), Failure> {
         if self.open.len() + size.depth > MAX_DEPTH {
             return Err(Failure::Invalid(DecodeError::TooDeep));
         }
+
         if anchor != 0 {
             if self.anchors.len() >= MAX_ANCHORS {
                 return Err(invalid_at_line(
@@ -313,6 +327,7 @@ impl<'a> Builder<'a> {
             }
             self.anchors.insert(anchor, (node.clone(), size));
         }
+
         let Some(parent) = self.open.last_mut() else {
             self.root = Some(node);
             return Ok(());
@@ -320,6 +335,7 @@ impl<'a> Builder<'a> {
         parent.size.nodes += size.nodes;
         parent.size.bytes += size.bytes;
         parent.size.depth = parent.size.depth.max(size.depth + 1);
+
         match &mut parent.children {
             Children::Items(items) => items.push(node),
             Children::Entries { key, .. } => match key.take() {
@@ -341,6 +357,7 @@ impl<'a> Builder<'a> {
             Content::Sequence(items) => &items[..],
             _ => std::slice::from_ref(value),
         };
+
         for source in sources.iter().rev() {
             let Content::Mapping(entries) = &source.content else {
                 return Err(invalid_at_line(
@@ -362,11 +379,13 @@ impl<'a> Builder<'a> {
         else {
             return;
         };
+
         if entries.contains_key(&name) && self.duplicates.len() < MAX_FINDINGS {
             let key = if is_string { go_quote(&name) } else { name.to_string() };
             let message = format!("line {}: key {key} already set in map", node.line);
             self.duplicates.push(Duplicate { message, by_merge: is_merged || merged.contains(&name) });
         }
+
         if is_merged {
             merged.push(name.clone());
         }

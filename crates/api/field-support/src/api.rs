@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::table::API;
 use crate::walk::{FieldPath, Finding, walk};
 
-/// The most field warnings for one object.
+/// The maximum number of field warnings for one object.
 const MAX_WARNINGS: usize = 32;
 
 /// Where the objects of a kind hold a type of the table.
@@ -62,6 +62,7 @@ pub fn warnings(group: &str, kind: &str, object: &Value) -> Vec<String> {
     let Some(root) = ROOTS.iter().find(|root| root.kind == kind && root.group == group) else {
         return Vec::new();
     };
+
     let mut warnings = Vec::new();
     let spec = root.path.split('.').fold(object, |value, field| &value[field]);
     walk(&API, root.type_name, &FieldPath::Root(root.path), spec, &mut |path, value, finding| {

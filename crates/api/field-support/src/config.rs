@@ -31,42 +31,77 @@ pub fn check_with_lines(
     if !CONFIG.types.contains_key(kind) {
         return Err(ConfigError::UnknownKind(kind.to_owned()));
     }
-    let mut warnings = Vec::new();
-    let mut errors = Vec::new();
-    let mut refuse = |path: String, problem: &str| {
-        let line = line_of(&path).map(|line| format!("line {line}: ")).unwrap_or_default();
-        errors.push(format!("{line}{path}: {problem}"));
-    };
+
+    let mut report = Report { line_of, warnings: Vec::new(), errors: Vec::new() };
     walk(&CONFIG, kind, &FieldPath::Root(""), document, &mut |path, value, finding| {
-        if let Some(all) = value.as_object().filter(|_| path.to_string() == "featureGates") {
-            for (name, enabled) in all {
-                let path = FieldPath::Field(path, name).to_string();
-                match enabled.as_bool().map(|enabled| gates::check(name, enabled)) {
-                    Some(Ok(warning)) => warnings.extend(warning.map(|text| format!("featureGates: {text}"))),
-                    // Released versions started with any gate set to false.
-                    Some(Err(problem)) if *enabled == false => {
-                        warnings.push(format!("{path} is ignored: {problem}"))
-                    }
-                    Some(Err(problem)) => refuse(path, &problem.to_string()),
-                    None => refuse(path, "must be true or false"),
-                }
+        if let Some(gates) = value.as_object()
+            && path.to_string() == "featureGates"
+        {
+            for (name, enabled) in gates {
+                report.check_feature_gate(&FieldPath::Field(path, name), name, enabled);
             }
-            return;
+        } else {
+            report.add_finding(path, value, finding);
         }
+    });
+
+    if report.errors.is_empty() {
+        Ok(report.warnings)
+    } else {
+        Err(ConfigError::RefusedFields(report.errors))
+    }
+}
+
+/// The messages about one file.
+struct Report<'a> {
+    line_of: &'a dyn Fn(&str) -> Option<usize>,
+    warnings: Vec<String>,
+    errors: Vec<String>,
+}
+
+impl Report<'_> {
+    fn check_feature_gate(&mut self, path: &FieldPath<'_>, name: &str, value: &Value) {
+        let Some(enabled) = value.as_bool() else {
+            self.refuse(path, "must be true or false");
+            return;
+        };
+
+        match gates::check(name, enabled) {
+            Ok(None) => {}
+            Ok(Some(warning)) => self.warnings.push(format!("featureGates: {warning}")),
+            // Released versions started with any gate set to false.
+            Err(problem) if !enabled => self.warn_ignored(path, &problem.to_string()),
+            Err(problem) => self.refuse(path, &problem.to_string()),
+        }
+    }
+
+    fn add_finding(&mut self, path: &FieldPath<'_>, value: &Value, finding: Finding<'_>) {
         let (support, problem) = match finding {
             Finding::Unsupported(entry) => (entry.support, format!("not supported: {}", entry.explanation)),
             Finding::Unknown => (Support::WarnedIfZero, "unknown field".to_owned()),
             Finding::NotAnObject => (Support::Refused, "must be an object".to_owned()),
         };
+
         if support == Support::Refused || (support == Support::WarnedIfZero && !is_zero(value)) {
-            refuse(path.to_string(), &problem);
-        } else if let Some(keys) = value.as_object().filter(|keys| !keys.is_empty()) {
-            warnings.extend(
-                keys.keys().map(|key| format!("{} is ignored: {problem}", FieldPath::Field(path, key))),
-            );
+            self.refuse(path, &problem);
+        } else if let Some(fields) = value.as_object()
+            && !fields.is_empty()
+        {
+            for name in fields.keys() {
+                self.warn_ignored(&FieldPath::Field(path, name), &problem);
+            }
         } else {
-            warnings.push(format!("{path} is ignored: {problem}"));
+            self.warn_ignored(path, &problem);
         }
-    });
-    if errors.is_empty() { Ok(warnings) } else { Err(ConfigError::RefusedFields(errors)) }
+    }
+
+    fn warn_ignored(&mut self, path: &FieldPath<'_>, problem: &str) {
+        self.warnings.push(format!("{path} is ignored: {problem}"));
+    }
+
+    fn refuse(&mut self, path: &FieldPath<'_>, problem: &str) {
+        let path = path.to_string();
+        let line = (self.line_of)(&path).map(|line| format!("line {line}: ")).unwrap_or_default();
+        self.errors.push(format!("{line}{path}: {problem}"));
+    }
 }

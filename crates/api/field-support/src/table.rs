@@ -87,6 +87,7 @@ impl FieldTable {
                 type_name = line.trim_matches(['[', ']']);
                 continue;
             }
+
             let (words, explanation) = line.split_once(" | ").unwrap_or((line, ""));
             let mut words = words.split_whitespace();
             let support = match words.next() {
@@ -97,16 +98,20 @@ impl FieldTable {
                 _ => panic!("unknown class: {line}"),
             };
             assert!(support == Support::Honoured || !explanation.is_empty(), "no explanation: {line}");
+
             for word in words {
                 let (name, accepted) = word.split_once('=').unwrap_or((word, ""));
-                let (name, child) =
-                    name.split_once(':').map_or((name, None), |(name, child)| (name, Some(child)));
+                let (name, child) = match name.split_once(':') {
+                    Some((name, child)) => (name, Some(child)),
+                    None => (name, None),
+                };
                 let entry = FieldEntry {
                     support,
                     child,
                     accepted: accepted.split_terminator(',').collect(),
                     explanation,
                 };
+
                 let previous = table.types.entry(type_name).or_default().insert(name, entry);
                 assert!(previous.is_none(), "{type_name}.{name} is classed twice");
             }

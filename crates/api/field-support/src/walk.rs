@@ -42,6 +42,7 @@ pub(crate) fn walk(
 ) {
     // Only plugins without arguments lack a type, and the scheduler refuses their `pluginConfig`.
     let Some(entries) = table.types.get(type_name) else { return };
+
     let fields = match value {
         Value::Object(fields) => fields,
         Value::Array(items) if !matches!(path, FieldPath::Index(..)) => {
@@ -52,6 +53,7 @@ pub(crate) fn walk(
         }
         _ => return report(path, value, Finding::NotAnObject),
     };
+
     for (name, inner) in fields.iter().filter(|(_, inner)| !inner.is_null()) {
         let path = FieldPath::Field(path, name);
         match entries.get(name.as_str()) {

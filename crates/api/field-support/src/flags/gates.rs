@@ -99,8 +99,10 @@ pub enum GateError {
 
 /// Returns a warning to log if the gate has no effect, and an error if it is unknown or set against Skiff's behaviour.
 pub fn check(name: &str, enabled: bool) -> Result<Option<String>, GateError> {
-    let gate = all().find(|gate| gate.name == name);
-    let gate = gate.ok_or_else(|| GateError::Unknown(name.to_owned()))?;
+    let Some(gate) = all().find(|gate| gate.name == name) else {
+        return Err(GateError::Unknown(name.to_owned()));
+    };
+
     match gate.enabled {
         None => Ok(Some(format!("{name} has no effect: {}", gate.reason()))),
         Some(fixed) if fixed == enabled => Ok(None),
@@ -113,11 +115,13 @@ pub fn check(name: &str, enabled: bool) -> Result<Option<String>, GateError> {
 
 /// Parses the value of `--feature-gates`, in which a name may have the component prefix `kube:`.
 pub(super) fn parse(list: &str) -> Result<Vec<(String, bool)>, ValueError> {
-    let gate = |item: &str| {
-        let (name, value) = item.split_once('=')?;
-        let name = name.trim();
-        Some((name.strip_prefix("kube:").unwrap_or(name).to_owned(), parse_bool(value.trim()).ok()?))
-    };
     let items = list.split(',').filter(|item| !item.trim().is_empty());
-    items.map(|item| gate(item).ok_or_else(|| ValueError::FeatureGate(item.to_owned()))).collect()
+    items.map(|item| parse_setting(item).ok_or_else(|| ValueError::FeatureGate(item.to_owned()))).collect()
+}
+
+fn parse_setting(item: &str) -> Option<(String, bool)> {
+    let (name, value) = item.split_once('=')?;
+    let name = name.trim();
+    let enabled = parse_bool(value.trim()).ok()?;
+    Some((name.strip_prefix("kube:").unwrap_or(name).to_owned(), enabled))
 }

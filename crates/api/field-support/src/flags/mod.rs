@@ -1,6 +1,6 @@
 //! Classes the flags of upstream's programs as honoured, warned about or refused.
 //!
-//! A flag in a component's clap struct is honoured. The component's [table] lists the other stock flags, and drives
+//! A flag in a component's clap struct is honoured. The component's [table] lists upstream's other flags, and drives
 //! the checks at start, `--help` and `docs/reference/stock-flags.md`. `--v`, `--logging-format`, `--feature-gates` and
 //! `--version` are handled here for all programs. Messages never quote a value, which may be secret.
 
@@ -25,16 +25,16 @@ pub const COMMON_FLAGS: [&str; 4] = ["v", "logging-format", "feature-gates", "ve
 pub struct Program {
     /// Its name, which is also the subcommand.
     pub name: &'static str,
-    /// The stock flags that it does not honour, in the format of [`table`].
+    /// Upstream's flags that it does not honour, in the format of [`table`].
     pub table: &'static str,
     /// The crates whose log level `--v` raises.
     pub log_targets: &'static [&'static str],
 }
 
-/// A stock command line, rewritten for clap.
+/// A command line in upstream's syntax, rewritten for clap.
 #[derive(Debug, Default)]
 pub struct CommandLine {
-    /// The words for clap.
+    /// The arguments for clap.
     pub words: Vec<OsString>,
     /// Warnings to log.
     pub warnings: Vec<String>,
@@ -71,6 +71,7 @@ impl Program {
     pub fn parse_args<T: Args>(&self, args: &[impl AsRef<str>]) -> Result<(T, Vec<String>), String> {
         let command = T::augment_args(Command::new(self.name).no_binary_name(true).disable_help_flag(true));
         let entries = self.entries();
+
         let mut words = Vec::new();
         for arg in args {
             let word = OsString::from(format!("--{}", arg.as_ref().trim_start_matches('-')));
@@ -82,16 +83,14 @@ impl Program {
                 Some(_) => words.push(word),
             }
         }
+
         let line = self.rewrite(&command, &entries, &words)?;
         if line.version {
             return Err("--version cannot be set here: use `skiff version`".to_owned());
         }
+
         let parsed = command.try_get_matches_from(line.words).and_then(|found| T::from_arg_matches(&found));
-        let parsed = parsed.map_err(|error| {
-            let text = error.to_string();
-            let problem = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
-            problem.split_whitespace().collect::<Vec<_>>().join(" ")
-        })?;
+        let parsed = parsed.map_err(|error| summarize_clap_error(&error))?;
         Ok((parsed, line.warnings))
     }
 
@@ -109,6 +108,7 @@ impl Program {
             let names: Vec<String> = names.map(|entry| format!("--{}", entry.name)).collect();
             names.chunks(3).map(|line| format!("  {}\n", line.join(" "))).collect::<String>()
         };
+
         format!(
             "Common options:\n  \
              -v, --v <LEVEL>              Log verbosity: 4 adds debug records, and 6 trace records\n      \
@@ -140,55 +140,75 @@ impl Program {
         let mut line = CommandLine::default();
         let mut errors = Vec::new();
         let mut gates = BTreeMap::new();
+
         for (index, Setting { name, value }) in settings.iter().enumerate() {
             let flag = find_flag(command, name);
             let text = value.to_string_lossy();
-            let entry = entries.iter().find(|entry| entry.name == name);
+            if name == "feature-gates" {
+                match gates::parse(&text) {
+                    Ok(given) => gates.extend(given),
+                    Err(error) => errors.push(format!("--{name}: {error}")),
+                }
+                continue;
+            }
+
+            // As in pflag, the last occurrence wins unless the flag is a list.
             let is_overridden = settings[index + 1..].iter().any(|later| later.name == *name);
-            let outcome = match (name.as_str(), entry, flag) {
-                ("feature-gates", ..) => gates::parse(&text).map(|given| gates.extend(given)),
-                // As in pflag, the last occurrence wins unless the flag is a list.
-                (_, _, flag) if is_overridden && !flag.is_some_and(syntax::is_list) => Ok(()),
-                ("v", ..) => {
-                    self.verbosity_directives(&text).map(|directives| line.log_directives = directives)
+            if is_overridden && !flag.is_some_and(syntax::is_list) {
+                continue;
+            }
+
+            if COMMON_FLAGS.contains(&name.as_str()) {
+                if let Err(error) = self.apply_common_flag(name, &text, &mut line) {
+                    errors.push(format!("--{name}: {error}"));
                 }
-                ("logging-format", ..) if text.is_empty() => Ok(()),
-                ("logging-format", ..) if text == "text" || text == "json" => {
-                    line.json_log = Some(text == "json");
-                    Ok(())
+            } else if let Some(entry) = entries.iter().find(|entry| entry.name == name) {
+                if entry.accepts(&text) {
+                    continue;
                 }
-                ("logging-format", ..) => Err(ValueError::LoggingFormat),
-                ("version", ..) => {
-                    syntax::parse_bool(&text.replace("raw", "true")).map(|requested| line.version = requested)
+                let reason = entry.reason;
+                match entry.class {
+                    FlagClass::Warned => line.warnings.push(format!("--{name} has no effect: {reason}")),
+                    FlagClass::Refused => errors.push(format!("--{name} is not supported: {reason}")),
+                    FlagClass::Embedded => errors.push(format!("--{name} cannot be set here: {reason}")),
                 }
-                (_, Some(entry), _) => {
-                    let FlagEntry { class, reason, .. } = entry;
-                    match class {
-                        _ if entry.accepts(&text) => {}
-                        FlagClass::Warned => line.warnings.push(format!("--{name} has no effect: {reason}")),
-                        FlagClass::Refused => errors.push(format!("--{name} is not supported: {reason}")),
-                        FlagClass::Embedded => errors.push(format!("--{name} cannot be set here: {reason}")),
-                    }
-                    Ok(())
-                }
-                (_, None, flag) => {
-                    line.words.extend(flag.and_then(|flag| syntax::clap_argument(flag, name, value)));
-                    Ok(())
-                }
-            };
-            if let Err(error) = outcome {
-                errors.push(format!("--{name}: {error}"));
+            } else if let Some(flag) = flag {
+                line.words.extend(syntax::clap_argument(flag, name, value));
             }
         }
+
         for (gate, enabled) in gates {
             match gates::check(&gate, enabled) {
-                Ok(warning) => line.warnings.extend(warning.map(|text| format!("--feature-gates: {text}"))),
+                Ok(None) => {}
+                Ok(Some(warning)) => line.warnings.push(format!("--feature-gates: {warning}")),
                 Err(problem) => errors.push(format!("--feature-gates: {problem}")),
             }
         }
+
         line.words.extend(others);
         if errors.is_empty() { Ok(line) } else { Err(errors.join("\n")) }
     }
+
+    fn apply_common_flag(&self, name: &str, value: &str, line: &mut CommandLine) -> Result<(), ValueError> {
+        match name {
+            "v" => line.log_directives = self.verbosity_directives(value)?,
+            "logging-format" => match value {
+                "" => {}
+                "text" | "json" => line.json_log = Some(value == "json"),
+                _ => return Err(ValueError::LoggingFormat),
+            },
+            "version" => line.version = syntax::parse_bool(&value.replace("raw", "true"))?,
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// The first paragraph of clap's message on one line, without the usage that follows it.
+fn summarize_clap_error(error: &clap::Error) -> String {
+    let text = error.to_string();
+    let problem = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
+    problem.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 fn find_flag<'a>(command: &'a Command, name: &str) -> Option<&'a clap::Arg> {
@@ -199,9 +219,13 @@ fn find_flag<'a>(command: &'a Command, name: &str) -> Option<&'a clap::Arg> {
 
 /// Whether a flag is a boolean; `None` if it is unknown.
 fn takes_no_value(command: &Command, entries: &[FlagEntry], name: &str) -> Option<bool> {
-    let listed = || entries.iter().find(|entry| entry.name == name).map(|entry| entry.is_bool);
-    let common = || COMMON_FLAGS.contains(&name).then_some(name == "version");
-    find_flag(command, name).map(syntax::is_bool).or_else(listed).or_else(common)
+    if let Some(flag) = find_flag(command, name) {
+        return Some(syntax::is_bool(flag));
+    }
+    if let Some(entry) = entries.iter().find(|entry| entry.name == name) {
+        return Some(entry.is_bool);
+    }
+    COMMON_FLAGS.contains(&name).then_some(name == "version")
 }
 
 /// The known flags with their values, and the remaining words, which are left to clap.
@@ -244,8 +268,10 @@ pub fn translate(
     while let Some((_, value)) = words.get(at).and_then(|word| syntax::split_flag(word)) {
         at += if value.is_some() { 1 } else { 2 };
     }
+
     let program = programs.iter().find(|program| words.get(at).is_some_and(|word| word == program.name));
     let Some(program) = program else { return Ok(CommandLine { words, ..CommandLine::default() }) };
+
     let root = root();
     let command = root.find_subcommand(program.name).ok_or_else(|| format!("no command {}", program.name))?;
     let line = program.translate(command, &words[at + 1..])?;

@@ -11,9 +11,13 @@ use clap::{Arg, ArgAction};
 pub(super) fn split_flag(word: &OsStr) -> Option<(String, Option<OsString>)> {
     let owned = |bytes: &[u8]| OsStr::from_bytes(bytes).to_owned();
     if let Some(level) = word.as_bytes().strip_prefix(b"-v") {
-        let value = (!level.is_empty()).then(|| owned(level.strip_prefix(b"=").unwrap_or(level)));
+        let value = match level {
+            [] => None,
+            [b'=', level @ ..] | level => Some(owned(level)),
+        };
         return Some(("v".to_owned(), value));
     }
+
     let mut parts = word.as_bytes().strip_prefix(b"--")?.splitn(2, |byte| *byte == b'=');
     let name = str::from_utf8(parts.next()?).ok()?.replace('_', "-");
     Some((name, parts.next().map(owned)))
@@ -62,15 +66,18 @@ pub(super) fn clap_argument(flag: &Arg, name: &str, value: &OsStr) -> Option<OsS
     if !flag.get_action().takes_values() {
         return (value == "true").then(|| format!("--{name}").into());
     }
+
     // A list that may be empty is then set, and replaces that of a configuration file.
     if value.is_empty() && is_list(flag) && flag.get_num_args().is_some_and(|range| range.min_values() == 0) {
         return Some(format!("--{name}").into());
     }
+
     // An empty list replaces a default, so it must reach clap.
     let is_plain_list = is_list(flag) && flag.get_default_values().is_empty();
     if value.is_empty() && (is_plain_list || is_path_that_cannot_be_empty(flag)) {
         return None;
     }
+
     let mut word = OsString::from(format!("--{name}="));
     word.push(value);
     Some(word)

@@ -1,4 +1,4 @@
-//! Parses the table of a program's stock flags that have no effect.
+//! Parses the table of a program's upstream flags that have no effect.
 //!
 //! ```text
 //! warned   name name:bool name=value;value | what Skiff does instead
@@ -67,6 +67,7 @@ pub(super) fn parse(tables: &[&'static str]) -> Vec<FlagEntry> {
             "embedded" => FlagClass::Embedded,
             _ => panic!("unknown class of flags: {class}"),
         };
+
         for word in words {
             let (name, accepted) = word.split_once('=').unwrap_or((word, ""));
             let is_bool = name.ends_with(":bool") || ["true", "false"].contains(&accepted);

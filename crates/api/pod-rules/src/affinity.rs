@@ -1,28 +1,31 @@
 //! `nodeSelector` and node affinity, required and preferred. Inter-pod affinity is in the scheduler.
 
-use std::collections::BTreeMap;
+use std::cmp::Ordering;
 
 use k8s_openapi::api::core::v1::{
     Node, NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm,
 };
 
+use crate::taints::compare_integers;
 use crate::view::PodView;
 
 fn node_affinity(pod: &impl PodView) -> Option<&NodeAffinity> {
     pod.affinity()?.node_affinity.as_ref()
 }
 
-/// Whether the pod's `nodeSelector` and required node affinity both allow the node.
+fn required_affinity(pod: &impl PodView) -> Option<&NodeSelector> {
+    node_affinity(pod)?.required_during_scheduling_ignored_during_execution.as_ref()
+}
+
+fn node_label<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
+    node.metadata.labels.as_ref()?.get(key).map(String::as_str)
+}
+
+/// Whether the pod's `nodeSelector` and required node affinity both allow the node, as in upstream's `RequiredNodeAffinity`.
 pub fn matches_required(pod: &impl PodView, node: &Node) -> bool {
-    let labels = node.metadata.labels.as_ref();
-    let selected = pod
-        .node_selector()
-        .into_iter()
-        .flatten()
-        .all(|(key, value)| labels.and_then(|labels| labels.get(key)) == Some(value));
-    let required = node_affinity(pod)
-        .and_then(|affinity| affinity.required_during_scheduling_ignored_during_execution.as_ref());
-    selected && required.is_none_or(|required| matches_selector(required, node))
+    let mut selector = pod.node_selector().into_iter().flatten();
+    let has_labels = selector.all(|(key, value)| node_label(node, key) == Some(value.as_str()));
+    has_labels && required_affinity(pod).is_none_or(|required| matches_selector(required, node))
 }
 
 /// The weights of all preferred terms that the node matches, added up.
@@ -48,13 +51,11 @@ pub fn has_preference(pod: &impl PodView) -> bool {
 
 /// The only nodes that the required node affinity can match, if every term of it names its nodes (`metadata.name`).
 pub fn named_nodes(pod: &impl PodView) -> Option<Vec<&str>> {
-    let required = node_affinity(pod)?.required_during_scheduling_ignored_during_execution.as_ref()?;
     let mut names = Vec::new();
-    for term in &required.node_selector_terms {
-        let field =
-            term.match_fields.iter().flatten().find(|field| {
-                field.key == "metadata.name" && field.operator == "In" && field.values.is_some()
-            })?;
+    for term in &required_affinity(pod)?.node_selector_terms {
+        let mut fields = term.match_fields.iter().flatten();
+        let field = fields
+            .find(|field| field.key == "metadata.name" && field.operator == "In" && field.values.is_some())?;
         names.extend(field.values.iter().flatten().map(String::as_str));
     }
     Some(names)
@@ -72,31 +73,36 @@ pub fn matches_term(term: &NodeSelectorTerm, node: &Node) -> bool {
     if expressions.is_empty() && fields.is_empty() {
         return false;
     }
-    let empty = BTreeMap::new();
-    let labels = node.metadata.labels.as_ref().unwrap_or(&empty);
-    let name = node.metadata.name.as_deref().unwrap_or("");
-    expressions
+
+    if !expressions
         .iter()
-        .all(|requirement| matches_requirement(requirement, labels.get(&requirement.key).map(String::as_str)))
-        && fields.iter().all(|requirement| {
-            requirement.key == "metadata.name" && matches_requirement(requirement, Some(name))
-        })
+        .all(|expression| matches_requirement(expression, node_label(node, &expression.key)))
+    {
+        return false;
+    }
+
+    // The name is the only field that upstream's `extractNodeFields` offers.
+    let name = node.metadata.name.as_deref().unwrap_or("");
+    fields.iter().all(|field| field.key == "metadata.name" && matches_requirement(field, Some(name)))
 }
 
 fn matches_requirement(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
     let values = requirement.values.as_deref().unwrap_or_default();
-    let listed = || value.is_some_and(|value| values.iter().any(|listed| listed == value));
-    let numbers = || {
-        let [bound] = values else { return None };
-        Some((value?.parse::<i64>().ok()?, bound.parse::<i64>().ok()?))
-    };
+    let is_listed = || value.is_some_and(|value| values.iter().any(|listed| listed == value));
+
     match requirement.operator.as_str() {
-        "In" => listed(),
-        "NotIn" => !listed(),
+        "In" => is_listed(),
+        "NotIn" => !is_listed(),
         "Exists" => value.is_some(),
         "DoesNotExist" => value.is_none(),
-        "Gt" => numbers().is_some_and(|(value, bound)| value > bound),
-        "Lt" => numbers().is_some_and(|(value, bound)| value < bound),
+        "Gt" => compare_with_bound(value, values) == Some(Ordering::Greater),
+        "Lt" => compare_with_bound(value, values) == Some(Ordering::Less),
         _ => false,
     }
+}
+
+/// `None` unless the label and the requirement's only value are integers.
+fn compare_with_bound(label: Option<&str>, values: &[String]) -> Option<Ordering> {
+    let [bound] = values else { return None };
+    compare_integers(label?, bound)
 }

@@ -36,9 +36,9 @@ pub fn add(to: &mut Amounts, more: &Amounts) {
 /// Takes the maximum of two lists, resource by resource.
 pub fn raise_to(to: &mut Amounts, other: &Amounts) {
     for (name, amount) in other {
-        let most = to.entry(name.clone()).or_insert(*amount);
-        if *amount > *most {
-            *most = *amount;
+        let largest = to.entry(name.clone()).or_insert(*amount);
+        if *amount > *largest {
+            *largest = *amount;
         }
     }
 }
@@ -68,13 +68,15 @@ impl Side {
 
 /// A pod's effective requests or limits: containers run together, init containers in sequence and sidecars beside both;
 /// pod-level amounts replace the sums; overhead is added. During a resize the larger of the desired and the actual
-/// amount counts, unless the resize is infeasible.
+/// amount counts, unless the resize is infeasible. See upstream's `PodRequests` and `PodLimits`.
 pub fn of_pod(pod: &Value, side: Side) -> Amounts {
     let Some(spec) = pod.get("spec") else { return Amounts::new() };
+
     let mut running = Amounts::new();
     for container in spec.array_field("containers") {
         add(&mut running, &of_container(pod, container, "containerStatuses", side));
     }
+
     let mut sidecars = Amounts::new();
     let mut init_peak = Amounts::new();
     for container in spec.array_field("initContainers") {
@@ -90,7 +92,9 @@ pub fn of_pod(pod: &Value, side: Side) -> Amounts {
         }
     }
     raise_to(&mut running, &init_peak);
+
     running.extend(side.of(spec).into_iter().filter(|(name, _)| is_pod_level(name)));
+
     let mut overhead = read(spec.get("overhead"));
     if side == Side::Limits {
         // Overhead does not limit an unlimited resource.
@@ -102,11 +106,12 @@ pub fn of_pod(pod: &Value, side: Side) -> Amounts {
 
 fn of_container(pod: &Value, container: &Value, statuses: &str, side: Side) -> Amounts {
     let mut own = side.of(container);
-    let status = pod.get("status").and_then(|status| {
-        status.array_field(statuses).iter().find(|status| status.get("name") == container.get("name"))
-    });
-    let Some(status) = status else { return own };
-    if is_infeasible(pod) && status.get("resources").is_some() {
+    let statuses = pod["status"].array_field(statuses);
+    let Some(status) = statuses.iter().find(|status| status.get("name") == container.get("name")) else {
+        return own;
+    };
+
+    if is_resize_infeasible(pod) && status.get("resources").is_some() {
         own.clear();
     }
     if side == Side::Requests {
@@ -116,9 +121,11 @@ fn of_container(pod: &Value, container: &Value, statuses: &str, side: Side) -> A
     own
 }
 
-fn is_infeasible(pod: &Value) -> bool {
-    let mut conditions = pod.get("status").into_iter().flat_map(|status| status.array_field("conditions"));
-    conditions.any(|found| found["type"] == "PodResizePending" && found["reason"] == "Infeasible")
+fn is_resize_infeasible(pod: &Value) -> bool {
+    let conditions = pod["status"].array_field("conditions");
+    conditions
+        .iter()
+        .any(|condition| condition["type"] == "PodResizePending" && condition["reason"] == "Infeasible")
 }
 
 #[cfg(test)]

@@ -13,12 +13,12 @@ pub fn unique_volume_name(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
 }
 
-/// The name of a volume's attachment to a node.
+/// The name of a volume's attachment to a node. It must equal upstream's `getAttachmentName`, by which kubelets look it up.
 pub fn name(driver: &str, handle: &str, node: &str) -> String {
     format!("csi-{}", digest(&[handle, driver, node]))
 }
 
-/// The hexadecimal digest of the concatenated words.
+/// The SHA-256 of the concatenated strings, in hexadecimal.
 pub fn digest(words: &[&str]) -> String {
     Sha256::digest(words.concat()).iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -45,14 +45,18 @@ pub fn plan_changes(
     mounted: &BTreeSet<String>,
     multi_attach: bool,
 ) -> AttachmentChanges {
-    let needed = |node: &String| nodes.contains(node) || mounted.contains(node);
-    let delete = existing
-        .iter()
-        .filter(|attachment| {
-            !needed(&attachment.spec.node_name) && attachment.metadata.deletion_timestamp.is_none()
-        })
-        .filter_map(|attachment| attachment.metadata.name.clone())
-        .collect();
+    let mut delete = Vec::new();
+    for attachment in existing {
+        let node = &attachment.spec.node_name;
+        let is_needed = nodes.contains(node) || mounted.contains(node);
+        if !is_needed
+            && attachment.metadata.deletion_timestamp.is_none()
+            && let Some(name) = &attachment.metadata.name
+        {
+            delete.push(name.clone());
+        }
+    }
+
     let missing =
         nodes.iter().filter(|node| !existing.iter().any(|attachment| attachment.spec.node_name == **node));
     let max_new = if multi_attach { nodes.len() } else { usize::from(existing.is_empty()) };

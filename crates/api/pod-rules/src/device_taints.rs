@@ -3,23 +3,21 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::resource::v1::{DeviceTaint, DeviceTaintRule, DeviceToleration};
 
-use crate::taints::{NO_EXECUTE, NO_SCHEDULE};
+use crate::taints::{NO_EXECUTE, NO_SCHEDULE, is_unset_or};
 
 /// Whether the rule adds its taint to a device. A rule without a selector selects none.
 pub fn selects(rule: &DeviceTaintRule, driver: &str, pool: &str, device: &str) -> bool {
-    rule.spec.device_selector.as_ref().is_some_and(|selector| {
-        let fields = [(&selector.driver, driver), (&selector.pool, pool), (&selector.device, device)];
-        fields.into_iter().all(|(wanted, name)| wanted.as_deref().is_none_or(|wanted| wanted == name))
-    })
+    let Some(selector) = &rule.spec.device_selector else { return false };
+    let fields = [(&selector.driver, driver), (&selector.pool, pool), (&selector.device, device)];
+    fields.into_iter().all(|(wanted, name)| wanted.as_deref().is_none_or(|wanted| wanted == name))
 }
 
 fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
-    let unset_or = |field: &Option<String>, value: &str| {
-        field.as_deref().is_none_or(|field| field.is_empty() || field == value)
-    };
     let value_matches = toleration.operator.as_deref() == Some("Exists")
         || toleration.value.as_deref().unwrap_or_default() == taint.value.as_deref().unwrap_or_default();
-    unset_or(&toleration.effect, &taint.effect) && unset_or(&toleration.key, &taint.key) && value_matches
+    is_unset_or(toleration.effect.as_deref(), &taint.effect)
+        && is_unset_or(toleration.key.as_deref(), &taint.key)
+        && value_matches
 }
 
 /// Whether the taint keeps its device from a request with these tolerations. Unknown effects do not.
@@ -33,10 +31,14 @@ pub fn eviction_time(taint: &DeviceTaint, tolerations: &[DeviceToleration]) -> O
     if taint.effect != NO_EXECUTE {
         return None;
     }
+
     let mut limits = Vec::new();
     for toleration in tolerations.iter().filter(|toleration| tolerates(toleration, taint)) {
+        // A toleration without a time limit prevents the eviction.
         limits.push(toleration.toleration_seconds?.max(0));
     }
+
+    // An untolerated taint evicts at once.
     let Some(seconds) = limits.into_iter().min() else { return Some(Timestamp::MIN) };
     let added = taint.time_added.as_ref().map_or(Timestamp::MIN, |time| time.0);
     added.checked_add(SignedDuration::from_secs(seconds)).ok()

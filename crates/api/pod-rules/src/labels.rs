@@ -13,10 +13,12 @@ pub type Labels = BTreeMap<String, String>;
 /// Compiles a selector. Absence selects nothing, an empty selector everything.
 pub fn compile(selector: Option<&LabelSelector>) -> Result<Compiled, SelectorError> {
     let Some(selector) = selector else { return Ok(Compiled::nothing()) };
+
     let mut requirements = Vec::new();
     for (key, value) in selector.match_labels.iter().flatten() {
         requirements.push(Requirement::new(key, Operator::Equals, [value.clone()])?);
     }
+
     for expression in selector.match_expressions.iter().flatten() {
         let operator = match expression.operator.as_str() {
             "In" => Operator::In,
@@ -28,6 +30,7 @@ pub fn compile(selector: Option<&LabelSelector>) -> Result<Compiled, SelectorErr
         let values = expression.values.iter().flatten().cloned();
         requirements.push(Requirement::new(&expression.key, operator, values)?);
     }
+
     Ok(Compiled::of(requirements))
 }
 
@@ -41,7 +44,7 @@ pub fn selects(selector: Option<&LabelSelector>, labels: Option<&Labels>) -> boo
     compile(selector).is_ok_and(|selector| matches(&selector, labels))
 }
 
-/// The most labels of a selector that are indexed.
+/// The maximum number of a selector's labels that are indexed.
 const MAX_INDEXED_LABELS: usize = 8;
 /// Ends the index value of a path that leads on to longer ones.
 const BRANCH: char = '*';
@@ -49,16 +52,18 @@ const BRANCH: char = '*';
 /// The labels that a selector requires: `matchLabels`, and `In` expressions with one value.
 pub fn required(selector: &LabelSelector) -> impl Iterator<Item = (&str, &str)> {
     let labels = selector.match_labels.iter().flatten().map(|(key, value)| (key.as_str(), value.as_str()));
-    let expressions = selector.match_expressions.iter().flatten().filter(|one| one.operator == "In");
-    labels.chain(expressions.filter_map(|one| match one.values.as_deref()? {
-        [value] => Some((one.key.as_str(), value.as_str())),
+    let expressions =
+        selector.match_expressions.iter().flatten().filter(|expression| expression.operator == "In");
+    labels.chain(expressions.filter_map(|expression| match expression.values.as_deref()? {
+        [value] => Some((expression.key.as_str(), value.as_str())),
         _ => None,
     }))
 }
 
 /// As [`required`], for a compiled selector.
 pub fn required_by(selector: &Compiled) -> impl Iterator<Item = (&str, &str)> {
-    selector.requirements().iter().filter_map(|one| Some((one.key(), selector.exact(one.key())?)))
+    let keys = selector.requirements().iter().map(Requirement::key);
+    keys.filter_map(|key| Some((key, selector.exact(key)?)))
 }
 
 fn push_label(path: &mut String, key: &str, value: &str) {
@@ -71,6 +76,7 @@ fn push_label(path: &mut String, key: &str, value: &str) {
 /// branch. So a label that all selectors share, or that only one has, makes no lookup slower.
 pub fn index_values<'a>(scope: &str, required: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<String> {
     let required: BTreeMap<&str, &str> = required.collect_btree();
+
     let mut values = Vec::new();
     let mut path = scope.to_owned();
     for (key, value) in required.into_iter().take(MAX_INDEXED_LABELS) {
@@ -81,36 +87,40 @@ pub fn index_values<'a>(scope: &str, required: impl Iterator<Item = (&'a str, &'
     values
 }
 
-/// The [`index_values`] under which the selectors are that may match these labels. `exists` tells whether the index has
+/// The [`index_values`] of the selectors that may match these labels. `exists` tells whether the index has
 /// a value. The caller still has to match each selector.
 pub fn lookup_values(scope: &str, labels: Option<&Labels>, exists: &dyn Fn(&str) -> bool) -> Vec<String> {
-    fn descend(
-        path: &mut String,
-        labels: &[(&String, &String)],
-        exists: &dyn Fn(&str) -> bool,
-        found: &mut Vec<String>,
-    ) {
-        if exists(path) {
-            found.push(path.clone());
-        }
-        if labels.is_empty() {
-            return;
-        }
-        let length = path.len();
-        path.push(BRANCH);
-        if !exists(path) {
-            return;
-        }
-        for (position, (key, value)) in labels.iter().enumerate() {
-            path.truncate(length);
-            push_label(path, key, value);
-            descend(path, &labels[position + 1..], exists, found);
-        }
-    }
     let labels = Vec::from_iter(labels.into_iter().flatten());
     let mut found = Vec::new();
-    descend(&mut scope.to_owned(), &labels, exists, &mut found);
+    collect_indexed_paths(&mut scope.to_owned(), &labels, exists, &mut found);
     found
+}
+
+/// Collects `path` and its extensions by any of `labels`, following only the branches that the index has.
+fn collect_indexed_paths(
+    path: &mut String,
+    labels: &[(&String, &String)],
+    exists: &dyn Fn(&str) -> bool,
+    found: &mut Vec<String>,
+) {
+    if exists(path) {
+        found.push(path.clone());
+    }
+    if labels.is_empty() {
+        return;
+    }
+
+    let length = path.len();
+    path.push(BRANCH);
+    if !exists(path) {
+        return;
+    }
+
+    for (position, (key, value)) in labels.iter().enumerate() {
+        path.truncate(length);
+        push_label(path, key, value);
+        collect_indexed_paths(path, &labels[position + 1..], exists, found);
+    }
 }
 
 #[cfg(test)]

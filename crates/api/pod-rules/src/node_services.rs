@@ -44,11 +44,8 @@ pub fn is_on_node_addresses(service: &Service) -> bool {
 pub fn is_granted(service: &Service, node_addresses: &[IpAddr], protocol: &str, port: i32) -> bool {
     ingress(service).iter().any(|entry| {
         let address = entry.ip.as_deref().and_then(|address| address.parse::<IpAddr>().ok());
+        let mut ports = entry.ports.iter().flatten();
         address.is_some_and(|address| node_addresses.contains(&address))
-            && entry
-                .ports
-                .iter()
-                .flatten()
-                .any(|granted| granted.port == port && granted.protocol == protocol)
+            && ports.any(|granted| granted.port == port && granted.protocol == protocol)
     })
 }

@@ -175,6 +175,7 @@ impl PartialPod {
             spec: &'a Option<PartialPodSpec>,
             status: &'a Option<PartialPodStatus>,
         }
+
         Fields { metadata: &self.metadata, spec: &self.spec, status: &self.status }
     }
 }
@@ -235,6 +236,7 @@ pub fn metadata<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ObjectMeta
         self_link: Option<String>,
         uid: Option<String>,
     }
+
     Fields::deserialize(deserializer)
 }
 
@@ -245,16 +247,17 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 fn pvc_volumes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<PartialVolume>>, D::Error> {
     let mut volumes: Option<Vec<PartialVolume>> = optional_list(deserializer)?;
     if let Some(volumes) = &mut volumes {
-        volumes.retain(|volume| {
-            let disks =
-                [&volume.aws_elastic_block_store, &volume.gce_persistent_disk, &volume.iscsi, &volume.rbd];
-            volume.persistent_volume_claim.is_some()
-                || volume.ephemeral.is_some()
-                || disks.into_iter().any(Option::is_some)
-        });
+        volumes.retain(has_pvc_or_disk);
         volumes.shrink_to_fit();
     }
     Ok(volumes)
+}
+
+fn has_pvc_or_disk(volume: &PartialVolume) -> bool {
+    let disks = [&volume.aws_elastic_block_store, &volume.gce_persistent_disk, &volume.iscsi, &volume.rbd];
+    volume.persistent_volume_claim.is_some()
+        || volume.ephemeral.is_some()
+        || disks.into_iter().any(Option::is_some)
 }
 
 fn optional_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
@@ -263,6 +266,7 @@ fn optional_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     #[derive(Deserialize)]
     #[serde(transparent, bound = "T: Deserialize<'de>")]
     struct List<T>(#[serde(deserialize_with = "deserialize_exact_list")] Vec<T>);
+
     Ok(Option::<List<T>>::deserialize(deserializer)?.map(|items| items.0))
 }
 
@@ -290,5 +294,6 @@ fn deserialize_exact_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
             Ok(self.0)
         }
     }
+
     deserializer.deserialize_seq(Items(Vec::new()))
 }

@@ -1,5 +1,6 @@
 //! The host ports of a pod, and conflicts between them. The caller tracks which ports of a node are in use.
 
+use k8s_openapi::api::core::v1::ContainerPort;
 use small_code::StableSort;
 
 use crate::view::{ContainerRole, PodView};
@@ -19,7 +20,16 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    /// Whether both cannot be taken on one node: same protocol and port, and the same address or all of them.
+    /// `None` if the container port is not published on the node.
+    fn of(port: &ContainerPort) -> Option<HostPort> {
+        let number = port.host_port.filter(|number| *number > 0)?;
+        let protocol = port.protocol.as_deref().filter(|protocol| !protocol.is_empty()).unwrap_or("TCP");
+        let address = port.host_ip.as_deref().filter(|address| !address.is_empty()).unwrap_or(ANY_ADDRESS);
+        Some(HostPort { port: number, protocol: protocol.to_owned(), address: address.to_owned() })
+    }
+
+    /// Whether the two cannot be bound on one node, as in upstream's `CheckConflict`: they have the same protocol and port,
+    /// and their addresses are equal or one is the wildcard.
     pub fn conflicts(&self, other: &HostPort) -> bool {
         self.port == other.port
             && self.protocol == other.protocol
@@ -33,18 +43,9 @@ pub fn host_ports(pod: &impl PodView) -> Vec<HostPort> {
         .containers()
         .filter(|container| container.role != ContainerRole::Init)
         .flat_map(|container| container.ports)
-        .filter_map(|port| {
-            let or = |text: &Option<String>, default: &str| match text.as_deref() {
-                None | Some("") => default.to_owned(),
-                Some(text) => text.to_owned(),
-            };
-            Some(HostPort {
-                port: port.host_port.filter(|port| *port > 0)?,
-                protocol: or(&port.protocol, "TCP"),
-                address: or(&port.host_ip, ANY_ADDRESS),
-            })
-        })
+        .filter_map(HostPort::of)
         .collect();
+
     ports.stable_sort();
     ports.dedup();
     ports

@@ -29,19 +29,21 @@ impl QosClass {
 
 type Sums = BTreeMap<&'static str, Quantity>;
 
-/// The class that the pod's spec gives it. Only CPU and memory count; pod-level resources count alone where there are any.
+/// The class that the pod's spec gives it, as in upstream's `ComputePodQOS`. Only CPU and memory count, and pod-level
+/// resources replace those of the containers.
 pub fn class(pod: &Pod) -> QosClass {
     let Some(spec) = &pod.spec else { return QosClass::BestEffort };
+    let holders: Vec<Option<&ResourceRequirements>> = match &spec.resources {
+        Some(pod_level) if !is_empty(pod_level) => vec![Some(pod_level)],
+        _ => {
+            let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+            containers.map(|container| container.resources.as_ref()).collect()
+        }
+    };
+
     let mut requests = Sums::new();
     let mut limits = Sums::new();
     let mut all_limited = true;
-    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    let per_container = containers.map(|container| container.resources.as_ref());
-    let pod_level = spec.resources.as_ref().filter(|resources| !is_empty(resources));
-    let holders: Vec<Option<&ResourceRequirements>> = match pod_level {
-        Some(pod_level) => vec![Some(pod_level)],
-        None => per_container.collect(),
-    };
     for holder in holders {
         for name in ["cpu", "memory"] {
             let request = positive_quantity(holder.and_then(|holder| holder.requests.as_ref()), name);
@@ -51,6 +53,7 @@ pub fn class(pod: &Pod) -> QosClass {
             add_to_sum(&mut limits, name, limit);
         }
     }
+
     if requests.is_empty() && limits.is_empty() {
         return QosClass::BestEffort;
     }
@@ -70,6 +73,6 @@ fn add_to_sum(sums: &mut Sums, name: &'static str, quantity: Option<Quantity>) {
 }
 
 fn is_empty(resources: &ResourceRequirements) -> bool {
-    let empty = |list: &Option<crate::resources::ResourceList>| list.as_ref().is_none_or(BTreeMap::is_empty);
-    empty(&resources.requests) && empty(&resources.limits)
+    resources.requests.as_ref().is_none_or(BTreeMap::is_empty)
+        && resources.limits.as_ref().is_none_or(BTreeMap::is_empty)
 }

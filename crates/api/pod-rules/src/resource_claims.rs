@@ -6,7 +6,7 @@ use k8s_openapi::api::resource::v1::{
 };
 
 use crate::resources::is_extended;
-use crate::view::PodView;
+use crate::view::{PodView, is_controlled_by};
 
 /// Keeps an allocated ResourceClaim until its devices are deallocated.
 pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
@@ -14,9 +14,9 @@ pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 pub const EXTENDED_RESOURCE_ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
 /// With the name of any DeviceClass, this is an extended resource for its devices.
 pub const CLASS_RESOURCE_PREFIX: &str = "deviceclass.resource.kubernetes.io/";
-/// The most entries in `status.reservedFor`.
+/// The maximum length of `status.reservedFor`.
 pub const MAX_CONSUMERS: usize = 256;
-/// The most devices that one ResourceClaim can be allocated.
+/// The maximum number of devices in the allocation of one ResourceClaim.
 pub const MAX_DEVICES: usize = 32;
 
 /// What an entry of `spec.resourceClaims` refers to.
@@ -38,6 +38,7 @@ impl<'a> ClaimReference<'a> {
         if let Some(name) = &entry.resource_claim_name {
             return Self::Named(name);
         }
+
         let mut statuses = pod.resource_claim_statuses().unwrap_or_default().iter();
         match statuses.find(|status| status.name == entry.name) {
             Some(status) => status.resource_claim_name.as_deref().map_or(Self::NotNeeded, Self::Generated),
@@ -59,12 +60,10 @@ impl<'a> ClaimReference<'a> {
     /// It should have been generated for this pod, and was not.
     pub fn check_owner(self, pod: &impl PodView, claim: &ResourceClaim) -> Result<(), NotOwner> {
         let Self::Generated(name) = self else { return Ok(()) };
-        let mut owners = claim.metadata.owner_references.iter().flatten();
-        if owners
-            .any(|owner| owner.controller == Some(true) && Some(&owner.uid) == pod.metadata().uid.as_ref())
-        {
+        if is_controlled_by(&claim.metadata, pod.metadata()) {
             return Ok(());
         }
+
         Err(NotOwner {
             namespace: pod.metadata().namespace.clone().unwrap_or_default(),
             claim: name.to_owned(),

@@ -1,5 +1,5 @@
 //! A pod's effective requests: containers run together, init containers in sequence and sidecars beside both; pod-level
-//! requests replace the sum; overhead is added. Actual usage plays no part.
+//! requests replace the sum; overhead is added. Actual usage plays no part. See upstream's `PodRequests`.
 
 use std::collections::BTreeMap;
 
@@ -60,6 +60,7 @@ impl Resources {
         self.milli_cpu = with(self.milli_cpu, other.milli_cpu);
         self.memory = with(self.memory, other.memory);
         self.ephemeral_storage = with(self.ephemeral_storage, other.ephemeral_storage);
+
         for (name, amount) in &other.extended {
             let slot = self.extended.entry(name.clone()).or_default();
             *slot = with(*slot, *amount);
@@ -139,6 +140,7 @@ fn container_requests(pod: &impl PodView, container: ContainerView<'_>) -> Resou
     let Some(status) = pod.container_statuses().find(|status| status.name == container.name) else {
         return requested();
     };
+
     let is_known = status.allocated.is_some() || status.actual.is_some();
     let mut held = if is_known && is_resize_infeasible(pod) { Resources::default() } else { requested() };
     held.raise_to(&Resources::of(status.allocated));
@@ -177,10 +179,13 @@ fn aggregate_requests<'a>(
         }
     }
     running.raise_to(&init_peak);
-    for (name, text) in view::requests(pod_level).into_iter().flatten().filter(|(name, _)| is_pod_level(name))
-    {
-        *running.amount_mut(name) = amount(name, text);
+
+    for (name, text) in view::requests(pod_level).into_iter().flatten() {
+        if is_pod_level(name) {
+            *running.amount_mut(name) = amount(name, text);
+        }
     }
+
     running.add(&Resources::of(overhead));
     running
 }

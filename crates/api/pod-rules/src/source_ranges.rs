@@ -13,7 +13,9 @@ pub fn of(service: &Service) -> Vec<&str> {
     if let Some(ranges) = field.filter(|ranges| !ranges.is_empty()) {
         return ranges.iter().map(|range| range.trim()).collect();
     }
-    let annotation = service.metadata.annotations.as_ref().and_then(|all| all.get(ANNOTATION));
-    let annotation = annotation.filter(|text| !text.trim().is_empty());
-    annotation.into_iter().flat_map(|text| text.split(',')).map(str::trim).collect()
+
+    match service.metadata.annotations.as_ref().and_then(|annotations| annotations.get(ANNOTATION)) {
+        Some(text) if !text.trim().is_empty() => text.split(',').map(str::trim).collect(),
+        _ => Vec::new(),
+    }
 }

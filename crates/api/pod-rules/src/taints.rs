@@ -1,5 +1,7 @@
 //! Matches tolerations against taints. Tainting and eviction are in the controllers.
 
+use std::cmp::Ordering;
+
 use k8s_openapi::api::core::v1::{Taint, Toleration};
 
 use crate::view::PodView;
@@ -16,22 +18,33 @@ pub fn tolerations(pod: &impl PodView) -> &[Toleration] {
     pod.tolerations().unwrap_or_default()
 }
 
-/// Whether one toleration covers one taint. An empty key or effect covers all of them.
+/// An empty key or effect in a toleration matches every taint.
+pub(crate) fn is_unset_or(field: Option<&str>, value: &str) -> bool {
+    field.is_none_or(|field| field.is_empty() || field == value)
+}
+
+/// The comparison of the operators `Gt` and `Lt`; `None` unless both sides are integers.
+pub(crate) fn compare_integers(left: &str, right: &str) -> Option<Ordering> {
+    let left: i64 = left.parse().ok()?;
+    let right: i64 = right.parse().ok()?;
+    Some(left.cmp(&right))
+}
+
+/// Whether one toleration covers one taint, as in upstream's `ToleratesTaint`.
 pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
-    let covers = |wanted: &Option<String>, found: &str| {
-        wanted.as_deref().is_none_or(|wanted| wanted.is_empty() || wanted == found)
-    };
-    if !covers(&toleration.effect, &taint.effect) || !covers(&toleration.key, &taint.key) {
+    if !is_unset_or(toleration.effect.as_deref(), &taint.effect)
+        || !is_unset_or(toleration.key.as_deref(), &taint.key)
+    {
         return false;
     }
+
     let wanted = toleration.value.as_deref().unwrap_or("");
     let found = taint.value.as_deref().unwrap_or("");
-    let numbers = || Some((found.parse::<i64>().ok()?, wanted.parse::<i64>().ok()?));
     match toleration.operator.as_deref().unwrap_or("") {
         "" | "Equal" => wanted == found,
         "Exists" => true,
-        "Gt" => numbers().is_some_and(|(found, wanted)| found > wanted),
-        "Lt" => numbers().is_some_and(|(found, wanted)| found < wanted),
+        "Gt" => compare_integers(found, wanted) == Some(Ordering::Greater),
+        "Lt" => compare_integers(found, wanted) == Some(Ordering::Less),
         _ => false,
     }
 }
@@ -52,6 +65,7 @@ pub fn toleration_deadline(pod: &impl PodView, taints: &[Taint]) -> Option<u64> 
         let Some(toleration) = tolerations(pod).iter().find(|toleration| tolerates(toleration, taint)) else {
             return Some(0);
         };
+
         if let Some(seconds) = toleration.toleration_seconds {
             let seconds = u64::try_from(seconds).unwrap_or(0);
             least = Some(least.map_or(seconds, |least| least.min(seconds)));

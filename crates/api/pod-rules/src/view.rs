@@ -82,6 +82,13 @@ pub(crate) fn requests(resources: Option<&ResourceRequirements>) -> Option<&BTre
     resources?.requests.as_ref()
 }
 
+/// Whether `owner` is the controller in the object's owner references.
+pub(crate) fn is_controlled_by(object: &ObjectMeta, owner: &ObjectMeta) -> bool {
+    let mut references = object.owner_references.iter().flatten();
+    references
+        .any(|reference| reference.controller == Some(true) && Some(&reference.uid) == owner.uid.as_ref())
+}
+
 /// Declares the trait and compiles each body for both pod types, so reading a field that `PartialPod` lacks is a compile error.
 macro_rules! pod_view {
     ($($(#[$doc:meta])* fn $name:ident($pod:ident) -> $type:ty $body:block)*) => {

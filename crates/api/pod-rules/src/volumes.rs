@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Node, ObjectReference, PersistentVolume, Persis
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::view::{PodView, VolumeView};
+use crate::view::{PodView, is_controlled_by};
 use crate::{affinity, labels};
 
 /// PVC annotation: the binding is complete.
@@ -39,13 +39,15 @@ pub struct PvcUse {
 /// The PVCs that a pod uses.
 pub fn pvcs_of(pod: &impl PodView) -> Vec<PvcUse> {
     let pod_name = pod.metadata().name.as_deref().unwrap_or_default();
-    let claim = |volume: VolumeView<'_>| match volume.claim_name {
-        Some(name) => Some(PvcUse { claim: name.to_owned(), ephemeral: false }),
-        None => volume
-            .is_ephemeral
-            .then(|| PvcUse { claim: ephemeral_name(pod_name, volume.name), ephemeral: true }),
-    };
-    pod.volumes().filter_map(claim).collect()
+    let mut uses = Vec::new();
+    for volume in pod.volumes() {
+        if let Some(name) = volume.claim_name {
+            uses.push(PvcUse { claim: name.to_owned(), ephemeral: false });
+        } else if volume.is_ephemeral {
+            uses.push(PvcUse { claim: ephemeral_name(pod_name, volume.name), ephemeral: true });
+        }
+    }
+    uses
 }
 
 /// The name of the PVC of a generic ephemeral volume.
@@ -56,22 +58,19 @@ pub fn ephemeral_name(pod: &str, volume: &str) -> String {
 /// Checks that the pod owns an ephemeral volume's PVC.
 ///
 /// # Errors
-/// Upstream's message for a PVC with another owner.
+/// The message of upstream's `VolumeIsForPod` for a PVC with another owner.
 pub fn check_ephemeral_owner(pod: &impl PodView, claim: &PersistentVolumeClaim) -> Result<(), String> {
-    let mut owners = claim.metadata.owner_references.iter().flatten();
-    if owners.any(|owner| owner.controller == Some(true) && Some(&owner.uid) == pod.metadata().uid.as_ref()) {
+    if is_controlled_by(&claim.metadata, pod.metadata()) {
         return Ok(());
     }
-    let name = |meta: &ObjectMeta| {
-        format!(
-            "{}/{}",
-            meta.namespace.as_deref().unwrap_or_default(),
-            meta.name.as_deref().unwrap_or_default()
-        )
-    };
-    let claim = name(&claim.metadata);
-    let pod = name(pod.metadata());
+
+    let claim = namespaced_name(&claim.metadata);
+    let pod = namespaced_name(pod.metadata());
     Err(format!("PVC {claim} was not created for pod {pod} (pod is not owner)"))
+}
+
+fn namespaced_name(meta: &ObjectMeta) -> String {
+    format!("{}/{}", meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
 }
 
 /// An annotation.
@@ -96,7 +95,7 @@ pub fn volume_name(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.spec.as_ref()?.volume_name.as_deref().filter(|name| !name.is_empty())
 }
 
-/// Whether both sides of a claim's binding are complete.
+/// Whether both sides of a PVC's binding are complete.
 pub fn is_bound(claim: &PersistentVolumeClaim) -> bool {
     volume_name(claim).is_some() && annotation(&claim.metadata, BIND_COMPLETED).is_some()
 }
@@ -123,6 +122,7 @@ pub fn prebind(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Pers
         let annotations = changed.metadata.annotations.get_or_insert_default();
         annotations.insert(BOUND_BY_CONTROLLER.to_owned(), "yes".to_owned());
     }
+
     spec.claim_ref = Some(ObjectReference {
         api_version: Some("v1".to_owned()),
         kind: Some("PersistentVolumeClaim".to_owned()),
@@ -189,7 +189,7 @@ pub fn is_read_write_once_pod(claim: &PersistentVolumeClaim) -> bool {
     modes.into_iter().flatten().any(|mode| mode == "ReadWriteOncePod")
 }
 
-/// Upstream's message for a pre-bound PV that does not satisfy its PVC.
+/// Why a pre-bound PV does not satisfy its PVC, with the messages of upstream's `checkVolumeSatisfyClaim`.
 pub fn mismatch(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<&'static str> {
     if capacity(volume) < requested_size(claim) {
         Some("requested PV is too small")
@@ -237,7 +237,7 @@ pub fn has_access_modes(claim: &PersistentVolumeClaim, volume: &PersistentVolume
 }
 
 /// The best PV for a PVC: the one pre-bound to it, else the smallest that fits. With a node, only PVs that it can
-/// reach; without one, a PVC that `waits_for_consumer` for its first consumer gets only a pre-bound PV.
+/// reach; without one, a PVC that `waits_for_consumer` gets only a pre-bound PV. See upstream's `FindMatchingVolume`.
 pub fn best_match<'a>(
     claim: &PersistentVolumeClaim,
     volumes: impl IntoIterator<Item = &'a Arc<PersistentVolume>>,
@@ -246,17 +246,19 @@ pub fn best_match<'a>(
 ) -> Option<&'a Arc<PersistentVolume>> {
     let wanted = requested_size(claim);
     let selector = claim.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+
     let mut best: Option<(i128, &Arc<PersistentVolume>)> = None;
     for volume in volumes {
         let size = capacity(volume);
         let fits = size >= wanted
-            && mode_of_volume(volume) == mode_of_claim(claim)
+            && has_volume_mode(claim, volume)
             && attributes_of_volume(volume) == attributes_of_claim(claim)
             && volume.metadata.deletion_timestamp.is_none();
         let is_reachable = node.is_none_or(|node| matches_node_affinity(node, volume));
         if fits && is_prebound_to(volume, claim) {
             return is_reachable.then_some(volume);
         }
+
         let is_available = volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none())
             && volume.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Available");
         let matches = fits
@@ -265,7 +267,8 @@ pub fn best_match<'a>(
             && (node.is_some() || !waits_for_consumer)
             && class_of_volume(volume) == class_of_claim(claim)
             && has_access_modes(claim, volume)
-            && selector.is_none_or(|one| labels::selects(Some(one), volume.metadata.labels.as_ref()));
+            && (selector.is_none() || labels::selects(selector, volume.metadata.labels.as_ref()));
+
         let size = size.map_or(0, Quantity::nanos);
         if matches && best.is_none_or(|(smallest, _)| size < smallest) {
             best = Some((size, volume));

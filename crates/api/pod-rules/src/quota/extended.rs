@@ -42,16 +42,15 @@ impl<'a> ExtendedResources<'a> {
                 index.resource_by_class.insert(meta::name(class), resource);
             }
         }
+
         for pod in pods {
             index.pods_by_uid.insert(meta::uid(pod), pod);
         }
+
         for claim in claims {
             if let Some(owner) = pod_of_claim(claim) {
-                index
-                    .claim_names_by_pod_uid
-                    .entry(owner.str_field("uid"))
-                    .or_default()
-                    .push(meta::name(claim));
+                let names = index.claim_names_by_pod_uid.entry(owner.str_field("uid")).or_default();
+                names.push(meta::name(claim));
             }
         }
         index

@@ -32,12 +32,20 @@ impl LimitedResource {
         if Evaluator::of(&self.api_group, &self.resource).as_ref() != Some(kind) {
             return Vec::new();
         }
-        let is_limited = |name: &str| self.match_contains.iter().any(|part| name.contains(part.as_str()));
-        let is_covered = |name: &str| {
-            quotas.iter().any(|quota| quota.hard.contains_key(name) && quota.matches_scopes(kind, object))
-        };
-        let consumed = usage.iter().filter(|(_, amount)| !amount.is_zero()).map(|(name, _)| name.as_str());
-        consumed.filter(|name| is_limited(name) && !is_covered(name)).collect()
+
+        let mut uncovered = Vec::new();
+        for (name, amount) in usage {
+            if amount.is_zero() || !self.match_contains.iter().any(|part| name.contains(part.as_str())) {
+                continue;
+            }
+            let is_covered = quotas
+                .iter()
+                .any(|quota| quota.hard.contains_key(name) && quota.matches_scopes(kind, object));
+            if !is_covered {
+                uncovered.push(name.as_str());
+            }
+        }
+        uncovered
     }
 
     /// The limited scopes that an object is in, without being in a quota's scope of the same name. As upstream, `resource`

@@ -44,6 +44,7 @@ impl Evaluator {
         if IGNORED.contains(&(group, plural)) {
             return None;
         }
+
         Some(match (group, plural) {
             ("", "pods") => Evaluator::Pod,
             ("", "services") => Evaluator::Service,
@@ -132,6 +133,7 @@ impl Quota {
     ) -> Amounts {
         let names = self.wanted.keys().filter(|name| kind.counts_toward(name));
         let mut sum: Amounts = names.map(|name| (name.clone(), Quantity::ZERO)).collect_btree();
+
         for object in objects.filter(|object| self.matches_scopes(kind, object)) {
             let mut usage = kind.usage(object, now);
             usage.retain(|name, _| sum.contains_key(name));

@@ -31,17 +31,17 @@ impl Scope {
             values: Vec::new(),
         });
         let selected =
-            quota.array_at("/spec/scopeSelector/matchExpressions").iter().map(|requirement| Scope {
-                name: requirement.str_field("scopeName").to_owned(),
-                operator: requirement.str_field("operator").to_owned(),
-                values: requirement
-                    .array_field("values")
-                    .iter()
-                    .filter_map(Value::as_str)
-                    .map(str::to_owned)
-                    .collect(),
-            });
+            quota.array_at("/spec/scopeSelector/matchExpressions").iter().map(Scope::from_requirement);
         plain.chain(selected).collect()
+    }
+
+    fn from_requirement(requirement: &Value) -> Scope {
+        let values = requirement.array_field("values").iter().filter_map(Value::as_str);
+        Scope {
+            name: requirement.str_field("scopeName").to_owned(),
+            operator: requirement.str_field("operator").to_owned(),
+            values: values.map(str::to_owned).collect(),
+        }
     }
 
     /// Whether an object with these values matches: pods have at most one, PVCs that are being modified several.
@@ -58,17 +58,11 @@ impl Scope {
     }
 
     pub(super) fn matches_pod(&self, pod: &Value) -> bool {
-        let terminates = || {
-            pod.pointer("/spec/activeDeadlineSeconds")
-                .and_then(Value::as_i64)
-                .is_some_and(|seconds| seconds >= 0)
-        };
-        let best_effort = || pod.str_at("/status/qosClass") == "BestEffort";
         match self.name.as_str() {
-            "Terminating" => terminates(),
-            "NotTerminating" => !terminates(),
-            "BestEffort" => best_effort(),
-            "NotBestEffort" => !best_effort(),
+            "Terminating" => has_active_deadline(pod),
+            "NotTerminating" => !has_active_deadline(pod),
+            "BestEffort" => is_best_effort(pod),
+            "NotBestEffort" => !is_best_effort(pod),
             "CrossNamespacePodAffinity" => has_cross_namespace_affinity(pod),
             "PriorityClass" => {
                 let class = pod.str_at("/spec/priorityClassName");
@@ -84,27 +78,36 @@ impl Scope {
             "/status/currentVolumeAttributesClassName",
             "/status/modifyVolumeStatus/targetVolumeAttributesClassName",
         ];
+
         let classes =
             CLASSES.map(|pointer| claim.str_at(pointer)).into_iter().filter(|class| !class.is_empty());
         self.name == "VolumeAttributesClass" && self.matches_values(&classes.collect::<Vec<_>>())
     }
 }
 
-/// Whether the pod has cross-namespace affinity or anti-affinity.
+/// Upstream's `IsTerminating`: despite its name, the scope has nothing to do with deletion.
+fn has_active_deadline(pod: &Value) -> bool {
+    pod["spec"]["activeDeadlineSeconds"].as_i64().is_some_and(|seconds| seconds >= 0)
+}
+
+fn is_best_effort(pod: &Value) -> bool {
+    pod.str_at("/status/qosClass") == "BestEffort"
+}
+
+/// Whether the pod has cross-namespace affinity or anti-affinity, as in upstream's `usesCrossNamespacePodAffinity`.
 fn has_cross_namespace_affinity(pod: &Value) -> bool {
-    let elsewhere = |term: &Value| {
-        !term.array_field("namespaces").is_empty()
-            || term.get("namespaceSelector").is_some_and(|selector| !selector.is_null())
-    };
-    ["podAffinity", "podAntiAffinity"].iter().any(|kind| {
-        let at = |list: &str| format!("/spec/affinity/{kind}/{list}DuringSchedulingIgnoredDuringExecution");
-        pod.array_at(&at("required")).iter().any(elsewhere)
-            || pod
-                .array_at(&at("preferred"))
-                .iter()
-                .filter_map(|term| term.get("podAffinityTerm"))
-                .any(elsewhere)
+    ["podAffinity", "podAntiAffinity"].into_iter().any(|kind| {
+        let affinity = &pod["spec"]["affinity"][kind];
+        let required = affinity.array_field("requiredDuringSchedulingIgnoredDuringExecution");
+        let preferred = affinity.array_field("preferredDuringSchedulingIgnoredDuringExecution");
+
+        required.iter().any(selects_namespaces)
+            || preferred.iter().any(|weighted| selects_namespaces(&weighted["podAffinityTerm"]))
     })
+}
+
+fn selects_namespaces(term: &Value) -> bool {
+    !term.array_field("namespaces").is_empty() || !term["namespaceSelector"].is_null()
 }
 
 #[cfg(test)]

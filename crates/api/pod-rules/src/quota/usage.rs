@@ -28,19 +28,22 @@ pub(super) fn is_pod_resource(name: &str) -> bool {
     if matches!(name, "pods" | "count/pods") || STANDARD.contains(&name) || name.starts_with(HUGE_PAGES) {
         return true;
     }
-    match (name.strip_prefix("requests."), name.strip_prefix("limits.")) {
-        (Some(requested), _) => {
-            STANDARD.contains(&requested) || requested.starts_with(HUGE_PAGES) || may_be_device(requested)
-        }
-        (_, Some(limited)) => STANDARD.contains(&limited),
-        (None, None) => false,
+
+    if let Some(requested) = name.strip_prefix("requests.") {
+        return STANDARD.contains(&requested)
+            || requested.starts_with(HUGE_PAGES)
+            || may_be_device(requested);
     }
+    name.strip_prefix("limits.").is_some_and(|limited| STANDARD.contains(&limited))
 }
 
 pub(super) fn is_pvc_resource(name: &str) -> bool {
-    const NAMES: [&str; 3] = ["persistentvolumeclaims", "requests.storage", "count/persistentvolumeclaims"];
-    let of_class = || name.split_once(OF_CLASS).is_some_and(|(_, rest)| NAMES[..2].contains(&rest));
-    NAMES.contains(&name) || of_class()
+    match name.split_once(OF_CLASS) {
+        Some((_, resource)) => matches!(resource, "persistentvolumeclaims" | "requests.storage"),
+        None => {
+            matches!(name, "persistentvolumeclaims" | "requests.storage" | "count/persistentvolumeclaims")
+        }
+    }
 }
 
 pub(super) fn is_of_resource_claims(name: &str) -> bool {
@@ -63,6 +66,7 @@ pub(super) fn of_resource_claim(claim: &Value) -> Amounts {
             let name = format!("{}{OF_DEVICE_CLASS}", alternative.str_field("deviceClassName"));
             most.entry(name).and_modify(|known| *known = count.max(*known)).or_insert(count);
         }
+
         amounts::add(&mut all, &most);
     }
     all
@@ -80,12 +84,14 @@ fn compute_usage(requests: &Amounts, limits: &Amounts) -> Amounts {
             all.insert(format!("requests.{name}"), *amount);
         }
     }
+
     let limited = limits.iter().filter(|(name, _)| STANDARD.contains(&name.as_str()));
     all.extend(limited.map(|(name, amount)| (format!("limits.{name}"), *amount)));
     all
 }
 
-/// A terminal pod, or one past its deletion grace period, counts only for `count/pods`.
+/// A terminal pod, or one past its deletion grace period, counts only for `count/pods`. Upstream's `QuotaV1Pod` exempts the
+/// latter so that pods on a lost node do not block their replacements.
 pub(super) fn of_pod(pod: &Value, now: Timestamp) -> Amounts {
     let mut all = Amounts::new();
     if !has_stopped_counting(pod, now) {
@@ -107,18 +113,20 @@ fn has_stopped_counting(pod: &Value, now: Timestamp) -> bool {
         || stops_counting_at(pod).is_some_and(|at| now > at)
 }
 
+fn has_pod_level_resources(pod: &Value, side: &str) -> bool {
+    let Some(list) = pod["spec"]["resources"][side].as_object() else { return false };
+    list.keys().any(|name| crate::resources::is_pod_level(name))
+}
+
 /// Lists the containers that lack a CPU or memory request or limit that the quota requires of each.
 pub fn missing_requests<'a>(pod: &Value, required: impl Iterator<Item = &'a str>) -> Option<String> {
-    let pod_level = |list: &str| {
-        pod.pointer(list)
-            .and_then(Value::as_object)
-            .is_some_and(|list| list.keys().any(|name| crate::resources::is_pod_level(name)))
-    };
-    if pod_level("/spec/resources/requests") || pod_level("/spec/resources/limits") {
+    if has_pod_level_resources(pod, "requests") || has_pod_level_resources(pod, "limits") {
         return None;
     }
-    let basic = |name: &&str| matches!(name.rsplit('.').next(), Some("cpu" | "memory"));
-    let required: BTreeSet<&str> = required.filter(basic).collect_btree();
+
+    let is_cpu_or_memory = |name: &&str| matches!(name.rsplit('.').next(), Some("cpu" | "memory"));
+    let required: BTreeSet<&str> = required.filter(is_cpu_or_memory).collect_btree();
+
     let mut missing: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     let containers = pod.array_at("/spec/containers").iter().chain(pod.array_at("/spec/initContainers"));
     for container in containers {
@@ -130,40 +138,47 @@ pub fn missing_requests<'a>(pod: &Value, required: impl Iterator<Item = &'a str>
     if missing.is_empty() {
         return None;
     }
-    let of = |(name, containers): (&str, BTreeSet<&str>)| {
-        format!("{name} for: {}", containers.into_iter().collect::<Vec<_>>().join(","))
-    };
-    Some(format!("must specify {}", missing.into_iter().map(of).collect::<Vec<_>>().join("; ")))
+
+    let mut descriptions = Vec::new();
+    for (name, containers) in missing {
+        descriptions.push(format!("{name} for: {}", Vec::from_iter(containers).join(",")));
+    }
+    Some(format!("must specify {}", descriptions.join("; ")))
 }
 
 pub(super) fn of_service(service: &Value) -> Amounts {
-    let ports = |explicit: bool| {
-        let ports = service.array_at("/spec/ports").iter();
-        let counted =
-            ports.filter(|port| !explicit || port.get("nodePort").and_then(Value::as_i64).unwrap_or(0) != 0);
-        i64::try_from(counted.count()).unwrap_or(i64::MAX)
-    };
+    let service_type = service.str_at("/spec/type");
+    let ports = service.array_at("/spec/ports");
     let allocates = service.pointer("/spec/allocateLoadBalancerNodePorts") != Some(&Value::Bool(false));
+
     // Node ports may not be allocated yet, so count those that the spec implies.
-    let (node_ports, balancers) = match service.str_at("/spec/type") {
-        "NodePort" => (ports(false), 0),
-        "LoadBalancer" => (ports(!allocates), 1),
-        _ => (0, 0),
+    let node_port_count = match service_type {
+        "LoadBalancer" if !allocates => {
+            ports.iter().filter(|port| port["nodePort"].as_i64().unwrap_or(0) != 0).count()
+        }
+        "LoadBalancer" | "NodePort" => ports.len(),
+        _ => 0,
     };
+    let node_ports = i64::try_from(node_port_count).unwrap_or(i64::MAX);
+    let balancers = i64::from(service_type == "LoadBalancer");
+
     let amounts = [1, node_ports, balancers, 1].map(count_quantity);
     SERVICES.iter().zip(amounts).map(|(name, amount)| ((*name).to_owned(), amount)).collect_btree()
 }
 
 pub(super) fn of_pvc(claim: &Value) -> Amounts {
-    let old = meta::annotation(claim, "volume.beta.kubernetes.io/storage-class");
-    let class = old.unwrap_or_else(|| claim.str_at("/spec/storageClassName"));
-    // Storage is charged in whole bytes: `1.1Gi` is not one.
+    let legacy_class = meta::annotation(claim, "volume.beta.kubernetes.io/storage-class");
+    let class = legacy_class.unwrap_or_else(|| claim.str_at("/spec/storageClassName"));
+
+    // Storage is charged in whole bytes, so a size such as `1.1Gi` is rounded up.
+
     let storage = |pointer: &str| {
         let size = claim.pointer(pointer).and_then(Quantity::from_json)?;
         Some(Quantity::from_units(size.units(), size.notation()))
     };
     let requested =
         storage("/spec/resources/requests/storage").max(storage("/status/allocatedResources/storage"));
+
     let mut all = Amounts::from([("count/persistentvolumeclaims".to_owned(), count_quantity(1))]);
     let counted = [("persistentvolumeclaims", Some(count_quantity(1))), ("requests.storage", requested)];
     for (name, amount) in counted {

@@ -28,7 +28,10 @@ pub struct DecodedRequest {
 /// Decodes a stored object. An unknown field is an error, because the next write would lose it.
 pub fn decode_object(bytes: &[u8], resource: &Resource) -> Result<Value, ApiError> {
     let DecodedRequest { object, unknown_field } = decode_request(bytes, resource)?;
-    unknown_field.map_or(Ok(object), |message| Err(invalid_body(message)))
+    match unknown_field {
+        Some(message) => Err(invalid_body(message)),
+        None => Ok(object),
+    }
 }
 
 /// Decodes a client's object. A client of a later version may set unknown fields, which upstream drops.
@@ -67,25 +70,28 @@ impl<'a> Envelope<'a> {
             .strip_prefix(MAGIC)
             .ok_or_else(|| ApiError::bad_request("the body does not have the Kubernetes protobuf prefix"))?;
         let mut envelope = Envelope::default();
-        envelope.fill(bytes).map_err(invalid_body)?;
+        envelope.read_fields(bytes).map_err(invalid_body)?;
         Ok(envelope)
     }
 
-    fn fill(&mut self, bytes: &'a [u8]) -> Result<(), ProtobufError> {
+    fn read_fields(&mut self, bytes: &'a [u8]) -> Result<(), ProtobufError> {
         let mut reader = Reader::new(bytes);
         while let Some((number, wire)) = reader.next()? {
             match (number, wire) {
-                (1, WireValue::Bytes(meta)) => {
-                    let mut meta = Reader::new(meta);
-                    while let Some((number, wire)) = meta.next()? {
-                        match (number, wire) {
-                            (1, WireValue::Bytes(text)) => self.api_version = wire::text(text)?,
-                            (2, WireValue::Bytes(text)) => self.kind = wire::text(text)?,
-                            _ => {}
-                        }
-                    }
-                }
+                (1, WireValue::Bytes(type_meta)) => self.read_type_meta(type_meta)?,
                 (2, WireValue::Bytes(raw)) => self.raw = raw,
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn read_type_meta(&mut self, bytes: &'a [u8]) -> Result<(), ProtobufError> {
+        let mut reader = Reader::new(bytes);
+        while let Some((number, wire)) = reader.next()? {
+            match (number, wire) {
+                (1, WireValue::Bytes(text)) => self.api_version = wire::text(text)?,
+                (2, WireValue::Bytes(text)) => self.kind = wire::text(text)?,
                 _ => {}
             }
         }
@@ -136,10 +142,14 @@ fn decode_message(
     if state.depth > MAX_DEPTH {
         return Err(DecodeError::TooDeep.into());
     }
+
     // Searching by name compares long strings, and is only needed for inlined messages.
-    let own = tags::numbers(schema).filter(|(own, _)| *own == name).map(|(_, numbers)| numbers);
-    let numbers = own.or_else(|| MESSAGES.get(name));
+    let numbers = match tags::numbers(schema) {
+        Some((own_name, numbers)) if own_name == name => Some(numbers),
+        _ => MESSAGES.get(name),
+    };
     let numbers = numbers.ok_or_else(|| ProtobufError::NoFieldNumbers { message: name.to_owned() })?;
+
     let mut reader = Reader::new(bytes);
     while let Some((number, wire)) = reader.next()? {
         match numbers.get(&number) {
@@ -157,7 +167,7 @@ fn decode_message(
     Ok(())
 }
 
-/// Adds one occurrence of a field: of lists and maps there may be many.
+/// Adds one occurrence of a field. Lists and maps are repeated fields, with an occurrence for each item.
 fn decode_field(
     schema: View<'_>,
     field: &str,
@@ -168,6 +178,7 @@ fn decode_field(
     if matches!(schema.kind(), Kind::Array(_) | Kind::Map(_)) && !out.contains_key(field) {
         state.memory.borrow_mut().charge_field(field, out.len())?;
     }
+
     match schema.kind() {
         Kind::Array(items) => {
             let item = decode_value(schema.arena.view(*items), wire, state)?.unwrap_or(Value::Null);
@@ -222,14 +233,19 @@ fn decode_map_entry(
             _ => {}
         }
     }
-    let absent = || match values.kind() {
+
+    Ok((key, item.unwrap_or_else(|| absent_map_value(values))))
+}
+
+/// The zero value of a map entry that has only a key.
+fn absent_map_value(values: View<'_>) -> Value {
+    match values.kind() {
         Kind::Object(_) | Kind::Map(_) => json!({}),
         Kind::Array(_) => json!([]),
         Kind::Quantity => json!("0"),
         Kind::String if values.format() == Format::DateTime => json!(timestamp::ZERO),
         _ => json!(""),
-    };
-    Ok((key, item.unwrap_or_else(absent)))
+    }
 }
 
 /// A single value; `None` is a time that was not set.
@@ -295,6 +311,7 @@ fn decode_time(bytes: &[u8], write: fn(GoTime) -> String) -> Result<Option<Value
     if bytes.is_empty() {
         return Ok(None);
     }
+
     let mut seconds = 0;
     let mut nanos = 0;
     let mut reader = Reader::new(bytes);
@@ -305,6 +322,7 @@ fn decode_time(bytes: &[u8], write: fn(GoTime) -> String) -> Result<Option<Value
             _ => {}
         }
     }
+
     let time = GoTime::from_unix(seconds, nanos).ok_or(ProtobufError::TimeOutOfRange)?;
     Ok(Some(write(time).into()))
 }
@@ -322,6 +340,7 @@ fn decode_int_or_string(bytes: &[u8]) -> Result<Value, ProtobufError> {
             _ => {}
         }
     }
+
     Ok(if is_text { text.into() } else { number.into() })
 }
 
@@ -347,7 +366,12 @@ fn read_union(union: Union, bytes: &[u8], state: DecodeState<'_>) -> Result<Valu
             _ => {}
         }
     }
-    Ok(schema.unwrap_or_else(|| if union == Union::Allowed { json!(allows) } else { list.into() }))
+
+    Ok(match schema {
+        Some(schema) => schema,
+        None if union == Union::Allowed => allows.into(),
+        None => list.into(),
+    })
 }
 
 fn read_schema(bytes: &[u8], state: DecodeState<'_>) -> Result<Value, ProtobufError> {

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use api_machinery::go_time::GoTime;
 use api_machinery::schema::{Format, Kind, View};
 use api_machinery::status::{ApiError, Reason};
+use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -65,8 +66,7 @@ fn envelope(object: &Value, raw: &[u8]) -> Bytes {
 
 /// The envelope of an object up to its message.
 pub(crate) fn envelope_of(object: &Value) -> Writer {
-    let text = |field: &str| object[field].as_str().unwrap_or_default();
-    envelope_start(text("apiVersion"), text("kind"))
+    envelope_start(object.str_field("apiVersion"), object.str_field("kind"))
 }
 
 pub(crate) fn envelope_start(api_version: &str, kind: &str) -> Writer {
@@ -80,12 +80,12 @@ pub(crate) fn envelope_start(api_version: &str, kind: &str) -> Writer {
 
 /// The message of an object, chosen by its `apiVersion` and `kind`.
 pub(crate) fn encode_by_kind(object: &Value) -> Result<Writer, ApiError> {
-    let text = |field: &str| object[field].as_str().unwrap_or_default();
-    let name = tags::kind_definition(text("apiVersion"), text("kind"));
+    let kind = object.str_field("kind");
+    let name = tags::kind_definition(object.str_field("apiVersion"), kind);
     let schema = schema_of(&name)?;
 
     // A custom resource in an adopted etcd may have metadata that Kubernetes has removed since, such as `clusterName`.
-    if text("kind") == "PartialObjectMetadata" {
+    if kind == "PartialObjectMetadata" {
         let mut known = object.clone();
         drop(api_machinery::structural::prune(&mut known, schema));
         return encode_message(schema, &name, &known);
@@ -110,14 +110,14 @@ fn encode_message(schema: View<'_>, name: &str, object: &Value) -> Result<Writer
     let mut out = Writer::default();
     let mut written = BTreeSet::new();
     encode_fields(schema, name, object, &mut out, &mut written)?;
+
     // The version and kind of a whole object are in its envelope.
-    let lost = |field: &&String| {
-        !written.contains(field.as_str()) && !matches!(field.as_str(), "apiVersion" | "kind")
-    };
-    match object.keys().find(lost) {
-        Some(field) => Err(not_encodable(format!("{name} has no number for {field}"))),
-        None => Ok(out),
+    for field in object.keys() {
+        if !written.contains(field.as_str()) && field != "apiVersion" && field != "kind" {
+            return Err(not_encodable(format!("{name} has no number for {field}")));
+        }
     }
+    Ok(out)
 }
 
 fn encode_fields(
@@ -129,6 +129,7 @@ fn encode_fields(
 ) -> Result<(), ApiError> {
     let numbers =
         MESSAGES.get(name).ok_or_else(|| not_encodable(format!("{name} has no protobuf field numbers")))?;
+
     for (number, entry) in numbers {
         match entry {
             Entry::Inline(inner) => {
@@ -149,30 +150,36 @@ fn encode_fields(
 /// Encodes a field. Lists and maps are repeated fields.
 fn encode_field(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) -> Result<(), ApiError> {
     match (schema.kind(), value) {
-        (_, Value::Null) => Ok(()),
+        (_, Value::Null) => {}
         (Kind::Array(items), Value::Array(list)) => {
-            let items = schema.arena.view(*items);
-            list.iter().try_for_each(|item| encode_value(items, number, item, out))
+            for item in list {
+                encode_value(schema.arena.view(*items), number, item, out)?;
+            }
         }
         (Kind::Map(values), Value::Object(map)) => {
-            let values = schema.arena.view(*values);
-            map.iter().try_for_each(|(key, item)| {
-                let mut entry = Writer::default();
-                entry.bytes(1, key.as_bytes());
-                if matches!(values.kind(), Kind::Array(_)) {
-                    // Lists in maps are wrapped in a message.
-                    let mut list = Writer::default();
-                    encode_field(values, 1, item, &mut list)?;
-                    entry.bytes(2, &list.0);
-                } else {
-                    encode_field(values, 2, item, &mut entry)?;
-                }
+            for (key, item) in map {
+                let entry = encode_map_entry(schema.arena.view(*values), key, item)?;
                 out.bytes(number, &entry.0);
-                Ok(())
-            })
+            }
         }
-        _ => encode_value(schema, number, value, out),
+        _ => encode_value(schema, number, value, out)?,
     }
+    Ok(())
+}
+
+fn encode_map_entry(values: View<'_>, key: &str, item: &Value) -> Result<Writer, ApiError> {
+    let mut entry = Writer::default();
+    entry.bytes(1, key.as_bytes());
+
+    if matches!(values.kind(), Kind::Array(_)) {
+        // Lists in maps are wrapped in a message.
+        let mut list = Writer::default();
+        encode_field(values, 1, item, &mut list)?;
+        entry.bytes(2, &list.0);
+    } else {
+        encode_field(values, 2, item, &mut entry)?;
+    }
+    Ok(entry)
 }
 
 fn encode_value(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) -> Result<(), ApiError> {

@@ -10,11 +10,12 @@ use crate::wire::Writer;
 /// What follows the items.
 pub const TAIL: &[u8] = ENVELOPE_END;
 
-/// What precedes items that have `item_bytes` together. `list` is all of it but its items.
+/// What precedes the items, whose total size is `item_bytes`. `list` is the list without its items.
 pub fn head(list: &Value, item_bytes: usize) -> Result<Bytes, ApiError> {
+    let list_meta = encode_named_message("io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta", &list["metadata"])?;
     let mut metadata = Writer::default();
-    metadata
-        .bytes(1, &encode_named_message("io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta", &list["metadata"])?);
+    metadata.bytes(1, &list_meta);
+
     let mut head = envelope_of(list);
     head.length(2, metadata.0.len() + item_bytes);
     head.0.extend_from_slice(&metadata.0);

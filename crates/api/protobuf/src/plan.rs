@@ -57,17 +57,18 @@ static PLANS: LazyLock<Vec<Slot>> =
 impl Plan {
     /// The plan of a built-in schema; `None` if it can only be encoded from a decoded value.
     pub fn of(id: NodeId) -> Option<&'static Plan> {
-        PLANS
-            .get(id.0 as usize)?
-            .get_or_init(|| Plan::compile(api_catalog::catalog().arena().view(id)))
-            .as_deref()
+        let slot = PLANS.get(id.0 as usize)?;
+        slot.get_or_init(|| Plan::compile(api_catalog::catalog().arena().view(id))).as_deref()
     }
 
     fn compile(schema: View<'_>) -> Option<Box<Plan>> {
+        let (_, numbers) = tags::numbers(schema)?;
         let mut plan = Plan::default();
-        plan.add(schema, tags::numbers(schema)?.1, false)?;
+        plan.add(schema, numbers, false)?;
+
         plan.fields.stable_sort_by_key(|field| field.name);
-        plan.fields.windows(2).all(|pair| pair[0].name != pair[1].name).then(|| Box::new(plan))
+        let has_duplicate_name = plan.fields.windows(2).any(|pair| pair[0].name == pair[1].name);
+        if has_duplicate_name { None } else { Some(Box::new(plan)) }
     }
 
     fn add(&mut self, schema: View<'_>, numbers: &Message, is_inlined: bool) -> Option<()> {
@@ -75,8 +76,9 @@ impl Plan {
             let rank = self.fields.len();
             match entry {
                 Entry::Field(name) => {
-                    let field = |inner| Field { name, number, rank, kind: Type::of(inner) };
-                    self.fields.extend(schema.field(name).map(field));
+                    if let Some(inner) = schema.field(name) {
+                        self.fields.push(Field { name, number, rank, kind: Type::of(inner) });
+                    }
                 }
                 Entry::Inline(_) if is_inlined => return None,
                 Entry::Inline(inner) => {

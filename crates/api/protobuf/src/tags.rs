@@ -29,6 +29,7 @@ pub static MESSAGES: LazyLock<BTreeMap<String, Message>> = LazyLock::new(|| {
             package = name;
             continue;
         }
+
         let (name, fields) = line.split_once(':').expect("the tests read the whole table");
         messages.insert(format!("{package}.{name}"), parse_message(package, fields));
     }
@@ -41,6 +42,7 @@ fn parse_message(package: &str, fields: &'static str) -> Message {
     for field in fields.split_whitespace() {
         let (name, explicit_number) = field.split_once('=').unwrap_or((field, ""));
         number = explicit_number.parse().unwrap_or(number + 1);
+
         let entry = match name.strip_prefix('+') {
             Some(inner) if inner.contains('.') => Entry::Inline(inner.to_owned()),
             Some(inner) => Entry::Inline(format!("{package}.{inner}")),
@@ -51,13 +53,23 @@ fn parse_message(package: &str, fields: &'static str) -> Message {
     message
 }
 
-/// The names of the built-in definitions by their nodes, with the numbers of those that are messages.
-static DEFINITIONS: LazyLock<BTreeMap<NodeId, (&str, Option<&Message>)>> = LazyLock::new(|| {
+#[derive(Clone, Copy)]
+struct Definition {
+    name: &'static str,
+    /// `None` unless it is a message.
+    numbers: Option<&'static Message>,
+}
+
+/// The built-in definitions by their nodes.
+static DEFINITIONS: LazyLock<BTreeMap<NodeId, Definition>> = LazyLock::new(|| {
     let arena = api_catalog::catalog().arena();
-    arena.definitions().map(|(name, id)| (id, (name, MESSAGES.get(name)))).collect_btree()
+    arena
+        .definitions()
+        .map(|(name, id)| (id, Definition { name, numbers: MESSAGES.get(name) }))
+        .collect_btree()
 });
 
-fn lookup(schema: View<'_>) -> Option<(&'static str, Option<&'static Message>)> {
+fn lookup(schema: View<'_>) -> Option<Definition> {
     let mut id = schema.id;
     loop {
         if let Some(found) = DEFINITIONS.get(&id) {
@@ -72,12 +84,12 @@ fn lookup(schema: View<'_>) -> Option<(&'static str, Option<&'static Message>)> 
 
 /// The name of the definition that a schema is, or refers to.
 pub fn definition(schema: View<'_>) -> Option<&'static str> {
-    Some(lookup(schema)?.0)
+    Some(lookup(schema)?.name)
 }
 
 /// The same name, and the numbers of its message.
 pub fn numbers(schema: View<'_>) -> Option<(&'static str, &'static Message)> {
-    let (name, numbers) = lookup(schema)?;
+    let Definition { name, numbers } = lookup(schema)?;
     Some((name, numbers?))
 }
 
@@ -92,6 +104,7 @@ pub fn fields(name: &str) -> std::collections::BTreeSet<&'static str> {
     each.collect()
 }
 
+/// The name of the definition by which objects of a kind are encoded.
 pub fn kind_definition(api_version: &str, kind: &str) -> String {
     let (group, version) = api_version.split_once('/').unwrap_or(("core", api_version));
     let package = match (group, kind) {
@@ -100,7 +113,7 @@ pub fn kind_definition(api_version: &str, kind: &str) -> String {
         ("metrics.k8s.io", _) => return format!("io.k8s.metrics.pkg.apis.metrics.{version}.{kind}"),
         ("why.skiff.dev", _) => "dev.skiff.why",
         ("apiregistration.k8s.io", _) => "io.k8s.kube-aggregator.pkg.apis.apiregistration",
-        // It has the first field of every kind, and no other.
+        // It has only `metadata`, which is field 1 of every kind, so any kind can stand in for it.
         ("meta.k8s.io", "PartialObjectMetadata") => return "io.k8s.api.core.v1.Namespace".to_owned(),
         _ => return format!("io.k8s.api.{}.{version}.{kind}", group.split('.').next().unwrap_or_default()),
     };

@@ -35,24 +35,29 @@ impl Transcoder {
         Transcoder { api_version: api_version.to_owned(), kind: kind.to_owned(), plan, envelope }
     }
 
-    /// The message of an object, without an envelope. `None` if it is of another kind, or if [`reply`](crate::encode_response)
+    /// The message of an object, without an envelope. `None` if it is of another kind, or if [`crate::encode_response`]
     /// fails for it.
     pub fn message(&self, json: &[u8]) -> Option<Vec<u8>> {
-        self.in_one_pass(json).or_else(|| {
-            let object = parse_nested(json).ok()?;
-            if object["apiVersion"] != self.api_version || object["kind"] != self.kind {
-                return None;
-            }
-            Some(encode_by_kind(&object).ok()?.0)
-        })
+        if let Some(message) = self.in_one_pass(json) {
+            return Some(message);
+        }
+
+        let object = parse_nested(json).ok()?;
+        if object["apiVersion"] != self.api_version || object["kind"] != self.kind {
+            return None;
+        }
+        Some(encode_by_kind(&object).ok()?.0)
     }
 
     pub(crate) fn in_one_pass(&self, json: &[u8]) -> Option<Vec<u8>> {
         let out = Writer(Vec::with_capacity(json.len()));
         let mut pass = Pass { json, out, parts: Vec::with_capacity(64), scratch: Vec::new() };
-        let mut type_meta = [None; 2];
+        let mut type_meta = TypeMeta::default();
         pass.write_fields(self.plan?, &mut Cursor::new(json), &mut type_meta)?;
-        (type_meta == [Some(self.api_version.as_bytes()), Some(self.kind.as_bytes())]).then_some(pass.out.0)
+
+        let is_this_kind = type_meta.api_version == Some(self.api_version.as_bytes())
+            && type_meta.kind == Some(self.kind.as_bytes());
+        is_this_kind.then_some(pass.out.0)
     }
 
     /// What precedes a message of this length in a response. [`ENVELOPE_END`] follows it.
@@ -68,11 +73,14 @@ impl Transcoder {
         let mut extension = Writer::default();
         let response_bytes = response.len() + message_bytes + ENVELOPE_END.len();
         extension.length(1, response_bytes);
+
+        // The frame starts with its length, which is filled in below.
         let mut head = Writer(Vec::with_capacity(response.len() + 32));
         head.0.extend_from_slice(&[0; 4]);
         head.bytes(1, kind.as_bytes());
         head.length(2, extension.0.len() + response_bytes);
         head.0.extend_from_slice(&extension.0);
+
         let frame_bytes = u32::try_from(head.0.len() - 4 + response_bytes).unwrap_or(u32::MAX);
         head.0[..4].copy_from_slice(&frame_bytes.to_be_bytes());
         head.0.extend_from_slice(&response);
@@ -80,11 +88,34 @@ impl Transcoder {
     }
 }
 
+#[derive(Default)]
+struct TypeMeta<'a> {
+    api_version: Option<&'a [u8]>,
+    kind: Option<&'a [u8]>,
+}
+
+/// A field that has been written, in the order of the JSON.
+struct Part {
+    rank: usize,
+    /// Relative to the start of its message.
+    bytes: Range<usize>,
+}
+
+fn has_ascending_ranks(parts: &[Part]) -> bool {
+    parts.is_sorted_by(|a, b| a.rank < b.rank)
+}
+
+fn copy_parts(parts: &[Part], message: &[u8], out: &mut Writer) {
+    for part in parts {
+        out.0.extend_from_slice(&message[part.bytes.clone()]);
+    }
+}
+
 struct Pass<'a> {
     json: &'a [u8],
     out: Writer,
-    /// The rank and the bytes of each field of the messages that are open.
-    parts: Vec<(usize, Range<usize>)>,
+    /// The fields of the messages that are open.
+    parts: Vec<Part>,
     scratch: Vec<u8>,
 }
 
@@ -94,7 +125,7 @@ impl<'a> Pass<'a> {
         &mut self,
         plan: &Plan,
         cursor: &mut Cursor<'a>,
-        type_meta: &mut [Option<&'a [u8]>; 2],
+        type_meta: &mut TypeMeta<'a>,
     ) -> Option<()> {
         let start = self.out.0.len();
         let first_part = self.parts.len();
@@ -104,50 +135,55 @@ impl<'a> Pass<'a> {
             let is_named = |at: &usize| plan.fields[*at].name.as_bytes() == name;
             // Stored keys are mostly in the plan's order, so the search starts after the last match.
             let Some(at) = (next..plan.fields.len()).chain(0..next).find(is_named) else {
-                let which = [&b"apiVersion"[..], &b"kind"[..]].iter().position(|known| *known == name)?;
-                type_meta[which] = Some(scan::unquoted(cursor.skip()?));
+                match name {
+                    b"apiVersion" => type_meta.api_version = Some(scan::unquoted(cursor.skip()?)),
+                    b"kind" => type_meta.kind = Some(scan::unquoted(cursor.skip()?)),
+                    _ => return None,
+                }
                 return Some(());
             };
+
             let field = &plan.fields[at];
             let from = self.out.0.len() - start;
             next = at + 1;
             self.write_field(&field.kind, field.number, cursor)?;
-            self.parts.push((field.rank, from..self.out.0.len() - start));
+            self.parts.push(Part { rank: field.rank, bytes: from..self.out.0.len() - start });
             Some(())
         })?;
-        if !plan.inlined.is_empty() || !self.parts[first_part..].is_sorted_by(|a, b| a.0 < b.0) {
+
+        if !plan.inlined.is_empty() || !has_ascending_ranks(&self.parts[first_part..]) {
             self.reorder(plan, start, first_part)?;
         }
         self.parts.truncate(first_part);
         Some(())
     }
 
-    /// Puts the fields behind `start` in the order of their numbers, and wraps those of inlined messages.
+    /// Puts the fields after `start` in the order of their numbers, and wraps those of inlined messages.
     fn reorder(&mut self, plan: &Plan, start: usize, first_part: usize) -> Option<()> {
         let Pass { out, parts, scratch, .. } = self;
-        parts[first_part..].sort_unstable_by_key(|(rank, _)| *rank);
+        parts[first_part..].sort_unstable_by_key(|part| part.rank);
         let mut rest = &parts[first_part..];
         // Equal ranks mean that the JSON has a field twice.
-        if !rest.is_sorted_by(|a, b| a.0 < b.0) {
+        if !has_ascending_ranks(rest) {
             return None;
         }
+
         scratch.clear();
         scratch.extend_from_slice(&out.0[start..]);
         out.0.truncate(start);
-        let copy = |parts: &[(usize, Range<usize>)], out: &mut Writer| {
-            for (_, bytes) in parts.iter() {
-                out.0.extend_from_slice(&scratch[bytes.clone()]);
-            }
-        };
+
         for (number, ranks) in &plan.inlined {
-            let (before, behind) = rest.split_at(rest.partition_point(|(rank, _)| *rank < ranks.start));
-            let (inner, behind) = behind.split_at(behind.partition_point(|(rank, _)| *rank < ranks.end));
-            copy(before, out);
-            out.length(*number, inner.iter().map(|(_, bytes)| bytes.len()).sum());
-            copy(inner, out);
-            rest = behind;
+            let first = rest.partition_point(|part| part.rank < ranks.start);
+            let end = rest.partition_point(|part| part.rank < ranks.end);
+            copy_parts(&rest[..first], scratch, out);
+
+            let inlined = &rest[first..end];
+            out.length(*number, inlined.iter().map(|part| part.bytes.len()).sum());
+            copy_parts(inlined, scratch, out);
+            rest = &rest[end..];
         }
-        copy(rest, out);
+        copy_parts(rest, scratch, out);
+
         Some(())
     }
 
@@ -161,34 +197,42 @@ impl<'a> Pass<'a> {
 
     /// A field. Lists and maps are repeated fields.
     fn write_field(&mut self, kind: &Type, number: u32, cursor: &mut Cursor<'a>) -> Option<()> {
+        if self.json.get(cursor.position()) == Some(&b'n') {
+            return (cursor.skip()? == b"null").then_some(());
+        }
+
         match kind {
-            _ if self.json.get(cursor.position()) == Some(&b'n') => (cursor.skip()? == b"null").then_some(()),
             Type::List(items) => cursor.items(|cursor| self.write_value(items, number, cursor)),
-            Type::Map(values) => {
-                let mut previous = None;
-                cursor.members(|key, cursor| {
-                    if previous.is_some_and(|previous| !reprint::is_ascending(previous, key)) {
-                        return None;
-                    }
-                    previous = Some(key);
-                    self.write_nested(number, |pass| {
-                        pass.out.bytes(1, &string_bytes(key)?);
-                        match **values {
-                            // Lists in maps are wrapped in a message.
-                            Type::List(_) => pass.write_nested(2, |pass| pass.write_field(values, 1, cursor)),
-                            _ => pass.write_field(values, 2, cursor),
-                        }
-                    })
-                })
-            }
+            Type::Map(values) => self.write_map(values, number, cursor),
             _ => self.write_value(kind, number, cursor),
         }
     }
 
+    /// `None` unless the keys are sorted, which is how `encode` writes them.
+    fn write_map(&mut self, values: &Type, number: u32, cursor: &mut Cursor<'a>) -> Option<()> {
+        let mut previous = None;
+        cursor.members(|key, cursor| {
+            if previous.is_some_and(|previous| !reprint::is_ascending(previous, key)) {
+                return None;
+            }
+            previous = Some(key);
+
+            self.write_nested(number, |pass| {
+                pass.out.bytes(1, &string_bytes(key)?);
+                match values {
+                    // Lists in maps are wrapped in a message.
+                    Type::List(_) => pass.write_nested(2, |pass| pass.write_field(values, 1, cursor)),
+                    _ => pass.write_field(values, 2, cursor),
+                }
+            })
+        })
+    }
+
     fn write_value(&mut self, kind: &Type, number: u32, cursor: &mut Cursor<'a>) -> Option<()> {
         if let Type::Message(id) = kind {
-            return self
-                .write_nested(number, |pass| pass.write_fields(Plan::of(*id)?, cursor, &mut [None; 2]));
+            return self.write_nested(number, |pass| {
+                pass.write_fields(Plan::of(*id)?, cursor, &mut TypeMeta::default())
+            });
         }
         write_scalar(kind, number, cursor.skip()?, &mut self.out)
     }

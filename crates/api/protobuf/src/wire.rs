@@ -2,6 +2,12 @@
 
 use api_machinery::decode::DecodeError;
 
+// The wire types, which are the low three bits of a field's key.
+const VARINT: u64 = 0;
+const FIXED64: u64 = 1;
+const LENGTH_DELIMITED: u64 = 2;
+const FIXED32: u64 = 5;
+
 /// Invalid protobuf.
 #[derive(Debug, thiserror::Error)]
 pub enum ProtobufError {
@@ -98,16 +104,17 @@ impl<'a> Reader<'a> {
         if self.0.is_empty() {
             return Ok(None);
         }
+
         let key = self.varint()?;
         let number = u32::try_from(key >> 3).map_err(|_| ProtobufError::FieldNumberTooLarge)?;
         let wire = match key & 7 {
-            0 => WireValue::Varint(self.varint()?),
-            1 => WireValue::Fixed64(u64::from_le_bytes(self.array()?)),
-            2 => {
+            VARINT => WireValue::Varint(self.varint()?),
+            FIXED64 => WireValue::Fixed64(u64::from_le_bytes(self.array()?)),
+            LENGTH_DELIMITED => {
                 let length = usize::try_from(self.varint()?).map_err(|_| ProtobufError::Truncated)?;
                 WireValue::Bytes(self.take(length)?)
             }
-            5 => WireValue::Fixed32(u32::from_le_bytes(self.array()?)),
+            FIXED32 => WireValue::Fixed32(u32::from_le_bytes(self.array()?)),
             other => return Err(ProtobufError::UnknownWireType(other)),
         };
         Ok(Some((number, wire)))
@@ -143,12 +150,12 @@ pub struct Writer(pub Vec<u8>);
 impl Writer {
     /// A number; negative ones as their two's complement.
     pub fn integer(&mut self, field: u32, value: i64) {
-        self.key(field, 0);
+        self.key(field, VARINT);
         self.varint(value.cast_unsigned());
     }
 
     pub fn double(&mut self, field: u32, value: f64) {
-        self.key(field, 1);
+        self.key(field, FIXED64);
         self.0.extend_from_slice(&value.to_bits().to_le_bytes());
     }
 
@@ -159,7 +166,7 @@ impl Writer {
 
     /// The start of a field whose bytes follow.
     pub fn length(&mut self, field: u32, length: usize) {
-        self.key(field, 2);
+        self.key(field, LENGTH_DELIMITED);
         self.varint(length as u64);
     }
 
@@ -173,6 +180,7 @@ impl Writer {
     pub fn close(&mut self, start: usize) {
         let end = self.0.len();
         self.varint((end - start) as u64);
+
         // The first byte of the length replaces the placeholder, and any others move in behind it.
         self.0[start - 1] = self.0.remove(end);
         let more = self.0.len() - end;

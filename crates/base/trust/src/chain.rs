@@ -140,6 +140,7 @@ impl<'a> PathSearch<'a> {
                 {
                     continue;
                 }
+
                 signatures += 1;
                 if signatures > MAX_SIGNATURES {
                     return Err(Violation::TooComplex.into());
@@ -154,6 +155,7 @@ impl<'a> PathSearch<'a> {
                         continue;
                     }
                 }
+
                 if subject != LEAF && !issuers.contains(&subject) {
                     issuers.push(subject);
                 }

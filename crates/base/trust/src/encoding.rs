@@ -27,6 +27,7 @@ fn split(mut der: &[u8]) -> Option<Vec<Element<'_>>> {
             }
             _ => return None,
         };
+
         let (content, rest) = rest.split_at_checked(length)?;
         elements.push(Element { tag: der[0], content });
         der = rest;
@@ -76,8 +77,11 @@ fn is_strict_extension(extension: &Element<'_>) -> bool {
     let Some(fields) = split(extension.content) else {
         return false;
     };
+    if !has_strict_booleans(&fields) {
+        return false;
+    }
+
     match &fields[..] {
-        _ if !has_strict_booleans(&fields) => false,
         [id, .., Element { tag: OCTET_STRING, content }] if id.content == BASIC_CONSTRAINTS => {
             members(content).is_some_and(|constraints| has_strict_booleans(&constraints))
         }

@@ -1,4 +1,4 @@
-//! Verifies certificates by the rules of Go's `crypto/x509`, so that those of a stock cluster work here, and no others.
+//! Verifies certificates by the rules of Go's `crypto/x509`, so that those of an upstream cluster work here, and no others.
 //!
 //! rustls' own verifier is for the public web, and differs in both directions (ADR 43). This crate holds rules only:
 //! x509-parser decodes, and ring and RustCrypto do all cryptography. It reads no file and no clock.

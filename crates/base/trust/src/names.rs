@@ -78,7 +78,11 @@ pub(crate) fn bases<'a>(constraints: &'a NameConstraints<'a>) -> impl Iterator<I
 /// x509-parser stops silently at a subtree that it cannot read, so its result is compared with the number in `der`.
 pub(crate) fn are_well_formed(constraints: &NameConstraints<'_>, der: &[u8]) -> bool {
     let count = bases(constraints).count();
-    let are_valid = bases(constraints).all(|base| match base {
+    bases(constraints).all(is_valid_base) && count > 0 && count_elements(der, 2) == Some(count)
+}
+
+fn is_valid_base(base: &GeneralName<'_>) -> bool {
+    match base {
         GeneralName::IPAddress(range) => syntax::is_address_range(range),
         GeneralName::RFC822Name(mailbox) if mailbox.contains('@') => {
             mailbox.is_ascii() && Mailbox::parse(mailbox).is_some()
@@ -88,8 +92,7 @@ pub(crate) fn are_well_formed(constraints: &NameConstraints<'_>, der: &[u8]) -> 
             syntax::is_domain_constraint(domain)
         }
         other => !is_malformed(other),
-    });
-    are_valid && count > 0 && count_elements(der, 2) == Some(count)
+    }
 }
 
 /// Counts the DER elements that are nested `depth` levels deep.

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::path::{Collection, segment};
-use crate::pool;
+use crate::pool::{self, Representation};
 use crate::undecodable::{self, Received};
 use crate::untyped::Untyped;
 
@@ -94,6 +94,8 @@ impl Decode for Written {
         struct Envelope {
             metadata: Written,
         }
+
+        // If the metadata comes first, the rest of the object need not be parsed.
         match json.strip_prefix("{\"metadata\":") {
             Some(rest) => Self::deserialize(&mut serde_json::Deserializer::from_str(rest)),
             None => serde_json::from_str(json).map(|Envelope { metadata }| metadata),
@@ -105,7 +107,8 @@ type Decoder<K> = fn(&str) -> serde_json::Result<K>;
 
 /// Decodes an informer's object, or takes it from another informer of this process that holds the same text.
 fn decode_shared<K: Object, const PACKED: bool>(json: &str) -> serde_json::Result<Received> {
-    undecodable::classify(json, pool::get_or_decode(json, (TypeId::of::<K>(), PACKED), decode_compact::<K>))
+    let representation = Representation { object_type: TypeId::of::<K>(), is_packed: PACKED };
+    undecodable::classify(json, pool::get_or_decode(json, representation, decode_compact::<K>))
 }
 
 pub(crate) fn decode_compact<K: Object>(json: &str) -> serde_json::Result<Arc<dyn Untyped>> {
@@ -178,26 +181,36 @@ struct RawEvent<'a> {
     object: &'a RawValue,
 }
 
-/// The decoders are those of objects that exist, and of deleted ones.
-fn decode_event<K>(json: &str, [decode, deleted]: [Decoder<K>; 2]) -> serde_json::Result<WatchEvent<K>> {
-    let of = |kind, object: &str| {
+/// The decoders for the objects of a watch.
+struct EventDecoders<K> {
+    existing: Decoder<K>,
+    deleted: Decoder<K>,
+}
+
+impl<K> EventDecoders<K> {
+    fn decode(&self, kind: EventType, object: &str) -> serde_json::Result<WatchEvent<K>> {
         Ok(match kind {
-            EventType::Added => WatchEvent::Added(decode(object)?),
-            EventType::Modified => WatchEvent::Modified(decode(object)?),
-            EventType::Deleted => WatchEvent::Deleted(deleted(object)?),
+            EventType::Added => WatchEvent::Added((self.existing)(object)?),
+            EventType::Modified => WatchEvent::Modified((self.existing)(object)?),
+            EventType::Deleted => WatchEvent::Deleted((self.deleted)(object)?),
             EventType::Bookmark => WatchEvent::Bookmark(serde_json::from_str(object)?),
             EventType::Error => WatchEvent::Error(serde_json::from_str(object)?),
         })
-    };
+    }
+}
+
+fn decode_event<K>(json: &str, decoders: &EventDecoders<K>) -> serde_json::Result<WatchEvent<K>> {
     // Fast path for the field order that all servers use: the object is not scanned twice.
     if let Some((kind, rest)) = json.strip_prefix("{\"type\":").and_then(|rest| rest.split_once(','))
         && let Some(object) = rest.strip_prefix("\"object\":").and_then(|rest| rest.strip_suffix('}'))
-        && let Ok(event) = serde_json::from_str(kind).and_then(|kind| of(kind, object))
+        && let Ok(kind) = serde_json::from_str(kind)
+        && let Ok(event) = decoders.decode(kind, object)
     {
         return Ok(event);
     }
+
     let RawEvent { r#type, object } = serde_json::from_str(json)?;
-    of(r#type, object.get())
+    decoders.decode(r#type, object.get())
 }
 
 /// Sends requests for the objects of one kind, of one namespace or of all. Cheaply cloned.
@@ -243,8 +256,8 @@ impl<K: Object> Api<K> {
 
     /// Gets an object.
     pub async fn get(&self, name: &str) -> Result<K> {
-        self.send(map_build_error(self.collection.requests()?.get(&segment(name)?, &GetParams::default()))?)
-            .await
+        let request = self.collection.requests()?.get(&segment(name)?, &GetParams::default());
+        self.send(map_build_error(request)?).await
     }
 
     /// One object, if there is one of that name.
@@ -263,7 +276,8 @@ impl<K: Object> Api<K> {
 
     /// A page of objects.
     pub async fn list(&self, parameters: &ListParams) -> Result<List<K>> {
-        self.send(map_build_error(self.collection.requests()?.list(parameters))?).await
+        let request = self.collection.requests()?.list(parameters);
+        self.send(map_build_error(request)?).await
     }
 
     /// Watches from the resourceVersion `from`. Later errors are stream items, and end the stream.
@@ -272,25 +286,21 @@ impl<K: Object> Api<K> {
         parameters: &WatchParams,
         from: &str,
     ) -> Result<BoxStream<'static, Result<WatchEvent<K>>>> {
-        stream_events(
-            &self.client,
-            map_build_error(self.collection.requests()?.watch(parameters, from))?,
-            [K::decode as Decoder<K>; 2],
-        )
-        .await
+        let request = self.collection.requests()?.watch(parameters, from);
+        let decoders = EventDecoders { existing: K::decode, deleted: K::decode };
+        stream_events(&self.client, map_build_error(request)?, decoders).await
     }
 
     /// Creates an object without decoding the response.
     pub async fn post(&self, object: &impl Serialize) -> Result<()> {
-        self.send(map_build_error(
-            self.collection.requests()?.create(&PostParams::default(), encode(object)?),
-        )?)
-        .await
+        let request = self.collection.requests()?.create(&PostParams::default(), encode(object)?);
+        self.send(map_build_error(request)?).await
     }
 
     /// Creates an object from its JSON, which many objects with a `generateName` may share.
     pub async fn post_encoded(&self, json: Vec<u8>) -> Result<Written> {
-        self.send(map_build_error(self.collection.requests()?.create(&PostParams::default(), json))?).await
+        let request = self.collection.requests()?.create(&PostParams::default(), json);
+        self.send(map_build_error(request)?).await
     }
 
     /// As [`Api::replace`], without decoding the stored object.
@@ -298,12 +308,9 @@ impl<K: Object> Api<K> {
     where
         K: Serialize,
     {
-        self.send(map_build_error(self.collection.requests()?.replace(
-            &segment(name)?,
-            &PostParams::default(),
-            encode(object)?,
-        ))?)
-        .await
+        let request =
+            self.collection.requests()?.replace(&segment(name)?, &PostParams::default(), encode(object)?);
+        self.send(map_build_error(request)?).await
     }
 
     /// As [`Api::replace_status`], without decoding the stored object.
@@ -322,12 +329,9 @@ impl<K: Object> Api<K> {
 
     /// Sends a merge patch without decoding the stored object.
     pub async fn merge(&self, name: &str, patch: serde_json::Value) -> Result<Written> {
-        self.send(map_build_error(self.collection.requests()?.patch(
-            &segment(name)?,
-            &PatchParams::default(),
-            &Patch::Merge(patch),
-        ))?)
-        .await
+        let request =
+            self.collection.requests()?.patch(&segment(name)?, &PatchParams::default(), &Patch::Merge(patch));
+        self.send(map_build_error(request)?).await
     }
 
     /// Creates an object; returns it as it is stored.
@@ -335,7 +339,8 @@ impl<K: Object> Api<K> {
     where
         K: Serialize,
     {
-        self.send(map_build_error(self.collection.requests()?.create(parameters, encode(object)?))?).await
+        let request = self.collection.requests()?.create(parameters, encode(object)?);
+        self.send(map_build_error(request)?).await
     }
 
     /// Writes a whole object; returns it as it is stored.
@@ -343,15 +348,11 @@ impl<K: Object> Api<K> {
     where
         K: Serialize,
     {
-        self.send(map_build_error(self.collection.requests()?.replace(
-            &segment(name)?,
-            parameters,
-            encode(object)?,
-        ))?)
-        .await
+        let request = self.collection.requests()?.replace(&segment(name)?, parameters, encode(object)?);
+        self.send(map_build_error(request)?).await
     }
 
-    /// Writes the subresource of an object, which it is sent with; returns the object as it is stored.
+    /// Sends the whole object to one of its subresources; returns the object as it is stored.
     pub async fn replace_subresource(
         &self,
         subresource: &str,
@@ -363,16 +364,12 @@ impl<K: Object> Api<K> {
         K: Serialize,
     {
         let body = encode(object)?;
-        self.send(map_build_error(self.collection.requests()?.replace_subresource(
-            subresource,
-            &segment(name)?,
-            parameters,
-            body,
-        ))?)
-        .await
+        let request =
+            self.collection.requests()?.replace_subresource(subresource, &segment(name)?, parameters, body);
+        self.send(map_build_error(request)?).await
     }
 
-    /// Writes the status of an object, which it is sent with; returns the object as it is stored.
+    /// Sends the whole object to its `status` subresource; returns the object as it is stored.
     pub async fn replace_status(&self, name: &str, parameters: &PostParams, object: &K) -> Result<K>
     where
         K: Serialize,
@@ -389,13 +386,9 @@ impl<K: Object> Api<K> {
         body: &S,
     ) -> Result<T> {
         let body = encode(body)?;
-        self.send(map_build_error(self.collection.requests()?.create_subresource(
-            subresource,
-            &segment(name)?,
-            parameters,
-            body,
-        ))?)
-        .await
+        let request =
+            self.collection.requests()?.create_subresource(subresource, &segment(name)?, parameters, body);
+        self.send(map_build_error(request)?).await
     }
 
     /// Changes an object; returns it as it is stored.
@@ -405,8 +398,8 @@ impl<K: Object> Api<K> {
         parameters: &PatchParams,
         patch: &Patch<P>,
     ) -> Result<K> {
-        self.send(map_build_error(self.collection.requests()?.patch(&segment(name)?, parameters, patch))?)
-            .await
+        let request = self.collection.requests()?.patch(&segment(name)?, parameters, patch);
+        self.send(map_build_error(request)?).await
     }
 
     /// Changes the status of an object; returns the object as it is stored.
@@ -416,21 +409,15 @@ impl<K: Object> Api<K> {
         parameters: &PatchParams,
         patch: &Patch<P>,
     ) -> Result<K> {
-        self.send(map_build_error(self.collection.requests()?.patch_subresource(
-            "status",
-            &segment(name)?,
-            parameters,
-            patch,
-        ))?)
-        .await
+        let request =
+            self.collection.requests()?.patch_subresource("status", &segment(name)?, parameters, patch);
+        self.send(map_build_error(request)?).await
     }
 
     /// Deletes an object, or starts its graceful deletion.
     pub async fn delete(&self, name: &str, parameters: &DeleteParams) -> Result<()> {
-        self.client
-            .request_text(map_build_error(self.collection.requests()?.delete(&segment(name)?, parameters))?)
-            .await
-            .map(drop)
+        let request = self.collection.requests()?.delete(&segment(name)?, parameters);
+        self.client.request_text(map_build_error(request)?).await.map(drop)
     }
 }
 
@@ -458,14 +445,10 @@ impl ListWatch {
     }
 
     pub(crate) async fn list(&self, parameters: &ListParams) -> Result<List<Received>> {
-        let request = if self.only_metadata { Request::list_metadata } else { Request::list };
-        let text = self
-            .client
-            .request_text(accept_placeholders(map_build_error(request(
-                self.collection.requests()?,
-                parameters,
-            ))?))
-            .await?;
+        let build = if self.only_metadata { Request::list_metadata } else { Request::list };
+        let request = map_build_error(build(self.collection.requests()?, parameters))?;
+
+        let text = self.client.request_text(accept_placeholders(request)).await?;
         decode_list(&text, self.decode).map_err(Error::SerdeError)
     }
 
@@ -474,13 +457,11 @@ impl ListWatch {
         parameters: &WatchParams,
         from: &str,
     ) -> Result<BoxStream<'static, Result<WatchEvent<Received>>>> {
-        let request = if self.only_metadata { Request::watch_metadata } else { Request::watch };
-        stream_events(
-            &self.client,
-            accept_placeholders(map_build_error(request(self.collection.requests()?, parameters, from))?),
-            [self.decode, undecodable::decode_deleted],
-        )
-        .await
+        let build = if self.only_metadata { Request::watch_metadata } else { Request::watch };
+        let request = map_build_error(build(self.collection.requests()?, parameters, from))?;
+
+        let decoders = EventDecoders { existing: self.decode, deleted: undecodable::decode_deleted };
+        stream_events(&self.client, accept_placeholders(request), decoders).await
     }
 }
 
@@ -493,10 +474,10 @@ fn accept_placeholders(mut request: http::Request<Vec<u8>>) -> http::Request<Vec
 async fn stream_events<K: Send + 'static>(
     client: &Client,
     request: http::Request<Vec<u8>>,
-    decode: [Decoder<K>; 2],
+    decoders: EventDecoders<K>,
 ) -> Result<BoxStream<'static, Result<WatchEvent<K>>>> {
     let lines = stream_lines(client, request).await?;
-    Ok(lines.map(move |line| decode_event(line?.trim_end(), decode).map_err(Error::SerdeError)).boxed())
+    Ok(lines.map(move |line| decode_event(line?.trim_end(), &decoders).map_err(Error::SerdeError)).boxed())
 }
 
 /// Streams the lines of a response.
@@ -549,7 +530,7 @@ mod tests {
         let event = |kind: &str, object: &str| {
             decode_event(
                 &format!(r#"{{"type":"{kind}","object":{object}}}"#),
-                [ConfigMap::decode as Decoder<ConfigMap>; 2],
+                &EventDecoders { existing: ConfigMap::decode, deleted: ConfigMap::decode },
             )
         };
         assert!(matches!(event("ADDED", OBJECT), Ok(WatchEvent::Added(_))));

@@ -44,6 +44,7 @@ impl IndexEntries {
         if old_values == new_values {
             return;
         }
+
         new_values.stable_sort();
         for value in old_values.iter().filter(|value| new_values.binary_search(value).is_err()) {
             let Some(objects) = self.objects.get_mut(value.as_str()) else { continue };
@@ -52,6 +53,7 @@ impl IndexEntries {
                 self.objects.remove(value.as_str());
             }
         }
+
         for value in new_values {
             self.objects.entry(value.into()).or_default().insert(key.clone(), slot.clone());
         }
@@ -97,6 +99,7 @@ impl Cache {
                 (key, slot, None)
             }
         };
+
         for index in &mut self.indices {
             index.update(&key, &slot, old.as_deref(), Some(&*new));
         }
@@ -107,6 +110,7 @@ impl Cache {
     pub(crate) fn remove(&mut self, key: &ObjectKey) -> Option<Arc<dyn Untyped>> {
         let (key, slot) = self.objects.remove_entry(key)?;
         self.ordered.remove(&key);
+
         let old = slot.current().get();
         for index in &mut self.indices {
             index.update(&key, &slot, Some(&*old), None);
@@ -121,13 +125,14 @@ impl Cache {
             let object = slot.current().get();
             entries.update(key, slot, None, Some(&*object));
         }
+
         self.indices.push(entries);
         self.indices.len() - 1
     }
 
     pub(crate) fn indexed(&self, index: usize, value: &str) -> Vec<Arc<Stored>> {
-        let objects = self.indices[index].objects.get(value);
-        objects.map_or_else(Vec::new, |objects| objects.values().map(|slot| slot.current().clone()).collect())
+        let Some(objects) = self.indices[index].objects.get(value) else { return Vec::new() };
+        objects.values().map(|slot| slot.current().clone()).collect()
     }
 
     pub(crate) fn count(&self, index: usize, value: &str) -> usize {

@@ -39,9 +39,8 @@ pub struct ClientAuthenticator {
 /// The identity that a client's certificate proves.
 #[derive(Debug, PartialEq)]
 enum ClientIdentity {
-    /// None.
+    /// No trusted CA signed the certificate, or it names no user.
     Unknown,
-    /// This user.
     User(UserInfo),
     /// A front proxy, which may name the user in headers.
     FrontProxy,
@@ -53,18 +52,20 @@ impl ClientAuthenticator {
     /// # Errors
     /// A bundle has no CA certificate.
     pub fn new(users: Option<&[u8]>, front_proxies: Option<&[u8]>) -> Result<ClientAuthenticator> {
-        let certificates = |pem: Option<&[u8]>| {
-            CertificateDer::pem_slice_iter(pem.unwrap_or_default()).collect::<Result<Vec<_>, _>>()
-        };
-        let user_cas = certificates(users)?;
-        let front_proxy_cas = certificates(front_proxies)?;
-        let all = [user_cas.clone(), front_proxy_cas.clone()].concat();
-        Ok(ClientAuthenticator {
-            users: users.map(|_| build_verifier(user_cas)).transpose()?,
-            front_proxies: front_proxies.map(|_| build_verifier(front_proxy_cas)).transpose()?,
-            proxy_names: Vec::new(),
-            all: users.or(front_proxies).map(|_| build_verifier(all)).transpose()?,
-        })
+        let user_cas = parse_bundle(users.unwrap_or_default())?;
+        let front_proxy_cas = parse_bundle(front_proxies.unwrap_or_default())?;
+
+        let mut authenticator = ClientAuthenticator::default();
+        if users.is_some() {
+            authenticator.users = Some(build_verifier(&user_cas)?);
+        }
+        if front_proxies.is_some() {
+            authenticator.front_proxies = Some(build_verifier(&front_proxy_cas)?);
+        }
+        if users.is_some() || front_proxies.is_some() {
+            authenticator.all = Some(build_verifier(&[user_cas, front_proxy_cas].concat())?);
+        }
+        Ok(authenticator)
     }
 
     /// Accepts only front proxies with one of these common names, unless there are none.
@@ -95,13 +96,9 @@ impl ClientAuthenticator {
     fn identify(&self, chain: &ClientChain, now: UnixTime) -> ClientIdentity {
         let leaf = chain.leaf();
         let is_signed_by =
-            |by: &Option<Arc<Roots>>| by.as_ref().is_some_and(|by| chain.verify(by, now).is_ok());
-        let is_named = || {
-            self.proxy_names.is_empty()
-                || Subject::of_certificate(leaf)
-                    .is_some_and(|subject| self.proxy_names.contains(&subject.common_name))
-        };
-        if is_signed_by(&self.front_proxies) && is_named() {
+            |roots: &Option<Arc<Roots>>| roots.as_ref().is_some_and(|roots| chain.verify(roots, now).is_ok());
+
+        if is_signed_by(&self.front_proxies) && self.has_allowed_proxy_name(leaf) {
             ClientIdentity::FrontProxy
         } else if is_signed_by(&self.users) {
             certificate_user(leaf).map_or(ClientIdentity::Unknown, ClientIdentity::User)
@@ -109,13 +106,25 @@ impl ClientAuthenticator {
             ClientIdentity::Unknown
         }
     }
+
+    fn has_allowed_proxy_name(&self, certificate: &CertificateDer<'_>) -> bool {
+        if self.proxy_names.is_empty() {
+            return true;
+        }
+        Subject::of_certificate(certificate)
+            .is_some_and(|subject| self.proxy_names.contains(&subject.common_name))
+    }
 }
 
-fn build_verifier(authorities: Vec<CertificateDer<'static>>) -> Result<Arc<Roots>> {
-    Ok(Arc::new(Roots::new(&authorities)?))
+fn parse_bundle(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
+    Ok(CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>()?)
 }
 
-/// A time as certificates are verified with it.
+fn build_verifier(authorities: &[CertificateDer<'static>]) -> Result<Arc<Roots>> {
+    Ok(Arc::new(Roots::new(authorities)?))
+}
+
+/// Converts a time to the type that rustls verifies certificates against.
 pub fn unix_time(time: Timestamp) -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_secs(time.as_second().try_into().unwrap_or(0)))
 }
@@ -146,11 +155,12 @@ fn user_from_proxy_headers(headers: &HeaderMap) -> Option<UserInfo> {
             extra.entry(key).or_default().push(value.to_owned());
         }
     }
+
     Some(UserInfo {
         username: Some(username.to_owned()),
         uid: text(UID).map(str::to_owned),
         groups: Some(groups),
-        extra: Some(extra).filter(|extra| !extra.is_empty()),
+        extra: if extra.is_empty() { None } else { Some(extra) },
     })
 }
 
@@ -171,7 +181,8 @@ fn certificate_user(certificate: &CertificateDer<'_>) -> Option<UserInfo> {
     })
 }
 
-/// Adds `system:authenticated` to a user's groups, unless the name or the groups already say whether the user is.
+/// Adds `system:authenticated` to a user's groups. Like upstream's `AuthenticatedGroupAdder`, it skips the anonymous user and
+/// users who are already marked as authenticated or unauthenticated.
 pub fn add_authenticated_group(name: &str, groups: &mut Vec<String>) {
     let is_decided = groups.iter().any(|group| group == AUTHENTICATED || group == "system:unauthenticated");
     if !is_decided && name != "system:anonymous" {

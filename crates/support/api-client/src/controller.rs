@@ -75,6 +75,7 @@ fn start_workers<T: QueueKey + Display + Send + Sync + 'static>(
             slice.run(run_worker(name, queue, reconcile, &slice)).await;
         });
     }
+
     tasks.spawn_boxed(async move {
         shutdown.cancelled().await;
         queue.close();
@@ -93,6 +94,7 @@ async fn run_worker<T: QueueKey + Display>(
         // An object that triggers a bug must not take the worker away from all others. The panic hook logs the details.
         let pass = futures::future::lazy(|_| reconcile(key.clone())).flatten();
         let outcome = AssertUnwindSafe(pass).catch_unwind().await;
+
         match outcome.unwrap_or_else(|_| Err(anyhow::anyhow!("the reconcile panicked"))) {
             Ok(next) => {
                 queue.forget(&key);
@@ -114,6 +116,7 @@ async fn run_worker<T: QueueKey + Display>(
                 queue.add_rate_limited(key.clone());
             }
         }
+
         queue.done(&key);
         // After a restart every object is queued, and a reconcile with nothing to write never waits.
         slice.yield_if_used_up().await;

@@ -27,14 +27,15 @@ use crate::{Api, Context};
 const MAX_QUEUED: usize = 1000;
 /// The most concurrent writes. Sequential writes would each wait for their own fsync.
 const MAX_CONCURRENT_WRITES: usize = 256;
-/// The most distinct messages about one topic within [`AGGREGATION_WINDOW`]. Further ones are combined, as client-go does.
+/// The most distinct messages about one topic within [`AGGREGATION_WINDOW`]. Further ones are combined, as by client-go's
+/// `EventAggregator`.
 const MAX_SIMILAR: usize = 9;
 const AGGREGATION_WINDOW: SignedDuration = SignedDuration::from_mins(10);
 const COMBINED_PREFIX: &str = "(combined from similar events): ";
 /// The most topics whose repeats are recognised; the oldest are forgotten.
 const MAX_TOPICS: usize = 4096;
-/// The figures of client-go's spam filter. It counts by object, so a failing probe hides the pod's other warnings, which `skiff why`
-/// needs. This one counts by series.
+/// The limits of client-go's `EventSourceObjectSpamFilter`. That filter counts by object, so a failing probe hides the pod's other
+/// warnings, which `skiff why` needs. This one counts by series.
 const SPAM_BURST: u8 = 25;
 const SPAM_REFILL_SECONDS: i64 = 300;
 /// The longest message that the API accepts.
@@ -136,6 +137,7 @@ impl Recorder {
             source: EventSource { component: Some(component.to_owned()), host },
             limiter: RateLimiter::new(rate),
         };
+
         let shutdown = context.shutdown.clone();
         context.tasks.spawn_boxed(async move {
             shutdown.run_until_cancelled(writer.run(receiver)).await;
@@ -148,6 +150,7 @@ impl Recorder {
         let note = truncate_message(crate::error_text::remove_status_dumps(note.into()));
         let at = self.clock.now();
         let record = Box::new(Record { object: object.clone(), kind, reason: reason.to_owned(), note, at });
+
         if let Some(dropped) = self.backlog.push(record) {
             let namespace = dropped.object.namespace.as_deref();
             tracing::warn!(
@@ -194,10 +197,11 @@ fn event_name(object: &str, stamp: u64) -> String {
     }
 }
 
+/// An event and its repeats, which are stored as one Event object.
 #[derive(Clone, Copy)]
 struct Series {
     /// The hash of its message; `None` for the combined event.
-    note: Option<u64>,
+    message_digest: Option<u64>,
     /// The suffix of its name. It increases, because kubectl sorts events of the same second by name.
     stamp: u64,
     count: i32,
@@ -205,7 +209,7 @@ struct Series {
     last: Timestamp,
     /// How many more repeats may be written at once.
     writes_left: u8,
-    /// The last repeat is only counted.
+    /// Whether the last repeat exceeded the limit, so that it is counted but not written.
     is_spam: bool,
 }
 
@@ -233,24 +237,28 @@ struct Correlator {
 impl Correlator {
     fn correlate(&mut self, record: &Record, entropy: &Entropy) -> Series {
         self.forget_oldest();
-        let all = self.topics.entry(record.topic()).or_default();
-        let mut note = Some(digest(&record.note));
-        if !all.iter().any(|series| series.note == note) && all.len() >= MAX_SIMILAR {
-            if all.iter().any(|series| record.at.duration_since(series.last) <= AGGREGATION_WINDOW) {
-                note = None;
+
+        let similar = self.topics.entry(record.topic()).or_default();
+        let mut message_digest = Some(digest(&record.note));
+        let is_new_message = !similar.iter().any(|series| series.message_digest == message_digest);
+        if is_new_message && similar.len() >= MAX_SIMILAR {
+            if similar.iter().any(|series| record.at.duration_since(series.last) <= AGGREGATION_WINDOW) {
+                message_digest = None;
             } else {
-                all.clear();
+                similar.clear();
             }
         }
-        if let Some(series) = all.iter_mut().find(|series| series.note == note) {
+
+        if let Some(series) = similar.iter_mut().find(|series| series.message_digest == message_digest) {
             series.repeat(record.at);
             return *series;
         }
+
         // The random part separates events of several components in one millisecond.
         let stamp = record.at.as_millisecond().unsigned_abs() << 20 | entropy.below(1 << 20);
         self.stamp = stamp.max(self.stamp + 1);
         let series = Series {
-            note,
+            message_digest,
             stamp: self.stamp,
             count: 1,
             first: record.at,
@@ -258,21 +266,22 @@ impl Correlator {
             writes_left: SPAM_BURST - 1,
             is_spam: false,
         };
-        all.reserve_exact(1);
-        all.push(series);
+        similar.reserve_exact(1);
+        similar.push(series);
         series
     }
 
     fn forget_oldest(&mut self) {
-        if self.topics.len() > MAX_TOPICS {
-            // Half are forgotten at once, so that the sort is rare.
-            let age = |topic_series: &Vec<Series>| {
-                topic_series.iter().map(|series| (series.last, series.stamp)).max()
-            };
-            let mut ages: Vec<_> = self.topics.values().map(age).collect();
-            ages.stable_sort();
-            self.topics.retain(|_, topic_series| age(topic_series) >= ages[MAX_TOPICS / 2]);
+        if self.topics.len() <= MAX_TOPICS {
+            return;
         }
+
+        // Half are forgotten at once, so that the sort is rare.
+        let last_use = |similar: &Vec<Series>| similar.iter().map(|series| (series.last, series.stamp)).max();
+        let mut last_uses: Vec<_> = self.topics.values().map(last_use).collect();
+        last_uses.stable_sort();
+        let median = last_uses[MAX_TOPICS / 2];
+        self.topics.retain(|_, similar| last_use(similar) >= median);
     }
 }
 
@@ -313,12 +322,14 @@ impl Writer {
 
     async fn write(&self, series: Series, record: Record, was_written: bool) -> kube::Result<()> {
         self.limiter.acquire().await;
+
         let Record { object, kind, reason, note, .. } = record;
-        let note =
-            if series.note.is_some() { note } else { truncate_message(format!("{COMBINED_PREFIX}{note}")) };
+        let is_combined = series.message_digest.is_none();
+        let note = if is_combined { truncate_message(format!("{COMBINED_PREFIX}{note}")) } else { note };
         let api: Api<Event> =
             Api::namespaced(self.client.clone(), object.namespace.as_deref().unwrap_or("default"));
         let name = event_name(object.name.as_deref().unwrap_or("object"), series.stamp);
+
         if was_written {
             let patch = serde_json::json!({"count": series.count, "lastTimestamp": Time(series.last), "message": note});
             match api.merge(&name, patch).await {
@@ -327,6 +338,7 @@ impl Writer {
                 other => return other.map(drop),
             }
         }
+
         let event = Event {
             metadata: ObjectMeta { name: Some(name), ..ObjectMeta::default() },
             involved_object: object,
@@ -381,7 +393,7 @@ mod tests {
             ("Created", 23, 13, false, 1),
         ] {
             let series = emit(reason, note, minute);
-            assert_eq!((series.note.is_none(), series.count), (combined, count), "{note}");
+            assert_eq!((series.message_digest.is_none(), series.count), (combined, count), "{note}");
         }
         for reason in 0..2 * MAX_TOPICS {
             emit(&reason.to_string(), 0, 14);

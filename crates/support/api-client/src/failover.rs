@@ -59,6 +59,7 @@ impl State {
         if std::mem::replace(&mut self.current, target) == target {
             return;
         }
+
         let server = target.map_or_else(|| "the configured URL".to_owned(), |address| address.to_string());
         tracing::info!(server, "switching to another API server");
         for socket in self.sockets.drain(..).filter_map(|socket| socket.upgrade()) {

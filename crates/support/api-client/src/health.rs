@@ -103,21 +103,17 @@ impl Routes {
     /// The function that renders the response to `path`, if the path is served.
     fn find(&self, path: &str) -> Option<Metrics> {
         let component = self.component;
-        let ping = move |endpoint: &str| {
-            if let Some(component) = component {
-                component.record_health_check(endpoint.trim_start_matches('/'), "ping", true);
-            }
-        };
         if let Some(endpoint) = HEALTH_PATHS.into_iter().find(|known| *known == path) {
             return Some(Arc::new(move || {
-                ping(endpoint);
+                record_ping(component, endpoint);
                 "ok".to_owned()
             }));
         }
+
         match (path, component) {
             ("/metrics", _) => self.metrics.clone(),
             ("/metrics/slis", Some(component)) if self.metrics.is_some() => Some(Arc::new(move || {
-                ping("healthz");
+                record_ping(Some(component), "healthz");
                 component.slis_page().text()
             })),
             ("/metrics/resources", Some(Component::Scheduler)) => {
@@ -125,6 +121,19 @@ impl Routes {
             }
             _ => None,
         }
+    }
+
+    fn is_public(&self, path: &str) -> bool {
+        self.public_paths.iter().any(|public| match public.strip_suffix('*') {
+            Some(prefix) => path.starts_with(prefix),
+            None => public == path,
+        })
+    }
+}
+
+fn record_ping(component: Option<Component>, endpoint: &str) {
+    if let Some(component) = component {
+        component.record_health_check(endpoint.trim_start_matches('/'), "ping", true);
     }
 }
 
@@ -192,9 +201,10 @@ fn build_serving_tls(tls: Tls<'_>, options: &TlsOptions, only_http1: bool) -> Re
         .builder()?
         .with_client_cert_verifier(tls.clients.verifier())
         .with_cert_resolver(trust::single_certificate(chain, key)?);
+
     config.ignore_client_order = trust::prefers_chacha20();
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    config.alpn_protocols.retain(|protocol| !only_http1 || protocol != b"h2");
+    config.alpn_protocols =
+        if only_http1 { vec![b"http/1.1".to_vec()] } else { vec![b"h2".to_vec(), b"http/1.1".to_vec()] };
     Ok(ServingTls { acceptor: TlsAcceptor::from(Arc::new(config)), clients: tls.clients.clone() })
 }
 
@@ -215,23 +225,23 @@ async fn serve_connection(
             Err(_) => return tracing::debug!("TLS handshake timed out"),
         },
     };
+
     let handler: Handler = Box::new(move |request| {
         let clients = tls.as_ref().map(|tls| tls.get().clients).unwrap_or_default();
-        let known = clients.authenticate(chain.as_ref(), request.headers(), context.clock.now());
+        let certificate_user = clients.authenticate(chain.as_ref(), request.headers(), context.clock.now());
         let client = context.client.clone();
         let routes = routes.clone();
         Box::pin(async move {
-            let response = respond(&request, known, &client, &routes).await;
+            let response = respond(&request, certificate_user, &client, &routes).await;
             response.map(|text| text.map_err(|never| match never {}).boxed_unsync())
         })
     });
     http_connection::serve(stream, HANDSHAKE_TIMEOUT, handler).await;
 }
 
-/// `known` is the user that the client's certificate establishes.
 async fn respond<B>(
     request: &Request<B>,
-    known: Option<UserInfo>,
+    certificate_user: Option<UserInfo>,
     client: &kube::Client,
     routes: &Routes,
 ) -> TextResponse {
@@ -242,21 +252,13 @@ async fn respond<B>(
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return text_response(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed\n");
     }
-    let content = || {
-        let mut response = text_response(StatusCode::OK, render());
-        if path.starts_with("/metrics") {
-            let format = http::HeaderValue::from_static(instrumentation::CONTENT_TYPE);
-            response.headers_mut().insert(http::header::CONTENT_TYPE, format);
-        }
-        response
-    };
-    let covers =
-        |public: &String| public.strip_suffix('*').map_or(public == path, |prefix| path.starts_with(prefix));
-    if routes.public_paths.iter().any(covers) {
-        return content();
+    if routes.is_public(path) {
+        return page_response(path, render());
     }
-    match tokio::time::timeout(REVIEW_TIMEOUT, authorize_get(client, path, known, request.headers())).await {
-        Ok(Ok(Decision::Allowed)) => content(),
+
+    let authorizing = authorize_get(client, path, certificate_user, request.headers());
+    match tokio::time::timeout(REVIEW_TIMEOUT, authorizing).await {
+        Ok(Ok(Decision::Allowed)) => page_response(path, render()),
         Ok(Ok(Decision::Unauthenticated)) => text_response(StatusCode::UNAUTHORIZED, "Unauthorized\n"),
         Ok(Ok(Decision::Forbidden { user })) => {
             text_response(StatusCode::FORBIDDEN, format!("Forbidden (user={user}, verb=get, path={path})\n"))
@@ -279,23 +281,35 @@ enum Decision {
 async fn authorize_get(
     client: &kube::Client,
     path: &str,
-    known: Option<UserInfo>,
+    certificate_user: Option<UserInfo>,
     headers: &HeaderMap,
 ) -> kube::Result<Decision> {
-    let header = headers.get(http::header::AUTHORIZATION).and_then(|header| header.to_str().ok());
-    let user = match (known, header.and_then(|header| header.strip_prefix("Bearer "))) {
+    let user = match (certificate_user, bearer_token(headers)) {
         (Some(user), _) => Some(user),
         (None, Some(token)) => reviews::authenticate_token(client, token).await?,
         (None, None) => None,
     };
     let Some(user) = user else { return Ok(Decision::Unauthenticated) };
-    let wanted = NonResourceAttributes { path: Some(path.to_owned()), verb: Some("get".to_owned()) };
-    let allowed = reviews::is_authorized(client, &user, RequestAttributes::Path(wanted)).await?;
-    Ok(if allowed {
-        Decision::Allowed
+
+    let attributes = NonResourceAttributes { path: Some(path.to_owned()), verb: Some("get".to_owned()) };
+    if reviews::is_authorized(client, &user, RequestAttributes::Path(attributes)).await? {
+        Ok(Decision::Allowed)
     } else {
-        Decision::Forbidden { user: user.username.unwrap_or_default() }
-    })
+        Ok(Decision::Forbidden { user: user.username.unwrap_or_default() })
+    }
+}
+
+fn bearer_token(headers: &HeaderMap) -> Option<&str> {
+    headers.get(http::header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
+}
+
+fn page_response(path: &str, page: String) -> TextResponse {
+    let mut response = text_response(StatusCode::OK, page);
+    if path.starts_with("/metrics") {
+        let format = http::HeaderValue::from_static(instrumentation::CONTENT_TYPE);
+        response.headers_mut().insert(http::header::CONTENT_TYPE, format);
+    }
+    response
 }
 
 fn text_response(status: StatusCode, body: impl Into<Bytes>) -> TextResponse {

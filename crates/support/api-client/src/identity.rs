@@ -63,11 +63,10 @@ impl Identity {
     pub fn from_files(certificate: &Path, key: &Path) -> Result<Arc<Identity>, IdentityError> {
         let paths = [certificate.to_owned(), key.to_owned()];
         let files = Reloading::from_files(paths.clone(), move || {
-            let read = |path: &Path| {
-                offload::fs::read(path).map_err(|error| IdentityError::Read(path.to_owned(), error))
-            };
-            certified_key(&read(&paths[0])?, &read(&paths[1])?)
+            let [certificate, key] = &paths;
+            certified_key(&read_file(certificate)?, &read_file(key)?)
         })?;
+
         let current = watch::Sender::new(VersionedKey { version: 1, key: Some(files.get()) });
         Ok(Arc::new(Identity { current, files: Some(files), authority: Mutex::default() }))
     }
@@ -120,6 +119,10 @@ impl Identity {
     }
 }
 
+fn read_file(path: &Path) -> Result<Vec<u8>, IdentityError> {
+    offload::fs::read(path).map_err(|error| IdentityError::Read(path.to_owned(), error))
+}
+
 /// Parses a certificate chain and checks that the key belongs to it.
 fn certified_key(certificate: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>, IdentityError> {
     let chain = CertificateDer::pem_slice_iter(certificate)
@@ -128,6 +131,7 @@ fn certified_key(certificate: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>, Id
     if chain.is_empty() {
         return Err(IdentityError::Empty);
     }
+
     let key = PrivateKeyDer::from_pem_slice(key).map_err(IdentityError::Pem)?;
     trust::certified_key(chain, key).map(Arc::new).map_err(IdentityError::Tls)
 }

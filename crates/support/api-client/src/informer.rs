@@ -93,7 +93,7 @@ impl Informer<PartialObjectMeta<DynamicObject>> {
         // A Lease would be packed and unpacked between any two renewals.
         let is_lease =
             api.collection.requests().is_ok_and(|all| all.url_path == "/apis/coordination.k8s.io/v1/leases");
-        let packing = (!is_lease).then(packing::<PartialObjectMeta<DynamicObject>>);
+        let packing = if is_lease { None } else { Some(packing::<PartialObjectMeta<DynamicObject>>()) };
         Self::spawn(tasks, shutdown, ListWatch::metadata(api.client, api.collection), selection, packing)
     }
 }

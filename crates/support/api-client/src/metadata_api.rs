@@ -30,15 +30,14 @@ impl MetadataApi {
 
     /// Gets the metadata of an object.
     pub async fn get_metadata(&self, name: &str) -> Result<Metadata> {
-        self.send(map_build_error(
-            self.collection.requests()?.get_metadata(&segment(name)?, &GetParams::default()),
-        )?)
-        .await
+        let request = self.collection.requests()?.get_metadata(&segment(name)?, &GetParams::default());
+        self.send(map_build_error(request)?).await
     }
 
     /// Lists the metadata of one page of objects.
     pub async fn list_metadata(&self, parameters: &ListParams) -> Result<List<Metadata>> {
-        self.send(map_build_error(self.collection.requests()?.list_metadata(parameters))?).await
+        let request = self.collection.requests()?.list_metadata(parameters);
+        self.send(map_build_error(request)?).await
     }
 
     /// Patches an object and returns its metadata.
@@ -48,17 +47,14 @@ impl MetadataApi {
         parameters: &PatchParams,
         patch: &Patch<Value>,
     ) -> Result<Metadata> {
-        self.send(map_build_error(self.collection.requests()?.patch_metadata(
-            &segment(name)?,
-            parameters,
-            patch,
-        ))?)
-        .await
+        let request = self.collection.requests()?.patch_metadata(&segment(name)?, parameters, patch);
+        self.send(map_build_error(request)?).await
     }
 
     /// Deletes an object.
     pub async fn delete(&self, name: &str, parameters: &DeleteParams) -> Result<()> {
-        self.send(map_build_error(self.collection.requests()?.delete(&segment(name)?, parameters))?).await
+        let request = self.collection.requests()?.delete(&segment(name)?, parameters);
+        self.send(map_build_error(request)?).await
     }
 
     /// Deletes the selected objects. The response, which lists them all, is discarded as it arrives.

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::untyped::Untyped;
 
-/// An object that was neither changed nor read for this long is packed, within as long again.
+/// An object that was neither changed nor read for this long is packed by the next sweep. Sweeps have the same interval.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many objects share a dictionary.
 const OBJECTS_PER_DICTIONARY: usize = 64;
@@ -100,6 +100,7 @@ impl Packer {
     /// Notes a decoded object, to pack it when it is idle or the oldest of too many.
     pub(crate) fn track(&self, stored: &Arc<Stored>) {
         let Some(packing) = &self.packing else { return };
+
         let mut decoded = self.decoded.lock();
         if decoded.is_empty() {
             self.sweep_needed.notify_one();
@@ -107,6 +108,7 @@ impl Packer {
         decoded.push_back(Arc::downgrade(stored));
         let oldest = if decoded.len() > packing.max_decoded { decoded.pop_front() } else { None };
         drop(decoded);
+
         if let Some(oldest) = oldest.as_ref().and_then(Weak::upgrade) {
             self.pack(&oldest);
         }
@@ -117,6 +119,7 @@ impl Packer {
         if !self.packs() {
             return stored.get();
         }
+
         let mut forms = stored.0.lock();
         let object = forms.object();
         forms.used = Instant::now();
@@ -142,19 +145,28 @@ impl Packer {
     fn compress(&self, object: &dyn Untyped) -> Option<Packed> {
         let packing = self.packing.as_ref()?;
         let text = (packing.encode)(object).ok()?;
-        let dictionary = match &mut *self.dictionary.lock() {
-            Some((dictionary, served)) if *served < OBJECTS_PER_DICTIONARY => {
-                *served += 1;
-                dictionary.clone()
-            }
-            spent => {
-                let text = text[..text.len().min(MAX_DICTIONARY_BYTES)].into();
-                spent.insert((Arc::new(Dictionary { text, decode: packing.decode }), 1)).0.clone()
-            }
-        };
+        let dictionary = self.dictionary_for(&text, packing.decode);
+
         // A copy, because an allocator need not release the spare capacity of a vector that shrinks.
         let bytes = compress_prepend_size_with_dict(&text, &dictionary.text).as_slice().into();
-        Some(Packed { bytes, dictionary }).filter(|packed| packed.unpack().is_some())
+        let packed = Packed { bytes, dictionary };
+        if packed.unpack().is_some() { Some(packed) } else { None }
+    }
+
+    /// The current dictionary or, if that has served enough objects, a new one made from `text`.
+    fn dictionary_for(&self, text: &[u8], decode: Decoder) -> Arc<Dictionary> {
+        let mut current = self.dictionary.lock();
+        if let Some((dictionary, served)) = &mut *current
+            && *served < OBJECTS_PER_DICTIONARY
+        {
+            *served += 1;
+            return dictionary.clone();
+        }
+
+        let text = text[..text.len().min(MAX_DICTIONARY_BYTES)].into();
+        let dictionary = Arc::new(Dictionary { text, decode });
+        *current = Some((dictionary.clone(), 1));
+        dictionary
     }
 
     /// Packs idle objects. Never returns.
@@ -162,6 +174,7 @@ impl Packer {
         loop {
             self.sweep_needed.notified().await;
             tokio::time::sleep(IDLE_TIMEOUT).await;
+
             let tracked = std::mem::take(&mut *self.decoded.lock());
             for stored in tracked {
                 let Some(stored) = stored.upgrade() else { continue };

@@ -42,8 +42,8 @@ pub fn escape(text: &str) -> Cow<'_, str> {
 
 /// Escapes a name or a namespace as one segment of a path.
 ///
-/// Escaping is not enough for slashes and dots, because the stock API server decodes a path before it splits it. Like
-/// client-go, this refuses such names.
+/// Escaping is not enough for slashes and dots, because upstream's API server decodes a path before it splits it. Like
+/// client-go's `IsValidPathSegmentName`, this refuses such names.
 pub fn segment(name: &str) -> Result<Cow<'_, str>, InvalidName> {
     let Some(problem) = find_problem(name) else {
         return Ok(escape(name));

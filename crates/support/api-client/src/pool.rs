@@ -16,10 +16,19 @@ use tokio::runtime::Handle;
 use crate::packing::Stored;
 use crate::untyped::Untyped;
 
-/// The type of the objects, and whether their informers pack them.
-pub(crate) type Representation = (TypeId, bool);
-/// The digest of the text comes first, which decides nearly every comparison.
-type Key = ([u8; 32], Representation);
+/// How an informer stores its objects. Only informers that agree on it share them.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Representation {
+    pub(crate) object_type: TypeId,
+    pub(crate) is_packed: bool,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    /// The first field, because it decides nearly every comparison.
+    digest: [u8; 32],
+    representation: Representation,
+}
 
 /// Dead entries are not swept while the pool is smaller than this.
 const MIN_SWEEP_SIZE: usize = 64;
@@ -42,8 +51,10 @@ impl Pool {
         if let Some(stored) = self.get(&key) {
             return stored;
         }
+
         let stored = Arc::new(Stored::new(object));
         self.known.insert(key, Arc::downgrade(&stored));
+
         if self.known.len() > self.sweep_at {
             self.known.retain(|_, stored| stored.strong_count() > 0);
             self.sweep_at = MIN_SWEEP_SIZE + self.known.len() / 4 * 5;
@@ -56,21 +67,29 @@ fn pool() -> MutexGuard<'static, Pool> {
     POOL.lock()
 }
 
+/// The digest of the current runtime's ID and a text.
+fn digest_in_runtime(text: &str) -> [u8; 32] {
+    let runtime = Handle::try_current().ok().map(|runtime| runtime.id());
+    let mut hasher = Context::new(&SHA256);
+    hasher.update(&BuildHasherDefault::<DefaultHasher>::new().hash_one(runtime).to_le_bytes());
+    hasher.update(text.as_bytes());
+
+    let mut digest = [0; 32];
+    digest.copy_from_slice(hasher.finish().as_ref());
+    digest
+}
+
 /// Decodes a text, or returns the result of an earlier call that is still in use.
 pub(crate) fn get_or_decode(
     text: &str,
     representation: Representation,
     decode: fn(&str) -> serde_json::Result<Arc<dyn Untyped>>,
 ) -> serde_json::Result<Arc<Stored>> {
-    let mut key = ([0; 32], representation);
-    let runtime = Handle::try_current().ok().map(|runtime| runtime.id());
-    let mut digest = Context::new(&SHA256);
-    digest.update(&BuildHasherDefault::<DefaultHasher>::new().hash_one(runtime).to_le_bytes());
-    digest.update(text.as_bytes());
-    key.0.copy_from_slice(digest.finish().as_ref());
+    let key = Key { digest: digest_in_runtime(text), representation };
     if let Some(stored) = pool().get(&key) {
         return Ok(stored);
     }
+
     let object = decode(text)?;
     Ok(pool().insert(key, object))
 }
@@ -84,9 +103,11 @@ mod tests {
 
     fn named(name: &str, packed: bool) -> serde_json::Result<Arc<Stored>> {
         let text = format!(r#"{{"metadata":{{"name":"{name}"}}}}"#);
-        get_or_decode(&text, (TypeId::of::<ConfigMap>(), packed), |text| {
-            Ok(Arc::new(ConfigMap::decode(text)?))
-        })
+        get_or_decode(
+            &text,
+            Representation { object_type: TypeId::of::<ConfigMap>(), is_packed: packed },
+            |text| Ok(Arc::new(ConfigMap::decode(text)?)),
+        )
     }
 
     #[test]

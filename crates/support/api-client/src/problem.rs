@@ -59,6 +59,7 @@ async fn report(
             return;
         };
         events.event(&node, EventType::Warning, problem.reason, current.unwrap_or_default());
+
         let has_ended = async { description.wait_for(Option::is_none).await.is_ok() };
         match tokio::time::timeout(REPEAT_INTERVAL, has_ended).await {
             Ok(true) => {

@@ -32,13 +32,14 @@ impl RateLimiter {
     pub async fn acquire(&self) {
         let Some(rate) = self.rate else { return };
         let interval = Duration::from_secs(1) / rate.per_second.max(1);
-        let debt = {
+        let time_until_full = {
             let mut full_at = self.full_at.lock();
             let now = Instant::now();
             *full_at = (*full_at).max(now) + interval;
             *full_at - now
         };
-        let delay = debt.saturating_sub(interval * rate.burst.max(1));
+
+        let delay = time_until_full.saturating_sub(interval * rate.burst.max(1));
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }

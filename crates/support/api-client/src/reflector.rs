@@ -92,6 +92,7 @@ pub(crate) fn start(
         synced: watch::Sender::new(false),
         revision: watch::Sender::new(0),
     });
+
     let reflector = Reflector { shared: shared.clone(), source, selection, slice: TimeSlice::new() };
     tasks.spawn_boxed(shutdown.run_until_cancelled_owned(async move {
         tokio::join!(reflector.slice.run(Box::pin(reflector.run())), reflector.shared.packer.sweep());
@@ -187,17 +188,21 @@ impl SharedCache {
                 return;
             }
         };
+
         let object = stored.get();
         let key = object.key();
         let known = self.cache().get(&key);
-        let is_unchanged = known.map(|known| known.get()).is_some_and(|known| {
-            known.object_meta().resource_version == object.object_meta().resource_version
-                && known.object_meta().uid == object.object_meta().uid
-        });
-        // A list of a numerous kind is never decoded all at once. Nothing acts on the first before it is complete.
-        if !is_unchanged && self.packer.packs() && !*self.synced.borrow() {
+        let is_unchanged = known.is_some_and(|known| is_same_revision(&*known.get(), &*object));
+        if is_unchanged {
+            listing.seen.insert(key);
+            return;
+        }
+
+        if self.packer.packs() && !*self.synced.borrow() {
+            // A list of a numerous kind is never decoded all at once. Storing the first list item by item is safe, because nothing
+            // acts on the cache before it has synced.
             self.apply(&key, Some(stored), 0);
-        } else if !is_unchanged {
+        } else {
             self.packer.track(&stored);
             listing.changed.push((key.clone(), stored));
         }
@@ -210,12 +215,14 @@ impl SharedCache {
         let deleted: Vec<ObjectKey> =
             self.cache().keys().filter(|key| !seen.contains(*key)).cloned().collect();
         let changed = changed.into_iter().map(|(key, stored)| (key, Some(stored)));
+
         let mut changes = Vec::new();
         for (key, new) in changed.chain(deleted.into_iter().map(|key| (key, None))) {
             let old = self.cache().get(&key);
             self.store(&key, new.clone());
             changes.push([old, new]);
         }
+
         self.unreadable.send_modify(|keys| keys.retain(|key| undecodable.contains(key)));
         self.advance_revision(revision);
         for change in changes {
@@ -233,6 +240,12 @@ impl SharedCache {
             newer
         });
     }
+}
+
+fn is_same_revision(known: &dyn Untyped, listed: &dyn Untyped) -> bool {
+    let known = known.object_meta();
+    let listed = listed.object_meta();
+    known.resource_version == listed.resource_version && known.uid == listed.uid
 }
 
 fn call_handlers(handlers: &[Handler], old: Option<&Arc<dyn Untyped>>, new: Option<&Arc<dyn Untyped>>) {
@@ -280,6 +293,7 @@ impl Reflector {
         let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         // A successful list does not reset this one: its watch may expire at once again.
         let mut relist_backoff = backoff.clone();
+
         loop {
             let WatchStart { mut version, mut events } = self.list_until_done(&mut backoff).await;
             loop {
@@ -329,10 +343,11 @@ impl Reflector {
     /// Replaces the cache with the current objects.
     async fn list(&self) -> kube::Result<WatchStart> {
         match self.list_pages(Some(PAGE_SIZE)).await {
-            // The server's history is shorter than the pages took, and would be again. A watch needs no history.
+            // The continue token expired before the last page, and would on a retry too. A streamed list needs no token.
             Err(kube::Error::Api(status)) if status.code == 410 => {}
             listed => return listed,
         }
+
         tracing::info!(kind = self.shared.kind, "a paginated list expired; streaming it instead");
         match self.stream_list().await {
             // The server lacks the WatchList feature, or its etcd is too old for it. This is client-go's fallback too.
@@ -375,6 +390,7 @@ impl Reflector {
         let mut parameters = ListParams { limit, ..ListParams::default() };
         parameters.label_selector.clone_from(&self.selection.labels);
         parameters.field_selector = self.selection.fields.as_ref().map(FieldSelector::to_string);
+
         let mut listing = Listing::default();
         loop {
             let page = self.source.list(&parameters).await?;
@@ -382,6 +398,7 @@ impl Reflector {
                 self.shared.compare_item(&mut listing, item);
                 self.slice.yield_if_used_up().await;
             }
+
             match page.metadata.continue_.filter(|token| !token.is_empty()) {
                 Some(token) => parameters.continue_token = Some(token),
                 None => {
@@ -409,36 +426,49 @@ impl Reflector {
                 Err(error) => return watch_end(error),
             },
         };
+
         loop {
-            match events.try_next().await {
-                Ok(Some(WatchEvent::Added(Ok(stored)) | WatchEvent::Modified(Ok(stored)))) => {
-                    let object = stored.get();
-                    let seen = advance_version(version, object.object_meta().resource_version.as_deref());
-                    self.shared.apply(&object.key(), Some(stored), seen);
-                }
-                Ok(Some(WatchEvent::Added(Err(object)) | WatchEvent::Modified(Err(object)))) => {
-                    self.shared.record_undecodable(&object);
-                    self.shared
-                        .advance_revision(advance_version(version, object.resource_version.as_deref()));
-                }
-                Ok(Some(WatchEvent::Deleted(object))) => {
-                    let (key, last) = match object {
-                        Ok(stored) => {
-                            (stored.get().key(), stored.get().object_meta().resource_version.clone())
-                        }
-                        Err(object) => (object.key, object.resource_version),
-                    };
-                    self.shared.apply(&key, None, advance_version(version, last.as_deref()));
-                }
-                Ok(Some(WatchEvent::Bookmark(bookmark))) => {
-                    let seen = advance_version(version, Some(&bookmark.metadata.resource_version));
-                    self.shared.advance_revision(seen);
-                }
-                Ok(Some(WatchEvent::Error(status))) => return watch_end(kube::Error::Api(status)),
+            let event = match events.try_next().await {
+                Ok(Some(event)) => event,
                 Ok(None) => return WatchEnd::Ended,
                 Err(error) => return watch_end(error),
+            };
+            match event {
+                WatchEvent::Added(object) | WatchEvent::Modified(object) => {
+                    self.apply_update(object, version)
+                }
+                WatchEvent::Deleted(object) => self.apply_deletion(object, version),
+                WatchEvent::Bookmark(bookmark) => {
+                    let revision = advance_version(version, Some(&bookmark.metadata.resource_version));
+                    self.shared.advance_revision(revision);
+                }
+                WatchEvent::Error(status) => return watch_end(kube::Error::Api(status)),
             }
         }
+    }
+
+    fn apply_update(&self, received: Received, version: &mut String) {
+        match received {
+            Ok(stored) => {
+                let object = stored.get();
+                let revision = advance_version(version, object.object_meta().resource_version.as_deref());
+                self.shared.apply(&object.key(), Some(stored), revision);
+            }
+            Err(undecodable) => {
+                self.shared.record_undecodable(&undecodable);
+                let revision = advance_version(version, undecodable.resource_version.as_deref());
+                self.shared.advance_revision(revision);
+            }
+        }
+    }
+
+    fn apply_deletion(&self, received: Received, version: &mut String) {
+        let (key, last_version) = match received {
+            Ok(stored) => (stored.get().key(), stored.get().object_meta().resource_version.clone()),
+            Err(undecodable) => (undecodable.key, undecodable.resource_version),
+        };
+        let revision = advance_version(version, last_version.as_deref());
+        self.shared.apply(&key, None, revision);
     }
 }
 

@@ -56,6 +56,7 @@ impl<T: Clone> Reloading<T> {
         if !paths.iter().all(|path| path.is_regular_file()) {
             return build().map(Self::fixed);
         }
+
         let names: Vec<String> = paths.iter().map(|path| path.display().to_string()).collect();
         // An unreadable file counts as changed, and `build` reports it.
         let read = move || Ok(paths.iter().map(|path| offload::fs::read(path).ok()).collect::<Vec<_>>());
@@ -70,6 +71,7 @@ impl<T: Clone> Reloading<T> {
     ) -> Result<Self, E> {
         let mut loaded = read()?;
         let value = build(&loaded)?;
+
         let loader = move || {
             let input = read().map_err(|error| format!("{error:#}"))?;
             if input == loaded {
@@ -79,6 +81,7 @@ impl<T: Clone> Reloading<T> {
             loaded = input;
             Ok(Some(value))
         };
+
         let input = Input { source, loader: Box::new(loader), checked: Instant::now(), last_error: None };
         Ok(Self(Arc::new(Mutex::new(State { value, input: Some(input) }))))
     }

@@ -26,18 +26,19 @@ pub async fn authenticate_token(client: &kube::Client, token: &str) -> kube::Res
         spec: TokenReviewSpec { token: token.to_owned(), ..TokenReviewSpec::default() },
         status: None,
     };
+
     let reviews: Api<TokenReview> = Api::all(client.clone());
-    let known = reviews.create(&PostParams::default(), &review).await?.status.unwrap_or_default();
-    Ok(known.user.filter(|_| known.authenticated == Some(true)))
+    let status = reviews.create(&PostParams::default(), &review).await?.status.unwrap_or_default();
+    Ok(if status.authenticated == Some(true) { status.user } else { None })
 }
 
 /// Whether a user is authorized.
 pub async fn is_authorized(
     client: &kube::Client,
     user: &UserInfo,
-    wanted: RequestAttributes,
+    attributes: RequestAttributes,
 ) -> kube::Result<bool> {
-    let (path, resource) = match wanted {
+    let (path, resource) = match attributes {
         RequestAttributes::Path(path) => (Some(path), None),
         RequestAttributes::Resource(resource) => (None, Some(*resource)),
     };
@@ -53,7 +54,8 @@ pub async fn is_authorized(
         },
         status: None,
     };
+
     let reviews: Api<SubjectAccessReview> = Api::all(client.clone());
-    let decided = reviews.create(&PostParams::default(), &review).await?.status;
-    Ok(decided.is_some_and(|status| status.allowed))
+    let status = reviews.create(&PostParams::default(), &review).await?.status;
+    Ok(status.is_some_and(|status| status.allowed))
 }

@@ -46,6 +46,7 @@ impl ServiceAccountClients {
         let mut config = Kubeconfig::read(kubeconfig)?;
         config.endpoint.component = Some(instrumentation::Component::ControllerManager);
         let pool = ConnectionPool::anonymous(&config.endpoint)?;
+
         Ok(Self(Arc::new(move |name: &str| {
             let accounts = Api::namespaced(client.clone(), NAMESPACE);
             let account = Arc::new(Account { accounts, name: name.to_owned(), cached: Mutex::default() });
@@ -82,6 +83,7 @@ impl Account {
         {
             return Ok(header.clone());
         }
+
         let started_at = Instant::now();
         let token = match self.request_token().await {
             Err(kube::Error::Api(status)) if status.code == 404 => {
@@ -90,6 +92,7 @@ impl Account {
             }
             token => token?,
         };
+
         let mut header = HeaderValue::try_from(format!("Bearer {token}"))
             .map_err(|error| kube::Error::Service(error.into()))?;
         header.set_sensitive(true);
@@ -106,6 +109,7 @@ impl Account {
             }),
             status: None,
         };
+
         let parameters = PostParams::default();
         let response: TokenRequest =
             self.accounts.create_subresource("token", &self.name, &parameters, &request).await?;

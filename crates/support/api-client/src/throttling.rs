@@ -53,8 +53,10 @@ fn try_clone_request(request: &Request<Body>) -> Option<Request<Body>> {
 
 /// The `Retry-After` of a throttled response.
 fn retry_after<B>(response: &Response<B>) -> Option<Duration> {
-    let busy = response.status() == StatusCode::TOO_MANY_REQUESTS;
-    let seconds = response.headers().get(RETRY_AFTER).filter(|_| busy)?.to_str().ok()?.parse().ok()?;
+    if response.status() != StatusCode::TOO_MANY_REQUESTS {
+        return None;
+    }
+    let seconds = response.headers().get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
     Some(Duration::from_secs(seconds).min(MAX_RETRY_AFTER))
 }
 

@@ -7,7 +7,7 @@ use http::header::HeaderValue;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// How long a token is used before the file is read again, as in client-go.
+/// How long a token is used before the file is read again, as in client-go's `NewCachedFileTokenSource`.
 const REREAD_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) struct TokenFile {
@@ -23,22 +23,28 @@ impl TokenFile {
     /// The value of the `Authorization` header.
     pub(crate) async fn authorization(&self) -> kube::Result<HeaderValue> {
         let mut cached = self.cached.lock().await;
-        if let Some((header, read)) = &*cached
-            && read.elapsed() < REREAD_INTERVAL
+        if let Some((header, read_at)) = &*cached
+            && read_at.elapsed() < REREAD_INTERVAL
         {
             return Ok(header.clone());
         }
-        let token_error =
-            |why: String| kube::Error::Service(format!("{}: {why}", self.path.display()).into());
+
         let text =
-            tokio::fs::read_to_string(&self.path).await.map_err(|error| token_error(error.to_string()))?;
-        let token = Some(text.trim()).filter(|token| !token.is_empty());
-        let token = token.ok_or_else(|| token_error("the token file is empty".to_owned()))?;
+            tokio::fs::read_to_string(&self.path).await.map_err(|error| self.error(&error.to_string()))?;
+        let token = text.trim();
+        if token.is_empty() {
+            return Err(self.error("the token file is empty"));
+        }
+
         let mut header = HeaderValue::try_from(format!("Bearer {token}"))
-            .map_err(|_| token_error("the token is not a valid header value".to_owned()))?;
+            .map_err(|_| self.error("the token is not a valid header value"))?;
         header.set_sensitive(true);
         *cached = Some((header.clone(), Instant::now()));
         Ok(header)
+    }
+
+    fn error(&self, problem: &str) -> kube::Error {
+        kube::Error::Service(format!("{}: {problem}", self.path.display()).into())
     }
 }
 

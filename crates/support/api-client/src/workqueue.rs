@@ -119,6 +119,7 @@ impl<T: Send> Queue for Shared<T> {
         if state.closed {
             return Backlog::default();
         }
+
         let ages = || state.processing.values().map(Instant::elapsed);
         Backlog {
             depth: state.queued.len(),
@@ -198,6 +199,7 @@ impl<T: QueueKey> WorkQueue<T> {
         if !can_name_object(key.namespace(), key.name()) {
             return;
         }
+
         let wake = self.shared.state.lock().delay(key, Instant::now() + delay);
         if wake {
             self.shared.changed.notify_one();
@@ -259,6 +261,7 @@ impl<T: QueueKey> WorkQueue<T> {
                 }
                 state.delayed.first().map(|(due, _)| *due)
             };
+
             match next_due {
                 Some(due) => tokio::select! {
                     biased;
@@ -279,6 +282,7 @@ impl<T: QueueKey> WorkQueue<T> {
         {
             metrics.work_duration.observe_duration(started.elapsed());
         }
+
         if let Some(key) = state.dirty.take(key) {
             state.make_ready(key);
             drop(state);
@@ -303,16 +307,19 @@ impl<T: QueueKey> State<T> {
             }
             self.held_back.remove(&key);
         }
+
         if let Some(due) = self.due.remove(&key) {
             self.delayed.remove(&(due, key.clone()));
         }
         if self.queued.contains_key(&key) {
             return false;
         }
+
         self.queued.insert(key.clone(), Instant::now());
         if let Some(metrics) = self.metrics {
             metrics.adds.inc();
         }
+
         if self.processing.contains_key(&key) {
             self.dirty.insert(key);
             return false;
@@ -336,6 +343,7 @@ impl<T: QueueKey> State<T> {
             }
             self.delayed.remove(&(scheduled, key.clone()));
         }
+
         self.due.insert(key.clone(), due);
         self.delayed.insert((due, key));
         self.delayed.first().is_some_and(|(first, _)| *first == due)
@@ -359,6 +367,7 @@ impl<T: QueueKey> State<T> {
         {
             metrics.queue_duration.observe_duration(now - added);
         }
+
         self.processing.insert(key.clone(), now);
         self.busy_namespaces.push(namespace_digest(key.namespace()));
         Some(key)

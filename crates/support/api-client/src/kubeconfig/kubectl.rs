@@ -40,10 +40,12 @@ impl Kubeconfig {
         let has_authority = !endpoint.authority.is_empty();
         let is_insecure = cluster["insecure-skip-tls-verify"] == true;
         if !endpoint.server.contains("://") {
+            // As in client-go's `DefaultServerUrlFor`, any TLS setting implies HTTPS.
             let scheme = if has_authority || has_certificate || is_insecure { "https" } else { "http" };
             endpoint.server = format!("{scheme}://{}", endpoint.server);
         }
-        // The URL is not repeated: it may hold a password.
+
+        // The error omits the URL, which may hold a password.
         let url: http::Uri = endpoint
             .server
             .parse()
@@ -57,6 +59,7 @@ impl Kubeconfig {
         } else {
             Verification::AuthorityOrSystem
         };
+
         if endpoint.proxy_url.is_none() {
             endpoint.environment_proxy =
                 http_client::proxy_from_variables(&url, &|name| std::env::var(name).ok());
@@ -72,19 +75,24 @@ impl Kubeconfig {
     }
 
     pub(super) fn tool_credentials(&self, user: &ToolUser) -> Result<Credentials, KubeconfigError> {
-        // kubectl never sends credentials in the clear.
+        // kubectl never sends credentials in the clear: it reads the user only if `IsConfigTransportTLS`.
         if self.endpoint.verification == Verification::PlainHttp {
             return Ok(Credentials::default());
         }
 
         let authorization = self.tool_authorization(user)?;
+        if !self.has_certificate() {
+            return Ok(Credentials { certificate: None, authorization });
+        }
+
         let has_token = matches!(authorization, Authorization::Token(_) | Authorization::TokenFile(_));
-        let certificate = match self.has_certificate().then(|| self.certificate()).transpose() {
+        let certificate = match self.certificate() {
+            Ok(certificate) => Some(certificate),
             Err(error) if has_token => {
                 tracing::warn!(%error, "using the token without the client certificate");
                 None
             }
-            certificate => certificate?,
+            Err(error) => return Err(error),
         };
         Ok(Credentials { certificate, authorization })
     }
@@ -97,6 +105,7 @@ impl Kubeconfig {
                 return Ok(Authorization::TokenFile(file));
             }
         }
+
         let authorization = self.authorization();
         if authorization != Authorization::None {
             return Ok(authorization);
@@ -117,6 +126,7 @@ impl Kubeconfig {
                 format!("kubectl no longer has the auth-provider {}; use an exec plugin", provider["name"]);
             return Err(KubeconfigError::new(&self.path, problem));
         }
+
         let provider =
             OidcProvider { config: provider["config"].clone(), kubectl_flags: kubectl_flags.clone() };
         Ok(Authorization::Issued(Issuer::Oidc(provider)))

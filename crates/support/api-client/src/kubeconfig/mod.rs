@@ -92,8 +92,8 @@ pub struct Endpoint {
     pub tls_server_name: Option<String>,
     /// The proxy to connect through. It may hold a password.
     pub proxy_url: Option<String>,
-    /// Used without a `proxy_url`. If it fails, the connection is direct: `NO_PROXY` need not list a server that up to
-    /// version 0.3 was always reached directly.
+    /// Used without a `proxy_url`. If it fails, the connection is direct: versions up to 0.3 ignored the environment's proxy, so
+    /// existing values of `NO_PROXY` may not list the server.
     pub environment_proxy: Option<String>,
     /// Further servers of the cluster.
     pub failover: Option<std::sync::Arc<crate::failover::Failover>>,
@@ -190,6 +190,7 @@ impl Kubeconfig {
         let is_insecure = cluster["insecure-skip-tls-verify"] == true;
         let ignored =
             UNSUPPORTED.into_iter().filter(|field| is_set(&cluster[field]) || is_set(&user[field])).collect();
+
         let mut user: AuthInfo =
             decode_entry(user).map_err(|error| invalid(format!("invalid user: {error}")))?;
         let extensions = &cluster["extensions"];
@@ -216,9 +217,12 @@ impl Kubeconfig {
 
         if let Some(exec) = &mut user.exec {
             // As in client-go, a bare command is looked up in PATH.
-            if let Some(command) = exec.command.as_mut().filter(|command| command.contains('/')) {
+            if let Some(command) = &mut exec.command
+                && command.contains('/')
+            {
                 *command = resolve_path(path, command).to_string_lossy().into_owned();
             }
+
             let mut extensions = extensions.array_or_empty().iter();
             let config =
                 extensions.find(|extension| extension["name"] == "client.authentication.k8s.io/exec");
@@ -231,6 +235,7 @@ impl Kubeconfig {
                 insecure_skip_tls_verify: (is_insecure && !has_authority).then_some(true),
             });
         }
+
         Ok(Self { endpoint, ignored, user, tool_user: None, path: path.to_owned() })
     }
 
@@ -279,11 +284,13 @@ impl Kubeconfig {
 
 /// The cluster and the user of the current context.
 fn select_entries<'a>(file: &'a Value, path: &Path) -> Result<(&'a Value, &'a Value), KubeconfigError> {
-    let context = file["current-context"].as_str().filter(|name| !name.is_empty()).map(|name| {
-        find_entry(file, "context", Some(name))
-            .ok_or_else(|| KubeconfigError::new(path, format!("current context {name:?} not found")))
-    });
-    let context = context.transpose()?;
+    let context = match file["current-context"].str_or_empty() {
+        "" => None,
+        name => {
+            let not_found = || KubeconfigError::new(path, format!("current context {name:?} not found"));
+            Some(find_entry(file, "context", Some(name)).ok_or_else(not_found)?)
+        }
+    };
 
     let select = |kind| find_entry(file, kind, context.map(|context| context[kind].str_or_empty()));
     let cluster = select("cluster").ok_or_else(|| KubeconfigError::new(path, "no cluster found"))?;
@@ -308,6 +315,7 @@ fn decode_entry<T: serde::de::DeserializeOwned>(entry: &Value) -> serde_json::Re
     let unused =
         |name: &str| UNSUPPORTED.contains(&name) || ["extensions", "disable-compression"].contains(&name);
     fields.retain(|name, value| is_set(value) && !unused(name));
+
     if let Some(Value::Object(exec)) = fields.get_mut("exec") {
         exec.retain(|_, value| is_set(value));
         // To Go, a variable whose value is null or missing is empty.

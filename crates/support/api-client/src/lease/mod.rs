@@ -51,8 +51,8 @@ impl Default for Timing {
 const JITTER: f64 = 0.2;
 /// The most that slow renewals add to a Lease's duration.
 const MAX_EXTENSION: Duration = Duration::from_secs(45);
-/// How long past its deadline a leader with a [`WriteGate`] waits for a renewal. After a longer outage, nodes would be at the end
-/// of their grace period, which a new start gives them again.
+/// How long past its deadline a leader with a [`WriteGate`] waits for a renewal. After a longer outage the nodes' grace period
+/// would be nearly over, and restarting the component resets it.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// How long before a successor could start a leader stops, at the latest.
 const MIN_SAFETY_MARGIN: Duration = Duration::from_secs(1);
@@ -89,6 +89,26 @@ impl Timing {
     }
 }
 
+/// A Lease's spec, and when this candidate first saw it.
+struct ObservedSpec {
+    spec: LeaseSpec,
+    since: Instant,
+}
+
+/// The fields of a Lease that stay the same while one candidate holds it without a break.
+#[derive(PartialEq)]
+struct Term {
+    acquire_time: MicroTime,
+    transitions: i32,
+}
+
+/// Why a leader stopped renewing its Lease.
+enum RenewalEnd {
+    /// The leader has finished its work, and still holds the Lease.
+    Finished,
+    Lost,
+}
+
 /// A candidate for a Lease.
 pub struct Candidate {
     context: Context,
@@ -96,8 +116,7 @@ pub struct Candidate {
     name: String,
     identity: String,
     timing: Timing,
-    /// The Lease's spec at its last change, and when that was observed.
-    observed: Option<(LeaseSpec, Instant)>,
+    observed: Option<ObservedSpec>,
     /// The Lease as this candidate wrote it last, while it holds it.
     written: Option<Lease>,
     /// Whether the last attempt failed and was logged.
@@ -163,30 +182,33 @@ impl Candidate {
         let leading = shutdown.child_token();
         let lost = CancellationToken::new();
         let finished = CancellationToken::new();
-        let token = leading.clone();
-        let at_loss = lost.clone();
-        let until = finished.clone();
         let mut renewal = JoinSet::new();
-        renewal.spawn_boxed(async move {
-            let held = self.renew_until_lost(&until).await;
-            if !held {
-                if let Some(gate) = &self.gate {
-                    gate.close();
+        renewal.spawn_boxed({
+            let leading = leading.clone();
+            let lost = lost.clone();
+            let finished = finished.clone();
+            async move {
+                match self.renew_until_lost(&finished).await {
+                    RenewalEnd::Finished => Some(self),
+                    RenewalEnd::Lost => {
+                        self.close_gate();
+                        lost.cancel();
+                        leading.cancel();
+                        None
+                    }
                 }
-                at_loss.cancel();
-                token.cancel();
             }
-            held.then_some(self)
         });
         Some(Leadership { leading, lost, finished, renewal })
     }
 
-    /// Renews until `finished`, and returns whether the Lease is still held.
-    async fn renew_until_lost(&mut self, finished: &CancellationToken) -> bool {
+    /// Renews the Lease until `finished` is cancelled or the Lease is lost.
+    async fn renew_until_lost(&mut self, finished: &CancellationToken) -> RenewalEnd {
         let shutdown = self.context.shutdown.clone();
         let mut term = self.term();
         let mut renewal_due = Instant::now() + self.timing.renew_deadline + self.extension();
         let mut next_attempt = Instant::now() + self.timing.retry.saturating_sub(self.latency);
+
         loop {
             let deadline = self.may_lead_until;
             let end_of_pause = match self.gate {
@@ -202,24 +224,26 @@ impl Candidate {
                 next_attempt = Instant::now() + self.timing.retry;
                 Some(self.attempt().await)
             };
+
             let attempt = tokio::select! {
                 biased;
                 attempt = renewal => attempt,
                 () = giving_up => break,
             };
             match attempt {
-                None => return true,
+                None => return RenewalEnd::Finished,
                 Some(Attempt::Unknown) => continue,
                 Some(Attempt::Others(_)) => break,
                 Some(Attempt::Held) => {}
             }
+
             // Unlike the right to lead, the wait may use an extension that the Lease does not have yet.
             let due = Instant::now() + self.timing.renew_deadline + self.extension();
             renewal_due = due.max(self.may_lead_until);
 
             let late = deadline.elapsed();
             if !late.is_zero() {
-                // Another may have led and released the Lease meanwhile, which outdates the writes that are waiting.
+                // Another candidate may have led and released the Lease meanwhile. The writes that were held back are then stale.
                 if self.term() != term {
                     break;
                 }
@@ -233,13 +257,15 @@ impl Candidate {
         }
 
         tracing::error!(lease = self.name, identity = self.identity, "lost the leader lease");
-        false
+        RenewalEnd::Lost
     }
 
-    /// What stays the same in the Lease for as long as this candidate holds it without a break.
-    fn term(&self) -> Option<(MicroTime, i32)> {
+    fn term(&self) -> Option<Term> {
         let spec = self.written.as_ref()?.spec.as_ref()?;
-        Some((spec.acquire_time.clone()?, spec.lease_transitions.unwrap_or(0)))
+        Some(Term {
+            acquire_time: spec.acquire_time.clone()?,
+            transitions: spec.lease_transitions.unwrap_or(0),
+        })
     }
 
     fn max_pause(&self) -> Duration {
@@ -252,7 +278,14 @@ impl Candidate {
         }
     }
 
-    /// Whether the Lease that was just written would run out during a renewal, because only that write showed how slow they are.
+    fn close_gate(&self) {
+        if let Some(gate) = &self.gate {
+            gate.close();
+        }
+    }
+
+    /// Whether the Lease that was just written would expire during the next renewal. Its duration was chosen before that write
+    /// revealed how slow writes are.
     fn needs_longer_lease(&self) -> bool {
         Instant::now() + self.extension() / 2 > self.may_lead_until
     }
@@ -265,8 +298,8 @@ impl Candidate {
         Duration::from_secs((3 * self.latency).as_secs()).min(MAX_EXTENSION)
     }
 
-    /// How long past its expiry another's Lease is left alone. While reads are slow, a paused holder's renewal may be on its way.
-    fn patience(&self, read_time: Duration) -> Duration {
+    /// How long to wait after another holder's Lease has expired. While reads are slow, a paused holder's renewal may be on its way.
+    fn takeover_delay(&self, read_time: Duration) -> Duration {
         let is_slow = self.latency.max(read_time) > self.timing.retry / 2;
         if is_slow && self.gate.is_some() { MAX_PAUSE + MAX_EXTENSION } else { Duration::ZERO }
     }
@@ -320,6 +353,7 @@ impl Candidate {
                 "the API server did not respond in time; it may be down, or its disk may be slow".to_owned()
             }
         };
+
         if !std::mem::replace(&mut self.failing, true) {
             tracing::warn!(lease = self.name, %error, "failed to update the lease; retrying");
         }
@@ -332,13 +366,14 @@ impl Candidate {
         let Some(mut lease) = self.written.take() else { return };
         let now = MicroTime(self.context.clock.now());
         lease.spec = Some(LeaseSpec {
-            // As upstream: it must be greater than zero.
+            // Validation requires a positive duration, so client-go's `release` writes 1 too.
             lease_duration_seconds: Some(1),
             acquire_time: Some(now.clone()),
             renew_time: Some(now),
             lease_transitions: lease.spec.and_then(|held| held.lease_transitions),
             ..LeaseSpec::default()
         });
+
         let parameters = PostParams::default();
         let releasing = self.api.replace(&self.name, &parameters, &lease);
         match tokio::time::timeout(self.timing.renew_deadline, releasing).await {
@@ -355,14 +390,14 @@ impl Candidate {
     async fn read(&mut self) -> kube::Result<Option<Lease>> {
         let lease = self.api.get_opt(&self.name).await?;
         let spec = lease.as_ref().and_then(|lease| lease.spec.clone()).unwrap_or_default();
-        if self.observed.as_ref().is_none_or(|(seen, _)| *seen != spec) {
-            self.observed = Some((spec, Instant::now()));
+        if self.observed.as_ref().is_none_or(|observed| observed.spec != spec) {
+            self.observed = Some(ObservedSpec { spec, since: Instant::now() });
         }
         Ok(lease)
     }
 
     async fn try_acquire_or_renew(&mut self) -> kube::Result<Attempt> {
-        // As in client-go, a holder saves the read, which on a slow etcd takes as long as the write.
+        // As in client-go's `tryAcquireOrRenew`, a holder skips the read, which on a slow etcd takes as long as the write.
         if let Some(mut lease) = self.written.clone() {
             lease.spec = Some(self.spec_as_holder(lease.spec.as_ref()));
             match self.api.replace(&self.name, &PostParams::default(), &lease).await {
@@ -383,40 +418,47 @@ impl Candidate {
             self.written = Some(self.api.create(&PostParams::default(), &lease).await?);
             return Ok(Attempt::Held);
         };
+
         let spec = lease.spec.clone().unwrap_or_default();
         let holder = spec.holder_identity.as_deref().unwrap_or("");
-        let seen = self.observed.as_ref().map_or_else(Instant::now, |(_, seen)| *seen);
-        let stated = Duration::from_secs(spec.lease_duration_seconds.unwrap_or(0).try_into().unwrap_or(0));
-        let duration = stated.clamp(self.timing.duration, self.timing.duration + MAX_EXTENSION);
-        let duration = duration + self.patience(read_began.elapsed());
-        if !holder.is_empty() && holder != self.identity && seen.elapsed() < duration {
+        let unchanged_since = self.observed.as_ref().map_or_else(Instant::now, |observed| observed.since);
+        let takeover_after = self.honoured_duration(&spec) + self.takeover_delay(read_began.elapsed());
+        if !holder.is_empty() && holder != self.identity && unchanged_since.elapsed() < takeover_after {
             self.written = None;
-            return Ok(Attempt::Others(seen + duration));
+            return Ok(Attempt::Others(unchanged_since + takeover_after));
         }
+
         lease.spec = Some(self.spec_as_holder(Some(&spec)));
         // The resourceVersion of what was read makes this a compare-and-swap.
         self.written = Some(self.api.replace(&self.name, &PostParams::default(), &lease).await?);
         Ok(Attempt::Held)
     }
 
+    /// The duration that a Lease states, limited to what this candidate could have written itself.
+    fn honoured_duration(&self, spec: &LeaseSpec) -> Duration {
+        let seconds = spec.lease_duration_seconds.unwrap_or(0).try_into().unwrap_or(0);
+        Duration::from_secs(seconds).clamp(self.timing.duration, self.timing.duration + MAX_EXTENSION)
+    }
+
     fn spec_as_holder(&self, before: Option<&LeaseSpec>) -> LeaseSpec {
         let now = MicroTime(self.context.clock.now());
-        let is_renewal =
-            before.is_some_and(|before| before.holder_identity.as_deref() == Some(&self.identity));
-        let transitions = before.and_then(|before| before.lease_transitions).unwrap_or(0);
+        let term = match before {
+            Some(before) if before.holder_identity.as_deref() == Some(&self.identity) => Term {
+                acquire_time: before.acquire_time.as_ref().unwrap_or(&now).clone(),
+                transitions: before.lease_transitions.unwrap_or(0),
+            },
+            Some(before) => {
+                Term { acquire_time: now.clone(), transitions: before.lease_transitions.unwrap_or(0) + 1 }
+            }
+            None => Term { acquire_time: now.clone(), transitions: 0 },
+        };
+
         LeaseSpec {
             holder_identity: Some(self.identity.clone()),
             lease_duration_seconds: i32::try_from((self.timing.duration + self.extension()).as_secs()).ok(),
-            acquire_time: before
-                .filter(|_| is_renewal)
-                .and_then(|before| before.acquire_time.clone())
-                .or(Some(now.clone())),
+            acquire_time: Some(term.acquire_time),
             renew_time: Some(now),
-            lease_transitions: Some(if is_renewal || before.is_none() {
-                transitions
-            } else {
-                transitions + 1
-            }),
+            lease_transitions: Some(term.transitions),
             ..LeaseSpec::default()
         }
     }

@@ -36,7 +36,7 @@ impl WriteGate {
             let client = client.clone();
             async move {
                 if request.method() != Method::GET {
-                    gate.pass().await.map_err(|error| kube::Error::Service(error.into()))?;
+                    gate.wait_until_open().await.map_err(|error| kube::Error::Service(error.into()))?;
                 }
                 client.send(request).await
             }
@@ -44,7 +44,7 @@ impl WriteGate {
         kube::Client::new(service, "default")
     }
 
-    async fn pass(&self) -> Result<(), NotLeading> {
+    async fn wait_until_open(&self) -> Result<(), NotLeading> {
         let mut changes = self.0.subscribe();
         loop {
             let state = *changes.borrow_and_update();

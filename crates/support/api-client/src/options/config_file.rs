@@ -22,6 +22,7 @@ pub trait ConfigFile: serde::de::DeserializeOwned {
         let (version, kind) = Self::TYPE_META;
         let invalid = || format!("invalid {kind}");
         let document: Value = yaml::from_str(text).with_context(invalid)?;
+
         let [found_version, found_kind] = ["apiVersion", "kind"].map(|field| document[field].str_or_empty());
         if found_version.is_empty() || found_kind.is_empty() {
             bail!("not a {kind}: apiVersion or kind is missing: expected {version} {kind}");
@@ -29,16 +30,18 @@ pub trait ConfigFile: serde::de::DeserializeOwned {
         if (found_version, found_kind) != Self::TYPE_META {
             bail!("found {found_version} {found_kind}, expected {version} {kind}");
         }
-        // Before the warnings below. Generated files say `text`, so that value selects nothing.
+
+        // The format must apply to the warnings below. Generated files always say `text`, so that value selects nothing.
         if document["logging"]["format"] == "json" {
             set_log_format(LogFormat::Json);
         }
-        for warning in
+        let warnings =
             field_support::config::check_with_lines(kind, &document, &|path| yaml::line_of(text, path))
-                .map_err(anyhow::Error::msg)?
-        {
+                .map_err(anyhow::Error::msg)?;
+        for warning in warnings {
             tracing::warn!("{kind}: {warning}");
         }
+
         // Decoded from the text, so that errors have line numbers and `cpu: 1` can be read as a string.
         yaml::from_str(text).with_context(invalid)
     }

@@ -41,6 +41,14 @@ pub fn parse_args<T: Args>(program: &Program, args: &[String]) -> Result<T> {
     Ok(flags)
 }
 
+/// Whether any of the `name=value` arguments sets a flag of [`SecureServing`].
+fn has_serving_flag(args: &[String]) -> bool {
+    let names: Vec<_> = args.iter().filter_map(|arg| arg.trim_start_matches('-').split('=').next()).collect();
+    let command = SecureServing::augment_args(clap::Command::new("serving"));
+    let mut serving_flags = command.get_arguments().filter_map(clap::Arg::get_long);
+    serving_flags.any(|flag| names.iter().any(|name| name.replace('_', "-") == flag))
+}
+
 /// How a component runs inside the server. By default it has no listener.
 #[derive(Clone, Debug, Default)]
 pub struct Embedded {
@@ -65,24 +73,21 @@ impl Embedded {
             election.leader_elect || !elects,
             "--leader-elect=false: servers that share a datastore must elect a leader"
         );
-        let names: Vec<_> =
-            args.iter().filter_map(|arg| arg.trim_start_matches('-').split('=').next()).collect();
-        let serving_flags = SecureServing::augment_args(clap::Command::new("serving"));
-        let mut serving_flags = serving_flags.get_arguments().filter_map(clap::Arg::get_long);
-        let serves = serving_flags.any(|flag| names.iter().any(|name| name.replace('_', "-") == flag));
-        let port = secure_port.or(serves.then_some(port));
+
+        let default_port = if has_serving_flag(args) { Some(port) } else { None };
+        let port = secure_port.or(default_port);
         if port.is_some() {
+            // Invalid TLS settings are reported now, before the server starts.
             serving.tls(program.name)?;
         }
-        Ok((
-            own,
-            Embedded {
-                serving: port.map(|port| (serving, port)),
-                is_optional: false,
-                timing: election.timing()?,
-                gate: WriteGate::default(),
-            },
-        ))
+
+        let embedded = Embedded {
+            serving: port.map(|port| (serving, port)),
+            is_optional: false,
+            timing: election.timing()?,
+            gate: WriteGate::default(),
+        };
+        Ok((own, embedded))
     }
 
     /// Listens on `port` of loopback unless flags say otherwise, and by default accepts the certificates of `client_ca`.
@@ -110,6 +115,7 @@ impl Embedded {
     ) -> Result<()> {
         let leading = Arc::new(AtomicBool::new(false));
         self.listen(&context, name, &leading).await?;
+
         let component = move |context| {
             let running = component(context);
             let leading = leading.clone();
@@ -129,6 +135,7 @@ impl Embedded {
                 running.await;
             }
         }
+
         context.tasks.close();
         context.tasks.wait().await;
         Ok(())
@@ -141,13 +148,14 @@ impl Embedded {
             Err(error) if self.is_optional => format!("{error:#}"),
             outcome => return outcome,
         };
+
         tracing::warn!(component = name, error, "health checks and metrics are not served; retrying");
-        let own = context.clone();
+        let task_context = context.clone();
         let leading = leading.clone();
         context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(async move {
             let mut backoff = LISTEN_BACKOFF;
             backoff.wait().await;
-            while serving.start(port, &own, name, leading.clone()).await.is_err() {
+            while serving.start(port, &task_context, name, leading.clone()).await.is_err() {
                 backoff.wait().await;
             }
             tracing::info!(component = name, port, "serving health checks and metrics");

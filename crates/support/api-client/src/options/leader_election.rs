@@ -76,6 +76,7 @@ pub async fn run_as_leader<F: Future<Output = ()>>(
         }
         leadership.release().await;
     }
+
     context.tasks.close();
     context.tasks.wait().await;
     Ok(())

@@ -15,7 +15,9 @@ pub fn on_log_directives(extend: impl Fn(&str) + Send + Sync + 'static) {
 
 /// Adds the result of `Program::log_directives` to the log filter, if the process has one.
 pub fn extend_log_filter(directives: &str) {
-    if let Some(extend) = EXTEND.get().filter(|_| !directives.is_empty()) {
+    if !directives.is_empty()
+        && let Some(extend) = EXTEND.get()
+    {
         extend(directives);
     }
 }

@@ -87,6 +87,7 @@ impl SecureServing {
         if port == 0 {
             return Ok(());
         }
+
         let files = [
             &self.tls_cert_file,
             &self.tls_private_key_file,
@@ -96,6 +97,7 @@ impl SecureServing {
         let flags = self.clone();
         let tls = Reloading::from_files(files.into_iter().flatten().cloned(), move || flags.tls(name))?;
         let server = Server::bind(SocketAddr::new(self.bind_address, port), Some(tls)).await?;
+
         let component = match name {
             "kube-scheduler" => Component::Scheduler,
             "cloud-controller-manager" => Component::CloudControllerManager,
@@ -118,16 +120,17 @@ impl SecureServing {
             }
             _ => self_signed_certificate(name)?,
         };
-        let options =
-            TlsOptions::new(self.tls_min_version.as_deref().unwrap_or_default(), &self.tls_cipher_suites);
-        let options =
-            options.map_err(|problem| anyhow!("--tls-min-version, --tls-cipher-suites: {problem}"))?;
-        let clients = self.clients()?.with_proxy_names(self.requestheader_allowed_names.clone());
-        Ok(Tls { chain: &chain, key: &key, clients: &clients }
-            .build_with(&options, self.disable_http2_serving)?)
+
+        let min_version = self.tls_min_version.as_deref().unwrap_or_default();
+        let options = TlsOptions::new(min_version, &self.tls_cipher_suites)
+            .map_err(|problem| anyhow!("--tls-min-version, --tls-cipher-suites: {problem}"))?;
+        let clients = self.client_authenticator()?.with_proxy_names(self.requestheader_allowed_names.clone());
+
+        let tls = Tls { chain: &chain, key: &key, clients: &clients };
+        Ok(tls.build_with(&options, self.disable_http2_serving)?)
     }
 
-    fn clients(&self) -> Result<ClientAuthenticator> {
+    fn client_authenticator(&self) -> Result<ClientAuthenticator> {
         let read =
             |flag: &str, path: &Option<PathBuf>| path.as_deref().map(|path| read(flag, path)).transpose();
         let users = read("--client-ca-file", &self.client_ca_file)?;
@@ -149,9 +152,9 @@ impl SecureServing {
 
 /// A self-signed certificate and its key, in PEM.
 fn self_signed_certificate(name: &str) -> Result<(Vec<u8>, Vec<u8>)> {
-    let made = rcgen::generate_simple_self_signed(vec![name.to_owned(), "localhost".to_owned()])
+    let generated = rcgen::generate_simple_self_signed(vec![name.to_owned(), "localhost".to_owned()])
         .context("cannot generate a self-signed serving certificate")?;
-    Ok((made.cert.pem().into_bytes(), made.signing_key.serialize_pem().into_bytes()))
+    Ok((generated.cert.pem().into_bytes(), generated.signing_key.serialize_pem().into_bytes()))
 }
 
 fn leader_metrics(name: &'static str, is_leader: bool) -> String {

@@ -25,9 +25,11 @@ pub fn read_yaml(flag: &str, path: &Path) -> Result<String> {
 
 /// Parses the period of a loop, which would spin at zero.
 pub fn parse_interval(text: &str) -> Result<Duration, String> {
-    Some(parse_setting(text)?)
-        .filter(|period| !period.is_zero())
-        .ok_or_else(|| "must be greater than 0".to_owned())
+    let interval = parse_setting(text)?;
+    if interval.is_zero() {
+        return Err("must be greater than 0".to_owned());
+    }
+    Ok(interval)
 }
 
 /// Deserializes a duration field of a configuration file.

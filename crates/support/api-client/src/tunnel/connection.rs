@@ -90,6 +90,7 @@ async fn send_request(config: &Config, stream: Stream, host: &str) -> Result<Upg
     let mut options = hyper::client::conn::http1::Builder::new();
     options.max_buf_size(MAX_HEAD_BYTES);
     let ClientConnection { mut sender, driver } = http_connection::handshake(stream, options).await?;
+
     let request = Request::get(format!("{PATH}/{}", config.node))
         .header(HOST, host)
         .header(CONNECTION, "Upgrade")
@@ -102,6 +103,7 @@ async fn send_request(config: &Config, stream: Stream, host: &str) -> Result<Upg
         }
         Ok(hyper::upgrade::on(response).await?)
     };
+
     let mut exchange = std::pin::pin!(exchange);
     tokio::select! {
         outcome = &mut exchange => outcome,
@@ -115,9 +117,12 @@ async fn rejection_message(response: Response<Incoming>) -> String {
     let code = response.status();
     let body = Limited::new(response.into_body(), MAX_ERROR_BYTES).collect().await;
     let body = body.map(|body| body.to_bytes()).unwrap_or_default();
-    let status: Option<serde_json::Value> = serde_json::from_slice(&body).ok();
-    let message = status.as_ref().and_then(|status| status["message"].as_str());
-    message.map_or_else(|| code.to_string(), |message| format!("{message} ({})", code.as_u16()))
+
+    let status: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+    match status["message"].as_str() {
+        Some(message) => format!("{message} ({})", code.as_u16()),
+        None => code.to_string(),
+    }
 }
 
 /// Serves the server's requests until the tunnel closes, and returns why it did.
@@ -131,6 +136,7 @@ pub async fn serve(
     // Connections dialed for this tunnel close with it.
     let ended = end.child_token();
     let _guard = ended.clone().drop_guard();
+
     let targets = targets.clone();
     let tasks = tasks.clone();
     let respond = http_connection::handler(move |request| {
@@ -155,8 +161,11 @@ pub async fn serve(
         .max_send_buf_size(STREAM_BYTES as usize)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
-    let served = http_connection::serve_http2(Box::new(TokioIo::new(upgraded)), &options, respond).await;
-    served.map_or_else(|error| error.to_string(), |()| "the API server closed it".to_owned())
+
+    match http_connection::serve_http2(Box::new(TokioIo::new(upgraded)), &options, respond).await {
+        Ok(()) => "the API server closed it".to_owned(),
+        Err(error) => error.to_string(),
+    }
 }
 
 /// Handles one request to the agent itself.
@@ -197,6 +206,7 @@ async fn handle_connect(
     let Some(upgrade) = request.extensions_mut().remove::<OnUpgrade>() else {
         return error_response(StatusCode::BAD_REQUEST, "the stream cannot be upgraded".to_owned());
     };
+
     let stream = match tokio::time::timeout(DIAL_TIMEOUT, transport::tcp::connect(address)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return error_response(StatusCode::BAD_GATEWAY, dial_error(&error)),
@@ -218,8 +228,8 @@ async fn relay_stream(upgrade: OnUpgrade, mut stream: TcpStream, address: Socket
     }
 }
 
-fn error_response(code: StatusCode, why: String) -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::new(Bytes::from(why)));
+fn error_response(code: StatusCode, message: String) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::new(Bytes::from(message)));
     *response.status_mut() = code;
     response
 }

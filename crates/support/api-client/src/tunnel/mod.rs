@@ -73,6 +73,7 @@ pub async fn maintain_tunnels(
                 shutdown.drop_guard()
             });
         }
+
         let changed = context.shutdown.run_until_cancelled(servers.changed()).await;
         match changed {
             Some(Ok(())) => {}
@@ -93,6 +94,7 @@ async fn maintain_tunnel(context: Context, config: Config, server: String, shutd
             Ok(tunnel) => {
                 tracing::info!(server, "opened a tunnel to the API server");
                 reported.clear();
+
                 let opened = tokio::time::Instant::now();
                 let targets = config.targets.clone();
                 let tasks = context.tasks.clone();
@@ -119,6 +121,7 @@ async fn maintain_tunnel(context: Context, config: Config, server: String, shutd
             }
             Err(error) => error.to_string(),
         };
+
         if why != reported {
             tracing::warn!(server, why, "the tunnel to the API server failed; retrying");
             reported = why;

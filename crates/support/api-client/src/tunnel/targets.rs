@@ -52,8 +52,10 @@ impl Targets {
     /// The address of a target such as `10.42.1.7:80` that may be reached.
     pub fn check(&self, target: &str) -> Result<SocketAddr, Refused> {
         let address: SocketAddr = target.parse().map_err(|_| Refused::Malformed(target.to_owned()))?;
-        let of_a_pod = || self.in_ranges(address.ip()) || self.on_host_network(&address);
-        if self.kubelet.contains(&address) || (is_dialable(address.ip()) && of_a_pod()) {
+        if self.kubelet.contains(&address) {
+            return Ok(address);
+        }
+        if is_dialable(address.ip()) && (self.in_ranges(address.ip()) || self.on_host_network(&address)) {
             return Ok(address);
         }
         Err(Refused::Forbidden(address))

@@ -9,6 +9,7 @@ fn main() {
     for source in ["build.rs", "pause", "monitor", "src/containers/protocol.rs"] {
         println!("cargo::rerun-if-changed={source}");
     }
+
     compile("pause", "pause/pause.rs", &["-Clink-arg=-nostartfiles", "-Clink-arg=-nostdlib"]);
     let monitor = compile("monitor", "monitor/main.rs", &["-Clto=fat"]);
     compress(&monitor).expect("the output directory is writable");
@@ -26,6 +27,7 @@ fn compile(name: &str, source: &str, flags: &[&str]) -> PathBuf {
     let target = std::env::var("TARGET").expect("cargo names the target");
     let out =
         PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo names the output directory")).join(name);
+
     let status = Command::new(compiler)
         .args(["--edition=2024", "--crate-type=bin", "--crate-name", name, "--target", &target])
         // Without relocations, all processes share nearly all pages.

@@ -45,7 +45,7 @@ impl Client {
 
     pub fn flush(&mut self) {
         if system::write_available(&self.socket, &mut self.unsent).is_err() {
-            // It has gone. What it sent before that is still to be read.
+            // The client has disconnected. What it sent before that is still to be read.
             self.unsent.clear();
         }
     }
@@ -83,6 +83,7 @@ impl Clients {
         if self.connected.len() >= MAX_CLIENTS {
             return Err(io::Error::other(format!("{MAX_CLIENTS} clients are connected")));
         }
+
         client.send(kind::STATUS, self.encoded_status.as_bytes());
         self.connected.push(client);
         Ok(())

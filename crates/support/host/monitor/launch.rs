@@ -32,6 +32,7 @@ pub fn start(options: &Options, executable: Option<OwnedFd>) -> io::Result<Proce
         return Err(io::Error::other("the OCI runtime's command is incomplete"));
     };
     let log = options.log.as_deref().map(Log::open).transpose()?;
+
     let mut command = match &executable {
         Some(file) => Command::new(format!("/proc/self/fd/{}", file.as_raw_fd())),
         None => Command::new(program),
@@ -44,6 +45,7 @@ pub fn start(options: &Options, executable: Option<OwnedFd>) -> io::Result<Proce
     }
     command.stdin(if options.stdin { Stdio::piped() } else { Stdio::null() });
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
+
     let spawned = command.arg(id).spawn();
     let mut runtime =
         spawned.map_err(|error| io::Error::other(format!("failed to run {program:?}: {error}")))?;
@@ -51,8 +53,10 @@ pub fn start(options: &Options, executable: Option<OwnedFd>) -> io::Result<Proce
     let mut stdin = runtime.stdin.take().map(non_blocking).transpose()?;
     let mut stdout = non_blocking(runtime.stdout.take().expect("stdout is piped"))?;
     let stderr = non_blocking(runtime.stderr.take().expect("stderr is piped"))?;
+
     let pid = if options.foreground { wait_for_pid_file(&runtime)? } else { wait_for_detach(&mut runtime)? };
     let pid = pid.ok_or_else(|| read_error(&stderr))?;
+
     if let Some(console) = console {
         // The runtime has already sent the terminal. It must not be waited for if it has not.
         console.set_nonblocking(true)?;

@@ -57,6 +57,7 @@ impl Log {
             // The last record may have been cut short.
             file.write_all(b"\n")?;
         }
+
         let prefix = format!("{} {}", format_time(system::now()), ["stdout", "stderr"][stream as usize]);
         write_records(&mut file, &prefix, &mut self.unfinished[stream as usize], bytes)?;
         file.flush()
@@ -74,12 +75,14 @@ fn write_records(file: &mut impl Write, prefix: &str, line: &mut Vec<u8>, bytes:
     if bytes.is_empty() && !line.is_empty() {
         return write(b" P ", &std::mem::take(line));
     }
+
     for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
         line.extend(piece);
         let is_complete = line.pop_if(|byte| *byte == b'\n').is_some();
         if is_complete {
             line.pop_if(|byte| *byte == b'\r');
         }
+
         while line.len() > MAX_RECORD_BYTES {
             write(b" P ", line.drain(..MAX_RECORD_BYTES).as_slice())?;
         }
@@ -95,12 +98,14 @@ fn write_records(file: &mut impl Write, prefix: &str, line: &mut Vec<u8>, bytes:
 fn format_time(nanoseconds: i64) -> String {
     let seconds = nanoseconds / 1_000_000_000;
     let leap_days = |year: i64| i64::from(year % 4 == 0 && (year % 100 != 0 || year % 400 == 0));
+
     let mut days = seconds / 86_400;
     let mut year = 1970;
     while days >= 365 + leap_days(year) {
         days -= 365 + leap_days(year);
         year += 1;
     }
+
     let mut month = 1;
     for length in [31, 28 + leap_days(year), 31, 30, 31, 30, 31, 31, 30, 31, 30] {
         if days < length {
@@ -109,6 +114,7 @@ fn format_time(nanoseconds: i64) -> String {
         days -= length;
         month += 1;
     }
+
     let time = format!("{:02}:{:02}:{:02}", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
     format!("{year}-{month:02}-{:02}T{time}.{:09}Z", days + 1, nanoseconds % 1_000_000_000)
 }

@@ -40,6 +40,7 @@ fn run(options: &Options) -> io::Result<()> {
     system::become_session_leader_and_subreaper()?;
     let runtime = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let executable = options.receives_executable.then(|| system::receive_descriptor(&runtime)).transpose()?;
+
     let is_container = options.role == Role::Container;
     // Binding fails if the socket exists, so a container cannot be started twice.
     let listener = is_container.then(|| UnixListener::bind(protocol::SOCKET_FILE)).transpose()?;
@@ -58,10 +59,12 @@ fn run(options: &Options) -> io::Result<()> {
             if options.role == Role::Sandbox {
                 return clients.finish();
             }
+
             let mut relay = relay::Relay::new(process, options, &mut clients)?;
             status.exit_code = relay.run_until_exit()?;
             status.finished_at = system::now();
             status.oom_killed = oom_counter.is_some_and(|counter| counter.has_kills(status.exit_code));
+
             // A terminal closes with its command, so that a shell with background jobs can be left.
             if options.role.is_exec() && !options.terminal {
                 relay.follow_children(&status)?;
@@ -75,6 +78,7 @@ fn run(options: &Options) -> io::Result<()> {
             status.error = error.to_string();
         }
     }
+
     save(status_file.as_ref(), &status);
     clients.publish(&status);
     clients.finish()

@@ -22,6 +22,7 @@ impl<'a> Counter<'a> {
         if let Some(kills) = read_kills(self.container_events) {
             return kills > 0;
         }
+
         // systemd removes a scope as soon as it is empty. The pod's cgroup has counted the kill too.
         let pod_kills = self.pod_events.as_deref().and_then(read_kills).unwrap_or(0);
         exit_code == KILLED_EXIT_CODE && pod_kills > self.pod_kills_at_start.unwrap_or(0)

@@ -86,11 +86,13 @@ impl<'a> Relay<'a> {
                 self.step(Some(STALL_TIMEOUT))?;
                 continue;
             }
+
             let started = system::instant();
             self.step(Some(remaining))?;
             remaining = remaining.saturating_sub(started.elapsed());
             reads += 1;
         }
+
         if let Some(log) = &mut self.log {
             STREAMS.into_iter().for_each(|stream| log.write(stream, &[]));
         }
@@ -123,30 +125,36 @@ impl<'a> Relay<'a> {
             let hang_up = if self.options.role.is_exec() { HUNG_UP } else { 0 };
             polled.push(Polled::new(Some(&client.socket), read | write | hang_up));
         }
+
         system::wait_for(&mut polled, timeout)?;
         let [signals, listener, stdin, stdout, stderr, clients @ ..] = polled.as_slice() else {
             unreachable!("five were added above");
         };
+
         if signals.is_ready() {
             self.child_signals.read_exact(&mut [0; system::SIGNAL_RECORD_BYTES])?;
             self.reap();
         }
+
         for (index, client) in clients.iter().enumerate() {
             self.clients.connected[index].flush();
             if client.is_readable() {
                 self.serve_client(index);
             }
         }
+
         for (stream, output) in STREAMS.into_iter().zip([stdout, stderr]) {
             if output.is_ready() {
                 self.relay_output(stream);
             }
         }
+
         if stdin.has_hung_up() {
             self.unwritten_input.clear();
         }
         self.remove_disconnected_clients();
         self.write_input();
+
         if listener.is_ready()
             && let Err(error) = self.clients.accept()
         {
@@ -166,6 +174,7 @@ impl<'a> Relay<'a> {
             }
             Ok(length) => &self.buffer[..length],
         };
+
         if let Some(log) = &mut self.log {
             log.write(stream, bytes);
         }
@@ -181,6 +190,7 @@ impl<'a> Relay<'a> {
             // The process has closed its input, or never had any.
             self.unwritten_input.clear();
         }
+
         // A terminal cannot be closed in one direction.
         if self.is_stdin_closing && self.unwritten_input.is_empty() && !self.options.terminal {
             self.stdin = None;
@@ -239,7 +249,7 @@ impl<'a> Relay<'a> {
 }
 
 fn kill_command(pid: i32, role: Role) {
-    // A probe's shell takes its process group along, if it leads one. What a user has put into the background stays.
+    // A probe's process group is killed with it, if it leads one. The background jobs of a user's exec keep running.
     if role == Role::ExecSync && system::send_signal(-pid, system::SIGKILL).is_ok() {
         return;
     }

@@ -110,9 +110,10 @@ pub fn become_session_leader_and_subreaper() -> io::Result<()> {
     check(unsafe { prctl(PR_SET_CHILD_SUBREAPER, 1_u64) }).map(drop)
 }
 
-/// Blocks all signals, so that `pkill skiff` costs no container its log. Returns a file that reports SIGCHLD.
+/// Blocks all signals, so that `pkill skiff` does not end a container's logging. Returns a file that reports SIGCHLD.
 pub fn block_signals() -> io::Result<File> {
     check(sigprocmask(SIG_BLOCK, &[u64::MAX; 16], None))?;
+
     let mut child_exited = SignalSet::default();
     child_exited[0] = 1 << (SIGCHLD - 1);
     let descriptor = check(signalfd(-1, &child_exited, 0))?;
@@ -160,11 +161,13 @@ pub fn receive_descriptor(socket: &UnixStream) -> io::Result<OwnedFd> {
         control_length: size_of::<DescriptorMessage>(),
         flags: 0,
     };
+
     // SAFETY: the header's lengths are those of the buffers that it refers to.
     check(unsafe { recvmsg(socket.as_raw_fd(), &mut header, MSG_CMSG_CLOEXEC) } as i32)?;
     if control.level != SOL_SOCKET || control.kind != SCM_RIGHTS {
         return Err(io::Error::other("the runtime sent no descriptor"));
     }
+
     // SAFETY: the kernel has just installed this descriptor.
     Ok(unsafe { OwnedFd::from_raw_fd(control.descriptor) })
 }
@@ -174,6 +177,7 @@ pub fn write_available(mut destination: impl Write, pending: &mut Vec<u8>) -> io
     if pending.is_empty() {
         return Ok(());
     }
+
     let written = match destination.write(pending) {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
         other => other?,

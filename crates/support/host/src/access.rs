@@ -27,6 +27,7 @@ pub fn find_program(program: impl AsRef<Path>) -> Option<PathBuf> {
     if program.components().count() > 1 {
         return is_executable(program).then(|| program.to_owned());
     }
+
     let directories = std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
     std::env::split_paths(&directories)
         .map(|directory| directory.join(program))
@@ -35,9 +36,8 @@ pub fn find_program(program: impl AsRef<Path>) -> Option<PathBuf> {
 
 /// Checks that this process could create entries in `directory`, without writing.
 pub fn check_writable(directory: &Path) -> io::Result<()> {
-    Ok(offload::in_place(|| {
-        rustix::fs::accessat(CWD, directory, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS)
-    })?)
+    let access = Access::WRITE_OK | Access::EXEC_OK;
+    Ok(offload::in_place(|| rustix::fs::accessat(CWD, directory, access, AtFlags::EACCESS))?)
 }
 
 /// Whether this process runs as root.

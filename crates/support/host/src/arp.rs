@@ -25,10 +25,15 @@ impl MacAddress {
 
     /// Parses six pairs of hex digits separated by colons.
     pub fn parse(text: &str) -> Option<Self> {
-        let byte = |part: &str| {
-            u8::from_str_radix(part, 16).ok().filter(|_| part.len() == 2 && !part.starts_with('+'))
-        };
-        text.split(':').map(byte).collect::<Option<Vec<u8>>>()?.try_into().ok().map(Self)
+        let mut bytes = Vec::new();
+        for part in text.split(':') {
+            // `from_str_radix` would accept a sign.
+            if part.len() != 2 || part.starts_with('+') {
+                return None;
+            }
+            bytes.push(u8::from_str_radix(part, 16).ok()?);
+        }
+        bytes.try_into().ok().map(Self)
     }
 }
 
@@ -93,11 +98,12 @@ pub fn encode(to: MacAddress, packet: &Packet) -> [u8; FRAME_BYTES] {
         &target.mac.0,
         &target.address.octets(),
     ];
+
     let mut frame = [0; FRAME_BYTES];
     let mut rest = &mut frame[..];
     for part in parts {
-        let (place, after) = rest.split_at_mut(part.len());
-        place.copy_from_slice(part);
+        let (field, after) = rest.split_at_mut(part.len());
+        field.copy_from_slice(part);
         rest = after;
     }
     frame
@@ -110,17 +116,19 @@ pub fn decode(frame: &[u8]) -> Option<Packet> {
     if frame[12..14] != ETHERTYPE || frame[14..20] != ADDRESS_TYPES {
         return None;
     }
+
     let operation = match frame[20..22] {
         [0, 1] => Operation::Request,
         [0, 2] => Operation::Reply,
         _ => return None,
     };
-    let station = |at: usize| {
-        let mac = *frame[at..].first_chunk()?;
-        let address: [u8; 4] = *frame[at + 6..].first_chunk()?;
-        Some(ArpEndpoint { mac: MacAddress(mac), address: address.into() })
-    };
-    Some(Packet { operation, sender: station(22)?, target: station(32)? })
+    Some(Packet { operation, sender: decode_endpoint(&frame[22..])?, target: decode_endpoint(&frame[32..])? })
+}
+
+fn decode_endpoint(bytes: &[u8]) -> Option<ArpEndpoint> {
+    let (mac, rest) = bytes.split_first_chunk()?;
+    let address: [u8; 4] = *rest.first_chunk()?;
+    Some(ArpEndpoint { mac: MacAddress(*mac), address: address.into() })
 }
 
 /// Sends and receives ARP packets on one link.
@@ -144,7 +152,7 @@ pub struct PacketSocket {
 
 /// Size of `struct sockaddr_ll`: family, protocol, index, hardware type, packet type, address length, address.
 const SOCKADDR_BYTES: usize = 20;
-const HARDWARE_LENGTH: usize = 11;
+const ADDRESS_LENGTH_OFFSET: usize = 11;
 /// A link going down is reported as an error, with nothing to read.
 const RECEIVE_INTEREST: Interest = Interest::READABLE.add(Interest::ERROR);
 
@@ -166,6 +174,7 @@ fn link_address(index: u32) -> SocketAddrAny {
     bytes[..2].copy_from_slice(&AddressFamily::PACKET.as_raw().to_ne_bytes());
     bytes[2..4].copy_from_slice(&ETHERTYPE);
     bytes[4..8].copy_from_slice(&index.to_ne_bytes());
+
     let mut storage = MaybeUninit::<SocketAddrStorage>::zeroed();
     let length = u32::try_from(SOCKADDR_BYTES).expect("a small number");
     // SAFETY: the storage is large enough for any socket address, and the bytes are a valid `sockaddr_ll`.
@@ -181,9 +190,12 @@ fn mac_of_socket_address(address: &SocketAddrAny) -> Option<MacAddress> {
     // SAFETY: rustix guarantees that this many bytes are valid, and they live as long as the borrowed address.
     #[expect(unsafe_code, reason = "rustix has no type for addresses of links")]
     let bytes = unsafe { std::slice::from_raw_parts(address.as_ptr().cast::<u8>(), length) };
-    let (head, rest) = bytes.split_at_checked(HARDWARE_LENGTH + 1)?;
-    let bytes = rest.first_chunk().filter(|_| head[HARDWARE_LENGTH] == 6)?;
-    Some(MacAddress(*bytes))
+
+    let (&address_length, hardware_address) = bytes.get(ADDRESS_LENGTH_OFFSET..)?.split_first()?;
+    if address_length != 6 {
+        return None;
+    }
+    Some(MacAddress(*hardware_address.first_chunk()?))
 }
 
 #[async_trait]

@@ -26,8 +26,8 @@ pub fn is_mount_point(path: &Path) -> io::Result<bool> {
     offload::in_place(|| Ok(mount_id(&file)? != mount_id(&parent)?))
 }
 
-/// Shows `source` and the mounts in it at `at`. If `source` is on a shared mount, whatever is later mounted or unmounted
-/// below one path is so below both.
+/// Bind-mounts `source` and the mounts in it at `at`. If `source` is on a shared mount, later mounts and unmounts below
+/// either path propagate to the other.
 pub fn mirror(source: &Path, at: &Path) -> io::Result<()> {
     Ok(offload::in_place(|| rustix::mount::mount_bind_recursive(source, at))?)
 }
@@ -40,7 +40,7 @@ pub fn remove_mirror(at: &Path) -> io::Result<()> {
     Ok(offload::in_place(|| rustix::mount::unmount(at, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW))?)
 }
 
-/// Shows `source` at `at`, and keeps the later mounts below the two apart. Before Linux 5.12 it is an ordinary bind mount.
+/// Bind-mounts `source` at `at` without propagation between the two. Before Linux 5.12 it is an ordinary bind mount.
 pub(crate) fn bind_private(source: &Path, at: &Path) -> io::Result<()> {
     // The propagation must be set before the mount is attached, since that may copy it to other places.
     match private_copy(source) {

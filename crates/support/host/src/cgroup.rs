@@ -24,6 +24,8 @@ pub use usage::{Cpu, Io, Memory, Usage};
 
 /// Controllers that limit or measure the kubelet's cgroups. The runtime creates cgroups under the others.
 const CONTROLLERS: [&str; 5] = ["blkio", "cpu", "cpuacct", "memory", "pids"];
+/// The kernel's default CFS period, in microseconds.
+const DEFAULT_CPU_PERIOD: u64 = 100_000;
 
 /// Resource limits of a cgroup. `None` leaves a limit unchanged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -38,6 +40,12 @@ pub struct Limits {
     pub memory: Option<i64>,
     /// Number of processes and threads; -1 is unlimited.
     pub pids: Option<i64>,
+}
+
+impl Limits {
+    fn cpu_period_or_default(&self) -> u64 {
+        if self.cpu_period == 0 { DEFAULT_CPU_PERIOD } else { self.cpu_period }
+    }
 }
 
 /// The host's cgroup hierarchy.
@@ -67,6 +75,7 @@ impl Hierarchy {
         if controllers.contains_key("memory") || controllers.contains_key("cpu") {
             return Some(Self::V1(controllers));
         }
+
         let unified = table.iter().find(|mount| mount.kind == "cgroup2")?;
         Some(Self::V2(unified.at.clone()))
     }
@@ -87,16 +96,16 @@ impl Hierarchy {
     /// Moves this process to a cgroup, which is created if needed.
     pub fn join(&self, group: &str) -> io::Result<()> {
         self.apply(group, &Limits::default())?;
+
         let roots = match self {
             Self::V1(controllers) => controllers.values().collect(),
             Self::V2(root) => vec![root],
         };
-        roots.into_iter().try_for_each(|root| {
-            offload::fs::write(
-                cgroup_directory(root, group)?.join("cgroup.procs"),
-                std::process::id().to_string(),
-            )
-        })
+        for root in roots {
+            let members = cgroup_directory(root, group)?.join("cgroup.procs");
+            offload::fs::write(members, std::process::id().to_string())?;
+        }
+        Ok(())
     }
 
     /// Whether the kernel can limit the swap of a cgroup.
@@ -114,9 +123,12 @@ impl Hierarchy {
     /// Sets the limits of a cgroup that exists.
     pub fn set_limits(&self, group: &str, limits: &Limits) -> io::Result<()> {
         match self {
-            Self::V1(controllers) => controllers.iter().try_for_each(|(controller, root)| {
-                set_v1(controller, &cgroup_directory(root, group)?, limits)
-            }),
+            Self::V1(controllers) => {
+                for (controller, root) in controllers {
+                    set_v1(controller, &cgroup_directory(root, group)?, limits)?;
+                }
+                Ok(())
+            }
             Self::V2(root) => set_v2(&cgroup_directory(root, group)?, limits),
         }
     }
@@ -132,12 +144,18 @@ impl Hierarchy {
 
     /// Removes the cgroup and its descendants. One that still has processes stays, and is an error.
     pub fn remove(&self, group: &str) -> io::Result<()> {
-        self.roots()?.iter().try_for_each(|root| remove_tree(&cgroup_directory(root, group)?))
+        for root in self.roots()? {
+            remove_tree(&cgroup_directory(&root, group)?)?;
+        }
+        Ok(())
     }
 
     /// Kills the processes of the cgroup and its descendants, without waiting for them to exit.
     pub fn kill(&self, group: &str) -> io::Result<()> {
-        self.roots()?.iter().try_for_each(|root| kill_tree(&cgroup_directory(root, group)?))
+        for root in self.roots()? {
+            kill_tree(&cgroup_directory(&root, group)?)?;
+        }
+        Ok(())
     }
 
     /// All hierarchy roots. The runtime also creates cgroups under controllers that Skiff does not use.
@@ -162,32 +180,35 @@ fn cgroup_directory(root: &Path, group: &str) -> io::Result<PathBuf> {
 }
 
 fn set_v1(controller: &str, directory: &Path, limits: &Limits) -> io::Result<()> {
-    let set = |file: &str, value: String| offload::fs::write(directory.join(file), value);
-    match controller {
-        "cpu" => {
-            if let Some(shares) = limits.cpu_shares {
-                set("cpu.shares", shares.max(2).to_string())?;
-            }
-            if let Some(quota) = limits.cpu_quota {
-                if limits.cpu_period != 0 {
-                    // The kernel refuses a longer period if the old quota then allows less than a child cgroup has.
-                    if set("cpu.cfs_period_us", limits.cpu_period.to_string()).is_err() {
-                        set("cpu.cfs_quota_us", "-1".to_owned())?;
-                        set("cpu.cfs_period_us", limits.cpu_period.to_string())?;
-                    }
-                }
-                set("cpu.cfs_quota_us", quota.to_string())?;
-            }
-            Ok(())
+    match (controller, limits) {
+        ("cpu", _) => set_v1_cpu(directory, limits),
+        ("memory", Limits { memory: Some(bytes), .. }) => {
+            offload::fs::write(directory.join("memory.limit_in_bytes"), bytes.to_string())
         }
-        "memory" => limits.memory.map_or(Ok(()), |bytes| set("memory.limit_in_bytes", bytes.to_string())),
-        "pids" => limits.pids.map_or(Ok(()), |count| set("pids.max", or_max(count))),
+        ("pids", Limits { pids: Some(count), .. }) => {
+            offload::fs::write(directory.join("pids.max"), format_limit(*count))
+        }
         _ => Ok(()),
     }
 }
 
+fn set_v1_cpu(directory: &Path, limits: &Limits) -> io::Result<()> {
+    let set = |file: &str, value: String| offload::fs::write(directory.join(file), value);
+    if let Some(shares) = limits.cpu_shares {
+        set("cpu.shares", shares.max(2).to_string())?;
+    }
+
+    let Some(quota) = limits.cpu_quota else { return Ok(()) };
+    // The kernel refuses a longer period if the old quota then allows less than a child cgroup has.
+    if limits.cpu_period != 0 && set("cpu.cfs_period_us", limits.cpu_period.to_string()).is_err() {
+        set("cpu.cfs_quota_us", "-1".to_owned())?;
+        set("cpu.cfs_period_us", limits.cpu_period.to_string())?;
+    }
+    set("cpu.cfs_quota_us", quota.to_string())
+}
+
 /// A limit as the kernel writes it; a negative one is unlimited.
-fn or_max(limit: i64) -> String {
+fn format_limit(limit: i64) -> String {
     if limit < 0 { "max".to_owned() } else { limit.to_string() }
 }
 
@@ -217,6 +238,7 @@ fn create_v2(root: &Path, directory: &Path) -> io::Result<()> {
     let wanted = ["cpu", "cpuset", "io", "memory", "pids"];
     let present = available.split_ascii_whitespace().filter(|controller| wanted.contains(controller));
     let enable = present.map(|controller| format!("+{controller}")).collect::<Vec<_>>().join(" ");
+
     let mut level = root.to_owned();
     for part in relative.components() {
         let control = level.join("cgroup.subtree_control");
@@ -243,14 +265,15 @@ fn set_v2(directory: &Path, limits: &Limits) -> io::Result<()> {
         set("cpu.weight", shares_to_weight(shares).to_string())?;
     }
     if let Some(quota) = limits.cpu_quota {
-        let quota = if quota < 0 { "max".to_owned() } else { quota.to_string() };
-        let period = if limits.cpu_period == 0 { 100_000 } else { limits.cpu_period };
-        set("cpu.max", format!("{quota} {period}"))?;
+        set("cpu.max", format!("{} {}", format_limit(quota), limits.cpu_period_or_default()))?;
     }
     if let Some(bytes) = limits.memory {
-        set("memory.max", or_max(bytes))?;
+        set("memory.max", format_limit(bytes))?;
     }
-    limits.pids.map_or(Ok(()), |count| set("pids.max", or_max(count)))
+    if let Some(count) = limits.pids {
+        set("pids.max", format_limit(count))?;
+    }
+    Ok(())
 }
 
 /// Shares (2 to 262144) on version 2's scale (1 to 10000).
@@ -260,7 +283,10 @@ fn shares_to_weight(shares: u64) -> u64 {
 
 /// Removes cgroups, leaves first; the kernel removes their files.
 fn remove_tree(directory: &Path) -> io::Result<()> {
-    child_cgroups(directory)?.iter().try_for_each(|group| remove_tree(group))?;
+    for child in child_cgroups(directory)? {
+        remove_tree(&child)?;
+    }
+
     match offload::fs::remove_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
@@ -268,7 +294,10 @@ fn remove_tree(directory: &Path) -> io::Result<()> {
 }
 
 fn kill_tree(directory: &Path) -> io::Result<()> {
-    list_processes(directory)?.into_iter().filter_map(Identity::of).try_for_each(|process| process.kill())
+    for process in list_processes(directory)?.into_iter().filter_map(Identity::of) {
+        process.kill()?;
+    }
+    Ok(())
 }
 
 /// The processes of a cgroup and its descendants; empty if it does not exist.
@@ -277,6 +306,7 @@ fn list_processes(directory: &Path) -> io::Result<Vec<i32>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         listed => listed?,
     };
+
     let mut found: Vec<i32> = listed.lines().filter_map(|line| line.parse().ok()).collect();
     for group in child_cgroups(directory)? {
         found.extend(list_processes(&group)?);
@@ -290,6 +320,7 @@ fn child_cgroups(directory: &Path) -> io::Result<Vec<PathBuf>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
+
     let mut groups = Vec::new();
     for entry in entries {
         let entry = entry?;

@@ -22,6 +22,7 @@ pub fn rotate(path: &Path, limit: u64) -> io::Result<()> {
     if size <= limit {
         return Ok(());
     }
+
     log.seek(SeekFrom::Start(size.saturating_sub(2 * MAX_BYTES)))?;
     let rotated = File::options()
         .write(true)
@@ -30,7 +31,12 @@ pub fn rotate(path: &Path, limit: u64) -> io::Result<()> {
         .mode(0o600)
         .open(path.with_added_extension("1"));
     let copied = rotated.and_then(|mut rotated| io::copy(&mut log, &mut rotated));
-    if copied.as_ref().err().is_none_or(|error| error.kind() == io::ErrorKind::StorageFull) {
+
+    let may_truncate = match &copied {
+        Ok(_) => true,
+        Err(error) => error.kind() == io::ErrorKind::StorageFull,
+    };
+    if may_truncate {
         log.set_len(0)?;
     }
     copied.map(drop)

@@ -45,17 +45,19 @@ fn walk(root: &Path) -> io::Result<DiskUsage> {
         Err(Errno::NOENT) => return Ok(DiskUsage::default()),
         Err(error) => return Err(error.into()),
     };
+
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-    let mut space = DiskUsage { bytes: allocated_bytes(&rustix::fs::fstat(&base)?), inodes: 1 };
-    let mut linked = BTreeSet::new();
-    let mut waiting = vec![PathBuf::from(".")];
-    while let Some(directory) = waiting.pop() {
+    let mut usage = DiskUsage { bytes: allocated_bytes(&rustix::fs::fstat(&base)?), inodes: 1 };
+    let mut counted_hard_links = BTreeSet::new();
+    let mut unvisited = vec![PathBuf::from(".")];
+    while let Some(directory) = unvisited.pop() {
         let open = match rustix::fs::openat2(&base, &directory, flags, Mode::empty(), resolve) {
             Ok(open) => open,
             // It was removed or replaced, is a mount point, or its path is too long.
             Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::XDEV | Errno::NAMETOOLONG) => continue,
             Err(error) => return Err(error.into()),
         };
+
         for entry in Dir::read_from(&open)? {
             let entry = entry?;
             let name = entry.file_name();
@@ -67,17 +69,18 @@ fn walk(root: &Path) -> io::Result<DiskUsage> {
                 Err(Errno::NOENT) => continue,
                 Err(error) => return Err(error.into()),
             };
+
             let is_directory = FileType::from_raw_mode(found.st_mode) == FileType::Directory;
-            if !is_directory && found.st_nlink > 1 && !linked.insert(found.st_ino) {
+            if !is_directory && found.st_nlink > 1 && !counted_hard_links.insert(found.st_ino) {
                 continue;
             }
-            space = space + DiskUsage { bytes: allocated_bytes(&found), inodes: 1 };
+            usage = usage + DiskUsage { bytes: allocated_bytes(&found), inodes: 1 };
             if is_directory {
-                waiting.push(directory.join(OsStr::from_bytes(name.to_bytes())));
+                unvisited.push(directory.join(OsStr::from_bytes(name.to_bytes())));
             }
         }
     }
-    Ok(space)
+    Ok(usage)
 }
 
 /// `st_blocks` counts 512 bytes, whatever the file system's block size.

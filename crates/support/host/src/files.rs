@@ -7,6 +7,7 @@ use std::path::{Component, Path, PathBuf};
 
 use offload::PathExt;
 use offload::fs::{self, File, Permissions};
+use rustix::fd::OwnedFd;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags, StatxFlags};
 use rustix::io::Errno;
 use small_code::StableSort;
@@ -37,10 +38,11 @@ fn has_contents(path: &Path, bytes: &[u8], mode: u32) -> bool {
 fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let directory = path.parent().ok_or_else(|| io::Error::other("the file path has no parent directory"))?;
     let name = path.file_name().ok_or_else(|| io::Error::other("the file path has no file name"))?;
-    let mut temporary = std::ffi::OsString::from(".");
-    temporary.push(name);
-    temporary.push(".new");
-    let temporary = directory.join(temporary);
+    let mut temporary_name = std::ffi::OsString::from(".");
+    temporary_name.push(name);
+    temporary_name.push(".new");
+    let temporary = directory.join(temporary_name);
+
     let mut file = File::options().create(true).write(true).truncate(true).mode(mode).open(&temporary)?;
     file.set_permissions(Permissions::from_mode(mode))?;
     if let Err(error) = file.write_all(bytes).and_then(|()| file.sync_all()) {
@@ -48,6 +50,7 @@ fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
         fs::remove_file(&temporary)?;
         return Err(error);
     }
+
     fs::rename(&temporary, path)?;
     File::open(directory)?.sync_all()
 }
@@ -92,13 +95,15 @@ pub fn project(
     for path in files.keys() {
         check_relative(path)?;
     }
+
     let old = fs::read_link(directory.join(CURRENT)).ok();
     if let Some(old) = &old
-        && has_exactly(&directory.join(old), files)?
+        && generation_matches(&directory.join(old), files)?
     {
         link_visible(directory, files)?;
         return Ok(false);
     }
+
     let name = format!("..{generation}");
     let fresh = directory.join(&name);
     let mode = 0o755 | (fs::metadata(directory)?.mode() & 0o2000);
@@ -109,15 +114,18 @@ pub fn project(
         }
         write_projected(&fresh.join(path), file)?;
     }
+
     let next = directory.join(NEXT);
     remove_if_exists(&next)?;
     offload::fs::symlink(&name, &next)?;
     fs::rename(&next, directory.join(CURRENT))?;
+
     link_visible(directory, files)?;
     remove_stale_links(directory, files)?;
-    match old {
-        Some(old) if old != Path::new(&name) => crate::remove::remove_tree(&directory.join(old))?,
-        _ => {}
+    if let Some(old) = old
+        && old != Path::new(&name)
+    {
+        crate::remove::remove_tree(&directory.join(old))?;
     }
     Ok(true)
 }
@@ -132,13 +140,14 @@ fn write_projected(path: &Path, file: &ProjectedFile) -> io::Result<()> {
 }
 
 /// Whether a generation holds exactly these files.
-fn has_exactly(generation: &Path, files: &BTreeMap<String, ProjectedFile>) -> io::Result<bool> {
+fn generation_matches(generation: &Path, files: &BTreeMap<String, ProjectedFile>) -> io::Result<bool> {
     let mut found = Vec::new();
     collect_file_paths(generation, Path::new(""), &mut found)?;
     found.stable_sort();
     if !found.iter().map(String::as_str).eq(files.keys().map(String::as_str)) {
         return Ok(false);
     }
+
     for (path, file) in files {
         let at = generation.join(path);
         let found = fs::metadata(&at)?;
@@ -155,6 +164,7 @@ fn collect_file_paths(root: &Path, relative: &Path, found: &mut Vec<String>) -> 
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         other => other?,
     };
+
     for entry in entries {
         let entry = entry?;
         let path = relative.join(entry.file_name());
@@ -174,11 +184,13 @@ fn first_component(path: &str) -> &str {
 fn link_visible(directory: &Path, files: &BTreeMap<String, ProjectedFile>) -> io::Result<()> {
     for name in files.keys().map(|path| first_component(path)) {
         let visible = directory.join(name);
-        if fs::symlink_metadata(&visible).is_err() {
-            match offload::fs::symlink(Path::new(CURRENT).join(name), &visible) {
-                Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-                _ => {}
-            }
+        if fs::symlink_metadata(&visible).is_ok() {
+            continue;
+        }
+        if let Err(error) = fs::symlink(Path::new(CURRENT).join(name), &visible)
+            && error.kind() != io::ErrorKind::AlreadyExists
+        {
+            return Err(error);
         }
     }
     Ok(())
@@ -214,65 +226,76 @@ fn check_relative(path: &str) -> io::Result<()> {
 /// Opens `relative` under `root` without escaping it, whatever symlinks a container created. Missing directories are
 /// created with the permissions of `root`. Mount the returned descriptor, not the path, which could be redirected in
 /// between.
-pub(crate) fn open_beneath(root: &Path, relative: &Path) -> io::Result<rustix::fd::OwnedFd> {
+pub(crate) fn open_beneath(root: &Path, relative: &Path) -> io::Result<OwnedFd> {
     let plain = |part| matches!(part, Component::Normal(_) | Component::CurDir);
     if !relative.components().all(plain) {
         return Err(io::Error::other("the path leads out of the volume"));
     }
+
     // The kernel refuses every absolute link below, even one that leads back into the volume, so links are resolved first.
     // Only the walk is the safeguard: it fails if one is swapped in meanwhile.
     let root = root.real_path()?;
     let resolved = crate::paths::resolve(&root.join(relative))?;
     let relative =
         resolved.strip_prefix(&root).map_err(|_| io::Error::other("the path leads out of the volume"))?;
+
     let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let base = offload::in_place(|| rustix::fs::open(&root, flags | OFlags::DIRECTORY, Mode::empty()))?;
+    let base = open_root(&root)?;
     // The set-group-ID bit gives a volume's files its fsGroup, and the sticky bit keeps users from deleting each other's.
     let mode = Mode::from_raw_mode(offload::in_place(|| rustix::fs::fstat(&base))?.st_mode & 0o7777);
-    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
+
     let mut walked = PathBuf::new();
     for part in relative.components().filter(|part| matches!(part, Component::Normal(_))) {
-        let parent = if walked.as_os_str().is_empty() { Path::new(".") } else { walked.as_path() };
-        let holder = offload::in_place(|| rustix::fs::openat2(&base, parent, flags, Mode::empty(), resolve))?;
-        match offload::in_place(|| rustix::fs::mkdirat(&holder, part.as_os_str(), mode)) {
-            Ok(()) => {
-                let made = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                let made =
-                    offload::in_place(|| rustix::fs::openat(&holder, part.as_os_str(), made, Mode::empty()))?;
-                offload::in_place(|| rustix::fs::fchmod(&made, mode))?;
-            }
-            Err(Errno::EXIST | Errno::NOTDIR) => {}
-            Err(error) => return Err(error.into()),
-        }
+        let parent = open_confined(&base, dot_if_empty(&walked), flags)?;
+        create_subdirectory(&parent, part.as_os_str(), mode)?;
         walked.push(part);
     }
-    let last = if walked.as_os_str().is_empty() { Path::new(".") } else { walked.as_path() };
-    offload::in_place(|| rustix::fs::openat2(&base, last, flags, Mode::empty(), resolve))
-        .map_err(io::Error::from)
+    Ok(open_confined(&base, dot_if_empty(&walked), flags)?)
+}
+
+/// Creates a directory with exactly this mode, whatever the umask. An existing entry is left as it is.
+fn create_subdirectory(parent: &OwnedFd, name: &std::ffi::OsStr, mode: Mode) -> io::Result<()> {
+    match offload::in_place(|| rustix::fs::mkdirat(parent, name, mode)) {
+        Err(Errno::EXIST | Errno::NOTDIR) => return Ok(()),
+        outcome => outcome?,
+    }
+
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let created = offload::in_place(|| rustix::fs::openat(parent, name, flags, Mode::empty()))?;
+    Ok(offload::in_place(|| rustix::fs::fchmod(&created, mode))?)
+}
+
+fn open_root(root: &Path) -> Result<OwnedFd, Errno> {
+    let flags = OFlags::PATH | OFlags::CLOEXEC | OFlags::DIRECTORY;
+    offload::in_place(|| rustix::fs::open(root, flags, Mode::empty()))
+}
+
+/// Fails with `EXDEV` if the path leads out of `base`.
+fn open_confined(base: &OwnedFd, relative: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
+    offload::in_place(|| rustix::fs::openat2(base, relative, flags, Mode::empty(), resolve))
+}
+
+fn dot_if_empty(path: &Path) -> &Path {
+    if path.as_os_str().is_empty() { Path::new(".") } else { path }
 }
 
 /// Opens `relative` under `root` for reading. Symlinks may be followed within `root`; escaping it is an error.
 pub fn read_beneath(root: &Path, relative: &Path) -> io::Result<File> {
-    let base = offload::in_place(|| {
-        rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC | OFlags::DIRECTORY, Mode::empty())
-    })?;
-    let relative = if relative.as_os_str().is_empty() { Path::new(".") } else { relative };
+    let base = open_root(root)?;
     // Opening a pipe or device could block.
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
-    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-    Ok(offload::in_place(|| rustix::fs::openat2(&base, relative, flags, Mode::empty(), resolve))?.into())
+    Ok(open_confined(&base, dot_if_empty(relative), flags)?.into())
 }
 
 /// Like [`read_beneath`], but only for a regular file: opening a device or a pipe can have side effects.
 pub fn read_regular_beneath(root: &Path, relative: &Path) -> io::Result<File> {
-    let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let base = offload::in_place(|| rustix::fs::open(root, flags | OFlags::DIRECTORY, Mode::empty()))?;
-    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-    let found =
-        match offload::in_place(|| rustix::fs::openat2(&base, relative, flags, Mode::empty(), resolve)) {
-            Err(Errno::XDEV) => return Err(io::Error::other("the path leads out of the volume")),
-            other => other?,
-        };
+    let base = open_root(root)?;
+    let found = match open_confined(&base, relative, OFlags::PATH | OFlags::CLOEXEC) {
+        Err(Errno::XDEV) => return Err(io::Error::other("the path leads out of the volume")),
+        other => other?,
+    };
+
     let path = descriptor_path(&found);
     if path.stat()?.is_file() { File::open(path) } else { Err(io::Error::other("not a regular file")) }
 }
@@ -288,6 +311,7 @@ pub fn list_names(directory: &File) -> io::Result<Vec<String>> {
             names.push(name + slash);
         }
     }
+
     names.stable_sort();
     Ok(names)
 }
@@ -300,7 +324,7 @@ pub fn descriptor_path(file: &impl std::os::fd::AsFd) -> PathBuf {
 
 /// Creates a mount point for `file`: a directory for a directory, otherwise an empty file. One of the wrong kind is
 /// replaced.
-pub(crate) fn create_mount_point(file: &rustix::fd::OwnedFd, at: &Path) -> io::Result<()> {
+pub(crate) fn create_mount_point(file: &OwnedFd, at: &Path) -> io::Result<()> {
     let kind = rustix::fs::FileType::from_raw_mode(offload::in_place(|| rustix::fs::fstat(file))?.st_mode);
     let wants_dir = kind == rustix::fs::FileType::Directory;
     match fs::symlink_metadata(at) {
@@ -310,6 +334,7 @@ pub(crate) fn create_mount_point(file: &rustix::fd::OwnedFd, at: &Path) -> io::R
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
+
     if wants_dir {
         return fs::create_dir_all(at);
     }

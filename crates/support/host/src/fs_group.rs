@@ -42,6 +42,7 @@ fn change_ownership(file: &OwnedFd, group: Gid, depth: usize) -> io::Result<()> 
         FileType::Symlink => (None, Ok(())),
         _ => (Some(FILE_BITS), Ok(())),
     };
+
     rustix::fs::chownat(file, "", None, Some(group), AtFlags::EMPTY_PATH | AtFlags::SYMLINK_NOFOLLOW)?;
     if let Some(bits) = bits {
         set_mode(&descriptor_path(file), (mode & 0o7777) | bits)?;
@@ -53,14 +54,15 @@ fn change_children(directory: &OwnedFd, group: Gid, depth: usize) -> io::Result<
     if depth >= MAX_DEPTH {
         return Err(io::Error::other(format!("directories are nested more than {MAX_DEPTH} deep")));
     }
+
+    let readable = rustix::fs::openat(directory, ".", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
     let mut result = Ok(());
-    for entry in
-        Dir::new(rustix::fs::openat(directory, ".", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?)?
-    {
+    for entry in Dir::new(readable)? {
         let entry = entry?;
         if matches!(entry.file_name().to_bytes(), b"." | b"..") {
             continue;
         }
+
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let changed = match rustix::fs::openat(directory, entry.file_name(), flags, Mode::empty()) {
             Ok(child) => change_ownership(&child, group, depth + 1),

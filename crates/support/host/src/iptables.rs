@@ -30,6 +30,7 @@ pub async fn save() -> Result<String, ProcessError> {
 pub async fn restore(script: &str, started: impl FnOnce(u32)) -> Result<(), ProcessError> {
     const PROGRAM: &str = "iptables-restore";
     let fail = |source| ProcessError::Io { program: PROGRAM.to_owned(), source };
+
     // `--wait`: another program may hold the lock of iptables-legacy.
     let mut command = tokio::process::Command::new(PROGRAM);
     command
@@ -42,9 +43,11 @@ pub async fn restore(script: &str, started: impl FnOnce(u32)) -> Result<(), Proc
     if let Some(process) = child.id() {
         started(process);
     }
+
     let mut stdin = child.stdin.take().expect("stdin is piped");
     let feed = async move { stdin.write_all(script.as_bytes()).await };
     let (fed, output) = tokio::join!(feed, child.wait_with_output());
+
     let output = output.map_err(fail)?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr).trim().chars().take(2000).collect();
@@ -57,7 +60,6 @@ pub async fn restore(script: &str, started: impl FnOnce(u32)) -> Result<(), Proc
 /// The script that deletes the selected chains of a listing and every jump to them; `None` if there are none.
 pub fn removal_script(saved: &str, is_selected: impl Fn(&str) -> bool) -> Option<String> {
     let mut script = String::new();
-    let mut any = false;
     for table in saved.split_inclusive("COMMIT\n") {
         let Some(name) = table.lines().find(|line| line.starts_with('*')) else { continue };
         let chains: BTreeSet<&str> = table
@@ -68,17 +70,18 @@ pub fn removal_script(saved: &str, is_selected: impl Fn(&str) -> bool) -> Option
         if chains.is_empty() {
             continue;
         }
-        any = true;
+
         let mut line = |text: &str| writeln!(script, "{text}").expect("writing to a string");
         line(name);
         for rule in table.lines().filter_map(|line| line.strip_prefix("-A ")) {
             let mut words = rule.split(' ');
-            let foreign = words.next().is_some_and(|chain| !is_selected(chain));
-            let leads_here = words.any(|word| chains.contains(word));
-            if foreign && leads_here {
+            let is_in_other_chain = words.next().is_some_and(|chain| !is_selected(chain));
+            let jumps_to_selected = words.any(|word| chains.contains(word));
+            if is_in_other_chain && jumps_to_selected {
                 line(&format!("-D {rule}"));
             }
         }
+
         // Flushed first, since they refer to each other.
         for chain in &chains {
             line(&format!("-F {chain}"));
@@ -88,7 +91,7 @@ pub fn removal_script(saved: &str, is_selected: impl Fn(&str) -> bool) -> Option
         }
         line("COMMIT");
     }
-    any.then_some(script)
+    if script.is_empty() { None } else { Some(script) }
 }
 
 #[cfg(test)]

@@ -130,13 +130,13 @@ impl fmt::Display for Change {
             Self::SetDestination(service, destination, _) => ("updating", service, Some(destination)),
             Self::RemoveDestination(service, destination) => ("deleting", service, Some(destination)),
         };
+
+        write!(formatter, "{verb} ")?;
+        if let Some((address, port)) = destination {
+            write!(formatter, "real server {address}:{port} of ")?;
+        }
         let VirtualService { address, protocol, port } = service;
-        let part = destination.map(|(address, port)| format!("real server {address}:{port} of "));
-        write!(
-            formatter,
-            "{verb} {}virtual service {address}:{port} (IP protocol {protocol})",
-            part.unwrap_or_default()
-        )
+        write!(formatter, "virtual service {address}:{port} (IP protocol {protocol})")
     }
 }
 

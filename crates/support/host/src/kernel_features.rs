@@ -29,12 +29,14 @@ pub fn huge_pages() -> io::Result<BTreeMap<u64, u64>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
         other => other?,
     };
+
     let mut pools = BTreeMap::new();
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name();
         let kibibytes = name.to_str().and_then(|name| name.strip_prefix("hugepages-")?.strip_suffix("kB"));
         let Some(kibibytes) = kibibytes else { continue };
+
         let size = kibibytes.parse::<u64>().map_err(io::Error::other)? * 1024;
         let count = offload::fs::read_to_string(entry.path().join("nr_hugepages"))?;
         pools.insert(size, size * count.trim().parse::<u64>().map_err(io::Error::other)?);

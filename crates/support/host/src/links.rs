@@ -150,8 +150,8 @@ pub struct OverlayState {
     pub forwarding: Vec<Neighbour>,
 }
 
-/// Runs requests on a blocking thread, since they wait for the kernel's RTNL lock. That thread may be in any network
-/// namespace: the socket's counts.
+/// Runs requests on a blocking thread, since they wait for the kernel's RTNL lock. They act in the socket's network namespace,
+/// whichever that thread is in.
 async fn run_blocking<T: Send + 'static>(
     socket: RouteSocket,
     work: impl FnOnce(&RouteSocket) -> Result<T, LinkError> + Send + 'static,
@@ -165,11 +165,13 @@ pub async fn all() -> Result<Vec<Link>, LinkError> {
     run_blocking(RouteSocket::open()?, |socket| {
         let links = socket.links()?;
         let addresses = socket.addresses(None)?;
-        let link = |LinkDetails { index, name, up, .. }| {
+
+        let mut all = Vec::with_capacity(links.len());
+        for LinkDetails { index, name, up, .. } in links {
             let own = addresses.iter().filter(|address| address.link == index);
-            Link { name, up, addresses: own.filter_map(LinkAddress::ipv4).collect() }
-        };
-        Ok(links.into_iter().map(link).collect())
+            all.push(Link { name, up, addresses: own.filter_map(LinkAddress::ipv4).collect() });
+        }
+        Ok(all)
     })
     .await
 }
@@ -254,6 +256,7 @@ fn decode_vxlan(link: &LinkDetails, addresses: &[LinkAddress]) -> Option<Vxlan> 
             _ => {}
         }
     }
+
     let addresses = addresses.iter().filter(|own| own.global).map(|own| own.net.addr()).collect();
     Some(Vxlan { mac: link.mac?, mtu: link.mtu, up: link.up, id: id?, port: port?, local, addresses })
 }
@@ -281,6 +284,7 @@ pub async fn apply_in(process: Identity, changes: impl Into<Vec<Change>>) -> Res
     let failed = LinkError::during("enter the network namespace of a process");
     let namespace = File::open(format!("/proc/{}/ns/net", process.pid)).map_err(failed)?;
     let socket = in_namespace(&namespace, RouteSocket::open).map_err(failed)??;
+
     let changes = changes.into();
     run_blocking(socket, move |socket| socket.apply(&changes)).await
 }

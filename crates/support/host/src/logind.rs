@@ -20,11 +20,12 @@ const SYSTEMD: Target<'_> = Target {
     interface: "org.freedesktop.systemd1.Manager",
 };
 const SIGNAL: &str = "PrepareForShutdown";
-/// The first line of the drop-in, which tells it from the stock kubelet's file of the same name.
+/// The first line of the drop-in, which tells it from the upstream kubelet's file of the same name.
 pub const CONFIG_HEADER: &str = "# The kubelet's: pods get this time to end";
-const HANGUP: i32 = 1;
-/// Attempts and interval when polling for logind to reload `InhibitDelayMaxSec`.
-const RELOAD_POLLING: (u32, Duration) = (20, Duration::from_millis(100));
+const SIGHUP: i32 = 1;
+/// How often to check whether logind has reloaded `InhibitDelayMaxSec`.
+const RELOAD_POLL_ATTEMPTS: u32 = 20;
+const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reports and delays a shutdown of the host.
 #[async_trait]
@@ -81,13 +82,13 @@ impl Logind {
         let properties = Target { interface: "org.freedesktop.DBus.Properties", ..MANAGER };
         let name = [MANAGER.interface, "InhibitDelayMaxUSec"].map(|text| Value::Text(text.to_owned()));
         let response = self.bus.call(properties, "Get", name.into()).await?;
-        match response.values.first() {
-            Some(Value::Variant(value)) => match value.as_ref() {
-                Value::U64(micros) => Ok(Duration::from_micros(*micros)),
-                _ => Err(unexpected_reply()),
-            },
-            _ => Err(unexpected_reply()),
+
+        if let Some(Value::Variant(value)) = response.values.first()
+            && let Value::U64(micros) = **value
+        {
+            return Ok(Duration::from_micros(micros));
         }
+        Err(unexpected_reply())
     }
 
     async fn extend_delay(&mut self, paths: &LogindPaths, wanted: Duration) -> io::Result<()> {
@@ -97,20 +98,21 @@ impl Logind {
         let seconds = wanted.as_secs_f64().ceil();
         let text = format!("{CONFIG_HEADER}\n[Login]\nInhibitDelayMaxSec={seconds}\n");
         crate::files::write_atomic(&paths.config, text.as_bytes(), 0o644)?;
+
         let reload = vec![
             Value::Text("systemd-logind.service".to_owned()),
             Value::Text("all".to_owned()),
-            Value::I32(HANGUP),
+            Value::I32(SIGHUP),
         ];
         self.bus.call(SYSTEMD, "KillUnit", reload).await?;
-        let (times, pause) = RELOAD_POLLING;
+
         let mut longest = Duration::ZERO;
-        for _ in 0..times {
+        for _ in 0..RELOAD_POLL_ATTEMPTS {
             longest = self.longest_delay().await?;
             if longest >= wanted {
                 return Ok(());
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(RELOAD_POLL_INTERVAL).await;
         }
         Err(io::Error::other(format!(
             "logind's InhibitDelayMaxSec is {longest:?} although {} asks for {wanted:?}",

@@ -24,9 +24,7 @@ pub fn start<A: Into<OsString>>(
     log: &Path,
 ) -> Result<Identity, ProcessError> {
     let options = ["--fork", "--kill-child", "--mount-proc", "--propagation", "private", "--"];
-    let command_line = NAMESPACE_FLAGS.into_iter().chain(options).map(OsString::from);
-    let command_line = command_line.chain([program.into()]).chain(arguments.into_iter().map(Into::into));
-    Daemon::new("unshare", log).args(command_line).spawn()
+    Daemon::new("unshare", log).args(NAMESPACE_FLAGS).args(options).args([program]).args(arguments).spawn()
 }
 
 /// A command that runs inside a machine, in its root directory.
@@ -54,8 +52,13 @@ pub fn find_processes(matches: impl Fn(&[String]) -> bool) -> io::Result<Vec<Ide
     let mut found = Vec::new();
     for entry in offload::fs::read_dir("/proc")? {
         let Some(pid) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
-        found.extend(Identity::of(pid).filter(|identity| matches(&identity.arguments())));
+        if let Some(process) = Identity::of(pid)
+            && matches(&process.arguments())
+        {
+            found.push(process);
+        }
     }
+
     found.stable_sort_by_key(|identity| identity.pid);
     Ok(found)
 }
@@ -89,6 +92,7 @@ impl Networks {
                 Err(error) => return Err(error),
             }
         }
+
         held.remove(&offload::fs::metadata("/proc/self/ns/net")?.ino());
         Ok(Networks(held))
     }

@@ -132,11 +132,15 @@ fn cgroup_limit(root: &Path, membership: &str) -> Option<u64> {
             }
             _ => continue,
         };
+
         for group in Path::new(path.trim_start_matches('/')).ancestors() {
-            let texts = files
-                .iter()
-                .filter_map(|file| offload::fs::read_to_string(mount.join(group).join(file)).ok());
-            limits.extend(texts.filter_map(|text| text.trim().parse::<u64>().ok()));
+            for file in files {
+                if let Ok(text) = offload::fs::read_to_string(mount.join(group).join(file))
+                    && let Ok(limit) = text.trim().parse::<u64>()
+                {
+                    limits.push(limit);
+                }
+            }
         }
     }
     limits.into_iter().min()
@@ -162,6 +166,7 @@ fn disable_huge_pages() -> io::Result<()> {
 fn parse_arena(line: &str) -> Option<(usize, usize)> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let [range, "rw-p", _offset, _device, _inode] = fields[..] else { return None };
+
     let (start, end) = range.split_once('-')?;
     let start = usize::from_str_radix(start, 16).ok()?;
     let length = usize::from_str_radix(end, 16).ok()?.checked_sub(start)?;

@@ -48,6 +48,7 @@ impl Mounts for LinuxMounts {
             options.push_str(&format!(",size={size}"));
         }
         let options = CString::new(options).map_err(io::Error::other)?;
+
         let flags = MountFlags::NOSUID | MountFlags::NODEV;
         offload::in_place(|| rustix::mount::mount("tmpfs", at, "tmpfs", flags, options.as_c_str()))
             .map_err(io::Error::from)
@@ -71,14 +72,17 @@ impl Mounts for LinuxMounts {
     fn layers(&self, layers: &[PathBuf], at: &Path) -> io::Result<()> {
         let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
         let [only] = layers else { return mount_overlay(layers, at, flags, &[]) };
+
         self.bind(only, at)?;
         // A bind mount takes flags only on remount.
-        offload::in_place(|| rustix::mount::mount_remount(at, MountFlags::BIND | flags, "")).map_err(
-            |error| {
-                // Fail closed: do not leave a writable mount.
-                self.unmount(at).err().unwrap_or_else(|| error.into())
-            },
-        )
+        if let Err(error) =
+            offload::in_place(|| rustix::mount::mount_remount(at, MountFlags::BIND | flags, ""))
+        {
+            // Fail closed: do not leave a writable mount.
+            self.unmount(at)?;
+            return Err(error.into());
+        }
+        Ok(())
     }
 
     fn unmount(&self, at: &Path) -> io::Result<()> {
@@ -88,9 +92,13 @@ impl Mounts for LinuxMounts {
 
     fn under(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
         let resolved = crate::paths::resolve_parent(directory)?;
-        let as_given =
-            |mount: Mount| Some(directory.iter().chain(mount.at.strip_prefix(&resolved).ok()?).collect());
-        Ok(table()?.into_iter().filter_map(as_given).collect())
+        let mut mount_points = Vec::new();
+        for mount in table()? {
+            if let Ok(relative) = mount.at.strip_prefix(&resolved) {
+                mount_points.push(directory.iter().chain(relative).collect());
+            }
+        }
+        Ok(mount_points)
     }
 }
 
@@ -161,10 +169,10 @@ pub fn filesystem_of(path: &Path) -> io::Result<String> {
 /// The mount that contains `path`.
 pub fn mount_containing(path: &Path) -> io::Result<Mount> {
     let path = path.real_path()?;
-    let holder = table()?.into_iter().filter(|mount| path.starts_with(&mount.at));
-    // Of several mounts on one mount point, the last is visible.
-    let best = holder.enumerate().max_by_key(|(order, mount)| (mount.at.as_os_str().len(), *order));
-    best.map(|(_, mount)| mount).ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
+    let containing = table()?.into_iter().filter(|mount| path.starts_with(&mount.at));
+    // Of several mounts on one mount point, the last is visible, and `max_by_key` returns the last of equals.
+    let innermost = containing.max_by_key(|mount| mount.at.as_os_str().len());
+    innermost.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
 }
 
 fn parse_line(line: &[u8]) -> Option<Mount> {
@@ -176,6 +184,7 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
     let mut right = right.split(' ');
     let kind = right.next()?.to_owned();
     let options = right.nth(1).unwrap_or_default().split(',').map(str::to_owned).collect();
+
     let has_tag = |tag: &str| left.split(' ').skip(6).any(|field| field.starts_with(tag));
     let is_shared = has_tag("shared:");
     let is_slave = has_tag("master:");
@@ -187,20 +196,21 @@ fn unescape(text: &[u8]) -> OsString {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some((first, tail)) = rest.split_first() {
-        let octal = tail.get(..3).filter(|_| *first == b'\\');
-        let code = octal.and_then(|digits| std::str::from_utf8(digits).ok());
-        match code.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(byte) => {
-                bytes.push(byte);
-                rest = &tail[3..];
-            }
-            None => {
-                bytes.push(*first);
-                rest = tail;
-            }
+        if *first == b'\\'
+            && let Some(byte) = tail.get(..3).and_then(parse_octal)
+        {
+            bytes.push(byte);
+            rest = &tail[3..];
+        } else {
+            bytes.push(*first);
+            rest = tail;
         }
     }
     OsString::from_vec(bytes)
+}
+
+fn parse_octal(digits: &[u8]) -> Option<u8> {
+    u8::from_str_radix(str::from_utf8(digits).ok()?, 8).ok()
 }
 
 #[cfg(test)]

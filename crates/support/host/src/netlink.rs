@@ -48,6 +48,7 @@ pub(crate) fn open_bound(protocol: Option<Protocol>, groups: u32, flags: SocketF
         Err(rustix::io::Errno::PERM) => sockopt::set_socket_recv_buffer_size(&fd, RECEIVE_BUFFER_BYTES)?,
         forced => forced?,
     }
+
     rustix::net::bind(&fd, &netlink::SocketAddrNetlink::new(0, groups))?;
     Ok(fd)
 }
@@ -83,6 +84,7 @@ impl Socket {
                 forced => forced?,
             }
         }
+
         match rustix::net::send(&self.fd, requests, SendFlags::empty())? {
             sent if sent == requests.len() => Ok(()),
             _ => Err(io::ErrorKind::WriteZero.into()),
@@ -106,14 +108,12 @@ impl Socket {
             true
         })
         .map_err(|source| Refused { sequence: last, source })?;
-        if complete {
-            outcome
-        } else {
-            Err(Refused {
-                sequence: last,
-                source: io::Error::other("no netlink acknowledgement from the kernel"),
-            })
+
+        if !complete {
+            let source = io::Error::other("no netlink acknowledgement from the kernel");
+            return Err(Refused { sequence: last, source });
         }
+        outcome
     }
 
     /// Sends one request and returns the response's messages that `parse` accepts. A dump that the kernel marks as
@@ -155,6 +155,7 @@ impl Socket {
                 Err(rustix::io::Errno::AGAIN) => return Ok(()),
                 Err(error) => return Err(error.into()),
             };
+
             // The rest of the datagram is passed on too.
             let mut wanted = true;
             for message in messages(&buffer[..length]) {
@@ -184,6 +185,7 @@ fn collect_dump<T>(
             }
             code.is_none()
         })?;
+
         match code {
             None => return Err(io::Error::other("incomplete netlink dump")),
             Some(0) if interrupted => {}

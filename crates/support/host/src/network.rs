@@ -86,23 +86,30 @@ pub struct LinkCounters {
 
 /// Statistics of all links in the network namespace of a process, or of this one.
 pub fn link_stats(process: Option<u32>) -> std::io::Result<Vec<LinkStats>> {
-    let of = process.map_or_else(|| "self".to_owned(), |process| process.to_string());
-    Ok(parse_net_dev(&crate::files::read_lossy(format!("/proc/{of}/net/dev"))?))
+    let directory = process.map_or_else(|| "self".to_owned(), |pid| pid.to_string());
+    Ok(parse_net_dev(&crate::files::read_lossy(format!("/proc/{directory}/net/dev"))?))
 }
 
 /// Lines such as `eth0: BYTES PACKETS ERRORS DROPPED FIFO FRAME COMPRESSED MULTICAST BYTES PACKETS ERRORS DROPPED ...`.
 fn parse_net_dev(text: &str) -> Vec<LinkStats> {
-    let line = |line: &str| {
-        let (name, numbers) = line.split_once(':')?;
-        let numbers = numbers.split_ascii_whitespace().map(|word| word.parse().ok());
-        let numbers = numbers.collect::<Option<Vec<u64>>>()?;
-        let counters = |from: usize| {
-            let &[bytes, packets, errors, dropped] = numbers.get(from..from + 4)? else { return None };
-            Some(LinkCounters { bytes, packets, errors, dropped })
-        };
-        Some(LinkStats { link: name.trim().to_owned(), received: counters(0)?, sent: counters(8)? })
-    };
-    text.lines().filter_map(line).collect()
+    text.lines().filter_map(parse_link_stats).collect()
+}
+
+fn parse_link_stats(line: &str) -> Option<LinkStats> {
+    let (name, columns) = line.split_once(':')?;
+    let numbers: Vec<u64> =
+        columns.split_ascii_whitespace().map(|word| word.parse().ok()).collect::<Option<_>>()?;
+    let (received, sent) = numbers.split_at_checked(8)?;
+    Some(LinkStats {
+        link: name.trim().to_owned(),
+        received: link_counters(received)?,
+        sent: link_counters(sent)?,
+    })
+}
+
+fn link_counters(numbers: &[u64]) -> Option<LinkCounters> {
+    let &[bytes, packets, errors, dropped] = numbers.first_chunk()?;
+    Some(LinkCounters { bytes, packets, errors, dropped })
 }
 
 /// Enables forwarding, and filtering of bridged packets (for a Service whose pod is on the same bridge).
@@ -117,12 +124,14 @@ pub async fn prepare_node(ranges: &NodeRanges) -> Result<(), NetworkError> {
     if !Path::new("/proc/sys/net/bridge").is_present() {
         process::run("modprobe", &["br_netfilter"]).await?;
     }
+
     let pods = parse_cidrs(&ranges.pods)?;
     let services = parse_cidrs(&ranges.services)?;
     let has_family = |family| pods.iter().chain(&services).any(|net| IpFamily::of(net.addr()) == family);
     if has_family(IpFamily::V6) && !Path::new("/proc/sys/net/ipv6").is_present() {
         return Err(NetworkError::Ipv6Disabled);
     }
+
     let link = || SERVICE_LINK.to_owned();
     let mut changes: Vec<_> = pods.iter().copied().map(Change::ReplaceUnreachableRoute).collect();
     changes.extend([Change::AddBridge(link()), Change::SetUp(link()), Change::SetUp("lo".to_owned())]);
@@ -135,6 +144,7 @@ pub async fn prepare_node(ranges: &NodeRanges) -> Result<(), NetworkError> {
     // The routes come last: the kernel deletes a link's IPv4 routes together with its last address.
     changes.extend(services.iter().map(|net| Change::ReplaceLinkRoute(link(), *net)));
     links::apply(changes).await?;
+
     if has_family(IpFamily::V6) {
         keep_router_advertisements().await?;
         set_sysctls(&IPV6_SYSCTLS)?;
@@ -166,9 +176,6 @@ pub async fn is_node_prepared(ranges: &NodeRanges) -> Result<bool, NetworkError>
 /// With forwarding on, the kernel ignores router advertisements unless `accept_ra` is 2, and a host that has its default
 /// route from them loses it. Links to pods and containers are left out: their peers must not become routers.
 async fn keep_router_advertisements() -> Result<(), NetworkError> {
-    let sysctl_is = |name: &str, value: &str| {
-        offload::fs::read_to_string(Path::new("/proc/sys").join(name)).is_ok_and(|text| text.trim() == value)
-    };
     for link in links::all().await?.iter().filter(|link| !links::is_internal(&link.name)) {
         let name = |setting: &str| format!("net/ipv6/conf/{}/{setting}", link.name);
         if sysctl_is(&name("accept_ra"), "1") && sysctl_is(&name("forwarding"), "0") {
@@ -197,6 +204,10 @@ pub(crate) fn set_sysctls(sysctls: &[(&str, &'static str)]) -> Result<(), Sysctl
         set_sysctl(name, value)?;
     }
     Ok(())
+}
+
+fn sysctl_is(name: &str, value: &str) -> bool {
+    offload::fs::read_to_string(Path::new("/proc/sys").join(name)).is_ok_and(|text| text.trim() == value)
 }
 
 /// Sets a sysctl, given by its path below `/proc/sys`.

@@ -20,8 +20,10 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use self::netlink::{Connection, ElementChange, Monitor};
+use self::netlink::{Connection, ElementChange, Monitor, TableEvent};
 use crate::ip_family::IpFamily;
+
+const MAX_OWN_PIDS: usize = 64;
 
 /// A failed nftables request.
 #[derive(Debug, thiserror::Error)]
@@ -83,11 +85,10 @@ impl NftProgram {
     /// Monitors run on `tasks` and end with this value.
     pub fn new(tasks: TaskTracker) -> Self {
         let stop = CancellationToken::new();
-        let connection = Mutex::default();
         Self {
             tasks,
             stop: stop.clone(),
-            connection,
+            connection: Mutex::default(),
             own_pids: Arc::default(),
             has_crashed: AtomicBool::new(false),
             _stop_on_drop: stop.drop_guard(),
@@ -96,7 +97,11 @@ impl NftProgram {
 
     /// Makes monitors ignore the changes of a child process such as `iptables-restore`.
     pub fn ignore_changes_by(&self, process: u32) {
-        remember_pid(&self.own_pids, Some(process));
+        let mut own_pids = self.own_pids.lock();
+        own_pids.push_back(process);
+        if own_pids.len() > MAX_OWN_PIDS {
+            own_pids.pop_front();
+        }
     }
 
     async fn run(&self, script: &str) -> Result<(), NftError> {
@@ -104,7 +109,10 @@ impl NftProgram {
             nft_command(&["-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).spawn()
         })
         .map_err(NftError::Start)?;
-        remember_pid(&self.own_pids, child.id());
+        if let Some(pid) = child.id() {
+            self.ignore_changes_by(pid);
+        }
+
         let written = match child.stdin.take() {
             Some(mut stdin) => stdin.write_all(script.as_bytes()).await,
             None => Ok(()),
@@ -133,6 +141,10 @@ fn nft_command(arguments: &[&str]) -> tokio::process::Command {
     command
 }
 
+async fn nft_output(arguments: &[&str]) -> Result<Output, NftError> {
+    offload::in_place(|| nft_command(arguments).output()).await.map_err(NftError::Start)
+}
+
 /// A table's family and name.
 #[derive(Clone, Debug)]
 pub struct TableName {
@@ -144,8 +156,7 @@ pub struct TableName {
 
 /// All tables. `nft list tables` would read their sets, on which it can crash.
 pub async fn list_tables() -> Result<Vec<TableName>, NftError> {
-    let output =
-        offload::in_place(|| nft_command(&["list", "chains"]).output()).await.map_err(NftError::Start)?;
+    let output = nft_output(&["list", "chains"]).await?;
     check_exit(&output)?;
 
     let table_of = |line: &str| {
@@ -165,16 +176,6 @@ fn check_exit(output: &Output) -> Result<(), NftError> {
         Some(signal) => Err(NftError::Signalled(signal)),
         None if output.status.success() => Ok(()),
         None => Err(NftError::Refused(String::from_utf8_lossy(&output.stderr).into_owned())),
-    }
-}
-
-const MAX_OWN_PIDS: usize = 64;
-
-fn remember_pid(own_pids: &Mutex<VecDeque<u32>>, process: Option<u32>) {
-    let mut own_pids = own_pids.lock();
-    own_pids.extend(process);
-    while own_pids.len() > MAX_OWN_PIDS {
-        own_pids.pop_front();
     }
 }
 
@@ -198,10 +199,7 @@ impl Nft for NftProgram {
     }
 
     async fn list(&self, family: IpFamily, table: &str) -> Result<Option<Value>, NftError> {
-        let output =
-            offload::in_place(|| nft_command(&["--json", "list", "table", family.nft(), table]).output())
-                .await
-                .map_err(NftError::Start)?;
+        let output = nft_output(&["--json", "list", "table", family.nft(), table]).await?;
         match check_exit(&output) {
             Ok(()) => serde_json::from_slice(&output.stdout).map(Some).map_err(NftError::Listing),
             Err(NftError::Refused(message)) if message.contains("No such file or directory") => Ok(None),
@@ -224,37 +222,53 @@ impl Nft for NftProgram {
     fn monitor(&self, tables: &[&str]) -> Result<mpsc::Receiver<()>, NftError> {
         let tables: BTreeSet<String> = tables.iter().map(|table| (*table).to_owned()).collect_btree();
         let mut monitor = Monitor::open().map_err(NftError::Connection)?;
-        let port = self.connection()?.port();
+        let filter =
+            ChangeFilter { tables, own_port: self.connection()?.port(), own_pids: self.own_pids.clone() };
+
         let (sender, receiver) = mpsc::channel(1);
         let stop = self.stop.clone();
-        let own_pids = self.own_pids.clone();
         self.tasks.spawn_boxed(async move {
-            let follow = async {
-                loop {
-                    let external = match monitor.next().await {
-                        Ok(None) => true,
-                        Ok(Some(events)) => events.iter().any(|event| {
-                            tables.contains(&event.table)
-                                && event.by != port
-                                && !own_pids.lock().contains(&event.by)
-                        }),
-                        Err(error) => {
-                            tracing::warn!(%error, "failed to monitor nftables changes");
-                            break;
-                        }
-                    };
-                    // A full channel already has a pending signal.
-                    if external && let Err(mpsc::error::TrySendError::Closed(())) = sender.try_send(()) {
-                        break;
-                    }
-                }
-            };
             tokio::select! {
-                () = follow => {}
+                () = forward_changes(&mut monitor, &filter, &sender) => {}
                 () = stop.cancelled() => {}
                 () = sender.closed() => {}
             }
         });
         Ok(receiver)
+    }
+}
+
+/// Selects the changes that other processes make to the monitored tables.
+struct ChangeFilter {
+    tables: BTreeSet<String>,
+    own_port: u32,
+    own_pids: Arc<Mutex<VecDeque<u32>>>,
+}
+
+impl ChangeFilter {
+    fn matches(&self, event: &TableEvent) -> bool {
+        self.tables.contains(&event.table)
+            && event.by != self.own_port
+            && !self.own_pids.lock().contains(&event.by)
+    }
+}
+
+/// Signals the selected changes, until monitoring fails or the receiver is dropped.
+async fn forward_changes(monitor: &mut Monitor, filter: &ChangeFilter, signals: &mpsc::Sender<()>) {
+    loop {
+        let must_signal = match monitor.next().await {
+            Ok(Some(events)) => events.iter().any(|event| filter.matches(event)),
+            // Events were lost, and any of them may have matched.
+            Ok(None) => true,
+            Err(error) => {
+                tracing::warn!(%error, "failed to monitor nftables changes");
+                return;
+            }
+        };
+
+        // A full channel already has a pending signal.
+        if must_signal && let Err(mpsc::error::TrySendError::Closed(())) = signals.try_send(()) {
+            return;
+        }
     }
 }

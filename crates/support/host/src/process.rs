@@ -151,8 +151,8 @@ pub trait Runner: Send + Sync {
         if output.success() {
             return Ok(output);
         }
-        let words = String::from_utf8_lossy(&output.stderr);
-        let stderr = words.trim().chars().take(2000).collect();
+
+        let stderr = String::from_utf8_lossy(&output.stderr).trim().chars().take(2000).collect();
         Err(ProcessError::Failed { program: command.name(), status: output.status, stderr })
     }
 }
@@ -197,25 +197,24 @@ async fn run_to_end(command: &Command) -> io::Result<Output> {
         .kill_on_drop(true);
     // This returns once the program has been read from the disk.
     let mut child = offload::in_place(|| process.spawn())?;
-    let stdin = child.stdin.take();
-    let stdout = child.stdout.take();
-    let stderr = child.stderr.take();
-    let feed = async move {
-        let Some(mut stdin) = stdin else { return Ok(()) };
-        // A program may exit without reading all its input; its exit code decides.
-        match stdin.write_all(&command.stdin).await {
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
-            _ => Ok(()),
-        }
-    };
-    let (fed, out, err, status) = tokio::join!(
-        feed,
-        read_bounded(stdout, command.output_limit),
-        read_bounded(stderr, command.output_limit),
+
+    let (written, stdout, stderr, status) = tokio::join!(
+        write_input(child.stdin.take(), &command.stdin),
+        read_bounded(child.stdout.take(), command.output_limit),
+        read_bounded(child.stderr.take(), command.output_limit),
         child.wait()
     );
-    fed?;
-    Ok(Output { status: exit_code(status?), stdout: out?, stderr: err? })
+    written?;
+    Ok(Output { status: exit_code(status?), stdout: stdout?, stderr: stderr? })
+}
+
+async fn write_input(pipe: Option<tokio::process::ChildStdin>, input: &[u8]) -> io::Result<()> {
+    let Some(mut pipe) = pipe else { return Ok(()) };
+    // A program may exit without reading all its input; its exit code decides.
+    match pipe.write_all(input).await {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
+        _ => Ok(()),
+    }
 }
 
 fn exit_code(status: std::process::ExitStatus) -> i32 {
@@ -319,9 +318,11 @@ impl Daemon {
         command.stdout(log.try_clone()?.into_std()).stderr(log.try_clone()?.into_std()).current_dir("/");
         // SAFETY: setsid is async-signal-safe and accesses no memory of this process.
         unsafe { command.pre_exec(|| rustix::process::setsid().map(|_| ()).map_err(io::Error::from)) };
+
         // Dropping the handle neither kills nor leaks: tokio reaps the child when it ends.
         let child = offload::in_place(|| command.spawn())?;
         let pid = child.id().ok_or_else(|| io::Error::other("the process has no ID"))?;
+
         // Until the handle is dropped, even a child that has exited keeps its entry in /proc.
         let stat = crate::files::read_lossy(format!("/proc/{pid}/stat"))?;
         let stat = parse_stat(&stat).ok_or_else(|| io::Error::other("cannot read the start time"))?;
@@ -333,8 +334,10 @@ impl Daemon {
 pub fn all() -> io::Result<Vec<Identity>> {
     let mut found = Vec::new();
     for entry in offload::fs::read_dir("/proc")? {
-        let name = entry?.file_name();
-        found.extend(name.to_str().and_then(|name| name.parse().ok()).and_then(Identity::of));
+        let Some(pid) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+        if let Some(process) = Identity::of(pid) {
+            found.push(process);
+        }
     }
     Ok(found)
 }
@@ -357,7 +360,7 @@ impl Identity {
 
         // The state is that of the main thread. Ports and locks are held until the other threads have exited too.
         let has_exited = matches!(stat.state, 'Z' | 'X') && stat.threads <= 1;
-        (!has_exited).then_some(Self { pid, started: stat.started })
+        if has_exited { None } else { Some(Self { pid, started: stat.started }) }
     }
 
     /// Whether exactly this process still runs.

@@ -38,6 +38,7 @@ impl ProcessUsage {
         // The command before the state may contain spaces and parentheses.
         let (_, from_state) = stat.rsplit_once(')')?;
         let field = |number: usize| from_state.split_whitespace().nth(number - STATE)?.parse::<u64>().ok();
+
         let ticks = field(USER_TIME)? + field(SYSTEM_TIME)?;
         let cpu = Cpu { total: ticks * NANOSECONDS_PER_TICK, ..Cpu::default() };
         let memory = Memory {
@@ -48,6 +49,7 @@ impl ProcessUsage {
             major_faults: field(MAJOR_FAULTS)?,
             ..Memory::default()
         };
+
         Some(Self {
             started_after_boot: Duration::from_nanos(field(START_TIME)? * NANOSECONDS_PER_TICK),
             usage: Usage { cpu, memory, ..Usage::default() },

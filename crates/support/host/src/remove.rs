@@ -32,6 +32,7 @@ fn walk_and_remove(path: &Path) -> io::Result<()> {
         Err(Errno::NOENT) => return Ok(()),
         opened => opened?,
     };
+
     let mut walk = Walk {
         mount: mount_id(&directory)?,
         directory,
@@ -79,7 +80,7 @@ impl Walk {
         match rustix::fs::unlinkat(&self.directory, name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => {}
             Err(Errno::ISDIR) => self.subdirectories.push(name.to_owned()),
-            Err(Errno::BUSY) => return Err(mount_point(name)),
+            Err(Errno::BUSY) => return Err(mount_point_error(name)),
             Err(error) => return Err(error.into()),
         }
         Ok(())
@@ -92,8 +93,9 @@ impl Walk {
                 opened => opened?,
             };
         if mount_id(&opened)? != self.mount {
-            return Err(mount_point(&child));
+            return Err(mount_point_error(&child));
         }
+
         let inode = rustix::fs::fstat(&self.directory)?.st_ino;
         self.path.push(OsStr::from_bytes(child.to_bytes()));
         self.ancestors.push(Ancestor {
@@ -102,6 +104,7 @@ impl Walk {
             subdirectories: std::mem::take(&mut self.subdirectories),
         });
         self.directory = opened;
+
         for entry in Dir::read_from(&self.directory)? {
             let entry = entry?;
             if !matches!(entry.file_name().to_bytes(), b"." | b"..") {
@@ -116,6 +119,7 @@ impl Walk {
         if mount_id(&opened)? != self.mount || rustix::fs::fstat(&opened)?.st_ino != parent.inode {
             return Err(io::Error::other("the directory was moved during its removal"));
         }
+
         self.path.pop();
         self.directory = opened;
         self.subdirectories = parent.subdirectories;
@@ -126,7 +130,7 @@ impl Walk {
     }
 }
 
-fn mount_point(name: &CStr) -> io::Error {
+fn mount_point_error(name: &CStr) -> io::Error {
     io::Error::new(io::ErrorKind::ResourceBusy, format!("{name:?} is a mount point; unmount it first"))
 }
 
@@ -135,6 +139,7 @@ pub(crate) fn mount_id(file: &OwnedFd) -> io::Result<u64> {
     if StatxFlags::from_bits_retain(status.stx_mask).contains(StatxFlags::MNT_ID) {
         return Ok(status.stx_mnt_id);
     }
+
     // Before Linux 5.8 only procfs has it.
     let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
     let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());

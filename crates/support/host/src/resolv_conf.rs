@@ -44,6 +44,7 @@ impl ResolvConf {
         {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
         }
+
         let mut bytes = Vec::new();
         offload::fs::File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
         if bytes.len() as u64 > MAX_FILE_BYTES {
@@ -59,10 +60,14 @@ impl ResolvConf {
             let mut words = line.split(['#', ';']).next().unwrap_or_default().split_ascii_whitespace();
             let (Some(keyword), Some(first)) = (words.next(), words.next()) else { continue };
             let values = std::iter::once(first).chain(words);
+
             match keyword {
                 "nameserver" => {
-                    let new = NameServer::parse(first).filter(|server| !parsed.name_servers.contains(server));
-                    parsed.name_servers.extend(new);
+                    if let Some(server) = NameServer::parse(first)
+                        && !parsed.name_servers.contains(&server)
+                    {
+                        parsed.name_servers.push(server);
+                    }
                 }
                 "domain" => parsed.searches = search_domains(values.take(1)),
                 "search" => parsed.searches = search_domains(values),
@@ -100,7 +105,7 @@ impl NameServer {
         match text.split_once('%') {
             Some((address, zone)) => Some(Self {
                 address: IpAddr::V6(address.parse().ok()?),
-                zone: Some(zone.to_owned()).filter(|zone| !zone.is_empty()),
+                zone: if zone.is_empty() { None } else { Some(zone.to_owned()) },
             }),
             None => {
                 let address = text.parse().ok().or_else(|| inet_aton(text).map(IpAddr::V4))?;
@@ -146,20 +151,35 @@ fn link_index(name: &str) -> Option<u32> {
 /// The forms of inet_aton(3): up to four decimal, octal or hexadecimal numbers, of which the last fills the remaining
 /// bytes.
 fn inet_aton(text: &str) -> Option<Ipv4Addr> {
-    let number = |part: &str| {
-        let (digits, radix) = match part.strip_prefix("0x").or_else(|| part.strip_prefix("0X")) {
-            Some(digits) => (digits, 16),
-            None => (part, if part.starts_with('0') { 8 } else { 10 }),
-        };
-        u32::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+'))
-    };
-    let numbers: Vec<u32> = text.split('.').map(number).collect::<Option<_>>()?;
-    let (last, leading) = numbers.split_last().filter(|_| numbers.len() <= 4)?;
+    let numbers: Vec<u32> = text.split('.').map(parse_c_integer).collect::<Option<_>>()?;
+    if numbers.len() > 4 {
+        return None;
+    }
+
+    let (last, leading) = numbers.split_last()?;
     let mut octets = last.to_be_bytes();
     for (octet, number) in octets.iter_mut().zip(leading) {
-        *octet = u8::try_from(*number).ok().filter(|_| *octet == 0)?;
+        if *octet != 0 {
+            // The last number does not fit into the remaining bytes.
+            return None;
+        }
+        *octet = u8::try_from(*number).ok()?;
     }
     Some(octets.into())
+}
+
+fn parse_c_integer(text: &str) -> Option<u32> {
+    let (digits, radix) = match text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")) {
+        Some(digits) => (digits, 16),
+        None if text.starts_with('0') => (text, 8),
+        None => (text, 10),
+    };
+
+    // `from_str_radix` would accept a sign.
+    if digits.starts_with('+') {
+        return None;
+    }
+    u32::from_str_radix(digits, radix).ok()
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::path::Path;
 
 /// `CAP_SYS_RESOURCE`: without it no process may lower its own OOM score.
 pub const CAP_SYS_RESOURCE: u32 = 24;
+
 /// The machine information in a Node's status.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Machine {
@@ -52,6 +53,7 @@ pub fn machine() -> io::Result<Machine> {
     let text = |bytes: &std::ffi::CStr| bytes.to_string_lossy().into_owned();
     let machine_id = read_trimmed("/etc/machine-id");
     let system_uuid = read_trimmed("/sys/class/dmi/id/product_uuid");
+
     Ok(Machine {
         hostname: text(names.nodename()),
         kernel: text(names.release()),
@@ -101,22 +103,23 @@ impl MemoryUse {
 /// Reads the machine's memory usage.
 pub fn memory_use() -> io::Result<MemoryUse> {
     let text = offload::fs::read_to_string("/proc/meminfo")?;
-    let of = |field: &str| meminfo(&text, field).unwrap_or(0);
     let events = offload::fs::read_to_string("/proc/vmstat")?;
-    let count = |name: &str| {
-        let mut pairs = events.lines().filter_map(|line| line.split_once(' '));
-        pairs.find(|(key, _)| *key == name).and_then(|(_, value)| value.parse().ok()).unwrap_or(0)
-    };
     let total = meminfo(&text, "MemTotal").ok_or_else(|| io::Error::other("no MemTotal in /proc/meminfo"))?;
+
+    let bytes = |field: &str| meminfo(&text, field).unwrap_or(0);
     Ok(MemoryUse {
         total,
-        free: of("MemFree"),
-        inactive_file: of("Inactive(file)"),
-        anonymous: of("AnonPages"),
-        faults: count("pgfault"),
-        major_faults: count("pgmajfault"),
-        swap: (of("SwapTotal"), of("SwapFree")),
+        free: bytes("MemFree"),
+        inactive_file: bytes("Inactive(file)"),
+        anonymous: bytes("AnonPages"),
+        faults: vmstat_counter(&events, "pgfault").unwrap_or(0),
+        major_faults: vmstat_counter(&events, "pgmajfault").unwrap_or(0),
+        swap: (bytes("SwapTotal"), bytes("SwapFree")),
     })
+}
+
+fn vmstat_counter(text: &str, name: &str) -> Option<u64> {
+    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?.parse().ok()
 }
 
 /// Boot time, in seconds since the Unix epoch.
@@ -154,12 +157,16 @@ pub fn disk(path: &Path) -> io::Result<Disk> {
 /// The number of PIDs in use, and their limit.
 pub fn pid_usage() -> io::Result<(u64, u64)> {
     let load = offload::fs::read_to_string("/proc/loadavg")?;
-    let running = load.split(' ').nth(3).and_then(|field| field.split_once('/')?.1.parse().ok());
-    let limit = |file: &str| -> io::Result<u64> {
-        offload::fs::read_to_string(file)?.trim().parse().map_err(io::Error::other)
-    };
-    let most = limit("/proc/sys/kernel/pid_max")?.min(limit("/proc/sys/kernel/threads-max")?);
-    Ok((running.unwrap_or(0), most))
+    // The fourth field is `RUNNABLE/TOTAL`, and counts threads.
+    let in_use = load.split(' ').nth(3).and_then(|field| field.split_once('/')?.1.parse().ok());
+
+    let pid_max = read_number("/proc/sys/kernel/pid_max")?;
+    let threads_max = read_number("/proc/sys/kernel/threads-max")?;
+    Ok((in_use.unwrap_or(0), pid_max.min(threads_max)))
+}
+
+fn read_number(path: &str) -> io::Result<u64> {
+    offload::fs::read_to_string(path)?.trim().parse().map_err(io::Error::other)
 }
 
 /// Whether this process has the capability with this number in effect.
@@ -183,22 +190,23 @@ pub fn primary_address() -> IpAddr {
 }
 
 fn first_local_address() -> Option<IpAddr> {
-    local_addresses(&offload::fs::read_to_string("/proc/net/fib_trie").ok()?)
-        .into_iter()
-        .next()
-        .map(IpAddr::V4)
+    let trie = offload::fs::read_to_string("/proc/net/fib_trie").ok()?;
+    local_addresses(&trie).first().copied().map(IpAddr::V4)
 }
 
 /// The local addresses in `/proc/net/fib_trie`: a line with the address, then one that marks it as local.
 fn local_addresses(trie: &str) -> Vec<Ipv4Addr> {
     let mut found = Vec::new();
-    let mut last = None;
+    let mut last: Option<Ipv4Addr> = None;
     for line in trie.lines() {
         if let Some(address) = line.trim().strip_prefix("|-- ") {
             last = address.parse().ok();
-        } else if line.trim() == "/32 host LOCAL" {
-            found
-                .extend(last.filter(|address: &Ipv4Addr| !address.is_loopback() && !found.contains(address)));
+        } else if line.trim() == "/32 host LOCAL"
+            && let Some(address) = last
+            && !address.is_loopback()
+            && !found.contains(&address)
+        {
+            found.push(address);
         }
     }
     found

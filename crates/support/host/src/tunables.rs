@@ -7,13 +7,9 @@ use rustix::process::{Resource, Rlimit};
 
 /// Reads a numeric sysctl, given by its path below `/proc/sys`.
 pub fn sysctl(name: &str) -> io::Result<i64> {
-    let read = || {
-        offload::fs::read_to_string(Path::new("/proc/sys").join(name))?
-            .trim()
-            .parse()
-            .map_err(io::Error::other)
-    };
-    read().map_err(|error| io::Error::new(error.kind(), format!("cannot read sysctl {name}: {error}")))
+    let text = offload::fs::read_to_string(Path::new("/proc/sys").join(name));
+    let value = text.and_then(|text| text.trim().parse().map_err(io::Error::other));
+    value.map_err(|error| io::Error::new(error.kind(), format!("cannot read sysctl {name}: {error}")))
 }
 
 /// Sets a numeric sysctl, unless it has that value: `/proc/sys` is read-only in many containers.

@@ -14,18 +14,15 @@ const MANAGER: Target<'_> = Target {
     path: "/org/freedesktop/systemd1",
     interface: "org.freedesktop.systemd1.Manager",
 };
-/// systemd's accounting properties, for cgroup v2 and v1.
-const ACCOUNTING: [[&str; 4]; 2] = [
-    ["CPUAccounting", "MemoryAccounting", "TasksAccounting", "IOAccounting"],
-    ["CPUAccounting", "MemoryAccounting", "TasksAccounting", "BlockIOAccounting"],
-];
-const SECOND: u64 = 1_000_000;
+/// systemd's accounting properties, for each cgroup version.
+const ACCOUNTING_V1: [&str; 4] =
+    ["CPUAccounting", "MemoryAccounting", "TasksAccounting", "BlockIOAccounting"];
+const ACCOUNTING_V2: [&str; 4] = ["CPUAccounting", "MemoryAccounting", "TasksAccounting", "IOAccounting"];
+const MICROS_PER_SECOND: u64 = 1_000_000;
 /// systemd counts CPU quota in hundredths. Quotas are rounded up, or those of containers would not fit.
-const QUOTA_STEP: u64 = SECOND / 100;
+const QUOTA_STEP: u64 = MICROS_PER_SECOND / 100;
 /// Timeout of a systemd job. Jobs for slices have nothing to wait for.
 const JOB_TIMEOUT: Duration = Duration::from_secs(30);
-/// The kernel's default CFS period, in microseconds.
-const PERIOD: u64 = 100_000;
 
 /// The cgroup driver.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -44,6 +41,7 @@ impl Driver {
         if self == Self::Cgroupfs {
             return group.to_owned();
         }
+
         let mut path = String::new();
         let mut name = String::new();
         for part in group.split('/').filter(|part| !part.is_empty()) {
@@ -86,12 +84,14 @@ impl Groups {
         if self.driver == Driver::Cgroupfs {
             return self.hierarchy.apply(path, limits);
         }
+
         let name = slice_name(path)?;
         let unified = matches!(self.hierarchy, Hierarchy::V2(_));
         let mut systemd = Systemd::connect(&self.systemd).await?;
-        if !systemd.start(name, unified, limits).await? {
+        if systemd.start_slice(name, unified, limits).await? == JobOutcome::NotNeeded {
             systemd.set_properties(name, limit_properties(unified, limits)).await?;
         }
+
         // systemd applies limits asynchronously, and a container may start before that.
         self.hierarchy.set_limits(path, limits)
     }
@@ -105,6 +105,7 @@ impl Groups {
             }
             Systemd::connect(&self.systemd).await?.stop(slice_name(path)?).await?;
         }
+
         // The runtime creates cgroups under controllers that systemd does not manage.
         self.hierarchy.remove(path)
     }
@@ -120,6 +121,14 @@ pub(super) fn slice_name(path: &str) -> io::Result<&str> {
     name.ok_or_else(|| io::Error::other(format!("not a systemd slice: {path}")))
 }
 
+/// How a request to start or stop a unit has succeeded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum JobOutcome {
+    Done,
+    /// The unit to start exists already, or the unit to stop does not.
+    NotNeeded,
+}
+
 /// A connection to systemd's private socket, which serves root without a message bus.
 pub(super) struct Systemd(Bus);
 
@@ -129,12 +138,11 @@ impl Systemd {
         connected.map(Self).map_err(|error| io::Error::new(error.kind(), format!("systemd: {error}")))
     }
 
-    /// Starts a slice and returns whether it is new.
-    async fn start(&mut self, name: &str, unified: bool, limits: &Limits) -> io::Result<bool> {
-        let mut wanted = limit_properties(unified, limits);
-        wanted.push(property("Description", Value::Text(format!("Kubernetes pods: {name}"))));
-        wanted.push(property("DefaultDependencies", Value::Bool(false)));
-        self.start_unit(name, wanted).await
+    async fn start_slice(&mut self, name: &str, unified: bool, limits: &Limits) -> io::Result<JobOutcome> {
+        let mut properties = limit_properties(unified, limits);
+        properties.push(property("Description", Value::Text(format!("Kubernetes pods: {name}"))));
+        properties.push(property("DefaultDependencies", Value::Bool(false)));
+        self.start_unit(name, properties).await
     }
 
     /// Changes a unit's properties until the next boot.
@@ -143,38 +151,51 @@ impl Systemd {
         self.0.call(MANAGER, "SetUnitProperties", call).await.map(drop)
     }
 
-    /// Starts a transient unit and returns whether it is new.
-    pub(super) async fn start_unit(&mut self, name: &str, properties: Vec<Vec<Value>>) -> io::Result<bool> {
-        let arguments = [name, "fail"].map(|word| Value::Text(word.to_owned()));
-        let lists = [Value::Structures("sv", properties), Value::Structures("sa(sv)", Vec::new())];
-        self.run_job("StartTransientUnit", arguments.into_iter().chain(lists).collect(), "UnitExists").await
+    /// Starts a transient unit, unless it exists.
+    pub(super) async fn start_unit(
+        &mut self,
+        name: &str,
+        properties: Vec<Vec<Value>>,
+    ) -> io::Result<JobOutcome> {
+        let mode = Value::Text("fail".to_owned());
+        let auxiliary_units = Value::Structures("sa(sv)", Vec::new());
+        let arguments =
+            vec![Value::Text(name.to_owned()), mode, Value::Structures("sv", properties), auxiliary_units];
+        self.run_job("StartTransientUnit", arguments, "UnitExists").await
     }
 
-    /// Stops a slice, if it exists.
+    /// Stops a unit, if it exists.
     pub(super) async fn stop(&mut self, name: &str) -> io::Result<()> {
-        let arguments = [name, "replace"].map(|word| Value::Text(word.to_owned()));
-        self.run_job("StopUnit", arguments.into(), "NoSuchUnit").await.map(drop)
+        let mode = Value::Text("replace".to_owned());
+        self.run_job("StopUnit", vec![Value::Text(name.to_owned()), mode], "NoSuchUnit").await.map(drop)
     }
 
-    /// Starts a job and waits for it. Returns false if systemd responds with the error `tolerated_error`.
-    async fn run_job(&mut self, method: &str, call: Vec<Value>, tolerated_error: &str) -> io::Result<bool> {
-        let response = match self.0.call(MANAGER, method, call).await {
-            Err(error) if is_method_error(&error, tolerated_error) => return Ok(false),
+    /// Starts a job and waits for it. The error named `not_needed_error` is a success.
+    async fn run_job(
+        &mut self,
+        method: &str,
+        arguments: Vec<Value>,
+        not_needed_error: &str,
+    ) -> io::Result<JobOutcome> {
+        let response = match self.0.call(MANAGER, method, arguments).await {
+            Err(error) if is_method_error(&error, not_needed_error) => return Ok(JobOutcome::NotNeeded),
             response => response?,
         };
-        let done = async {
-            loop {
-                // Number, job, unit, result.
-                let ended = self.0.next_signal("JobRemoved").await?;
-                if ended.get(1) == response.values.first() {
-                    return Ok::<_, io::Error>(ended.into_iter().nth(3));
-                }
-            }
-        };
-        match tokio::time::timeout(JOB_TIMEOUT, done).await?? {
-            Some(Value::Text(result)) if result == "done" => Ok(true),
+
+        match tokio::time::timeout(JOB_TIMEOUT, self.wait_for_result(response.values.first())).await?? {
+            Some(Value::Text(result)) if result == "done" => Ok(JobOutcome::Done),
             result => {
                 Err(io::Error::other(format!("systemd job for {method} finished with result {result:?}")))
+            }
+        }
+    }
+
+    async fn wait_for_result(&mut self, job: Option<&Value>) -> io::Result<Option<Value>> {
+        loop {
+            // The arguments are the job's number, its path, its unit and its result.
+            let arguments = self.0.next_signal("JobRemoved").await?;
+            if arguments.get(1) == job {
+                return Ok(arguments.into_iter().nth(3));
             }
         }
     }
@@ -191,28 +212,36 @@ pub(super) fn property(name: &str, value: Value) -> Vec<Value> {
 
 /// Limits as systemd properties; unlimited is the maximum value.
 pub(super) fn limit_properties(unified: bool, limits: &Limits) -> Vec<Vec<Value>> {
-    let mut found: Vec<_> =
-        ACCOUNTING[usize::from(!unified)].map(|name| property(name, Value::Bool(true))).into();
-    let mut add =
-        |[v2, v1]: [&str; 2], value| found.push(property(if unified { v2 } else { v1 }, Value::U64(value)));
-    if let Some(shares) = limits.cpu_shares {
-        let value = if unified { super::shares_to_weight(shares) } else { shares.max(2) };
-        add(["CPUWeight", "CPUShares"], value);
+    let accounting = if unified { ACCOUNTING_V2 } else { ACCOUNTING_V1 };
+    let mut properties = Vec::new();
+    for name in accounting {
+        properties.push(property(name, Value::Bool(true)));
+    }
+
+    let mut add = |name: &str, value| properties.push(property(name, Value::U64(value)));
+    match limits.cpu_shares {
+        Some(shares) if unified => add("CPUWeight", super::shares_to_weight(shares)),
+        Some(shares) => add("CPUShares", shares.max(2)),
+        None => {}
     }
     if let Some(quota) = limits.cpu_quota {
-        let period = if limits.cpu_period == 0 { PERIOD } else { limits.cpu_period };
-        let quota_per_second =
-            u64::try_from(quota).map(|quota| (quota * SECOND / period).next_multiple_of(QUOTA_STEP));
-        add(["CPUQuotaPeriodUSec"; 2], period);
-        add(["CPUQuotaPerSecUSec"; 2], quota_per_second.unwrap_or(u64::MAX));
+        let period = limits.cpu_period_or_default();
+        let quota_per_second = match u64::try_from(quota) {
+            Ok(quota) => (quota * MICROS_PER_SECOND / period).next_multiple_of(QUOTA_STEP),
+            Err(_) => u64::MAX,
+        };
+        add("CPUQuotaPeriodUSec", period);
+        add("CPUQuotaPerSecUSec", quota_per_second);
     }
+
     if let Some(bytes) = limits.memory {
-        add(["MemoryMax", "MemoryLimit"], u64::try_from(bytes).unwrap_or(u64::MAX));
+        let name = if unified { "MemoryMax" } else { "MemoryLimit" };
+        add(name, u64::try_from(bytes).unwrap_or(u64::MAX));
     }
     if let Some(count) = limits.pids {
-        add(["TasksMax"; 2], u64::try_from(count).unwrap_or(u64::MAX));
+        add("TasksMax", u64::try_from(count).unwrap_or(u64::MAX));
     }
-    found
+    properties
 }
 
 #[cfg(test)]
@@ -233,7 +262,7 @@ mod tests {
     #[test]
     fn limits_become_systemd_properties() {
         let rendered = |unified, limits| {
-            let mut rendered = limit_properties(unified, &limits).split_off(ACCOUNTING[0].len());
+            let mut rendered = limit_properties(unified, &limits).split_off(ACCOUNTING_V2.len());
             rendered.iter_mut().for_each(|property| assert_eq!(property.len(), 2));
             rendered.into_iter().map(|property| format!("{property:?}")).collect::<Vec<_>>().join("\n")
         };

@@ -4,7 +4,9 @@
 use std::io;
 use std::path::Path;
 
-use super::groups::{PRIVATE_SOCKET, Systemd, is_method_error, limit_properties, property, slice_name};
+use super::groups::{
+    JobOutcome, PRIVATE_SOCKET, Systemd, is_method_error, limit_properties, property, slice_name,
+};
 use super::{Hierarchy, Limits, cgroup_directory};
 use crate::containers::device_filter::{AllowedDevice, DeviceKind};
 use crate::dbus::Value;
@@ -28,22 +30,24 @@ pub async fn start_scope(
     ];
     if let Some(devices) = devices {
         properties.push(property("DevicePolicy", Value::Text("strict".to_owned())));
-        properties.push(property(
-            "DeviceAllow",
-            Value::Structures("ss", devices.iter().map(device_entry).collect()),
-        ));
+        let entries = devices.iter().map(device_entry).collect();
+        properties.push(property("DeviceAllow", Value::Structures("ss", entries)));
     }
+
     let mut systemd = Systemd::connect(Path::new(PRIVATE_SOCKET)).await?;
-    let policy =
-        property("OOMPolicy", Value::Text(if oom_kills_all { "kill" } else { "continue" }.to_owned()));
-    let is_new = match systemd.start_unit(name, [properties.as_slice(), &[policy]].concat()).await {
+    let oom_policy = if oom_kills_all { "kill" } else { "continue" };
+    let oom_property = property("OOMPolicy", Value::Text(oom_policy.to_owned()));
+    let outcome = match systemd.start_unit(name, [properties.as_slice(), &[oom_property]].concat()).await {
         // The scopes of older versions have no such property.
         Err(error) if is_method_error(&error, "PropertyReadOnly") => {
             systemd.start_unit(name, properties).await?
         }
         started => started?,
     };
-    if is_new { Ok(()) } else { Err(io::ErrorKind::AlreadyExists.into()) }
+    match outcome {
+        JobOutcome::Done => Ok(()),
+        JobOutcome::NotNeeded => Err(io::ErrorKind::AlreadyExists.into()),
+    }
 }
 
 /// Stops the scope whose cgroup is `path`, if it exists. systemd does not always notice that one is empty.
@@ -66,23 +70,33 @@ fn device_entry(device: &AllowedDevice) -> Vec<Value> {
 pub async fn record_scope_limits(hierarchy: &Hierarchy, path: &str, limits: &Limits) -> io::Result<()> {
     let (_, name) = path.rsplit_once('/').ok_or(io::ErrorKind::InvalidInput)?;
     let mut properties = limit_properties(matches!(hierarchy, Hierarchy::V2(_)), limits);
+
     if let Hierarchy::V2(root) = hierarchy {
         let directory = cgroup_directory(root, path)?;
-        let read = |file: &str| match offload::fs::read_to_string(directory.join(file)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            text => text.map(Some),
-        };
         for (name, file) in [("CPUWeight", "cpu.weight"), ("MemorySwapMax", "memory.swap.max")] {
-            // The only other value is `max`.
-            let number = read(file)?.map(|text| text.trim().parse().unwrap_or(u64::MAX));
-            properties.extend(number.map(|number| property(name, Value::U64(number))));
+            if let Some(text) = read_if_exists(&directory.join(file))? {
+                // The only value that is not a number is `max`.
+                let number = text.trim().parse().unwrap_or(u64::MAX);
+                properties.push(property(name, Value::U64(number)));
+            }
         }
         for (name, file) in [("AllowedCPUs", "cpuset.cpus"), ("AllowedMemoryNodes", "cpuset.mems")] {
-            let mask = read(file)?.and_then(|text| bit_mask(text.trim()));
-            properties.extend(mask.map(|mask| property(name, Value::Bytes(mask))));
+            if let Some(text) = read_if_exists(&directory.join(file))?
+                && let Some(mask) = bit_mask(text.trim())
+            {
+                properties.push(property(name, Value::Bytes(mask)));
+            }
         }
     }
+
     Systemd::connect(Path::new(PRIVATE_SOCKET)).await?.set_properties(name, properties).await
+}
+
+fn read_if_exists(path: &Path) -> io::Result<Option<String>> {
+    match offload::fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        text => text.map(Some),
+    }
 }
 
 /// A list such as `0-2,9` with one bit for each member; `None` if it is empty.

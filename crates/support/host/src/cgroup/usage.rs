@@ -1,10 +1,8 @@
 //! cgroup resource usage, in one form for v1 and v2.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-
-use small_code::CollectBTree;
 
 use super::{Hierarchy, Pressure, cgroup_directory};
 
@@ -96,7 +94,7 @@ pub struct Io {
 }
 
 impl Io {
-    fn version_1(bytes: &str, operations: &str) -> Io {
+    fn parse_v1(bytes: &str, operations: &str) -> Io {
         Io {
             read_bytes: sum_v1_io(bytes, "Read"),
             written_bytes: sum_v1_io(bytes, "Write"),
@@ -105,7 +103,7 @@ impl Io {
         }
     }
 
-    fn version_2(stat: &str) -> Io {
+    fn parse_v2(stat: &str) -> Io {
         Io {
             read_bytes: sum_v2_io(stat, "rbytes="),
             written_bytes: sum_v2_io(stat, "wbytes="),
@@ -121,8 +119,8 @@ impl Hierarchy {
         let files = Files { hierarchy: self, group };
         let Some(accounted) = files.read("cpuacct", ["cpuacct.usage", "cpu.stat"])? else { return Ok(None) };
         Ok(Some(match self {
-            Self::V1(_) => files.version_1(parse_counter(&accounted))?,
-            Self::V2(_) => files.version_2(&accounted)?,
+            Self::V1(_) => files.usage_v1(parse_counter(&accounted))?,
+            Self::V2(_) => files.usage_v2(&accounted)?,
         }))
     }
 
@@ -133,20 +131,22 @@ impl Hierarchy {
             Self::V1(_) => files.blkio()?,
             Self::V2(_) => (files.read_or_empty("io", "io.stat")?, String::new()),
         };
-        let devices =
-            bytes.lines().filter_map(|line| line.split(' ').next()).filter(|word| word.contains(':'));
-        let of_device = |device: &str| {
-            let lines = |text: &str| {
-                let own = text.lines().filter(|line| line.split(' ').next() == Some(device));
-                own.collect::<Vec<_>>().join("\n")
-            };
+
+        let mut by_device = BTreeMap::new();
+        for device in bytes.lines().filter_map(device_of_line) {
+            // v1 has several lines for each device.
+            if by_device.contains_key(device) {
+                continue;
+            }
             let io = match self {
-                Self::V1(_) => Io::version_1(&lines(&bytes), &lines(&operations)),
-                Self::V2(_) => Io::version_2(&lines(&bytes)),
+                Self::V1(_) => {
+                    Io::parse_v1(&lines_of_device(&bytes, device), &lines_of_device(&operations, device))
+                }
+                Self::V2(_) => Io::parse_v2(&lines_of_device(&bytes, device)),
             };
-            (device.to_owned(), io)
-        };
-        Ok(devices.collect_btree::<BTreeSet<_>>().into_iter().map(of_device).collect_btree())
+            by_device.insert(device.to_owned(), io);
+        }
+        Ok(by_device)
     }
 
     /// Any process of the cgroup itself; `None` if it has none.
@@ -172,6 +172,7 @@ impl Files<'_> {
             },
             Hierarchy::V2(root) => (root, v2),
         };
+
         match offload::fs::read_to_string(directory(root, self.group)?.join(file)) {
             Ok(text) => Ok(Some(text)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -193,11 +194,12 @@ impl Files<'_> {
         ))
     }
 
-    fn version_1(&self, cpu: u64) -> io::Result<Usage> {
+    fn usage_v1(&self, cpu: u64) -> io::Result<Usage> {
         let throttling = self.read_or_empty("cpu", "cpu.stat")?;
         let memory = self.read_or_empty("memory", "memory.stat")?;
         let limit = parse_counter(&self.read_or_empty("memory", "memory.limit_in_bytes")?);
         let (bytes, operations) = self.blkio()?;
+
         Ok(Usage {
             cpu: Cpu {
                 total: cpu,
@@ -214,17 +216,18 @@ impl Files<'_> {
                 swap: stat_field(&memory, "total_swap"),
                 faults: stat_field(&memory, "total_pgfault"),
                 major_faults: stat_field(&memory, "total_pgmajfault"),
-                limit: Some(limit).filter(|limit| (1..UNLIMITED).contains(limit)),
+                limit: if (1..UNLIMITED).contains(&limit) { Some(limit) } else { None },
             },
-            io: Io::version_1(&bytes, &operations),
+            io: Io::parse_v1(&bytes, &operations),
             processes: parse_counter(&self.read_or_empty("pids", "pids.current")?),
             ..Usage::default()
         })
     }
 
-    fn version_2(&self, cpu: &str) -> io::Result<Usage> {
+    fn usage_v2(&self, cpu: &str) -> io::Result<Usage> {
         let memory = self.read_or_empty("memory", "memory.stat")?;
         let io = self.read_or_empty("io", "io.stat")?;
+
         Ok(Usage {
             cpu: Cpu {
                 total: stat_field(cpu, "usage_usec") * 1000,
@@ -243,7 +246,7 @@ impl Files<'_> {
                 major_faults: stat_field(&memory, "pgmajfault"),
                 limit: self.read_or_empty("memory", "memory.max")?.trim().parse().ok(),
             },
-            io: Io::version_2(&io),
+            io: Io::parse_v2(&io),
             processes: parse_counter(&self.read_or_empty("pids", "pids.current")?),
             cpu_pressure: self.pressure("cpu")?,
             memory_pressure: self.pressure("memory")?,
@@ -274,13 +277,28 @@ pub(super) fn stat_field(text: &str, name: &str) -> u64 {
     pairs.find(|(key, _)| *key == name).map_or(0, |(_, value)| parse_counter(value))
 }
 
+/// The device number at the start of a line of I/O counters. The line with the total has none.
+fn device_of_line(line: &str) -> Option<&str> {
+    line.split(' ').next().filter(|word| word.contains(':'))
+}
+
+fn lines_of_device(text: &str, device: &str) -> String {
+    let lines: Vec<_> = text.lines().filter(|line| device_of_line(line) == Some(device)).collect();
+    lines.join("\n")
+}
+
 /// The sum over lines such as `8:0 Read 4096`.
-fn sum_v1_io(text: &str, what: &str) -> u64 {
-    let fields = text.lines().map(|line| line.split(' ').collect::<Vec<_>>());
-    fields
-        .filter(|fields| fields.len() == 3 && fields[1] == what)
-        .map(|fields| parse_counter(fields[2]))
-        .sum()
+fn sum_v1_io(text: &str, operation: &str) -> u64 {
+    let mut sum = 0;
+    for line in text.lines() {
+        let fields: Vec<_> = line.split(' ').collect();
+        if let [_device, name, count] = fields[..]
+            && name == operation
+        {
+            sum += parse_counter(count);
+        }
+    }
+    sum
 }
 
 /// The sum over lines such as `8:0 rbytes=4096 wbytes=0`.

@@ -59,6 +59,17 @@ struct Instruction {
     value: i32,
 }
 
+impl Instruction {
+    fn new(code: u8, registers: u8, value: i32) -> Self {
+        Self { code, registers, offset: 0, value }
+    }
+
+    /// Loads a field of `struct bpf_cgroup_dev_ctx`.
+    fn load_from_context(register: u8, offset: i16) -> Self {
+        Self { code: LOAD_WORD, registers: CONTEXT << 4 | register, offset, value: 0 }
+    }
+}
+
 /// The start of `union bpf_attr` for `BPF_PROG_LOAD`.
 #[repr(C)]
 struct LoadAttributes {
@@ -69,30 +80,44 @@ struct LoadAttributes {
 }
 
 fn compile(allowed: &[AllowedDevice]) -> Vec<Instruction> {
-    let instruction = |code, registers, value| Instruction { code, registers, offset: 0, value };
-    let load =
-        |register, offset| Instruction { offset, ..instruction(LOAD_WORD, CONTEXT << 4 | register, 0) };
-    let verdict = |allow: bool| [instruction(MOVE, RESULT, allow.into()), instruction(EXIT, 0, 0)];
-    let mut program = vec![load(REQUEST, 0), load(MAJOR, 4), load(MINOR, 8)];
+    let mut program = vec![
+        Instruction::load_from_context(REQUEST, 0),
+        Instruction::load_from_context(MAJOR, 4),
+        Instruction::load_from_context(MINOR, 8),
+    ];
     for device in allowed {
-        let mut permitted_bits = device.kind as i32;
-        for (letter, bit) in [('m', 1 << 16), ('r', 2 << 16), ('w', 4 << 16)] {
-            if device.access.contains(letter) {
-                permitted_bits |= bit;
-            }
-        }
-        let mut mismatches = vec![instruction(JUMP_IF_ANY_BIT, REQUEST, i32::MAX & !permitted_bits)];
-        mismatches.extend(device.major.map(|major| instruction(JUMP_IF_NOT_EQUAL, MAJOR, major)));
-        mismatches.extend(device.minor.map(|minor| instruction(JUMP_IF_NOT_EQUAL, MINOR, minor)));
-        // Each jumps over the later ones and the verdict, to the next device.
-        for (jump, skipped) in mismatches.iter_mut().rev().zip(2..) {
-            jump.offset = skipped;
-        }
-        program.extend(mismatches);
+        program.extend(jumps_on_mismatch(device));
         program.extend(verdict(true));
     }
     program.extend(verdict(false));
     program
+}
+
+fn jumps_on_mismatch(device: &AllowedDevice) -> Vec<Instruction> {
+    let mut permitted_bits = device.kind as i32;
+    for (letter, bit) in [('m', 1 << 16), ('r', 2 << 16), ('w', 4 << 16)] {
+        if device.access.contains(letter) {
+            permitted_bits |= bit;
+        }
+    }
+
+    let mut jumps = vec![Instruction::new(JUMP_IF_ANY_BIT, REQUEST, i32::MAX & !permitted_bits)];
+    if let Some(major) = device.major {
+        jumps.push(Instruction::new(JUMP_IF_NOT_EQUAL, MAJOR, major));
+    }
+    if let Some(minor) = device.minor {
+        jumps.push(Instruction::new(JUMP_IF_NOT_EQUAL, MINOR, minor));
+    }
+
+    // Each jumps over the later ones and the verdict, to the next device.
+    for (jump, skipped) in jumps.iter_mut().rev().zip(2..) {
+        jump.offset = skipped;
+    }
+    jumps
+}
+
+fn verdict(allow: bool) -> [Instruction; 2] {
+    [Instruction::new(MOVE, RESULT, allow.into()), Instruction::new(EXIT, 0, 0)]
 }
 
 /// Denies the cgroup at `directory` all devices except `allowed`, for as long as it exists.
@@ -110,6 +135,7 @@ pub fn attach(directory: &Path, allowed: &[AllowedDevice]) -> io::Result<()> {
         let descriptor = check(libc::syscall(libc::SYS_bpf, BPF_PROG_LOAD, &load, size_of_val(&load)))?;
         OwnedFd::from_raw_fd(descriptor as i32)
     };
+
     let cgroup = File::open(directory)?;
     let attach =
         [cgroup.as_raw_fd() as u32, program.as_raw_fd() as u32, BPF_CGROUP_DEVICE, BPF_F_ALLOW_MULTI];

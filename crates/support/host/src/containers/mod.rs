@@ -43,8 +43,12 @@ pub fn spawn_monitor(
     }
 
     // OCI runtimes act on variables such as LISTEN_FDS and NOTIFY_SOCKET, and proxy variables may hold passwords.
-    command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+    command.env_clear();
+    if let Some(path) = std::env::var_os("PATH") {
+        command.env("PATH", path);
+    }
     command.args(args).current_dir(directory).stdin(OwnedFd::from(theirs)).stdout(Stdio::null());
+
     // tokio reaps the child when it exits.
     offload::in_place(|| command.spawn())?;
     ours.set_nonblocking(true)?;

@@ -112,6 +112,7 @@ impl Status {
         if fields.next()? != STATUS_FORMAT {
             return None;
         }
+
         Some(Self {
             pid: fields.next()?.parse().ok()?,
             started_at: fields.next()?.parse().ok()?,

@@ -25,12 +25,14 @@ impl Daemon {
         );
         let file = directory.join("bus.conf");
         std::fs::write(&file, config).expect("written");
+
         let mut process = std::process::Command::new("dbus-daemon")
             .args(["--nofork", "--nopidfile", "--print-address", "--config-file"])
             .arg(file)
             .stdout(Stdio::piped())
             .spawn()
             .expect("scripts/setup installs dbus-daemon");
+
         let mut address = String::new();
         let output = process.stdout.take().expect("a pipe");
         BufReader::new(output).read_line(&mut address).expect("it says when it listens");
@@ -61,6 +63,7 @@ impl FakeLogind {
             let owned = bus.call(BUS, "RequestName", vec![Value::Text(name.to_owned()), Value::U32(0)]).await;
             assert_eq!(owned.expect("answered").values, [Value::U32(1)]);
         }
+
         let (shutdown, mut signals) = mpsc::unbounded_channel();
         let (give, locks) = mpsc::unbounded_channel();
         tokio::spawn(async move {
@@ -103,6 +106,7 @@ impl Bus {
         if call.kind != Kind::Call {
             return;
         }
+
         let mut descriptors = Vec::new();
         let body = match call.text(MEMBER) {
             "Get" => vec![Value::Variant(Box::new(Value::U64(*delay)))],
@@ -122,6 +126,7 @@ impl Bus {
             }
             other => panic!("unexpected logind call {other}"),
         };
+
         let sender = call.fields[&7].clone();
         let fields = [(REPLY, Value::U32(call.serial)), (DESTINATION, sender)];
         let response = Message { kind: Kind::Return, serial: 98, fields: fields.into(), body, descriptors };

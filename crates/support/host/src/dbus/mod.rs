@@ -28,7 +28,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(25);
 const MAX_LINE_BYTES: usize = 1024;
 const MAX_QUEUED_SIGNALS: usize = 64;
 /// Limit on file descriptors per message.
-const DESCRIPTORS: usize = 8;
+const MAX_DESCRIPTORS: usize = 8;
 
 /// The target of a method call.
 #[derive(Clone, Copy, Debug)]
@@ -93,9 +93,10 @@ impl Bus {
                 descriptors: VecDeque::new(),
                 signals: VecDeque::new(),
             };
-            let user = rustix::process::getuid().as_raw().to_string();
-            let user: String = user.bytes().map(|digit| format!("{digit:02x}")).collect();
-            bus.negotiate(&format!("\0AUTH EXTERNAL {user}\r\n"), "OK ").await?;
+
+            let uid = rustix::process::getuid().as_raw().to_string();
+            let hex_uid: String = uid.bytes().map(|digit| format!("{digit:02x}")).collect();
+            bus.negotiate(&format!("\0AUTH EXTERNAL {hex_uid}\r\n"), "OK ").await?;
             bus.negotiate("NEGOTIATE_UNIX_FD\r\n", "AGREE_UNIX_FD").await?;
             bus.write(b"BEGIN\r\n", &[]).await?;
             Ok(bus)
@@ -105,6 +106,7 @@ impl Bus {
 
     async fn negotiate(&mut self, line: &str, wanted: &str) -> io::Result<()> {
         self.write(line.as_bytes(), &[]).await?;
+
         let end = loop {
             if let Some(end) = self.read.windows(2).position(|pair| pair == b"\r\n") {
                 break end;
@@ -112,8 +114,9 @@ impl Bus {
             if self.read.len() > MAX_LINE_BYTES {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "the peer is not a D-Bus server"));
             }
-            self.fill().await?;
+            self.read_more().await?;
         };
+
         let response: Vec<u8> = self.read.drain(..end + 2).collect();
         let response = String::from_utf8_lossy(&response);
         if response.starts_with(wanted) {
@@ -136,30 +139,30 @@ impl Bus {
         ];
         let message =
             Message { kind: Kind::Call, serial, fields: fields.into(), body, descriptors: Vec::new() };
-        let response = async {
-            self.send(&message).await?;
-            loop {
-                let message = self.receive().await?;
-                match message.kind {
-                    Kind::Return | Kind::Error if message.number(REPLY) == serial => {
-                        return Ok::<_, io::Error>(message);
-                    }
-                    Kind::Signal if self.signals.len() < MAX_QUEUED_SIGNALS => {
-                        self.signals.push_back(message)
-                    }
-                    _ => {}
-                }
-            }
-        };
-        let message: Message = tokio::time::timeout(CALL_TIMEOUT, response).await??;
-        if message.kind == Kind::Error {
-            let detail = if let Some(Value::Text(detail)) = message.body.first() { detail } else { "" };
-            let method = method.to_owned();
-            let name = message.text(ERROR).to_owned();
-            let detail = detail.to_owned();
-            return Err(io::Error::other(MethodError { method, name, detail }));
+
+        let response = tokio::time::timeout(CALL_TIMEOUT, self.send_and_await_response(&message)).await??;
+        if response.kind == Kind::Error {
+            let detail = if let Some(Value::Text(detail)) = response.body.first() { detail } else { "" };
+            return Err(io::Error::other(MethodError {
+                method: method.to_owned(),
+                name: response.text(ERROR).to_owned(),
+                detail: detail.to_owned(),
+            }));
         }
-        Ok(Reply { values: message.body, descriptors: message.descriptors })
+        Ok(Reply { values: response.body, descriptors: response.descriptors })
+    }
+
+    /// Signals that arrive before the response are queued for [`Bus::next_signal`].
+    async fn send_and_await_response(&mut self, call: &Message) -> io::Result<Message> {
+        self.send(call).await?;
+        loop {
+            let message = self.receive().await?;
+            match message.kind {
+                Kind::Return | Kind::Error if message.number(REPLY) == call.serial => return Ok(message),
+                Kind::Signal if self.signals.len() < MAX_QUEUED_SIGNALS => self.signals.push_back(message),
+                _ => {}
+            }
+        }
     }
 
     /// Subscribes to signals.
@@ -195,42 +198,42 @@ impl Bus {
                 message.descriptors = self.descriptors.drain(..count).collect();
                 return Ok(message);
             }
-            self.fill().await?;
+            self.read_more().await?;
         }
     }
 
     /// Writes all bytes; file descriptors accompany the first.
     async fn write(&mut self, mut bytes: &[u8], descriptors: &[OwnedFd]) -> io::Result<()> {
-        let borrowed: Vec<_> = descriptors.iter().map(AsFd::as_fd).collect();
-        let mut first = true;
+        let mut unsent: Vec<_> = descriptors.iter().map(AsFd::as_fd).collect();
         while !bytes.is_empty() {
             let send = || {
-                let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
+                let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
                 let mut control = SendAncillaryBuffer::new(&mut space);
-                if first && !borrowed.is_empty() && !control.push(SendAncillaryMessage::ScmRights(&borrowed))
-                {
+                if !unsent.is_empty() && !control.push(SendAncillaryMessage::ScmRights(&unsent)) {
                     return Err(io::ErrorKind::InvalidInput.into());
                 }
                 let parts = [IoSlice::new(bytes)];
                 rustix::net::sendmsg(&self.stream, &parts, &mut control, SendFlags::NOSIGNAL)
                     .map_err(io::Error::from)
             };
+
             let sent = self.stream.async_io(Interest::WRITABLE, send).await?;
             bytes = &bytes[sent..];
-            first = false;
+            unsent.clear();
         }
         Ok(())
     }
 
     /// Reads at least one byte.
-    async fn fill(&mut self) -> io::Result<()> {
+    async fn read_more(&mut self) -> io::Result<()> {
         let Self { stream, read, descriptors, .. } = self;
         let receive = || {
             let mut piece = [0; 4096];
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
+            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
             let mut control = RecvAncillaryBuffer::new(&mut space);
             let mut parts = [IoSliceMut::new(&mut piece)];
             let received = rustix::net::recvmsg(&*stream, &mut parts, &mut control, RecvFlags::CMSG_CLOEXEC)?;
+
             for message in control.drain() {
                 if let RecvAncillaryMessage::ScmRights(files) = message {
                     descriptors.extend(files);
@@ -239,6 +242,7 @@ impl Bus {
             read.extend_from_slice(&piece[..received.bytes]);
             Ok::<_, io::Error>(received.bytes)
         };
+
         match stream.async_io(Interest::READABLE, receive).await? {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
             _ => Ok(()),

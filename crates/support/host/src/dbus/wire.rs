@@ -101,10 +101,9 @@ pub struct Message {
 impl Message {
     /// Decodes the first message and returns it with its length; `None` until it is complete.
     pub fn decode_first(bytes: &[u8]) -> io::Result<Option<(Self, usize)>> {
-        match first_message_size(bytes)?.and_then(|size| Some((bytes.get(..size)?, size))) {
-            Some((whole, size)) => Ok(Some((Self::decode(whole)?, size))),
-            None => Ok(None),
-        }
+        let Some(size) = first_message_size(bytes)? else { return Ok(None) };
+        let Some(encoded) = bytes.get(..size) else { return Ok(None) };
+        Ok(Some((Self::decode(encoded)?, size)))
     }
 
     /// A string-like header field; empty if absent.
@@ -125,6 +124,7 @@ impl Message {
         for value in &self.body {
             put_value(&mut body, value);
         }
+
         let mut fields = self.fields.clone();
         if !self.body.is_empty() {
             fields.insert(SIGNATURE, Value::Signature(self.body.iter().map(Value::code).collect()));
@@ -132,6 +132,7 @@ impl Message {
         if !self.descriptors.is_empty() {
             fields.insert(DESCRIPTORS, Value::U32(length_as_u32(self.descriptors.len())));
         }
+
         let mut bytes = vec![b'l', self.kind as u8, 0, 1];
         bytes.extend(length_as_u32(body.len()).to_le_bytes());
         bytes.extend(self.serial.to_le_bytes());
@@ -141,8 +142,9 @@ impl Message {
             bytes.push(field);
             put_value(&mut bytes, &Value::Variant(Box::new(value)));
         }
-        let listed = length_as_u32(bytes.len() - FIXED_HEADER_BYTES).to_le_bytes();
-        bytes[FIXED_HEADER_BYTES - 4..FIXED_HEADER_BYTES].copy_from_slice(&listed);
+        let fields_length = length_as_u32(bytes.len() - FIXED_HEADER_BYTES).to_le_bytes();
+        bytes[FIXED_HEADER_BYTES - 4..FIXED_HEADER_BYTES].copy_from_slice(&fields_length);
+
         align(&mut bytes, 8);
         bytes.extend(body);
         bytes
@@ -156,38 +158,41 @@ impl Message {
             Some(4) => Kind::Signal,
             _ => return Err(invalid_message("unknown message type")),
         };
+
         let mut reader = Reader { bytes, at: 4 };
-        let body = reader.read_u32()? as usize;
+        let body_length = reader.read_u32()? as usize;
         let serial = reader.read_u32()?;
-        let end = FIXED_HEADER_BYTES + reader.read_u32()? as usize;
+        let fields_end = FIXED_HEADER_BYTES + reader.read_u32()? as usize;
+
         let mut fields = BTreeMap::new();
-        while reader.at < end {
+        while reader.at < fields_end {
             reader.align(8)?;
             let field = reader.take(1)?[0];
             fields.insert(field, reader.variant()?);
         }
+
         reader.align(8)?;
-        let start = reader.at;
-        let mut reader =
-            Reader { bytes: bytes.get(start..start + body).ok_or_else(truncated_message)?, at: 0 };
-        let signature = match fields.get(&SIGNATURE) {
-            Some(Value::Signature(signature)) => signature.clone(),
-            _ => String::new(),
+        let encoded_body = reader.take(body_length)?;
+        let body = match fields.get(&SIGNATURE) {
+            Some(Value::Signature(signature)) => decode_body(encoded_body, signature, kind)?,
+            _ => Vec::new(),
         };
-        // Unsolicited signals may have arguments of unsupported types.
-        let decodable =
-            if kind == Kind::Signal && !signature.chars().all(|code| DECODABLE_TYPES.contains(code)) {
-                ""
-            } else {
-                &signature
-            };
-        let body = decodable.chars().map(|code| reader.value(code)).collect::<io::Result<_>>()?;
         Ok(Self { kind, serial, fields, body, descriptors: Vec::new() })
     }
 
     pub(super) fn promised_descriptors(&self) -> usize {
         self.number(DESCRIPTORS) as usize
     }
+}
+
+fn decode_body(bytes: &[u8], signature: &str, kind: Kind) -> io::Result<Vec<Value>> {
+    // Unsolicited signals may have arguments of unsupported types.
+    if kind == Kind::Signal && !signature.chars().all(|code| DECODABLE_TYPES.contains(code)) {
+        return Ok(Vec::new());
+    }
+
+    let mut reader = Reader { bytes, at: 0 };
+    signature.chars().map(|code| reader.value(code)).collect()
 }
 
 /// The length of the first message, once its header is complete.
@@ -198,6 +203,7 @@ fn first_message_size(bytes: &[u8]) -> io::Result<Option<usize>> {
     if bytes[0] != b'l' || bytes[3] != 1 {
         return Err(invalid_message("unsupported byte order or version"));
     }
+
     let mut reader = Reader { bytes, at: 4 };
     let body = reader.read_u32()? as usize;
     reader.at = FIXED_HEADER_BYTES - 4;
@@ -222,23 +228,24 @@ fn align(bytes: &mut Vec<u8>, to: usize) {
     bytes.resize(bytes.len().next_multiple_of(to), 0);
 }
 
+fn put_u32(bytes: &mut Vec<u8>, number: u32) {
+    align(bytes, 4);
+    bytes.extend(number.to_le_bytes());
+}
+
 fn put_value(bytes: &mut Vec<u8>, value: &Value) {
-    let number = |bytes: &mut Vec<u8>, number: [u8; 4]| {
-        align(bytes, 4);
-        bytes.extend(number);
-    };
     match value {
         Value::Text(text) | Value::Path(text) => {
-            number(bytes, length_as_u32(text.len()).to_le_bytes());
+            put_u32(bytes, length_as_u32(text.len()));
             bytes.extend(text.bytes().chain([0]));
         }
         Value::Signature(text) => {
             bytes.push(u8::try_from(text.len()).expect("signatures of ours are short"));
             bytes.extend(text.bytes().chain([0]));
         }
-        Value::Bool(value) => number(bytes, u32::from(*value).to_le_bytes()),
-        Value::I32(value) => number(bytes, value.to_le_bytes()),
-        Value::U32(value) | Value::Descriptor(value) => number(bytes, value.to_le_bytes()),
+        Value::Bool(value) => put_u32(bytes, u32::from(*value)),
+        Value::I32(value) => put_u32(bytes, value.cast_unsigned()),
+        Value::U32(value) | Value::Descriptor(value) => put_u32(bytes, *value),
         Value::U64(value) => {
             align(bytes, 8);
             bytes.extend(value.to_le_bytes());
@@ -248,28 +255,35 @@ fn put_value(bytes: &mut Vec<u8>, value: &Value) {
             put_value(bytes, value);
         }
         Value::Bytes(items) => {
-            put_value(bytes, &Value::U32(items.len() as u32));
+            put_u32(bytes, items.len() as u32);
             bytes.extend(items);
         }
         Value::Numbers(items) => {
-            put_value(bytes, &Value::U32(size_of_val(items.as_slice()) as u32));
-            items.iter().for_each(|item| put_value(bytes, &Value::U32(*item)));
-        }
-        Value::Structures(_, structures) => {
-            number(bytes, [0; 4]);
-            let before = bytes.len();
-            align(bytes, 8);
-            let start = bytes.len();
-            for structure in structures {
-                align(bytes, 8);
-                for value in structure {
-                    put_value(bytes, value);
-                }
+            put_u32(bytes, size_of_val(items.as_slice()) as u32);
+            for item in items {
+                put_u32(bytes, *item);
             }
-            let listed = length_as_u32(bytes.len() - start).to_le_bytes();
-            bytes[before - 4..before].copy_from_slice(&listed);
+        }
+        Value::Structures(_, structures) => put_structures(bytes, structures),
+    }
+}
+
+fn put_structures(bytes: &mut Vec<u8>, structures: &[Vec<Value>]) {
+    put_u32(bytes, 0);
+    let length_field = bytes.len() - 4..bytes.len();
+
+    // An array's length does not count the padding before its first element.
+    align(bytes, 8);
+    let start = bytes.len();
+    for structure in structures {
+        align(bytes, 8);
+        for value in structure {
+            put_value(bytes, value);
         }
     }
+
+    let length = length_as_u32(bytes.len() - start);
+    bytes[length_field].copy_from_slice(&length.to_le_bytes());
 }
 
 struct Reader<'a> {

@@ -41,8 +41,11 @@ impl Iptables {
     /// The implementations that may have rules in `table`. iptables-legacy is left out while the kernel does not have
     /// that table, because reading it would create it.
     pub fn in_use(family: IpFamily, table: &str) -> Vec<Self> {
-        let legacy = has_legacy_table(family, table).then_some(Backend::Legacy);
-        [Backend::Nft].into_iter().chain(legacy).map(|backend| Self { backend, family }).collect()
+        let mut implementations = vec![Self { backend: Backend::Nft, family }];
+        if has_legacy_table(family, table) {
+            implementations.push(Self { backend: Backend::Legacy, family });
+        }
+        implementations
     }
 
     /// The name of its main program.
@@ -74,6 +77,7 @@ impl Iptables {
             let command = Command::new(format!("{}-{verb}", iptables.name()));
             Command { output_limit: MAX_LISTING_BYTES, ..command.args(arguments).stdin(input) }
         };
+
         let output = match LinuxRunner.run(&command(self)).await {
             Err(error) if is_missing(&error) => {
                 LinuxRunner.run(&command(Self { backend: Backend::Default, ..self })).await
@@ -120,6 +124,7 @@ impl TableMonitor {
                 Err(_) => {}
             }
         }
+
         tokio::time::sleep(SETTLE_TIME).await;
         while self.changes.try_recv().is_ok() {}
     }

@@ -65,23 +65,22 @@ impl IpvsSocket {
         Ok(socket.generic_family(wire::NAME)?.map(|family| Self { socket, family }))
     }
 
-    fn destinations(&self, of: VirtualService) -> io::Result<BTreeMap<Destination, Load>> {
-        let request = wire::destinations_request(self.family, of);
-        Ok(self
-            .socket
-            .dump(&request, |message| wire::decode_destination(message.body))?
-            .into_iter()
-            .collect_btree())
+    fn destinations(&self, service: VirtualService) -> io::Result<BTreeMap<Destination, Load>> {
+        let request = wire::destinations_request(self.family, service);
+        let destinations = self.socket.dump(&request, |message| wire::decode_destination(message.body))?;
+        Ok(destinations.into_iter().collect_btree())
     }
 
     fn services(&self) -> io::Result<Services> {
         let request = wire::services_request(self.family);
         let found = stable_dump(|| self.socket.dump(&request, |message| wire::decode_service(message.body)))?;
-        let with = |(service, scheduling)| {
+
+        let mut services = Services::new();
+        for (service, scheduling) in found {
             let destinations = self.destinations(service)?;
-            Ok((service, ServiceState { scheduling, destinations }))
-        };
-        found.into_iter().map(with).try_collect_btree()
+            services.insert(service, ServiceState { scheduling, destinations });
+        }
+        Ok(services)
     }
 
     fn change(&self, changes: &[Change]) -> Result<(), IpvsError> {
@@ -92,22 +91,25 @@ impl IpvsSocket {
                 wire::put_change(&mut bytes, self.family, sequence, change);
                 last = sequence;
             }
+
             self.socket.send(&bytes).map_err(IpvsError::Connection)?;
-            self.socket.read_acknowledgements(last).map_err(|netlink::Refused { sequence, source }| {
-                let change = usize::try_from(sequence).ok().and_then(|place| batch.get(place));
-                match (change, source.kind()) {
-                    (
-                        Some(Change::AddService(_, scheduling) | Change::SetService(_, scheduling)),
-                        io::ErrorKind::NotFound,
-                    ) => IpvsError::Scheduler { scheduler: scheduling.scheduler.clone() },
-                    _ => IpvsError::Refused {
-                        change: change.map_or_else(|| "a request".to_owned(), Change::to_string),
-                        error: source,
-                    },
-                }
-            })?;
+            self.socket.read_acknowledgements(last).map_err(|refused| explain_refusal(refused, batch))?;
         }
         Ok(())
+    }
+}
+
+/// A request's sequence number is its index in `batch`.
+fn explain_refusal(refused: netlink::Refused, batch: &[Change]) -> IpvsError {
+    let netlink::Refused { sequence, source: error } = refused;
+    match batch.get(sequence as usize) {
+        Some(Change::AddService(_, scheduling) | Change::SetService(_, scheduling))
+            if error.kind() == io::ErrorKind::NotFound =>
+        {
+            IpvsError::Scheduler { scheduler: scheduling.scheduler.clone() }
+        }
+        Some(change) => IpvsError::Refused { change: change.to_string(), error },
+        None => IpvsError::Refused { change: "a request".to_owned(), error },
     }
 }
 
@@ -130,15 +132,15 @@ fn stable_dump<K: Ord, V: PartialEq>(
 }
 
 fn list_addresses(routes: &RouteSocket) -> Result<Addresses, IpvsError> {
-    let held = routes.index(LINK)?;
-    let services = [routes.index(SERVICE_LINK)?, routes.index(DNS_LINK)?];
+    let ipvs_link = routes.index(LINK)?;
+    let service_links = [routes.index(SERVICE_LINK)?, routes.index(DNS_LINK)?];
+
     let mut found = Addresses::default();
-    for (link, address) in
-        routes.addresses(None)?.iter().filter_map(|one| Some((Some(one.link), one.ipv4()?)))
-    {
-        if link == held {
+    for entry in routes.addresses(None)? {
+        let Some(address) = entry.ipv4() else { continue };
+        if ipvs_link == Some(entry.link) {
             found.held.insert(address);
-        } else if !services.contains(&link) && !address.is_loopback() {
+        } else if !service_links.contains(&Some(entry.link)) && !address.is_loopback() {
             found.own.insert(address);
         }
     }
@@ -167,6 +169,7 @@ impl Kernel {
         if let Some(server) = &*self.virtual_server.lock() {
             return Ok(server.clone());
         }
+
         let mut opened = IpvsSocket::open().map_err(IpvsError::Connection)?;
         let mut reason = "it is not loaded".to_owned();
         if opened.is_none() {
@@ -175,6 +178,7 @@ impl Kernel {
             }
             opened = IpvsSocket::open().map_err(IpvsError::Connection)?;
         }
+
         let server = opened.ok_or_else(|| IpvsError::Absent { release: kernel_release(), reason })?;
         Ok(self.virtual_server.lock().insert(Arc::new(Mutex::new(server))).clone())
     }
@@ -193,6 +197,7 @@ impl Kernel {
 impl Ipvs for Kernel {
     async fn prepare(&self, strict_arp: bool) -> Result<(), IpvsError> {
         self.ipvs_socket().await?;
+
         set_sysctls(&SYSCTLS)?;
         if before_5_9(&kernel_release()) {
             set_sysctls(&[CONN_REUSE_MODE])?;
@@ -200,6 +205,7 @@ impl Ipvs for Kernel {
         if strict_arp {
             set_sysctls(&STRICT_ARP)?;
         }
+
         if links::apply([links::Change::AddDummy(LINK.to_owned())]).await.is_err() {
             // Not every kernel has dummy links.
             links::apply([links::Change::AddBridge(LINK.to_owned())]).await?;
@@ -236,28 +242,31 @@ impl Ipvs for Kernel {
     }
 
     async fn hold(&self, add: Vec<Ipv4Addr>, remove: Vec<Ipv4Addr>) -> Result<(), IpvsError> {
-        let add =
-            add.into_iter().map(|one| links::Change::ReplaceAddress(LINK.to_owned(), IpNet::V4(one.into())));
-        let remove = remove
-            .into_iter()
-            .map(|one| links::Change::DeleteAddress(LINK.to_owned(), IpNet::V4(one.into())));
-        let changes: Vec<_> = add.chain(remove).collect();
+        let mut changes = Vec::with_capacity(add.len() + remove.len());
+        for address in add {
+            changes.push(links::Change::ReplaceAddress(LINK.to_owned(), IpNet::V4(address.into())));
+        }
+        for address in remove {
+            changes.push(links::Change::DeleteAddress(LINK.to_owned(), IpNet::V4(address.into())));
+        }
         if changes.is_empty() {
             return Ok(());
         }
+
         let routes = self.route_socket()?;
         run_blocking(move || Ok(routes.lock().apply(&changes)?)).await
     }
 
     fn monitor(&self) -> Result<mpsc::Receiver<()>, IpvsError> {
-        let own = self.route_socket()?.lock().0.port();
-        let open =
-            || process::register_readable(netlink::open_bound(None, ADDRESS_CHANGES, SocketFlags::NONBLOCK)?);
-        let socket = open().map_err(IpvsError::Connection)?;
+        let own_port = self.route_socket()?.lock().0.port();
+        let socket = netlink::open_bound(None, ADDRESS_CHANGES, SocketFlags::NONBLOCK)
+            .and_then(process::register_readable)
+            .map_err(IpvsError::Connection)?;
+
         let (sender, receiver) = mpsc::channel(1);
         self.tasks.spawn_boxed(async move {
             tokio::select! {
-                error = forward_changes(socket, own, &sender) => {
+                error = forward_changes(socket, own_port, &sender) => {
                     tracing::warn!(%error, "failed to monitor IP address changes");
                 }
                 () = sender.closed() => {}
@@ -268,18 +277,23 @@ impl Ipvs for Kernel {
 }
 
 /// Signals address changes made by other sockets, until receiving fails.
-async fn forward_changes(mut socket: AsyncFd<OwnedFd>, own: u32, signals: &mpsc::Sender<()>) -> io::Error {
+async fn forward_changes(
+    mut socket: AsyncFd<OwnedFd>,
+    own_port: u32,
+    signals: &mpsc::Sender<()>,
+) -> io::Error {
     let mut buffer = vec![0; 1 << 16];
     loop {
         let read =
             |socket: &mut OwnedFd| Ok(rustix::net::recv(&*socket, &mut buffer, RecvFlags::DONTWAIT)?.0);
         let by_others = match socket.async_io_mut(Interest::READABLE, read).await {
             Ok(length) => messages(&buffer[..length])
-                .any(|message| message.port != own && !links::is_floating(message.body)),
+                .any(|message| message.port != own_port && !links::is_floating(message.body)),
             // The receive buffer overflowed.
             Err(error) if error.raw_os_error() == Some(rustix::io::Errno::NOBUFS.raw_os_error()) => true,
             Err(error) => return error,
         };
+
         // A full channel already has a pending signal.
         if by_others && let Err(mpsc::error::TrySendError::Closed(())) = signals.try_send(()) {
             std::future::pending::<()>().await;
@@ -293,6 +307,7 @@ pub async fn clear() -> Result<bool, IpvsError> {
     if RouteSocket::open()?.index(LINK)?.is_none() {
         return Ok(false);
     }
+
     if let Some(IpvsSocket { socket, family }) = IpvsSocket::open().map_err(IpvsError::Connection)? {
         socket.send(&wire::flush_request(family)).map_err(IpvsError::Connection)?;
         socket.read_acknowledgements(0).map_err(|refused| IpvsError::Connection(refused.source))?;

@@ -4,8 +4,8 @@ use std::net::Ipv4Addr;
 
 use super::{Change, Destination, Load, Scheduling, VirtualService};
 use crate::netlink::{
-    NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, attributes, put_attribute, put_generic_message,
-    put_string,
+    NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, attributes, find_attribute, put_attribute,
+    put_generic_message, put_string,
 };
 
 /// The generic netlink family's name; the kernel assigns its ID.
@@ -65,6 +65,7 @@ pub(super) fn put_change(out: &mut Vec<u8>, family: u16, sequence: u32, change: 
         Change::SetDestination(service, ..) => (SET_DESTINATION, service, None),
         Change::RemoveDestination(service, _) => (DELETE_DESTINATION, service, None),
     };
+
     put_generic_message(out, family, NLM_F_REQUEST | NLM_F_ACK, sequence, command, |out| {
         put_attribute(out, SERVICE | NLA_F_NESTED, |out| service_body(out, *service, scheduling));
         match change {
@@ -106,6 +107,7 @@ fn service_body(out: &mut Vec<u8>, service: VirtualService, scheduling: Option<&
     put_attribute(out, service::PROTOCOL, |out| out.extend(u16::from(service.protocol).to_ne_bytes()));
     put_attribute(out, service::ADDRESS, |out| address_body(out, service.address));
     put_attribute(out, service::PORT, |out| out.extend(service.port.to_be_bytes()));
+
     let Some(Scheduling { scheduler, persistence }) = scheduling else { return };
     put_attribute(out, service::SCHEDULER, |out| put_string(out, scheduler));
     put_attribute(out, service::FLAGS, |out| {
@@ -122,6 +124,7 @@ fn destination_body(out: &mut Vec<u8>, (address, port): Destination, weight: Opt
     put_attribute(out, destination::ADDRESS, |out| address_body(out, address));
     put_attribute(out, destination::PORT, |out| out.extend(port.to_be_bytes()));
     put_attribute(out, destination::FAMILY, |out| out.extend(IPV4.to_ne_bytes()));
+
     let Some(weight) = weight else { return };
     // No bounds on connections.
     for (kind, value) in [
@@ -162,6 +165,7 @@ pub(super) fn decode_service(body: &[u8]) -> Option<(VirtualService, Scheduling)
             _ => {}
         }
     }
+
     let protocol = u8::try_from(protocol?).ok()?;
     let persistence = (flags & PERSISTENT != 0).then_some(timeout);
     Some((VirtualService { address: address?, protocol, port: port? }, Scheduling { scheduler, persistence }))
@@ -186,9 +190,8 @@ pub(super) fn decode_destination(body: &[u8]) -> Option<(Destination, Load)> {
     Some(((address?, port?), load))
 }
 
-fn nested_attributes(body: &[u8], what: u16) -> Option<impl Iterator<Item = (u16, &[u8])>> {
-    let (_, inner) = attributes(body.get(4..)?).find(|(kind, _)| *kind == what)?;
-    Some(attributes(inner))
+fn nested_attributes(body: &[u8], kind: u16) -> Option<impl Iterator<Item = (u16, &[u8])>> {
+    find_attribute(body.get(4..)?, kind).map(attributes)
 }
 
 fn read_u16(value: &[u8]) -> Option<u16> {

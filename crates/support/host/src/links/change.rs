@@ -52,12 +52,14 @@ impl BridgedVeth {
     fn message(&self, bridge_index: u32) -> LinkMessage {
         // By default the kernel allocates queues for every CPU, and uses one.
         let single_queue = [LinkAttribute::NumTxQueues(1), LinkAttribute::NumRxQueues(1)];
+
         let mut peer = LinkUnspec::new_with_name(&self.peer)
             .address(self.peer_mac.0.into())
             .mtu(self.mtu)
             .setns_by_fd(self.peer_namespace)
             .build();
         peer.attributes.extend(single_queue.clone());
+
         let mut link = LinkVeth::new(&self.name, &self.peer)
             .mtu(self.mtu)
             .controller(bridge_index)
@@ -162,6 +164,7 @@ impl Change {
         let set = |link| (Message::SetLink(link), 0);
         let replace = |message| (message, NLM_F_CREATE | NLM_F_REPLACE);
         let link = |name: &str| index(name).map(LinkUnspec::new_with_index);
+
         Ok(match self {
             Self::AddBridge(name) => create(LinkBridge::new(name).down().build()),
             Self::AddDummy(name) => create(LinkDummy::new(name).build()),
@@ -179,7 +182,9 @@ impl Change {
             Self::SetMtu(name, mtu) => set(link(name)?.mtu(*mtu).build()),
             Self::SetMac(name, mac) => set(link(name)?.address(mac.0.into()).build()),
             Self::SetMaster(name, bridge) => {
-                set(link(name)?.controller(bridge.as_deref().map_or(Ok(0), &index)?).build())
+                let port = link(name)?;
+                let bridge_index = if let Some(bridge) = bridge { index(bridge)? } else { 0 };
+                set(port.controller(bridge_index).build())
             }
             Self::DeleteLink(name) => (Message::DelLink(link(name)?.build()), 0),
             Self::ReplaceAddress(name, net) => {

@@ -99,12 +99,17 @@ pub fn primary_address(family: IpFamily) -> Result<Option<IpAddr>, LinkError> {
 /// The host's IPv4 address, unless only its IPv6 address can lead to other hosts.
 pub(crate) fn primary_address_of_any_family() -> Result<Option<IpAddr>, LinkError> {
     let all = candidates()?;
-    let best = IpFamily::ALL.into_iter().filter_map(|family| {
+
+    let mut host_only = None;
+    for family in IpFamily::ALL {
         let source = default_source(family);
-        let chosen = choose(&all, family, source)?;
-        Some((is_internal(&chosen.link) && source != Some(chosen.address), chosen.address))
-    });
-    Ok(best.min().map(|(_, address)| address))
+        let Some(chosen) = choose(&all, family, source) else { continue };
+        if !is_internal(&chosen.link) || source == Some(chosen.address) {
+            return Ok(Some(chosen.address));
+        }
+        host_only.get_or_insert(chosen.address);
+    }
+    Ok(host_only)
 }
 
 fn choose(all: &[Candidate], family: IpFamily, source: Option<IpAddr>) -> Option<&Candidate> {
@@ -119,6 +124,7 @@ fn rank(all: &[Candidate], family: IpFamily, source: Option<IpAddr>) -> Vec<&Can
     let routed = routed_link(all, source);
     let usable = all.iter().filter(|candidate| !has_prefix(&candidate.link, &CLUSTER_LINKS));
     let mut ranked: Vec<_> = usable.filter(|candidate| IpFamily::of(candidate.address) == family).collect();
+
     ranked.stable_sort_by_key(|candidate| {
         let elsewhere = Some(&candidate.link) != routed;
         // The preferences, strongest first; `false` wins.
@@ -161,6 +167,7 @@ fn default_source(family: IpFamily) -> Option<IpAddr> {
         IpFamily::V4 => (Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(192, 0, 2, 1).into()),
         IpFamily::V6 => (Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into()),
     };
+
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect((remote, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip())

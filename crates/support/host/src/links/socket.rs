@@ -88,20 +88,21 @@ impl RouteSocket {
 
     /// Tries every change, in order, and returns the first error.
     pub fn apply(&self, changes: &[Change]) -> Result<(), LinkError> {
-        let execute = |change: &Change| {
-            let (message, flags) = change.request(|name| Ok(netdevice::name_to_index(&self.0, name)?))?;
-            self.0.send(&encode(&message, flags | NLM_F_ACK))?;
-            self.0.read_acknowledgements(0).map_err(|refused| refused.source)
-        };
         let mut outcome = Ok(());
         for change in changes {
-            if let Err(error) = execute(change)
+            if let Err(error) = self.apply_one(change)
                 && !change.is_satisfied_by(&error)
             {
                 outcome = outcome.and(Err(LinkError::Rejected { change: change.to_string(), error }));
             }
         }
         outcome
+    }
+
+    fn apply_one(&self, change: &Change) -> io::Result<()> {
+        let (message, flags) = change.request(|name| Ok(netdevice::name_to_index(&self.0, name)?))?;
+        self.0.send(&encode(&message, flags | NLM_F_ACK))?;
+        self.0.read_acknowledgements(0).map_err(|refused| refused.source)
     }
 
     /// Decodes the messages of a dump whose address family, the first byte of each, is among `families`.
@@ -112,11 +113,14 @@ impl RouteSocket {
         families: &[AddressFamily],
         decode: impl Fn(&[u8]) -> Result<T, DecodeError>,
     ) -> Result<Vec<T>, LinkError> {
-        let found = self.0.dump(&encode(request, NLM_F_DUMP), |message| {
-            families.contains(&(*message.body.first()?).into()).then(|| decode(message.body))
+        let failed = LinkError::during(operation);
+        let results = self.0.dump(&encode(request, NLM_F_DUMP), |message| {
+            let family = AddressFamily::from(*message.body.first()?);
+            if families.contains(&family) { Some(decode(message.body)) } else { None }
         });
-        let decoded = |all: Vec<_>| Result::<_, DecodeError>::from_iter(all).map_err(io::Error::other);
-        found.and_then(decoded).map_err(LinkError::during(operation))
+
+        let decoded: Result<Vec<T>, DecodeError> = results.map_err(failed)?.into_iter().collect();
+        decoded.map_err(|error| failed(io::Error::other(error)))
     }
 
     /// A link's addresses of global scope. A link that does not exist has none.
@@ -131,6 +135,7 @@ impl RouteSocket {
         let mut request = LinkMessage::default();
         request.attributes.push(LinkAttribute::IfName(name.to_owned()));
         let request = encode(&Message::GetLink(request), NLM_F_ACK);
+
         let headers = self.0.dump(&request, |message| LinkHeader::parse(message.body).ok());
         let headers = headers.map_err(LinkError::during("read the state of a link"))?;
         Ok(headers.iter().any(|header| header.flags.contains(LinkFlags::Running)))
@@ -142,34 +147,24 @@ impl RouteSocket {
     }
 
     pub(super) fn links(&self) -> Result<Vec<LinkDetails>, LinkError> {
-        self.dump(
-            "list links",
-            &Message::GetLink(LinkMessage::default()),
-            &[AddressFamily::Unspec],
-            decode_link,
-        )
+        let request = Message::GetLink(LinkMessage::default());
+        self.dump("list links", &request, &[AddressFamily::Unspec], decode_link)
     }
 
     /// The addresses of one link, or of all. A link that was deleted meanwhile has none.
     pub(crate) fn addresses(&self, link: Option<u32>) -> Result<Vec<LinkAddress>, LinkError> {
         let mut request = AddressMessage::default();
         request.header.index = link.unwrap_or(0);
-        let all = match self.dump(
-            "list addresses",
-            &Message::GetAddress(request),
-            &IP_FAMILIES,
-            AddressMessage::parse,
-        ) {
+        let request = Message::GetAddress(request);
+
+        let all = match self.dump("list addresses", &request, &IP_FAMILIES, AddressMessage::parse) {
             Err(LinkError::Io { error, .. }) if Errno::from_io_error(&error) == Some(Errno::NODEV) => {
                 Vec::new()
             }
             all => all?,
         };
-        Ok(all
-            .iter()
-            .filter_map(decode_address)
-            .filter(|found| link.is_none_or(|link| link == found.link))
-            .collect())
+        let addresses = all.iter().filter_map(decode_address);
+        Ok(addresses.filter(|found| link.is_none_or(|link| link == found.link)).collect())
     }
 
     /// The main table's routes through a gateway that have this routing protocol number.
@@ -189,6 +184,7 @@ impl RouteSocket {
             let mut request = RouteMessage::default();
             request.header.address_family = family;
             request.header.protocol = protocol.into();
+
             let all =
                 self.dump("list routes", &Message::GetRoute(request), &[family], RouteMessage::parse)?;
             let ours = all.into_iter().filter(|RouteMessage { header, .. }| {
@@ -204,6 +200,7 @@ impl RouteSocket {
         let mut request = NeighbourMessage::default();
         request.attributes.push(NeighbourAttribute::IfIndex(link));
         let request = Message::GetNeighbour(request);
+
         let all = self.dump("list neighbours", &request, &IP_FAMILIES, NeighbourMessage::parse)?;
         let permanent = all.iter().filter(|entry| entry.header.state == NeighbourState::Permanent);
         Ok(permanent.filter_map(|entry| decode_neighbour(entry, link)).collect())
@@ -214,6 +211,7 @@ impl RouteSocket {
         request.header.family = AddressFamily::Bridge;
         request.header.ifindex = link;
         let request = Message::GetNeighbour(request);
+
         let all =
             self.dump("list FDB entries", &request, &[AddressFamily::Bridge], NeighbourMessage::parse)?;
         Ok(all.iter().filter_map(|entry| decode_neighbour(entry, link)).collect())
@@ -222,8 +220,9 @@ impl RouteSocket {
 
 fn encode(message: &Message, flags: u16) -> Vec<u8> {
     let mut body = vec![0; message.buffer_len()];
-    let mut bytes = Vec::new();
     message.serialize(&mut body);
+
+    let mut bytes = Vec::new();
     netlink::put_message(&mut bytes, message.message_type(), NLM_F_REQUEST | flags, 0, |out| {
         out.extend(body)
     });
@@ -238,6 +237,7 @@ fn decode_link(body: &[u8]) -> Result<LinkDetails, DecodeError> {
         up: header.flags.contains(LinkFlags::Up),
         ..LinkDetails::default()
     };
+
     for attribute in NlasIterator::new(&body[LINK_HEADER_BYTES..]) {
         match LinkAttribute::parse_with_param(&attribute?, header.interface_family) {
             Ok(LinkAttribute::IfName(name)) => link.name = name,
@@ -275,6 +275,7 @@ fn decode_address(AddressMessage { header, attributes, .. }: &AddressMessage) ->
             _ => {}
         }
     }
+
     let net = IpNet::new(local.or(other)?, header.prefix_len).ok()?;
     // For IPv6, `Secondary` means temporary.
     let unstable =
@@ -290,38 +291,45 @@ fn decode_address(AddressMessage { header, attributes, .. }: &AddressMessage) ->
     })
 }
 
+fn route_ip(address: &RouteAddress) -> Option<IpAddr> {
+    match *address {
+        RouteAddress::Inet(address) => Some(IpAddr::V4(address)),
+        RouteAddress::Inet6(address) => Some(IpAddr::V6(address)),
+        _ => None,
+    }
+}
+
 fn decode_destination(message: &RouteMessage) -> Option<IpNet> {
     let address = message.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
-        RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
+        RouteAttribute::Destination(address) => route_ip(address),
         _ => None,
     })?;
     IpNet::new(address, message.header.destination_prefix_length).ok()
 }
 
 fn decode_route(message: &RouteMessage, links: &[LinkDetails]) -> Option<Route> {
-    let ip = |address: &RouteAddress| match *address {
-        RouteAddress::Inet(address) => Some(IpAddr::V4(address)),
-        RouteAddress::Inet6(address) => Some(IpAddr::V6(address)),
-        _ => None,
-    };
     let mut destination = None;
     let mut gateway = None;
     let mut link = None;
     for attribute in &message.attributes {
         match attribute {
-            RouteAttribute::Destination(address) => destination = ip(address),
-            RouteAttribute::Gateway(address) => gateway = ip(address),
+            RouteAttribute::Destination(address) => destination = route_ip(address),
+            RouteAttribute::Gateway(address) => gateway = route_ip(address),
             RouteAttribute::Oif(index) => link = links.iter().find(|link| link.index == *index),
             _ => {}
         }
     }
+
     // A default route has no destination.
     let destination = IpNet::new(destination.or(gateway)?, message.header.destination_prefix_length).ok()?;
     Some(Route { destination: destination.trunc(), gateway: gateway?, link: link?.name.clone() })
 }
 
 fn decode_neighbour(message: &NeighbourMessage, link: u32) -> Option<Neighbour> {
+    if message.header.ifindex != link {
+        return None;
+    }
+
     let mut mac = None;
     let mut address = None;
     for attribute in &message.attributes {
@@ -336,5 +344,5 @@ fn decode_neighbour(message: &NeighbourMessage, link: u32) -> Option<Neighbour> 
             _ => {}
         }
     }
-    (message.header.ifindex == link).then_some(Neighbour { mac: mac?, address: address? })
+    Some(Neighbour { mac: mac?, address: address? })
 }

@@ -1,7 +1,7 @@
 //! The kernel's connection tracking over netlink, in the network namespace of the calling thread.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use rustix::net::netlink::NETFILTER;
 
@@ -63,10 +63,13 @@ pub async fn delete_flows(family: IpFamily, is_selected: FlowFilter) -> io::Resu
 fn delete_selected(socket: &Socket, family: IpFamily, is_selected: &FlowFilter) -> io::Result<()> {
     let deletions = socket.dump(&encode_listing(family), |message| {
         let entry = message.body.get(HEADER_BYTES..)?;
-        let flow = decode_flow(family, entry)?;
+        if !is_selected(&decode_flow(family, entry)?) {
+            return None;
+        }
         let original = find_attribute(entry, CTA_TUPLE_ORIG)?;
-        is_selected(&flow).then(|| encode_deletion(family, original, find_attribute(entry, CTA_ZONE)))
+        Some(encode_deletion(family, original, find_attribute(entry, CTA_ZONE)))
     })?;
+
     for deletion in deletions {
         socket.send(&deletion)?;
         // An entry may have expired since it was listed.
@@ -108,6 +111,7 @@ fn decode_flow(family: IpFamily, entry: &[u8]) -> Option<Flow> {
     let original = find_attribute(entry, CTA_TUPLE_ORIG)?;
     let reply = find_attribute(entry, CTA_TUPLE_REPLY)?;
     let protocol = find_attribute(find_attribute(original, CTA_TUPLE_PROTO)?, CTA_PROTO_NUM)?;
+
     let source = family.select(CTA_IP_V4_SRC, CTA_IP_V6_SRC);
     let destination = family.select(CTA_IP_V4_DST, CTA_IP_V6_DST);
     Some(Flow {
@@ -122,9 +126,5 @@ fn decode_endpoint(tuple: &[u8], address_kind: u16, port_kind: u16) -> Option<So
     let port = find_attribute(find_attribute(tuple, CTA_TUPLE_PROTO)?, port_kind);
     let port = port.and_then(|bytes| bytes.first_chunk()).map_or(0, |bytes| u16::from_be_bytes(*bytes));
     let octets = find_attribute(find_attribute(tuple, CTA_TUPLE_IP)?, address_kind)?;
-    let address = match <[u8; 4]>::try_from(octets) {
-        Ok(octets) => IpAddr::from(octets),
-        Err(_) => IpAddr::from(<[u8; 16]>::try_from(octets).ok()?),
-    };
-    Some(SocketAddr::new(address, port))
+    Some(SocketAddr::new(netlink::decode_ip(octets)?, port))
 }

@@ -30,6 +30,7 @@ pub(super) fn rewrite(script: &str) -> String {
             _ => {}
         }
     }
+
     if let Some((family, name)) = remaining.first() {
         return format!("{script}\nlist table {family} {name}\n");
     }

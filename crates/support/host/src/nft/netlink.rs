@@ -106,10 +106,9 @@ fn encode_batch(family: IpFamily, table: &str, changes: &[ElementChange]) -> (Ve
     let mut batch = Vec::with_capacity(changes.len() * 96 + 64);
     let mut sequence = 0;
     put_nft_message(&mut batch, BATCH_BEGIN, NLM_F_REQUEST, sequence, 0, SUBSYSTEM, |_| {});
-    let alike = |one: &ElementChange, other: &ElementChange| {
-        one.map == other.map && (one.change == Change::Delete) == (other.change == Change::Delete)
-    };
-    for group in changes.chunk_by(alike).flat_map(|group| group.chunks(MAX_ELEMENTS_PER_MESSAGE)) {
+
+    for group in changes.chunk_by(can_share_message).flat_map(|group| group.chunks(MAX_ELEMENTS_PER_MESSAGE))
+    {
         let (kind, flags) = match group[0].change {
             Change::Delete => (DELETE_ELEMENTS, NLM_F_REQUEST | NLM_F_ACK),
             _ => (NEW_ELEMENTS, NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE),
@@ -125,8 +124,14 @@ fn encode_batch(family: IpFamily, table: &str, changes: &[ElementChange]) -> (Ve
             });
         });
     }
+
     put_nft_message(&mut batch, BATCH_END, NLM_F_REQUEST, sequence + 1, 0, SUBSYSTEM, |_| {});
     (batch, sequence)
+}
+
+/// A message names one set, and either adds or deletes.
+fn can_share_message(one: &ElementChange, other: &ElementChange) -> bool {
+    one.map == other.map && (one.change == Change::Delete) == (other.change == Change::Delete)
 }
 
 fn put_element(out: &mut Vec<u8>, ElementChange { key, change, .. }: &ElementChange) {
@@ -134,6 +139,7 @@ fn put_element(out: &mut Vec<u8>, ElementChange { key, change, .. }: &ElementCha
         put_attribute(out, NFTA_SET_ELEM_KEY | NLA_F_NESTED, |out| {
             put_attribute(out, NFTA_DATA_VALUE, |out| out.extend_from_slice(key))
         });
+
         match change {
             Change::Delete | Change::Member => {}
             Change::Data(data) => {
@@ -212,19 +218,21 @@ impl Monitor {
     }
 }
 
-/// In every message about a table or what is in it, the table's name is the attribute of kind 1.
 fn parse_table_events(bytes: &[u8]) -> Vec<TableEvent> {
-    let parse_event = |message: Message<'_>| {
-        let (general, rest) = message.body.split_first_chunk::<4>()?;
-        let (kind, name) = attributes(rest).next()?;
-        let about_elements_or_rules = message.kind >> 8 == SUBSYSTEM && message.kind != NEW_GENERATION;
-        if kind != 1 || ![IPV4, IPV6, INET].contains(&general[0]) || !about_elements_or_rules {
-            return None;
-        }
-        let name = name.split(|byte| *byte == 0).next()?;
-        Some(TableEvent { by: message.port, table: String::from_utf8_lossy(name).into_owned() })
-    };
-    messages(bytes).filter_map(parse_event).collect()
+    messages(bytes).filter_map(parse_table_event).collect()
+}
+
+fn parse_table_event(message: Message<'_>) -> Option<TableEvent> {
+    let ([family, ..], rest) = message.body.split_first_chunk::<4>()?;
+    let is_about_table = message.kind >> 8 == SUBSYSTEM && message.kind != NEW_GENERATION;
+    if !is_about_table || ![IPV4, IPV6, INET].contains(family) {
+        return None;
+    }
+
+    // In every message about a table or what is in it, the table's name is the attribute of kind 1.
+    let Some((1, terminated_name)) = attributes(rest).next() else { return None };
+    let name = terminated_name.split(|byte| *byte == 0).next()?;
+    Some(TableEvent { by: message.port, table: String::from_utf8_lossy(name).into_owned() })
 }
 
 #[cfg(test)]

@@ -62,12 +62,11 @@ impl Connector {
 
     async fn connect_for_pool(&self, url: &Uri) -> Result<PooledStream> {
         let is_forwarded = self.forwarding_proxy(url).is_some();
-        if !(self.offers_http2 && is_https(url) && matches!(self.options.proxies.route(url), Route::Direct)) {
-            return Ok(PooledStream {
-                stream: TokioIo::new(self.connect(url).await?),
-                is_forwarded,
-                is_http2: false,
-            });
+        let may_use_http2 =
+            self.offers_http2 && is_https(url) && matches!(self.options.proxies.route(url), Route::Direct);
+        if !may_use_http2 {
+            let stream = TokioIo::new(self.connect(url).await?);
+            return Ok(PooledStream { stream, is_forwarded, is_http2: false });
         }
 
         let mut config = Arc::unwrap_or_clone(self.tls_config()?);
@@ -179,6 +178,7 @@ impl Connector {
         if let Some(config) = self.options.tls.as_ref().or(self.system_tls.get()) {
             return Ok(config.clone());
         }
+
         // A failure is not remembered, since CAs may be installed later.
         let config = tls_config(&[])?;
         Ok(self.system_tls.get_or_init(|| Arc::new(config)).clone())

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_machinery::value_ext::ValueExt;
 use http::header::{AUTHORIZATION, HeaderMap, HeaderName};
 use rustls::client::ResolvesClientCert;
@@ -49,6 +49,7 @@ impl CredentialsFile {
     pub fn select(&self, host: &str, port: u16) -> Credentials {
         let users = &*self.users.get(|path, _| read_users(path).map(Some));
 
+        // The order is that of upstream's `defaultAuthenticationInfoResolver`: with the port, without the default port, then `*`.
         let with_port =
             if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         let mut found = find_user(users, &with_port);
@@ -109,32 +110,32 @@ fn read_user(path: &Path, user: &Value) -> Result<Credentials> {
 /// The headers for `as` and the related fields of a kubeconfig's user.
 pub fn impersonation_headers(user: &Value) -> Result<HeaderMap> {
     let mut headers = HeaderMap::new();
-    let mut append = |suffix: &str, value: &Value| -> Result<()> {
-        let name: HeaderName = format!("impersonate-{suffix}").parse()?;
-        let value = value.as_str().and_then(|text| text.parse().ok());
-        headers.try_append(
-            name,
-            value.with_context(|| format!("the impersonated {suffix} is not a valid header value"))?,
-        )?;
-        Ok(())
-    };
-
     for (field, suffix) in [("as", "user"), ("as-uid", "uid")] {
         if non_empty_field(user, field).is_some() {
-            append(suffix, &user[field])?;
+            append_impersonation(&mut headers, suffix, &user[field])?;
         }
     }
     for group in user.array_field("as-groups") {
-        append("group", group)?;
+        append_impersonation(&mut headers, "group", group)?;
     }
+
     for (key, values) in user["as-user-extra"].as_object().into_iter().flatten() {
         // The keys are paths below a domain, and a header's name cannot have a slash.
         let suffix = format!("extra-{}", key.replace('%', "%25").replace('/', "%2F"));
         for value in values.array_or_empty() {
-            append(&suffix, value)?;
+            append_impersonation(&mut headers, &suffix, value)?;
         }
     }
     Ok(headers)
+}
+
+fn append_impersonation(headers: &mut HeaderMap, suffix: &str, value: &Value) -> Result<()> {
+    let name: HeaderName = format!("impersonate-{suffix}").parse()?;
+    let Some(Ok(value)) = value.as_str().map(str::parse) else {
+        bail!("the impersonated {suffix} is not a valid header value");
+    };
+    headers.try_append(name, value)?;
+    Ok(())
 }
 
 /// A client certificate from PEM; `None` if both parts are empty.
@@ -142,9 +143,11 @@ pub(crate) fn parse_certificate(chain: &[u8], key: &[u8]) -> Result<Option<Arc<d
     if chain.is_empty() && key.is_empty() {
         return Ok(None);
     }
-    let chain: Option<Vec<_>> = CertificateDer::pem_slice_iter(chain).map(Result::ok).collect();
-    let chain =
-        chain.filter(|chain| !chain.is_empty()).context("client-certificate holds no PEM certificate")?;
+
+    let chain = match CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>() {
+        Ok(chain) if !chain.is_empty() => chain,
+        _ => bail!("client-certificate holds no PEM certificate"),
+    };
     let key =
         PrivateKeyDer::from_pem_slice(key).map_err(|_| anyhow!("client-key holds no PEM private key"))?;
     Ok(Some(trust::single_certificate(chain, key).context("client-certificate and client-key")?))

@@ -45,7 +45,7 @@ impl CallError {
     }
 }
 
-/// The message that upstream's client gives for a status.
+/// The message that upstream's client gives for a status, in `NewGenericServerResponse`.
 pub fn status_message(status: StatusCode, body: &str) -> String {
     let known = match status.as_u16() {
         400 => "the server rejected our request for an unknown reason",

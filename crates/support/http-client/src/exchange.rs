@@ -98,6 +98,7 @@ pub async fn exchange(
             // The connection closed; the response future has the result or the cause.
             _ = &mut connection => response.await?,
         };
+
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             let (parts, incoming) = response.into_parts();
             let body = StreamedBody { incoming, connection };
@@ -109,6 +110,7 @@ pub async fn exchange(
         if !wants_upgrade {
             return Err(ExchangeError::Unasked);
         }
+
         let mut response = response.map(|_| full_body(Bytes::new()));
         let mut upgrade = hyper::upgrade::on(&mut response);
         let upgraded = tokio::select! {
@@ -117,6 +119,7 @@ pub async fn exchange(
         };
         Ok(Exchanged { response, upgraded: Some(Box::new(TokioIo::new(upgraded))) })
     };
+
     tokio::time::timeout(timeout, exchanging).await.map_err(|_| ExchangeError::Timeout)?
 }
 

@@ -36,21 +36,13 @@ impl Kubeconfig {
     pub fn read(path: &Path) -> Result<Kubeconfig> {
         let bytes = offload::fs::read(path).context("cannot read the file")?;
         let file = api_machinery::decode::yaml(&bytes, None)?.value;
-        let context = non_empty_field(&file, "current-context")
-            .map(|name| find_entry(&file, "context", Some(name)))
-            .transpose()?;
-        let cluster =
-            find_entry(&file, "cluster", context.and_then(|context| non_empty_field(context, "cluster")))?;
-        let user = match context.map(|context| non_empty_field(context, "user")) {
-            Some(None) => None,
-            // As in client-go, a context may name a user that does not exist.
-            name => find_entry(&file, "user", name.flatten()).ok(),
-        };
-        let user = user.unwrap_or(&Value::Null);
-        if let Some(field) = UNSUPPORTED.iter().find(|field| !user[**field].is_null() && user[**field] != "")
-        {
-            bail!("user.{field} is not supported for webhooks: use a client certificate or a token");
+        let (cluster, user) = select_entries(&file)?;
+        for field in UNSUPPORTED {
+            if !user[field].is_null() && user[field] != "" {
+                bail!("user.{field} is not supported for webhooks: use a client certificate or a token");
+            }
         }
+
         let config = Kubeconfig {
             url: parse_server_url(cluster)?,
             authorities: data_or_file(path, cluster, "certificate-authority")?,
@@ -61,6 +53,7 @@ impl Kubeconfig {
             client_key: data_or_file(path, user, "client-key")?,
             authorization: authorization_header(path, user)?,
         };
+
         if config.insecure && !config.authorities.is_empty() && is_https(&config.url) {
             bail!("specifying a root certificates file with the insecure flag is not allowed");
         }
@@ -71,6 +64,23 @@ impl Kubeconfig {
     }
 }
 
+/// The cluster and the user. A missing user is `null`.
+fn select_entries(file: &Value) -> Result<(&Value, &Value)> {
+    let Some(context_name) = non_empty_field(file, "current-context") else {
+        let cluster = find_entry(file, "cluster", None)?;
+        return Ok((cluster, find_entry(file, "user", None).unwrap_or(&Value::Null)));
+    };
+
+    let context = find_entry(file, "context", Some(context_name))?;
+    let cluster = find_entry(file, "cluster", non_empty_field(context, "cluster"))?;
+    let user = match non_empty_field(context, "user") {
+        // As in client-go, a context may name a user that does not exist.
+        Some(name) => find_entry(file, "user", Some(name)).unwrap_or(&Value::Null),
+        None => &Value::Null,
+    };
+    Ok((cluster, user))
+}
+
 pub fn non_empty_field<'a>(object: &'a Value, field: &str) -> Option<&'a str> {
     object[field].as_str().filter(|text| !text.is_empty())
 }
@@ -79,14 +89,20 @@ pub fn non_empty_field<'a>(object: &'a Value, field: &str) -> Option<&'a str> {
 pub fn find_entry<'a>(file: &'a Value, kind: &str, name: Option<&str>) -> Result<&'a Value> {
     let mut entries = file[format!("{kind}s")].array_or_empty().iter();
     let found = entries.find(|entry| name.is_none() || non_empty_field(entry, "name") == name);
-    let missing = || name.map_or(format!("no {kind} found"), |name| format!("{kind} {name:?} not found"));
-    found.map(|entry| &entry[kind]).with_context(missing)
+    match (found, name) {
+        (Some(entry), _) => Ok(&entry[kind]),
+        (None, Some(name)) => bail!("{kind} {name:?} not found"),
+        (None, None) => bail!("no {kind} found"),
+    }
 }
 
 fn parse_server_url(cluster: &Value) -> Result<Uri> {
-    let url = non_empty_field(cluster, "server").context("the cluster has no server")?.parse::<Uri>().ok();
-    let url = url.filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
-    let url = url.context("cluster.server must be an https:// or http:// URL")?;
+    let server = non_empty_field(cluster, "server").context("the cluster has no server")?;
+    let url = match server.parse::<Uri>() {
+        Ok(url) if matches!(url.scheme_str(), Some("http" | "https")) => url,
+        _ => bail!("cluster.server must be an https:// or http:// URL"),
+    };
+
     if url.authority().is_some_and(|authority| authority.as_str().contains('@')) {
         bail!("cluster.server must not contain a password: set user.username and user.password");
     }
@@ -99,29 +115,30 @@ pub fn data_or_file(path: &Path, object: &Value, field: &str) -> Result<Vec<u8>>
         let data: String = data.split_whitespace().collect();
         return STANDARD.decode(data).map_err(|_| anyhow!("{field}-data is not valid base64"));
     }
+
     let Some(name) = non_empty_field(object, field) else { return Ok(Vec::new()) };
     let file = path.with_file_name("").join(name);
     offload::fs::read(&file).with_context(|| format!("{field}: cannot read {}", file.display()))
 }
 
 pub fn authorization_header(path: &Path, user: &Value) -> Result<Option<HeaderValue>> {
-    if let Some(field) =
-        ["token", "password"].iter().find(|field| !user[**field].is_null() && !user[**field].is_string())
-    {
-        bail!("user.{field} must be a string: put it in quotes");
+    for field in ["token", "password"] {
+        if !user[field].is_null() && !user[field].is_string() {
+            bail!("user.{field} must be a string: put it in quotes");
+        }
     }
+
     let from_file = String::from_utf8_lossy(&data_or_file(path, user, "tokenFile")?).trim().to_owned();
-    let token = Some(from_file.as_str()).filter(|token| !token.is_empty()).or(non_empty_field(user, "token"));
+    let token = if from_file.is_empty() { non_empty_field(user, "token") } else { Some(from_file.as_str()) };
     let header = match (token, non_empty_field(user, "username")) {
         (Some(token), _) => format!("Bearer {}", token.trim()),
         (None, Some(name)) => {
-            format!(
-                "Basic {}",
-                STANDARD.encode(format!("{name}:{}", non_empty_field(user, "password").unwrap_or_default()))
-            )
+            let password = non_empty_field(user, "password").unwrap_or_default();
+            format!("Basic {}", STANDARD.encode(format!("{name}:{password}")))
         }
         (None, None) => return Ok(None),
     };
+
     let mut header = HeaderValue::from_str(&header)
         .map_err(|_| anyhow!("the user's token is not a valid header value"))?;
     header.set_sensitive(true);

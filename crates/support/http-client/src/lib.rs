@@ -1,4 +1,4 @@
-//! The one way out: the HTTP client for image pulls, webhooks, aggregated API servers, identity providers, S3 and clouds.
+//! The HTTP client for all outgoing requests: image pulls, webhooks, aggregated API servers, identity providers, S3 and clouds.
 //!
 //! [`Client`] is hyper-util's pool over a connector that behaves like Go's: it tries all addresses, follows the proxy variables,
 //! and verifies with `trust`. [`retry`] decides what is repeated. [`Webhook`] configures a client from a kubeconfig.

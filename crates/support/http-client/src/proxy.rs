@@ -49,20 +49,10 @@ impl Proxies {
     }
 
     pub(crate) fn from_variables(lookup: &dyn Fn(&str) -> Option<String>) -> Proxies {
-        let variable = |name: &str| read_variable(name, lookup);
-        let proxy = |name: &str| {
-            let proxy = parse_proxy(&variable(name)?);
-            if proxy.is_none() {
-                // The value may hold a password.
-                tracing::warn!("ignoring {name}: it is not an http, https or socks5 URL");
-            }
-            proxy
-        };
-
-        let no_proxy = variable("NO_PROXY").unwrap_or_default().to_ascii_lowercase();
+        let no_proxy = read_variable("NO_PROXY", lookup).unwrap_or_default().to_ascii_lowercase();
         Proxies {
-            https: proxy("HTTPS_PROXY").or_else(|| proxy("ALL_PROXY")),
-            http: proxy("HTTP_PROXY").or_else(|| proxy("ALL_PROXY")),
+            https: read_proxy("HTTPS_PROXY", lookup).or_else(|| read_proxy("ALL_PROXY", lookup)),
+            http: read_proxy("HTTP_PROXY", lookup).or_else(|| read_proxy("ALL_PROXY", lookup)),
             exemptions: no_proxy.split(',').map(|entry| entry.trim().to_owned()).collect(),
             has_direct_fallback: false,
         }
@@ -102,6 +92,15 @@ pub fn proxy_from_variables(url: &Uri, lookup: &dyn Fn(&str) -> Option<String>) 
     Some(if proxy.contains("://") { proxy } else { format!("http://{proxy}") })
 }
 
+fn read_proxy(name: &str, lookup: &dyn Fn(&str) -> Option<String>) -> Option<Intercept> {
+    let proxy = parse_proxy(&read_variable(name, lookup)?);
+    if proxy.is_none() {
+        // The value may hold a password.
+        tracing::warn!("ignoring {name}: it is not an http, https or socks5 URL");
+    }
+    proxy
+}
+
 fn read_variable(name: &str, lookup: &dyn Fn(&str) -> Option<String>) -> Option<String> {
     [lookup(name), lookup(&name.to_ascii_lowercase())].into_iter().flatten().find(|value| !value.is_empty())
 }
@@ -125,7 +124,7 @@ fn exempts(entry: &str, host: &str, port: u16) -> bool {
         return address.is_some_and(|address| range.contains(&address));
     }
 
-    // The colons of an IPv6 address without brackets set off no port.
+    // An IPv6 address has a port only if it is in brackets.
     let (pattern, only_port) = match entry.rsplit_once(':') {
         Some((pattern, port)) if pattern.ends_with(']') || !pattern.contains(':') => {
             (pattern.trim_matches(['[', ']']), port)

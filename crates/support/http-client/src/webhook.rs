@@ -48,12 +48,14 @@ impl Webhook {
     pub fn from_kubeconfig(path: &Path) -> Result<Webhook> {
         let loaded =
             Kubeconfig::read(path).and_then(Loaded::new).with_context(|| path.display().to_string())?;
+
         let Kubeconfig { url, insecure, authorization, .. } = &loaded.config;
         if !is_https(url) && authorization.is_some() {
             tracing::warn!(kubeconfig = %path.display(), "credentials are not sent to an http:// webhook");
         } else if is_https(url) && *insecure {
             tracing::warn!(kubeconfig = %path.display(), "the webhook's certificate is not verified");
         }
+
         Ok(Webhook { path: path.to_owned(), loaded: Reloaded::new(path, RELOAD_INTERVAL, loaded) })
     }
 
@@ -71,9 +73,12 @@ impl Webhook {
             let headers = request.headers_mut();
             headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
             headers.insert(ACCEPT, HeaderValue::from_static("application/json, */*"));
-            if let Some(authorization) = authorization.as_ref().filter(|_| is_https(url)) {
+            if is_https(url)
+                && let Some(authorization) = authorization
+            {
                 headers.insert(AUTHORIZATION, authorization.clone());
             }
+
             let response = loaded.client.send(request, MAX_RESPONSE_BYTES, timeout).await?;
             if response.status().is_success() {
                 Ok(response.into_body())
@@ -89,6 +94,7 @@ impl Webhook {
             if config == old.config {
                 return Ok(None);
             }
+
             let new = Loaded::new(config)?;
             tracing::info!(kubeconfig = %path.display(), "reloaded a webhook's kubeconfig");
             Ok(Some(new))
@@ -98,7 +104,7 @@ impl Webhook {
 
 impl Loaded {
     fn new(config: Kubeconfig) -> Result<Loaded> {
-        let tls = is_https(&config.url).then(|| client_config(&config)).transpose()?;
+        let tls = if is_https(&config.url) { Some(Arc::new(client_config(&config)?)) } else { None };
         let proxies = match &config.proxy {
             Some(url) => {
                 Proxies::from_url(url).context("cluster.proxy-url must be an http, https or socks5 URL")?
@@ -106,12 +112,7 @@ impl Loaded {
             None => Proxies::from_env(),
         };
 
-        let options = ClientOptions {
-            tls: tls.map(Arc::new),
-            server_name: config.server_name.clone(),
-            proxies,
-            dialer: None,
-        };
+        let options = ClientOptions { tls, server_name: config.server_name.clone(), proxies, dialer: None };
         Ok(Loaded { client: Client::with_options(options), config })
     }
 }
@@ -125,6 +126,7 @@ fn client_config(config: &Kubeconfig) -> Result<ClientConfig> {
     Ok(tls)
 }
 
+/// Like client-go's `newUnstructuredResponseError`, it quotes the start of the body only if that is text.
 fn status_error(response: &Response<Bytes>) -> CallError {
     let media =
         response.headers().get(CONTENT_TYPE).and_then(|media| media.to_str().ok()).unwrap_or_default();

@@ -79,9 +79,9 @@ pub fn serve(stream: Stream, header_timeout: Duration, handler: Handler) -> BoxF
         let mut builder = auto::Builder::new(TokioExecutor::new());
         builder.http1().timer(TokioTimer::new()).header_read_timeout(header_timeout).max_headers(MAX_HEADERS);
         builder.http2().timer(TokioTimer::new()).max_header_list_size(MAX_HEADER_BYTES);
-        if let Err(error) =
-            builder.serve_connection_with_upgrades(TokioIo::new(stream), HandlerService(handler)).await
-        {
+
+        let serving = builder.serve_connection_with_upgrades(TokioIo::new(stream), HandlerService(handler));
+        if let Err(error) = serving.await {
             tracing::debug!(%error, "connection closed with an error");
         }
     })

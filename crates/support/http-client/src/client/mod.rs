@@ -26,7 +26,7 @@ use crate::proxy::Proxies;
 use crate::retry::is_repeatable;
 use crate::tls::{TlsConfigError, tls_config};
 
-/// For each host, as in client-go.
+/// For each host, as client-go's `idleConnsPerHost`.
 const MAX_IDLE_CONNECTIONS: usize = 25;
 /// An older connection is not reused, since a firewall may have dropped it silently.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -63,11 +63,8 @@ impl Client {
     /// A client that trusts these CAs (in PEM), or the system's if there are none, and follows [`Proxies::from_env`].
     pub fn new(authorities: &[u8]) -> Result<Client, TlsConfigError> {
         let tls = if authorities.is_empty() { None } else { Some(Arc::new(tls_config(authorities)?)) };
-        Ok(Client::with_options(ClientOptions {
-            tls,
-            proxies: Proxies::from_env(),
-            ..ClientOptions::default()
-        }))
+        let options = ClientOptions { tls, proxies: Proxies::from_env(), ..ClientOptions::default() };
+        Ok(Client::with_options(options))
     }
 
     /// A client with other ways to connect.
@@ -241,6 +238,7 @@ async fn read_body(request: &Request<Bytes>, mut body: Body, limit: usize) -> Re
             request: describe_request(request),
             why: with_causes(&*error),
         })?;
+
         let data = frame.into_data().unwrap_or_default();
         if bytes.len() + data.len() > limit {
             return Err(CallError::TooLarge(limit));

@@ -106,6 +106,7 @@ impl Client {
             Client::KubeProxy => ("system:kube-proxy".to_owned(), None),
             Client::Node => (format!("system:node:{node}"), Some("system:nodes")),
         };
+
         let groups = group.into_iter().map(str::to_owned).collect();
         CertificateSpec { name, groups, usage: Usage::Client, subject_alt_names: BTreeSet::new() }
     }
@@ -119,10 +120,13 @@ impl Names {
             ["kubernetes", "kubernetes.default", "kubernetes.default.svc", "localhost", "127.0.0.1", "::1"]
                 .map(str::to_owned)
                 .into();
+
         if !domain.is_empty() {
             names.insert(format!("kubernetes.default.svc.{domain}"));
         }
-        names.extend(self.service_address.map(|address| address.to_string()));
+        if let Some(address) = self.service_address {
+            names.insert(address.to_string());
+        }
         names.extend(self.extra.iter().cloned());
         names.extend(self.of_machine());
         names
@@ -138,31 +142,42 @@ impl Names {
 
     /// The names and addresses of the kubelet. The node name is included even if it is not a DNS name.
     fn of_kubelet(&self) -> BTreeSet<String> {
-        let own = [self.node_name.clone()];
-        self.of_machine().into_iter().chain(own).filter(|name| !name.is_empty()).collect_btree()
+        let mut names = self.of_machine();
+        if !self.node_name.is_empty() {
+            names.insert(self.node_name.clone());
+        }
+        names
     }
 
     fn leaves(&self) -> Vec<(&'static str, CertificateSpec)> {
-        let client = |name: &str| CertificateSpec {
-            name: name.to_owned(),
-            groups: Vec::new(),
-            usage: Usage::Client,
-            subject_alt_names: BTreeSet::new(),
-        };
-        let server = |subject: CertificateSpec, subject_alt_names| CertificateSpec {
-            usage: Usage::Server,
-            subject_alt_names,
-            ..subject
-        };
         let mut leaves = vec![
-            (SERVER_FILE, server(client("kube-apiserver"), self.of_server())),
-            (KUBELET_SERVING_FILE, server(Client::Node.spec(&self.node_name), self.of_kubelet())),
-            (KUBELET_CLIENT_FILE, client(KUBELET_CLIENT)),
-            (FRONT_PROXY_FILE, client(FRONT_PROXY)),
+            (SERVER_FILE, serving_spec(client_spec("kube-apiserver"), self.of_server())),
+            (KUBELET_SERVING_FILE, serving_spec(Client::Node.spec(&self.node_name), self.of_kubelet())),
+            (KUBELET_CLIENT_FILE, client_spec(KUBELET_CLIENT)),
+            (FRONT_PROXY_FILE, client_spec(FRONT_PROXY)),
         ];
         leaves.extend(Client::ALL.map(|client| (client.file(), client.spec(&self.node_name))));
         leaves
     }
+}
+
+fn client_spec(name: &str) -> CertificateSpec {
+    CertificateSpec {
+        name: name.to_owned(),
+        groups: Vec::new(),
+        usage: Usage::Client,
+        subject_alt_names: BTreeSet::new(),
+    }
+}
+
+fn serving_spec(subject: CertificateSpec, subject_alt_names: BTreeSet<String>) -> CertificateSpec {
+    CertificateSpec { usage: Usage::Server, subject_alt_names, ..subject }
+}
+
+/// A leaf certificate, and the spec from which it is renewed.
+struct Leaf {
+    spec: CertificateSpec,
+    credential: Credential,
 }
 
 /// All certificates and keys.
@@ -171,7 +186,7 @@ pub struct Pki {
     authority: Authority,
     /// Signs front proxy certificates only, whose holders may act as any user.
     front_authority: Authority,
-    leaves: BTreeMap<&'static str, (CertificateSpec, Credential)>,
+    leaves: BTreeMap<&'static str, Leaf>,
     trust: Trust,
     front_trust: Trust,
     signing: Vec<u8>,
@@ -212,17 +227,20 @@ impl Pki {
         let tls = directory.join("tls");
         let mut unsaved = UnsavedFiles::default();
         let signing = load_or_generate_signing_key(&tls, &mut unsaved)?;
+
         let mut certificates =
             CertificateIssuer { directory: &tls, now: clock.now(), entropy, lifetime, unsaved: &mut unsaved };
         let authority = certificates.load_or_create_authority("ca", "skiff-ca")?;
         let front_authority =
             certificates.load_or_create_authority("front-proxy-ca", "skiff-front-proxy-ca")?;
+
         let mut leaves = BTreeMap::new();
         for (file, spec) in names.leaves() {
             let issuer = if file == FRONT_PROXY_FILE { &front_authority } else { &authority };
             let credential = certificates.load_or_issue(file, &spec, issuer)?;
-            leaves.insert(file, (spec, credential));
+            leaves.insert(file, Leaf { spec, credential });
         }
+
         Ok(Pki {
             trust: Trust::read(&tls.join("ca.pem"), authority.certificate_pem())?,
             front_trust: Trust::read(&tls.join("front-proxy-ca.pem"), front_authority.certificate_pem())?,
@@ -240,7 +258,8 @@ impl Pki {
     /// Writes the CA and the service account key if they are new. They must be durable before any data is stored.
     pub fn save_cluster_keys(&mut self) -> Result<(), PkiError> {
         let tls = self.directory.join("tls");
-        ["ca.pem", SIGNING_KEY].iter().try_for_each(|file| self.unsaved.save(&tls.join(file)))
+        self.unsaved.save(&tls.join("ca.pem"))?;
+        self.unsaved.save(&tls.join(SIGNING_KEY))
     }
 
     /// Writes everything that is new or renewed, each CA before what it signed.
@@ -253,23 +272,23 @@ impl Pki {
 
     /// Renews in memory the certificates that are due, and returns whether there were any.
     pub fn renew(&mut self, clock: &Clock, entropy: &Entropy) -> Result<bool, PkiError> {
-        // Certificates from a clock that is this wrong would be valid for nobody, and the present ones still are for others.
+        // With a clock this wrong, no peer would accept new certificates, whereas peers still accept the present ones.
         if self.authority.days_left(clock.now()).is_none() {
             let why = "the CA certificate is not valid yet; check the system clock";
             return Err(PkiError::Validity { path: self.directory.join("tls/ca.pem"), why });
         }
 
         let tls = self.directory.join("tls");
-        let lifetime = self.lifetime;
         let mut certificates = CertificateIssuer {
             directory: &tls,
             now: clock.now(),
             entropy,
-            lifetime,
+            lifetime: self.lifetime,
             unsaved: &mut self.unsaved,
         };
+
         let mut renewed = false;
-        for (file, (spec, credential)) in &mut self.leaves {
+        for (file, Leaf { spec, credential }) in &mut self.leaves {
             if certificates.needs_renewal(credential) {
                 let issuer = if *file == FRONT_PROXY_FILE { &self.front_authority } else { &self.authority };
                 *credential = certificates.issue(file, spec, issuer)?;
@@ -286,12 +305,12 @@ impl Pki {
 
     /// The certificate that the API server presents to kubelets.
     pub fn kubelet_client(&self) -> &Credential {
-        &self.leaves[KUBELET_CLIENT_FILE].1
+        &self.leaves[KUBELET_CLIENT_FILE].credential
     }
 
     /// The certificate that the API server presents to aggregated API servers.
     pub fn front_proxy_client(&self) -> &Credential {
-        &self.leaves[FRONT_PROXY_FILE].1
+        &self.leaves[FRONT_PROXY_FILE].credential
     }
 
     /// The trust bundle, as PEM: the active CA, and during a rotation also the next or the previous one.
@@ -346,17 +365,17 @@ impl Pki {
 
     /// The API server's certificate.
     pub fn server(&self) -> &Credential {
-        &self.leaves[SERVER_FILE].1
+        &self.leaves[SERVER_FILE].credential
     }
 
     /// The certificate of the kubelet's own server.
     pub fn kubelet_serving(&self) -> &Credential {
-        &self.leaves[KUBELET_SERVING_FILE].1
+        &self.leaves[KUBELET_SERVING_FILE].credential
     }
 
     /// The certificate of one client.
     pub fn client(&self, client: Client) -> &Credential {
-        &self.leaves[client.file()].1
+        &self.leaves[client.file()].credential
     }
 
     /// The trusted front proxy CAs, as PEM.

@@ -28,9 +28,13 @@ impl EtcdPki {
             CertificateIssuer { directory, now: clock.now(), entropy, lifetime: DEFAULT_LIFETIME, unsaved };
         let authority = certificates.load_or_create_authority("ca", "skiff-ca")?;
         certificates.unsaved.save_all()?;
-        let clock = clock.clone();
-        let entropy = entropy.clone();
-        Ok(EtcdPki { directory: directory.to_owned(), authority, clock, entropy })
+
+        Ok(EtcdPki {
+            directory: directory.to_owned(),
+            authority,
+            clock: clock.clone(),
+            entropy: entropy.clone(),
+        })
     }
 
     /// Whole days until the CA expires.
@@ -68,6 +72,7 @@ impl EtcdPki {
             unsaved: &mut UnsavedFiles::default(),
         };
         let spec = CertificateSpec { name: name.to_owned(), groups: Vec::new(), usage, subject_alt_names };
+
         let credential = certificates.load_or_issue(name, &spec, &self.authority)?;
         certificates.unsaved.save_all()?;
         Ok(credential.to_file())

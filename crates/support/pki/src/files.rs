@@ -28,16 +28,19 @@ fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let directory =
         path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
     fs::create_dir_all_with_mode(directory, 0o700)?;
+
     let temporary = temporary_path(path);
     // Remove a leftover from a crash, so that the file gets this process's mode and owner.
     match fs::remove_file(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
+
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     drop(file);
+
     fs::rename(&temporary, path)?;
     File::open(directory)?.sync_all()
 }

@@ -107,6 +107,7 @@ impl Credential {
         let certificate = CertificateDer::from_pem_slice(text.as_bytes())
             .map_err(|error| PkiError::damaged(path, error))?;
         let key = parse_private_key(text, path)?;
+
         let (_, parsed) =
             X509Certificate::from_der(&certificate).map_err(|error| PkiError::damaged(path, error))?;
         if parsed.public_key().subject_public_key.data.as_ref() != key.der_bytes() {
@@ -177,7 +178,10 @@ impl UnsavedFiles {
     /// Writes all files. After an error the rest stays unsaved.
     pub fn save_all(&mut self) -> Result<(), PkiError> {
         let paths: Vec<PathBuf> = self.0.keys().cloned().collect();
-        paths.iter().try_for_each(|path| self.save(path))
+        for path in paths {
+            self.save(&path)?;
+        }
+        Ok(())
     }
 }
 
@@ -187,15 +191,17 @@ impl CertificateIssuer<'_> {
         self.directory.join(format!("{file}.pem"))
     }
 
-    fn params(&self, seconds: i64) -> CertificateParams {
+    fn params_valid_for(&self, seconds: i64) -> CertificateParams {
         let epoch = date_time_ymd(1970, 1, 1);
         let at = |second: i64| epoch + Duration::from_secs(u64::try_from(second).unwrap_or(0));
         let now = self.now.as_second();
+
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.not_before = at(now - BACKDATE_SECONDS);
         // The renewal of a certificate without expiry must not go beyond the year 9999.
         params.not_after = at(now.saturating_add(seconds).min(Timestamp::MAX.as_second()));
+
         let mut serial = [0; 16];
         self.entropy.fill(&mut serial);
         // Positive, and of full length.
@@ -219,6 +225,7 @@ impl CertificateIssuer<'_> {
             };
             return Err(PkiError::Validity { path, why });
         }
+
         let credential = self.new_authority(&format!("{name}@{}", self.now.as_second()))?;
         self.unsaved.insert(path, credential.to_file());
         Ok(Authority { credential })
@@ -227,7 +234,7 @@ impl CertificateIssuer<'_> {
     fn authority_params(&self, name: &str) -> CertificateParams {
         // A machine without a battery starts in 1970. Its CA must still be valid once NTP has set the clock.
         let clock_lag = (EARLIEST_PLAUSIBLE_SECOND - self.now.as_second()).max(0);
-        let mut params = self.params(clock_lag + CA_DAYS * DAY);
+        let mut params = self.params_valid_for(clock_lag + CA_DAYS * DAY);
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages =
@@ -289,7 +296,7 @@ impl CertificateIssuer<'_> {
         spec: &CertificateSpec,
         authority: &Authority,
     ) -> Result<Credential, PkiError> {
-        let mut params = self.params(self.lifetime_seconds());
+        let mut params = self.params_valid_for(self.lifetime_seconds());
         params.distinguished_name.push(DnType::CommonName, spec.name.as_str());
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = match spec.usage {
@@ -298,15 +305,15 @@ impl CertificateIssuer<'_> {
             Usage::Both => vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
         };
         params.use_authority_key_identifier_extension = true;
-        params.subject_alt_names = spec
-            .subject_alt_names
-            .iter()
-            .map(|name| parse_subject_alt_name(name))
-            .collect::<Result<_, _>>()?;
+        for name in &spec.subject_alt_names {
+            params.subject_alt_names.push(parse_subject_alt_name(name)?);
+        }
+
         let key = KeyPair::generate()?;
         let issuer = Issuer::from_ca_cert_der(&authority.credential.certificate, &authority.credential.key)?;
         let certificate = params.signed_by(&key, &issuer)?;
         let der = subject::replace(certificate.der(), &spec.name, &spec.groups, &authority.credential.key)?;
+
         let credential = Credential { certificate_pem: certificate_pem(&der), certificate: der.into(), key };
         self.unsaved.insert(self.path(file), credential.to_file());
         Ok(credential)
@@ -343,34 +350,35 @@ impl CertificateSpec {
     /// The subject, usage and names of a certificate; `None` if it is malformed or has no common name.
     pub fn of(certificate: &CertificateDer<'_>) -> Option<CertificateSpec> {
         let (_, found) = X509Certificate::from_der(certificate).ok()?;
-        let usage =
-            found.extended_key_usage().ok()?.map(|usage| (usage.value.server_auth, usage.value.client_auth));
-        let groups = found.subject().iter_organization().filter_map(|group| group.as_str().ok());
-        let groups = groups.map(str::to_owned).collect();
-        let name = found.subject().iter_common_name().next()?.as_str().ok()?.to_owned();
-        let usage = match usage {
-            Some((true, true)) => Usage::Both,
-            Some((true, false)) => Usage::Server,
+        let usage = match found.extended_key_usage().ok()? {
+            Some(usage) if usage.value.server_auth && usage.value.client_auth => Usage::Both,
+            Some(usage) if usage.value.server_auth => Usage::Server,
             _ => Usage::Client,
         };
+
+        let name = found.subject().iter_common_name().next()?.as_str().ok()?.to_owned();
+        let organizations = found.subject().iter_organization().filter_map(|group| group.as_str().ok());
+        let groups = organizations.map(str::to_owned).collect();
         Some(CertificateSpec { name, groups, usage, subject_alt_names: subject_alt_names(&found) })
     }
 
-    /// Whether a certificate is the wanted one and the CA's.
+    /// Whether a certificate has this subject, usage and names, and was issued by `authority`.
     fn matches(&self, certificate: &CertificateDer<'_>, authority: &Authority) -> bool {
         let Ok((_, found)) = X509Certificate::from_der(certificate) else { return false };
         let Ok((_, ca)) = X509Certificate::from_der(authority.certificate()) else { return false };
+
         let subject = found.subject();
         let names: Vec<&str> = subject.iter_common_name().filter_map(|name| name.as_str().ok()).collect();
         let groups: Vec<&str> = subject.iter_organization().filter_map(|group| group.as_str().ok()).collect();
-        let usage = found.extended_key_usage().ok().flatten().is_some_and(|usage| match self.usage {
+        let allows_usage = found.extended_key_usage().ok().flatten().is_some_and(|usage| match self.usage {
             Usage::Client => usage.value.client_auth,
             Usage::Server => usage.value.server_auth,
             Usage::Both => usage.value.server_auth && usage.value.client_auth,
         });
+
         names == [self.name.as_str()]
             && groups == self.groups
-            && usage
+            && allows_usage
             && subject_alt_names(&found) == self.subject_alt_names
             && found.issuer() == ca.subject()
             && authority_key_id(&found).is_some()
@@ -393,14 +401,16 @@ fn subject_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
 }
 
 fn subject_alt_names(certificate: &X509Certificate<'_>) -> BTreeSet<String> {
-    let extension = certificate.subject_alternative_name().ok().flatten();
-    let names = extension.map(|extension| extension.value.general_names.as_slice()).unwrap_or_default();
-    let text = |name: &GeneralName<'_>| match name {
+    let Ok(Some(extension)) = certificate.subject_alternative_name() else { return BTreeSet::new() };
+    extension.value.general_names.iter().filter_map(format_subject_alt_name).collect_btree()
+}
+
+fn format_subject_alt_name(name: &GeneralName<'_>) -> Option<String> {
+    match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
         GeneralName::IPAddress(bytes) => ip_from_bytes(bytes).map(|address| address.to_string()),
         _ => None,
-    };
-    names.iter().filter_map(text).collect_btree()
+    }
 }
 
 fn ip_from_bytes(bytes: &[u8]) -> Option<IpAddr> {
@@ -415,6 +425,8 @@ fn ip_from_bytes(bytes: &[u8]) -> Option<IpAddr> {
 fn seconds_left(certificate: &CertificateDer<'_>, now: Timestamp) -> Option<i64> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     let validity = parsed.validity();
-    (validity.not_before.timestamp() <= now.as_second())
-        .then(|| validity.not_after.timestamp() - now.as_second())
+    if now.as_second() < validity.not_before.timestamp() {
+        return None;
+    }
+    Some(validity.not_after.timestamp() - now.as_second())
 }

@@ -63,6 +63,7 @@ impl JwtSigner {
     fn from_key_pair(pair: &KeyPair) -> Result<JwtSigner, UnsupportedKey> {
         let der = pair.serialized_der();
         let random = SystemRandom::new();
+
         let algorithm = pair.algorithm();
         let key = if algorithm == &rcgen::PKCS_RSA_SHA256 {
             RsaKeyPair::from_pkcs8(der).map(PrivateKey::Rsa)
@@ -73,6 +74,7 @@ impl JwtSigner {
         } else {
             return Err(UnsupportedKey);
         };
+
         let key = key.map_err(|_: KeyRejected| UnsupportedKey)?;
         Ok(JwtSigner { key, public_key_info: pair.subject_public_key_info(), random })
     }
@@ -110,7 +112,8 @@ impl JwtSigner {
     }
 }
 
-/// The `kid` of a service account key. Computed as upstream does, so that stock and Skiff servers accept each other's tokens.
+/// The `kid` of a service account key. It equals that of upstream's `keyIDFromPublicKey`, so that upstream and Skiff servers
+/// accept each other's tokens.
 pub fn key_id(public_key_info: &[u8]) -> String {
     URL_SAFE_NO_PAD.encode(digest(&SHA256, public_key_info))
 }

@@ -75,8 +75,8 @@ impl fmt::Debug for KeyFile {
 impl KeyFile {
     /// Reads a file; `None` if there is none.
     pub fn read(path: &Path) -> Result<Option<KeyFile>, PkiError> {
-        let parse = |text: String| KeyFile::parse(&text).map_err(|error| PkiError::damaged(path, error));
-        files::read(path)?.map(parse).transpose()
+        let Some(text) = files::read(path)? else { return Ok(None) };
+        KeyFile::parse(&text).map(Some).map_err(|error| PkiError::damaged(path, error))
     }
 
     /// Parses the text of a file.
@@ -88,6 +88,7 @@ impl KeyFile {
                 section.extend([line, "\n"]);
                 continue;
             };
+
             let invalid = || KeyFileError::InvalidLine(index + 1);
             match marker.split_whitespace().collect::<Vec<_>>()[..] {
                 ["rotation", FORMAT, generation, since] => {
@@ -101,6 +102,7 @@ impl KeyFile {
                 _ => return Err(invalid()),
             }
         }
+
         if file.stage != Stage::Stable && file.other.trim().is_empty() {
             return Err(KeyFileError::MissingSecondKey);
         }
@@ -116,6 +118,7 @@ impl KeyFile {
         for (name, certificates) in [("bridge", &self.bridges), ("retired", &self.retired)] {
             text.extend(certificates.iter().map(|der| format!("{MARKER}{name} {}\n", STANDARD.encode(der))));
         }
+
         match self.stage {
             Stage::Stable => {}
             Stage::Prepared => text.extend([MARKER, "next\n", &self.other]),

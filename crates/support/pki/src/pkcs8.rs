@@ -10,29 +10,32 @@ const P384: &[u64] = &[1, 3, 132, 0, 34];
 
 /// Returns the PEM text with its private keys in PKCS #8. Other sections are kept.
 pub fn to_pkcs8(text: &str) -> Result<String, PemError> {
-    let sections = pem::parse_many(text)?.into_iter().map(|section| {
-        let (algorithm, curve) = match (section.tag(), curve(section.contents())) {
-            ("RSA PRIVATE KEY", _) => (RSA_ENCRYPTION, None),
-            ("EC PRIVATE KEY", Some(curve)) => (EC_PUBLIC_KEY, Some(curve)),
-            _ => return section,
-        };
-        let der = yasna::construct_der(|writer| {
-            writer.write_sequence(|key| {
-                key.next().write_u8(0);
-                key.next().write_sequence(|identifier| {
-                    identifier.next().write_oid(&ObjectIdentifier::from_slice(algorithm));
-                    match curve {
-                        Some(curve) => identifier.next().write_oid(&ObjectIdentifier::from_slice(curve)),
-                        None => identifier.next().write_null(),
-                    }
-                });
-                key.next().write_bytes(section.contents());
-            });
-        });
-        Pem::new("PRIVATE KEY", der)
-    });
-    let sections: Vec<Pem> = sections.collect();
+    let sections: Vec<Pem> = pem::parse_many(text)?.into_iter().map(convert_section).collect();
     Ok(pem::encode_many_config(&sections, EncodeConfig::new().set_line_ending(LineEnding::LF)))
+}
+
+fn convert_section(section: Pem) -> Pem {
+    let (algorithm, curve) = match (section.tag(), curve(section.contents())) {
+        ("RSA PRIVATE KEY", _) => (RSA_ENCRYPTION, None),
+        ("EC PRIVATE KEY", Some(curve)) => (EC_PUBLIC_KEY, Some(curve)),
+        _ => return section,
+    };
+
+    // A `PrivateKeyInfo` of RFC 5208: the version, the algorithm, and the key in its old encoding.
+    let der = yasna::construct_der(|writer| {
+        writer.write_sequence(|key| {
+            key.next().write_u8(0);
+            key.next().write_sequence(|identifier| {
+                identifier.next().write_oid(&ObjectIdentifier::from_slice(algorithm));
+                match curve {
+                    Some(curve) => identifier.next().write_oid(&ObjectIdentifier::from_slice(curve)),
+                    None => identifier.next().write_null(),
+                }
+            });
+            key.next().write_bytes(section.contents());
+        });
+    });
+    Pem::new("PRIVATE KEY", der)
 }
 
 /// The curve of a SEC 1 key, by the length of its secret scalar: the field that names the curve is optional.

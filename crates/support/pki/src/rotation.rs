@@ -89,6 +89,7 @@ pub fn switch_authority(
     let old = Credential::parse(&file.current, path)?;
     let new = Credential::parse(&file.other, path)?;
     let bridge = with_issuer(path, now, entropy, |issuer| issuer.cross_sign(&new, &old))?;
+
     file.bridges.insert(0, bridge);
     file.bridges.truncate(MAX_BRIDGES);
     file.current = new.to_file();
@@ -107,17 +108,22 @@ pub fn reissue(
 ) -> Result<bool, PkiError> {
     with_issuer(directory, now, entropy, |mut issuer| {
         let found = certificates(&crate::files::read(&issuer.path(name))?.unwrap_or_default());
-        let described = found.first().and_then(|old| CertificateSpec::of(old).zip(CertificateInfo::of(old)));
-        let Some((wanted, info)) = described else { return Ok(false) };
+        let Some(old) = found.first() else { return Ok(false) };
+        let (Some(spec), Some(info)) = (CertificateSpec::of(old), CertificateInfo::of(old)) else {
+            return Ok(false);
+        };
+
         let path = issuer.path(authority);
         if !path.is_present() {
             return Err(PkiError::File { path, error: std::io::ErrorKind::NotFound.into() });
         }
+
         let seconds = info.not_after.duration_since(info.not_before).as_secs() - issue::BACKDATE_SECONDS;
         issuer.lifetime = u64::try_from(seconds).map_or(DEFAULT_LIFETIME, Duration::from_secs);
         let authority = issuer.load_or_create_authority(authority, "")?;
-        issuer.issue(name, &wanted, &authority)?;
-        issuer.unsaved.save_all().map(|()| true)
+        issuer.issue(name, &spec, &authority)?;
+        issuer.unsaved.save_all()?;
+        Ok(true)
     })
 }
 
@@ -140,18 +146,20 @@ impl Trust {
         let file = KeyFile::read(path)?.unwrap_or_default();
         let other = certificates(&file.other).first().map(|der| certificate_pem(der));
         if other.is_none() && file.stage != Stage::Stable {
-            return Err(PkiError::Damaged {
-                path: path.to_owned(),
-                why: "its second CA is invalid".to_owned(),
-            });
+            return Err(PkiError::damaged(path, "its second CA is invalid"));
         }
-        let previous = other.clone().filter(|_| file.stage == Stage::Switched);
-        let original = file.retired.last().map(|der| certificate_pem(der)).or(previous);
+
+        let original = match (file.retired.last(), &other) {
+            (Some(oldest), _) => certificate_pem(oldest),
+            (None, Some(previous)) if file.stage == Stage::Switched => previous.clone(),
+            (None, _) => current.to_owned(),
+        };
+
         Ok(Trust {
             bundle: [current, &other.unwrap_or_default()].concat(),
             bridges: file.bridges.iter().map(|der| certificate_pem(der)).collect(),
             retired: file.retired.iter().map(|der| certificate_pem(der)).collect(),
-            original: original.unwrap_or_else(|| current.to_owned()),
+            original,
         })
     }
 }

@@ -10,7 +10,7 @@ use tokio::net::UnixStream;
 use tokio_util::codec::{Decoder, FramedRead};
 use tokio_util::io::StreamReader;
 
-const PREFACE: usize = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".len();
+const PREFACE_BYTES: usize = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".len();
 const FRAME_HEADER_BYTES: usize = 9;
 /// The default `SETTINGS_MAX_FRAME_SIZE`.
 const MAX_FRAME_BYTES: usize = 16 << 10;
@@ -42,9 +42,13 @@ impl Decoder for Frames {
 
     fn decode(&mut self, bytes: &mut BytesMut) -> io::Result<Option<Bytes>> {
         if !self.has_read_preface {
-            self.has_read_preface = bytes.len() >= PREFACE;
-            return Ok(self.has_read_preface.then(|| bytes.split_to(PREFACE).freeze()));
+            if bytes.len() < PREFACE_BYTES {
+                return Ok(None);
+            }
+            self.has_read_preface = true;
+            return Ok(Some(bytes.split_to(PREFACE_BYTES).freeze()));
         }
+
         let Some(&[a, b, c, kind, flags, ..]) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
             return Ok(None);
         };
@@ -56,9 +60,14 @@ impl Decoder for Frames {
             bytes.reserve(FRAME_HEADER_BYTES + length - bytes.len());
             return Ok(None);
         }
+
         let frame = bytes.split_to(FRAME_HEADER_BYTES + length).freeze();
-        let changed = if kind == HEADERS { replace_authority(&frame, flags) } else { None };
-        Ok(Some(changed.unwrap_or(frame)))
+        if kind == HEADERS
+            && let Some(rewritten) = replace_authority(&frame, flags)
+        {
+            return Ok(Some(rewritten));
+        }
+        Ok(Some(frame))
     }
 }
 
@@ -71,10 +80,12 @@ fn replace_authority(frame: &[u8], flags: u8) -> Option<Bytes> {
     }
     let (priority, block) = rest.split_at_checked(if flags & PRIORITY == 0 { 0 } else { 5 })?;
     let (begin, end) = find_authority_value(block)?;
+
     let mut changed = Vec::with_capacity(frame.len());
     changed.extend_from_slice(head);
     changed[4] &= !PADDED;
     changed.extend([priority, &block[..begin], VALUE, &block[end..]].concat());
+
     let length = u32::try_from(changed.len() - FRAME_HEADER_BYTES).ok()?.to_be_bytes();
     changed[..3].copy_from_slice(&length[1..]);
     Some(changed.into())
@@ -84,22 +95,27 @@ fn replace_authority(frame: &[u8], flags: u8) -> Option<Bytes> {
 fn find_authority_value(block: &[u8]) -> Option<(usize, usize)> {
     let mut rest = block;
     while let Some(&first) = rest.first() {
-        let (bits, has_value) = match first {
-            0x80.. => (7, false),
-            0x40.. => (6, true),
-            0x20.. => (5, false),
-            _ => (4, true),
+        // The representations of RFC 7541, section 6.
+        let (prefix_bits, has_value) = match first {
+            0x80.. => (7, false), // An indexed field.
+            0x40.. => (6, true),  // A literal that is added to the dynamic table.
+            0x20.. => (5, false), // A new size of that table.
+            _ => (4, true),       // Any other literal.
         };
-        let index = read_hpack_integer(&mut rest, bits)?;
+        let index = read_hpack_integer(&mut rest, prefix_bits)?;
         if !has_value {
             continue;
         }
+
         let is_named = index == 0 && NAMES.contains(&read_hpack_string(&mut rest)?);
         let begin = block.len() - rest.len();
         let old = read_hpack_string(&mut rest)?;
         if is_named || index == AUTHORITY {
             // The replacement would be longer than an empty value.
-            return (!old.is_empty()).then(|| (begin, block.len() - rest.len()));
+            if old.is_empty() {
+                return None;
+            }
+            return Some((begin, block.len() - rest.len()));
         }
     }
     None
@@ -112,6 +128,7 @@ fn read_hpack_integer(rest: &mut &[u8], bits: u32) -> Option<usize> {
     if value < prefix_max {
         return Some(value);
     }
+
     for shift in [0, 7, 14] {
         let byte = rest.try_get_u8().ok()?;
         value += usize::from(byte & 0x7f) << shift;
@@ -182,8 +199,8 @@ mod tests {
     #[test]
     fn frames_are_passed_on_whole_and_in_order() {
         let data = [0, 0, 2, 0, 1, 0, 0, 0, 1, 7, 7];
-        let sent = [vec![b'x'; PREFACE], frame(4, &[b"\x41\x02/a"]), data.to_vec()].concat();
-        let wanted = [vec![b'x'; PREFACE], frame(4, &[b"\x41\x01u"]), data.to_vec()].concat();
+        let sent = [vec![b'x'; PREFACE_BYTES], frame(4, &[b"\x41\x02/a"]), data.to_vec()].concat();
+        let wanted = [vec![b'x'; PREFACE_BYTES], frame(4, &[b"\x41\x01u"]), data.to_vec()].concat();
         let mut frames = Frames::default();
         let mut bytes = BytesMut::new();
         let mut seen = Vec::new();

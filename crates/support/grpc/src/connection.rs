@@ -72,6 +72,7 @@ impl Connection {
         let connector = tower::service_fn(move |_: Uri| connect(path.clone(), tcp.clone()));
         // The address is never dialled: the connector above decides.
         let channel = Endpoint::from_static("http://localhost").connect_with_connector_lazy(connector);
+
         Self {
             channel,
             socket: socket.to_owned(),
@@ -144,6 +145,7 @@ impl Connection {
             if deadline != Duration::MAX {
                 request.set_timeout(deadline);
             }
+
             grpc.unary(request, PathAndQuery::from_static(path), BytesCodec)
                 .await
                 .map(tonic::Response::into_inner)
@@ -202,11 +204,16 @@ impl Connection {
 async fn connect(socket: PathBuf, tcp: Option<String>) -> std::io::Result<TokioIo<Stream>> {
     let stream: Stream = match tcp {
         Some(address) => Box::new(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??),
-        None => Box::new(UnixStream::connect(&socket).await.map_err(|error| {
-            std::io::Error::new(error.kind(), format!("dial unix {}: {error}", socket.display()))
-        })?),
+        None => Box::new(connect_unix(&socket).await?),
     };
     Ok(TokioIo::new(stream))
+}
+
+async fn connect_unix(socket: &Path) -> std::io::Result<UnixStream> {
+    let connected = UnixStream::connect(socket).await;
+    connected.map_err(|error| {
+        std::io::Error::new(error.kind(), format!("dial unix {}: {error}", socket.display()))
+    })
 }
 
 /// An error with its causes, since tonic itself only says "transport error".

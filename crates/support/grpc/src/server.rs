@@ -110,6 +110,7 @@ pub async fn serve(listener: UnixListener, service: Service) {
     let service = Arc::new(service);
     let mut connections = JoinSet::new();
     let limit = ConnectionLimit::new(MAX_CONNECTIONS);
+
     loop {
         tokio::select! {
             (stream, _, permit) = limit.accept(&listener) => {
@@ -127,6 +128,7 @@ async fn serve_connection(stream: UnixStream, service: Arc<Service>) {
         let service = service.clone();
         async move { service.respond(request).await }
     });
+
     let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     builder.timer(TokioTimer::new()).max_concurrent_streams(MAX_CALLS);
     // Many calls time out together on a busy node. By default, hyper takes that for an attack and fails all the others.

@@ -78,15 +78,22 @@ struct Input {
     channel: u8,
 }
 
+/// Where the bytes of a client's message go.
+struct Destination {
+    channel: u8,
+    closes_channel: bool,
+}
+
 impl Input {
-    /// Takes a part of a message. Returns its channel and whether that closes; `None` if the channel was not requested.
-    fn take(&mut self, first: bool, bytes: &mut BytesMut) -> Result<Option<(u8, bool)>, FrameError> {
+    /// Strips the channel from a part of a message. `None` if that channel is closed or was not requested.
+    fn route(&mut self, first: bool, bytes: &mut BytesMut) -> Result<Option<Destination>, FrameError> {
         if first {
             self.channel = bytes.get_u8();
         }
-        let closes = self.channel == CLOSE;
+
+        let closes_channel = self.channel == CLOSE;
         let channel = match **bytes {
-            _ if !closes => self.channel,
+            _ if !closes_channel => self.channel,
             [] => return Ok(None),
             [named] => named,
             _ => return Err(FrameError::Broken("a close message must name exactly one channel")),
@@ -94,11 +101,14 @@ impl Input {
         if usize::from(channel) >= NAMES.len() {
             return Err(FrameError::Broken("unknown channel"));
         }
-        if closes {
+
+        let was_open = if closes_channel {
             bytes.clear();
-        }
-        let open = if closes { self.open.remove(&channel) } else { self.open.contains(&channel) };
-        Ok(open.then_some((channel, closes)))
+            self.open.remove(&channel)
+        } else {
+            self.open.contains(&channel)
+        };
+        Ok(was_open.then_some(Destination { channel, closes_channel }))
     }
 }
 
@@ -114,10 +124,11 @@ struct KubeletState {
 pub async fn relay(client: Stream, kubelet: Stream, streams: Streams) {
     let (mut from_client, mut to_client) = websocket::split(client);
     let (from_kubelet, to_kubelet) = tokio::io::split(kubelet);
-    let (report, received) = watch::channel(KubeletState::default());
+    let (state_sender, state) = watch::channel(KubeletState::default());
+
     let ended = tokio::select! {
-        ended = relay_input(&mut from_client, to_kubelet, received, streams) => ended,
-        ended = relay_output(from_kubelet, &mut to_client, report, streams) => ended.map_err(FrameError::Io),
+        ended = relay_input(&mut from_client, to_kubelet, state, streams) => ended,
+        ended = relay_output(from_kubelet, &mut to_client, state_sender, streams) => ended.map_err(FrameError::Io),
     };
     websocket::close(from_client, to_client, ended).await;
 }
@@ -126,13 +137,14 @@ pub async fn relay(client: Stream, kubelet: Stream, streams: Streams) {
 async fn relay_input(
     from: &mut websocket::Receiver,
     mut to: WriteHalf<Stream>,
-    mut received: watch::Receiver<KubeletState>,
+    mut state: watch::Receiver<KubeletState>,
     streams: Streams,
 ) -> Result<(), FrameError> {
     let mut unsent = BytesMut::new();
     streams.open(&mut unsent);
     let mut input = Input { open: streams.requested_among([STDIN, RESIZE]), channel: CLOSE };
     let mut last_pong = None;
+
     loop {
         let sent = async {
             to.write_all_buf(&mut unsent).await?;
@@ -144,18 +156,19 @@ async fn relay_input(
             unsent.clear();
             input.open.clear();
         }
+
         // Data sent before the kubelet has accepted a stream would be lost.
-        let streams_accepted = received.borrow().streams_accepted;
+        let streams_accepted = state.borrow().streams_accepted;
         tokio::select! {
             part = from.next(), if streams_accepted => {
                 let Some((first, mut bytes)) = part? else { return Ok(()) };
-                if let Some((channel, last)) = input.take(first, &mut bytes)? {
-                    spdy::put_data(stream_of(channel), &bytes, last, &mut unsent);
+                if let Some(Destination { channel, closes_channel }) = input.route(first, &mut bytes)? {
+                    spdy::put_data(stream_of(channel), &bytes, closes_channel, &mut unsent);
                 }
             }
-            Ok(()) = received.changed() => {
-                let ping = received.borrow_and_update().ping;
-                if let Some(ping) = ping.filter(|_| ping != last_pong) {
+            Ok(()) = state.changed() => {
+                let last_ping = state.borrow_and_update().ping;
+                if last_ping != last_pong && let Some(ping) = last_ping {
                     spdy::put_ping(ping, &mut unsent);
                     last_pong = Some(ping);
                 }
@@ -168,7 +181,7 @@ async fn relay_input(
 async fn relay_output(
     from: ReadHalf<Stream>,
     to: &mut websocket::Sender,
-    report: watch::Sender<KubeletState>,
+    state: watch::Sender<KubeletState>,
     streams: Streams,
 ) -> io::Result<()> {
     let mut from = FramedRead::new(from, Frames::default());
@@ -177,8 +190,10 @@ async fn relay_output(
     let mut open = streams.requested_among([STDOUT, STDERR, STATUS]);
     let creation_timeout = tokio::time::sleep(STREAM_CREATION_TIMEOUT);
     tokio::pin!(creation_timeout);
+
     // Clients wait for an initial empty message.
     to.send(&[&[open.first().copied().unwrap_or(STATUS)]]).await?;
+
     let mut has_sent_status = false;
     let mut why = "the connection to the kubelet closed before the command exited".to_owned();
     while !open.is_empty() {
@@ -193,13 +208,14 @@ async fn relay_output(
                 break;
             }
         };
+
         let channel = |stream: u32| open.iter().copied().find(|channel| stream_of(*channel) == stream);
         match frame {
             Some(Ok(Frame::Reply(stream))) => {
                 unaccepted.remove(&stream);
-                report.send_if_modified(|received| {
-                    unaccepted.is_empty() && !std::mem::replace(&mut received.streams_accepted, true)
-                });
+                if unaccepted.is_empty() {
+                    state.send_if_modified(|state| !std::mem::replace(&mut state.streams_accepted, true));
+                }
             }
             Some(Ok(Frame::Data { stream, bytes, last })) => {
                 let Some(channel) = channel(stream) else { continue };
@@ -216,7 +232,7 @@ async fn relay_output(
                     open.remove(&channel);
                 }
             }
-            Some(Ok(Frame::Ping(id))) => report.send_modify(|received| received.ping = Some(id)),
+            Some(Ok(Frame::Ping(id))) => state.send_modify(|state| state.ping = Some(id)),
             Some(Err(error)) => {
                 why = error.to_string();
                 break;
@@ -225,6 +241,7 @@ async fn relay_output(
             Some(Ok(Frame::Open { .. })) | None => break,
         }
     }
+
     if !has_sent_status {
         to.send(&[&[STATUS], &ApiError::internal(why).to_bytes()]).await?;
     }

@@ -73,6 +73,7 @@ impl Frames {
     pub fn of_client() -> Self {
         Self { data: None, peer_is_client: true }
     }
+
     /// The available payload of the current frame.
     fn take_payload(&mut self, source: &mut BytesMut) -> Option<Frame> {
         let Data { stream, rest, last } = self.data.take()?;
@@ -81,8 +82,32 @@ impl Frames {
         if rest > 0 {
             self.data = Some(Data { stream, rest, last });
         }
+
         let last = last && rest == 0;
-        (last || !bytes.is_empty()).then_some(Frame::Data { stream, bytes, last })
+        if bytes.is_empty() && !last {
+            return None;
+        }
+        Some(Frame::Data { stream, bytes, last })
+    }
+
+    /// `None` for a frame that is ignored: SETTINGS, WINDOW_UPDATE, GOAWAY and a server's HEADERS.
+    fn decode_control(&self, kind: u16, flags: u8, body: &[u8]) -> Result<Option<Frame>, FrameError> {
+        let frame = match kind {
+            SYN_STREAM if self.peer_is_client => {
+                let headers = body.get(SYN_STREAM_FIELDS..).ok_or(FrameError::Broken("truncated frame"))?;
+                Frame::Open { stream: leading_id(body)?, headers: headers.into(), last: flags & FIN != 0 }
+            }
+            // Skipping a header block would corrupt those that follow.
+            SYN_REPLY | HEADERS if self.peer_is_client => {
+                return Err(FrameError::Broken("unexpected header block"));
+            }
+            SYN_STREAM => return Err(FrameError::Broken("the server tried to open a stream")),
+            SYN_REPLY => Frame::Reply(leading_id(body)?),
+            RST_STREAM => Frame::Reset(leading_id(body)?),
+            PING => Frame::Ping(leading_id(body)?),
+            _ => return Ok(None),
+        };
+        Ok(Some(frame))
     }
 }
 
@@ -104,16 +129,20 @@ impl Decoder for Frames {
             if self.data.is_some() {
                 return Ok(None);
             }
+
+            // The first four bytes are a data frame's stream ID, or a control frame's version and type.
             let Some(&[a, b, c, d, flags, lengths @ ..]) = source.first_chunk::<HEAD>() else {
                 return Ok(None);
             };
             let length = lengths.iter().fold(0, |length, byte| length << 8 | usize::from(*byte));
-            if a & 0x80 == 0 {
+            let is_data_frame = a & 0x80 == 0;
+            if is_data_frame {
                 source.advance(HEAD);
                 let stream = u32::from_be_bytes([a, b, c, d]);
                 self.data = Some(Data { stream, rest: length, last: flags & FIN != 0 });
                 continue;
             }
+
             if u16::from_be_bytes([a, b]) != VERSION {
                 return Err(FrameError::Broken("unsupported SPDY version"));
             }
@@ -123,25 +152,11 @@ impl Decoder for Frames {
             if source.len() < HEAD + length {
                 return Ok(None);
             }
+
             source.advance(HEAD);
             let body = source.split_to(length);
-            match u16::from_be_bytes([c, d]) {
-                SYN_STREAM if self.peer_is_client => {
-                    let headers =
-                        body.get(SYN_STREAM_FIELDS..).ok_or(FrameError::Broken("truncated frame"))?;
-                    let stream = leading_id(&body)?;
-                    return Ok(Some(Frame::Open { stream, headers: headers.into(), last: flags & FIN != 0 }));
-                }
-                // Skipping a header block would corrupt those that follow.
-                SYN_REPLY | HEADERS if self.peer_is_client => {
-                    return Err(FrameError::Broken("unexpected header block"));
-                }
-                SYN_STREAM => return Err(FrameError::Broken("the server tried to open a stream")),
-                SYN_REPLY => return leading_id(&body).map(|stream| Some(Frame::Reply(stream))),
-                RST_STREAM => return leading_id(&body).map(|stream| Some(Frame::Reset(stream))),
-                PING => return leading_id(&body).map(|id| Some(Frame::Ping(id))),
-                // SETTINGS, WINDOW_UPDATE, HEADERS and GOAWAY are ignored.
-                _ => {}
+            if let Some(frame) = self.decode_control(u16::from_be_bytes([c, d]), flags, &body)? {
+                return Ok(Some(frame));
             }
         }
     }
@@ -166,6 +181,7 @@ pub fn put_streams<'a, const WORDS: usize>(
             block.put_slice(word.as_bytes());
         }
         let block = store_header_block(&block, at == 0);
+
         put_head(SYN_STREAM, 0, SYN_STREAM_FIELDS + block.len(), into);
         into.put_u32(stream);
         into.put_bytes(0, 6);
@@ -180,6 +196,7 @@ fn store_header_block(block: &[u8], is_first: bool) -> BytesMut {
     if is_first {
         stored.put_slice(&[0x78, 0x01]);
     }
+
     let length = block.len() as u16;
     stored.put_u8(0);
     stored.put_u16_le(length);

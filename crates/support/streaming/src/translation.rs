@@ -43,14 +43,10 @@ impl Translation {
         if !upgrade::requested(&parts.headers).is_some_and(websocket) {
             return Ok(None);
         }
+
         let protocol = match subresource {
             "portforward" if tunneled_protocols(&parts.headers).next().is_some() => Protocol::Tunnel,
-            "exec" | "attach"
-                if upgrade::websocket_protocols(&parts.headers)
-                    .any(|offered| offered == remote_command::CLIENT_PROTOCOL) =>
-            {
-                Protocol::Commands(streams)
-            }
+            "exec" | "attach" if offers_command_protocol(&parts.headers) => Protocol::Commands(streams),
             _ => return Ok(None),
         };
         Ok(Some(Translation { accept: websocket::accept(&parts.method, &parts.headers)?, protocol }))
@@ -66,6 +62,7 @@ impl Translation {
                 tunneled_protocols(headers).filter_map(|protocol| protocol.parse().ok()).collect()
             }
         };
+
         for name in
             [SEC_WEBSOCKET_EXTENSIONS, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION]
         {
@@ -86,14 +83,13 @@ impl Translation {
         if headers.get(UPGRADE).is_none_or(|protocol| protocol != SPDY) {
             return Err(ApiError::internal("unable to upgrade: missing upgrade headers in response"));
         }
+
         let negotiated = headers.remove(SPDY_PROTOCOL);
         let protocol = match self.protocol {
             Protocol::Commands(_) => Some(HeaderValue::from_static(remote_command::CLIENT_PROTOCOL)),
-            Protocol::Tunnel => negotiated.and_then(|negotiated| {
-                HeaderValue::from_bytes(&[port_forward::PREFIX.as_bytes(), negotiated.as_bytes()].concat())
-                    .ok()
-            }),
+            Protocol::Tunnel => negotiated.and_then(with_tunnel_prefix),
         };
+
         headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
         headers.insert(SEC_WEBSOCKET_ACCEPT, self.accept.clone());
         if let Some(protocol) = protocol {
@@ -109,6 +105,14 @@ impl Translation {
             Protocol::Tunnel => port_forward::relay(client, kubelet).await,
         }
     }
+}
+
+fn offers_command_protocol(headers: &HeaderMap) -> bool {
+    upgrade::websocket_protocols(headers).any(|offered| offered == remote_command::CLIENT_PROTOCOL)
+}
+
+fn with_tunnel_prefix(protocol: HeaderValue) -> Option<HeaderValue> {
+    HeaderValue::from_bytes(&[port_forward::PREFIX.as_bytes(), protocol.as_bytes()].concat()).ok()
 }
 
 /// The protocols that a client offers for SPDY tunnelled in a WebSocket.

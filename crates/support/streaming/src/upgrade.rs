@@ -7,9 +7,9 @@ pub const WEBSOCKET_TOKEN: &str = "base64url.bearer.authorization.k8s.io.";
 
 /// The protocol that a request wants to upgrade to, if any.
 pub fn requested(headers: &HeaderMap) -> Option<&HeaderValue> {
-    headers
-        .get(UPGRADE)
-        .filter(|_| connection_options(headers).any(|option| option.eq_ignore_ascii_case("upgrade")))
+    let protocol = headers.get(UPGRADE)?;
+    let is_upgrade = connection_options(headers).any(|option| option.eq_ignore_ascii_case("upgrade"));
+    is_upgrade.then_some(protocol)
 }
 
 /// The tokens of all `Connection` headers.

@@ -40,9 +40,10 @@ pub fn accept(method: &Method, headers: &HeaderMap) -> Result<HeaderValue, ApiEr
         return Err(ApiError::bad_request("Sec-WebSocket-Version must be 13"));
     }
     let key = headers.get(SEC_WEBSOCKET_KEY).map(HeaderValue::as_bytes).unwrap_or_default();
-    if STANDARD.decode(key).map_or(0, |key| key.len()) != 16 {
+    if !STANDARD.decode(key).is_ok_and(|key| key.len() == 16) {
         return Err(ApiError::bad_request("Sec-WebSocket-Key must be 16 bytes in base64"));
     }
+
     // RFC 6455 requires SHA-1; it has no security role here.
     let digest = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, &[key, ACCEPT_GUID].concat());
     HeaderValue::from_str(&STANDARD.encode(digest)).map_err(ApiError::internal)
@@ -120,6 +121,7 @@ impl Frames {
         if source.is_empty() {
             return None;
         }
+
         let length = usize::try_from(self.rest).map_or(source.len(), |rest| rest.min(source.len()));
         let mut bytes = source.split_to(length);
         unmask(&mut bytes, self.mask);
@@ -263,6 +265,7 @@ pub async fn close(from: Receiver, mut to: Sender, ended: Result<(), FrameError>
         Err(FrameError::Broken(why)) => (CloseCode::Protocol, why),
         Err(FrameError::Io(_)) => return,
     };
+
     let closing = async {
         to.send_frame(OpCode::Control(Control::Close), &[&u16::from(code).to_be_bytes(), why.as_bytes()])
             .await?;

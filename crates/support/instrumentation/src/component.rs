@@ -130,6 +130,7 @@ pub fn write_build_info(page: &mut Page, version: &str) {
     let major = numbers.next().unwrap_or_default();
     let minor = numbers.next().unwrap_or_default();
     let platform = if cfg!(target_arch = "aarch64") { "linux/arm64" } else { "linux/amd64" };
+
     let labels = [
         ("compiler", "rustc"),
         ("git_version", version),

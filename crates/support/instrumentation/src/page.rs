@@ -120,10 +120,8 @@ impl Page {
         let batch = std::mem::replace(&mut self.batch, Batch { name, kind, ..Batch::default() });
         let has_header = batch.help.is_some();
         let times: Vec<_> = batch.samples.iter().map(|sample| sample.at).collect();
-        let mut registry = Registry::default();
-        let mut text = String::new();
-        registry.register_collector(Box::new(batch));
-        prometheus_text::encode(&mut text, &registry).expect("writing to a string cannot fail");
+        let text = batch.into_text();
+
         let mut lines = text.split_terminator('\n');
         // Every batch is encoded with `# HELP` and `# TYPE`, and only a family's first batch keeps them.
         let header = lines.next().zip(lines.next());
@@ -134,11 +132,25 @@ impl Page {
             };
             self.text.extend([help, "\n", &type_line, "\n"]);
         }
+
         for (line, time) in lines.zip(times.into_iter().chain(std::iter::repeat(None))) {
             self.text.push_str(line);
-            self.text.extend(time.map(|time| format!(" {}", time.as_millisecond())));
+            if let Some(time) = time {
+                self.text.push_str(&format!(" {}", time.as_millisecond()));
+            }
             self.text.push('\n');
         }
+    }
+}
+
+impl Batch {
+    fn into_text(self) -> String {
+        let mut registry = Registry::default();
+        registry.register_collector(Box::new(self));
+
+        let mut text = String::new();
+        prometheus_text::encode(&mut text, &registry).expect("writing to a string cannot fail");
+        text
     }
 }
 
@@ -147,6 +159,7 @@ impl Collector for Batch {
         let kind = if self.kind == Kind::Histogram { MetricType::Histogram } else { MetricType::Gauge };
         let mut family =
             encoder.encode_descriptor(self.name, self.help.as_deref().unwrap_or_default(), None, kind)?;
+
         for Sample { labels, value, .. } in &self.samples {
             let mut sample = family.encode_family(labels)?;
             match value {

@@ -8,20 +8,21 @@ use crate::page::{Kind, Page};
 /// The unit of times in `/proc`, which is the same on all supported architectures.
 const TICKS_PER_SECOND: f64 = 100.0;
 
+// Fields of `/proc/PID/stat`, numbered as in proc(5).
+const USER_TIME: usize = 14;
+const SYSTEM_TIME: usize = 15;
+const START_TIME: usize = 22;
+
 /// Writes the families whose names start with `prefix`.
 pub(crate) fn write(page: &mut Page, prefix: &str) {
-    // The kernel's boot time moves when the clock is set, which would look like a restart.
-    static BOOT_TIME: OnceLock<Option<f64>> = OnceLock::new();
-    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let stat = read("/proc/self/stat");
-    let status = read("/proc/self/status");
-    let seconds = |field: usize| Some(stat_field(&stat, field)? / TICKS_PER_SECOND);
+    let stat = read_or_empty("/proc/self/stat");
+    let status = read_or_empty("/proc/self/status");
     let bytes = |key: &str| Some(number_after(&status, key)? * 1024.0);
-    let boot_time = *BOOT_TIME.get_or_init(|| number_after(&read("/proc/stat"), "btime"));
-    let cpu = seconds(14).zip(seconds(15)).map(|(user, system)| user + system);
-    let started = boot_time.zip(seconds(22)).map(|(boot, after)| boot + after);
+    let cpu = cpu_seconds(&stat);
+    let started = start_time(&stat);
     let open = fs::read_dir("/proc/self/fd").ok().map(|entries| entries.count() as f64);
-    let limit = number_after(&read("/proc/self/limits"), "Max open files");
+    let limit = number_after(&read_or_empty("/proc/self/limits"), "Max open files");
+
     for (name, help, value) in [
         ("process_cpu_seconds_total", "Total user and system CPU time spent in seconds.", cpu),
         ("process_max_fds", "Maximum number of open file descriptors.", limit),
@@ -30,11 +31,33 @@ pub(crate) fn write(page: &mut Page, prefix: &str) {
         ("process_start_time_seconds", "Start time of the process since unix epoch in seconds.", started),
         ("process_virtual_memory_bytes", "Virtual memory size in bytes.", bytes("VmSize:")),
     ] {
-        if let Some(value) = value.filter(|_| name.starts_with(prefix)) {
+        if name.starts_with(prefix)
+            && let Some(value) = value
+        {
             let kind = if name.ends_with("_total") { Kind::Counter } else { Kind::Gauge };
             page.family(name, kind, help).add(&[], value, None);
         }
     }
+}
+
+fn read_or_empty(path: &str) -> String {
+    fs::read_to_string(path).unwrap_or_default()
+}
+
+fn cpu_seconds(stat: &str) -> Option<f64> {
+    Some(stat_seconds(stat, USER_TIME)? + stat_seconds(stat, SYSTEM_TIME)?)
+}
+
+fn start_time(stat: &str) -> Option<f64> {
+    // The kernel's boot time moves when the clock is set, which would look like a restart.
+    static BOOT_TIME: OnceLock<Option<f64>> = OnceLock::new();
+
+    let boot_time = *BOOT_TIME.get_or_init(|| number_after(&read_or_empty("/proc/stat"), "btime"));
+    Some(boot_time? + stat_seconds(stat, START_TIME)?)
+}
+
+fn stat_seconds(stat: &str, number: usize) -> Option<f64> {
+    Some(stat_field(stat, number)? / TICKS_PER_SECOND)
 }
 
 /// A field of `/proc/PID/stat`, numbered as in proc(5). The second is the command, which may contain spaces and parentheses.

@@ -84,6 +84,7 @@ impl QueueFamilies {
         let mut queues = self.queues.lock();
         queues.retain(|(_, queue)| queue.strong_count() > 0);
         queues.push((name.to_owned(), queue));
+
         QueueMetrics {
             adds: self.adds.with([name]),
             retries: self.retries.with([name]),
@@ -106,15 +107,16 @@ impl QueueFamilies {
         if backlogs.is_empty() {
             return;
         }
+
         let mut family = |name: &'static str, help: &str, value: fn(&Backlog) -> f64| {
             page.family(name, Kind::Gauge, help);
             for (queue, backlog) in &backlogs {
                 page.add(&[("name", queue)], value(backlog), None);
             }
         };
-        family("workqueue_depth", "[ALPHA] Keys that are waiting for a worker.", |backlog| {
-            backlog.depth as f64
-        });
+
+        let help = "[ALPHA] Keys that are waiting for a worker.";
+        family("workqueue_depth", help, |backlog| backlog.depth as f64);
         let help = "[ALPHA] Time spent so far on the oldest key in progress.";
         family("workqueue_longest_running_processor_seconds", help, |backlog| backlog.longest.as_secs_f64());
         let help = "[ALPHA] Time spent so far on all keys in progress.";

@@ -67,11 +67,10 @@ impl TracingConfig {
             );
         }
 
-        Self::new(file.endpoint.as_deref(), file.sampling_rate_per_million).map_err(
-            |InvalidField { field, problem }| {
-                anyhow!("line {}: {field}: {problem}", yaml::line_of(text, field).unwrap_or(1))
-            },
-        )
+        let config = Self::new(file.endpoint.as_deref(), file.sampling_rate_per_million);
+        config.map_err(|InvalidField { field, problem }| {
+            anyhow!("line {}: {field}: {problem}", yaml::line_of(text, field).unwrap_or(1))
+        })
     }
 
     /// Validates the two fields.
@@ -97,21 +96,30 @@ impl TracingConfig {
 fn parse_endpoint(target: &str) -> Option<Endpoint> {
     let (scheme, rest) = target.split_once(':')?;
     let path = rest.strip_prefix("//").unwrap_or(rest);
-    let address = match scheme {
-        "unix" => return (!path.is_empty()).then(|| Endpoint::Unix(path.into())),
-        "unix-abstract" => return (!path.is_empty()).then(|| Endpoint::Unix(format!("\0{path}").into())),
-        "dns" if rest.parse::<u16>().is_err() => rest.trim_start_matches('/'),
-        _ => target,
-    };
+    match scheme {
+        "unix" | "unix-abstract" if path.is_empty() => None,
+        "unix" => Some(Endpoint::Unix(path.into())),
+        "unix-abstract" => Some(Endpoint::Unix(format!("\0{path}").into())),
+        // In `dns:4317`, `dns` is a host.
+        "dns" if rest.parse::<u16>().is_err() => parse_tcp_endpoint(rest.trim_start_matches('/')),
+        _ => parse_tcp_endpoint(target),
+    }
+}
+
+fn parse_tcp_endpoint(address: &str) -> Option<Endpoint> {
     let (host, port) = address.rsplit_once(':')?;
-    let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
-        Some(ip) => ip.parse::<std::net::Ipv6Addr>().is_ok(),
-        None => {
-            !host.is_empty()
-                && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
-        }
-    };
-    (is_host && port.parse::<u16>().is_ok_and(|port| port > 0)).then(|| Endpoint::Tcp(address.to_owned()))
+    let port: u16 = port.parse().ok()?;
+    if port == 0 || !is_valid_host(host) {
+        return None;
+    }
+    Some(Endpoint::Tcp(address.to_owned()))
+}
+
+fn is_valid_host(host: &str) -> bool {
+    if let Some(ip) = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        return ip.parse::<std::net::Ipv6Addr>().is_ok();
+    }
+    !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
 }
 
 #[cfg(test)]

@@ -14,20 +14,28 @@ impl TraceContext {
     /// Parses a `traceparent` value. The standard says to ignore an invalid one.
     pub fn parse(header: &str) -> Option<TraceContext> {
         let mut fields = header.split('-');
-        let mut hex = |digits: usize| {
-            let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
-            let field = fields.next().filter(|field| field.len() == digits && field.bytes().all(is_digit))?;
-            u128::from_str_radix(field, 16).ok()
-        };
-        let version = hex(2)?;
-        let trace_id = hex(32)?;
-        let span_id = u64::try_from(hex(16)?).ok()?;
-        let flags = hex(2)?;
-        // Later versions may append fields.
-        let is_valid =
-            version != 0xff && (version != 0 || fields.next().is_none()) && trace_id != 0 && span_id != 0;
-        is_valid.then_some(TraceContext { trace_id, span_id, is_sampled: flags & 1 == 1 })
+        let version = parse_hex(fields.next()?, 2)?;
+        let trace_id = parse_hex(fields.next()?, 32)?;
+        let span_id = u64::try_from(parse_hex(fields.next()?, 16)?).ok()?;
+        let flags = parse_hex(fields.next()?, 2)?;
+
+        if version == 0xff || trace_id == 0 || span_id == 0 {
+            return None;
+        }
+        // Only later versions may append fields.
+        if version == 0 && fields.next().is_some() {
+            return None;
+        }
+        Some(TraceContext { trace_id, span_id, is_sampled: flags & 1 == 1 })
     }
+}
+
+/// Parses exactly this many lower-case digits.
+fn parse_hex(field: &str, digits: usize) -> Option<u128> {
+    if field.len() != digits || !field.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
+        return None;
+    }
+    u128::from_str_radix(field, 16).ok()
 }
 
 impl fmt::Display for TraceContext {

@@ -78,6 +78,7 @@ impl Exporter {
                 Ok(None) => (0, String::new()),
                 Err(error) => (count, error.to_string()),
             };
+
             self.service.span_counts().with(["exported"]).add(count - failed);
             self.service.span_counts().with(["failed"]).add(failed);
             if failed > 0 && !is_failing {
@@ -104,7 +105,8 @@ impl Exporter {
                 () = self.closing.cancelled() => break,
             }
         }
-        (!spans.is_empty()).then_some(spans)
+
+        if spans.is_empty() { None } else { Some(spans) }
     }
 
     async fn export(&self, spans: Vec<SpanData>) -> Result<ExportTraceServiceResponse, grpc::Error> {
@@ -113,8 +115,7 @@ impl Exporter {
             resource: Some(self.resource.clone()),
             scope_spans: vec![ScopeSpans { scope, spans }],
         };
-        self.collector
-            .unary(EXPORT, ExportTraceServiceRequest { resource_spans: vec![spans] }, EXPORT_TIMEOUT)
-            .await
+        let request = ExportTraceServiceRequest { resource_spans: vec![spans] };
+        self.collector.unary(EXPORT, request, EXPORT_TIMEOUT).await
     }
 }

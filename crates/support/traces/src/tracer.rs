@@ -52,22 +52,23 @@ impl Tracer {
             KeyValue::text("service.name", service.name()),
             KeyValue::text(service.instance_key(), instance),
         ];
+
         let (queue, spans) = mpsc::channel(MAX_QUEUED_SPANS);
         let closing = CancellationToken::new();
-        let mut exporter = JoinSet::new();
-        exporter.spawn_boxed(
-            Exporter {
-                service,
-                collector,
-                resource: Resource { attributes },
-                queue: spans,
-                closing: closing.clone(),
-            }
-            .run(),
-        );
-        let rate_per_million = config.rate_per_million;
-        let exporter = Mutex::new(exporter);
-        Arc::new(Tracer { service, rate_per_million, queue, clock, entropy, closing, exporter })
+        let resource = Resource { attributes };
+        let exporter = Exporter { service, collector, resource, queue: spans, closing: closing.clone() };
+        let mut exporter_task = JoinSet::new();
+        exporter_task.spawn_boxed(exporter.run());
+
+        Arc::new(Tracer {
+            service,
+            rate_per_million: config.rate_per_million,
+            queue,
+            clock,
+            entropy,
+            closing,
+            exporter: Mutex::new(exporter_task),
+        })
     }
 
     /// The span of a request that arrived at `start`, if it is sampled.
@@ -80,18 +81,21 @@ impl Tracer {
         is_trusted: bool,
         start: Timestamp,
     ) -> Option<Span> {
-        if let Some(parent) = client.filter(|_| is_trusted) {
-            return parent
-                .is_sampled
-                .then(|| self.span(parent.trace_id, Some(parent.span_id), SpanKind::Server, start));
+        if is_trusted && let Some(parent) = client {
+            if !parent.is_sampled {
+                return None;
+            }
+            return Some(self.span(parent.trace_id, Some(parent.span_id), SpanKind::Server, start));
         }
+
         let span = self.sample_new_trace(SpanKind::Server, start)?;
-        span.update(|data| {
-            data.links.extend(client.map(|client| Link {
+        if let Some(client) = client {
+            let link = Link {
                 trace_id: client.trace_id.to_be_bytes().into(),
                 span_id: client.span_id.to_be_bytes().into(),
-            }));
-        });
+            };
+            span.update(|data| data.links.push(link));
+        }
         Some(span)
     }
 

@@ -13,10 +13,10 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Bytes that wait at most.
+/// When this many bytes are buffered, a write first waits for them to be sent.
 const MAX_BUFFERED: usize = 63 << 10;
 
-/// A connection whose one task reads it in every turn.
+/// A connection with buffered writes. One task must own it, and read from it whenever it is polled.
 #[derive(Debug)]
 pub struct Corked<S> {
     stream: S,
@@ -42,6 +42,7 @@ impl<S: AsyncWrite + Unpin> Corked<S> {
         if self.state == State::Sent {
             return Poll::Ready(Ok(()));
         }
+
         self.state = State::Due;
         while !self.waiting.is_empty() {
             match ready!(Pin::new(&mut self.stream).poll_write(context, &self.waiting))? {
@@ -49,6 +50,7 @@ impl<S: AsyncWrite + Unpin> Corked<S> {
                 written => self.waiting.advance(written),
             }
         }
+
         ready!(Pin::new(&mut self.stream).poll_flush(context))?;
         self.state = State::Sent;
         Poll::Ready(Ok(()))
@@ -61,9 +63,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Corked<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // A peer that takes nothing is listened to all the same: it may wait for that.
+        // Read even while writes are blocked: the peer may not read until its own writes have been received.
         if self.poll_send(context)?.is_ready() {
-            // Most connections are quiet most of the time.
+            // Free the buffer, since most connections are idle most of the time.
             self.waiting = BytesMut::new();
         }
         Pin::new(&mut self.stream).poll_read(context, buffer)
@@ -83,11 +85,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
         if self.waiting.len() == MAX_BUFFERED {
             ready!(self.poll_send(context))?;
         }
+
         let before = self.waiting.len();
         for piece in pieces {
             let fits = piece.len().min(MAX_BUFFERED - self.waiting.len());
             self.waiting.extend_from_slice(&piece[..fits]);
         }
+
         if self.state == State::Sent {
             self.state = State::Gathering;
         }

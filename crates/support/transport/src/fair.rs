@@ -25,6 +25,7 @@ pub fn raise_open_file_limit(wanted: u64) -> u64 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let current = current.unwrap_or(u64::MAX);
     let target = maximum.map_or(wanted, |maximum| maximum.min(wanted));
+
     if current < target
         && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(target), maximum })
     {
@@ -107,12 +108,16 @@ impl State {
         self.unauthenticated.len + self.authenticated.len
     }
 
-    /// The connection that gives way when all `total` are in use. A lone unauthenticated one may be mid-handshake.
+    /// The connection to evict when all `total` are in use.
     fn victim(&self, total: usize) -> Option<Victim> {
         let fair_share = (total / FAIR_SHARE_DIVISOR).max(1);
         let user = self.authenticated.oldest_of_largest_owner().filter(|victim| victim.count > fair_share);
-        let anonymous =
-            self.unauthenticated.oldest_of_largest_owner().filter(|_| self.unauthenticated.len > 1);
+        // A lone unauthenticated connection may be in the middle of its handshake.
+        if self.unauthenticated.len <= 1 {
+            return user;
+        }
+
+        let anonymous = self.unauthenticated.oldest_of_largest_owner();
         user.into_iter().chain(anonymous).max_by_key(|victim| victim.count)
     }
 }
@@ -180,11 +185,13 @@ impl FairConnectionLimit {
             state.closing += 1;
             evicted.notify_one();
         }
+
         let id = state.next_id;
+        state.next_id += 1;
         let source = source_network(address);
         let evicted = Arc::new(Notify::new());
-        state.next_id += 1;
         state.unauthenticated.insert(Owner { source, user: None }, id, evicted.clone());
+
         let limit = self.0.clone();
         let owner = Mutex::new(Owner { source, user: None });
         let entry = Entry { limit, id, owner, authenticated: AtomicBool::new(false) };
@@ -216,6 +223,7 @@ impl ConnectionHandle {
         if self.0.authenticated.swap(true, Ordering::Relaxed) {
             return;
         }
+
         let mut state = self.0.limit.lock();
         let mut owner = self.0.owner.lock();
         if let Some(evicted) = state.unauthenticated.remove(&owner, self.0.id) {

@@ -24,6 +24,7 @@ pub async fn relay(one: impl AsyncRead + AsyncWrite, other: impl AsyncRead + Asy
     let (mut from_other, mut to_other) = split(other);
     let mut there = pin!(copy_one_way(&mut from_one, &mut to_other));
     let mut back = pin!(copy_one_way(&mut from_other, &mut to_one));
+
     let (ended, rest) = tokio::select! {
         ended = &mut there => (ended, timeout(LINGER, back).await),
         ended = &mut back => (ended, timeout(LINGER, there).await),
@@ -38,12 +39,15 @@ async fn copy_one_way(
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_SIZE];
     loop {
-        let read = from.read(&mut buffer).await;
-        let bytes = *read.as_ref().unwrap_or(&0);
-        if bytes == 0 {
-            to.shutdown().await?;
-            return read.map(drop);
-        }
+        let bytes = match from.read(&mut buffer).await {
+            Ok(0) => return to.shutdown().await,
+            Ok(bytes) => bytes,
+            Err(error) => {
+                to.shutdown().await?;
+                return Err(error);
+            }
+        };
+
         let written = async {
             to.write_all(&buffer[..bytes]).await?;
             to.flush().await

@@ -150,7 +150,9 @@ impl DetachedListener {
         }
 
         // A relay would pass the probes on to its server.
-        self.socket.incoming().take(MAX_PROBES).map_while(Result::ok).for_each(drop);
+        for probe in self.socket.incoming().take(MAX_PROBES).map_while(Result::ok) {
+            drop(probe);
+        }
         Ok(())
     }
 }
@@ -214,8 +216,9 @@ impl Reservation {
     fn parse(line: &str) -> Option<Self> {
         let (columns, name) = line.split_once(" @")?;
         let is_udp = name.starts_with(UDP_PREFIX);
-        let (_pid, address) =
-            name.strip_prefix(if is_udp { UDP_PREFIX } else { TCP_PREFIX })?.split_once('/')?;
+        let prefix = if is_udp { UDP_PREFIX } else { TCP_PREFIX };
+        let (_pid, address) = name.strip_prefix(prefix)?.split_once('/')?;
+
         let columns: Vec<&str> = columns.split_whitespace().collect();
         let [_, _, _, LISTENING, _, _, inode] = columns[..] else { return None };
         Some(Self {

@@ -76,28 +76,10 @@ impl TlsOptions {
                     "the minimum TLS version is {min_version}, but versions before 1.2 are never offered"
                 );
             }
-            _ => {
-                return Err(TlsOptionsError::UnknownVersion(min_version.to_owned()));
-            }
+            _ => return Err(TlsOptionsError::UnknownVersion(min_version.to_owned())),
         }
-        let mut suites = Vec::new();
-        let mut missing = Vec::new();
-        for name in cipher_suites.iter().map(|name| name.trim()) {
-            match IMPLEMENTED.iter().find(|(known, _)| *known == name) {
-                Some((_, suite)) => suites.push(*suite),
-                None if TLS13_SUITES.contains(&name) => {}
-                None if NEVER_OFFERED.contains(&name) => missing.push(name),
-                None => return Err(TlsOptionsError::UnknownSuite(name.to_owned())),
-            }
-        }
-        if !missing.is_empty() {
-            let names = missing.join(", ");
-            if missing.len() == cipher_suites.len() {
-                return Err(TlsOptionsError::NoImplementedSuite(names));
-            }
-            tracing::warn!("these TLS cipher suites are never offered: {names}");
-        }
-        let suites = (!cipher_suites.is_empty()).then_some(suites);
+
+        let suites = if cipher_suites.is_empty() { None } else { Some(parse_suites(cipher_suites)?) };
         let only_tls13 = min_version == "VersionTLS13" || suites.as_ref().is_some_and(Vec::is_empty);
         Ok(TlsOptions { only_tls13, suites })
     }
@@ -110,13 +92,33 @@ impl TlsOptions {
                 .cipher_suites
                 .retain(|suite| suite.tls13().is_some() || allowed.contains(&suite.suite()));
         }
-        let versions = [&TLS13, &TLS12];
-        ServerConfig::builder_with_provider(Arc::new(provider)).with_protocol_versions(if self.only_tls13 {
-            &versions[..1]
-        } else {
-            &versions
-        })
+
+        let versions: &[_] = if self.only_tls13 { &[&TLS13] } else { &[&TLS13, &TLS12] };
+        ServerConfig::builder_with_provider(Arc::new(provider)).with_protocol_versions(versions)
     }
+}
+
+/// The implemented TLS 1.2 suites among Go's names.
+fn parse_suites(cipher_suites: &[String]) -> Result<Vec<CipherSuite>, TlsOptionsError> {
+    let mut suites = Vec::new();
+    let mut never_offered = Vec::new();
+    for name in cipher_suites.iter().map(|name| name.trim()) {
+        match IMPLEMENTED.iter().find(|(known, _)| *known == name) {
+            Some((_, suite)) => suites.push(*suite),
+            None if TLS13_SUITES.contains(&name) => {}
+            None if NEVER_OFFERED.contains(&name) => never_offered.push(name),
+            None => return Err(TlsOptionsError::UnknownSuite(name.to_owned())),
+        }
+    }
+
+    if !never_offered.is_empty() {
+        let names = never_offered.join(", ");
+        if never_offered.len() == cipher_suites.len() {
+            return Err(TlsOptionsError::NoImplementedSuite(names));
+        }
+        tracing::warn!("these TLS cipher suites are never offered: {names}");
+    }
+    Ok(suites)
 }
 
 #[cfg(test)]

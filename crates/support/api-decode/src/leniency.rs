@@ -7,7 +7,7 @@ use api_machinery::{clock, timestamp};
 use serde::de::Error as _;
 use serde_json::{Map, Value};
 
-/// Each repair decodes the object again. It covers one field in all items of a list, and no kind has this many times.
+/// Each repair decodes the object again. It covers one field in all items of a list, and no kind has this many time fields.
 const MAX_REPAIRS: usize = 64;
 /// The one map in the API whose values are times.
 const MAP_OF_TIMES: &str = "disruptedPods";
@@ -79,13 +79,21 @@ fn find_difference<'a>(marked: &'a Value, original: &Value, path: &mut Vec<&'a s
 /// Saturates the time at `path`, in every item of the lists on the way.
 fn saturate_field(value: &mut Value, path: &[&str]) {
     match (value, path) {
-        (Value::Array(items), _) => items.iter_mut().for_each(|item| saturate_field(item, path)),
+        (Value::Array(items), _) => {
+            for item in items {
+                saturate_field(item, path);
+            }
+        }
         (Value::Object(fields), [name, rest @ ..]) => {
             if let Some(field) = fields.get_mut(*name) {
                 saturate_field(field, if *name == MAP_OF_TIMES { &[] } else { rest });
             }
         }
-        (Value::Object(times), []) => times.values_mut().for_each(|time| saturate_field(time, &[])),
+        (Value::Object(times), []) => {
+            for time in times.values_mut() {
+                saturate_field(time, &[]);
+            }
+        }
         (Value::String(time), []) if is_too_late(time) => *time = LAST_TIMESTAMP.to_string(),
         _ => {}
     }
@@ -96,27 +104,26 @@ fn saturate_field(value: &mut Value, path: &[&str]) {
 fn adapt_for_decoding(json: &str) -> Option<String> {
     let mut object: Value = serde_json::from_str(json).ok()?;
     let mut changed = false;
+
     for condition in items_mut(&mut object, "/status/conditions") {
         if condition.get("lastTransitionTime").is_none_or(Value::is_null) {
             condition.insert("lastTransitionTime".to_owned(), timestamp::ZERO.into());
             changed = true;
         }
     }
+
     for template in items_mut(&mut object, "/spec/volumeClaimTemplates") {
         for field in ["apiVersion", "kind"] {
             changed |= template.remove(field).is_some();
         }
     }
+
     changed.then(|| object.to_string())
 }
 
 fn items_mut<'a>(object: &'a mut Value, pointer: &str) -> impl Iterator<Item = &'a mut Map<String, Value>> {
-    object
-        .pointer_mut(pointer)
-        .and_then(Value::as_array_mut)
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_object_mut)
+    let items = object.pointer_mut(pointer).and_then(Value::as_array_mut);
+    items.into_iter().flatten().filter_map(Value::as_object_mut)
 }
 
 /// serde quotes the offending value, which may be part of a Secret. Keeps only what was expected, and where.
@@ -125,6 +132,7 @@ pub fn without_values(error: serde_json::Error) -> serde_json::Error {
     if !error.is_data() || message.starts_with("missing field") {
         return error;
     }
+
     serde_json::Error::custom(match message.rsplit_once(", expected ") {
         Some((_, expected)) => format!("invalid value, expected {expected}"),
         None => format!("invalid value at line {} column {}", error.line(), error.column()),

@@ -46,7 +46,7 @@ macro_rules! decoded_here {
                 Ok(object)
             }
 
-            // As the default, which each caller would compile for itself.
+            // The same as the default method, but compiled once here rather than in every calling crate.
             fn decode_compact(json: &str) -> serde_json::Result<Self> {
                 Self::decode(json).map(|object| Self::clone(&object))
             }
@@ -59,14 +59,18 @@ fn without_managed_fields(json: &str) -> Cow<'_, str> {
     #[derive(Deserialize)]
     struct Metadata<'a> {
         #[serde(borrow, rename = "managedFields")]
-        owners: &'a RawValue,
+        managed_fields: &'a RawValue,
     }
-    let metadata = json.strip_prefix("{\"metadata\":").map(serde_json::Deserializer::from_str);
-    let Some(Ok(Metadata { owners })) = metadata.map(|mut text| Metadata::deserialize(&mut text)) else {
+
+    let Some(from_metadata) = json.strip_prefix("{\"metadata\":") else { return json.into() };
+    let Ok(metadata) = Metadata::deserialize(&mut serde_json::Deserializer::from_str(from_metadata)) else {
         return json.into();
     };
-    let start = owners.get().as_ptr().addr() - json.as_ptr().addr();
-    [&json[..start], "null", &json[start + owners.get().len()..]].concat().into()
+
+    // The raw value borrows from `json`, so its address gives its position.
+    let managed_fields = metadata.managed_fields.get();
+    let start = managed_fields.as_ptr().addr() - json.as_ptr().addr();
+    [&json[..start], "null", &json[start + managed_fields.len()..]].concat().into()
 }
 
 decoded_here! {
@@ -126,6 +130,7 @@ impl Decode for PartialObjectMeta<DynamicObject> {
             #[serde(default, deserialize_with = "pod_rules::partial::metadata")]
             metadata: ObjectMeta,
         }
+
         let Envelope { mut metadata } = decode_leniently(json, |json| serde_json::from_str(json))?;
         let sizes = metadata.annotations.iter().flatten().map(|(key, value)| key.len() + value.len());
         if sizes.sum::<usize>() > MAX_CACHED_ANNOTATION_BYTES {

@@ -138,6 +138,7 @@ impl Client {
     pub async fn list_content(&self, filters: Vec<String>) -> Result<Vec<ContentInfo>, Error> {
         let path = "/containerd.services.content.v1.Content/List";
         let request = ListContentRequest { filters };
+
         let mut found = Vec::new();
         let take = |part: ListContentResponse| found.extend(part.info);
         self.connection.collect_stream(path, request, READ_TIMEOUT, take).await?;
@@ -147,8 +148,9 @@ impl Client {
     /// containerd only: reads a blob of the content store, such as a manifest.
     pub async fn read_content(&self, digest: String) -> Result<Vec<u8>, Error> {
         let path = "/containerd.services.content.v1.Content/Read";
-        let mut bytes = Vec::new();
         let request = ReadContentRequest { digest };
+
+        let mut bytes = Vec::new();
         let take = |part: ReadContentResponse| bytes.extend(part.data);
         self.connection.collect_stream(path, request, READ_TIMEOUT, take).await?;
         Ok(bytes)

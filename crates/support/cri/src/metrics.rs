@@ -24,7 +24,7 @@ static DURATION: Histogram<1> = Histogram::new(
     &exponential_buckets::<14>(0.005, 2.5),
 );
 
-/// Upstream's `operation_type` of each CRI method.
+/// The `operation_type` of each CRI method, as upstream's kubelet names them in `instrumented_services.go`.
 const OPERATION_TYPES: [(&str, &str); 27] = [
     ("Attach", "attach"),
     ("ContainerStats", "container_stats"),
@@ -61,6 +61,7 @@ pub(crate) fn record(path: &str, started: Instant, failed: bool) {
     let Some((_, operation)) = OPERATION_TYPES.into_iter().find(|(name, _)| Some(*name) == method) else {
         return;
     };
+
     OPERATIONS.with([operation]).inc();
     ERRORS.with([operation]).add(failed.into());
     DURATION.with([operation]).observe_duration(started.elapsed());

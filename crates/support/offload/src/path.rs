@@ -7,7 +7,7 @@ use crate::fs::{self, Metadata, ReadDir};
 
 /// Each method runs [in place](crate::in_place). They need names of their own, since those of [`Path`] would take precedence.
 pub trait PathExt {
-    /// [`Path::is_present`]
+    /// [`Path::exists`]
     fn is_present(&self) -> bool;
     /// [`Path::try_exists`]
     fn try_is_present(&self) -> Result<bool>;

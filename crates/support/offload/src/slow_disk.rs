@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// etcd warns from the same time on.
+/// etcd has the same threshold for its warning.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 /// The log is probably on the same disk.
 const WARNING_INTERVAL: Duration = Duration::from_mins(5);

@@ -78,6 +78,7 @@ impl Envelope {
     #[must_use]
     pub fn exited_container_id(&self) -> Option<String> {
         let exit = self.exit()?;
-        (exit.id.is_empty() || exit.id == exit.container_id).then_some(exit.container_id)
+        let is_main_process = exit.id.is_empty() || exit.id == exit.container_id;
+        is_main_process.then_some(exit.container_id)
     }
 }

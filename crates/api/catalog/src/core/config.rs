@@ -3,6 +3,8 @@
 use api_machinery::field::Errors;
 use api_machinery::names;
 use api_machinery::value_ext::ValueExt;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
@@ -26,23 +28,26 @@ pub(crate) fn service_account_secrets(object: &Value, _: Timestamp) -> Value {
     Value::from(object["secrets"].as_array().map_or(0, Vec::len))
 }
 
+/// Follows upstream's `ValidateConfigMap`.
 pub(crate) fn validate_config_map(object: &Value, errors: &mut Errors) {
     let root = At::root(object);
     let data = root.get("data");
     let binary = root.get("binaryData");
-    let mut total = 0;
+
+    let mut total_bytes = 0;
     for (name, value) in data.entries() {
         validate_data_key(&value, name, errors);
         if binary.has_key(name) {
             value.invalid_as(errors, name, "duplicate of key present in binaryData");
         }
-        total += value.text().len();
+        total_bytes += value.text().len();
     }
     for (name, value) in binary.entries() {
         validate_data_key(&value, name, errors);
-        total += decoded_len(value.text());
+        total_bytes += decoded_len(value.text());
     }
-    if total > MAX_BYTES {
+
+    if total_bytes > MAX_BYTES {
         At::root(object).too_long(errors, MAX_BYTES);
     }
 }
@@ -67,6 +72,7 @@ fn validate_immutable_data(new: &Value, old: &Value, fields: &[&str], errors: &m
     if get(old, "immutable") != Some(&Value::Bool(true)) {
         return;
     }
+
     let new = At::root(new);
     if !new.get("immutable").flag() {
         new.get("immutable").forbidden(errors, "field is immutable when `immutable` is set");
@@ -78,26 +84,22 @@ fn validate_immutable_data(new: &Value, old: &Value, fields: &[&str], errors: &m
     }
 }
 
-/// `stringData` is for writing only: it ends up in `data`.
+/// `stringData` is write-only: its entries are encoded and moved to `data`.
 pub(crate) fn secret_defaults(object: &mut Value) {
     fill(object, &[("type", Fill::Text("Opaque"))]);
-    let Some(Value::Object(plain)) = remove(object, "stringData") else { return };
-    if plain.is_empty() {
+
+    let Some(Value::Object(string_data)) = remove(object, "stringData") else { return };
+    if string_data.is_empty() {
         return;
     }
+
     if get(object, "data").is_none() {
         set(object, "data", Map::new());
     }
     let Some(data) = object.get_mut("data").and_then(Value::as_object_mut) else { return };
-    for (key, value) in plain {
-        let bytes = value.str_or_empty().as_bytes();
-        data.insert(key, Value::from(base64(bytes)));
+    for (key, value) in string_data {
+        data.insert(key, Value::from(STANDARD.encode(value.str_or_empty())));
     }
-}
-
-fn base64(bytes: &[u8]) -> String {
-    use base64::Engine as _;
-    base64::engine::general_purpose::STANDARD.encode(bytes)
 }
 
 /// The keys that each Secret type requires in `data`: one of each inner list.
@@ -111,25 +113,31 @@ const REQUIRED_KEYS: [(&str, &[&[&str]]); 5] = [
 
 const SERVICE_ACCOUNT: &str = "kubernetes.io/service-account.name";
 
+/// Follows upstream's `ValidateSecret`.
 pub(crate) fn validate_secret(object: &Value, errors: &mut Errors) {
     let root = At::root(object);
     let data = root.get("data");
-    let mut total = 0;
+
+    let mut total_bytes = 0;
     for (name, value) in data.entries() {
         validate_data_key(&value, name, errors);
-        total += decoded_len(value.text());
+        total_bytes += decoded_len(value.text());
     }
-    if total > MAX_BYTES {
+    if total_bytes > MAX_BYTES {
         data.too_long(errors, MAX_BYTES);
     }
+
     let kind = root.get("type");
     if kind.text() == "kubernetes.io/service-account-token" {
         let metadata = root.get("metadata");
         let annotations = metadata.get("annotations");
         annotations.key(SERVICE_ACCOUNT).must_be_set(errors);
     }
-    let needed = REQUIRED_KEYS.iter().find(|(name, _)| *name == kind.text());
-    for alternatives in needed.map(|(_, all)| *all).unwrap_or(&[]) {
+
+    let Some((_, required_keys)) = REQUIRED_KEYS.iter().find(|(name, _)| *name == kind.text()) else {
+        return;
+    };
+    for alternatives in *required_keys {
         let is_missing =
             |key: &&str| !data.has_key(key) || *key == "ssh-privatekey" && data.key(key).is_empty();
         if alternatives.iter().all(is_missing) {
@@ -138,18 +146,19 @@ pub(crate) fn validate_secret(object: &Value, errors: &mut Errors) {
             }
         }
     }
+
     if matches!(kind.text(), "kubernetes.io/dockercfg" | "kubernetes.io/dockerconfigjson") {
-        validate_docker_config(&data, needed.map(|(_, all)| all[0][0]).unwrap_or(""), errors);
+        validate_docker_config(&data, required_keys[0][0], errors);
     }
 }
 
 fn validate_docker_config(data: &At, key: &str, errors: &mut Errors) {
-    use base64::Engine as _;
     let at = data.key(key);
     if !data.has_key(key) {
         return;
     }
-    let bytes = base64::engine::general_purpose::STANDARD.decode(at.text()).unwrap_or_default();
+
+    let bytes = STANDARD.decode(at.text()).unwrap_or_default();
     if let Err(error) = embedded_json::decode_object(&bytes, "map[string]interface {}") {
         at.invalid_as(errors, "<secret contents redacted>", error.to_string());
     }

@@ -1,5 +1,7 @@
 //! Endpoints, the older form of EndpointSlices.
 
+use std::net::IpAddr;
+
 use api_machinery::field::Errors;
 use api_machinery::names;
 use api_machinery::value_ext::ValueExt;
@@ -9,10 +11,7 @@ use serde_json::Value;
 use crate::at::At;
 use crate::check;
 use crate::fill::{Fill, each_mut, fill, text};
-use crate::print::{NONE, integer_or_zero};
-
-/// The addresses that a table cell lists before "+ N more".
-const MAX_LISTED: usize = 3;
+use crate::print::{NONE, integer_or_zero, truncated_list};
 
 pub(crate) fn summary(endpoints: &Value, _: Timestamp) -> Value {
     let mut all: Vec<String> = Vec::new();
@@ -23,22 +22,15 @@ pub(crate) fn summary(endpoints: &Value, _: Timestamp) -> Value {
             all.extend(addresses().map(str::to_owned));
         }
         for port in ports {
-            all.extend(addresses().map(|ip| {
-                if ip.contains(':') {
-                    format!("[{ip}]:{}", integer_or_zero(&port["port"]))
-                } else {
-                    format!("{ip}:{}", integer_or_zero(&port["port"]))
-                }
-            }));
+            all.extend(addresses().map(|ip| join_host_port(ip, integer_or_zero(&port["port"]))));
         }
     }
-    match all.len() {
-        0 => Value::from(NONE),
-        n if n > MAX_LISTED => {
-            Value::from(format!("{} + {} more...", all[..MAX_LISTED].join(","), n - MAX_LISTED))
-        }
-        _ => Value::from(all.join(",")),
-    }
+
+    truncated_list(&all, NONE)
+}
+
+fn join_host_port(ip: &str, port: i64) -> String {
+    if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") }
 }
 
 pub(crate) fn default(endpoints: &mut Value) {
@@ -49,6 +41,7 @@ pub(crate) fn default(endpoints: &mut Value) {
     }
 }
 
+/// Follows upstream's `validateEndpointSubsets`.
 pub(crate) fn validate(endpoints: &Value, errors: &mut Errors) {
     let root = At::root(endpoints);
     for subset in root.get("subsets").items() {
@@ -64,6 +57,7 @@ pub(crate) fn validate(endpoints: &Value, errors: &mut Errors) {
                 check::name_if_set(&address.get("nodeName"), names::is_dns1123_subdomain, errors);
             }
         }
+
         let ports = subset.get("ports");
         for port in ports.items() {
             let name = port.get("name");
@@ -78,13 +72,13 @@ pub(crate) fn validate(endpoints: &Value, errors: &mut Errors) {
     }
 }
 
-/// An address that others can reach: no loopback, link-local or multicast.
+/// Other hosts must be able to reach an endpoint, so upstream's `ValidateEndpointIP` excludes these special addresses.
 pub(crate) fn validate_endpoint_ip(at: &At, errors: &mut Errors) {
-    use std::net::IpAddr;
     check::ip(at, errors);
     let Some(ip) = check::parse_sloppy_ip(at.text()).map(|ip| ip.to_canonical()) else {
         return at.invalid_text(errors, "must be a valid IP address");
     };
+
     let mut report = |detail: &str| at.invalid(errors, detail);
     if ip.is_unspecified() {
         report(&format!("may not be unspecified ({})", at.text()));
@@ -92,6 +86,7 @@ pub(crate) fn validate_endpoint_ip(at: &At, errors: &mut Errors) {
     if ip.is_loopback() {
         report("may not be in the loopback range (127.0.0.0/8, ::1/128)");
     }
+
     let (link_local, link_multicast) = match ip {
         IpAddr::V4(v4) => (v4.is_link_local(), v4.octets()[..3] == [224, 0, 0]),
         IpAddr::V6(v6) => (v6.segments()[0] & 0xffc0 == 0xfe80, v6.segments()[0] & 0xff0f == 0xff02),

@@ -28,6 +28,7 @@ pub(crate) fn table() -> Vec<Column> {
         wide_column("First Seen", "string", computed(first_seen_cell)),
         wide_column("Count", "string", computed(count_cell)),
     ]);
+
     // The name column comes last.
     let mut name = all.remove(0);
     name.priority = 1;
@@ -47,12 +48,9 @@ fn first_seen_cell(event: &Value, now: Timestamp) -> Value {
 }
 
 fn last_seen_cell(event: &Value, now: Timestamp) -> Value {
-    let series = &event["series"]["lastObservedTime"];
-    let time = match (get(event, "lastTimestamp"), series.is_null()) {
-        (_, false) => series,
-        (Some(last), _) => last,
-        (None, _) => time_or_event_time(event, "firstTimestamp"),
-    };
+    let time = get(&event["series"], "lastObservedTime")
+        .or_else(|| get(event, "lastTimestamp"))
+        .unwrap_or_else(|| time_or_event_time(event, "firstTimestamp"));
     Value::from(since(time, now))
 }
 
@@ -96,6 +94,7 @@ pub(crate) fn selectable() -> Vec<SelectableField> {
         "reportingComponent",
         "type",
     ]);
+
     let source = SelectableField {
         field: "source".into(),
         pointers: vec!["/source/component".into(), "/reportingComponent".into()],
@@ -105,15 +104,16 @@ pub(crate) fn selectable() -> Vec<SelectableField> {
     fields
 }
 
-/// The same fields under the view's names, in the stored form's places: selectors run on what is stored.
+/// Adds the field names of `events.k8s.io`. They point into the `v1` form, because selectors run on stored objects.
 pub(crate) fn view_selectable() -> Vec<SelectableField> {
-    let named = |(field, place): (&'static str, &'static str)| SelectableField {
-        field: field.into(),
-        pointers: vec![place.into()],
-        absent: "".into(),
-    };
     let mut fields = selectable();
-    fields.extend(VIEW_FIELDS.into_iter().map(named));
+    for (field, pointer) in VIEW_FIELDS {
+        fields.push(SelectableField {
+            field: field.into(),
+            pointers: vec![pointer.into()],
+            absent: "".into(),
+        });
+    }
     fields
 }
 
@@ -130,6 +130,7 @@ const VIEW_FIELDS: [(&str, &str); 8] = [
 
 /// Events with `eventTime` must be complete; older ones need only a matching namespace. Upstream requires a type only
 /// in `events.k8s.io`.
+/// Follows upstream's `legacyValidateEvent`.
 pub(crate) fn validate(event: &Value, errors: &mut Errors) {
     let root = At::root(event);
     let metadata = root.get("metadata");
@@ -137,6 +138,7 @@ pub(crate) fn validate(event: &Value, errors: &mut Errors) {
     let namespace = metadata.get("namespace").text();
     let involved_namespace = involved.get("namespace");
     let has_event_time = root.get("eventTime").is_set();
+
     // Events of cluster-scoped objects are in `default`.
     let namespace_matches = match involved_namespace.text() {
         "" => matches!(namespace, "default" | "") || has_event_time && namespace == "kube-system",
@@ -145,6 +147,7 @@ pub(crate) fn validate(event: &Value, errors: &mut Errors) {
     if !namespace_matches {
         involved_namespace.invalid_text(errors, "does not match event.namespace");
     }
+
     if !has_event_time {
         return;
     }
@@ -180,16 +183,19 @@ pub(crate) fn validate_update(new: &Value, _: &Value, errors: &mut Errors) {
 /// `events.k8s.io` is stricter than `v1`. The event is in its stored form, as upstream's errors name its fields.
 pub(crate) fn validate_view_create(event: &Value, errors: &mut Errors) {
     validate_reporting_controller(event, "reportingController", errors);
+
     let root = At::root(event);
     let metadata = root.get("metadata");
     check::name(&metadata.get("generateName"), |prefix| names::dns_subdomain_name(prefix, true), errors);
     check::name(&metadata.get("name"), names::is_dns1123_subdomain, errors);
+
     validate_series(&root.get("series"), errors);
     root.get("eventTime").must_be_set(errors);
     let kind = root.get("type");
     if !matches!(kind.text(), "Normal" | "Warning") {
         kind.invalid_as(errors, "", format!("has invalid value: {}", kind.text()));
     }
+
     for field in ["firstTimestamp", "lastTimestamp", "count", "source"] {
         if !root.get(field).is_empty() {
             root.get(field).invalid_as(errors, "", "needs to be unset");
@@ -209,11 +215,13 @@ fn validate_series(series: &At, errors: &mut Errors) {
 /// Through `events.k8s.io`, only the series and the metadata may change.
 pub(crate) fn validate_view_update(new: &Value, old: &Value, errors: &mut Errors) {
     validate_reporting_controller(new, "reportingController", errors);
+
     let new = At::root(new);
     let old = At::root(old);
     if new.get("series").value() != old.get("series").value() {
         validate_series(&new.get("series"), errors);
     }
+
     for field in ["involvedObject", "source", "firstTimestamp", "lastTimestamp", "eventTime", "related"] {
         check::immutable(&new.get(field), &old.get(field), errors);
     }
@@ -223,6 +231,7 @@ pub(crate) fn validate_view_update(new: &Value, old: &Value, errors: &mut Errors
             new.get(name).invalid_as(errors, new.get(field).text(), check::IMMUTABLE);
         }
     }
+
     let count = new.get("count").int().unwrap_or(0);
     if count != old.get("count").int().unwrap_or(0) {
         new.get("count").invalid_as(errors, count, check::IMMUTABLE);
@@ -230,7 +239,7 @@ pub(crate) fn validate_view_update(new: &Value, old: &Value, errors: &mut Errors
 }
 
 /// Each renamed field, in `events.k8s.io` and in core `v1`.
-const NAMES: [(&str, &str); 7] = [
+const RENAMED_FIELDS: [(&str, &str); 7] = [
     ("regarding", "involvedObject"),
     ("note", "message"),
     ("reportingController", "reportingComponent"),
@@ -246,11 +255,11 @@ pub(crate) const VIEW: ViewOf = ViewOf {
     version: "v1",
     plural: "events",
     to_stored: |event| {
-        rename_fields(event, NAMES.into_iter());
+        rename_fields(event, RENAMED_FIELDS.into_iter());
         set(event, "apiVersion", "v1");
     },
     from_stored: |event| {
-        rename_fields(event, NAMES.into_iter().map(|(view, stored)| (stored, view)));
+        rename_fields(event, RENAMED_FIELDS.into_iter().map(|(view, stored)| (stored, view)));
         // These have `omitempty` in this version only.
         for field in ["reportingController", "reportingInstance"] {
             if text(event, field).is_empty() {

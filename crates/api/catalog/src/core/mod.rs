@@ -21,30 +21,35 @@ use crate::entry::{
     texts, with_status,
 };
 
+pub(crate) use endpoints::validate_endpoint_ip;
+pub(crate) use volume::{
+    mirror_data_source, pvc_defaults, validate_driver_name, validate_inline_volume, validate_pvc_spec,
+};
+
 const GET: Verbs = Verbs::of(&[Verb::Get]);
 const CONNECT: Verbs = Verbs::of(&[Verb::Create, Verb::Get]);
 const PROXY: Verbs = Verbs::of(&[Verb::Create, Verb::Delete, Verb::Get, Verb::Patch, Verb::Update]);
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let v1 = GroupVersion { arena, group: "", version: "v1", package: "io.k8s.api.core.v1" };
-    let mut all = vec![
+    vec![
         binding_resource(&v1),
         component_status_resource(&v1),
         endpoints_resource(&v1),
         event_resource(&v1),
         limit_range_resource(&v1),
-    ];
-    all.extend([namespace_resource(&v1), node_resource(&v1)]);
-    all.extend(config_entries(&v1));
-    all.extend(volume_entries(&v1));
-    all.extend([
+        namespace_resource(&v1),
+        node_resource(&v1),
+        config_map_resource(&v1),
+        secret_resource(&v1),
+        service_account_resource(&v1),
+        pvc_resource(&v1),
+        persistent_volume_resource(&v1),
         pod_resource(&v1),
         pod_template_resource(&v1),
         resource_quota_resource(&v1),
         service_resource(&v1),
-    ]);
-
-    all
+    ]
 }
 
 fn binding_resource(v1: &GroupVersion) -> Resource {
@@ -184,8 +189,8 @@ fn node_resource(v1: &GroupVersion) -> Resource {
     }
 }
 
-fn config_entries(v1: &GroupVersion) -> [Resource; 3] {
-    let config_map = Resource {
+fn config_map_resource(v1: &GroupVersion) -> Resource {
+    Resource {
         short_names: texts(&["cm"]),
         columns: columns(&[
             column("Data", "string", computed(config::config_map_size)),
@@ -199,8 +204,11 @@ fn config_entries(v1: &GroupVersion) -> [Resource; 3] {
             ..Rules::default()
         },
         ..v1.kind("ConfigMap", "configmaps")
-    };
-    let secret = Resource {
+    }
+}
+
+fn secret_resource(v1: &GroupVersion) -> Resource {
+    Resource {
         columns: columns(&[
             column("Type", "string", Cell::Path(".type".into())),
             column("Data", "string", computed(config::secret_size)),
@@ -216,9 +224,12 @@ fn config_entries(v1: &GroupVersion) -> [Resource; 3] {
             ..Rules::default()
         },
         ..v1.kind("Secret", "secrets")
-    };
+    }
+}
+
+fn service_account_resource(v1: &GroupVersion) -> Resource {
     let token = GroupVersionKind { group: "authentication.k8s.io", version: "v1", kind: "TokenRequest" };
-    let service_account = Resource {
+    Resource {
         short_names: texts(&["sa"]),
         subresources: Subresources {
             others: vec![subresource("token", token, Verbs::CREATE)],
@@ -234,27 +245,29 @@ fn config_entries(v1: &GroupVersion) -> [Resource; 3] {
             ..Rules::default()
         },
         ..v1.kind("ServiceAccount", "serviceaccounts")
-    };
-    [config_map, secret, service_account]
+    }
 }
 
-fn volume_entries(v1: &GroupVersion) -> [Resource; 2] {
-    let claim = Resource {
+fn pvc_resource(v1: &GroupVersion) -> Resource {
+    Resource {
         short_names: texts(&["pvc"]),
         subresources: with_status(),
-        columns: volume::claim_table(),
+        columns: volume::pvc_table(),
         rules: Rules {
             default: volume::pvc_defaults,
-            validate: volume::validate_claim,
-            validate_update: volume::validate_claim_update,
-            validate_status_update: volume::validate_claim_status,
-            prepare_create: volume::prepare_claim_create,
-            prepare_update: volume::prepare_claim_update,
+            validate: volume::validate_pvc,
+            validate_update: volume::validate_pvc_update,
+            validate_status_update: volume::validate_pvc_status,
+            prepare_create: volume::prepare_pvc_create,
+            prepare_update: volume::prepare_pvc_update,
             ..Rules::default()
         },
         ..v1.kind("PersistentVolumeClaim", "persistentvolumeclaims")
-    };
-    let volume = Resource {
+    }
+}
+
+fn persistent_volume_resource(v1: &GroupVersion) -> Resource {
+    Resource {
         short_names: texts(&["pv"]),
         scope: Scope::Cluster,
         subresources: with_status(),
@@ -264,12 +277,11 @@ fn volume_entries(v1: &GroupVersion) -> [Resource; 2] {
             validate: volume::validate_volume,
             validate_update: volume::validate_volume_update,
             prepare_create: volume::prepare_volume_create,
-            derive: &volume::PHASE_DATES,
+            derive: &volume::PHASE_TRANSITION_TIME,
             ..Rules::default()
         },
         ..v1.kind("PersistentVolume", "persistentvolumes")
-    };
-    [claim, volume]
+    }
 }
 
 fn pod_resource(v1: &GroupVersion) -> Resource {
@@ -288,6 +300,7 @@ fn pod_resource(v1: &GroupVersion) -> Resource {
         subresource("proxy", GroupVersionKind::core("PodProxyOptions"), PROXY),
         subresource("resize", GroupVersionKind::core("Pod"), Verbs::GET_PATCH_UPDATE),
     ];
+
     Resource {
         short_names: texts(&["po"]),
         categories: texts(&["all"]),
@@ -346,7 +359,6 @@ fn resource_quota_resource(v1: &GroupVersion) -> Resource {
             validate: quota::validate_quota,
             validate_status_update: quota::validate_quota_status,
             validate_update: quota::validate_quota_update,
-
             ..Rules::default()
         },
         ..v1.kind("ResourceQuota", "resourcequotas")
@@ -378,8 +390,3 @@ fn service_resource(v1: &GroupVersion) -> Resource {
         ..v1.kind("Service", "services")
     }
 }
-
-pub(crate) use endpoints::validate_endpoint_ip;
-pub(crate) use volume::{
-    mirror_data_source, pvc_defaults, validate_driver_name, validate_inline_volume, validate_pvc_spec,
-};

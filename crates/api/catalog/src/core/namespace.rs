@@ -11,12 +11,13 @@ use crate::fill::{Fill, fill, get, object_at, set, text};
 const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 const FINALIZER: &str = "kubernetes";
 
-/// Every namespace can be selected by its name.
+/// Like upstream's `SetDefaults_Namespace`, copies the name into a label, so that label selectors can match it.
 pub(crate) fn default(object: &mut Value) {
     let name = meta::name(object).to_owned();
     if !name.is_empty() && meta::label(object, NAME_LABEL) != Some(&name) {
         meta::set_label(object, NAME_LABEL, &name);
     }
+
     if let Some(status) = object_at(object, &["status"]) {
         fill(status, &[("phase", Fill::Text("Active"))]);
     }
@@ -24,12 +25,10 @@ pub(crate) fn default(object: &mut Value) {
 
 pub(crate) fn prepare_create(object: &mut Value) {
     set(object, "status", json!({"phase": "Active"}));
+
     let Some(spec) = object_at(object, &["spec"]) else { return };
-    let has = spec["finalizers"].as_array().is_some_and(|list| list.iter().any(|f| f == FINALIZER));
-    if has {
-        return;
-    }
     match spec.get_mut("finalizers").and_then(Value::as_array_mut) {
+        Some(list) if list.iter().any(|finalizer| finalizer == FINALIZER) => {}
         Some(list) => list.push(Value::from(FINALIZER)),
         None => set(spec, "finalizers", json!([FINALIZER])),
     }
@@ -60,7 +59,7 @@ pub(crate) fn validate(object: &Value, errors: &mut Errors) {
     let root = At::root(object);
     let spec = root.get("spec");
     for finalizer in spec.get("finalizers").items() {
-        // Upstream names the list, not the item.
+        // Upstream's `ValidateNamespace` reports the error at the list, without an index.
         for message in finalizer_problems(finalizer.text()) {
             spec.get("finalizers").invalid_as(errors, finalizer.text(), message);
         }
@@ -79,8 +78,9 @@ fn finalizer_problems(name: &str) -> Vec<String> {
 pub(crate) fn validate_status_update(new: &Value, _: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let status = root.get("status");
-    // Upstream's name of the field.
+    // Upstream's `ValidateNamespaceStatusUpdate` capitalizes the field in the error's path.
     let phase = status.child_with_value("Phase", status.get("phase").value());
+
     let deleting = get(&new["metadata"], "deletionTimestamp").is_some();
     match (deleting, text(&new["status"], "phase")) {
         (false, "Active" | "") | (true, "Terminating") => {}

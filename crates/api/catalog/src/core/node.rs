@@ -33,6 +33,7 @@ pub(crate) fn table() -> Vec<Column> {
             computed(|node, _| node_info_cell(node, "containerRuntimeVersion")),
         ),
     ]);
+
     reading_only_fields(
         &[
             "metadata.labels",
@@ -55,17 +56,17 @@ fn node_info_cell(node: &Value, field: &str) -> Value {
 
 fn state_cell(node: &Value, _: Timestamp) -> Value {
     let conditions = node["status"]["conditions"].array_or_empty().iter();
-    let mut words: Vec<&str> = conditions
+    let mut states: Vec<&str> = conditions
         .filter(|condition| text(condition, "type") == "Ready")
         .map(|condition| if text(condition, "status") == "True" { "Ready" } else { "NotReady" })
         .collect();
-    if words.is_empty() {
-        words.push("Unknown");
+    if states.is_empty() {
+        states.push("Unknown");
     }
     if node["spec"]["unschedulable"] == true {
-        words.push("SchedulingDisabled");
+        states.push("SchedulingDisabled");
     }
-    Value::from(words.join(","))
+    Value::from(states.join(","))
 }
 
 fn roles_cell(node: &Value, _: Timestamp) -> Value {
@@ -91,11 +92,10 @@ pub(crate) fn default(node: &mut Value) {
     if let Some(spec) = node.get_mut("spec").filter(|spec| spec.is_object()) {
         sync_pod_cidrs(spec);
     }
-    if let Some(status) = node.get_mut("status") {
-        round_resources(status, &["capacity", "allocatable"]);
-    }
-    let Some(capacity) = get(&node["status"], "capacity").cloned() else { return };
-    if let Some(status) = node.get_mut("status").filter(|s| s.is_object()) {
+
+    let Some(status) = node.get_mut("status") else { return };
+    round_resources(status, &["capacity", "allocatable"]);
+    if let Some(capacity) = get(status, "capacity").cloned() {
         set_if_absent(status, "allocatable", capacity);
     }
 }
@@ -133,28 +133,36 @@ pub(crate) const DERIVED: DerivedFields =
 
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
+/// Follows upstream's `ValidateNode`.
 pub(crate) fn validate(node: &Value, errors: &mut Errors) {
     let root = At::root(node);
     let spec = root.get("spec");
     let metadata = root.get("metadata");
+
     validate_annotations(&metadata.get("annotations"), errors);
-    // Upstream looks for them in the metadata.
+    // Upstream reports the errors of taints at `metadata.taints`.
     validate_taints(&metadata.child_with_value("taints", spec.get("taints").value()), errors);
-    let ranges = spec.get("podCIDRs");
-    for range in ranges.items() {
-        check::cidr(&range, errors);
-    }
-    let families = |v4: bool| {
-        ranges.texts().filter_map(check::parse_cidr).filter(|net| net.addr().is_ipv4() == v4).count()
-    };
-    if ranges.len() > 2 || (ranges.len() == 2 && (families(true) != 1 || families(false) != 1)) {
-        ranges.invalid(errors, "may specify no more than one CIDR for each IP family");
-    }
+    validate_pod_cidrs(&spec.get("podCIDRs"), errors);
+
     validate_status(&root.get("status"), errors);
     validate_declared_features(&root.get("status").get("declaredFeatures"), errors);
     let swap = metadata.child_with_value("nodeSwapStatus", node.pointer("/status/nodeInfo/swap"));
     if swap.get("capacity").int().is_some_and(|bytes| bytes <= 0) {
         swap.get("capacity").invalid(errors, "must be greater than zero");
+    }
+}
+
+fn validate_pod_cidrs(cidrs: &At, errors: &mut Errors) {
+    for cidr in cidrs.items() {
+        check::cidr(&cidr, errors);
+    }
+
+    let networks = || cidrs.texts().filter_map(check::parse_cidr);
+    let is_dual_stack = cidrs.len() == 2
+        && networks().any(|net| net.addr().is_ipv4())
+        && networks().any(|net| net.addr().is_ipv6());
+    if cidrs.len() > 1 && !is_dual_stack {
+        cidrs.invalid(errors, "may specify no more than one CIDR for each IP family");
     }
 }
 
@@ -194,6 +202,7 @@ fn validate_annotations(annotations: &At, errors: &mut Errors) {
     const TAINT_FIELDS: &[(&str, &str)] =
         &[("Key", "string"), ("Value", "string"), ("Effect", "core.TaintEffect")];
     const AVOID_PODS: &str = "scheduler.alpha.kubernetes.io/preferAvoidPods";
+
     let annotation = annotations.get(TAINTS);
     if !annotation.is_empty() {
         match embedded_json::decode_struct_list(annotation.text(), "Taint", TAINT_FIELDS) {
@@ -201,6 +210,7 @@ fn validate_annotations(annotations: &At, errors: &mut Errors) {
             Err(error) => annotations.invalid_as(errors, TAINTS, error.to_string()),
         }
     }
+
     let annotation = annotations.get(AVOID_PODS);
     if !annotation.is_empty() {
         match embedded_json::decode_object(annotation.text().as_bytes(), "v1.AvoidPods") {
@@ -235,6 +245,7 @@ fn validate_taints(taints: &At, errors: &mut Errors) {
         if !messages.is_empty() {
             value.invalid(errors, messages.join(";"));
         }
+
         check::required_one_of(&taint.get("effect"), &EFFECTS, errors);
         if !seen.insert((key.text(), taint.get("effect").text())) {
             let detail = "taints must be unique by key and effect pair";
@@ -248,7 +259,7 @@ fn validate_taints(taints: &At, errors: &mut Errors) {
     }
 }
 
-/// Upstream spells entries as fields here.
+/// Upstream's `ValidateNodeResources` writes the path of an entry as `capacity.cpu`, not `capacity[cpu]`.
 fn validate_status(status: &At, errors: &mut Errors) {
     for list in ["capacity", "allocatable"] {
         let list = status.get(list);
@@ -258,18 +269,24 @@ fn validate_status(status: &At, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `ValidateNodeUpdate`.
 pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     let new = At::root(new);
     let old = At::root(old);
     let spec = new.get("spec");
     let old_spec = old.get("spec");
-    for (field, word) in [("podCIDRs", "podCIDR"), ("providerID", "providerID")] {
-        let now = spec.get(field);
-        let before = old_spec.get(field);
-        if !before.is_empty() && !check::equal_ignoring_empty(now.value(), before.value()) {
-            now.forbidden(errors, &format!("node updates may not change {word} except from \"\" to valid"));
+
+    for (field, shown_name) in [("podCIDRs", "podCIDR"), ("providerID", "providerID")] {
+        let value = spec.get(field);
+        let old_value = old_spec.get(field);
+        if !old_value.is_empty() && !check::equal_ignoring_empty(value.value(), old_value.value()) {
+            value.forbidden(
+                errors,
+                &format!("node updates may not change {shown_name} except from \"\" to valid"),
+            );
         }
     }
+
     if spec.get("externalID").text() != old_spec.get("externalID").text() {
         spec.get("externalID").forbidden(errors, "may not be updated");
     }
@@ -278,9 +295,11 @@ pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
 pub(crate) fn validate_status_update(new: &Value, _: &Value, errors: &mut Errors) {
     let root = At::root(new);
     validate_annotations(&root.get("metadata").get("annotations"), errors);
+
     let status = root.get("status");
     validate_status(&status, errors);
     validate_declared_features(&status.get("declaredFeatures"), errors);
+
     let mut seen = BTreeSet::new();
     for address in status.get("addresses").items() {
         if !seen.insert((address.get("type").text(), address.get("address").text())) {

@@ -23,17 +23,18 @@ pub(crate) fn table() -> Vec<Column> {
 }
 
 fn usage_cell(quota: &Value, limits: bool) -> Value {
-    let hard = quota["status"]["hard"].as_object().into_iter().flatten();
-    let pieces: Vec<String> = hard
-        .filter(|(name, _)| name.starts_with("limits.") == limits)
-        .map(|(name, hard)| {
-            let now = match text(&quota["status"]["used"], name) {
-                "" => "0",
-                now => now,
-            };
-            format!("{name}: {now}/{}", hard.as_str().unwrap_or("0"))
-        })
-        .collect();
+    let mut pieces = Vec::new();
+    for (name, hard) in quota["status"]["hard"].as_object().into_iter().flatten() {
+        if name.starts_with("limits.") != limits {
+            continue;
+        }
+
+        let used = match text(&quota["status"]["used"], name) {
+            "" => "0",
+            used => used,
+        };
+        pieces.push(format!("{name}: {used}/{}", hard.as_str().unwrap_or("0")));
+    }
     Value::from(pieces.join(", "))
 }
 
@@ -45,6 +46,7 @@ pub(crate) fn validate_quota(quota: &Value, errors: &mut Errors) {
         resources::validate_quantity(&quantity, name, errors);
     }
     validate_scopes(&spec, errors);
+    validate_scope_selector(&spec, errors);
 }
 
 const SCOPES: [&str; 7] = [
@@ -56,20 +58,26 @@ const SCOPES: [&str; 7] = [
     "Terminating",
     "VolumeAttributesClass",
 ];
-const CONTRADICTIONS: [[&str; 2]; 2] = [["BestEffort", "NotBestEffort"], ["Terminating", "NotTerminating"]];
-const OPERATOR: &str = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity";
+const CONFLICTING_SCOPES: [[&str; 2]; 2] =
+    [["BestEffort", "NotBestEffort"], ["Terminating", "NotTerminating"]];
+const MUST_BE_EXISTS: &str = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity";
 
+/// Follows upstream's `validateResourceQuotaScopes`.
 fn validate_scopes(spec: &At, errors: &mut Errors) {
-    let plain = spec.get("scopes");
-    let selector = spec.get("scopeSelector");
-    let named: Vec<&str> = plain.items().map(|scope| scope.text()).collect();
-    for scope in &named {
+    let scopes = spec.get("scopes");
+    let scope_names: Vec<&str> = scopes.items().map(|scope| scope.text()).collect();
+    for scope in &scope_names {
         if !SCOPES.contains(scope) {
-            plain.invalid(errors, "unsupported scope");
+            scopes.invalid(errors, "unsupported scope");
         }
-        validate_scope_resources(spec, scope, &plain, &plain, errors);
+        validate_scope_resources(spec, scope, &scopes, &scopes, errors);
     }
-    forbid_conflicting_scopes(&named, &plain, &plain, errors);
+    forbid_conflicting_scopes(&scope_names, &scopes, &scopes, errors);
+}
+
+/// Follows upstream's `validateScopedResourceSelectorRequirement`, whose paths have no index.
+fn validate_scope_selector(spec: &At, errors: &mut Errors) {
+    let selector = spec.get("scopeSelector");
     let expressions = selector.get("matchExpressions");
     let mut selected = Vec::new();
     for requirement in expressions.items() {
@@ -79,10 +87,12 @@ fn validate_scopes(spec: &At, errors: &mut Errors) {
             expressions.get("scopeName").invalid_as(errors, scope.text(), "unsupported scope");
         }
         validate_scope_resources(spec, scope.text(), &expressions, &selector, errors);
+
         let takes_no_values = !matches!(scope.text(), "PriorityClass" | "VolumeAttributesClass");
         if takes_no_values && SCOPES.contains(&scope.text()) && operator.text() != "Exists" {
-            expressions.get("operator").invalid_as(errors, operator.text(), OPERATOR);
+            expressions.get("operator").invalid_as(errors, operator.text(), MUST_BE_EXISTS);
         }
+
         let values = requirement.get("values");
         match operator.text() {
             "In" | "NotIn" if values.is_empty() => expressions.get("values").required(
@@ -100,27 +110,30 @@ fn validate_scopes(spec: &At, errors: &mut Errors) {
         }
         selected.push(scope.text());
     }
-    forbid_conflicting_scopes(&selected, &expressions, &plain, errors);
+
+    forbid_conflicting_scopes(&selected, &expressions, &spec.get("scopes"), errors);
 }
 
 /// The resources that a quota with this scope may limit.
 fn validate_scope_resources(spec: &At, scope: &str, at: &At, shown: &At, errors: &mut Errors) {
     let compute = ["pods", "cpu", "memory", "limits.cpu", "limits.memory", "requests.cpu", "requests.memory"];
-    let fits = |name: &str| match scope {
+    let is_allowed = |name: &str| match scope {
         "BestEffort" => name == "pods",
         "VolumeAttributesClass" => matches!(name, "persistentvolumeclaims" | "requests.storage"),
         known if SCOPES.contains(&known) => compute.contains(&name),
         _ => true,
     };
-    let hard = spec.get("hard");
-    for _ in hard.entries().filter(|(name, _)| resources::is_standard_for_quota(name) && !fits(name)) {
-        at.invalid_as(errors, shown.value().cloned(), "unsupported scope applied to resource");
+
+    for (name, _) in spec.get("hard").entries() {
+        if resources::is_standard_for_quota(name) && !is_allowed(name) {
+            at.invalid_as(errors, shown.value().cloned(), "unsupported scope applied to resource");
+        }
     }
 }
 
-fn forbid_conflicting_scopes(named: &[&str], at: &At, shown: &At, errors: &mut Errors) {
-    for pair in CONTRADICTIONS {
-        if pair.iter().all(|scope| named.contains(scope)) {
+fn forbid_conflicting_scopes(scope_names: &[&str], at: &At, shown: &At, errors: &mut Errors) {
+    for pair in CONFLICTING_SCOPES {
+        if pair.iter().all(|scope| scope_names.contains(scope)) {
             at.invalid_as(errors, shown.value().cloned(), "conflicting scopes");
         }
     }
@@ -140,8 +153,8 @@ pub(crate) fn validate_quota_update(new: &Value, old: &Value, errors: &mut Error
     let spec = new.get("spec");
     let old_spec = old.get("spec");
     let scopes = spec.get("scopes");
-    let scopes_before = old_spec.get("scopes");
-    if scopes.texts().collect_btree::<BTreeSet<_>>() != scopes_before.texts().collect_btree::<BTreeSet<_>>() {
+    let old_scopes = old_spec.get("scopes");
+    if scopes.texts().collect_btree::<BTreeSet<_>>() != old_scopes.texts().collect_btree::<BTreeSet<_>>() {
         scopes.invalid(errors, check::IMMUTABLE);
     }
 }
@@ -165,7 +178,8 @@ pub(crate) fn quota_defaults(quota: &mut Value) {
     }
 }
 
-/// A container's `default` is its `max`, its `defaultRequest` its `default` or `min`.
+/// As in upstream's `SetDefaults_LimitRangeItem`, a container's `default` falls back to `max`, and its `defaultRequest` to
+/// `default` and then `min`.
 pub(crate) fn limit_range_defaults(range: &mut Value) {
     let Some(spec) = range.get_mut("spec") else { return };
     for limit in each_mut(spec, "limits") {
@@ -174,6 +188,7 @@ pub(crate) fn limit_range_defaults(range: &mut Value) {
             &["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"],
         );
     }
+
     for limit in each_mut(spec, "limits").filter(|l| text(l, "type") == "Container") {
         for (from, to) in [("max", "default"), ("default", "defaultRequest"), ("min", "defaultRequest")] {
             let Some(amounts) = get(limit, from).and_then(Value::as_object).cloned() else { continue };
@@ -198,12 +213,14 @@ pub(crate) const LIMIT_RANGE_NAME: DerivedFields = DerivedFields {
     ..DerivedFields::NONE
 };
 
+/// Follows upstream's `ValidateLimitRange`.
 pub(crate) fn validate_limit_range(range: &Value, errors: &mut Errors) {
     let root = At::root(range);
     let spec = root.get("spec");
     let limits = spec.get("limits");
     for limit in limits.items() {
         validate_limit_type(&limit.get("type"), errors);
+
         let mut names = BTreeSet::new();
         for list in ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"] {
             let amounts = limit.get(list);
@@ -221,13 +238,15 @@ pub(crate) fn validate_limit_range(range: &Value, errors: &mut Errors) {
                 names.insert(name);
             }
         }
-        let bounds = ["min", "max"].map(|list| limit.get(list).key("storage").is_set());
-        if limit.get("type").text() == "PersistentVolumeClaim" && bounds == [false, false] {
+
+        let bounds_storage = ["min", "max"].iter().any(|list| limit.get(list).key("storage").is_set());
+        if limit.get("type").text() == "PersistentVolumeClaim" && !bounds_storage {
             limit.get("limits").required(
                 errors,
                 "either minimum or maximum storage value is required, but neither was provided",
             );
         }
+
         for name in names {
             validate_order(&limit, name, errors);
             validate_ratio(&limit, name, errors);
@@ -243,6 +262,7 @@ fn validate_limit_type(at: &At, errors: &mut Errors) {
     for message in messages {
         at.invalid_text(errors, message);
     }
+
     if is_valid && !name.contains('/') && !["Container", "PersistentVolumeClaim", "Pod"].contains(&name) {
         at.invalid(errors, "must be a standard limit type or fully qualified");
     }
@@ -307,9 +327,14 @@ const ORDER_RULES: [OrderRule; 6] = [
 
 /// Checks that min, default request, default and max are in ascending order.
 fn validate_order(limit: &At, name: &str, errors: &mut Errors) {
-    // Defaults for pods have been refused as a whole.
-    let is_checked = |list: &str| limit.get("type").text() != "Pod" || !list.starts_with("default");
-    let amount = |list: &str| resources::parse(&limit.get(list).key(name)).filter(|_| is_checked(list));
+    let amount = |list: &str| {
+        // Defaults for pods have already been rejected as a whole.
+        if limit.get("type").text() == "Pod" && list.starts_with("default") {
+            return None;
+        }
+        resources::parse(&limit.get(list).key(name))
+    };
+
     for OrderRule { low, high, reported_at, shown, detail } in ORDER_RULES {
         let (Some(low), Some(high)) = (amount(low), amount(high)) else { continue };
         if low > high {
@@ -318,6 +343,7 @@ fn validate_order(limit: &At, name: &str, errors: &mut Errors) {
             limit.get(reported_at).key(name).invalid_as(errors, shown, detail);
         }
     }
+
     let overcommits = resources::is_native(name) && !name.starts_with("hugepages-");
     if let (Some(default_limit), Some(requested)) = (amount("default"), amount("defaultRequest"))
         && !overcommits
@@ -334,9 +360,11 @@ fn validate_ratio(limit: &At, name: &str, errors: &mut Errors) {
     let Some(ratio) = amount("maxLimitRequestRatio") else { return };
     let ratios = limit.get("maxLimitRequestRatio");
     let at = ratios.key(name);
+
     if ratio.millis() < 1000 {
         at.invalid_as(errors, ratio.to_string(), format!("ratio {ratio} is less than 1"));
     }
+
     if let (Some(min), Some(max)) = (amount("min"), amount("max")) {
         // In nanos, an amount of bytes has more digits than a float holds.
         let millis = |amount: Quantity| (amount.nanos() / 1_000_000) as f64;

@@ -27,11 +27,13 @@ pub(super) fn drop_obsolete(pod: &mut Value) {
     }
 }
 
+/// Follows upstream's `ValidatePodSpecificAnnotations`.
 pub(super) fn validate(annotations: &At, spec: &At, errors: &mut Errors) {
     let mirror = annotations.key(MIRROR);
     if mirror.is_set() && spec.get("nodeName").is_empty() {
         mirror.invalid(errors, "must set spec.nodeName if mirror pod annotation is set");
     }
+
     validate_tolerations(annotations, errors);
     validate_deletion_cost(annotations, errors);
     seccomp_annotations::validate(annotations, errors);
@@ -46,10 +48,12 @@ fn validate_tolerations(annotations: &At, errors: &mut Errors) {
         ("Effect", "core.TaintEffect"),
         ("TolerationSeconds", "int64"),
     ];
+
     let annotation = annotations.get(TOLERATIONS);
     if annotation.is_empty() {
         return;
     }
+
     match embedded_json::decode_struct_list(annotation.text(), "Toleration", FIELDS) {
         Ok(list) => scheduling::validate_tolerations(&At::named(&annotation.path(), &list), errors),
         Err(error) => annotations.invalid_as(errors, TOLERATIONS, error.to_string()),

@@ -10,7 +10,7 @@ use crate::fill::{at, each_mut, object_at, set, text};
 
 pub(crate) const PREFIX: &str = "container.apparmor.security.beta.kubernetes.io/";
 pub(crate) const DEPRECATED: &str = r#"deprecated since v1.30; use the "appArmorProfile" field instead"#;
-const LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
+const CONTAINER_LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
 /// The `appArmorProfile` that the value of an annotation stands for, if it is a valid one.
 pub(crate) fn profile_of(annotation: &str) -> Option<Value> {
@@ -27,6 +27,7 @@ pub(crate) fn profile_of(annotation: &str) -> Option<Value> {
 /// Sets the field of each container that has only the annotation. Returns the deprecation warnings.
 pub(super) fn copy_to_fields(pod: &mut Value) -> Vec<String> {
     const FIELD: [&str; 2] = ["securityContext", "appArmorProfile"];
+
     let annotated = meta::annotations(pod).filter(|all| all.keys().any(|key| key.starts_with(PREFIX)));
     let (Some(annotations), Some(spec)) = (annotated.cloned(), pod.get_mut("spec")) else {
         return Vec::new();
@@ -34,6 +35,7 @@ pub(super) fn copy_to_fields(pod: &mut Value) -> Vec<String> {
     if spec["os"]["name"] == "windows" {
         return Vec::new();
     }
+
     let pod_profile = at(spec, &FIELD).cloned();
     let mut warnings = Vec::new();
     for list in ["initContainers", "containers"] {
@@ -60,8 +62,9 @@ pub(super) fn validate(annotations: &At, spec: &At, errors: &mut Errors) {
 }
 
 fn validate_annotations(annotations: &At, spec: &At, against_fields: bool, errors: &mut Errors) {
-    let lists = LISTS.map(|list| spec.get(list));
+    let lists = CONTAINER_LISTS.map(|list| spec.get(list));
     let mut positions = None;
+
     for (key, annotation) in annotations.entries() {
         let Some(name) = key.strip_prefix(PREFIX) else { continue };
         let positions = positions.get_or_insert_with(|| lists.each_ref().map(At::positions_by_name));
@@ -70,6 +73,7 @@ fn validate_annotations(annotations: &At, spec: &At, against_fields: bool, error
         if container.is_none() {
             annotation.invalid_as(errors, name, "container not found");
         }
+
         let (kind, profile) = match (annotation.text(), annotation.text().strip_prefix("localhost/")) {
             (_, Some(profile)) => ("Localhost", profile),
             ("runtime/default", _) => ("RuntimeDefault", ""),
@@ -80,23 +84,30 @@ fn validate_annotations(annotations: &At, spec: &At, against_fields: bool, error
                 ("", "")
             }
         };
-        let Some(container) = container.filter(|_| against_fields) else {
-            continue;
-        };
-        let context = container.get("securityContext");
-        let of_pod = spec.get("securityContext").get("appArmorProfile").value();
-        let field =
-            context.child_with_value("appArmorProfile", context.get("appArmorProfile").value().or(of_pod));
-        if !matches!(field.get("type").text(), "Localhost" | "RuntimeDefault" | "Unconfined") {
-            continue;
+
+        if against_fields && let Some(container) = container {
+            require_matching_field(&container, spec, kind, profile, errors);
         }
-        if field.get("type").text() != kind {
-            field.get("type").forbidden(errors, "apparmor type in annotation and field must match");
-        } else if kind == "Localhost" && field.get("localhostProfile").text() != profile {
-            field
-                .get("localhostProfile")
-                .forbidden(errors, "apparmor profile in annotation and field must match");
-        }
+    }
+}
+
+/// The container's `appArmorProfile`, or else the pod's, must have the type and the profile of the annotation.
+/// Follows upstream's `validateAppArmorAnnotationsAndFieldsMatchOnCreate`.
+fn require_matching_field(container: &At, spec: &At, kind: &str, profile: &str, errors: &mut Errors) {
+    let context = container.get("securityContext");
+    let pod_profile = spec.get("securityContext").get("appArmorProfile").value();
+    let effective_profile = context.get("appArmorProfile").value().or(pod_profile);
+    let field = context.child_with_value("appArmorProfile", effective_profile);
+    if !matches!(field.get("type").text(), "Localhost" | "RuntimeDefault" | "Unconfined") {
+        return;
+    }
+
+    if field.get("type").text() != kind {
+        field.get("type").forbidden(errors, "apparmor type in annotation and field must match");
+    } else if kind == "Localhost" && field.get("localhostProfile").text() != profile {
+        field
+            .get("localhostProfile")
+            .forbidden(errors, "apparmor profile in annotation and field must match");
     }
 }
 
@@ -112,10 +123,11 @@ pub(super) fn validate_update(new: &At, old: &At, spec: &At, old_spec: &At, erro
             added.forbidden(errors, "may not add AppArmor annotations");
         }
     }
+
     let is_renamed =
         |list: &str| spec.get(list).positions_by_name() != old_spec.get(list).positions_by_name();
     let is_annotated = new.entries().any(|(key, _)| key.starts_with(PREFIX));
-    if errors.len() > error_count || is_annotated && LISTS.into_iter().any(is_renamed) {
+    if errors.len() > error_count || is_annotated && CONTAINER_LISTS.into_iter().any(is_renamed) {
         validate_annotations(new, spec, false, errors);
     }
 }

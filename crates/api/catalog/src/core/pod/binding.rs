@@ -5,6 +5,7 @@ use serde_json::Value;
 
 use crate::at::At;
 
+/// Follows upstream's `ValidatePodBinding`.
 pub(crate) fn validate(binding: &Value, errors: &mut Errors) {
     let root = At::root(binding);
     let target = root.get("target");

@@ -25,6 +25,7 @@ pub(crate) fn table() -> Vec<Column> {
         ),
         wide_column("Readiness Gates", "string", computed(readiness_gates_cell)),
     ]);
+
     reading_only_fields(
         &[
             "metadata.deletionTimestamp",
@@ -60,6 +61,7 @@ fn readiness_gates_cell(pod: &Value, _: Timestamp) -> Value {
     if gates.is_empty() {
         return Value::from(NONE);
     }
+
     let met =
         gates.iter().filter(|gate| find_condition(pod, text(gate, "conditionType")).is_some_and(is_true));
     Value::from(format!("{}/{}", met.count(), gates.len()))
@@ -73,7 +75,7 @@ fn is_true(condition: &Value) -> bool {
     text(condition, "status") == "True"
 }
 
-/// The computed cells of a pod's table row.
+/// The computed cells of a pod's table row, as upstream's `printPod` derives them.
 #[derive(Default)]
 struct Summary {
     reason: String,
@@ -86,13 +88,18 @@ struct Summary {
 impl Summary {
     fn of(pod: &Value) -> Summary {
         let spec = &pod["spec"];
-        let mut summary =
-            Summary { reason: phase(pod), total: spec.array_field("containers").len(), ..Summary::default() };
+        let mut summary = Summary {
+            reason: pod_level_reason(pod),
+            total: spec.array_field("containers").len(),
+            ..Summary::default()
+        };
+
         let mut sidecars = Restarts::default();
         let initializing = summary.add_init_containers(pod, &mut sidecars);
         if !initializing || find_condition(pod, "Initialized").is_some_and(is_true) {
             summary.add_containers(pod, sidecars);
         }
+
         if get(&pod["metadata"], "deletionTimestamp").is_some() {
             summary.mark_deleting(pod);
         }
@@ -109,6 +116,7 @@ impl Summary {
         };
         self.total +=
             declared.iter().filter(|container| text(container, "restartPolicy") == "Always").count();
+
         let mut total = Restarts::default();
         let mut initializing = false;
         for (index, container) in pod["status"].array_field("initContainerStatuses").iter().enumerate() {
@@ -117,6 +125,7 @@ impl Summary {
             if sidecar {
                 sidecars.add(container);
             }
+
             let state = &container["state"];
             let terminated = get(state, "terminated");
             if terminated.is_some_and(|terminated| integer_or_zero(&terminated["exitCode"]) == 0) {
@@ -126,7 +135,8 @@ impl Summary {
                 self.ready += usize::from(container["ready"] == true);
                 continue;
             }
-            let waiting = get(state, "waiting").map(|waiting| text(waiting, "reason")).unwrap_or("");
+
+            let waiting = text(&state["waiting"], "reason");
             self.reason = match terminated {
                 Some(terminated) => format!("Init:{}", termination_reason(terminated)),
                 None if !waiting.is_empty() && waiting != "PodInitializing" => format!("Init:{waiting}"),
@@ -135,6 +145,7 @@ impl Summary {
             initializing = true;
             break;
         }
+
         self.set_restarts(total);
         initializing
     }
@@ -145,8 +156,9 @@ impl Summary {
         // In reverse, so that the reason of the first container wins.
         for container in pod["status"].array_field("containerStatuses").iter().rev() {
             total.add(container);
+
             let state = &container["state"];
-            let waiting = get(state, "waiting").map(|waiting| text(waiting, "reason")).unwrap_or("");
+            let waiting = text(&state["waiting"], "reason");
             if !waiting.is_empty() {
                 self.reason = waiting.to_owned();
             } else if let Some(terminated) = get(state, "terminated") {
@@ -157,6 +169,7 @@ impl Summary {
             }
         }
         self.set_restarts(total);
+
         if self.reason == "Completed" && running {
             let ready = find_condition(pod, "Ready").is_some_and(is_true);
             self.reason = if ready { "Running" } else { "NotReady" }.to_owned();
@@ -207,26 +220,26 @@ impl Restarts {
     }
 }
 
-fn phase(pod: &Value) -> String {
-    let reason = text(&pod["status"], "reason");
-    let gated = find_condition(pod, "PodScheduled")
-        .is_some_and(|condition| text(condition, "reason") == "SchedulingGated");
-    match reason {
-        _ if gated => "SchedulingGated",
-        "" => text(&pod["status"], "phase"),
-        reason => reason,
+fn pod_level_reason(pod: &Value) -> String {
+    let scheduled = find_condition(pod, "PodScheduled");
+    if scheduled.is_some_and(|condition| text(condition, "reason") == "SchedulingGated") {
+        return "SchedulingGated".to_owned();
     }
-    .to_owned()
+
+    match text(&pod["status"], "reason") {
+        "" => text(&pod["status"], "phase").to_owned(),
+        reason => reason.to_owned(),
+    }
 }
 
 fn termination_reason(terminated: &Value) -> String {
-    match (
-        text(terminated, "reason"),
-        integer_or_zero(&terminated["signal"]),
-        integer_or_zero(&terminated["exitCode"]),
-    ) {
-        ("", 0, code) => format!("ExitCode:{code}"),
-        ("", signal, _) => format!("Signal:{signal}"),
-        (reason, _, _) => reason.to_owned(),
+    let reason = text(terminated, "reason");
+    if !reason.is_empty() {
+        return reason.to_owned();
+    }
+
+    match integer_or_zero(&terminated["signal"]) {
+        0 => format!("ExitCode:{}", integer_or_zero(&terminated["exitCode"])),
+        signal => format!("Signal:{signal}"),
     }
 }

@@ -27,26 +27,28 @@ const AFTER_MOUNTS: &Table = &[
     ("resources", Rule::Check(|at, errors| resources::validate_requirements(at, false, errors))),
 ];
 
-const RESTART: &[&str] = &["Always", "Never", "OnFailure"];
+const RESTART_POLICIES: &[&str] = &["Always", "Never", "OnFailure"];
 
 pub(crate) fn validate_all(spec: &At, volumes: &volumes::Volumes, errors: &mut Errors) {
-    let main = spec.get("containers");
+    let regular = spec.get("containers");
     let init = spec.get("initContainers");
     let ephemeral = spec.get("ephemeralContainers");
-    if main.is_empty() {
-        main.required(errors, "");
+    if regular.is_empty() {
+        regular.required(errors, "");
     }
+
     let mut names = BTreeSet::new();
-    for container in main.items() {
+    for container in regular.items() {
         validate_common(&container, spec, volumes, errors);
         require_unique_name(&container, &mut names, errors);
         handlers::validate_all(&container, spec, errors);
         validate_restart_policy(&container, errors);
     }
-    validate_host_ports(&main, main.array().iter().map(Some), errors);
+    validate_host_ports(&regular, regular.array().iter().map(Some), errors);
+
     for container in init.items() {
         validate_common(&container, spec, volumes, errors);
-        // Only a regular container makes the empty name taken.
+        // An empty name is a duplicate only if a regular container has no name either.
         if names.contains("") || !container.get("name").is_empty() {
             require_unique_name(&container, &mut names, errors);
         }
@@ -54,6 +56,7 @@ pub(crate) fn validate_all(spec: &At, volumes: &volumes::Volumes, errors: &mut E
         validate_host_ports(&init, std::iter::once(container.value()), errors);
         validate_init_container(&container, spec, errors);
     }
+
     let targets = names.clone();
     for container in ephemeral.items() {
         validate_common(&container, spec, volumes, errors);
@@ -71,6 +74,7 @@ pub(super) fn validate_trimmed_image(container: &At, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `validateContainerCommon`.
 fn validate_common(container: &At, spec: &At, volumes: &volumes::Volumes, errors: &mut Errors) {
     validate_fields(container, BEFORE_MOUNTS, errors);
     volumes::validate_mounts(container, volumes, errors);
@@ -89,7 +93,7 @@ fn require_unique_name<'v>(container: &At<'_, 'v>, names: &mut BTreeSet<&'v str>
 
 const HOOKS: [&str; 4] = ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"];
 
-/// An init container that restarts is a sidecar, and may have what containers have.
+/// Only a sidecar, which is an init container with `restartPolicy: Always`, may have probes and lifecycle hooks.
 fn validate_init_container(container: &At, spec: &At, errors: &mut Errors) {
     let policy = container.get("restartPolicy");
     if policy.is_set() {
@@ -98,6 +102,7 @@ fn validate_init_container(container: &At, spec: &At, errors: &mut Errors) {
     if policy.text() == "Always" {
         return handlers::validate_all(container, spec, errors);
     }
+
     for hook in HOOKS {
         if container.get(hook).is_set() {
             container
@@ -107,6 +112,7 @@ fn validate_init_container(container: &At, spec: &At, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `validateEphemeralContainers`.
 fn validate_ephemeral_container(container: &At, targets: &BTreeSet<&str>, errors: &mut Errors) {
     const FORBIDDEN: [&str; 8] = [
         "lifecycle",
@@ -118,6 +124,7 @@ fn validate_ephemeral_container(container: &At, targets: &BTreeSet<&str>, errors
         "restartPolicyRules",
         "startupProbe",
     ];
+
     for field in FORBIDDEN {
         if container.get(field).is_set() {
             container.get(field).forbidden(errors, "cannot be set for an Ephemeral Container");
@@ -126,10 +133,12 @@ fn validate_ephemeral_container(container: &At, targets: &BTreeSet<&str>, errors
     if !container.get("resources").is_empty() {
         container.get("resources").forbidden(errors, "cannot be set for an Ephemeral Container");
     }
+
     let target = container.get("targetContainerName");
     if !target.is_empty() && !targets.contains(target.text()) {
         target.not_found(errors);
     }
+
     for mount in container.get("volumeMounts").items() {
         for field in ["subPath", "subPathExpr"] {
             if !mount.get(field).is_empty() {
@@ -143,14 +152,16 @@ fn validate_ephemeral_container(container: &At, targets: &BTreeSet<&str>, errors
 fn validate_restart_policy(container: &At, errors: &mut Errors) {
     const MAX_RULES: usize = 20;
     const MAX_CODES: usize = 255;
+
     let policy = container.get("restartPolicy");
     let rules = container.get("restartPolicyRules");
-    check::one_of(&policy, RESTART, errors);
+    check::one_of(&policy, RESTART_POLICIES, errors);
     if !policy.is_set() && !rules.is_empty() {
         policy.required(errors, "must specify restartPolicy when restart rules are used");
     }
+
     if rules.len() > MAX_RULES {
-        // Upstream's message counts bytes, here and below.
+        // Upstream uses `TooLong` for both lists, so its message speaks of bytes.
         rules.too_long(errors, MAX_RULES);
     }
     for rule in rules.items() {
@@ -181,6 +192,7 @@ fn validate_ports(ports: &At, errors: &mut Errors) {
             }
             name.all_invalid(errors, messages);
         }
+
         match number.int() {
             None | Some(0) => number.required(errors, ""),
             Some(_) => check::port_number(&number, errors),
@@ -200,10 +212,10 @@ fn validate_host_ports<'v>(
 ) {
     let mut taken = BTreeSet::new();
     for (index, container) in containers.enumerate() {
-        let place = list.index(index);
-        for port in
-            place.child_with_value("ports", container.and_then(|container| container.get("ports"))).items()
-        {
+        let error_path = list.index(index);
+        let ports =
+            error_path.child_with_value("ports", container.and_then(|container| container.get("ports")));
+        for port in ports.items() {
             let host = port.get("hostPort");
             let Some(number) = host.int().filter(|n| *n != 0) else { continue };
             let key = format!("{}/{}/{number}", port.get("protocol").text(), port.get("hostIP").text());
@@ -233,6 +245,7 @@ const FILE_KEY: &Table = &[
 
 const KEY_REF: &Table = &[("key", Rule::RequiredName(names::is_config_map_key))];
 
+/// Follows upstream's `validateEnvVarValueFrom`.
 fn validate_value_from(from: &At, has_value: bool, errors: &mut Errors) {
     let mut sources = 0;
     for source in ["fieldRef", "resourceFieldRef", "configMapKeyRef", "secretKeyRef", "fileKeyRef"] {
@@ -240,6 +253,7 @@ fn validate_value_from(from: &At, has_value: bool, errors: &mut Errors) {
         if !at.is_set() {
             continue;
         }
+
         sources += 1;
         match source {
             "fieldRef" => validate_field_ref(&at, ENV_FIELDS, errors),
@@ -253,6 +267,7 @@ fn validate_value_from(from: &At, has_value: bool, errors: &mut Errors) {
             }
         }
     }
+
     if sources == 0 {
         from.invalid_as(errors, "", "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`");
     } else if has_value {
@@ -265,6 +280,7 @@ fn validate_value_from(from: &At, has_value: bool, errors: &mut Errors) {
 fn validate_env_from(sources: &At, errors: &mut Errors) {
     for source in sources.items() {
         check::name(&source.get("prefix"), names::is_env_var_name, errors);
+
         let mut count = 0;
         for reference in ["configMapRef", "secretRef"] {
             let at = source.get(reference);
@@ -274,7 +290,8 @@ fn validate_env_from(sources: &At, errors: &mut Errors) {
                 check::required_name(&at.get("name"), |name| names::dns_subdomain_name(name, true), errors);
             }
         }
-        // Upstream names the list, not the item.
+
+        // Upstream's `ValidateEnvFrom` reports these at the list, without an index.
         match count {
             0 => sources.invalid_as(errors, "", "must specify one of: `configMapRef` or `secretRef`"),
             1 => {}
@@ -283,7 +300,7 @@ fn validate_env_from(sources: &At, errors: &mut Errors) {
     }
 }
 
-/// Upstream names the list of policies but for one that is there twice.
+/// Upstream's `validateResizePolicy` reports every error but a duplicate at the list, without an index.
 fn validate_resize_policy(policies: &At, restart_policy: &str, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for policy in policies.items() {
@@ -292,15 +309,17 @@ fn validate_resize_policy(policies: &At, restart_policy: &str, errors: &mut Erro
         if !seen.insert(resource) {
             policy.duplicate_as(errors, resource);
         }
-        let both: [(&str, &[&str]); 2] =
+
+        let enums: [(&str, &[&str]); 2] =
             [(resource, &["cpu", "memory"]), (restart, &["NotRequired", "RestartContainer"])];
-        for (value, supported) in both {
+        for (value, supported) in enums {
             match value {
                 "" => policies.required(errors, ""),
                 value if !supported.contains(&value) => policies.not_supported_as(errors, value, supported),
                 _ => {}
             }
         }
+
         if restart_policy == "Never" && restart != "NotRequired" {
             policies.invalid_as(errors, restart, "must be 'NotRequired' when pod `restartPolicy` is 'Never'");
         }

@@ -5,10 +5,14 @@
 use serde_json::{Value, json};
 
 use super::volumes::SOURCES;
-use crate::fill::{Fill, at, each_mut, fill, get, object_at, round_resources, set, set_if_absent, text};
+use crate::fill::{
+    Fill, at, at_mut, each_mut, fill, get, object_at, round_resources, set, set_if_absent, text,
+};
 
+/// Follows upstream's `SetDefaults_Pod`.
 pub fn pod(pod: &mut Value) {
     super::annotations::drop_obsolete(pod);
+
     if let Some(status) = pod.get_mut("status") {
         for list in ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"] {
             for container in each_mut(status, list) {
@@ -17,8 +21,10 @@ pub fn pod(pod: &mut Value) {
             }
         }
     }
+
     let Some(spec) = pod.get_mut("spec").filter(|s| s.is_object()) else { return };
     pod_spec(spec);
+
     let host_network = get(spec, "hostNetwork") == Some(&Value::Bool(true));
     for list in ["containers", "initContainers"] {
         for container in each_mut(spec, list) {
@@ -28,6 +34,7 @@ pub fn pod(pod: &mut Value) {
             }
         }
     }
+
     set_if_absent(spec, "enableServiceLinks", true);
     if spec["terminationGracePeriodSeconds"].as_i64().is_some_and(|seconds| seconds < 0) {
         set(spec, "terminationGracePeriodSeconds", 1);
@@ -42,6 +49,7 @@ pub fn template(template: &mut Value) {
     object_at(template, &["metadata"]);
 }
 
+/// Follows upstream's `SetDefaults_PodSpec`.
 pub fn pod_spec(spec: &mut Value) {
     fill(
         spec,
@@ -56,6 +64,7 @@ pub fn pod_spec(spec: &mut Value) {
     sync_service_account_fields(spec);
     round_resources(spec, &["overhead"]);
     round_requirements(spec);
+
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for container in each_mut(spec, list) {
             container_defaults(container);
@@ -93,6 +102,7 @@ fn container_defaults(container: &mut Value) {
     if !container.is_object() {
         return;
     }
+
     if text(container, "imagePullPolicy").is_empty() {
         set(container, "imagePullPolicy", default_pull_policy(text(container, "image")));
     }
@@ -105,24 +115,27 @@ fn container_defaults(container: &mut Value) {
         ],
     );
     round_requirements(container);
+
     for port in each_mut(container, "ports") {
         fill(port, &[("protocol", Fill::Text("TCP"))]);
     }
+
     for probe in ["livenessProbe", "readinessProbe", "startupProbe"] {
         if let Some(probe) = container.get_mut(probe) {
             probe_defaults(probe);
         }
     }
     for hook in ["postStart", "preStop"] {
-        if let Some(action) = crate::fill::at_mut(container, &["lifecycle", hook, "httpGet"]) {
+        if let Some(action) = at_mut(container, &["lifecycle", hook, "httpGet"]) {
             http_get_defaults(action);
         }
     }
+
     for variable in each_mut(container, "env") {
-        if let Some(field) = crate::fill::at_mut(variable, &["valueFrom", "fieldRef"]) {
+        if let Some(field) = at_mut(variable, &["valueFrom", "fieldRef"]) {
             fill(field, &[("apiVersion", Fill::Text("v1"))]);
         }
-        default_divisor(crate::fill::at_mut(variable, &["valueFrom", "resourceFieldRef"]));
+        default_divisor(at_mut(variable, &["valueFrom", "resourceFieldRef"]));
     }
 }
 
@@ -139,15 +152,18 @@ fn default_divisor(field: Option<&mut Value>) {
     }
 }
 
-/// Always for `:latest` or no tag; IfNotPresent otherwise.
+/// As in upstream's `SetDefaults_Container`: Always for `:latest` or no tag, and IfNotPresent otherwise.
 fn default_pull_policy(image: &str) -> &'static str {
     let (name, digest) = match image.split_once('@') {
         Some((name, digest)) => (name, Some(digest)),
         None => (image, None),
     };
-    let last = name.rsplit('/').next().unwrap_or(name);
-    match (last.split_once(':'), digest) {
-        _ if !is_repository(name.strip_suffix(":latest").unwrap_or(name)) => "IfNotPresent",
+    if !is_repository(name.strip_suffix(":latest").unwrap_or(name)) {
+        return "IfNotPresent";
+    }
+
+    let last_component = name.rsplit('/').next().unwrap_or(name);
+    match (last_component.split_once(':'), digest) {
         (Some((_, "latest")), _) if digest.is_none_or(is_digest) => "Always",
         (None, None) => "Always",
         _ => "IfNotPresent",
@@ -164,33 +180,44 @@ fn is_digest(digest: &str) -> bool {
 /// Whether a string is an image name without tag or digest. An unparsable name does not count as `latest`.
 fn is_repository(name: &str) -> bool {
     const MAX_PATH: usize = 255;
-    let is_registry =
-        |host: &str| host == "localhost" || host.contains(['.', ':']) || host.contains(char::is_uppercase);
-    // What is not a host name is parsed as part of the path.
-    let is_label = |label: &str| {
-        !label.is_empty()
-            && !label.starts_with('-')
-            && !label.ends_with('-')
-            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+
+    // A first component that is not a registry is part of the path.
+    let path = match name.split_once('/') {
+        Some((host, path)) if is_registry(host) => path,
+        _ => name,
     };
-    let is_host = |host: &str| {
-        let (domain, port) = host.split_once(':').unwrap_or((host, "0"));
-        let is_port = !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit());
-        host.starts_with('[') || is_port && domain.split('.').all(is_label)
-    };
-    let path = name
-        .split_once('/')
-        .filter(|(host, _)| is_registry(host) && is_host(host))
-        .map_or(name, |(_, path)| path);
-    let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let is_component = |component: &str| {
-        let is_separator =
-            |between: &str| matches!(between, "." | "_" | "__") || between.bytes().all(|b| b == b'-');
-        component.starts_with(plain) && component.ends_with(plain) && component.split(plain).all(is_separator)
-    };
+
     let is_image_id = name.len() == 64 && name.bytes().all(|b| b.is_ascii_hexdigit());
-    let implied = if name.contains('/') { "" } else { "library/" };
-    !is_image_id && implied.len() + path.len() <= MAX_PATH && path.split('/').all(is_component)
+    let implied_prefix = if name.contains('/') { "" } else { "library/" };
+    !is_image_id && implied_prefix.len() + path.len() <= MAX_PATH && path.split('/').all(is_path_component)
+}
+
+fn is_registry(host: &str) -> bool {
+    let looks_like_host =
+        host == "localhost" || host.contains(['.', ':']) || host.contains(char::is_uppercase);
+    if !looks_like_host {
+        return false;
+    }
+
+    let (domain, port) = host.split_once(':').unwrap_or((host, "0"));
+    let is_port = !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit());
+    host.starts_with('[') || is_port && domain.split('.').all(is_host_label)
+}
+
+fn is_host_label(label: &str) -> bool {
+    !label.is_empty()
+        && !label.starts_with('-')
+        && !label.ends_with('-')
+        && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+}
+
+fn is_path_component(component: &str) -> bool {
+    let alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_separator =
+        |between: &str| matches!(between, "." | "_" | "__") || between.bytes().all(|b| b == b'-');
+    component.starts_with(alphanumeric)
+        && component.ends_with(alphanumeric)
+        && component.split(alphanumeric).all(is_separator)
 }
 
 fn probe_defaults(probe: &mut Value) {
@@ -203,10 +230,11 @@ fn probe_defaults(probe: &mut Value) {
             ("failureThreshold", Fill::NonZero(3)),
         ],
     );
-    if let Some(action) = crate::fill::at_mut(probe, &["httpGet"]) {
+
+    if let Some(action) = at_mut(probe, &["httpGet"]) {
         http_get_defaults(action);
     }
-    if let Some(action) = crate::fill::at_mut(probe, &["grpc"]) {
+    if let Some(action) = at_mut(probe, &["grpc"]) {
         set_if_absent(action, "service", "");
     }
 }
@@ -219,11 +247,13 @@ fn volume_defaults(volume: &mut Value) {
     if volume.is_object() && SOURCES.iter().all(|(source, _)| get(volume, source).is_none()) {
         set(volume, "emptyDir", json!({}));
     }
+
     for source in ["secret", "configMap", "downwardAPI", "projected"] {
         if let Some(source) = volume.get_mut(source) {
             fill(source, &[("defaultMode", Fill::Int(0o644))]);
         }
     }
+
     if let Some(source) = volume.get_mut("hostPath") {
         set_if_absent(source, "type", "");
     }
@@ -233,21 +263,24 @@ fn volume_defaults(volume: &mut Value) {
     if let Some(source) = volume.get_mut("iscsi") {
         fill(source, &[("iscsiInterface", Fill::Text("default"))]);
     }
+
     if let Some(source) = volume.get_mut("image")
         && text(source, "pullPolicy").is_empty()
     {
         set(source, "pullPolicy", default_pull_policy(text(source, "reference")));
     }
-    if let Some(spec) = crate::fill::at_mut(volume, &["ephemeral", "volumeClaimTemplate", "spec"]) {
+
+    if let Some(spec) = at_mut(volume, &["ephemeral", "volumeClaimTemplate", "spec"]) {
         set_if_absent(spec, "volumeMode", "Filesystem");
         round_requirements(spec);
     }
+
     if let Some(projected) = volume.get_mut("projected") {
         for source in each_mut(projected, "sources") {
-            if let Some(token) = crate::fill::at_mut(source, &["serviceAccountToken"]) {
+            if let Some(token) = at_mut(source, &["serviceAccountToken"]) {
                 fill(token, &[("expirationSeconds", Fill::Int(3600))]);
             }
-            if let Some(downward) = crate::fill::at_mut(source, &["downwardAPI"]) {
+            if let Some(downward) = at_mut(source, &["downwardAPI"]) {
                 default_downward_api_items(downward);
             }
         }
@@ -256,10 +289,10 @@ fn volume_defaults(volume: &mut Value) {
 
 fn default_downward_api_items(source: &mut Value) {
     for item in each_mut(source, "items") {
-        if let Some(field) = crate::fill::at_mut(item, &["fieldRef"]) {
+        if let Some(field) = at_mut(item, &["fieldRef"]) {
             fill(field, &[("apiVersion", Fill::Text("v1"))]);
         }
-        default_divisor(crate::fill::at_mut(item, &["resourceFieldRef"]));
+        default_divisor(at_mut(item, &["resourceFieldRef"]));
     }
 }
 

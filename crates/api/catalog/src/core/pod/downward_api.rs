@@ -42,6 +42,7 @@ const KNOWN_FIELDS: &[&str] = &[
     "spec.host",
 ];
 
+/// Follows upstream's `validateObjectFieldSelector`.
 pub(crate) fn validate_field_ref(at: &At, supported: &[&str], errors: &mut Errors) {
     let version = at.get("apiVersion");
     let path = at.get("fieldPath");
@@ -54,6 +55,7 @@ pub(crate) fn validate_field_ref(at: &At, supported: &[&str], errors: &mut Error
             format!("error converting fieldPath: unsupported pod version: {}", version.text()),
         );
     }
+
     let subscript = path.text().strip_suffix("']").and_then(|text| text.split_once("['"));
     if let Some((map, key)) = subscript.filter(|(map, _)| !map.is_empty()) {
         let key = match map {
@@ -69,12 +71,14 @@ pub(crate) fn validate_field_ref(at: &At, supported: &[&str], errors: &mut Error
         }
         return;
     }
+
     if !KNOWN_FIELDS.contains(&path.text()) {
         return path.invalid(
             errors,
             format!("error converting fieldPath: field label not supported: {}", path.text()),
         );
     }
+
     let name = if path.text() == "spec.host" { "spec.nodeName" } else { path.text() };
     if !supported.contains(&name) {
         path.not_supported_as(errors, name, supported);
@@ -90,6 +94,7 @@ const RESOURCES: &[&str] = &[
     "requests.memory",
 ];
 
+/// Follows upstream's `validateContainerResourceFieldSelector`.
 pub(crate) fn validate_resource_ref(at: &At, in_volume: bool, errors: &mut Errors) {
     let resource = at.get("resource");
     if in_volume && at.get("containerName").is_empty() {
@@ -100,33 +105,36 @@ pub(crate) fn validate_resource_ref(at: &At, in_volume: bool, errors: &mut Error
     {
         resource.not_supported(errors, RESOURCES);
     }
+
     let divisor = at.get("divisor");
     if resources::is_zero(&divisor) {
         return;
     }
-    let shown = resources::canonical_text(&divisor);
-    let (allowed, words): (&[&str], &str) = match resource.text() {
+
+    let canonical = resources::canonical_text(&divisor);
+    let (allowed, detail): (&[&str], &str) = match resource.text() {
         "limits.cpu" | "requests.cpu" => (&["1m", "1"], "1m and 1 are supported with the cpu resource"),
         "limits.memory" | "requests.memory" => (
-            BYTES,
+            BYTE_DIVISORS,
             "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei are supported with the memory resource",
         ),
         "limits.ephemeral-storage" | "requests.ephemeral-storage" => (
-            BYTES,
+            BYTE_DIVISORS,
             "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei are supported with the local ephemeral storage resource",
         ),
         other if is_huge_pages(other) => (
-            BYTES,
+            BYTE_DIVISORS,
             "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei are supported with the hugepages resource",
         ),
         _ => return,
     };
-    if !allowed.contains(&shown.as_str()) {
-        divisor.invalid_as(errors, resource.text(), format!("only divisor's values {words}"));
+    if !allowed.contains(&canonical.as_str()) {
+        divisor.invalid_as(errors, resource.text(), format!("only divisor's values {detail}"));
     }
 }
 
-const BYTES: &[&str] = &["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"];
+const BYTE_DIVISORS: &[&str] =
+    &["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"];
 
 fn is_huge_pages(resource: &str) -> bool {
     ["limits.hugepages-", "requests.hugepages-"].iter().any(|prefix| resource.starts_with(prefix))

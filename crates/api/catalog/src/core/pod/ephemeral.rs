@@ -17,27 +17,29 @@ pub(crate) const PART: PartialUpdate =
     PartialUpdate { name: "ephemeralcontainers", prepare, validate: validate_only_additions };
 
 fn prepare(new: &mut Value, old: &Value) {
-    let wanted = super::take_spec_and_reset(new, old);
-    keep_old(&mut new["spec"], &wanted, "ephemeralContainers");
+    let requested = super::take_spec_and_reset(new, old);
+    keep_old(&mut new["spec"], &requested, "ephemeralContainers");
 }
 
+/// Follows upstream's `ValidatePodEphemeralContainersUpdate`.
 fn validate_only_additions(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
-    let before = At::root(old);
     if meta::annotation(old, super::annotations::MIRROR).is_some() {
         return root.forbidden(errors, "static pods do not support ephemeral containers");
     }
     validate::pod(new, errors);
+
     let spec = root.get("spec");
-    let before = before.get("spec");
+    let old_spec = At::named("spec", &old["spec"]);
     let list = spec.get("ephemeralContainers");
-    let known = before.get("ephemeralContainers");
+    let existing = old_spec.get("ephemeralContainers");
     // Of several containers with one name, the last counts.
     let current: BTreeMap<&str, &Value> =
         list.array().iter().map(|new| (text(new, "name"), new)).collect_btree();
-    for old in known.items() {
-        let name = old.get("name").text().to_owned();
-        match current.get(name.as_str()).copied() {
+
+    for old in existing.items() {
+        let name = old.get("name").text();
+        match current.get(name).copied() {
             None => list
                 .forbidden(errors, &format!("existing ephemeral containers {name:?} may not be removed\n")),
             Some(new) if !check::equivalent(Some(new), old.value()) => {

@@ -26,12 +26,16 @@ pub(super) fn validate_all(container: &At, spec: &At, errors: &mut Errors) {
 const SIGNALS: &str = "ABRT ALRM BUS CHLD CLD CONT FPE HUP ILL INT IO IOT KILL PIPE POLL PROF PWR QUIT RTMAX RTMIN SEGV STKFLT \
                        STOP SYS TERM TRAP TSTP TTIN TTOU URG USR1 USR2 VTALRM WINCH XCPU XFSZ";
 
+/// Follows upstream's `validateStopSignal`.
 fn validate_stop_signal(signal: &At, os: &At, errors: &mut Errors) {
+    if !signal.is_set() {
+        return;
+    }
+    if !os.is_set() {
+        return signal.forbidden(errors, "may not be set for containers with empty `spec.os.name`");
+    }
+
     match os.get("name").text() {
-        _ if !signal.is_set() => {}
-        _ if !os.is_set() => {
-            signal.forbidden(errors, "may not be set for containers with empty `spec.os.name`")
-        }
         "windows" => check::one_of(signal, &["SIGKILL", "SIGTERM"], errors),
         "linux" => {
             let mut known: Vec<String> = SIGNALS.split(' ').map(|name| format!("SIG{name}")).collect();
@@ -50,15 +54,17 @@ fn validate_probes(container: &At, grace_period: i64, errors: &mut Errors) {
         if !probe.is_set() {
             continue;
         }
+
         validate_handler(&probe, &["exec", "httpGet", "tcpSocket", "grpc"], grace_period, errors);
         validate_fields(&probe, PROBE, errors);
-        let own_grace = probe.get("terminationGracePeriodSeconds");
-        if own_grace.int().is_some_and(|seconds| seconds <= 0) {
-            own_grace.invalid(errors, "must be greater than 0");
+
+        let probe_grace = probe.get("terminationGracePeriodSeconds");
+        if probe_grace.int().is_some_and(|seconds| seconds <= 0) {
+            probe_grace.invalid(errors, "must be greater than 0");
         }
         if name == "readinessProbe" {
-            if own_grace.is_set() {
-                own_grace.invalid(errors, "must not be set for readinessProbes");
+            if probe_grace.is_set() {
+                probe_grace.invalid(errors, "must not be set for readinessProbes");
             }
         } else if probe.get("successThreshold").int().is_some_and(|n| n != 1) {
             probe.get("successThreshold").invalid(errors, "must be 1");
@@ -75,18 +81,20 @@ fn validate_lifecycle(lifecycle: &At, grace_period: i64, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `validateHandler`.
 fn validate_handler(at: &At, handler_types: &[&str], grace_period: i64, errors: &mut Errors) {
-    let mut found = 0;
+    let mut handler_count = 0;
     for handler_type in handler_types {
         let action = at.get(handler_type);
         if !action.is_set() {
             continue;
         }
-        found += 1;
-        if found > 1 {
+        handler_count += 1;
+        if handler_count > 1 {
             action.forbidden(errors, "may not specify more than 1 handler type");
             continue;
         }
+
         match *handler_type {
             "exec" => {
                 action.get("command").must_be_set(errors);
@@ -97,7 +105,8 @@ fn validate_handler(at: &At, handler_types: &[&str], grace_period: i64, errors: 
             _ => check::port(&action.get("port"), errors),
         }
     }
-    if found == 0 {
+
+    if handler_count == 0 {
         at.required(errors, "must specify a handler type");
     }
 }
@@ -105,17 +114,15 @@ fn validate_handler(at: &At, handler_types: &[&str], grace_period: i64, errors: 
 fn validate_http_get(action: &At, errors: &mut Errors) {
     action.get("path").must_be_set(errors);
     check::port(&action.get("port"), errors);
-    let scheme = action.get("scheme");
-    if !matches!(scheme.text(), "HTTP" | "HTTPS") {
-        scheme.not_supported(errors, &["HTTP", "HTTPS"]);
-    }
+    check::supported(&action.get("scheme"), &["HTTP", "HTTPS"], errors);
+
     let headers = action.get("httpHeaders");
     for header in headers.items() {
         let name = header.get("name");
         let is_valid =
             !name.is_empty() && name.text().bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
         if !is_valid {
-            // Upstream names the list, not the item.
+            // Upstream's `validateHTTPGetAction` reports the error at the list, without an index.
             headers.invalid_as(errors, name.text(), "a valid HTTP header must consist of alphanumeric characters or '-' (e.g. 'X-Header-Name', regex used for validation is '[-A-Za-z0-9]+')");
         }
     }

@@ -27,6 +27,7 @@ pub(super) fn validate_partition(partition: &At, errors: &mut Errors) {
 pub(super) fn validate_glusterfs(source: &At, errors: &mut Errors) {
     source.get("endpoints").must_be_set(errors);
     source.get("path").must_be_set(errors);
+
     let namespace = source.get("endpointsNamespace");
     if namespace.is_set() && namespace.is_empty() {
         namespace.invalid(errors, "if the endpointnamespace is set, it must be a valid namespace name");
@@ -45,6 +46,7 @@ pub(super) fn validate_quobyte(source: &At, errors: &mut Errors) {
     } else if !registry.text().split(',').all(is_host_and_port) {
         registry.invalid(errors, PAIRS);
     }
+
     source.get("volume").must_be_set(errors);
 }
 
@@ -79,12 +81,14 @@ pub(super) fn validate_azure_disk(source: &At, errors: &mut Errors) {
     const MANAGED: &str =
         "/subscriptions/{sub-id}/resourcegroups/{group-name}/providers/microsoft.compute/disks/{disk-id}";
     const BLOB: &str = "https://{account-name}.blob.core.windows.net/{container-name}/{disk-name}.vhd";
+
     let uri = source.get("diskURI");
     let kind = source.get("kind");
     source.get("diskName").must_be_set(errors);
     uri.must_be_set(errors);
     check::one_of(&source.get("cachingMode"), &["None", "ReadOnly", "ReadWrite"], errors);
     check::one_of(&kind, &["Dedicated", "Managed", "Shared"], errors);
+
     let (prefix, form) =
         if kind.text() == "Managed" { ("/subscriptions/", MANAGED) } else { ("https://", BLOB) };
     if kind.is_set() && !uri.text().starts_with(prefix) {
@@ -103,6 +107,7 @@ pub(super) fn validate_fibre_channel(source: &At, errors: &mut Errors) {
         }
         _ => {}
     }
+
     if !targets.is_empty() {
         if lun.is_set() {
             check::between(&lun, 0, MAX_LUN, errors)
@@ -123,6 +128,7 @@ pub(super) fn validate_flocker(source: &At, errors: &mut Errors) {
         }
         _ => {}
     }
+
     if name.text().contains('/') {
         name.invalid(errors, "must not contain '/'");
     }
@@ -145,32 +151,42 @@ pub(crate) fn validate_persistent_iscsi(source: &At, errors: &mut Errors) {
     LOCAL_SECRET.apply(&source.get("secretRef"), errors);
 }
 
-fn validate_iscsi_with(source: &At, unknown_prefix: &str, errors: &mut Errors) {
-    let check_name = |name: &At, errors: &mut Errors| match name.text().get(..3) {
-        Some("iqn" | "eui" | "naa") if is_iscsi_name(name.text()) => {}
-        Some("iqn" | "eui" | "naa") => name.invalid(errors, ISCSI_FORMAT),
-        _ => name.invalid(errors, unknown_prefix),
-    };
+fn validate_iscsi_with(source: &At, unknown_prefix_detail: &str, errors: &mut Errors) {
     source.get("targetPortal").must_be_set(errors);
     if source.get("iqn").must_be_set(errors) {
-        check_name(&source.get("iqn"), errors);
+        validate_iscsi_name(&source.get("iqn"), unknown_prefix_detail, errors);
     }
     check::between(&source.get("lun"), 0, MAX_LUN, errors);
-    let login = ["chapAuthDiscovery", "chapAuthSession"].iter().any(|field| source.get(field).flag());
-    if login && !source.get("secretRef").is_set() {
+
+    let uses_chap = ["chapAuthDiscovery", "chapAuthSession"].iter().any(|field| source.get(field).flag());
+    if uses_chap && !source.get("secretRef").is_set() {
         source.get("secretRef").required(errors, "");
     }
+
     if let Some(initiator) = source.get("initiatorName").value() {
-        check_name(&source.child_with_value("initiatorname", Some(initiator)), errors);
+        validate_iscsi_name(
+            &source.child_with_value("initiatorname", Some(initiator)),
+            unknown_prefix_detail,
+            errors,
+        );
     }
 }
 
-/// `iqn.2026-01.com.example:disk`, `eui.` and 16 letters, or `naa.` and 32. As in upstream's patterns, any character
-/// stands for the dot of the last two, and the first need not start at the beginning.
+fn validate_iscsi_name(name: &At, unknown_prefix_detail: &str, errors: &mut Errors) {
+    if !matches!(name.text().get(..3), Some("iqn" | "eui" | "naa")) {
+        name.invalid(errors, unknown_prefix_detail);
+    } else if !is_iscsi_name(name.text()) {
+        name.invalid(errors, ISCSI_FORMAT);
+    }
+}
+
+/// Matches `iqn.2026-01.com.example:disk`, `eui.` with 16 alphanumeric characters, or `naa.` with 32. Upstream's regular
+/// expressions are loose: the dot after `eui` and `naa` matches any character, and the IQN pattern is not anchored at the start.
 fn is_iscsi_name(name: &str) -> bool {
     let has_letters = |count: usize| {
         name.chars().count() == 4 + count && name.chars().skip(4).all(|c| c.is_ascii_alphanumeric())
     };
+
     match name.get(..3) {
         Some("eui") => has_letters(16),
         Some("naa") => has_letters(32),
@@ -185,10 +201,12 @@ fn is_iscsi_name(name: &str) -> bool {
 
 /// Whether a string ends like `iqn.2026-01.com.example:`.
 fn ends_with_naming_authority(text: &str) -> bool {
-    const START: &[u8] = b"iqn.0000-00.";
+    const PATTERN: &[u8] = b"iqn.0000-00.";
     let text = text.strip_suffix(':').unwrap_or(text);
-    let plain =
+    let suffix =
         text.rsplit(|c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '.').next().unwrap_or(text);
-    let fits = |(found, wanted): (&u8, &u8)| found == wanted || *wanted == b'0' && found.is_ascii_digit();
-    plain.as_bytes().windows(START.len() + 1).any(|window| window.iter().zip(START).all(fits))
+
+    let matches_pattern =
+        |(found, wanted): (&u8, &u8)| found == wanted || *wanted == b'0' && found.is_ascii_digit();
+    suffix.as_bytes().windows(PATTERN.len() + 1).any(|window| window.iter().zip(PATTERN).all(matches_pattern))
 }

@@ -3,22 +3,24 @@
 use api_machinery::meta;
 use serde_json::{Map, Value, json};
 
-use crate::fill::{at_mut, each_mut, set_if_absent};
+use crate::fill::{at_mut, each_mut, items, set_if_absent};
 
 /// Merges the keys of all pod affinity terms and topology spread constraints, with the values of the pod's own labels.
 pub(super) fn merge_into_selectors(pod: &mut Value) {
     let (Some(labels), Some(spec)) = (meta::labels(pod).cloned(), pod.get_mut("spec")) else { return };
+
     for kind in ["podAffinity", "podAntiAffinity"] {
         let Some(affinity) = at_mut(spec, &["affinity", kind]) else { continue };
         for term in each_mut(affinity, "requiredDuringSchedulingIgnoredDuringExecution") {
             merge_into_selector(term, &labels);
         }
-        for term in each_mut(affinity, "preferredDuringSchedulingIgnoredDuringExecution")
-            .filter_map(|weighted| weighted.get_mut("podAffinityTerm"))
-        {
-            merge_into_selector(term, &labels);
+        for weighted in each_mut(affinity, "preferredDuringSchedulingIgnoredDuringExecution") {
+            if let Some(term) = weighted.get_mut("podAffinityTerm") {
+                merge_into_selector(term, &labels);
+            }
         }
     }
+
     for constraint in each_mut(spec, "topologySpreadConstraints") {
         merge_into_selector(constraint, &labels);
     }
@@ -27,14 +29,17 @@ pub(super) fn merge_into_selectors(pod: &mut Value) {
 fn merge_into_selector(term: &mut Value, labels: &Map<String, Value>) {
     let mut requirements = Vec::new();
     for (field, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
-        let keys = term.get(field).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
-        let known = keys.filter_map(|key| labels.get_key_value(key));
-        requirements
-            .extend(known.map(|(key, value)| json!({"key": key, "operator": operator, "values": [value]})));
+        for key in items(term, field).filter_map(Value::as_str) {
+            if let Some(value) = labels.get(key) {
+                requirements.push(json!({"key": key, "operator": operator, "values": [value]}));
+            }
+        }
     }
-    let Some(selector) = at_mut(term, &["labelSelector"]).filter(|_| !requirements.is_empty()) else {
+    if requirements.is_empty() {
         return;
-    };
+    }
+
+    let Some(selector) = at_mut(term, &["labelSelector"]) else { return };
     set_if_absent(selector, "matchExpressions", json!([]));
     if let Some(expressions) = selector.get_mut("matchExpressions").and_then(Value::as_array_mut) {
         expressions.extend(requirements);

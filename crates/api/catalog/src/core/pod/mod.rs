@@ -71,7 +71,7 @@ pub(crate) fn selectable() -> Vec<SelectableField> {
     ]);
     fields.push(selectable_flag("spec.hostNetwork"));
     fields.push(SelectableField { field: "spec.host".into(), ..SelectableField::plain("spec.nodeName") });
-    // Upstream accepts it, and gives it no value.
+    // Upstream accepts this selector, but its value is empty for every pod.
     fields.push(SelectableField { pointers: Vec::new(), ..SelectableField::plain("status.podIPs") });
     fields
 }
@@ -80,6 +80,7 @@ fn prepare_create(pod: &mut Value) {
     drop_status(pod);
     let class = status::qos_class(&pod["spec"]);
     set(pod, "status", json!({"phase": "Pending", "qosClass": class}));
+
     let gated = pod["spec"]["schedulingGates"].as_array().is_some_and(|gates| !gates.is_empty());
     if gated {
         let condition = json!({"type": "PodScheduled", "status": "False", "reason": "SchedulingGated",
@@ -114,15 +115,15 @@ fn take_spec_and_reset(new: &mut Value, old: &Value) -> Value {
     requested_spec
 }
 
-/// The deletion grace period: zero if no container can be running.
+/// The deletion grace period, as in upstream's `CheckGracefulDelete`: zero if no container can be running.
 fn grace_period(pod: &Value, requested: Option<i64>) -> i64 {
-    let own = pod["spec"]["terminationGracePeriodSeconds"].as_i64();
-    let period = requested.or(own).unwrap_or(30);
     let is_unscheduled = text(&pod["spec"], "nodeName").is_empty();
     let is_terminal = matches!(text(&pod["status"], "phase"), "Failed" | "Succeeded");
-    match period {
-        _ if is_unscheduled || is_terminal => 0,
-        negative if negative < 0 => 1,
-        period => period,
+    if is_unscheduled || is_terminal {
+        return 0;
     }
+
+    let from_spec = pod["spec"]["terminationGracePeriodSeconds"].as_i64();
+    let period = requested.or(from_spec).unwrap_or(30);
+    if period < 0 { 1 } else { period }
 }

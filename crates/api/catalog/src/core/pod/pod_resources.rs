@@ -39,8 +39,11 @@ fn aggregate(spec: &Value, side: &str) -> Amounts {
         }
         phases.push(running);
     }
-    let mut max =
-        items(spec, "containers").fold(sidecars, |total, container| sum(total, &amounts(container, side)));
+
+    let mut max = sidecars;
+    for container in items(spec, "containers") {
+        max = sum(max, &amounts(container, side));
+    }
     for (name, amount) in phases.into_iter().flatten() {
         max.entry(name).and_modify(|known| *known = amount.max(*known)).or_insert(amount);
     }
@@ -102,6 +105,7 @@ pub(super) fn keep_if_omitted(new: &mut Value, old: &Value) {
     }
 }
 
+/// Follows upstream's `validatePodResources` and `validatePodResourceConsistency`.
 pub(super) fn validate(spec: &At, errors: &mut Errors) {
     let pod_level = spec.get("resources");
     if !pod_level.is_set() {
@@ -111,17 +115,25 @@ pub(super) fn validate(spec: &At, errors: &mut Errors) {
     if spec.get("os").get("name").text() == "windows" {
         return pod_level.forbidden(errors, "may not be set for a windows pod");
     }
+
     if pod_level.get("claims").is_set() {
         pod_level.get("claims").forbidden(errors, "claims may not be set for Resources at pod-level");
     }
     resources::validate_requirements(&pod_level, true, errors);
     resources::validate_claim_references(&pod_level, &spec.get("resourceClaims"), errors);
+    validate_covers_containers(&pod_level, value, errors);
+    validate_container_limits(&pod_level, value, errors);
+}
+
+/// The pod's requests, and its limits for huge pages, must be at least those of all containers together.
+fn validate_covers_containers(pod_level: &At, spec: &Value, errors: &mut Errors) {
     for side in ["requests", "limits"] {
-        let of_pod = amounts(value, side);
-        for (name, containers_total) in aggregate(value, side) {
+        let pod_amounts = amounts(spec, side);
+        for (name, containers_total) in aggregate(spec, side) {
             let bounds_the_sum = side == "requests" || name.starts_with(HUGE_PAGES);
-            if let Some(amount) =
-                of_pod.get(&name).filter(|amount| bounds_the_sum && containers_total > **amount)
+            if bounds_the_sum
+                && let Some(amount) = pod_amounts.get(&name)
+                && containers_total > *amount
             {
                 let detail = format!(
                     "must be greater than or equal to aggregate container {side} of {containers_total}"
@@ -130,13 +142,20 @@ pub(super) fn validate(spec: &At, errors: &mut Errors) {
             }
         }
     }
-    let limits = amounts(value, "limits");
-    for (index, container) in items(value, "containers").enumerate() {
+}
+
+fn validate_container_limits(pod_level: &At, spec: &Value, errors: &mut Errors) {
+    let pod_limits = amounts(spec, "limits");
+    // Upstream reports these errors below `spec.resources`, at a path that does not exist.
+    let error_path = pod_level.get("containers");
+
+    for (index, container) in items(spec, "containers").enumerate() {
         for (name, limit) in amounts(container, "limits") {
-            if let Some(max) = limits.get(&name).filter(|max| limit > **max) {
-                // Upstream's path, which is not that of the field.
+            if let Some(max) = pod_limits.get(&name)
+                && limit > *max
+            {
                 let detail = format!("must be less than or equal to pod limits of {max}");
-                pod_level.get("containers").index(index).key(&name).get("limits").invalid_as(
+                error_path.index(index).key(&name).get("limits").invalid_as(
                     errors,
                     limit.to_string(),
                     detail,

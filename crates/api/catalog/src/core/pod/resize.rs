@@ -15,7 +15,7 @@ use crate::fill::{each_mut, keep_old, remove, text};
 
 pub(crate) const PART: PartialUpdate = PartialUpdate { name: "resize", prepare, validate: validate_resize };
 
-const LISTS: [&str; 2] = ["containers", "initContainers"];
+const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
 
 /// Only resources and resize policies are taken from the request. A list with other containers, or in another order, is
 /// kept as sent, for validation to refuse.
@@ -23,7 +23,8 @@ fn prepare(new: &mut Value, old: &Value) {
     let requested = super::take_spec_and_reset(new, old);
     let spec = &mut new["spec"];
     keep_old(spec, &requested, "resources");
-    for list in LISTS {
+
+    for list in CONTAINER_LISTS {
         if !container_names(&requested[list]).eq(container_names(spec.get(list).unwrap_or(&Value::Null))) {
             keep_old(spec, &requested, list);
             continue;
@@ -42,12 +43,12 @@ fn container_names(containers: &Value) -> impl Iterator<Item = &str> {
     containers.array_or_empty().iter().map(|container| text(container, "name"))
 }
 
-/// Reports containers that were added, removed, renamed or reordered, and says whether there were none.
-fn validate_same_containers(spec: &At, before: &At, errors: &mut Errors) -> bool {
+/// Reports containers that were added, removed, renamed or reordered. Returns whether the containers are the same.
+fn validate_same_containers(spec: &At, old_spec: &At, errors: &mut Errors) -> bool {
     let error_count = errors.len();
-    for list in LISTS {
+    for list in CONTAINER_LISTS {
         let new = spec.get(list);
-        let old = before.get(list);
+        let old = old_spec.get(list);
         if new.len() != old.len() {
             new.forbidden(errors, &format!("{list} may not be added or removed on resize"));
             continue;
@@ -62,9 +63,9 @@ fn validate_same_containers(spec: &At, before: &At, errors: &mut Errors) -> bool
     errors.len() == error_count
 }
 
+/// Follows upstream's `ValidatePodResize`.
 fn validate_resize(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
-    let before = At::root(old);
     if meta::annotation(old, super::annotations::MIRROR).is_some() {
         return root.forbidden(errors, "static pods cannot be resized");
     }
@@ -72,8 +73,9 @@ fn validate_resize(new: &Value, old: &Value, errors: &mut Errors) {
         return root.forbidden(errors, "windows pods cannot be resized");
     }
     validate::pod(new, errors);
+
     let spec = root.get("spec");
-    let before = before.get("spec");
+    let old_spec = At::named("spec", &old["spec"]);
     // Not `status.qosClass`, which an earlier release set to Guaranteed in spite of a zero request.
     let class = status::qos_class(&old["spec"]);
     if status::qos_class(&new["spec"]) != class {
@@ -82,21 +84,22 @@ fn validate_resize(new: &Value, old: &Value, errors: &mut Errors) {
     if !kubelet_supports_resize(old) {
         spec.forbidden(errors, "Pod running on node without support for resize");
     }
-    if !validate_same_containers(&spec, &before, errors) {
+    if !validate_same_containers(&spec, &old_spec, errors) {
         return;
     }
 
-    validate_nothing_removed(&spec, &before, "pod-level resource", errors);
-    if !changes_only_cpu_and_memory(&spec, &before) {
+    validate_nothing_removed(&spec, &old_spec, "pod-level resource", errors);
+    if !changes_only_cpu_and_memory(&spec, &old_spec) {
         spec.forbidden(errors, "only cpu and memory resources are mutable at pod-level");
     }
-    for (container, old) in spec.get("containers").items().zip(before.get("containers").items()) {
+
+    for (container, old) in spec.get("containers").items().zip(old_spec.get("containers").items()) {
         validate_nothing_removed(&container, &old, "resource", errors);
         if !changes_only_cpu_and_memory(&container, &old) {
             spec.forbidden(errors, "only cpu and memory resources are mutable");
         }
     }
-    for (container, old) in spec.get("initContainers").items().zip(before.get("initContainers").items()) {
+    for (container, old) in spec.get("initContainers").items().zip(old_spec.get("initContainers").items()) {
         validate_init_container(&container, &old, errors);
     }
 }

@@ -13,15 +13,19 @@ fn profile_type(annotation: &str) -> Option<&'static str> {
     match annotation {
         "runtime/default" | "docker/default" => Some("RuntimeDefault"),
         "unconfined" => Some("Unconfined"),
-        _ => annotation.starts_with("localhost/").then_some("Localhost"),
+        _ if annotation.starts_with("localhost/") => Some("Localhost"),
+        _ => None,
     }
 }
 
+/// Follows upstream's `ValidateSeccompPodAnnotations`.
 pub(super) fn validate(annotations: &At, errors: &mut Errors) {
-    for (key, value) in
-        annotations.entries().filter(|(key, _)| *key == POD || key.starts_with(CONTAINER_PREFIX))
-    {
-        // Upstream spells the key as a field.
+    for (key, value) in annotations.entries() {
+        if key != POD && !key.starts_with(CONTAINER_PREFIX) {
+            continue;
+        }
+
+        // Upstream's path is `annotations.KEY`, not `annotations[KEY]`.
         let annotation = annotations.get(key);
         if let Some(file) = value.text().strip_prefix("localhost/") {
             volumes::validate_descending_path(&At::named(&annotation.path(), &Value::from(file)), errors);
@@ -31,18 +35,17 @@ pub(super) fn validate(annotations: &At, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `validateSeccompAnnotationsAndFields`.
 pub(super) fn validate_against_fields(annotations: &At, spec: &At, errors: &mut Errors) {
     if annotations.is_empty() {
         return;
     }
+
     validate_against_field(&annotations.key(POD), spec, errors);
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for container in spec.get(list).items() {
-            validate_against_field(
-                &annotations.key(&format!("{CONTAINER_PREFIX}{}", container.get("name").text())),
-                &container,
-                errors,
-            );
+            let key = format!("{CONTAINER_PREFIX}{}", container.get("name").text());
+            validate_against_field(&annotations.key(&key), &container, errors);
         }
     }
 }
@@ -55,6 +58,7 @@ fn validate_against_field(annotation: &At, holder: &At, errors: &mut Errors) {
     if !annotation.is_set() || !matches!(kind.text(), "Localhost" | "RuntimeDefault" | "Unconfined") {
         return;
     }
+
     if profile_type(annotation.text()) != Some(kind.text()) {
         kind.forbidden(errors, "seccomp type in annotation and field must match");
     } else if annotation.text().strip_prefix("localhost/").is_some_and(|name| name != file.text()) {

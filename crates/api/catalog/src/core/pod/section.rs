@@ -1,4 +1,5 @@
-//! The pod spec and the pod template as sections: which of their fields the rules for other changes read.
+//! The pod spec and the pod template as [`Section`]s. Each lists the fields that are still read when a write changes only
+//! other parts of the object.
 
 use api_machinery::meta;
 use api_machinery::outline::Section;
@@ -30,6 +31,7 @@ fn reports_devices(pod: &Value) -> bool {
     if !pod["status"]["extendedResourceClaimStatus"].is_null() {
         return true;
     }
+
     let lists = ["containerStatuses", "initContainerStatuses"].into_iter();
     lists
         .flat_map(|list| items(&pod["status"], list))

@@ -32,6 +32,7 @@ const CONTAINER: &Table = &[
     ("appArmorProfile", Rule::Check(validate_app_armor)),
 ];
 
+/// Follows upstream's `validatePodSpecSecurityContext`.
 pub(crate) fn validate_pod(spec: &At, errors: &mut Errors) {
     let context = spec.get("securityContext");
     validate_fields(&context, POD, errors);
@@ -39,6 +40,7 @@ pub(crate) fn validate_pod(spec: &At, errors: &mut Errors) {
     for group in context.get("supplementalGroups").items() {
         crate::check::between(&group, 0, MAX_ID, errors);
     }
+
     if spec.get("hostPID").flag() && spec.get("shareProcessNamespace").flag() {
         let shared =
             context.child_with_value("shareProcessNamespace", spec.get("shareProcessNamespace").value());
@@ -46,6 +48,7 @@ pub(crate) fn validate_pod(spec: &At, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `ValidateSecurityContext`.
 pub(crate) fn validate_container(context: &At, spec: &At, errors: &mut Errors) {
     validate_fields(context, CONTAINER, errors);
     if context.get("procMount").text() == "Unmasked"
@@ -53,6 +56,7 @@ pub(crate) fn validate_container(context: &At, spec: &At, errors: &mut Errors) {
     {
         context.get("procMount").invalid(errors, "`hostUsers` must be false to use `Unmasked`");
     }
+
     // A privileged container cannot forbid privilege escalation.
     if context.get("allowPrivilegeEscalation").value() != Some(&Value::Bool(false)) {
         return;
@@ -76,6 +80,7 @@ fn validate_seccomp(profile: &At, errors: &mut Errors) {
         "" => kind.required(errors, "type is required when seccompProfile is set"),
         _ => crate::check::one_of(&kind, &["Localhost", "RuntimeDefault", "Unconfined"], errors),
     }
+
     match (kind.text(), file.is_set()) {
         ("Localhost", false) => file.required(errors, "must be set when seccomp type is Localhost"),
         ("Localhost", true) => super::volumes::validate_descending_path(&file, errors),
@@ -88,9 +93,11 @@ fn validate_seccomp(profile: &At, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `validateWindowsSecurityContextOptions`.
 fn validate_windows_options(options: &At, errors: &mut Errors) {
     const MAX_CREDENTIAL_SPEC_KIB: usize = 64;
     crate::check::name_if_set(&options.get("gmsaCredentialSpecName"), crate::check::table::SUBDOMAIN, errors);
+
     let credentials = options.get("gmsaCredentialSpec");
     if credentials.is_set() && credentials.is_empty() {
         credentials.invalid(errors, "gmsaCredentialSpec cannot be an empty string");
@@ -98,59 +105,66 @@ fn validate_windows_options(options: &At, errors: &mut Errors) {
         credentials
             .invalid(errors, format!("gmsaCredentialSpec size must be under {MAX_CREDENTIAL_SPEC_KIB} KiB"));
     }
+
     crate::check::name_if_set(&options.get("runAsUserName"), windows_user_name_errors, errors);
 }
 
 /// `user` or `DOMAIN\user`.
 fn windows_user_name_errors(name: &str) -> Vec<String> {
-    let whole = match name {
-        "" => Some("cannot be an empty string"),
-        _ if name.contains(|c: char| c.is_ascii_control()) => Some("cannot contain control characters"),
-        _ if name.matches('\\').count() > 1 => Some("cannot contain more than one backslash"),
-        _ => None,
-    };
-    if let Some(problem) = whole {
-        return vec![format!("runAsUserName {problem}")];
+    if name.is_empty() {
+        return vec!["runAsUserName cannot be an empty string".to_owned()];
     }
-    let (domain, user) = name.split_once('\\').map_or((None, name), |(domain, user)| (Some(domain), user));
-    let is_net_bios = |domain: &str| {
-        (1..=15).contains(&domain.chars().count())
-            && !domain.starts_with('.')
-            && !domain.contains(|c| "/:*?\"<>|".contains(c))
-    };
-    let is_dns = |domain: &str| {
-        domain.split('.').all(|label| crate::check::table::LABEL(&label.to_lowercase()).is_empty())
-    };
-    let problems = [
-        (domain.is_some_and(|domain| domain.len() >= 256), "Domain length must be under 256 characters"),
-        (
-            domain.is_some_and(|domain| !is_net_bios(domain) && !is_dns(domain)),
-            "Domain doesn't match the NetBios nor the DNS format",
-        ),
-        (user.is_empty(), "User cannot be empty"),
-        (user.len() > 104, "User length must not be longer than 104 characters"),
-        (
-            !user.is_empty() && user.chars().all(|c| c == '.' || c == ' '),
-            "User cannot contain only periods or spaces",
-        ),
-        (
-            user.contains(|c| "\"/:;|=,+*?<>@[]".contains(c)),
-            r#"User cannot contain the following characters: "/\:;|=,+*?<>@[]"#,
-        ),
-    ];
-    problems
-        .into_iter()
-        .filter(|(found, _)| *found)
-        .map(|(_, problem)| format!("runAsUserName's {problem}"))
-        .collect()
+    if name.contains(|c: char| c.is_ascii_control()) {
+        return vec!["runAsUserName cannot contain control characters".to_owned()];
+    }
+    if name.matches('\\').count() > 1 {
+        return vec!["runAsUserName cannot contain more than one backslash".to_owned()];
+    }
+
+    let mut problems = Vec::new();
+    let mut user = name;
+    if let Some((domain, rest)) = name.split_once('\\') {
+        user = rest;
+        if domain.len() >= 256 {
+            problems.push("Domain length must be under 256 characters");
+        }
+        if !is_net_bios_domain(domain) && !is_dns_domain(domain) {
+            problems.push("Domain doesn't match the NetBios nor the DNS format");
+        }
+    }
+
+    if user.is_empty() {
+        problems.push("User cannot be empty");
+    }
+    if user.len() > 104 {
+        problems.push("User length must not be longer than 104 characters");
+    }
+    if !user.is_empty() && user.chars().all(|c| c == '.' || c == ' ') {
+        problems.push("User cannot contain only periods or spaces");
+    }
+    if user.contains(|c| "\"/:;|=,+*?<>@[]".contains(c)) {
+        problems.push(r#"User cannot contain the following characters: "/\:;|=,+*?<>@[]"#);
+    }
+
+    problems.iter().map(|problem| format!("runAsUserName's {problem}")).collect()
 }
 
+fn is_net_bios_domain(domain: &str) -> bool {
+    (1..=15).contains(&domain.chars().count())
+        && !domain.starts_with('.')
+        && !domain.contains(|c| "/:*?\"<>|".contains(c))
+}
+
+fn is_dns_domain(domain: &str) -> bool {
+    domain.split('.').all(|label| crate::check::table::LABEL(&label.to_lowercase()).is_empty())
+}
+
+/// Follows upstream's `ValidateAppArmorProfileField`.
 fn validate_app_armor(profile: &At, errors: &mut Errors) {
     let kind = profile.get("type");
     let name = profile.get("localhostProfile");
     match kind.text() {
         "" => kind.required(errors, "type is required when appArmorProfile is set"),
-        "Localhost" if !name.is_set() => name.required(errors, "must be set when AppArmor type is Localhost"),
         "Localhost" if name.is_empty() => {
             name.required(errors, "must be set when AppArmor type is Localhost")
         }
@@ -177,13 +191,17 @@ fn validate_sysctls(list: &At, spec: &At, errors: &mut Errors) {
         if !name.must_be_set(errors) {
             continue;
         }
+
         if name.text().len() > SYSCTL_MAX || !name.text().split(['.', '/']).all(is_segment) {
             let detail = format!("must have at most {SYSCTL_MAX} characters and match regex ^{SYSCTL}$");
             name.invalid(errors, detail);
         } else if !seen.insert(name.text()) {
             name.duplicate(errors);
         }
-        if let Some(shared) = host_namespace_field(name.text()).filter(|field| spec.get(field).flag()) {
+
+        if let Some(shared) = host_namespace_field(name.text())
+            && spec.get(shared).flag()
+        {
             name.invalid(errors, format!("may not be specified when '{shared}' is true"));
         }
     }
@@ -193,7 +211,8 @@ fn validate_sysctls(list: &At, spec: &At, errors: &mut Errors) {
 fn host_namespace_field(sysctl: &str) -> Option<&'static str> {
     const IPC: [&str; 10] =
         ["sem", "shm", "msg", "shmall", "shmmax", "shmmni", "shm_rmid_forced", "msgmax", "msgmnb", "msgmni"];
-    // The first separator decides; the other character is then part of a name.
+
+    // Whichever of `.` and `/` comes first is the separator; the other is then part of a name.
     let separator = sysctl.chars().find(|c| matches!(c, '.' | '/')).unwrap_or('.');
     match sysctl.split(separator).collect::<Vec<_>>()[..] {
         ["net", _, ..] => Some("hostNetwork"),

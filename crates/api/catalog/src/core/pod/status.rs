@@ -8,14 +8,16 @@ use serde_json::Value;
 use small_code::CollectBTree;
 
 /// `Guaranteed`, `Burstable` or `BestEffort`, from the CPU and memory of containers.
+/// Follows upstream's `ComputePodQOS`.
 pub fn qos_class(spec: &Value) -> &'static str {
     let pod_level = &spec["resources"];
     let has_entries = |list: &Value| list.as_object().is_some_and(|list| !list.is_empty());
     if has_entries(&pod_level["requests"]) || has_entries(&pod_level["limits"]) {
         return class_of(std::iter::once(pod_level));
     }
-    let containers = ["initContainers", "containers"].into_iter();
-    let containers = containers.flat_map(|list| spec[list].array_or_empty().iter());
+
+    let containers =
+        spec["initContainers"].array_or_empty().iter().chain(spec["containers"].array_or_empty());
     class_of(containers.map(|container| &container["resources"]))
 }
 
@@ -27,21 +29,23 @@ fn positive_cpu_and_memory(list: &Value) -> impl Iterator<Item = (&str, Quantity
         .filter(|(_, quantity)| !quantity.is_zero() && !quantity.is_negative())
 }
 
-fn class_of<'a>(all: impl Iterator<Item = &'a Value>) -> &'static str {
-    let mut any = false;
+fn class_of<'a>(requirements: impl Iterator<Item = &'a Value>) -> &'static str {
+    let mut has_resources = false;
     let mut guaranteed = true;
-    for resources in all {
+    for resources in requirements {
         let requests: BTreeMap<&str, Quantity> =
             positive_cpu_and_memory(&resources["requests"]).collect_btree();
         let limits: BTreeMap<&str, Quantity> = positive_cpu_and_memory(&resources["limits"]).collect_btree();
-        any |= !requests.is_empty() || !limits.is_empty();
+
+        has_resources |= !requests.is_empty() || !limits.is_empty();
         // A missing request defaults to the limit, but one of zero does not.
         guaranteed &= limits.len() == 2
             && limits.iter().all(|(name, limit)| {
                 resources["requests"][*name].is_null() || requests.get(name) == Some(limit)
             });
     }
-    match (any, guaranteed) {
+
+    match (has_resources, guaranteed) {
         (false, _) => "BestEffort",
         (true, true) => "Guaranteed",
         (true, false) => "Burstable",

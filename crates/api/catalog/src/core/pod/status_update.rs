@@ -21,12 +21,14 @@ pub(super) fn prepare(new: &mut Value, old: &Value) {
     if let Some(metadata) = new.get_mut("metadata") {
         keep_old(metadata, &old["metadata"], "ownerReferences");
     }
+
     let Some(status) = object_at(new, &["status"]) else { return };
     let old_status = &old["status"];
     // Older clients do not know this field.
     if get(status, "qosClass").is_none() {
         keep_old(status, old_status, "qosClass");
     }
+
     // `podIP` is the first of `podIPs`, and wins where they differ.
     let first = status["podIPs"][0]["ip"].str_or_empty().to_owned();
     match text(status, "podIP").to_owned() {
@@ -36,23 +38,26 @@ pub(super) fn prepare(new: &mut Value, old: &Value) {
     }
 }
 
-/// Restores the observed generations, which older clients omit. As upstream, their managers have lost them by then.
+/// Restores the observed generations, which older clients omit. As upstream, this runs after managed fields are updated, so
+/// the restored fields have no manager.
 pub(super) fn keep_observed_generations(new: &mut Value, old: &Value, _now: &str) {
     let Some(status) = new.get_mut("status") else { return };
     let old_status = &old["status"];
     if *status == *old_status {
         return;
     }
+
     if get(status, "observedGeneration").is_none() {
         keep_old(status, old_status, "observedGeneration");
     }
+
     // Conditions of one type are paired in order.
-    let mut known: BTreeMap<&str, Vec<&Value>> = BTreeMap::new();
+    let mut old_conditions: BTreeMap<&str, Vec<&Value>> = BTreeMap::new();
     for condition in old_status["conditions"].array_or_empty().iter().rev() {
-        known.entry(text(condition, "type")).or_default().push(condition);
+        old_conditions.entry(text(condition, "type")).or_default().push(condition);
     }
     for condition in each_mut(status, "conditions") {
-        if let Some(stored) = known.get_mut(text(condition, "type")).and_then(Vec::pop)
+        if let Some(stored) = old_conditions.get_mut(text(condition, "type")).and_then(Vec::pop)
             && get(condition, "observedGeneration").is_none()
         {
             keep_old(condition, stored, "observedGeneration");
@@ -71,6 +76,7 @@ fn validate_nomination(nominated: &At, old: &At, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `ValidatePodStatusUpdate`.
 pub(super) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let old_root = At::root(old);
@@ -79,33 +85,43 @@ pub(super) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
     let status = root.get("status");
     let old_status = old_root.get("status");
     super::annotations::validate(&root.get("metadata").get("annotations"), &spec, errors);
+
     for condition in status.get("conditions").items() {
         validate_observed_generation(&condition, errors);
         let kind = condition.get("type").text();
-        // Upstream's name of the field.
+        // Upstream's `validatePodConditions` capitalizes the field in the error's path.
         for message in QUALIFIED(kind) {
             condition.get("Type").invalid_as(errors, kind, message);
         }
     }
+
     validate_nomination(&status.get("nominatedNodeName"), &old_root, errors);
     validate_observed_generation(&status, errors);
     if status.get("qosClass").is_set() && old_status.get("qosClass").is_set() {
         check::immutable(&status.get("qosClass"), &old_status.get("qosClass"), errors);
     }
+
     super::state_transitions::validate(&status, &old_status, &old["spec"], errors);
     validate_claim_statuses(&status.get("resourceClaimStatuses"), &spec.get("resourceClaims"), errors);
     validate_extended_resource_claim(&status.get("extendedResourceClaimStatus"), &new["spec"], errors);
+
     validate_addresses(&status.get("podIPs"), errors);
-    let hosts = status.get("hostIPs");
-    if !hosts.is_empty() && hosts.index(0).get("ip").text() != status.get("hostIP").text() {
-        hosts.index(0).get("ip").invalid_text(errors, "must be equal to `hostIP`");
+    let host_ips = status.get("hostIPs");
+    if !host_ips.is_empty() && host_ips.index(0).get("ip").text() != status.get("hostIP").text() {
+        host_ips.index(0).get("ip").invalid_text(errors, "must be equal to `hostIP`");
     }
-    validate_addresses(&hosts, errors);
+    validate_addresses(&host_ips, errors);
+
+    validate_container_statuses(&status, &spec, errors);
+}
+
+fn validate_container_statuses(status: &At, spec: &At, errors: &mut Errors) {
     for list in ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"] {
         for container in status.get(list).items() {
-            validate_linux_user(&container.get("user").get("linux"), &spec, errors);
+            validate_linux_user(&container.get("user").get("linux"), spec, errors);
         }
     }
+
     for (list, containers) in
         [("containerStatuses", "containers"), ("initContainerStatuses", "initContainers")]
     {
@@ -118,6 +134,7 @@ pub(super) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
             }
         }
     }
+
     for container in status.get("ephemeralContainerStatuses").items() {
         let resources = container.get("allocatedResourcesStatus");
         if !resources.is_empty() {
@@ -136,11 +153,14 @@ fn validate_observed_generation(holder: &At, errors: &mut Errors) {
 fn validate_addresses(list: &At, errors: &mut Errors) {
     let mut families = BTreeSet::new();
     for (index, entry) in list.array().iter().enumerate() {
-        // Upstream names the entry, not its `ip`.
+        // Upstream's `validatePodIPs` reports errors at the entry, not at its `ip`.
         let name = format!("{}[{index}]", list.path());
         check::ip(&At::named(&name, &entry["ip"]), errors);
-        families.extend(check::parse_sloppy_ip(text(entry, "ip")).map(|ip| ip.to_canonical().is_ipv4()));
+        if let Some(ip) = check::parse_sloppy_ip(text(entry, "ip")) {
+            families.insert(ip.to_canonical().is_ipv4());
+        }
     }
+
     if list.len() > 1 && families.len() != list.len() {
         list.invalid(errors, "may specify no more than one IP for each IP family");
     }
@@ -170,13 +190,16 @@ fn validate_extended_resource_claim(status: &At, spec: &Value, errors: &mut Erro
     const UNKNOWN_CONTAINER: &str =
         "must match the name of an entry in spec.initContainers.name or spec.containers.name";
     const UNKNOWN_RESOURCE: &str = "must match the extended resource name of an entry in spec.initContainers.resources.requests or spec.containers.resources.requests";
+
     if !status.is_set() {
         return;
     }
+
     let mappings = status.get("requestMappings");
     if mappings.is_empty() {
         mappings.required(errors, "at least one request mapping is required");
     }
+
     let mut seen = BTreeSet::new();
     for mapping in mappings.items() {
         let container = mapping.get("containerName");
@@ -189,6 +212,7 @@ fn validate_extended_resource_claim(status: &At, spec: &Value, errors: &mut Erro
             }
             Some(_) => {}
         }
+
         // Upstream's path leaves the mapping out.
         let request = status.child_with_value("requestName", mapping.get("requestName").value());
         request.all_invalid(errors, LABEL(request.text()));
@@ -199,6 +223,7 @@ fn validate_extended_resource_claim(status: &At, spec: &Value, errors: &mut Erro
             mapping.get("requestName").duplicate(errors);
         }
     }
+
     check::required_name(&status.get("resourceClaimName"), SUBDOMAIN, errors);
 }
 
@@ -217,6 +242,7 @@ fn validate_resource_health(status: &At, container: Option<&Value>, errors: &mut
             name.invalid_text(errors, "must match one of the container's resource requests");
         }
     }
+
     let devices = status.get("resources");
     for device in devices.items() {
         check::supported(&device.get("health"), &["Healthy", "Unhealthy", "Unknown"], errors);
@@ -231,6 +257,7 @@ fn validate_linux_user(user: &At, spec: &At, errors: &mut Errors) {
     if user.is_set() && spec.get("os").get("name").text() == "windows" {
         return user.forbidden(errors, "cannot be set for a windows pod");
     }
+
     check::between(&user.get("uid"), 0, MAX_ID, errors);
     check::between(&user.get("gid"), 0, MAX_ID, errors);
     for group in user.get("supplementalGroups").items() {

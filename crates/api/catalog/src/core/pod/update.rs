@@ -1,6 +1,7 @@
 //! Validation of pod updates: few fields of the spec are mutable.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 
 use api_machinery::field::Errors;
 use api_machinery::value_ext::ValueExt;
@@ -14,10 +15,12 @@ use crate::fill::{each_mut, keep_old, remove, set, text};
 
 const MUTABLE_FIELDS_DETAIL: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
+/// Follows upstream's `ValidatePodUpdate`.
 pub(crate) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let old_root = At::root(old);
     validate_annotations(&root, &old_root, errors);
+
     let spec = root.get("spec");
     let old_spec = old_root.get("spec");
     for list in ["containers", "initContainers"] {
@@ -27,12 +30,14 @@ pub(crate) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
             return current.forbidden(errors, "pod updates may not add or remove containers");
         }
     }
-    if !validate_deadline(&spec.get("activeDeadlineSeconds"), &old_spec.get("activeDeadlineSeconds"), errors)
-    {
+
+    let deadline = spec.get("activeDeadlineSeconds");
+    if validate_deadline(&deadline, &old_spec.get("activeDeadlineSeconds"), errors).is_break() {
         return;
     }
     validate_only_added_tolerations(&spec.get("tolerations"), &old_spec.get("tolerations"), errors);
     validate_only_removed_gates(&spec.get("schedulingGates"), &old_spec.get("schedulingGates"), errors);
+
     // With every permitted change undone, any remaining difference is a forbidden one.
     let mut unchanged = with_mutable_fields_reset(new, old);
     if !old_spec.get("schedulingGates").is_empty() {
@@ -44,25 +49,33 @@ pub(crate) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `ValidatePodSpecificAnnotationUpdates`.
 pub(super) fn validate_annotations(new: &At, old: &At, errors: &mut Errors) {
     let metadata = new.get("metadata");
-    let before = old.get("metadata");
+    let old_metadata = old.get("metadata");
     let annotations = metadata.get("annotations");
-    let before = before.get("annotations");
-    super::app_armor::validate_update(&annotations, &before, &new.get("spec"), &old.get("spec"), errors);
+    let old_annotations = old_metadata.get("annotations");
+    super::app_armor::validate_update(
+        &annotations,
+        &old_annotations,
+        &new.get("spec"),
+        &old.get("spec"),
+        errors,
+    );
+
     let mirror = annotations.key(MIRROR);
-    let mirror_before = before.key(MIRROR);
-    match (mirror.is_set(), mirror_before.is_set()) {
+    let old_mirror = old_annotations.key(MIRROR);
+    match (mirror.is_set(), old_mirror.is_set()) {
         (true, false) => mirror.forbidden(errors, "may not add mirror pod annotation"),
-        (_, true) if mirror.value() != mirror_before.value() => {
+        (_, true) if mirror.value() != old_mirror.value() => {
             mirror.forbidden(errors, "may not remove or update mirror pod annotation");
         }
         _ => {}
     }
 }
 
-/// `activeDeadlineSeconds` may be set or lowered. Returns whether validation continues.
-fn validate_deadline(new: &At, old: &At, errors: &mut Errors) -> bool {
+/// `activeDeadlineSeconds` may be set or lowered. An invalid number ends the validation of the update.
+fn validate_deadline(new: &At, old: &At, errors: &mut Errors) -> ControlFlow<()> {
     let error_count = errors.len();
     match (new.int(), old.int()) {
         (Some(current), _) if !(0..=i64::from(i32::MAX)).contains(&current) => {
@@ -73,17 +86,19 @@ fn validate_deadline(new: &At, old: &At, errors: &mut Errors) -> bool {
         }
         (None, Some(_)) => {
             new.invalid(errors, "must not update from a positive integer to nil value");
-            return true;
+            return ControlFlow::Continue(());
         }
         _ => {}
     }
-    errors.len() == error_count
+
+    if errors.len() > error_count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
 }
 
 fn validate_only_added_tolerations(new: &At, old: &At, errors: &mut Errors) {
     fn toleration_key(toleration: &Value) -> [&str; 4] {
         ["key", "operator", "value", "effect"].map(|field| text(toleration, field))
     }
+
     let current: BTreeSet<[&str; 4]> = new.array().iter().map(toleration_key).collect_btree();
     if !old.array().iter().all(|toleration| current.contains(&toleration_key(toleration))) {
         new.forbidden(errors, "existing toleration can not be modified except its tolerationSeconds");
@@ -95,6 +110,7 @@ fn validate_only_removed_gates(new: &At, old: &At, errors: &mut Errors) {
     let last: BTreeMap<&str, usize> =
         new.array().iter().enumerate().map(|(index, gate)| (text(gate, "name"), index)).collect_btree();
     let known = old.positions_by_name();
+
     for (index, gate) in new.items().enumerate() {
         let name = gate.get("name").text();
         if last.get(name) == Some(&index) && !known.contains_key(name) {
@@ -107,42 +123,47 @@ fn validate_only_removed_gates(new: &At, old: &At, errors: &mut Errors) {
 /// The new spec with all mutable fields reset to their old values.
 fn with_mutable_fields_reset(new: &Value, old: &Value) -> Value {
     let mut spec = new.get("spec").cloned().unwrap_or_default();
-    let before = old.get("spec").cloned().unwrap_or_default();
+    let old_spec = old.get("spec").cloned().unwrap_or_default();
+
     for list in ["containers", "initContainers"] {
         let images: Vec<Value> =
-            before[list].array_or_empty().iter().map(|container| container["image"].clone()).collect();
+            old_spec[list].array_or_empty().iter().map(|container| container["image"].clone()).collect();
         for (container, image) in each_mut(&mut spec, list).zip(images) {
             set(container, "image", image);
         }
     }
+
     for field in ["activeDeadlineSeconds", "tolerations", "schedulingGates"] {
-        keep_old(&mut spec, &before, field);
+        keep_old(&mut spec, &old_spec, field);
     }
+
     let grace = "terminationGracePeriodSeconds";
-    let was_negative = before[grace].as_i64().is_some_and(|seconds| seconds < 0);
+    let was_negative = old_spec[grace].as_i64().is_some_and(|seconds| seconds < 0);
     if was_negative && spec[grace].as_i64() == Some(1) {
-        keep_old(&mut spec, &before, grace);
+        keep_old(&mut spec, &old_spec, grace);
     }
     spec
 }
 
 /// A gated pod's scheduling directives may only be narrowed.
-fn validate_gated_changes(unchanged: &mut Value, spec: &At, before: &At, errors: &mut Errors) {
-    let old = before.value().cloned().unwrap_or_default();
+fn validate_gated_changes(unchanged: &mut Value, spec: &At, old_spec: &At, errors: &mut Errors) {
+    let old = old_spec.value().cloned().unwrap_or_default();
     let labels = spec.get("nodeSelector");
-    let labels_before = before.get("nodeSelector");
-    if !labels_before.entries().all(|(key, value)| labels.key(key).value() == value.value()) {
+    let old_labels = old_spec.get("nodeSelector");
+    if !old_labels.entries().all(|(key, value)| labels.key(key).value() == value.value()) {
         labels.invalid(errors, "only additions to spec.nodeSelector are allowed (no mutations or deletions)");
     }
     keep_old(unchanged, &old, "nodeSelector");
+
     let affinity = spec.get("affinity");
-    let affinity_before = before.get("affinity");
+    let old_affinity = old_spec.get("affinity");
     let node = affinity.get("nodeAffinity");
-    let node_before = affinity_before.get("nodeAffinity");
-    if check::unchanged(node.value(), node_before.value()) {
+    let old_node = old_affinity.get("nodeAffinity");
+    if check::unchanged(node.value(), old_node.value()) {
         return;
     }
-    validate_narrowed_affinity(&node, &node_before, errors);
+    validate_narrowed_affinity(&node, &old_node, errors);
+
     let mut affinity = affinity.value().cloned().unwrap_or_else(|| json!({}));
     keep_old(&mut affinity, old.get("affinity").unwrap_or(&Value::Null), "nodeAffinity");
     if affinity == json!({}) && old.get("affinity").is_none() {
@@ -156,22 +177,24 @@ fn validate_gated_changes(unchanged: &mut Value, spec: &At, before: &At, errors:
 fn validate_narrowed_affinity(new: &At, old: &At, errors: &mut Errors) {
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     let required = new.get(REQUIRED);
-    let required_before = old.get(REQUIRED);
+    let old_required = old.get(REQUIRED);
     let terms = required.get("nodeSelectorTerms");
-    let terms_before = required_before.get("nodeSelectorTerms");
-    if terms_before.is_empty() {
+    let old_terms = old_required.get("nodeSelectorTerms");
+
+    if old_terms.is_empty() {
         return;
     }
-    if terms.len() != terms_before.len() {
+    if terms.len() != old_terms.len() {
         return terms
             .invalid(errors, "no additions/deletions to non-empty NodeSelectorTerms list are allowed");
     }
-    for (term, before) in terms.items().zip(terms_before.items()) {
+
+    for (term, old_term) in terms.items().zip(old_terms.items()) {
         let lists = ["matchExpressions", "matchFields"];
-        let was_empty = lists.iter().all(|list| before.get(list).is_empty());
+        let was_empty = lists.iter().all(|list| old_term.get(list).is_empty());
         let added_only = lists.iter().all(|list| {
             let current = term.get(list);
-            let previous = before.get(list);
+            let previous = old_term.get(list);
             (current.is_empty() || !was_empty) && current.array().starts_with(previous.array())
         });
         if !added_only {
@@ -182,18 +205,25 @@ fn validate_narrowed_affinity(new: &At, old: &At, errors: &mut Errors) {
 
 /// The fields of the spec that differ, a line each.
 fn changed_fields(new: &Value, old: &Value) -> String {
-    let keys = |value: &Value| {
-        value.as_object().into_iter().flatten().map(|(key, _)| key.clone()).collect::<Vec<_>>()
-    };
-    let mut names: Vec<String> = keys(new);
-    names.extend(keys(old));
+    let mut names: Vec<String> = Vec::new();
+    for fields in [new, old].into_iter().filter_map(Value::as_object) {
+        names.extend(fields.keys().cloned());
+    }
     names.stable_sort();
     names.dedup();
-    let differing = names.into_iter().filter(|name| !check::unchanged(new.get(name), old.get(name)));
-    let line = |name: String| {
-        let show =
-            |value: &Value| value.get(&name).map(Value::to_string).unwrap_or_else(|| "<unset>".to_owned());
-        format!("  spec.{name}: {} -> {}", show(old), show(new))
-    };
-    differing.map(line).collect::<Vec<_>>().join("\n")
+
+    let mut lines = Vec::new();
+    for name in &names {
+        if !check::unchanged(new.get(name), old.get(name)) {
+            lines.push(format!("  spec.{name}: {} -> {}", format_field(old, name), format_field(new, name)));
+        }
+    }
+    lines.join("\n")
+}
+
+fn format_field(spec: &Value, name: &str) -> String {
+    match spec.get(name) {
+        Some(value) => value.to_string(),
+        None => "<unset>".to_owned(),
+    }
 }

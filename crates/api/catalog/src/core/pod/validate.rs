@@ -2,7 +2,7 @@
 //!
 //! Containers, volumes, scheduling and security contexts have their own modules. Rules apply to both unless noted.
 
-use api_machinery::field::Errors;
+use api_machinery::field::{Errors, Path};
 use serde_json::Value;
 
 use super::annotations::MIRROR;
@@ -21,6 +21,7 @@ pub(crate) fn pod(pod: &Value, errors: &mut Errors) {
     let annotations = metadata.get("annotations");
     super::annotations::validate(&annotations, &spec, errors);
     validate_pod_spec(&spec, Some(&root), errors);
+
     if spec.get("serviceAccountName").is_empty() {
         volumes::forbid_token_projections(&spec.get("volumes"), errors);
     }
@@ -31,53 +32,55 @@ pub(crate) fn pod(pod: &Value, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `ValidatePodCreate`.
 pub(crate) fn new_pod(pod: &Value, errors: &mut Errors) {
     let root = At::root(pod);
     let spec = root.get("spec");
     app_armor::validate(&root.get("metadata").get("annotations"), &spec, errors);
+
     if !spec.get("ephemeralContainers").is_empty() {
         spec.get("ephemeralContainers").forbidden(errors, "cannot be set on create");
     }
     if !spec.get("nodeName").is_empty() && !spec.get("schedulingGates").is_empty() {
         spec.get("nodeName").forbidden(errors, "cannot be set until all schedulingGates have been cleared");
     }
+
     seccomp_annotations::validate_against_fields(&root.get("metadata").get("annotations"), &spec, errors);
 }
 
+/// Follows upstream's `ValidatePodTemplateSpec`.
 pub(crate) fn template(template: &At, errors: &mut Errors) {
     let metadata = template.get("metadata");
-    // Upstream names them as if they were fields of the template.
+    // Upstream's paths leave out `metadata`.
     if let Some(labels) = metadata.get("labels").object() {
         let path = template.get("labels").path();
-        api_machinery::meta::validate_labels(labels, &api_machinery::field::Path::new(&path), errors);
+        api_machinery::meta::validate_labels(labels, &Path::new(&path), errors);
     }
     if let Some(annotations) = metadata.get("annotations").object() {
         let path = template.get("annotations").path();
-        api_machinery::meta::validate_annotations(
-            annotations,
-            &api_machinery::field::Path::new(&path),
-            errors,
-        );
+        api_machinery::meta::validate_annotations(annotations, &Path::new(&path), errors);
     }
+
     let spec = template.get("spec");
     let annotations = template.child_with_value("annotations", metadata.get("annotations").value());
     super::annotations::validate(&annotations, &spec, errors);
     validate_pod_spec(&spec, None, errors);
     seccomp_annotations::validate_against_fields(&annotations, &spec, errors);
     app_armor::validate(&annotations, &spec, errors);
+
     if !spec.get("ephemeralContainers").is_empty() {
         spec.get("ephemeralContainers").forbidden(errors, "ephemeral containers not allowed in pod template");
     }
 }
 
-const RESTART: &[&str] = &["Always", "OnFailure", "Never"];
-const DNS: &[&str] = &["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
+const RESTART_POLICIES: &[&str] = &["Always", "OnFailure", "Never"];
+const DNS_POLICIES: &[&str] = &["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
 
 /// Declarative pod spec rules, split to keep upstream's error order: before the DNS config, up to the host namespaces,
 /// and the rest.
 const BEFORE_DNS: &Table = &[
-    ("restartPolicy", Rule::RequiredOneOf(RESTART)),
-    ("dnsPolicy", Rule::RequiredOneOf(DNS)),
+    ("restartPolicy", Rule::RequiredOneOf(RESTART_POLICIES)),
+    ("dnsPolicy", Rule::RequiredOneOf(DNS_POLICIES)),
     ("nodeSelector", Rule::Labels),
 ];
 
@@ -104,7 +107,7 @@ const REST: &Table = &[
     ("overhead", Rule::Check(overhead)),
 ];
 
-/// A template has no `pod`, and may leave to its pods what they get as defaults.
+/// Follows upstream's `ValidatePodSpec`. `pod` is `None` for a template, which may omit what only pods get as a default.
 fn validate_pod_spec(spec: &At, pod: Option<&At>, errors: &mut Errors) {
     let pod_name = pod.map(|pod| pod.get("metadata").get("name").text());
     let valid_volumes = volumes::validate_volumes(&spec.get("volumes"), pod_name, errors);
@@ -115,14 +118,17 @@ fn validate_pod_spec(spec: &At, pod: Option<&At>, errors: &mut Errors) {
         }
         _ => validate_resource_claims(&claims, errors),
     }
+
     containers::validate_all(spec, &valid_volumes, errors);
     pod_resources::validate(spec, errors);
     validate_host_ports(spec, pod_name.is_none(), errors);
+
     validate_fields(spec, BEFORE_DNS, errors);
     security::validate_pod(spec, errors);
     scheduling::validate_affinity(&spec.get("affinity"), errors);
     validate_dns_config(spec, errors);
     validate_fields(spec, AFTER_DNS, errors);
+
     windows::validate_host_process(spec, errors);
     validate_host_users(spec, errors);
     validate_hostname_override(spec, errors);
@@ -131,10 +137,12 @@ fn validate_pod_spec(spec: &At, pod: Option<&At>, errors: &mut Errors) {
     volumes::validate_file_key_refs(spec, errors);
 }
 
+/// Follows upstream's `validatePodDNSConfig`.
 fn validate_dns_config(spec: &At, errors: &mut Errors) {
     const MAX_SERVERS: usize = 3;
     const MAX_SEARCHES: usize = 32;
     const MAX_LENGTH: usize = 2048;
+
     let config = spec.get("dnsConfig");
     let servers = config.get("nameservers");
     let searches = config.get("searches");
@@ -147,12 +155,14 @@ fn validate_dns_config(spec: &At, errors: &mut Errors) {
                 .required(errors, "must provide at least one DNS nameserver when `dnsPolicy` is None");
         }
     }
+
     if servers.len() > MAX_SERVERS {
         servers.invalid(errors, format!("must not have more than {MAX_SERVERS} nameservers"));
     }
     for server in servers.items() {
         check::ip(&server, errors);
     }
+
     if searches.len() > MAX_SEARCHES {
         searches.invalid(errors, format!("must not have more than {MAX_SEARCHES} search paths"));
     }
@@ -170,6 +180,7 @@ fn validate_dns_config(spec: &At, errors: &mut Errors) {
             }
         }
     }
+
     for option in config.get("options").items() {
         if option.get("name").is_empty() {
             option.required(errors, "must not be empty");
@@ -187,6 +198,7 @@ fn search_domain_errors(name: &str) -> Vec<String> {
             && label.ends_with(plain)
             && label.chars().all(|c| plain(c) || c == '-' || c == '_')
     };
+
     let mut messages = Vec::new();
     if name.len() > 253 {
         messages.push("must be no more than 253 characters".to_owned());
@@ -204,11 +216,13 @@ fn validate_hostname_override(spec: &At, errors: &mut Errors) {
     if !name.is_set() {
         return;
     }
+
     for other in ["setHostnameAsFQDN", "hostNetwork"] {
         if spec.get(other).flag() {
             name.forbidden(errors, &format!("may not be specified when {other} is true"));
         }
     }
+
     if name.text().len() > MAX {
         name.too_long(errors, MAX);
     }
@@ -239,6 +253,7 @@ fn validate_resource_claims(claims: &At, errors: &mut Errors) {
         } else {
             name.duplicate(errors);
         }
+
         let claim_name = claim.get("resourceClaimName");
         let template = claim.get("resourceClaimTemplateName");
         match (claim_name.is_set(), template.is_set()) {
@@ -253,6 +268,7 @@ fn validate_resource_claims(claims: &At, errors: &mut Errors) {
             }
             _ => {}
         }
+
         check::name_if_set(&claim_name, SUBDOMAIN, errors);
         check::name_if_set(&template, SUBDOMAIN, errors);
     }
@@ -263,11 +279,13 @@ fn validate_host_users(spec: &At, errors: &mut Errors) {
     if spec.get("hostUsers").value() != Some(&Value::Bool(false)) {
         return;
     }
+
     for (field, name) in [("hostNetwork", "hostNetwork"), ("hostPID", "HostPID"), ("hostIPC", "HostIPC")] {
         if spec.get(field).flag() {
             spec.child_with_value(name, None).forbidden(errors, "when `hostUsers` is false");
         }
     }
+
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for container in spec.get(list).items() {
             if !container.get("volumeDevices").is_empty() {
@@ -282,6 +300,7 @@ fn validate_host_ports(spec: &At, is_template: bool, errors: &mut Errors) {
     if !spec.get("hostNetwork").flag() {
         return;
     }
+
     for container in spec.get("containers").items() {
         for port in container.get("ports").items() {
             let container_port = port.get("containerPort");
@@ -317,23 +336,31 @@ const NOT_ON_WINDOWS: &[&str] = &[
 
 /// A pod with `spec.os` may set only the fields that this operating system supports.
 fn validate_operating_system(spec: &At, errors: &mut Errors) {
-    let system = spec.get("os");
-    let windows = match system.get("name").text() {
+    let os = spec.get("os");
+    if !os.is_set() {
+        return;
+    }
+
+    let windows = match os.get("name").text() {
         "windows" => true,
         "linux" => false,
-        _ if !system.is_set() => return,
-        "" => return system.get("name").required(errors, ""),
-        // Upstream names the system and not its name.
-        other => return system.not_supported_as(errors, other, &["linux", "windows"]),
+        "" => return os.get("name").required(errors, ""),
+        // Upstream's `validateOS` reports this at `os`, not at its `name`.
+        other => return os.not_supported_as(errors, other, &["linux", "windows"]),
     };
+
     if windows {
         for field in ["hostPID", "hostIPC", "shareProcessNamespace", "hostUsers"] {
-            if spec.get(field).is_set() && (!matches!(field, "hostPID" | "hostIPC") || spec.get(field).flag())
-            {
+            let is_used = match field {
+                "hostPID" | "hostIPC" => spec.get(field).flag(),
+                _ => spec.get(field).is_set(),
+            };
+            if is_used {
                 spec.get(field).forbidden(errors, "cannot be set for a windows pod");
             }
         }
     }
+
     validate_security_context_for_os(&spec.get("securityContext"), windows, errors);
     for list in ["containers", "initContainers", "ephemeralContainers"] {
         for container in spec.get(list).items() {
@@ -349,6 +376,7 @@ fn validate_security_context_for_os(context: &At, windows: bool, errors: &mut Er
         }
         return;
     }
+
     for field in NOT_ON_WINDOWS {
         if context.get(field).is_set() {
             context.get(field).forbidden(errors, "cannot be set for a windows pod");

@@ -93,8 +93,13 @@ pub(crate) fn validate_volumes<'v>(
     errors: &mut Errors,
 ) -> Volumes<'v> {
     let mut valid = Volumes::new();
-    let ephemeral = list.array().iter().filter(|volume| volume["ephemeral"].is_object());
-    let ephemeral: BTreeSet<&str> = ephemeral.filter_map(|volume| volume["name"].as_str()).collect_btree();
+    let ephemeral: BTreeSet<&str> = list
+        .array()
+        .iter()
+        .filter(|volume| volume["ephemeral"].is_object())
+        .filter_map(|volume| volume["name"].as_str())
+        .collect_btree();
+
     for volume in list.items() {
         let error_count = errors.len();
         let name = volume.get("name");
@@ -103,31 +108,36 @@ pub(crate) fn validate_volumes<'v>(
         if valid.contains_key(name.text()) {
             name.duplicate(errors);
         }
-        if errors.len() == error_count {
-            valid.extend(volume.value().map(|value| (name.text(), value)));
+        if errors.len() == error_count
+            && let Some(value) = volume.value()
+        {
+            valid.insert(name.text(), value);
         }
+
         let source = volume.get("persistentVolumeClaim");
-        let claim = source.get("claimName");
-        let owner = pod_name.and_then(|pod| claim.text().strip_prefix(pod)?.strip_prefix('-'));
+        let pvc_name = source.get("claimName");
+        let owner = pod_name.and_then(|pod| pvc_name.text().strip_prefix(pod)?.strip_prefix('-'));
         if owner.is_some_and(|owner| ephemeral.contains(owner)) {
-            claim.invalid(errors, "must not reference a PVC that gets created for an ephemeral volume");
+            pvc_name.invalid(errors, "must not reference a PVC that gets created for an ephemeral volume");
         }
     }
     valid
 }
 
+/// Follows upstream's `validateVolumeSource`.
 fn validate_sources(volume: &At, pod_name: Option<&str>, errors: &mut Errors) {
     let name = volume.get("name");
     let mut found = SOURCES.iter().filter(|(field, _)| volume.get(field).is_set());
     let Some((field, rule)) = found.next() else {
         return volume.required(errors, "must specify a volume type");
     };
+
     validate_source(volume, field, rule, errors);
     match (*field, pod_name) {
         ("ephemeral", Some(pod)) if !pod.is_empty() && !name.is_empty() => {
-            let claim = format!("{pod}-{}", name.text());
-            for message in SUBDOMAIN(&claim) {
-                name.invalid(errors, format!("PVC name {}: {message}", go_quote(&claim)));
+            let pvc_name = format!("{pod}-{}", name.text());
+            for message in SUBDOMAIN(&pvc_name) {
+                name.invalid(errors, format!("PVC name {}: {message}", go_quote(&pvc_name)));
             }
         }
         ("image", Some(_)) => {
@@ -135,6 +145,7 @@ fn validate_sources(volume: &At, pod_name: Option<&str>, errors: &mut Errors) {
         }
         _ => {}
     }
+
     for (field, _) in found {
         forbid_extra_source(volume, field, errors);
     }
@@ -143,11 +154,11 @@ fn validate_sources(volume: &At, pod_name: Option<&str>, errors: &mut Errors) {
     }
 }
 
-const MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
+const INVALID_MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
 
 fn validate_file_mode(mode: &At, errors: &mut Errors) {
     if mode.int().is_some_and(|mode| !(0..=0o777).contains(&mode)) {
-        mode.invalid(errors, MODE);
+        mode.invalid(errors, INVALID_MODE);
     }
 }
 
@@ -160,35 +171,30 @@ const KEY_TO_PATH: &Table = &[
 
 fn validate_secret(source: &At, errors: &mut Errors) {
     source.get("secretName").must_be_set(errors);
-    validate_fields(
-        source,
-        &[("defaultMode", Rule::Check(validate_file_mode)), ("items", Rule::Each(KEY_TO_PATH))],
-        errors,
-    );
+    validate_file_mode(&source.get("defaultMode"), errors);
+    Rule::Each(KEY_TO_PATH).apply(&source.get("items"), errors);
 }
 
 fn validate_config_map(source: &At, errors: &mut Errors) {
     source.get("name").must_be_set(errors);
-    validate_fields(
-        source,
-        &[("defaultMode", Rule::Check(validate_file_mode)), ("items", Rule::Each(KEY_TO_PATH))],
-        errors,
-    );
+    validate_file_mode(&source.get("defaultMode"), errors);
+    Rule::Each(KEY_TO_PATH).apply(&source.get("items"), errors);
 }
 
 fn validate_downward_api(source: &At, errors: &mut Errors) {
-    validate_fields(source, &[("defaultMode", Rule::Check(validate_file_mode))], errors);
+    validate_file_mode(&source.get("defaultMode"), errors);
     for item in source.get("items").items() {
         validate_downward_item(source, &item, errors);
     }
 }
 
-/// Upstream names the source and not the item.
+/// Upstream's paths leave out `items` and the index.
 fn validate_downward_item(source: &At, item: &At, errors: &mut Errors) {
-    let named = |field| source.child_with_value(field, item.get(field).value());
-    let path = named("path");
-    let field = named("fieldRef");
-    let resource = named("resourceFieldRef");
+    let item_field = |field| source.child_with_value(field, item.get(field).value());
+    let path = item_field("path");
+    let field = item_field("fieldRef");
+    let resource = item_field("resourceFieldRef");
+
     if path.must_be_set(errors) {
         validate_local_path(&path, errors);
     }
@@ -205,7 +211,8 @@ fn validate_downward_item(source: &At, item: &At, errors: &mut Errors) {
         (false, true) => validate_resource_ref(&resource, true, errors),
         (false, false) => source.required(errors, "one of fieldRef and resourceFieldRef is required"),
     }
-    validate_file_mode(&named("mode"), errors);
+
+    validate_file_mode(&item_field("mode"), errors);
 }
 
 fn validate_empty_dir(source: &At, errors: &mut Errors) {
@@ -259,8 +266,10 @@ fn validate_csi(source: &At, errors: &mut Errors) {
 const PROJECTION_KINDS: [&str; 6] =
     ["secret", "configMap", "downwardAPI", "serviceAccountToken", "clusterTrustBundle", "podCertificate"];
 
+/// Follows upstream's `validateProjectionSources`.
 fn validate_projected(source: &At, errors: &mut Errors) {
     validate_file_mode(&source.get("defaultMode"), errors);
+
     let mut paths = BTreeSet::new();
     for projection in source.get("sources").items() {
         let mut found = 0;
@@ -284,11 +293,12 @@ fn validate_projection<'v>(
     paths: &mut BTreeSet<&'v str>,
     errors: &mut Errors,
 ) {
-    let mut unique = |path: &'v str, shown: &str, errors: &mut Errors| {
+    let mut require_unique = |path: &'v str, shown: &str, errors: &mut Errors| {
         if !paths.insert(path) {
             source.invalid_as(errors, shown, "conflicting duplicate paths");
         }
     };
+
     match kind {
         "secret" | "configMap" => {
             projection.get("name").must_be_set(errors);
@@ -296,7 +306,7 @@ fn validate_projection<'v>(
                 validate_fields(&item, KEY_TO_PATH, errors);
                 let path = item.get("path").text();
                 if !path.is_empty() {
-                    unique(path, projection.get("name").text(), errors);
+                    require_unique(path, projection.get("name").text(), errors);
                 }
             }
         }
@@ -305,7 +315,7 @@ fn validate_projection<'v>(
                 validate_downward_item(projection, &item, errors);
                 let path = item.get("path").text();
                 if !path.is_empty() {
-                    unique(path, path, errors);
+                    require_unique(path, path, errors);
                 }
             }
         }
@@ -313,7 +323,7 @@ fn validate_projection<'v>(
         "clusterTrustBundle" => {
             validate_trust_bundle(projection, errors);
             let path = projection.get("path").text();
-            unique(path, path, errors);
+            require_unique(path, path, errors);
         }
         _ => {
             crate::certificates::validate_projection(projection, errors);
@@ -326,7 +336,7 @@ fn validate_projection<'v>(
             }
             for file in files {
                 validate_local_path(&file, errors);
-                unique(file.text(), file.text(), errors);
+                require_unique(file.text(), file.text(), errors);
             }
         }
     }
@@ -341,6 +351,7 @@ fn validate_trust_bundle(source: &At, errors: &mut Errors) {
     let signer = source.get("signerName");
     let selector = source.get("labelSelector");
     let path = source.get("path");
+
     match (name.is_set(), signer.is_set()) {
         (true, true) => source.invalid(errors, "only one of name and signerName may be used"),
         (true, false) => {
@@ -363,6 +374,7 @@ fn validate_trust_bundle(source: &At, errors: &mut Errors) {
         }
         (false, false) => source.required(errors, "either name or signerName must be specified"),
     }
+
     if path.must_be_set(errors) {
         validate_local_path(&path, errors);
     }
@@ -377,7 +389,8 @@ fn validate_token(source: &At, token: &At, errors: &mut Errors) {
         }
         _ => {}
     }
-    // Upstream names the volume and not the part.
+
+    // Upstream reports the path's errors at the volume, not at the projection.
     let path = source.child_with_value("path", token.get("path").value());
     if path.must_be_set(errors) {
         validate_local_path(&path, errors);
@@ -406,11 +419,13 @@ pub(crate) fn validate_no_backsteps(path: &At, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `ValidateVolumeMounts`.
 pub(crate) fn validate_mounts(container: &At, volumes: &Volumes, errors: &mut Errors) {
     let mounts = container.get("volumeMounts");
     let devices = container.get("volumeDevices");
-    let (names, paths) = names_and_paths(&devices, "devicePath");
+    let (device_names, device_paths) = names_and_paths(&devices, "devicePath");
     let mut seen = BTreeSet::new();
+
     for mount in mounts.items() {
         let name = mount.get("name");
         let path = mount.get("mountPath");
@@ -418,19 +433,23 @@ pub(crate) fn validate_mounts(container: &At, volumes: &Volumes, errors: &mut Er
         if !volumes.contains_key(name.text()) {
             name.not_found(errors);
         }
+
         path.must_be_set(errors);
         if !seen.insert(path.text()) {
             path.invalid_text(errors, "must be unique");
         }
-        if names.contains(name.text()) {
+
+        if device_names.contains(name.text()) {
             name.invalid(errors, "must not already exist in volumeDevices");
         }
-        if paths.contains(path.text()) {
+        if device_paths.contains(path.text()) {
             path.invalid(errors, "must not already exist as a path in volumeDevices");
         }
+
         validate_sub_paths(&mounts, &mount, errors);
         validate_propagation(&mounts, &mount, container, errors);
     }
+
     validate_devices(&devices, volumes, &mounts, errors);
 }
 
@@ -458,14 +477,18 @@ pub(crate) fn validate_file_key_refs(spec: &At, errors: &mut Errors) {
     // Of several volumes with one name, the last counts.
     let volumes: Volumes =
         spec.get("volumes").array().iter().map(|volume| (text(volume, "name"), volume)).collect_btree();
+
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for container in spec.get(list).items() {
             for variable in container.get("env").items() {
                 let from = variable.get("valueFrom");
                 let file = from.get("fileKeyRef");
+                if !file.is_set() {
+                    continue;
+                }
+
                 let name = file.get("volumeName");
                 match volumes.get(name.text()) {
-                    _ if !file.is_set() => {}
                     None => name.not_found(errors),
                     Some(volume) if volume["emptyDir"].is_object() => {}
                     Some(_) => name.invalid(errors, "referenced volume must be of type emptyDir"),
@@ -475,18 +498,18 @@ pub(crate) fn validate_file_key_refs(spec: &At, errors: &mut Errors) {
     }
 }
 
-/// Upstream names the list of mounts here and below, and not the mount.
+/// Here and in [`validate_propagation`], upstream's paths leave out the index of the mount.
 fn validate_sub_paths(mounts: &At, mount: &At, errors: &mut Errors) {
-    let plain = mount.get("subPath");
-    let expanded = mount.get("subPathExpr");
-    if !plain.is_empty() {
-        validate_descending_path(&mounts.child_with_value("subPath", plain.value()), errors);
+    let sub_path = mount.get("subPath");
+    let sub_path_expr = mount.get("subPathExpr");
+    if !sub_path.is_empty() {
+        validate_descending_path(&mounts.child_with_value("subPath", sub_path.value()), errors);
     }
-    if !expanded.is_empty() {
-        if !plain.is_empty() {
-            expanded.invalid(errors, "subPathExpr and subPath are mutually exclusive");
+    if !sub_path_expr.is_empty() {
+        if !sub_path.is_empty() {
+            sub_path_expr.invalid(errors, "subPathExpr and subPath are mutually exclusive");
         }
-        validate_descending_path(&mounts.child_with_value("subPathExpr", expanded.value()), errors);
+        validate_descending_path(&mounts.child_with_value("subPathExpr", sub_path_expr.value()), errors);
     }
 }
 
@@ -497,6 +520,7 @@ fn validate_propagation(mounts: &At, mount: &At, container: &At, errors: &mut Er
     if mode.text() == "Bidirectional" && !context.get("privileged").flag() {
         mode.forbidden(errors, "Bidirectional mount propagation is available only to privileged containers");
     }
+
     let recursive = mounts.child_with_value("recursiveReadOnly", mount.get("recursiveReadOnly").value());
     check::one_of(&recursive, &["Disabled", "Enabled", "IfPossible"], errors);
     if matches!(recursive.text(), "Enabled" | "IfPossible") {
@@ -510,10 +534,12 @@ fn validate_propagation(mounts: &At, mount: &At, container: &At, errors: &mut Er
     }
 }
 
+/// Follows upstream's `ValidateVolumeDevices`.
 fn validate_devices(devices: &At, volumes: &Volumes, mounts: &At, errors: &mut Errors) {
     let (mounted, mount_paths) = names_and_paths(mounts, "mountPath");
     let mut names = BTreeSet::new();
     let mut paths = BTreeSet::new();
+
     for device in devices.items() {
         let name = device.get("name");
         let path = device.get("devicePath");
@@ -531,6 +557,7 @@ fn validate_devices(devices: &At, volumes: &Volumes, mounts: &At, errors: &mut E
                 name.invalid(errors, detail);
             }
         }
+
         path.must_be_set(errors);
         if paths.contains(path.text()) {
             path.invalid_text(errors, "must be unique");
@@ -540,6 +567,7 @@ fn validate_devices(devices: &At, volumes: &Volumes, mounts: &At, errors: &mut E
         } else {
             paths.insert(path.text());
         }
+
         if mounted.contains(name.text()) {
             name.invalid(errors, "must not already exist in volumeMounts");
         }

@@ -6,24 +6,20 @@ use serde_json::Value;
 use crate::at::At;
 
 /// Either all containers of a pod are host processes or none is, and host processes use the host's network.
+/// Follows upstream's `validateWindowsHostProcessPod`.
 pub(super) fn validate_host_process(spec: &At, errors: &mut Errors) {
-    let setting = |holder: &At| {
-        holder
-            .get("securityContext")
-            .get("windowsOptions")
-            .get("hostProcess")
-            .value()
-            .and_then(Value::as_bool)
-    };
-    let of_pod = setting(spec);
+    let pod_setting = host_process_setting(spec);
     let mut containers = 0;
     let mut host_processes = 0;
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for container in spec.get(list).items() {
-            let own = setting(&container);
-            if let Some((of_pod, _)) = of_pod.zip(own).filter(|(of_pod, own)| of_pod != own) {
-                let detail =
-                    format!("pod hostProcess value must be identical if both are specified, was {of_pod}");
+            let own = host_process_setting(&container);
+            if let Some(pod_setting) = pod_setting
+                && own.is_some_and(|own| own != pod_setting)
+            {
+                let detail = format!(
+                    "pod hostProcess value must be identical if both are specified, was {pod_setting}"
+                );
                 container
                     .get("securityContext")
                     .get("windowsOptions")
@@ -31,12 +27,13 @@ pub(super) fn validate_host_process(spec: &At, errors: &mut Errors) {
                     .invalid(errors, detail);
             }
             containers += 1;
-            host_processes += usize::from(own.or(of_pod) == Some(true));
+            host_processes += usize::from(own.or(pod_setting) == Some(true));
         }
     }
     if host_processes == 0 {
         return;
     }
+
     if host_processes != containers {
         let detail =
             "If pod contains any hostProcess containers then all containers must be HostProcess containers";
@@ -46,4 +43,9 @@ pub(super) fn validate_host_process(spec: &At, errors: &mut Errors) {
         let detail = "hostNetwork must be true if pod contains any hostProcess containers";
         spec.get("hostNetwork").invalid_as(errors, false, detail);
     }
+}
+
+fn host_process_setting(pod_or_container: &At) -> Option<bool> {
+    let context = pod_or_container.get("securityContext");
+    context.get("windowsOptions").get("hostProcess").value().and_then(Value::as_bool)
 }

@@ -32,6 +32,7 @@ const LISTS: [PerFamilyList; 2] = [
 /// Sets `ipFamilyPolicy` and `ipFamilies` of a new Service, or of one that replaces `old`, and drops the secondary IP
 /// and family if the policy says so. `configured` lists the cluster's families, the primary one first. Invalid address
 /// fields are reported before anything is derived from them.
+/// Follows upstream's `initIPFamilyFields`.
 pub fn resolve_ip_families(
     service: &mut Value,
     old: Option<&Value>,
@@ -43,21 +44,26 @@ pub fn resolve_ip_families(
     if !needs_cluster_ip(spec) || old.is_some_and(|old| is_unchanged_prefer_dual_stack(spec, old)) {
         return;
     }
+
     if spec["ipFamilyPolicy"].is_null() {
         let policy = match old.map_or("", |old| text(old, "ipFamilyPolicy")) {
             "" if is_headless_without_selector(spec) => REQUIRE,
             "" => SINGLE,
-            before => before,
+            previous => previous,
         };
         set(spec, "ipFamilyPolicy", policy);
     }
+
     validate(&At::named("spec", spec), errors);
-    if let Some(old) = old.filter(|_| !errors.is_empty()) {
+    if !errors.is_empty()
+        && let Some(old) = old
+    {
         allow_known_addresses(&At::named("spec", old), errors);
     }
     if !errors.is_empty() {
         return;
     }
+
     release_secondary_family(spec, old, errors);
     derive_families_from_ips(spec, configured, errors);
     if errors.is_empty() {
@@ -83,17 +89,17 @@ fn is_headless_without_selector(spec: &Value) -> bool {
 fn release_secondary_family(spec: &mut Value, old: Option<&Value>, errors: &mut Errors) {
     let single = text(spec, "ipFamilyPolicy") == SINGLE;
     for PerFamilyList { field, singular, plural } in LISTS {
-        let before = old.map(|old| string_items(&old[field])).unwrap_or_default();
+        let previous = old.map(|old| string_items(&old[field])).unwrap_or_default();
         let current = string_items(&spec[field]);
         let detail = match (single, current.len()) {
-            (true, 2..) if current == before => {
-                set(spec, field, json!([before[0]]));
+            (true, 2..) if current == previous => {
+                set(spec, field, json!([previous[0]]));
                 continue;
             }
             (true, 2) => format!(
                 "must be 'RequireDualStack' or 'PreferDualStack' when multiple {plural} are specified"
             ),
-            (false, 1..) if current.len() < before.len() => {
+            (false, 1..) if current.len() < previous.len() => {
                 format!("must be 'SingleStack' to release the secondary {singular}")
             }
             _ => continue,
@@ -106,6 +112,7 @@ fn release_secondary_family(spec: &mut Value, old: Option<&Value>, errors: &mut 
 fn derive_families_from_ips(spec: &mut Value, configured: &[&str], errors: &mut Errors) {
     let mut families: Vec<String> =
         string_items(&spec["ipFamilies"]).into_iter().map(str::to_owned).collect();
+
     let spec_at = At::named("spec", spec);
     let addresses = spec_at.get("clusterIPs");
     for address in addresses.items().skip(families.len()) {
@@ -117,6 +124,7 @@ fn derive_families_from_ips(spec: &mut Value, configured: &[&str], errors: &mut 
             address.invalid_as(errors, addresses.value().cloned().unwrap_or_default(), detail);
         }
     }
+
     set(spec, "ipFamilies", families);
 }
 
@@ -125,30 +133,37 @@ fn default_families(spec: &mut Value, configured: &[&str], errors: &mut Errors) 
         string_items(&spec["ipFamilies"]).into_iter().map(str::to_owned).collect();
     let policy = text(spec, "ipFamilyPolicy").to_owned();
     let allows_any_family = is_headless_without_selector(spec);
+
     if !allows_any_family {
         let spec_at = At::named("spec", spec);
         if policy == REQUIRE && configured.len() < 2 {
             let detail = "this cluster is not configured for dual-stack services";
             spec_at.get("ipFamilyPolicy").invalid(errors, detail);
         }
-        for family in spec_at.get("ipFamilies").items().filter(|family| !configured.contains(&family.text()))
-        {
-            family.invalid(errors, "not configured on this cluster");
+        for family in spec_at.get("ipFamilies").items() {
+            if !configured.contains(&family.text()) {
+                family.invalid(errors, "not configured on this cluster");
+            }
         }
         if !errors.is_empty() {
             return;
         }
     }
-    if families.is_empty() {
-        families.extend(configured.first().map(|&family| family.to_owned()));
+
+    if families.is_empty()
+        && let Some(&primary) = configured.first()
+    {
+        families.push(primary.to_owned());
     }
     if policy != SINGLE && families.len() == 1 && (allows_any_family || configured.len() == 2) {
-        families.push(if families[0] == "IPv4" { "IPv6" } else { "IPv4" }.to_owned());
+        let secondary = if families[0] == "IPv4" { "IPv6" } else { "IPv4" };
+        families.push(secondary.to_owned());
     }
     set(spec, "ipFamilies", families);
 }
 
 /// Cluster IPs, families and policy must be consistent.
+/// Follows upstream's `ValidateServiceClusterIPsRelatedFields`.
 pub(super) fn validate(spec: &At, errors: &mut Errors) {
     let ips = spec.get("clusterIPs");
     let first = spec.get("clusterIP");
@@ -160,6 +175,7 @@ pub(super) fn validate(spec: &At, errors: &mut Errors) {
         }
         _ => {}
     }
+
     let families = spec.get("ipFamilies");
     for (index, family) in families.items().enumerate() {
         check::supported(&family, &["IPv4", "IPv6"], errors);
@@ -168,6 +184,7 @@ pub(super) fn validate(spec: &At, errors: &mut Errors) {
         }
     }
     check::one_of(&spec.get("ipFamilyPolicy"), &[PREFER, REQUIRE, SINGLE], errors);
+
     let error_count = errors.len();
     for (index, ip) in ips.items().enumerate() {
         if index > 0 || ip.text() != HEADLESS {
@@ -183,9 +200,10 @@ pub(super) fn validate(spec: &At, errors: &mut Errors) {
     if !well_formed {
         return;
     }
+
     let family_of = |ip: &str| check::parse_ip(ip).map(range::family);
-    let kinds: Vec<_> = ips.texts().map(family_of).collect();
-    if kinds.len() > 1 && kinds.iter().all(|family| *family == kinds[0]) {
+    let ip_families: Vec<_> = ips.texts().map(family_of).collect();
+    if ip_families.len() > 1 && ip_families.iter().all(|family| *family == ip_families[0]) {
         ips.invalid(errors, "may specify no more than one IP for each IP family");
     }
     for (index, (ip, family)) in ips.items().zip(families.texts()).enumerate() {
@@ -199,7 +217,7 @@ fn is_headless(spec: &At) -> bool {
     spec.get("clusterIPs").texts().eq([HEADLESS])
 }
 
-/// An address that the Service has is valid at any index.
+/// Drops the errors about malformed addresses that the stored Service already has, at any index.
 fn allow_known_addresses(old: &At, errors: &mut Errors) {
     let known: Vec<String> = old.get("clusterIPs").texts().map(api_machinery::field::go_quote).collect();
     errors.retain(|error| {
@@ -215,38 +233,40 @@ pub(super) fn validate_change(new: &At, old: &At, errors: &mut Errors) {
     if [new, old].iter().any(|spec| spec.get("type").text() == EXTERNAL_NAME) {
         return;
     }
+
     if !is_headless(old) || !is_headless(new) {
-        validate_list(new, old, "clusterIPs", "clusterIP", errors);
+        validate_list_update(new, old, "clusterIPs", "clusterIP", errors);
     }
     if !is_headless(old) && !is_headless(new) {
-        validate_list(new, old, "ipFamilies", "ipFamily", errors);
+        validate_list_update(new, old, "ipFamilies", "ipFamily", errors);
     }
 }
 
-fn validate_list(new: &At, old: &At, list: &str, singular: &str, errors: &mut Errors) {
+/// Follows upstream's `validateUpgradeDowngradeClusterIPs` and `validateUpgradeDowngradeIPFamilies`.
+fn validate_list_update(new: &At, old: &At, list: &str, singular: &str, errors: &mut Errors) {
     let current = new.get(list);
-    let before = old.get(list);
+    let previous = old.get(list);
     let shown = || current.value().cloned().unwrap_or_else(|| json!([]));
-    if current.len() == before.len() {
-        for (index, _) in
-            current.texts().zip(before.texts()).enumerate().filter(|(_, (current, before))| current != before)
-        {
-            // Upstream reports all family errors at index 0.
-            current.index(if list == "ipFamilies" { 0 } else { index }).invalid_as(
-                errors,
-                shown(),
-                IMMUTABLE_ONCE_SET,
-            );
+
+    if current.len() == previous.len() {
+        for (index, (entry, old_entry)) in current.texts().zip(previous.texts()).enumerate() {
+            if entry != old_entry {
+                // Upstream reports all family errors at index 0.
+                let shown_index = if list == "ipFamilies" { 0 } else { index };
+                current.index(shown_index).invalid_as(errors, shown(), IMMUTABLE_ONCE_SET);
+            }
         }
         return;
     }
+
     if current.is_empty() {
         current.index(0).invalid_as(errors, shown(), format!("primary {singular} can not be unset"));
-    } else if !before.is_empty() && current.texts().next() != before.texts().next() {
+    } else if !previous.is_empty() && current.texts().next() != previous.texts().next() {
         current.index(0).invalid_as(errors, shown(), IMMUTABLE_ONCE_SET);
     }
+
     let policy = new.get("ipFamilyPolicy");
-    if current.len() == 1 && before.len() == 2 && policy.text() != SINGLE {
+    if current.len() == 1 && previous.len() == 2 && policy.text() != SINGLE {
         policy
             .invalid(errors, format!("must be set to 'SingleStack' when releasing the secondary {singular}"));
     }

@@ -7,7 +7,7 @@ pub(crate) mod source_ranges;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::field::Errors;
 use api_machinery::names;
@@ -56,35 +56,40 @@ fn string_items(list: &Value) -> Vec<&str> {
 
 fn external_ip_cell(service: &Value, _: Timestamp) -> Value {
     let spec = &service["spec"];
-    let mut all: Vec<&str> = Vec::new();
-    match text(spec, "type") {
-        EXTERNAL_NAME => return Value::from(text(spec, "externalName")),
-        LOAD_BALANCER => {
-            let ingress = service["status"]["loadBalancer"]["ingress"].array_or_empty().iter();
-            all.extend(
-                ingress.map(|i| if text(i, "ip").is_empty() { text(i, "hostname") } else { text(i, "ip") }),
-            );
-            all.extend(string_items(&spec["externalIPs"]));
-            if all.is_empty() {
-                return Value::from("<pending>");
-            }
-        }
-        _ => all.extend(string_items(&spec["externalIPs"])),
+    if text(spec, "type") == EXTERNAL_NAME {
+        return Value::from(text(spec, "externalName"));
     }
-    crate::print::joined(all.into_iter())
+
+    let is_load_balancer = text(spec, "type") == LOAD_BALANCER;
+    let mut addresses = Vec::new();
+    if is_load_balancer {
+        for ingress in items(&service["status"]["loadBalancer"], "ingress") {
+            addresses.push(crate::print::load_balancer_address(ingress));
+        }
+    }
+    addresses.extend(string_items(&spec["externalIPs"]));
+
+    if is_load_balancer && addresses.is_empty() {
+        return Value::from("<pending>");
+    }
+    crate::print::joined(addresses.into_iter())
 }
 
 fn ports_cell(service: &Value, _: Timestamp) -> Value {
-    let ports = service["spec"]["ports"].array_or_empty().iter();
-    let pieces: Vec<String> = ports
-        .map(|p| match (integer_or_zero(&p["port"]), integer_or_zero(&p["nodePort"]), text(p, "protocol")) {
-            (port, 0, protocol) => format!("{port}/{protocol}"),
-            (port, node_port, protocol) => format!("{port}:{node_port}/{protocol}"),
-        })
-        .collect();
-    if pieces.is_empty() { Value::from(NONE) } else { Value::from(pieces.join(",")) }
+    let ports: Vec<String> = items(&service["spec"], "ports").map(format_port).collect();
+    if ports.is_empty() { Value::from(NONE) } else { Value::from(ports.join(",")) }
 }
 
+fn format_port(port: &Value) -> String {
+    let number = integer_or_zero(&port["port"]);
+    let protocol = text(port, "protocol");
+    match node_port(port) {
+        0 => format!("{number}/{protocol}"),
+        node_port => format!("{number}:{node_port}/{protocol}"),
+    }
+}
+
+/// Follows upstream's `SetDefaults_Service`.
 pub(crate) fn default(service: &mut Value) {
     let Some(spec) = object_at(service, &["spec"]) else { return };
     fill(spec, &[("sessionAffinity", Fill::Text("None")), ("type", Fill::Text(CLUSTER_IP))]);
@@ -96,6 +101,7 @@ pub(crate) fn default(service: &mut Value) {
     {
         set_if_absent(client, "timeoutSeconds", 10_800);
     }
+
     for port in each_mut(spec, "ports") {
         fill(port, &[("protocol", Fill::Text("TCP"))]);
         let unset = get(port, "targetPort").is_none_or(|t| t == 0 || t == "");
@@ -103,6 +109,7 @@ pub(crate) fn default(service: &mut Value) {
             set(port, "targetPort", number);
         }
     }
+
     let kind = text(spec, "type").to_owned();
     if externally_accessible(spec) {
         fill(spec, &[("externalTrafficPolicy", Fill::Text("Cluster"))]);
@@ -110,10 +117,11 @@ pub(crate) fn default(service: &mut Value) {
     if matches!(kind.as_str(), CLUSTER_IP | NODE_PORT | LOAD_BALANCER) {
         fill(spec, &[("internalTrafficPolicy", Fill::TextIfAbsent("Cluster"))]);
     }
+
     if kind == LOAD_BALANCER {
         set_if_absent(spec, "allocateLoadBalancerNodePorts", true);
-        let balancer = crate::fill::at_mut(service, &["status", "loadBalancer"]);
-        for ingress in balancer.into_iter().flat_map(|balancer| each_mut(balancer, "ingress")) {
+        let Some(balancer) = crate::fill::at_mut(service, &["status", "loadBalancer"]) else { return };
+        for ingress in each_mut(balancer, "ingress") {
             if !text(ingress, "ip").is_empty() {
                 set_if_absent(ingress, "ipMode", "VIP");
             }
@@ -131,6 +139,7 @@ fn externally_accessible(spec: &Value) -> bool {
 
 pub(crate) fn prepare_create(service: &mut Value) {
     set(service, "status", json!({"loadBalancer": {}}));
+
     let Some(spec) = service.get_mut("spec").filter(|spec| spec.is_object()) else { return };
     drop_unused_traffic_policy(spec);
     let address = text(spec, "clusterIP").to_owned();
@@ -163,6 +172,7 @@ fn needs_node_port(spec: &Value) -> bool {
 }
 
 /// Keeps allocated values that an update omits, and drops those that the new type does not use.
+/// Follows upstream's `patchAllocatedValues` and `dropTypeDependentFields`.
 pub(crate) fn prepare_update(new: &mut Value, old: &Value) {
     api_machinery::resource::keep_status(new, old);
     if text(&new["spec"], "type") != LOAD_BALANCER
@@ -170,6 +180,7 @@ pub(crate) fn prepare_update(new: &mut Value, old: &Value) {
     {
         set(status, "loadBalancer", json!({}));
     }
+
     let old = &old["spec"];
     let Some(spec) = new.get_mut("spec").filter(|s| s.is_object()) else { return };
     sync_cluster_ips(spec, old);
@@ -177,6 +188,7 @@ pub(crate) fn prepare_update(new: &mut Value, old: &Value) {
         drop_unchanged(spec, old, &["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"]);
     }
     drop_unused_traffic_policy(spec);
+
     keep_or_drop_node_ports(spec, old);
     match (needs_health_check(old), needs_health_check(spec)) {
         (true, true) if integer_or_zero(&spec["healthCheckNodePort"]) == 0 => {
@@ -185,6 +197,7 @@ pub(crate) fn prepare_update(new: &mut Value, old: &Value) {
         (true, false) => drop_unchanged(spec, old, &["healthCheckNodePort"]),
         _ => {}
     }
+
     if externally_accessible(old) && !externally_accessible(spec) {
         drop_unchanged(spec, old, &["externalTrafficPolicy"]);
     }
@@ -203,16 +216,18 @@ fn drop_unchanged(spec: &mut Value, old: &Value, fields: &[&str]) {
 }
 
 /// Keeps `clusterIP` and `clusterIPs` consistent: older clients set only the former.
+/// Follows upstream's `normalizeClusterIPs`.
 fn sync_cluster_ips(spec: &mut Value, old: &Value) {
     let keeps_cluster_ip = needs_cluster_ip(old) && needs_cluster_ip(spec);
     if keeps_cluster_ip && text(spec, "clusterIP").is_empty() {
         keep_old(spec, old, "clusterIP");
     }
-    let same = text(spec, "clusterIP") == text(old, "clusterIP");
-    if string_items(&spec["clusterIPs"]).is_empty() && (keeps_cluster_ip || same) {
+
+    let same_cluster_ip = text(spec, "clusterIP") == text(old, "clusterIP");
+    if string_items(&spec["clusterIPs"]).is_empty() && (keeps_cluster_ip || same_cluster_ip) {
         keep_old(spec, old, "clusterIPs");
     }
-    if !same && string_items(&spec["clusterIPs"]) == string_items(&old["clusterIPs"]) {
+    if !same_cluster_ip && string_items(&spec["clusterIPs"]) == string_items(&old["clusterIPs"]) {
         match text(spec, "clusterIP").to_owned().as_str() {
             "" => {
                 remove(spec, "clusterIPs");
@@ -224,33 +239,42 @@ fn sync_cluster_ips(spec: &mut Value, old: &Value) {
 
 /// Restores omitted node ports by port name, and drops them all when the new type has none and the client chose no new one.
 fn keep_or_drop_node_ports(spec: &mut Value, old: &Value) {
-    let numbers = |spec: &Value| -> BTreeSet<i64> {
-        items(spec, "ports")
-            .map(|port| integer_or_zero(&port["nodePort"]))
-            .filter(|port| *port != 0)
-            .collect_btree()
-    };
-    let may_have = |spec: &Value| matches!(text(spec, "type"), NODE_PORT | LOAD_BALANCER);
-    let taken = numbers(spec);
+    let requested = node_ports(spec);
+
     if needs_node_port(old) && needs_node_port(spec) {
-        let before = items(old, "ports").map(|port| (text(port, "name"), integer_or_zero(&port["nodePort"])));
-        let before = std::collections::BTreeMap::from_iter(before);
-        for port in each_mut(spec, "ports").filter(|port| integer_or_zero(&port["nodePort"]) == 0) {
-            let found = before.get(text(port, "name")).copied().unwrap_or(0);
-            if found != 0 && !taken.contains(&found) {
-                set(port, "nodePort", found);
+        let old_by_name =
+            BTreeMap::from_iter(items(old, "ports").map(|port| (text(port, "name"), node_port(port))));
+        for port in each_mut(spec, "ports").filter(|port| node_port(port) == 0) {
+            let allocated = old_by_name.get(text(port, "name")).copied().unwrap_or(0);
+            if allocated != 0 && !requested.contains(&allocated) {
+                set(port, "nodePort", allocated);
             }
         }
-    } else if may_have(old) && !may_have(spec) && taken.is_subset(&numbers(old)) {
+    } else if may_have_node_ports(old) && !may_have_node_ports(spec) && requested.is_subset(&node_ports(old))
+    {
         for port in each_mut(spec, "ports") {
             remove(port, "nodePort");
         }
     }
 }
 
+fn may_have_node_ports(spec: &Value) -> bool {
+    matches!(text(spec, "type"), NODE_PORT | LOAD_BALANCER)
+}
+
+/// 0 if the port has none.
+fn node_port(port: &Value) -> i64 {
+    integer_or_zero(&port["nodePort"])
+}
+
+fn node_ports(spec: &Value) -> BTreeSet<i64> {
+    items(spec, "ports").map(node_port).filter(|number| *number != 0).collect_btree()
+}
+
 const PROTOCOLS: [&str; 3] = ["SCTP", "TCP", "UDP"];
 const TYPES: [&str; 4] = [CLUSTER_IP, EXTERNAL_NAME, LOAD_BALANCER, NODE_PORT];
 
+/// Follows upstream's `validateService`.
 pub(crate) fn validate(service: &Value, errors: &mut Errors) {
     let root = At::root(service);
     let spec = root.get("spec");
@@ -258,6 +282,7 @@ pub(crate) fn validate(service: &Value, errors: &mut Errors) {
     let headless =
         spec.get("clusterIP").text() == HEADLESS || spec.get("clusterIPs").texts().next() == Some(HEADLESS);
     validate_topology_annotations(&root.get("metadata").get("annotations"), errors);
+
     let ports = spec.get("ports");
     if ports.is_empty() && !headless && kind != EXTERNAL_NAME {
         ports.required(errors, "");
@@ -266,6 +291,7 @@ pub(crate) fn validate(service: &Value, errors: &mut Errors) {
     validate_ports(&ports, kind, errors);
     check::labels(&spec.get("selector"), errors);
     validate_affinity(&spec, errors);
+
     if kind != EXTERNAL_NAME {
         families::validate(&spec, errors);
     }
@@ -274,15 +300,16 @@ pub(crate) fn validate(service: &Value, errors: &mut Errors) {
             super::validate_endpoint_ip(&ip, errors);
         }
     }
+
     // Upstream spells the field with a capital letter, and allows spaces around a range.
-    for range in spec
-        .child_with_value("LoadBalancerSourceRanges", spec.get("loadBalancerSourceRanges").value())
-        .items()
-    {
+    let ranges =
+        spec.child_with_value("LoadBalancerSourceRanges", spec.get("loadBalancerSourceRanges").value());
+    for range in ranges.items() {
         if let Some(problem) = check::cidr_problem(range.text().trim()) {
             range.invalid_as(errors, range.text().trim(), problem);
         }
     }
+
     check::required_one_of(&spec.get("type"), &TYPES, errors);
     validate_policies(&spec, kind, errors);
 }
@@ -309,13 +336,14 @@ fn validate_by_type(spec: &At, kind: &str, headless: bool, errors: &mut Errors) 
                     spec.get(field).forbidden(errors, "may not be set for ExternalName services");
                 }
             }
+
             let name = spec.get("externalName");
-            let plain = name.text().strip_suffix('.').unwrap_or(name.text());
-            if plain.is_empty() {
+            let domain = name.text().strip_suffix('.').unwrap_or(name.text());
+            if domain.is_empty() {
                 name.required(errors, "");
             } else {
-                for message in names::is_dns1123_subdomain(plain) {
-                    name.invalid_as(errors, plain, message);
+                for message in names::is_dns1123_subdomain(domain) {
+                    name.invalid_as(errors, domain, message);
                 }
             }
         }
@@ -324,9 +352,10 @@ fn validate_by_type(spec: &At, kind: &str, headless: bool, errors: &mut Errors) 
 }
 
 fn validate_ports(ports: &At, kind: &str, errors: &mut Errors) {
-    let mut names_seen = BTreeSet::new();
-    let mut node_seen = BTreeSet::new();
-    let mut seen = BTreeSet::new();
+    let mut seen_names = BTreeSet::new();
+    let mut seen_node_ports = BTreeSet::new();
+    let mut seen_ports = BTreeSet::new();
+
     for port in ports.items() {
         let name = port.get("name");
         let number = port.get("port");
@@ -335,24 +364,27 @@ fn validate_ports(ports: &At, kind: &str, errors: &mut Errors) {
             name.required(errors, "");
         } else if !name.is_empty() {
             name.all_invalid(errors, names::is_dns1123_label(name.text()));
-            if !names_seen.insert(name.text()) {
+            if !seen_names.insert(name.text()) {
                 name.duplicate(errors);
             }
         }
+
         check::port_number(&number, errors);
         check::required_one_of(&protocol, &PROTOCOLS, errors);
         check::port(&port.get("targetPort"), errors);
         check::name_if_set(&port.get("appProtocol"), names::is_qualified_name, errors);
+
         let node_port = port.get("nodePort");
         if let Some(requested) = node_port.int().filter(|n| *n != 0) {
             if kind == CLUSTER_IP {
                 node_port.forbidden(errors, "may not be used when `type` is 'ClusterIP'");
             }
-            if !node_seen.insert((requested, protocol.text())) {
+            if !seen_node_ports.insert((requested, protocol.text())) {
                 node_port.duplicate(errors);
             }
         }
-        if !seen.insert((number.int(), protocol.text())) {
+
+        if !seen_ports.insert((number.int(), protocol.text())) {
             port.duplicate_as(
                 errors,
                 json!({"port": number.int().unwrap_or(0), "protocol": protocol.text()}),
@@ -364,6 +396,7 @@ fn validate_ports(ports: &At, kind: &str, errors: &mut Errors) {
 fn validate_affinity(spec: &At, errors: &mut Errors) {
     let affinity = spec.get("sessionAffinity");
     check::required_one_of(&affinity, &["ClientIP", "None"], errors);
+
     let config = spec.get("sessionAffinityConfig");
     if affinity.text() == "ClientIP" {
         let client = config.get("clientIP");
@@ -385,12 +418,14 @@ fn validate_policies(spec: &At, kind: &str, errors: &mut Errors) {
     } else if kind != LOAD_BALANCER && allocate.is_set() {
         allocate.forbidden(errors, "may only be used when `type` is 'LoadBalancer'");
     }
+
     let class = spec.get("loadBalancerClass");
     if kind != LOAD_BALANCER && class.is_set() {
         class.forbidden(errors, "may only be used when `type` is 'LoadBalancer'");
     } else {
         check::name_if_set(&class, names::is_qualified_name, errors);
     }
+
     let external = spec.get("externalTrafficPolicy");
     let accessible = spec.value().is_some_and(externally_accessible);
     if accessible {
@@ -401,32 +436,36 @@ fn validate_policies(spec: &At, kind: &str, errors: &mut Errors) {
     check::one_of(&spec.get("internalTrafficPolicy"), &TRAFFIC_POLICIES, errors);
     let distribution = ["PreferClose", "PreferSameZone", "PreferSameNode"];
     check::one_of(&spec.get("trafficDistribution"), &distribution, errors);
+
     let health_check_port = spec.get("healthCheckNodePort");
-    let local = kind == LOAD_BALANCER && external.text() == "Local";
-    if !local && health_check_port.int().is_some_and(|port| port != 0) {
-        health_check_port.invalid(
-            errors,
-            "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'",
-        );
-    } else if health_check_port.int().is_some_and(|port| port != 0) {
-        check::port_number(&health_check_port, errors);
+    if health_check_port.int().is_some_and(|port| port != 0) {
+        if kind == LOAD_BALANCER && external.text() == "Local" {
+            check::port_number(&health_check_port, errors);
+        } else {
+            let detail =
+                "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
+            health_check_port.invalid(errors, detail);
+        }
     }
 }
 
 pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     source_ranges::validate_update(new, old, errors);
+
     let new = At::root(new);
     let old = At::root(old);
     let spec = new.get("spec");
     let old_spec = old.get("spec");
     families::validate_change(&spec, &old_spec, errors);
+
     let class = spec.get("loadBalancerClass");
-    let class_before = old_spec.get("loadBalancerClass");
+    let old_class = old_spec.get("loadBalancerClass");
     let stays_load_balancer =
         spec.get("type").text() == LOAD_BALANCER && old_spec.get("type").text() == LOAD_BALANCER;
-    if stays_load_balancer && !check::equal_ignoring_empty(class.value(), class_before.value()) {
+    if stays_load_balancer && !check::equal_ignoring_empty(class.value(), old_class.value()) {
         class.invalid(errors, "may not change once set");
     }
+
     let health_check_port = spec.get("healthCheckNodePort");
     let keeps_health_check =
         [&spec, &old_spec].iter().all(|spec| spec.value().is_some_and(needs_health_check));
@@ -435,11 +474,13 @@ pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `ValidateLoadBalancerStatus`.
 pub(crate) fn validate_status(new: &Value, _: &Value, errors: &mut Errors) {
     let list = At::named("status.loadBalancer.ingress", &new["status"]["loadBalancer"]["ingress"]);
     if !list.is_empty() && text(&new["spec"], "type") != LOAD_BALANCER {
         return list.forbidden(errors, "may only be used when `spec.type` is 'LoadBalancer'");
     }
+
     for ingress in list.items() {
         let ip = ingress.get("ip");
         let mode = ingress.get("ipMode");
@@ -450,6 +491,7 @@ pub(crate) fn validate_status(new: &Value, _: &Value, errors: &mut Errors) {
         } else if mode.is_set() {
             mode.forbidden(errors, "may not be specified when `ip` is not set");
         }
+
         check::name(&hostname, names::is_dns1123_subdomain, errors);
         if check::parse_sloppy_ip(hostname.text()).is_some() {
             hostname.invalid(errors, "must be a DNS name, not an IP address");

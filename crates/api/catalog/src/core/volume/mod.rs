@@ -10,37 +10,37 @@ use crate::fill::{Fill, fill, get, object_at, round_resources, set, set_if_absen
 use crate::print::access_modes;
 
 pub(crate) use validate::{
-    validate_claim, validate_claim_status, validate_claim_update, validate_driver_name,
-    validate_inline_volume, validate_pvc_spec, validate_volume, validate_volume_update,
+    validate_driver_name, validate_inline_volume, validate_pvc, validate_pvc_spec, validate_pvc_status,
+    validate_pvc_update, validate_volume, validate_volume_update,
 };
 
-pub(crate) fn claim_table() -> Vec<Column> {
+pub(crate) fn pvc_table() -> Vec<Column> {
     columns(&[
-        column("Status", "string", computed(|claim, _| phase_cell(claim))),
-        column("Volume", "string", computed(|claim, _| Value::from(text(&claim["spec"], "volumeName")))),
+        column("Status", "string", computed(|pvc, _| phase_cell(pvc))),
+        column("Volume", "string", computed(|pvc, _| Value::from(text(&pvc["spec"], "volumeName")))),
         column(
             "Capacity",
             "string",
-            computed(|claim, _| cell_if_bound(claim, text(&claim["status"]["capacity"], "storage"))),
+            computed(|pvc, _| cell_if_bound(pvc, text(&pvc["status"]["capacity"], "storage"))),
         ),
         column(
             "Access Modes",
             "string",
-            computed(|claim, _| cell_if_bound(claim, &access_modes(&claim["status"]["accessModes"]))),
+            computed(|pvc, _| cell_if_bound(pvc, &access_modes(&pvc["status"]["accessModes"]))),
         ),
         column(
             "StorageClass",
             "string",
-            computed(|claim, _| Value::from(text(&claim["spec"], "storageClassName"))),
+            computed(|pvc, _| Value::from(text(&pvc["spec"], "storageClassName"))),
         ),
         column("VolumeAttributesClass", "string", computed(attributes_class_cell)),
         column("Age", "string", Cell::Age),
-        wide_column("VolumeMode", "string", computed(|claim, _| volume_mode_cell(&claim["spec"]))),
+        wide_column("VolumeMode", "string", computed(|pvc, _| volume_mode_cell(&pvc["spec"]))),
     ])
 }
 
-fn cell_if_bound(claim: &Value, value: &str) -> Value {
-    Value::from(if text(&claim["spec"], "volumeName").is_empty() { "" } else { value })
+fn cell_if_bound(pvc: &Value, value: &str) -> Value {
+    Value::from(if text(&pvc["spec"], "volumeName").is_empty() { "" } else { value })
 }
 
 fn attributes_class_cell(object: &Value, _: jiff::Timestamp) -> Value {
@@ -91,35 +91,37 @@ pub(crate) fn volume_table() -> Vec<Column> {
 
 fn claim_cell(volume: &Value, _: jiff::Timestamp) -> Value {
     match get(&volume["spec"], "claimRef") {
-        Some(claim) => Value::from(format!("{}/{}", text(claim, "namespace"), text(claim, "name"))),
+        Some(pvc) => Value::from(format!("{}/{}", text(pvc, "namespace"), text(pvc, "name"))),
         None => Value::from(""),
     }
 }
 
-pub(crate) fn pvc_defaults(claim: &mut Value) {
-    if let Some(spec) = object_at(claim, &["spec"]) {
-        claim_spec_defaults(spec);
+pub(crate) fn pvc_defaults(pvc: &mut Value) {
+    if let Some(spec) = object_at(pvc, &["spec"]) {
+        pvc_spec_defaults(spec);
     }
-    if let Some(status) = object_at(claim, &["status"]) {
+    if let Some(status) = object_at(pvc, &["status"]) {
         fill(status, &[("phase", Fill::Text("Pending"))]);
         round_resources(status, &["capacity", "allocatedResources"]);
     }
 }
 
-fn claim_spec_defaults(spec: &mut Value) {
+fn pvc_spec_defaults(spec: &mut Value) {
     fill(spec, &[("volumeMode", Fill::TextIfAbsent("Filesystem"))]);
     crate::core::pod::defaults::round_requirements(spec);
 }
 
 /// Copies `dataSource` to `dataSourceRef` or back. Alone, `dataSource` was always ignored unless it names a PVC or a
 /// VolumeSnapshot, so anything else is dropped from a claim that had no source before.
-pub(crate) fn mirror_data_source(claim: &mut Value, old: &Value) {
-    let Some(spec) = claim.get_mut("spec") else { return };
+/// Follows upstream's `EnforceDataSourceBackwardsCompatibility` and `NormalizeDataSources`.
+pub(crate) fn mirror_data_source(pvc: &mut Value, old: &Value) {
+    let Some(spec) = pvc.get_mut("spec") else { return };
     let had_source = ["dataSource", "dataSourceRef"].iter().any(|field| !old["spec"][field].is_null());
-    let alone = !had_source && get(spec, "dataSourceRef").is_none();
-    if alone && get(spec, "dataSource").is_some_and(|source| !is_claim_or_snapshot(source)) {
+    let is_legacy_field = !had_source && get(spec, "dataSourceRef").is_none();
+    if is_legacy_field && get(spec, "dataSource").is_some_and(|source| !is_pvc_or_snapshot(source)) {
         crate::fill::remove(spec, "dataSource");
     }
+
     if let Some(source) = get(spec, "dataSource").cloned() {
         set_if_absent(spec, "dataSourceRef", source);
     } else if let Some(mut source) = get(spec, "dataSourceRef").cloned()
@@ -130,21 +132,22 @@ pub(crate) fn mirror_data_source(claim: &mut Value, old: &Value) {
     }
 }
 
-fn is_claim_or_snapshot(source: &Value) -> bool {
+fn is_pvc_or_snapshot(source: &Value) -> bool {
     let known = [("", "PersistentVolumeClaim"), ("snapshot.storage.k8s.io", "VolumeSnapshot")];
     known.contains(&(text(source, "apiGroup"), text(source, "kind")))
 }
 
-pub(crate) fn prepare_claim_create(claim: &mut Value) {
-    set(claim, "status", json!({"phase": "Pending"}));
-    mirror_data_source(claim, &Value::Null);
+pub(crate) fn prepare_pvc_create(pvc: &mut Value) {
+    set(pvc, "status", json!({"phase": "Pending"}));
+    mirror_data_source(pvc, &Value::Null);
 }
 
-pub(crate) fn prepare_claim_update(new: &mut Value, old: &Value) {
+pub(crate) fn prepare_pvc_update(new: &mut Value, old: &Value) {
     keep_status(new, old);
     mirror_data_source(new, old);
 }
 
+/// Follows upstream's `SetDefaults_PersistentVolume`.
 pub(crate) fn volume_defaults(volume: &mut Value) {
     if let Some(spec) = object_at(volume, &["spec"]) {
         fill(
@@ -159,6 +162,7 @@ pub(crate) fn volume_defaults(volume: &mut Value) {
         }
         round_resources(spec, &["capacity"]);
     }
+
     if let Some(status) = object_at(volume, &["status"]) {
         fill(status, &[("phase", Fill::Text("Pending"))]);
     }
@@ -170,10 +174,10 @@ pub(crate) fn prepare_volume_create(volume: &mut Value) {
 
 const PHASE_TIME: &str = "lastPhaseTransitionTime";
 
-pub(crate) const PHASE_DATES: DerivedFields =
-    DerivedFields { on_create: date_first_phase, on_update: date_phase_change };
+pub(crate) const PHASE_TRANSITION_TIME: DerivedFields =
+    DerivedFields { on_create: set_initial_phase_time, on_update: update_phase_time };
 
-fn date_first_phase(volume: &mut Value) -> Vec<String> {
+fn set_initial_phase_time(volume: &mut Value) -> Vec<String> {
     let created = volume["metadata"]["creationTimestamp"].clone();
     if let Some(status) = volume.get_mut("status") {
         set(status, PHASE_TIME, created);
@@ -182,10 +186,11 @@ fn date_first_phase(volume: &mut Value) -> Vec<String> {
 }
 
 /// Sets `lastPhaseTransitionTime` on a phase change, unless the client sets another time.
-fn date_phase_change(new: &mut Value, old: &Value, now: &str) {
+fn update_phase_time(new: &mut Value, old: &Value, now: &str) {
     let Some(status) = new.get_mut("status") else { return };
     let old_status = &old["status"];
     let sent = get(status, PHASE_TIME);
+
     if text(status, "phase") == text(old_status, "phase") {
         if sent.is_none() {
             crate::fill::keep_old(status, old_status, PHASE_TIME);

@@ -2,11 +2,12 @@
 
 use api_machinery::field::{Errors, Path};
 use api_machinery::names;
+use api_machinery::quantity::Quantity;
 use api_machinery::resource::copy_field;
 use serde_json::{Value, json};
 
 use crate::at::At;
-use crate::check::table::{LABEL, Rule, SUBDOMAIN, Table, validate_fields};
+use crate::check::table::{LABEL, Rule, SUBDOMAIN, Table};
 use crate::check::{self, resources};
 use crate::core::pod::scheduling::validate_node_selector;
 use crate::core::pod::{in_tree, volumes};
@@ -17,11 +18,12 @@ const VOLUME_MODES: &[&str] = &["Block", "Filesystem"];
 const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 const MAX_DRIVER_NAME_BYTES: usize = 63;
 
-pub(crate) fn validate_claim(claim: &Value, errors: &mut Errors) {
-    let root = At::root(claim);
+pub(crate) fn validate_pvc(pvc: &Value, errors: &mut Errors) {
+    let root = At::root(pvc);
     validate_pvc_spec(&root.get("spec"), errors);
 }
 
+/// Follows upstream's `ValidatePersistentVolumeClaimSpec`.
 pub(crate) fn validate_pvc_spec(spec: &At, errors: &mut Errors) {
     let modes = spec.get("accessModes");
     if modes.is_empty() {
@@ -29,9 +31,10 @@ pub(crate) fn validate_pvc_spec(spec: &At, errors: &mut Errors) {
     }
     check::label_selector(&spec.get("selector"), errors);
     validate_access_modes(&modes, errors);
-    let wanted = spec.get("resources");
-    let requests = wanted.get("requests");
-    let size = wanted.key("storage");
+
+    let requirements = spec.get("resources");
+    let requests = requirements.get("requests");
+    let size = requirements.key("storage");
     let requested = requests.key("storage");
     // Upstream's path leaves `requests` out.
     match resources::parse(&requested) {
@@ -42,6 +45,7 @@ pub(crate) fn validate_pvc_spec(spec: &At, errors: &mut Errors) {
         }
         Some(_) => {}
     }
+
     check::name(&spec.get("storageClassName"), names::is_dns1123_subdomain, errors);
     check::one_of(&spec.get("volumeMode"), VOLUME_MODES, errors);
     validate_data_sources(spec, errors);
@@ -64,11 +68,13 @@ fn validate_data_sources(spec: &At, errors: &mut Errors) {
         }
         check::name(&group, names::is_dns1123_subdomain, errors);
     }
+
     let namespace = reference.get("namespace");
     check::name(&namespace, names::is_dns1123_label, errors);
     if !(source.is_set() && reference.is_set()) {
         return;
     }
+
     // Upstream shows a struct that prints as `{}`.
     let shown = json!({});
     if !namespace.is_empty() {
@@ -85,65 +91,83 @@ fn validate_access_modes(modes: &At, errors: &mut Errors) {
     for mode in modes.texts().filter(|mode| !ACCESS_MODES.contains(mode)) {
         modes.not_supported_as(errors, mode, ACCESS_MODES);
     }
-    let (alone, shared): (Vec<&str>, Vec<&str>) = modes
-        .texts()
-        .filter(|mode| ACCESS_MODES.contains(mode))
-        .partition(|mode| *mode == "ReadWriteOncePod");
-    if !alone.is_empty() && !shared.is_empty() {
+
+    let has_single_pod = modes.texts().any(|mode| mode == "ReadWriteOncePod");
+    let has_other = modes.texts().any(|mode| mode != "ReadWriteOncePod" && ACCESS_MODES.contains(&mode));
+    if has_single_pod && has_other {
         modes.forbidden(errors, "may not use ReadWriteOncePod with other access modes");
     }
 }
 
-/// A bound claim may be resized. An unbound one may get a volume name, and a class if it had none.
-pub(crate) fn validate_claim_update(new: &Value, old: &Value, errors: &mut Errors) {
-    // Each permitted change is undone in this copy, which must then equal the old spec.
-    let mut allowed = new.get("spec").cloned().unwrap_or_default();
-    let before = old.get("spec").cloned().unwrap_or_default();
-    let size = before.pointer("/resources/requests/storage");
+/// The new spec with each permitted change undone. A bound PVC may be resized. An unbound one may get a volume name, and
+/// a class if it had none.
+fn without_permitted_changes(new: &Value, old: &Value) -> Value {
+    let mut spec = new["spec"].clone();
+    let old_spec = &old["spec"];
+
+    let size = old_spec.pointer("/resources/requests/storage");
     if text(&new["status"], "phase") == "Bound"
         && let Some(size) = size
-        && let Some(requests) = at_mut(&mut allowed, &["resources", "requests"])
+        && let Some(requests) = at_mut(&mut spec, &["resources", "requests"])
     {
         set(requests, "storage", size.clone());
     }
-    if text(&before, "volumeName").is_empty() {
-        copy_field(&mut allowed, &before, "volumeName");
+
+    if text(old_spec, "volumeName").is_empty() {
+        copy_field(&mut spec, old_spec, "volumeName");
     }
+
     let old_annotation = api_machinery::meta::annotation(old, CLASS_ANNOTATION);
     let class = new["spec"]["storageClassName"].as_str();
-    if before["storageClassName"].is_null()
+    if old_spec["storageClassName"].is_null()
         && class.is_some()
         && (old_annotation.is_none() || old_annotation == class)
     {
-        copy_field(&mut allowed, &before, "storageClassName");
+        copy_field(&mut spec, old_spec, "storageClassName");
     }
+
     if text(&new["status"], "phase") == "Bound" {
-        copy_field(&mut allowed, &before, "volumeAttributesClassName");
+        copy_field(&mut spec, old_spec, "volumeAttributesClassName");
     }
+    spec
+}
+
+/// The class annotation is immutable, except that its value may move to `spec.storageClassName`. See upstream's
+/// `validateStorageClassUpgradeFromAnnotation`.
+fn validate_class_annotation_update(new: &Value, old: &Value, errors: &mut Errors) {
+    let annotation = api_machinery::meta::annotation(new, CLASS_ANNOTATION);
+    let old_annotation = api_machinery::meta::annotation(old, CLASS_ANNOTATION);
+    let moved_to_field = old["spec"]["storageClassName"].is_null()
+        && new["spec"]["storageClassName"].as_str() == old_annotation
+        && annotation.is_none();
+
+    let value = annotation.unwrap_or("");
+    if value != old_annotation.unwrap_or("") && !moved_to_field {
+        let metadata = At::named("metadata", &new["metadata"]);
+        metadata.get("annotations").get(CLASS_ANNOTATION).invalid_as(errors, value, check::IMMUTABLE);
+    }
+}
+
+/// Follows upstream's `ValidatePersistentVolumeClaimUpdate`.
+pub(crate) fn validate_pvc_update(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let old_root = At::root(old);
     let spec = root.get("spec");
     let old_spec = old_root.get("spec");
-    let annotation = api_machinery::meta::annotation(new, CLASS_ANNOTATION);
-    let moved_to_field =
-        before["storageClassName"].is_null() && class == old_annotation && annotation.is_none();
-    if annotation.unwrap_or("") != old_annotation.unwrap_or("") && !moved_to_field {
-        let metadata = root.get("metadata");
-        metadata.get("annotations").get(CLASS_ANNOTATION).invalid_as(
-            errors,
-            annotation.unwrap_or(""),
-            check::IMMUTABLE,
-        );
-    }
-    if !check::equivalent(Some(&allowed), Some(&before)) {
+
+    validate_class_annotation_update(new, old, errors);
+    if !check::equivalent(Some(&without_permitted_changes(new, old)), Some(&old["spec"])) {
         spec.forbidden(errors, "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims");
     }
-    // A group is checked only until the claim has one.
+
+    // As in upstream's `allowInvalidAPIGroupInDataSourceOrRef`, the group is not validated once the PVC has one.
     if ["dataSource", "dataSourceRef"].iter().any(|source| old_spec.get(source).get("apiGroup").is_set()) {
         errors.retain(|error| !error.field.ends_with(".apiGroup"));
     }
+
     validate_shrink(new, old, errors);
     validate_same_volume_mode(&spec, &old_spec, errors);
+
     // A class that has been applied cannot be unset.
     let class = spec.get("volumeAttributesClassName");
     let changed = class.value() != old_spec.get("volumeAttributesClassName").value();
@@ -161,14 +185,11 @@ pub(crate) fn validate_claim_update(new: &Value, old: &Value, errors: &mut Error
 
 /// A failed expansion may be reverted, down to the current capacity.
 fn validate_shrink(new: &Value, old: &Value, errors: &mut Errors) {
-    let amount = |object: &Value, pointer: &str| {
-        object.pointer(pointer).and_then(api_machinery::quantity::Quantity::from_json)
-    };
-    let new_size = amount(new, "/spec/resources/requests/storage");
+    let amount = |pvc: &Value, pointer: &str| pvc.pointer(pointer).and_then(Quantity::from_json);
+    let new_size = amount(new, "/spec/resources/requests/storage").unwrap_or(Quantity::ZERO);
     let old_size = amount(old, "/spec/resources/requests/storage");
-    let zero = api_machinery::quantity::Quantity::ZERO;
-    let new_size = new_size.unwrap_or(zero);
-    let capacity = amount(old, "/status/capacity/storage").unwrap_or(zero);
+    let capacity = amount(old, "/status/capacity/storage").unwrap_or(Quantity::ZERO);
+
     if Some(new_size) < old_size && new_size <= capacity {
         let path = "spec.resources.requests.storage";
         errors.forbidden(&Path::new(path), "field can not be less than status.capacity");
@@ -176,9 +197,9 @@ fn validate_shrink(new: &Value, old: &Value, errors: &mut Errors) {
 }
 
 /// Upstream's path leaves `spec` out.
-fn validate_same_volume_mode(spec: &At, before: &At, errors: &mut Errors) {
+fn validate_same_volume_mode(spec: &At, old_spec: &At, errors: &mut Errors) {
     let mode = spec.get("volumeMode");
-    if !check::equal_ignoring_empty(mode.value(), before.get("volumeMode").value()) {
+    if !check::equal_ignoring_empty(mode.value(), old_spec.get("volumeMode").value()) {
         errors.invalid(&Path::new("volumeMode"), mode.text(), check::IMMUTABLE);
     }
 }
@@ -215,25 +236,27 @@ const PV_ONLY_SOURCES: &Table = &[
     ("iscsi", Rule::Check(in_tree::validate_persistent_iscsi)),
 ];
 
+/// Follows upstream's `ValidatePersistentVolumeSpec`.
 pub(crate) fn validate_volume(volume: &Value, errors: &mut Errors) {
     let root = At::root(volume);
     let spec = root.get("spec");
+
     let modes = spec.get("accessModes");
     modes.must_be_set(errors);
     validate_access_modes(&modes, errors);
+
     let capacity = spec.get("capacity");
     capacity.must_be_set(errors);
     if !capacity.key("storage").is_set() || capacity.len_of_map() > 1 {
         capacity.not_supported_as(errors, capacity.value().cloned(), &["storage"]);
     }
     for (_, amount) in capacity.entries() {
-        if let Some(negative) = resources::parse(&amount).filter(|amount| amount.is_negative()) {
-            amount.invalid_as(errors, negative.units(), "must be a valid resource quantity");
-        }
+        validate_not_negative(&amount, errors);
         if resources::parse(&amount).is_some_and(|amount| amount.is_zero() || amount.is_negative()) {
             amount.invalid_text_or_value(errors, POSITIVE);
         }
     }
+
     let policy = spec.get("persistentVolumeReclaimPolicy");
     check::one_of(&policy, &["Delete", "Recycle", "Retain"], errors);
     let affinity = spec.get("nodeAffinity");
@@ -245,6 +268,7 @@ pub(crate) fn validate_volume(volume: &Value, errors: &mut Errors) {
             required.required(errors, "must specify required node constraints")
         }
     }
+
     validate_source(&spec, api_machinery::meta::name(volume), spec.get("nodeAffinity").is_set(), errors);
     check::name(&spec.get("storageClassName"), names::is_dns1123_subdomain, errors);
     check::one_of(&spec.get("volumeMode"), VOLUME_MODES, errors);
@@ -264,28 +288,23 @@ fn validate_mount_options_annotation(annotations: &At, spec: &At, errors: &mut E
 
 fn validate_attributes_class(spec: &At, errors: &mut Errors) {
     let class = spec.get("volumeAttributesClassName");
-    if class.is_set() {
-        if class.is_empty() {
-            class.required(errors, "an empty string is disallowed")
-        } else {
-            class.all_invalid(errors, names::is_dns1123_subdomain(class.text()))
-        }
-        if !spec.get("csi").is_set() {
-            spec.get("csi").required(errors, "has to be specified when using volumeAttributesClassName");
-        }
+    if !class.is_set() {
+        return;
+    }
+
+    if class.is_empty() {
+        class.required(errors, "an empty string is disallowed");
+    }
+    check::name(&class, names::is_dns1123_subdomain, errors);
+    if !spec.get("csi").is_set() {
+        spec.get("csi").required(errors, "has to be specified when using volumeAttributesClassName");
     }
 }
 
 fn validate_source(spec: &At, volume_name: &str, has_node_affinity: bool, errors: &mut Errors) {
     let mut found = SOURCES.iter().filter(|source| spec.get(source).is_set());
     let Some(first) = found.next() else { return spec.required(errors, "must specify a volume type") };
-    let validate = |field: &str, errors: &mut Errors| {
-        if let Some((_, rule)) =
-            PV_ONLY_SOURCES.iter().chain(volumes::SOURCES).find(|(source, _)| *source == field)
-        {
-            volumes::validate_source(spec, field, rule, errors);
-        }
-    };
+
     let chosen = spec.get(first);
     if *first == "iscsi" && in_tree::iscsi_name_is_too_long(&chosen, volume_name) {
         chosen.get("targetportal").invalid_as(
@@ -294,25 +313,35 @@ fn validate_source(spec: &At, volume_name: &str, has_node_affinity: bool, errors
             in_tree::ISCSI_NAME_TOO_LONG,
         );
     }
-    validate(first, errors);
+    validate_source_fields(spec, first, errors);
+
     if matches!(*first, "cinder" | "storageos") && chosen.get("secretRef").is_set() {
         chosen.get("secretRef").get("namespace").must_be_set(errors);
     }
     if *first == "local" && !has_node_affinity {
         spec.get("nodeAffinity").required(errors, "Local volume requires node affinity");
     }
+
     for extra in found {
         match *extra {
             // Upstream accepts this one beside an earlier source.
-            "flexVolume" => validate(extra, errors),
+            "flexVolume" => validate_source_fields(spec, extra, errors),
             _ => volumes::forbid_extra_source(spec, extra, errors),
         }
     }
+
     let host = spec.get("hostPath").get("path").text();
     let policy = spec.get("persistentVolumeReclaimPolicy");
-    let root_of_host = host.starts_with('/') && host.split('/').all(|step| matches!(step, "" | "."));
-    if root_of_host && policy.text() == "Recycle" {
+    let is_host_root = host.starts_with('/') && host.split('/').all(|step| matches!(step, "" | "."));
+    if is_host_root && policy.text() == "Recycle" {
         policy.forbidden(errors, "may not be 'recycle' for a hostPath mount of '/'");
+    }
+}
+
+fn validate_source_fields(spec: &At, source: &str, errors: &mut Errors) {
+    let mut rules = PV_ONLY_SOURCES.iter().chain(volumes::SOURCES);
+    if let Some((_, rule)) = rules.find(|(name, _)| *name == source) {
+        volumes::validate_source(spec, source, rule, errors);
     }
 }
 
@@ -330,14 +359,14 @@ fn validate_csi(source: &At, errors: &mut Errors) {
         "nodePublishSecretRef",
         "nodeExpandSecretRef",
     ];
+
     validate_driver_name(&source.get("driver"), errors);
     source.get("volumeHandle").must_be_set(errors);
-    for secret in SECRETS.map(|field| source.get(field)).iter().filter(|secret| secret.is_set()) {
-        validate_fields(
-            secret,
-            &[("name", Rule::RequiredName(SUBDOMAIN)), ("namespace", Rule::RequiredName(LABEL))],
-            errors,
-        );
+
+    let secret_ref =
+        Rule::Object(&[("name", Rule::RequiredName(SUBDOMAIN)), ("namespace", Rule::RequiredName(LABEL))]);
+    for field in SECRETS {
+        secret_ref.apply(&source.get(field), errors);
     }
 }
 
@@ -358,12 +387,14 @@ pub(crate) fn validate_inline_volume(spec: &At, errors: &mut Errors) {
             spec.get(field).forbidden(errors, NOT_INLINE);
         }
     };
+
     forbid("claimRef", errors);
     forbid("capacity", errors);
     let csi = spec.get("csi");
     if !csi.is_set() {
         csi.required(errors, "has to be specified in the context of inline volumes");
     }
+
     let modes = spec.get("accessModes");
     modes.must_be_set(errors);
     validate_access_modes(&modes, errors);
@@ -371,6 +402,7 @@ pub(crate) fn validate_inline_volume(spec: &At, errors: &mut Errors) {
     if !matches!(policy.text(), "" | "Retain") {
         policy.forbidden(errors, "may only be Retain in the context of inline volumes");
     }
+
     forbid("nodeAffinity", errors);
     validate_source(spec, "", false, errors);
     forbid("storageClassName", errors);
@@ -383,11 +415,13 @@ pub(crate) fn validate_inline_volume(spec: &At, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `ValidatePersistentVolumeUpdate`.
 pub(crate) fn validate_volume_update(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let old_root = At::root(old);
     let spec = root.get("spec");
     let old_spec = old_root.get("spec");
+
     // `controllerExpandSecretRef` may be added later.
     let mut allowed = new["spec"].clone();
     if old_spec.get("csi").is_set()
@@ -396,11 +430,11 @@ pub(crate) fn validate_volume_update(new: &Value, old: &Value, errors: &mut Erro
     {
         remove(csi, "controllerExpandSecretRef");
     }
-    let changed = |source: &&&str| !check::unchanged(allowed.get(**source), old_spec.get(source).value());
-    if SOURCES.iter().find(changed).is_some() {
+    if SOURCES.iter().any(|source| !check::unchanged(allowed.get(*source), old_spec.get(source).value())) {
         spec.get("persistentvolumesource")
             .forbidden(errors, "spec.persistentvolumesource is immutable after creation");
     }
+
     validate_same_volume_mode(&spec, &old_spec, errors);
     let affinity = old_spec.get("nodeAffinity");
     if affinity.is_set()
@@ -409,6 +443,7 @@ pub(crate) fn validate_volume_update(new: &Value, old: &Value, errors: &mut Erro
         let detail = format!("{}, except for updating from beta label to GA", check::IMMUTABLE);
         errors.invalid(&Path::new("nodeAffinity"), new["spec"]["nodeAffinity"].clone(), detail);
     }
+
     let class = spec.get("volumeAttributesClassName");
     if old_spec.get("volumeAttributesClassName").is_set() && !class.is_set() {
         class.forbidden(errors, "update from non-nil value to nil is forbidden");
@@ -448,34 +483,39 @@ const RESIZE_STATUSES: &[&str] = &[
     "NodeResizePending",
 ];
 
-pub(crate) fn validate_claim_status(new: &Value, _: &Value, errors: &mut Errors) {
+/// Follows upstream's `ValidatePersistentVolumeClaimStatusUpdate`.
+pub(crate) fn validate_pvc_status(new: &Value, _: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let status = root.get("status");
-    let not_negative = |amount: &At, errors: &mut Errors| {
-        if let Some(negative) = resources::parse(amount).filter(|amount| amount.is_negative()) {
-            amount.invalid_as(errors, negative.units(), "must be a valid resource quantity");
-        }
-    };
     for (_, amount) in status.get("capacity").entries() {
-        not_negative(&amount, errors);
+        validate_not_negative(&amount, errors);
     }
+
     let statuses = status.get("allocatedResourceStatuses");
     let allocated = status.get("allocatedResources");
     for (name, value) in statuses.entries() {
-        validate_claim_resource(&statuses, name, errors);
+        validate_pvc_resource(&statuses, name, errors);
         if !RESIZE_STATUSES.contains(&value.text()) {
             statuses.not_supported_as(errors, name, RESIZE_STATUSES);
         }
     }
     for (name, amount) in allocated.entries() {
-        if validate_claim_resource(&allocated, name, errors) {
-            not_negative(&amount, errors);
+        if validate_pvc_resource(&allocated, name, errors) {
+            validate_not_negative(&amount, errors);
         }
     }
 }
 
+fn validate_not_negative(amount: &At, errors: &mut Errors) {
+    if let Some(quantity) = resources::parse(amount)
+        && quantity.is_negative()
+    {
+        amount.invalid_as(errors, quantity.units(), "must be a valid resource quantity");
+    }
+}
+
 /// `storage`, or a resource of another domain. Returns whether it is.
-fn validate_claim_resource(list: &At, name: &str, errors: &mut Errors) -> bool {
+fn validate_pvc_resource(list: &At, name: &str, errors: &mut Errors) -> bool {
     let error_count = errors.len();
     for message in names::is_qualified_name(name) {
         list.invalid_as(errors, name, message);

@@ -121,29 +121,31 @@ pub(super) struct Types(u8);
 /// The type names in messages; the index is the bit.
 const TYPES: [&str; 6] = ["integer", "string", "number", "boolean", "array", "object"];
 
+/// 0 for an unknown type.
+fn type_bit(name: &str) -> u8 {
+    TYPES.iter().position(|known| *known == name).map_or(0, |index| 1 << index)
+}
+
 impl Types {
     fn of(schema: &Value, subject: Subject) -> Types {
         if subject == Subject::Object && is_true(schema, "x-kubernetes-int-or-string") {
-            return Types(0b11);
+            return Types(type_bit("integer") | type_bit("string"));
         }
-        let name = schema["type"].str_or_empty();
-        Types(TYPES.iter().position(|known| *known == name).map_or(0, |bit| 1 << bit))
+        Types(type_bit(schema["type"].str_or_empty()))
     }
 
     pub fn is_any(self) -> bool {
         self.0 == 0
     }
 
-    /// Whether one of these names is among them.
     pub fn has(self, name: &str) -> bool {
-        TYPES.iter().position(|known| *known == name).is_some_and(|bit| self.0 & (1 << bit) != 0)
+        self.0 & type_bit(name) != 0
     }
 
-    /// As messages list them.
+    /// The type names as error messages list them, such as `integer,string`.
     pub fn names(self) -> String {
-        let names =
-            TYPES.iter().enumerate().filter(|(bit, _)| self.0 & (1 << bit) != 0).map(|(_, name)| *name);
-        names.collect::<Vec<&str>>().join(",")
+        let names: Vec<&str> = TYPES.into_iter().filter(|name| self.has(name)).collect();
+        names.join(",")
     }
 }
 
@@ -160,30 +162,36 @@ impl ValueValidations {
         if depth > MAX_DEPTH {
             return ValueValidations::default();
         }
-        let below = |schema: &Value| {
-            schema.is_object().then(|| Box::new(ValueValidations::compile(schema, subject, depth + 1)))
-        };
-        let properties = schema["properties"].as_object().into_iter().flatten();
+
+        let declared = schema["properties"].as_object();
+        let mut properties = Vec::with_capacity(declared.map_or(0, serde_json::Map::len));
+        for (name, property) in declared.into_iter().flatten() {
+            properties.push((name.as_str().into(), ValueValidations::compile(property, subject, depth + 1)));
+        }
         let rare = RareValidations::compile(schema, subject, depth);
+
         ValueValidations {
             types: Types::of(schema, subject),
             nullable: is_true(schema, "nullable"),
             embedded: is_true(schema, "x-kubernetes-embedded-resource"),
-            properties: properties
-                .map(|(name, inner)| {
-                    (name.as_str().into(), ValueValidations::compile(inner, subject, depth + 1))
-                })
-                .collect(),
-            values: below(&schema["additionalProperties"]),
-            items: below(&schema["items"]),
+            properties: properties.into(),
+            values: Self::compile_child(&schema["additionalProperties"], subject, depth).map(Box::new),
+            items: Self::compile_child(&schema["items"], subject, depth).map(Box::new),
             rare: rare.has_any().then(|| Box::new(rare)),
         }
     }
 
+    /// `None` if the keyword is absent or a boolean.
+    fn compile_child(child: &Value, subject: Subject, parent_depth: usize) -> Option<ValueValidations> {
+        if child.is_object() { Some(Self::compile(child, subject, parent_depth + 1)) } else { None }
+    }
+
     /// The schema of a property or of a map entry.
     pub fn property(&self, name: &str) -> Option<&ValueValidations> {
-        let found = self.properties.binary_search_by(|(known, _)| (**known).cmp(name)).ok();
-        found.map(|at| &self.properties[at].1).or(self.values.as_deref())
+        match self.properties.binary_search_by(|(known, _)| (**known).cmp(name)) {
+            Ok(index) => Some(&self.properties[index].1),
+            Err(_) => self.values.as_deref(),
+        }
     }
 
     pub fn list(&self) -> &List {
@@ -219,17 +227,27 @@ impl RareValidations {
             let texts = schema[name].array_or_empty().iter().filter_map(Value::as_str);
             texts.map(Box::from).collect()
         };
+
         // Larger limits are saturated: no value can reach them.
         let count =
             |name: &str| schema[name].as_i64().map(|count| i32::try_from(count.max(-1)).unwrap_or(i32::MAX));
-        let [name, format] = ["type", "format"].map(|keyword| schema[keyword].str_or_empty());
-        let is_default = subject == Subject::Default;
+
+        let name = schema["type"].str_or_empty();
+        let format = schema["format"].str_or_empty();
+        let mut known_format = formats::find(format, name);
+        let mut literal = None;
+        if subject == Subject::Default {
+            known_format = known_format.or_else(|| formats::find(format, "string"));
+            literal = Some(Box::new(LiteralType { name: name.into(), format: format.into() }));
+        }
+
         let list = match schema["x-kubernetes-list-type"].as_str() {
             Some("set") => List::Set,
             Some("map") => List::Map(texts("x-kubernetes-list-map-keys")),
             _ => List::Atomic,
         };
         let pattern = schema["pattern"].as_str().filter(|source| !source.is_empty());
+
         RareValidations {
             list,
             required: texts("required"),
@@ -239,8 +257,7 @@ impl RareValidations {
             min_length: count("minLength"),
             pattern: pattern
                 .map(|source| Box::new(LazyPattern { source: source.into(), compiled: OnceLock::new() })),
-            format: formats::find(format, name)
-                .or_else(|| if is_default { formats::find(format, "string") } else { None }),
+            format: known_format,
             max_items: count("maxItems"),
             min_items: count("minItems"),
             unique_items: is_true(schema, "uniqueItems"),
@@ -248,7 +265,7 @@ impl RareValidations {
             min_properties: count("minProperties"),
             closed: schema["additionalProperties"] == Value::Bool(false),
             junctors: Junctors::of(schema, subject, depth),
-            literal: is_default.then(|| Box::new(LiteralType { name: name.into(), format: format.into() })),
+            literal,
         }
     }
 
@@ -274,6 +291,7 @@ impl Numbers {
             minimum: bound("minimum", "exclusiveMinimum"),
             multiple_of: schema["multipleOf"].as_f64(),
         };
+
         let Numbers { maximum, minimum, multiple_of } = &numbers;
         let has_any = maximum.is_some() || minimum.is_some() || multiple_of.is_some();
         has_any.then(|| Box::new(numbers))
@@ -282,17 +300,17 @@ impl Numbers {
 
 impl Junctors {
     fn of(schema: &Value, subject: Subject, depth: usize) -> Option<Box<Junctors>> {
-        let all = |name: &str| -> Box<[ValueValidations]> {
+        let compile_list = |name: &str| -> Box<[ValueValidations]> {
             let alternatives = schema[name].array_or_empty().iter();
             alternatives.map(|schema| ValueValidations::compile(schema, subject, depth + 1)).collect()
         };
-        let not = &schema["not"];
         let junctors = Junctors {
-            all_of: all("allOf"),
-            any_of: all("anyOf"),
-            one_of: all("oneOf"),
-            not: not.is_object().then(|| ValueValidations::compile(not, subject, depth + 1)),
+            all_of: compile_list("allOf"),
+            any_of: compile_list("anyOf"),
+            one_of: compile_list("oneOf"),
+            not: ValueValidations::compile_child(&schema["not"], subject, depth),
         };
+
         let Junctors { all_of, any_of, one_of, not } = &junctors;
         let has_any = !(all_of.is_empty() && any_of.is_empty() && one_of.is_empty()) || not.is_some();
         has_any.then(|| Box::new(junctors))

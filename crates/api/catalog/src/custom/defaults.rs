@@ -24,6 +24,7 @@ enum Step<'a> {
 }
 
 /// Validates all defaults of a structural schema.
+/// Follows upstream's `ValidateDefaults`.
 pub(crate) fn validate_defaults(schema: &At, errors: &mut Errors) {
     validate_subtree(schema, &[], errors);
 }
@@ -36,11 +37,12 @@ fn validate_subtree<'v>(schema: &At<'_, 'v>, steps: &[Step<'v>], errors: &mut Er
     if let Some(value) = default.value() {
         validate_default(node, steps, value, &Path::new(&default.path()), errors);
     }
-    let below = |step: Step<'v>| [steps, &[step]].concat();
-    validate_subtree(&schema.get("items"), &below(Step::Item), errors);
+
+    let steps_with = |step: Step<'v>| [steps, &[step]].concat();
+    validate_subtree(&schema.get("items"), &steps_with(Step::Item), errors);
     let properties = schema.get("properties");
     for (name, property) in properties.entries() {
-        validate_subtree(&property, &below(Step::Property(name)), errors);
+        validate_subtree(&property, &steps_with(Step::Property(name)), errors);
     }
 }
 
@@ -54,6 +56,7 @@ fn validate_default(
 ) {
     let is_resource = steps.is_empty();
     let check = ValueValidations { embedded: is_resource, ..ValueValidations::read_for_default(schema) };
+
     let mut stage_errors = Errors::new();
     if matches!(steps.first(), Some(Step::Property(name)) if META_FIELDS.contains(name)) {
         if let Some(detail) = metadata_error(steps, default) {
@@ -65,6 +68,7 @@ fn validate_default(
         }
         objects::validate_embedded(&check, default, path, &mut stage_errors);
     }
+
     if stage_errors.is_empty() {
         stage_errors.extend(value_errors(&check, default, &path.to_string()));
     }
@@ -76,31 +80,30 @@ fn validate_default(
 
 /// Why a resource that has nothing but this default is invalid.
 fn metadata_error(steps: &[Step<'_>], default: &Value) -> Option<String> {
-    let mut object = steps.iter().rev().fold(default.clone(), |inner, step| match *step {
-        Step::Property(name) => json!({name: inner}),
-        Step::Item => json!([inner]),
-    });
+    let mut object = default.clone();
+    for step in steps.iter().rev() {
+        object = match *step {
+            Step::Property(name) => json!({name: object}),
+            Step::Item => json!([object]),
+        };
+    }
     for (field, value) in [("apiVersion", "validation/v1"), ("kind", "Validation")] {
         crate::fill::set_if_absent(&mut object, field, value);
     }
+
     let arena = crate::schemas::arena();
-    let metadata = object.get("metadata");
-    let undecodable = metadata
-        .zip(arena.definition(OBJECT_META))
-        .and_then(|(metadata, schema)| unmarshal::first_error(metadata, arena.view(schema)));
-    if let Some(detail) = undecodable {
-        return Some(
-            FieldError::new(ErrorKind::Invalid, &Path::new("metadata"), metadata, detail).to_string(),
-        );
+    if let Some(metadata) = object.get("metadata")
+        && let Some(schema) = arena.definition(OBJECT_META)
+        && let Some(detail) = unmarshal::first_error(metadata, arena.view(schema))
+    {
+        let error = FieldError::new(ErrorKind::Invalid, &Path::new("metadata"), Some(metadata), detail);
+        return Some(error.to_string());
     }
+
     let mut errors = Errors::new();
-    objects::validate_embedded(
-        &ValueValidations { embedded: true, ..ValueValidations::default() },
-        &object,
-        &Path::root(),
-        &mut errors,
-    );
-    (!errors.is_empty()).then(|| aggregate(&errors.into_vec()))
+    let resource = ValueValidations { embedded: true, ..ValueValidations::default() };
+    objects::validate_embedded(&resource, &object, &Path::root(), &mut errors);
+    if errors.is_empty() { None } else { Some(aggregate(&errors.into_vec())) }
 }
 
 /// Whether pruning would change a value, whatever type the schema declares. The items of a list inherit `preserves`.
@@ -125,16 +128,17 @@ fn has_unknown_fields(schema: &Value, value: &Value, is_resource: bool, preserve
     }
 }
 
-/// The errors of the value validations. Paths in their details are relative to the default, which is at `place`.
-fn value_errors(check: &ValueValidations, default: &Value, place: &str) -> Vec<FieldError> {
+/// The errors of the value validations. Paths in their details are relative to the default.
+fn value_errors(check: &ValueValidations, default: &Value, default_path: &str) -> Vec<FieldError> {
     // Upstream puts a dot before the keys of a map, but not before properties.
     let root = if check.values.is_some() { Path::new("") } else { Path::root() };
     let mut errors = Vec::new();
     validate_value(check, default, None, &root, "", &mut errors);
+
     for error in errors.iter_mut().filter(|error| !error.is_omission()) {
         error.field = match error.field.strip_prefix('.').unwrap_or(&error.field) {
-            "" | "<nil>" => place.to_owned(),
-            below => format!("{place}.{below}"),
+            "" | "<nil>" => default_path.to_owned(),
+            relative => format!("{default_path}.{relative}"),
         };
     }
     errors

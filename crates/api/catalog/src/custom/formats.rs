@@ -23,7 +23,7 @@ const fn format(name: &'static str, check: fn(&str) -> bool) -> Format {
     Format { name, check }
 }
 
-static TEXTS: [Format; 28] = [
+static STRING_FORMATS: [Format; 28] = [
     format("bsonobjectid", |text| text.len() == 24 && is_hex(text)),
     format("uri", is_uri),
     format("email", is_email),
@@ -58,7 +58,7 @@ static TEXTS: [Format; 28] = [
 ];
 
 /// The formats of numbers, whose ranges `validate` checks.
-static NUMBERS: [(&str, Format); 4] = [
+static NUMBER_FORMATS: [(&str, Format); 4] = [
     ("integer", format("int32", |_| true)),
     ("integer", format("int64", |_| true)),
     ("number", format("float", |_| true)),
@@ -68,8 +68,11 @@ static NUMBERS: [(&str, Format); 4] = [
 /// The format of this name, if values of the type can have it.
 pub(super) fn find(name: &str, ty: &str) -> Option<&'static Format> {
     match ty {
-        "" | "string" => TEXTS.iter().find(|format| format.name == name),
-        _ => NUMBERS.iter().find(|(of, format)| *of == ty && format.name == name).map(|(_, format)| format),
+        "" | "string" => STRING_FORMATS.iter().find(|format| format.name == name),
+        _ => NUMBER_FORMATS
+            .iter()
+            .find(|(of, format)| *of == ty && format.name == name)
+            .map(|(_, format)| format),
     }
 }
 
@@ -86,17 +89,22 @@ fn is_uri(text: &str) -> bool {
     if text.is_empty() || text.bytes().any(|byte| byte < b' ' || byte == 0x7f) {
         return false;
     }
-    let escapes = text.split('%').skip(1).all(|after| after.get(..2).is_some_and(is_hex));
+
+    let has_valid_escapes = text.split('%').skip(1).all(|after| after.get(..2).is_some_and(is_hex));
     if text.starts_with('/') {
-        return escapes;
+        return has_valid_escapes;
     }
+
     let Some((scheme, rest)) = text.split_once(':') else { return false };
-    let named = scheme.starts_with(|c: char| c.is_ascii_alphabetic())
+    let has_valid_scheme = scheme.starts_with(|c: char| c.is_ascii_alphabetic())
         && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
-    let Some(rest) = rest.strip_prefix("//") else { return named && escapes && !rest.is_empty() };
+    let Some(rest) = rest.strip_prefix("//") else {
+        return has_valid_scheme && has_valid_escapes && !rest.is_empty();
+    };
+
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let host = authority.rsplit('@').next().unwrap_or_default();
-    named && escapes && is_host_and_port(host)
+    has_valid_scheme && has_valid_escapes && is_host_and_port(host)
 }
 
 fn is_host_and_port(host: &str) -> bool {
@@ -124,37 +132,42 @@ fn is_email(text: &str) -> bool {
         None => text,
     };
     let Some((local, domain)) = address.rsplit_once('@') else { return false };
-    let atom = |text: &str| {
-        let fine = |c: char| c.is_alphanumeric() || !c.is_ascii() || "!#$%&'*+-/=?^_`{|}~".contains(c);
-        !text.is_empty() && text.chars().all(fine)
-    };
+
     let quoted = local.len() > 2 && local.starts_with('"') && local.ends_with('"');
     let literal = domain.starts_with('[') && domain.ends_with(']');
-    (quoted || local.split('.').all(atom)) && (literal || domain.split('.').all(atom))
+    (quoted || local.split('.').all(is_email_atom)) && (literal || domain.split('.').all(is_email_atom))
+}
+
+fn is_email_atom(text: &str) -> bool {
+    let is_allowed = |c: char| c.is_alphanumeric() || !c.is_ascii() || "!#$%&'*+-/=?^_`{|}~".contains(c);
+    !text.is_empty() && text.chars().all(is_allowed)
 }
 
 fn is_hostname(text: &str) -> bool {
-    // Letters of all alphabets, and symbols.
-    let letter =
-        |c: char| c.is_ascii_alphanumeric() || "$+<=>^`|~".contains(c) || !(c.is_ascii() || c.is_control());
-    let labels: Vec<&str> = text.split('.').collect();
-    if text.len() > 255 || labels.iter().any(|label| label.len() > 63) {
+    if text.len() > 255 || text.split('.').any(|label| label.len() > 63) {
         return false;
     }
-    let ends = |label: &str| label.starts_with(letter) && label.ends_with(letter);
-    match labels.split_last() {
-        Some((only, [])) => {
-            let rest: String = only.chars().skip(1).collect();
-            let rest = rest.strip_prefix('-').unwrap_or(&rest);
-            only.starts_with(letter) && rest.chars().all(letter)
-        }
-        Some((last, others)) => {
-            let inner = |label: &&str| ends(label) && label.chars().all(|c| c == '-' || letter(c));
-            let tight = last.chars().all(|c| c == '-' || letter(c)) && !last.contains("--");
-            others.iter().all(inner) && last.chars().count() > 1 && ends(last) && tight
-        }
-        None => false,
-    }
+
+    let Some((others, last)) = text.rsplit_once('.') else {
+        // A single label may have a dash only as its second character.
+        let Some(rest) = text.strip_prefix(is_hostname_char) else { return false };
+        return rest.strip_prefix('-').unwrap_or(rest).chars().all(is_hostname_char);
+    };
+    others.split('.').all(is_hostname_label)
+        && is_hostname_label(last)
+        && last.chars().count() > 1
+        && !last.contains("--")
+}
+
+fn is_hostname_label(label: &str) -> bool {
+    label.starts_with(is_hostname_char)
+        && label.ends_with(is_hostname_char)
+        && label.chars().all(|c| c == '-' || is_hostname_char(c))
+}
+
+/// Digits, letters of all alphabets, and symbols.
+fn is_hostname_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "$+<=>^`|~".contains(c) || !(c.is_ascii() || c.is_control())
 }
 
 fn is_address(text: &str) -> bool {
@@ -189,31 +202,35 @@ fn is_uuid(text: &str, version: Option<char>) -> bool {
             _ => return false,
         }
     }
-    let at = |place: usize, wanted: &str| digits[place..].starts_with(|c| wanted.contains(c));
-    let doubled = text.contains("--");
-    digits.len() == 32
-        && !doubled
-        && version.is_none_or(|version| at(12, &version.to_string()) && (version == '3' || at(16, "89ab")))
+
+    if digits.len() != 32 || text.contains("--") {
+        return false;
+    }
+
+    let Some(version) = version else { return true };
+    let has_variant = digits[16..].starts_with(['8', '9', 'a', 'b']);
+    digits[12..].starts_with(version) && (version == '3' || has_variant)
 }
 
-fn without(text: &str, dropped: &[char]) -> String {
+fn without_chars(text: &str, dropped: &[char]) -> String {
     text.chars().filter(|c| !dropped.contains(c)).collect()
 }
 
 fn is_isbn10(text: &str) -> bool {
-    let text = without(text, &['-', ' ']);
-    let value = |(at, c): (usize, char)| match c {
-        'X' if at == 9 => Some(10 * 10),
-        c => c.to_digit(10).map(|digit| digit * (at as u32 + 1)),
+    let text = without_chars(text, &['-', ' ']);
+    let weighted_digit = |(index, c): (usize, char)| match c {
+        'X' if index == 9 => Some(10 * 10),
+        c => c.to_digit(10).map(|digit| digit * (index as u32 + 1)),
     };
-    let sum: Option<u32> = text.chars().enumerate().map(value).sum();
+    let sum: Option<u32> = text.chars().enumerate().map(weighted_digit).sum();
     text.len() == 10 && sum.is_some_and(|sum| sum.is_multiple_of(11))
 }
 
 fn is_isbn13(text: &str) -> bool {
-    let text = without(text, &['-', ' ']);
-    let value = |(at, c): (usize, char)| c.to_digit(10).map(|digit| digit * if at % 2 == 0 { 1 } else { 3 });
-    let sum: Option<u32> = text.chars().enumerate().map(value).sum();
+    let text = without_chars(text, &['-', ' ']);
+    let weighted_digit =
+        |(index, c): (usize, char)| c.to_digit(10).map(|digit| digit * if index % 2 == 0 { 1 } else { 3 });
+    let sum: Option<u32> = text.chars().enumerate().map(weighted_digit).sum();
     text.len() == 13 && sum.is_some_and(|sum| sum.is_multiple_of(10))
 }
 
@@ -221,20 +238,21 @@ fn is_isbn13(text: &str) -> bool {
 fn is_credit_card(text: &str) -> bool {
     let digits: Vec<u32> = text.chars().filter_map(|c| c.to_digit(10)).collect();
     let number: String = text.chars().filter(char::is_ascii_digit).collect();
-    let begins = |prefixes: &[&str]| prefixes.iter().any(|prefix| number.starts_with(prefix));
+    let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| number.starts_with(prefix));
     let known = match digits.len() {
-        13 => begins(&["4"]),
-        14 => begins(&["300", "301", "302", "303", "304", "305", "36", "38"]),
-        15 => begins(&["34", "37", "2131", "1800"]),
-        16 => begins(&["4", "51", "52", "53", "54", "55", "6011", "65", "35"]),
+        13 => has_prefix(&["4"]),
+        14 => has_prefix(&["300", "301", "302", "303", "304", "305", "36", "38"]),
+        15 => has_prefix(&["34", "37", "2131", "1800"]),
+        16 => has_prefix(&["4", "51", "52", "53", "54", "55", "6011", "65", "35"]),
         _ => false,
     };
-    let doubled = |(at, digit): (usize, &u32)| match at % 2 {
+
+    let luhn_value = |(index, digit): (usize, &u32)| match index % 2 {
         0 => *digit,
         _ if *digit > 4 => digit * 2 - 9,
         _ => digit * 2,
     };
-    known && digits.iter().rev().enumerate().map(doubled).sum::<u32>().is_multiple_of(10)
+    known && digits.iter().rev().enumerate().map(luhn_value).sum::<u32>().is_multiple_of(10)
 }
 
 fn is_ssn(text: &str) -> bool {
@@ -273,25 +291,29 @@ fn is_date(text: &str) -> bool {
 fn is_date_time(text: &str) -> bool {
     let Some((date, time)) = text.split_once(['T', 't']) else { return false };
     let Some((clock, rest)) = time.split_at_checked(8) else { return false };
-    let parts: Vec<&str> = clock.split(':').collect();
-    let below = |part: &str, limit: u32| {
-        part.len() == 2 && is_digits(part) && part.parse::<u32>().is_ok_and(|n| n < limit)
-    };
-    let clock = parts.len() == 3 && below(parts[0], 24) && below(parts[1], 60) && below(parts[2], 60);
-    let zone = match rest.strip_prefix('.') {
-        Some(fraction) => {
-            let zone = fraction.trim_start_matches(|c: char| c.is_ascii_digit());
-            if zone.len() == fraction.len() {
-                return false;
-            }
-            zone
-        }
-        None => rest,
-    };
-    let offset = zone.strip_prefix(['+', '-']).and_then(|zone| zone.split_once(':'));
-    let zone = matches!(zone, "Z" | "z")
-        || offset.is_some_and(|(hours, minutes)| below(hours, 100) && below(minutes, 100));
-    is_date(date) && clock && zone
+    is_date(date) && is_time_of_day(clock) && skip_fraction(rest).is_some_and(is_zone)
+}
+
+fn is_time_of_day(text: &str) -> bool {
+    let [hours, minutes, seconds] = text.split(':').collect::<Vec<_>>()[..] else { return false };
+    is_two_digits_below(hours, 24) && is_two_digits_below(minutes, 60) && is_two_digits_below(seconds, 60)
+}
+
+/// The text after an optional fraction of a second. `None` for a dot without digits.
+fn skip_fraction(text: &str) -> Option<&str> {
+    let Some(fraction) = text.strip_prefix('.') else { return Some(text) };
+    let rest = fraction.trim_start_matches(|c: char| c.is_ascii_digit());
+    if rest.len() < fraction.len() { Some(rest) } else { None }
+}
+
+fn is_zone(text: &str) -> bool {
+    let Some(offset) = text.strip_prefix(['+', '-']) else { return matches!(text, "Z" | "z") };
+    let Some((hours, minutes)) = offset.split_once(':') else { return false };
+    is_two_digits_below(hours, 100) && is_two_digits_below(minutes, 100)
+}
+
+fn is_two_digits_below(text: &str, limit: u32) -> bool {
+    text.len() == 2 && is_digits(text) && text.parse::<u32>().is_ok_and(|number| number < limit)
 }
 
 /// Go's form, or numbers with units in words.
@@ -300,9 +322,11 @@ fn is_duration(text: &str) -> bool {
         "ns", "nano", "us", "µs", "micro", "ms", "milli", "s", "sec", "second", "m", "min", "minute", "h",
         "hr", "hour", "d", "day", "w", "wk", "week",
     ];
+
     if api_machinery::duration::parse_nanoseconds(text).is_some() {
         return true;
     }
+
     let mut rest = text.trim();
     let mut found = false;
     while !rest.is_empty() {
@@ -310,14 +334,16 @@ fn is_duration(text: &str) -> bool {
         if unit.len() == rest.len() {
             return false;
         }
+
         let unit = unit.trim_start();
         let end = unit.find(|c: char| !c.is_alphabetic()).unwrap_or(unit.len());
         let word = unit[..end].to_lowercase();
-        if !UNITS.contains(&word.strip_suffix('s').filter(|short| short.len() > 1).unwrap_or(&word))
-            && !UNITS.contains(&word.as_str())
-        {
+        let is_plural_unit =
+            word.strip_suffix('s').is_some_and(|singular| singular.len() > 1 && UNITS.contains(&singular));
+        if !is_plural_unit && !UNITS.contains(&word.as_str()) {
             return false;
         }
+
         rest = unit[end..].trim_start();
         found = true;
     }

@@ -23,7 +23,7 @@ use api_machinery::resource::{
 };
 use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
-use serde_json::Value;
+use serde_json::{Map, Value};
 use small_code::StableSort;
 
 pub(crate) use defaults::validate_defaults;
@@ -89,38 +89,44 @@ pub fn define(crd: &Value) -> Result<Definition, Error> {
 /// The value does not have the shape of a CRD.
 pub fn define_stored(crd: &Value, text: &Bytes) -> Result<Definition, Error> {
     let schemas = scheme::stored_schema_texts(text).unwrap_or_default();
-    read_crd(crd, |version| {
-        let stored = schemas.iter().find(|(name, _)| version["name"] == name.as_str());
-        stored.map_or_else(|| scheme::schema_text(version), |(_, text)| text.clone())
+    read_crd(crd, |version| match schemas.iter().find(|(name, _)| version["name"] == name.as_str()) {
+        Some((_, stored)) => stored.clone(),
+        None => scheme::schema_text(version),
     })
 }
 
-fn read_crd(crd: &Value, text: impl Fn(&Value) -> Bytes) -> Result<Definition, Error> {
+fn read_crd(crd: &Value, schema_text_of: impl Fn(&Value) -> Bytes) -> Result<Definition, Error> {
     let spec = &crd["spec"];
     let mut versions = Vec::new();
     for version in spec["versions"].as_array().ok_or(Error::Missing("spec.versions"))? {
-        versions.push((version, version_resource(spec, version, text(version))?));
+        versions.push((version, version_resource(spec, version, schema_text_of(version))?));
     }
     versions.stable_sort_by(|(_, a), (_, b)| compare(&a.version, &b.version).reverse());
-    let stored = |(version, _): &(&Value, Resource)| version["storage"] == Value::Bool(true);
-    let storage = versions.iter().position(stored).ok_or(Error::Storage)?;
-    if versions.iter().filter(|version| stored(version)).count() > 1 {
+
+    let is_storage = |(version, _): &(&Value, Resource)| version["storage"] == Value::Bool(true);
+    let storage = versions.iter().position(is_storage).ok_or(Error::Storage)?;
+    if versions.iter().filter(|version| is_storage(version)).count() > 1 {
         return Err(Error::Storage);
     }
-    let versions = versions.into_iter().map(|(version, resource)| Version {
-        served: version["served"] == Value::Bool(true),
-        deprecation: versions::deprecation(spec, version),
-        resource: Arc::new(resource),
-    });
-    let mut versions: Vec<Version> = versions.collect();
+
+    let mut versions: Vec<Version> = versions
+        .into_iter()
+        .map(|(version, resource)| Version {
+            served: version["served"] == Value::Bool(true),
+            deprecation: versions::deprecation(spec, version),
+            resource: Arc::new(resource),
+        })
+        .collect();
     // Collecting reuses the much larger allocation of the resources.
     versions.shrink_to_fit();
     Ok(Definition { versions, storage })
 }
 
 fn required_text(from: &Value, field: &str, name: &'static str) -> Result<Text, Error> {
-    let text = from[field].as_str().filter(|text| !text.is_empty());
-    text.map(|text| Text::Owned(text.to_owned())).ok_or(Error::Missing(name))
+    match from.str_field(field) {
+        "" => Err(Error::Missing(name)),
+        text => Ok(Text::Owned(text.to_owned())),
+    }
 }
 
 fn texts(from: &Value) -> Vec<Text> {
@@ -129,8 +135,10 @@ fn texts(from: &Value) -> Vec<Text> {
 }
 
 fn text_or(from: &Value, otherwise: impl FnOnce() -> String) -> Text {
-    let text = from.as_str().filter(|text| !text.is_empty());
-    Text::Owned(text.map_or_else(otherwise, str::to_owned))
+    match from.str_or_empty() {
+        "" => Text::Owned(otherwise()),
+        text => Text::Owned(text.to_owned()),
+    }
 }
 
 fn version_resource(spec: &Value, version: &Value, schema: Bytes) -> Result<Resource, Error> {
@@ -140,6 +148,7 @@ fn version_resource(spec: &Value, version: &Value, schema: Bytes) -> Result<Reso
     let kind = required_text(names, "kind", "spec.names.kind")?;
     let subresources = subresources(&version["subresources"]);
     let scheme = Arc::new(VersionSchema::of(schema, subresources.scale.clone()));
+
     Ok(Resource {
         list_kind: text_or(&names["listKind"], || format!("{kind}List")),
         plural: required_text(names, "plural", "spec.names.plural")?,
@@ -179,6 +188,7 @@ fn rules(has_status_subresource: bool) -> Rules {
         allow_unconditional_update: false,
         ..Rules::default()
     };
+
     if has_status_subresource {
         Rules { prepare_create: drop_status, prepare_update: keep_status, ..common }
     } else {
@@ -190,19 +200,26 @@ fn rules(has_status_subresource: bool) -> Rules {
 fn keep_all_but_status(new: &mut Value, old: &Value) {
     let (Some(fields), Some(stored)) = (new.as_object_mut(), old.as_object()) else { return };
     let status = fields.remove("status");
-    let managed_fields =
-        fields.get_mut("metadata").and_then(|metadata| metadata.as_object_mut()?.remove("managedFields"));
-    // The version that the request expects is compared later.
-    let version =
-        fields.get_mut("metadata").and_then(|metadata| metadata.as_object_mut()?.remove("resourceVersion"));
+    let managed_fields = take_metadata_field(fields, "managedFields");
+    // The resource version of the request is a precondition, which is checked later.
+    let version = take_metadata_field(fields, "resourceVersion");
+
     fields.clone_from(stored);
-    fields.remove("status");
-    fields.extend(status.map(|status| ("status".to_owned(), status)));
+    set_or_remove(fields, "status", status);
     if let Some(metadata) = fields.get_mut("metadata").and_then(Value::as_object_mut) {
-        for (field, value) in [("managedFields", managed_fields), ("resourceVersion", version)] {
-            metadata.remove(field);
-            metadata.extend(value.map(|value| (field.to_owned(), value)));
-        }
+        set_or_remove(metadata, "managedFields", managed_fields);
+        set_or_remove(metadata, "resourceVersion", version);
+    }
+}
+
+fn take_metadata_field(object: &mut Map<String, Value>, field: &str) -> Option<Value> {
+    object.get_mut("metadata")?.as_object_mut()?.remove(field)
+}
+
+fn set_or_remove(object: &mut Map<String, Value>, field: &str, value: Option<Value>) {
+    object.remove(field);
+    if let Some(value) = value {
+        object.insert(field.to_owned(), value);
     }
 }
 
@@ -227,6 +244,7 @@ fn columns(declared: &Value) -> Vec<Column> {
     if declared.is_empty() {
         return crate::entry::columns(&[crate::entry::column("Age", "date", Cell::Age)]);
     }
+
     let mut columns = crate::entry::columns(&[]);
     columns.extend(declared.iter().map(printer_column));
     columns
@@ -238,6 +256,7 @@ fn printer_column(declared: &Value) -> Column {
     let path = string("jsonPath");
     let default_description = || format!("Custom resource definition column (in JSONPath format): {path}");
     let priority = declared["priority"].as_i64().and_then(|priority| i32::try_from(priority).ok());
+
     Column {
         name: string("name"),
         kind: string("type"),

@@ -24,6 +24,7 @@ pub(super) fn duplicates<'a>(items: impl Iterator<Item = &'a Value>) -> impl Ite
 }
 
 /// Reports duplicates in `set` and `map` lists.
+/// Follows upstream's `ValidateListSetsAndMaps`.
 pub(super) fn validate_list_uniqueness(
     check: &ValueValidations,
     value: &Value,
@@ -34,8 +35,8 @@ pub(super) fn validate_list_uniqueness(
         Value::Object(fields) => {
             for (name, value) in fields {
                 if let Some(inner) = check.property(name) {
-                    let known = check.values.is_none();
-                    let path = if known { path.child(name) } else { path.key(name) };
+                    let is_property = check.values.is_none();
+                    let path = if is_property { path.child(name) } else { path.key(name) };
                     validate_list_uniqueness(inner, value, &path, errors);
                 }
             }
@@ -50,6 +51,7 @@ pub(super) fn validate_list_uniqueness(
                 }
                 List::Map(keys) => validate_list_map(keys, items, path, errors),
             }
+
             if let Some(inner) = &check.items {
                 for (index, item) in items.iter().enumerate() {
                     validate_list_uniqueness(inner, item, &path.index(index), errors);
@@ -66,15 +68,17 @@ fn validate_list_map(keys: &[Box<str>], items: &[Value], path: &Path<'_>, errors
         errors.invalid(&path.index(non_object), items[non_object].clone(), detail);
         return;
     }
-    let key = |item: &Value| {
-        let named =
-            keys.iter().filter_map(|key| item.get(&**key).map(|value| (key.to_string(), value.clone())));
-        Value::Object(named.collect_btree())
-    };
-    let named: Vec<Value> = items.iter().map(key).collect();
-    for index in duplicates(named.iter()) {
-        errors.duplicate(&path.index(index), named[index].clone());
+
+    let item_keys: Vec<Value> = items.iter().map(|item| key_fields(item, keys)).collect();
+    for index in duplicates(item_keys.iter()) {
+        errors.duplicate(&path.index(index), item_keys[index].clone());
     }
+}
+
+/// An item of a `map` list, reduced to the fields that identify it.
+fn key_fields(item: &Value, keys: &[Box<str>]) -> Value {
+    let fields = keys.iter().filter_map(|key| Some((key.to_string(), item.get(&**key)?.clone())));
+    Value::Object(fields.collect_btree())
 }
 
 /// Validates the kind and metadata of embedded resources.
@@ -91,6 +95,7 @@ pub(super) fn validate_embedded(
                 validate_metadata_types(&value["metadata"], &path.child("metadata"), errors);
                 validate_embedded_meta(value, path, errors);
             }
+
             for (name, value) in fields {
                 if let Some(inner) = check.property(name) {
                     let path = if check.values.is_none() { path.child(name) } else { path.key(name) };
@@ -99,17 +104,16 @@ pub(super) fn validate_embedded(
             }
         }
         Value::Array(items) => {
+            let Some(inner) = &check.items else { return };
             for (index, item) in items.iter().enumerate() {
-                if let Some(inner) = &check.items {
-                    validate_embedded(inner, item, &path.index(index), errors);
-                }
+                validate_embedded(inner, item, &path.index(index), errors);
             }
         }
         _ => {}
     }
 }
 
-/// A typed client could not decode the list that has this object.
+/// One object with metadata of the wrong type would keep typed clients from decoding the whole list.
 fn validate_metadata_types(metadata: &Value, path: &Path<'_>, errors: &mut Errors) {
     let arena = crate::schemas::arena();
     let schema = arena.view(arena.definition(OBJECT_META).expect("a built-in definition"));
@@ -146,27 +150,25 @@ fn validate_type_meta(fields: &Map<String, Value>, path: &Path<'_>, errors: &mut
 }
 
 /// The values at the scale subresource's paths must fit a Scale.
+/// Follows upstream's `ValidateScaleSpec` and `ValidateScaleStatus`.
 pub(super) fn validate_scale(paths: &ScalePaths, object: &Value, errors: &mut Errors) {
     for pointer in [&paths.spec_replicas, &paths.status_replicas] {
+        let Some(value) = object.pointer(pointer) else { continue };
         let at = dotted_path(pointer);
-        let (value, detail) = match object.pointer(pointer) {
-            None => continue,
-            Some(value) => match value.as_i64() {
-                Some(count) if count < 0 => {
-                    (value.to_string(), "should be a non-negative integer".to_owned())
-                }
-                Some(count) if count > i64::from(i32::MAX) => {
-                    (value.to_string(), format!("should be less than or equal to {}", i32::MAX))
-                }
-                Some(_) => continue,
-                None => ("0".to_owned(), accessor_error(&at, value, "int64")),
-            },
+        let (shown, detail) = match value.as_i64() {
+            Some(count) if count < 0 => (value.to_string(), "should be a non-negative integer".to_owned()),
+            Some(count) if count > i64::from(i32::MAX) => {
+                (value.to_string(), format!("should be less than or equal to {}", i32::MAX))
+            }
+            Some(_) => continue,
+            None => ("0".to_owned(), accessor_error(&at, value, "int64")),
         };
 
-        errors.push(FieldError { kind: ErrorKind::Invalid, field: at, value: Some(value), detail });
+        errors.push(FieldError { kind: ErrorKind::Invalid, field: at, value: Some(shown), detail });
     }
-    let selector = paths.selector.as_ref().and_then(|pointer| Some((pointer, object.pointer(pointer)?)));
-    if let Some((pointer, value)) = selector
+
+    if let Some(pointer) = &paths.selector
+        && let Some(value) = object.pointer(pointer)
         && !value.is_string()
     {
         let at = dotted_path(pointer);

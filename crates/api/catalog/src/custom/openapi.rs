@@ -49,6 +49,7 @@ pub(super) fn document(schema: &Value, v2: bool, reference: &mut dyn FnMut(&str)
     if !schema.is_object() || (v2 && is_true(schema, "x-kubernetes-preserve-unknown-fields")) {
         return json!({"type": "object"});
     }
+
     let mut writer = Writer { v2, reference };
     let mut out = writer.schema(schema, 0);
     writer.add_standard_fields(&mut out);
@@ -63,37 +64,43 @@ struct Writer<'r> {
 impl Writer<'_> {
     fn schema(&mut self, schema: &Value, depth: usize) -> Map<String, Value> {
         let mut out = Map::new();
-        let Some(fields) = schema.as_object().filter(|_| depth <= MAX_DEPTH) else { return out };
+        if depth > MAX_DEPTH {
+            return out;
+        }
+        let Some(fields) = schema.as_object() else { return out };
+
         for (name, value) in fields {
             let shown = PUBLISHED_KEYWORDS.contains(&name.as_str()) && !value.is_null();
             if shown || (FLAGS.contains(&name.as_str()) && *value == true) {
                 out.insert(name.clone(), value.clone());
             }
         }
+
         if let Some(properties) = fields.get("properties").and_then(Value::as_object) {
-            let below =
+            let children =
                 properties.iter().map(|(name, inner)| (name.clone(), self.child_schema(inner, depth)));
-            out.insert("properties".to_owned(), Value::Object(below.collect_btree()));
+            out.insert("properties".to_owned(), Value::Object(children.collect_btree()));
         }
         for name in ["items", "additionalProperties", "not"] {
-            match fields.get(name) {
-                Some(inner @ Value::Object(_)) => {
-                    out.insert(name.to_owned(), self.child_schema(inner, depth))
-                }
-                Some(Value::Bool(flag)) => out.insert(name.to_owned(), (*flag).into()),
-                _ => None,
+            let child = match fields.get(name) {
+                Some(inner @ Value::Object(_)) => self.child_schema(inner, depth),
+                Some(Value::Bool(flag)) => Value::Bool(*flag),
+                _ => continue,
             };
+            out.insert(name.to_owned(), child);
         }
         for name in ["allOf", "anyOf", "oneOf"] {
             if let Some(all) = fields.get(name).and_then(Value::as_array) {
-                let below = all.iter().map(|inner| self.child_schema(inner, depth)).collect();
-                out.insert(name.to_owned(), Value::Array(below));
+                let children = all.iter().map(|inner| self.child_schema(inner, depth)).collect();
+                out.insert(name.to_owned(), Value::Array(children));
             }
         }
-        let mixed = is_true(schema, "x-kubernetes-int-or-string") && !out.contains_key("allOf");
-        if mixed && !out.contains_key("anyOf") {
+
+        let has_junctor = out.contains_key("allOf") || out.contains_key("anyOf");
+        if is_true(schema, "x-kubernetes-int-or-string") && !has_junctor {
             out.insert("anyOf".to_owned(), json!([{"type": "integer"}, {"type": "string"}]));
         }
+
         // Go leaves out empty lists and maps. A default is a value, and stays.
         let is_empty = |value: &Value| value.as_array().is_some_and(Vec::is_empty);
         out.retain(|name, value| match name.as_str() {
@@ -101,13 +108,14 @@ impl Writer<'_> {
             "properties" => *value != json!({}),
             _ => !is_empty(value),
         });
+
         if self.v2 {
             simplify_for_v2(&mut out, schema);
         }
         if is_true(schema, "x-kubernetes-embedded-resource") && !(self.v2 && preserves_unknown_fields(schema))
         {
             self.add_standard_fields(&mut out);
-            self.require_identity(&mut out);
+            self.require_type_meta(&mut out);
         }
         out
     }
@@ -126,7 +134,7 @@ impl Writer<'_> {
         properties.insert("metadata".to_owned(), (self.reference)(OBJECT_META));
     }
 
-    fn require_identity(&mut self, out: &mut Map<String, Value>) {
+    fn require_type_meta(&mut self, out: &mut Map<String, Value>) {
         let required = out.entry("required").or_insert_with(|| json!([]));
         let Some(required) = required.as_array_mut() else { return };
         for name in ["kind", "apiVersion"] {
@@ -142,27 +150,31 @@ fn preserves_unknown_fields(schema: &Value) -> bool {
 }
 
 /// Omits what OpenAPI v2 cannot express, and what kubectl misreads.
+/// Follows upstream's `ToStructuralOpenAPIV2`.
 fn simplify_for_v2(out: &mut Map<String, Value>, schema: &Value) {
     for name in ["allOf", "anyOf", "oneOf", "not", "nullable"] {
         out.remove(name);
     }
+
     let nullable = is_true(schema, "nullable");
     if nullable || preserves_unknown_fields(schema) {
         out.remove("items");
         out.remove("properties");
     }
+
     let ty = schema["type"].str_or_empty();
-    let listless = ty == "array" && !out.contains_key("items");
-    if nullable || listless || (preserves_unknown_fields(schema) && ty == "object") {
+    let is_array_without_items = ty == "array" && !out.contains_key("items");
+    if nullable || is_array_without_items || (preserves_unknown_fields(schema) && ty == "object") {
         out.remove("type");
     }
+
     if is_true(&schema["additionalProperties"], "nullable") {
         out.remove("required");
     }
-    let optional =
+    let is_nullable =
         |name: &Value| name.as_str().is_some_and(|name| is_true(&schema["properties"][name], "nullable"));
     if let Some(required) = out.get_mut("required").and_then(Value::as_array_mut) {
-        required.retain(|name| !optional(name));
+        required.retain(|name| !is_nullable(name));
         if required.is_empty() {
             out.remove("required");
         }

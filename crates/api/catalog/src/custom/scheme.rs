@@ -68,6 +68,7 @@ impl VersionSchema {
     ) -> Vec<String> {
         let Compiled { check, rules } = self.compiled();
         let root = Path::root();
+
         let mut value_errors = Vec::new();
         validate_value(check, new, old, &root, path_prefix, &mut value_errors);
         errors.extend(value_errors);
@@ -75,18 +76,8 @@ impl VersionSchema {
             objects::validate_scale(paths, new, errors);
         }
         errors.extend(new_embedded_errors(check, new, old));
-        let mut duplicates = Errors::new();
-        objects::validate_list_uniqueness(check, new, &root, &mut duplicates);
-        if !duplicates.is_empty() {
-            let mut old_duplicates = Errors::new();
-            if let Some(old) = old {
-                objects::validate_list_uniqueness(check, old, &root, &mut old_duplicates);
-            }
-            // A list that had duplicates may keep them.
-            if old_duplicates.is_empty() {
-                errors.extend(duplicates.into_vec());
-            }
-        }
+        validate_unique_items(check, new, old, errors);
+
         if rules.is_empty() {
             return Vec::new();
         }
@@ -99,9 +90,24 @@ impl VersionSchema {
             });
             return Vec::new();
         }
+
         let findings = rules::validate(rules, new, old, &root);
         errors.extend(findings.errors.into_vec());
         findings.warnings
+    }
+}
+
+/// As in upstream's `ValidateUpdate` of custom resources, lists may have duplicates if the stored object has any.
+fn validate_unique_items(check: &ValueValidations, new: &Value, old: Option<&Value>, errors: &mut Errors) {
+    let duplicates_in = |object: &Value| {
+        let mut duplicates = Errors::new();
+        objects::validate_list_uniqueness(check, object, &Path::root(), &mut duplicates);
+        duplicates
+    };
+
+    let duplicates = duplicates_in(new);
+    if !duplicates.is_empty() && old.is_none_or(|old| duplicates_in(old).is_empty()) {
+        errors.extend(duplicates.into_vec());
     }
 }
 
@@ -123,7 +129,7 @@ fn new_embedded_errors(check: &ValueValidations, new: &Value, old: Option<&Value
     errors
 }
 
-/// The errors that prevent the evaluation of CEL rules.
+/// The errors that prevent the evaluation of CEL rules, as in upstream's `hasBlockingErr`.
 const BLOCKING: [ErrorKind; 5] = [
     ErrorKind::NotSupported,
     ErrorKind::Required,

@@ -18,10 +18,10 @@ pub(super) const ROOT: NodeId = NodeId(0);
 pub(super) fn build_arena(schema: &Value, built_in: &Arena) -> Arena {
     let mut arena = Arena::new();
     let root = arena.add(Node::of(Kind::Any));
-    let mut writer = ArenaBuilder { arena, built_in, metadata: None };
-    let node = writer.read(schema, true, 0);
-    writer.arena.set(root, node);
-    writer.arena
+    let mut builder = ArenaBuilder { arena, built_in, metadata: None };
+    let node = builder.read(schema, true, 0);
+    builder.arena.set(root, node);
+    builder.arena
 }
 
 pub(super) fn is_true(schema: &Value, name: &str) -> bool {
@@ -48,8 +48,8 @@ impl ArenaBuilder<'_> {
         id
     }
 
-    fn read(&mut self, schema: &Value, root: bool, depth: usize) -> Node {
-        let mut node = Node::of(self.kind(schema, root, depth));
+    fn read(&mut self, schema: &Value, is_root: bool, depth: usize) -> Node {
+        let mut node = Node::of(self.kind(schema, is_root, depth));
         node.nullable = is_true(schema, "nullable");
         node.preserve_unknown = is_true(schema, "x-kubernetes-preserve-unknown-fields")
             || node.kind == Kind::Any
@@ -65,14 +65,14 @@ impl ArenaBuilder<'_> {
             Some("date-time") => Format::DateTime,
             _ => Format::None,
         };
+
         match schema["x-kubernetes-list-type"].as_str() {
             Some("set") => node.extra_mut().list_type = ListType::Set,
             Some("map") => {
                 let keys = schema["x-kubernetes-list-map-keys"].array_or_empty().iter();
-                let keys = keys.filter_map(Value::as_str).map(str::to_owned).collect();
                 let extra = node.extra_mut();
                 extra.list_type = ListType::Map;
-                extra.map_keys = keys;
+                extra.map_keys = keys.filter_map(Value::as_str).map(str::to_owned).collect();
             }
             _ => {}
         }
@@ -93,27 +93,28 @@ impl ArenaBuilder<'_> {
         }
     }
 
-    fn kind(&mut self, schema: &Value, root: bool, depth: usize) -> Kind {
+    fn kind(&mut self, schema: &Value, is_root: bool, depth: usize) -> Kind {
         if depth > MAX_DEPTH {
             return Kind::Any;
         }
         if is_true(schema, "x-kubernetes-int-or-string") {
             return Kind::IntOrString;
         }
+
         match schema["type"].str_or_empty() {
             "string" => Kind::String,
             "integer" => Kind::Integer,
             "number" => Kind::Number,
             "boolean" => Kind::Boolean,
             "array" => Kind::Array(self.add(&schema["items"], depth + 1)),
-            "object" => self.object(schema, root, depth),
-            _ if schema["properties"].is_object() => self.object(schema, root, depth),
+            "object" => self.object(schema, is_root, depth),
+            _ if schema["properties"].is_object() => self.object(schema, is_root, depth),
             _ if schema["items"].is_object() => Kind::Array(self.add(&schema["items"], depth + 1)),
             _ => Kind::Any,
         }
     }
 
-    fn object(&mut self, schema: &Value, root: bool, depth: usize) -> Kind {
+    fn object(&mut self, schema: &Value, is_root: bool, depth: usize) -> Kind {
         match &schema["additionalProperties"] {
             values @ Value::Object(_) => return Kind::Map(self.add(values, depth + 1)),
             // Free-form values.
@@ -123,22 +124,24 @@ impl ArenaBuilder<'_> {
             }
             _ => {}
         }
+
         let required = schema["required"].array_or_empty();
         let is_required = |name: &str| required.iter().any(|required| required == name);
-        let resource = root || is_true(schema, "x-kubernetes-embedded-resource");
+        let is_resource = is_root || is_true(schema, "x-kubernetes-embedded-resource");
         let mut fields = Vec::new();
         for (name, inner) in schema["properties"].as_object().into_iter().flatten() {
-            if resource && matches!(name.as_str(), "apiVersion" | "kind" | "metadata") {
+            if is_resource && matches!(name.as_str(), "apiVersion" | "kind" | "metadata") {
                 continue;
             }
             let node = self.add(inner, depth + 1);
             fields.push(Field { name: name.clone(), node, required: is_required(name) });
         }
-        if resource {
+
+        if is_resource {
             let text = self.arena.add(Node::of(Kind::String));
             let metadata = self.metadata();
             for (name, node) in [("apiVersion", text), ("kind", text), ("metadata", metadata)] {
-                let node = if root { node } else { self.with_defaults(node, &schema["properties"][name]) };
+                let node = if is_root { node } else { self.with_defaults(node, &schema["properties"][name]) };
                 fields.push(Field { name: name.to_owned(), node, required: is_required(name) });
             }
         }
@@ -194,11 +197,13 @@ impl ArenaBuilder<'_> {
         if let Some(known) = self.metadata {
             return known;
         }
+
         let built_in = self.built_in;
         let node = match built_in.definition(OBJECT_META) {
             Some(id) => self.copy(built_in.view(id)),
             None => self.arena.add(Node::of(Kind::Any)),
         };
+
         self.arena.define(OBJECT_META, node);
         let reference = self.arena.add(Node::of(Kind::Ref(node)));
         self.metadata = Some(reference);
@@ -207,16 +212,17 @@ impl ArenaBuilder<'_> {
 
     /// Copies a non-recursive schema.
     fn copy(&mut self, from: View<'_>) -> NodeId {
-        let below = |id: NodeId| from.arena.view(id);
+        let view_of = |id: NodeId| from.arena.view(id);
         let kind = match &from.node().kind {
             Kind::Object(fields) => {
-                let fields =
-                    fields.iter().map(|field| Field { node: self.copy(below(field.node)), ..field.clone() });
+                let fields = fields
+                    .iter()
+                    .map(|field| Field { node: self.copy(view_of(field.node)), ..field.clone() });
                 Kind::Object(fields.collect())
             }
-            Kind::Map(id) => Kind::Map(self.copy(below(*id))),
-            Kind::Array(id) => Kind::Array(self.copy(below(*id))),
-            Kind::Ref(id) => Kind::Ref(self.copy(below(*id))),
+            Kind::Map(id) => Kind::Map(self.copy(view_of(*id))),
+            Kind::Array(id) => Kind::Array(self.copy(view_of(*id))),
+            Kind::Ref(id) => Kind::Ref(self.copy(view_of(*id))),
             scalar => scalar.clone(),
         };
         self.arena.add(Node { kind, ..from.node().clone() })

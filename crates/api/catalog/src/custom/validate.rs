@@ -72,6 +72,7 @@ impl Validator<'_> {
                 score += self.validate_properties(check, fields, old, path);
             }
         }
+
         // Ratcheting: an unchanged value passes, with everything below it.
         if self.errors.len() > start && is_unchanged(Some(check), value, old) {
             self.errors.truncate(start);
@@ -107,6 +108,7 @@ impl Validator<'_> {
         if (check.types.is_any() && literal.is_none()) || (value.is_null() && check.nullable) {
             return 1;
         }
+
         let (name, format) = match value {
             Value::Null => ("null", ""),
             Value::Bool(_) => ("boolean", ""),
@@ -122,21 +124,23 @@ impl Validator<'_> {
         if check.types.has(name) || as_integer || (name == "integer" && check.types.has("number")) {
             return 1;
         }
-        let (names, wanted) = match literal {
+
+        let (names, schema_format) = match literal {
             Some(literal) => (literal.name.to_string(), &*literal.format),
             None => (check.types.names(), check.format().map_or("", |format| format.name)),
         };
         let is_numeric = check.types.has("integer") || check.types.has("number");
         let (expected, actual) = match value {
-            _ if wanted.is_empty() || wanted == format => (names, name),
+            _ if schema_format.is_empty() || schema_format == format => (names, name),
             // Upstream leaves these to the format.
             Value::String(_) | Value::Array(_) if literal.is_some() && !is_numeric => return 1,
             Value::String(_) | Value::Array(_) | Value::Null => (names, name),
-            _ => (wanted.to_owned(), format),
+            _ => (schema_format.to_owned(), format),
         };
         if expected.is_empty() {
             return 1;
         }
+
         let shown = go_quote(actual);
         let detail = self.describe(path, &format!("must be of type {expected}: {shown}"));
         self.push(ErrorKind::TypeInvalid, path, Some(shown), detail);
@@ -151,49 +155,59 @@ impl Validator<'_> {
         path: &Path<'_>,
     ) -> MatchScore {
         let mut score = 0;
-        let place = || go_quote(&path.to_string());
+        let quoted_path = || go_quote(&path.to_string());
+
         if !junctors.any_of.is_empty() {
-            let found = self.try_alternatives(&junctors.any_of, value, old, path);
-            score += found.score;
-            if found.valid == 0 {
-                self.push_without_path(format!("{} must validate at least one schema (anyOf)", place()));
-                self.errors.extend(found.closest);
+            let alternatives = self.try_alternatives(&junctors.any_of, value, old, path);
+            score += alternatives.score;
+            if alternatives.valid == 0 {
+                self.push_without_path(format!(
+                    "{} must validate at least one schema (anyOf)",
+                    quoted_path()
+                ));
+                self.errors.extend(alternatives.closest_errors);
             }
         }
+
         if !junctors.one_of.is_empty() {
-            let found = self.try_alternatives(&junctors.one_of, value, old, path);
-            score += found.score;
-            if found.valid != 1 {
-                let detail = match found.valid {
+            let alternatives = self.try_alternatives(&junctors.one_of, value, old, path);
+            score += alternatives.score;
+            if alternatives.valid != 1 {
+                let detail = match alternatives.valid {
                     0 => "Found none valid".to_owned(),
                     several => format!("Found {several} valid alternatives"),
                 };
                 self.push_without_path(format!(
                     "{} must validate one and only one schema (oneOf). {detail}",
-                    place()
+                    quoted_path()
                 ));
-                self.errors.extend(found.closest);
+                self.errors.extend(alternatives.closest_errors);
             }
         }
+
         if !junctors.all_of.is_empty() {
             let mut valid = 0;
             for check in &junctors.all_of {
-                let before = self.errors.len();
+                let error_count = self.errors.len();
                 score += self.validate_node(check, value, old, path);
-                valid += usize::from(self.errors.len() == before);
+                valid += usize::from(self.errors.len() == error_count);
             }
             if valid < junctors.all_of.len() {
                 let detail = if valid == 0 { ". None validated" } else { "" };
-                self.push_without_path(format!("{} must validate all the schemas (allOf){detail}", place()));
+                self.push_without_path(format!(
+                    "{} must validate all the schemas (allOf){detail}",
+                    quoted_path()
+                ));
             }
         }
+
         if let Some(not) = &junctors.not {
-            let before = self.errors.len();
+            let error_count = self.errors.len();
             self.validate_node(not, value, old, path);
-            if self.errors.len() == before {
-                self.push_without_path(format!("{} must not validate the schema (not)", place()));
+            if self.errors.len() == error_count {
+                self.push_without_path(format!("{} must not validate the schema (not)", quoted_path()));
             } else {
-                self.errors.truncate(before);
+                self.errors.truncate(error_count);
             }
         }
         score
@@ -206,23 +220,25 @@ impl Validator<'_> {
         old: Option<&Value>,
         path: &Path<'_>,
     ) -> Alternatives {
-        let mut found = Alternatives { valid: 0, score: 0, closest: Vec::new() };
+        let mut alternatives = Alternatives { valid: 0, score: 0, closest_errors: Vec::new() };
         let mut best = None;
         for check in checks {
-            let before = self.errors.len();
+            let error_count = self.errors.len();
             let score = self.validate_node(check, value, old, path);
-            let errors = self.errors.split_off(before);
+            let errors = self.errors.split_off(error_count);
             if errors.is_empty() {
-                found.score = if found.valid == 0 { score } else { found.score };
-                found.valid += 1;
-                found.closest.clear();
-            } else if found.valid == 0 && best.is_none_or(|best| score > best) {
+                if alternatives.valid == 0 {
+                    alternatives.score = score;
+                }
+                alternatives.valid += 1;
+                alternatives.closest_errors.clear();
+            } else if alternatives.valid == 0 && best.is_none_or(|best| score > best) {
                 best = Some(score);
-                found.score = score;
-                found.closest = errors;
+                alternatives.score = score;
+                alternatives.closest_errors = errors;
             }
         }
-        found
+        alternatives
     }
 
     fn validate_enum(&mut self, rare: Option<&RareValidations>, value: &Value, path: &Path<'_>) {
@@ -234,6 +250,7 @@ impl Validator<'_> {
         if rare.enumeration.iter().any(equal) {
             return;
         }
+
         let shown = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let names: Vec<String> = rare.enumeration.iter().map(|value| go_quote(&shown(value))).collect();
         let actual = match value {
@@ -247,7 +264,10 @@ impl Validator<'_> {
     fn validate_string(&mut self, rare: Option<&RareValidations>, text: &str, path: &Path<'_>) -> MatchScore {
         let Some(rare) = rare else { return 1 };
         let length = || saturating_i32(text.chars().count());
-        if let Some(max) = rare.max_length.filter(|max| saturating_i32(text.len()) > *max && length() > *max)
+        // Characters are counted only if the string has too many bytes.
+        if let Some(max) = rare.max_length
+            && saturating_i32(text.len()) > max
+            && length() > max
         {
             let detail = match max {
                 ..=-1 => "value is too long".to_owned(),
@@ -255,7 +275,9 @@ impl Validator<'_> {
                 _ => format!("may not be more than {max} bytes"),
             };
             self.push(ErrorKind::TooLong, path, None, detail);
-        } else if let Some(min) = rare.min_length.filter(|min| length() < *min) {
+        } else if let Some(min) = rare.min_length
+            && length() < min
+        {
             self.invalid(path, go_quote(text), format!("should be at least {min} chars long"));
         } else if let Some(pattern) = &rare.pattern {
             let source = &pattern.source;
@@ -268,7 +290,10 @@ impl Validator<'_> {
                 }
             }
         }
-        if let Some(format) = rare.format.filter(|format| !format.fits(text)) {
+
+        if let Some(format) = rare.format
+            && !format.fits(text)
+        {
             let shown = go_quote(text);
             let detail = self.describe(path, &format!("must be of type {}: {shown}", format.name));
             self.push(ErrorKind::TypeInvalid, path, Some(shown), detail);
@@ -304,10 +329,11 @@ impl Validator<'_> {
     ) -> MatchScore {
         let numbers = rare.and_then(|rare| rare.numbers.as_deref());
         let Some(Numbers { maximum, minimum, multiple_of }) = numbers else { return 1 };
+
         let start = self.errors.len();
         if let Some(factor) = *multiple_of {
-            // Upstream truncates the factor for a whole number, so that 1 is no multiple of 0.5. Only defaults are
-            // refused for that: custom resources with such values are stored.
+            // Upstream truncates the factor for an integer, so it does not take 1 for a multiple of 0.5. Only defaults are
+            // rejected for that, because stored custom resources have such values.
             let truncates = number.is_i64() && rare.is_some_and(|rare| rare.literal.is_some());
             if factor <= 0.0 || (truncates && factor < 1.0) {
                 let factor = format_limit(number, factor);
@@ -318,14 +344,15 @@ impl Validator<'_> {
                 self.invalid(path, format_number(number), format!("should be a multiple of {factor}"));
             }
         }
+
         if let Some(bound) = maximum.filter(|bound| exceeds(number, bound, Ordering::Greater)) {
-            let than = if bound.exclusive { "less than" } else { "less than or equal to" };
-            let requirement = format!("should be {than} {}", format_limit(number, bound.limit));
+            let comparison = if bound.exclusive { "less than" } else { "less than or equal to" };
+            let requirement = format!("should be {comparison} {}", format_limit(number, bound.limit));
             self.invalid(path, format_number(number), requirement);
         }
         if let Some(bound) = minimum.filter(|bound| exceeds(number, bound, Ordering::Less)) {
-            let than = if bound.exclusive { "greater than" } else { "greater than or equal to" };
-            let requirement = format!("should be {than} {}", format_limit(number, bound.limit));
+            let comparison = if bound.exclusive { "greater than" } else { "greater than or equal to" };
+            let requirement = format!("should be {comparison} {}", format_limit(number, bound.limit));
             self.invalid(path, format_number(number), requirement);
         }
         u64::from(self.errors.len() == start)
@@ -345,6 +372,7 @@ impl Validator<'_> {
                 score += self.validate_node(inner, item, old_items.old_value_of(item), &path.index(index));
             }
         }
+
         let Some(rare) = check.rare.as_deref() else { return score };
         let count = saturating_i32(items.len());
         if let Some(min) = rare.min_items.filter(|min| count < *min) {
@@ -377,12 +405,19 @@ impl Validator<'_> {
     ) -> MatchScore {
         let count = saturating_i32(fields.len());
         let rare = check.rare.as_deref();
-        if let Some(min) = rare.and_then(|rare| rare.min_properties).filter(|min| count < *min) {
-            self.invalid(path, count.to_string(), format!("should have at least {min} properties"));
+        if let Some(rare) = rare {
+            if let Some(min) = rare.min_properties
+                && count < min
+            {
+                self.invalid(path, count.to_string(), format!("should have at least {min} properties"));
+            }
+            if let Some(max) = rare.max_properties
+                && count > max
+            {
+                self.too_many(count, max, path);
+            }
         }
-        if let Some(max) = rare.and_then(|rare| rare.max_properties).filter(|max| count > *max) {
-            self.too_many(count, max, path);
-        }
+
         let mut score = 0;
         for (name, value) in fields {
             if let Some(inner) = check.property(name) {
@@ -393,6 +428,7 @@ impl Validator<'_> {
                 self.push(ErrorKind::Invalid, path, Some(go_quote(name)), detail);
             }
         }
+
         for name in rare.map(|rare| &rare.required[..]).unwrap_or_default() {
             if !fields.contains_key(&**name) {
                 self.push(ErrorKind::Required, &path.child(name), None, String::new());
@@ -406,10 +442,13 @@ fn saturating_i32(count: usize) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }
 
+/// The result of validating a value against each schema of an `anyOf` or `oneOf`.
 struct Alternatives {
+    /// The number of schemas that the value satisfies.
     valid: usize,
     score: MatchScore,
-    closest: Vec<FieldError>,
+    /// The errors of the best match, if the value satisfies none.
+    closest_errors: Vec<FieldError>,
 }
 
 /// Whether a number is beyond a bound, on this side of it.
@@ -430,6 +469,7 @@ fn is_multiple(number: &Number, factor: f64) -> bool {
     {
         return whole % (factor as i64) == 0;
     }
+
     let number = number.as_f64().unwrap_or_default();
     let times = if factor < 1.0 { 1.0 / factor * number } else { number / factor };
     // Tolerates floating-point error.
@@ -453,8 +493,12 @@ fn format_float(number: f64) -> String {
     if number == 0.0 || (1e-4..1e21).contains(&number.abs()) {
         return number.to_string();
     }
+
     let text = format!("{number:e}");
     let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
-    let (sign, exponent) = exponent.strip_prefix('-').map_or(('+', exponent), |exponent| ('-', exponent));
+    let (sign, exponent) = match exponent.strip_prefix('-') {
+        Some(magnitude) => ('-', magnitude),
+        None => ('+', exponent),
+    };
     format!("{digits}e{sign}{exponent:0>2}")
 }

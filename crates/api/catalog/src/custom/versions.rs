@@ -8,26 +8,39 @@ use serde_json::Value;
 /// The sort key of a version: GA above beta above alpha, then by number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
-    stability: u8,
+    stability: Stability,
     major: u64,
     minor: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Stability {
+    Alpha,
+    Beta,
+    Ga,
 }
 
 fn rank(name: &str) -> Option<Rank> {
     let rest = name.strip_prefix('v')?;
     let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
     let (major, rest) = rest.split_at(digits);
-    let number = |text: &str| {
-        let plain = !text.starts_with('0') && text.bytes().all(|byte| byte.is_ascii_digit());
-        text.parse::<u64>().ok().filter(|_| plain)
-    };
-    let major = number(major)?;
+    let major = parse_number(major)?;
     if rest.is_empty() {
-        return Some(Rank { stability: 2, major, minor: 0 });
+        return Some(Rank { stability: Stability::Ga, major, minor: 0 });
     }
-    let beta = rest.strip_prefix("beta").map(|minor| (1, minor));
-    let (stability, minor) = beta.or_else(|| rest.strip_prefix("alpha").map(|minor| (0, minor)))?;
-    Some(Rank { stability, major, minor: number(minor)? })
+
+    let (stability, minor) = match rest.strip_prefix("beta") {
+        Some(minor) => (Stability::Beta, minor),
+        None => (Stability::Alpha, rest.strip_prefix("alpha")?),
+    };
+    Some(Rank { stability, major, minor: parse_number(minor)? })
+}
+
+fn parse_number(text: &str) -> Option<u64> {
+    if text.starts_with('0') || !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    text.parse().ok()
 }
 
 /// Orders versions by priority, greatest first: `v10`, `v2`, `v1`, `v11beta2`, `v3beta1`, `v12alpha1`, then other names
@@ -42,6 +55,7 @@ pub fn compare(a: &str, b: &str) -> Ordering {
 }
 
 /// The warning for clients that use this version, if it is deprecated.
+/// Follows upstream's `defaultDeprecationWarning`.
 pub(super) fn deprecation(spec: &Value, version: &Value) -> Option<String> {
     if version["deprecated"] != Value::Bool(true) {
         return None;
@@ -49,18 +63,22 @@ pub(super) fn deprecation(spec: &Value, version: &Value) -> Option<String> {
     if let Some(text) = version["deprecationWarning"].as_str() {
         return Some(text.to_owned());
     }
-    let text = |value: &Value| value.str_or_empty().to_owned();
-    let group = text(&spec["group"]);
-    let kind = text(&spec["names"]["kind"]);
-    let name = text(&version["name"]);
-    let old = format!("{group}/{name} {kind} is deprecated");
-    let is = |version: &Value, flag: &str| version[flag] == Value::Bool(true);
-    let better = spec["versions"].array_or_empty().iter();
-    let better = better.filter(|other| is(other, "served") && !is(other, "deprecated"));
-    let names = better.filter_map(|other| other["name"].as_str());
-    match names.filter(|other| compare(other, &name).is_gt()).max_by(|a, b| compare(a, b)) {
-        Some(better) => Some(format!("{old}; use {group}/{better} {kind}")),
-        None => Some(old),
+
+    let group = spec["group"].str_or_empty();
+    let kind = spec["names"]["kind"].str_or_empty();
+    let name = version["name"].str_or_empty();
+    let warning = format!("{group}/{name} {kind} is deprecated");
+
+    let replacement = spec["versions"]
+        .array_or_empty()
+        .iter()
+        .filter(|other| other["served"] == true && other["deprecated"] != true)
+        .filter_map(|other| other["name"].as_str())
+        .filter(|other| compare(other, name).is_gt())
+        .max_by(|a, b| compare(a, b));
+    match replacement {
+        Some(replacement) => Some(format!("{warning}; use {group}/{replacement} {kind}")),
+        None => Some(warning),
     }
 }
 

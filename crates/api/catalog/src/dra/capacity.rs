@@ -12,15 +12,17 @@ use crate::check::resources::{canonical_text, parse};
 
 const MAX_VALUES: usize = 10;
 const NOT_A_MILLI: &str = "value cannot be represented as a milli value";
-const NANOS_OF_MILLI: i128 = 1_000_000;
-const NANOS_OF_ONE: i128 = 1_000_000_000;
+const NANOS_PER_MILLI: i128 = 1_000_000;
+const NANOS_PER_UNIT: i128 = 1_000_000_000;
 
+/// Follows upstream's `validateRequestPolicy`.
 pub(super) fn validate_policy(capacity: &At, errors: &mut Errors) {
     let policy = capacity.get("requestPolicy");
     let default = policy.get("default");
     let values = policy.get("validValues");
     let range = policy.get("validRange");
     let total = parse(&capacity.get("value")).unwrap_or(Quantity::ZERO);
+
     match (!values.is_empty(), range.is_set()) {
         (true, true) => policy.forbidden(
             errors,
@@ -43,6 +45,7 @@ fn validate_valid_values(values: &At, default: &At, total: Quantity, errors: &mu
         }
         previous = quantity;
     }
+
     validate_items(values, MAX_VALUES, errors, |value, errors| {
         if parse(value) > Some(total) {
             value.invalid_as(
@@ -52,17 +55,17 @@ fn validate_valid_values(values: &At, default: &At, total: Quantity, errors: &mu
             );
         }
     });
+
     let mut seen = BTreeSet::new();
     for value in values.items() {
         let nanos = parse(&value).map_or(0, Quantity::nanos);
         if !seen.insert(nanos) {
-            let is_whole = nanos % NANOS_OF_ONE == 0;
-            value.duplicate_as(
-                errors,
-                if is_whole { (nanos / NANOS_OF_ONE).to_string() } else { canonical_text(&value) },
-            );
+            let is_whole = nanos % NANOS_PER_UNIT == 0;
+            let shown = if is_whole { (nanos / NANOS_PER_UNIT).to_string() } else { canonical_text(&value) };
+            value.duplicate_as(errors, shown);
         }
     }
+
     if !values.items().any(|value| parse(&value) == parse(default)) {
         values.invalid_as(
             errors,
@@ -72,41 +75,53 @@ fn validate_valid_values(values: &At, default: &At, total: Quantity, errors: &mu
     }
 }
 
+/// Follows upstream's `validateRequestPolicyRange`.
 fn validate_valid_range(range: &At, default: &At, total: Quantity, errors: &mut Errors) {
-    let low = range.get("min");
-    let high = range.get("max");
+    let min_field = range.get("min");
+    let max_field = range.get("max");
     let step = range.get("step");
-    let Some(min) = parse(&low) else {
-        return low.required(errors, "required when validRange is defined");
+    let Some(min) = parse(&min_field) else {
+        return min_field.required(errors, "required when validRange is defined");
     };
+
     // Upstream reports the policy's default under the range.
     let default = Bound { at: &range.get("default"), value: parse(default) };
     let shown_default = default.shown();
     if min > total {
-        low.invalid_as(errors, canonical_text(&low), format!("min is larger than capacity value: {total}"));
+        min_field.invalid_as(
+            errors,
+            canonical_text(&min_field),
+            format!("min is larger than capacity value: {total}"),
+        );
     }
     if default.value < Some(min) {
-        low.invalid_as(errors, shown_default.as_str(), format!("default is less than min: {min}"));
+        min_field.invalid_as(errors, shown_default.as_str(), format!("default is less than min: {min}"));
     }
-    if let Some(max) = parse(&high) {
+
+    if let Some(max) = parse(&max_field) {
         if min > max {
-            high.invalid_as(errors, canonical_text(&low), format!("min is larger than max: {max}"));
+            max_field.invalid_as(
+                errors,
+                canonical_text(&min_field),
+                format!("min is larger than max: {max}"),
+            );
         }
         if max > total {
-            high.invalid_as(
+            max_field.invalid_as(
                 errors,
-                canonical_text(&high),
+                canonical_text(&max_field),
                 format!("max is larger than capacity value: {total}"),
             );
         }
         if default.value > Some(max) {
-            high.invalid_as(errors, shown_default.as_str(), format!("default is more than max: {max}"));
+            max_field.invalid_as(errors, shown_default.as_str(), format!("default is more than max: {max}"));
         }
     }
+
     let bounds = [
         default,
-        Bound { at: &low, value: Some(min) },
-        Bound { at: &high, value: parse(&high) },
+        Bound { at: &min_field, value: Some(min) },
+        Bound { at: &max_field, value: parse(&max_field) },
         Bound { at: &step, value: parse(&step) },
     ];
     if report_invalid_bounds(&bounds, |bound| bound.is_finer_than_milli(), NOT_A_MILLI, errors) {
@@ -127,7 +142,7 @@ impl Bound<'_, '_, '_> {
     }
 
     fn is_finer_than_milli(&self) -> bool {
-        self.value.is_some_and(|value| value.nanos() % NANOS_OF_MILLI != 0)
+        self.value.is_some_and(|value| value.nanos() % NANOS_PER_MILLI != 0)
     }
 }
 
@@ -146,24 +161,27 @@ fn report_invalid_bounds(
 
 /// The default and the maximum must be a whole number of steps above the minimum.
 fn validate_steps(bounds: &[Bound; 4], total: Quantity, errors: &mut Errors) {
-    let [default, low, high, step] = bounds;
-    let (Some(width), Some(min)) = (step.value, low.value) else { return };
-    if width.nanos() <= 0 {
+    let [default, min_field, max_field, step] = bounds;
+    let (Some(step_size), Some(min)) = (step.value, min_field.value) else { return };
+    if step_size.nanos() <= 0 {
         return step.at.invalid_as(errors, step.shown(), "must be greater than zero");
     }
-    let first = min.plus(width);
+
+    let first = min.plus(step_size);
     if first > total {
         let detail = format!("one step {first} is larger than capacity value: {total}");
         step.at.invalid_as(errors, step.shown(), detail);
     }
+
     let is_negative = |bound: &Bound| bound.value.is_some_and(Quantity::is_negative);
     if report_invalid_bounds(bounds, is_negative, check::NEGATIVE, errors) {
         return;
     }
-    for bound in [default, high] {
+
+    for bound in [default, max_field] {
         let Some(value) = bound.value else { continue };
-        if (value.nanos() - min.nanos()) % width.nanos() != 0 {
-            let detail = format!("value is not a multiple of a given step ({width}) from ({min})");
+        if (value.nanos() - min.nanos()) % step_size.nanos() != 0 {
+            let detail = format!("value is not a multiple of a given step ({step_size}) from ({min})");
             step.at.invalid_as(errors, value.to_string(), detail);
         }
     }

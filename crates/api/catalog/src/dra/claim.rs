@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::field::Errors;
 use api_machinery::meta;
-use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 
@@ -68,14 +67,16 @@ fn validate_class_spec(class: &Value, old: Option<&Value>, errors: &mut Errors) 
     let root = At::root(class);
     let spec = root.get("spec");
     let changed = |at: &At, field: &str| old.is_none_or(|old| at.value() != old["spec"].get(field));
-    let all = spec.get("selectors");
+
+    let selectors = spec.get("selectors");
     let config = spec.get("config");
-    if changed(&all, "selectors") {
-        validate_selectors(&all, errors);
+    if changed(&selectors, "selectors") {
+        validate_selectors(&selectors, errors);
     }
     if changed(&config, "config") {
         validate_items(&config, MAX_CONFIGURATIONS, errors, validate_configuration);
     }
+
     let name = spec.get("extendedResourceName");
     if name.is_set() && !is_extended(name.text()) {
         name.invalid(errors, "must be a valid extended resource name");
@@ -88,28 +89,18 @@ type RequestNames<'v> = BTreeMap<&'v str, BTreeSet<&'v str>>;
 fn request_names<'v>(devices: &At<'_, 'v>) -> RequestNames<'v> {
     let mut names = RequestNames::new();
     for request in devices.get("requests").array() {
-        let subrequests = request["firstAvailable"].array_or_empty().iter();
-        let subrequests = subrequests.map(|subrequest| text(subrequest, "name"));
+        let subrequests = items(request, "firstAvailable").map(|subrequest| text(subrequest, "name"));
         names.insert(text(request, "name"), subrequests.collect_btree());
     }
     names
 }
 
+/// Follows upstream's `validateDeviceClaim`.
 fn validate_devices(devices: &At, errors: &mut Errors) {
     let names = request_names(devices);
     validate_unique_items(&devices.get("requests"), MAX_REQUESTS, "name", errors, validate_request);
     validate_items(&devices.get("constraints"), MAX_CONSTRAINTS, errors, |constraint, errors| {
-        validate_references(&constraint.get("requests"), &names, errors);
-        let same = constraint.get("matchAttribute");
-        let distinct = constraint.get("distinctAttribute");
-        match (same.is_set(), distinct.is_set()) {
-            (true, _) => validate_fully_qualified(&same, errors),
-            (false, true) => validate_fully_qualified(&distinct, errors),
-            (false, false) => constraint.required(
-                errors,
-                "exactly one of \"matchAttribute\" or \"distinctAttribute\" is required, but multiple fields are set",
-            ),
-        }
+        validate_constraint(constraint, &names, errors);
     });
     validate_items(&devices.get("config"), MAX_CONFIGURATIONS, errors, |config, errors| {
         validate_references(&config.get("requests"), &names, errors);
@@ -117,8 +108,26 @@ fn validate_devices(devices: &At, errors: &mut Errors) {
     });
 }
 
+fn validate_constraint(constraint: &At, names: &RequestNames, errors: &mut Errors) {
+    const NO_ATTRIBUTE: &str =
+        "exactly one of \"matchAttribute\" or \"distinctAttribute\" is required, but multiple fields are set";
+
+    validate_references(&constraint.get("requests"), names, errors);
+
+    let matching = constraint.get("matchAttribute");
+    let distinct = constraint.get("distinctAttribute");
+    if matching.is_set() {
+        validate_fully_qualified(&matching, errors);
+    } else if distinct.is_set() {
+        validate_fully_qualified(&distinct, errors);
+    } else {
+        constraint.required(errors, NO_ATTRIBUTE);
+    }
+}
+
 fn validate_request(request: &At, errors: &mut Errors) {
     validate_dns_label(&request.get("name"), errors);
+
     let exactly = request.get("exactly");
     let subrequests = request.get("firstAvailable");
     validate_unique_items(&subrequests, MAX_ALTERNATIVES, "name", errors, |subrequest, errors| {
@@ -128,6 +137,7 @@ fn validate_request(request: &At, errors: &mut Errors) {
     if exactly.is_set() {
         validate_device_request(&exactly, errors);
     }
+
     match (exactly.is_set(), !subrequests.is_empty()) {
         (false, false) => request.required(errors, ONE_OF),
         (true, true) => {
@@ -141,6 +151,7 @@ fn validate_request(request: &At, errors: &mut Errors) {
 fn validate_device_request(request: &At, errors: &mut Errors) {
     check::required_name(&request.get("deviceClassName"), check::table::SUBDOMAIN, errors);
     validate_selectors(&request.get("selectors"), errors);
+
     let mode = request.get("allocationMode");
     let count = request.get("count");
     let number = count.int().unwrap_or(0);
@@ -151,6 +162,7 @@ fn validate_device_request(request: &At, errors: &mut Errors) {
         "ExactCount" => {}
         _ => mode.not_supported(errors, &["All", "ExactCount"]),
     }
+
     validate_items(&request.get("tolerations"), MAX_TOLERATIONS, errors, validate_toleration);
 }
 
@@ -161,6 +173,7 @@ fn validate_references(list: &At, names: &RequestNames, errors: &mut Errors) {
 }
 
 /// `request` or `request/subrequest`.
+/// Follows upstream's `validateRequestNameRef`.
 fn validate_reference(name: &At, names: &RequestNames, errors: &mut Errors) {
     let parts: Vec<&str> = name.text().split('/').collect();
     if parts.len() <= 2 {
@@ -170,6 +183,7 @@ fn validate_reference(name: &At, names: &RequestNames, errors: &mut Errors) {
             }
         }
     }
+
     let known = match parts[..] {
         [request] => names.contains_key(request),
         [request, subrequest] => names.get(request).is_some_and(|all| all.contains(subrequest)),
@@ -198,6 +212,7 @@ fn allocated_devices(claim: &Value) -> BTreeSet<DeviceKey<'_>> {
 /// Drops the status of the devices that this update deallocates: the deallocating client need not know that field.
 pub(super) fn prepare_status(new: &mut Value, old: &Value) {
     keep_spec_and_metadata(new, old);
+
     let before = allocated_devices(old);
     let after = allocated_devices(new);
     let is_kept =
@@ -208,6 +223,7 @@ pub(super) fn prepare_status(new: &mut Value, old: &Value) {
     }
 }
 
+/// Follows upstream's `validateResourceClaimStatusUpdate`.
 pub(super) fn validate_claim_status(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let old_root = At::root(old);
@@ -215,6 +231,7 @@ pub(super) fn validate_claim_status(new: &Value, old: &Value, errors: &mut Error
     let status = root.get("status");
     let old_status = old_root.get("status");
     let names = request_names(&spec.get("devices"));
+
     let consumers = status.get("reservedFor");
     let allocation = status.get("allocation");
     validate_unique_items(&consumers, MAX_CONSUMERS, "uid", errors, |consumer, errors| {
@@ -222,25 +239,30 @@ pub(super) fn validate_claim_status(new: &Value, old: &Value, errors: &mut Error
             consumer.get(field).must_be_set(errors);
         }
     });
+
     let allocated = allocated_devices(new);
     let mut seen = BTreeSet::new();
     for device in status.get("devices").items() {
         validate_device_status(&device, &allocated, errors);
-        if let Some(key) = device.value().map(device_key).filter(|key| !seen.insert(*key)) {
+        if let Some(key) = device.value().map(device_key)
+            && !seen.insert(key)
+        {
             device.get("deviceID").duplicate_as(errors, shown_key(key));
         }
     }
+
     if !consumers.is_empty() && !allocation.is_set() {
         consumers.forbidden(errors, "may not be specified when `allocated` is not set");
     } else if meta::deletion_timestamp(new).is_some() {
-        let known = old_status.get("reservedFor");
-        if consumers.array().iter().any(|consumer| !known.array().contains(consumer)) {
+        let old_consumers = old_status.get("reservedFor");
+        if consumers.array().iter().any(|consumer| !old_consumers.array().contains(consumer)) {
             consumers.forbidden(
                 errors,
                 "new entries may not be added while `deallocationRequested` or `deletionTimestamp` are set",
             );
         }
     }
+
     match (allocation.is_set(), old_status.get("allocation").is_set()) {
         (true, true) => check::immutable(&allocation, &old_status.get("allocation"), errors),
         (true, false) => validate_new_allocation(&allocation, &names, errors),
@@ -260,6 +282,7 @@ fn validate_new_allocation(allocation: &At, names: &RequestNames, errors: &mut E
         validate_references(&config.get("requests"), names, errors);
         validate_configuration(config, errors);
     });
+
     let selector = allocation.get("nodeSelector");
     if selector.is_set() {
         validate_node_selector(&selector, errors);
@@ -278,8 +301,11 @@ fn validate_device_name(device: &At, errors: &mut Errors) {
 
 fn validate_share_id(share: &At, errors: &mut Errors) {
     let text = share.text();
+    if is_uid(text) {
+        return;
+    }
+
     match text.len() {
-        _ if is_uid(text) => {}
         36 if !is_uid(&text.to_lowercase()) => {
             share.invalid(errors, "error validating uid: invalid UUID format")
         }
@@ -290,11 +316,11 @@ fn validate_share_id(share: &At, errors: &mut Errors) {
 }
 
 fn is_uid(text: &str) -> bool {
-    let dash = |place| matches!(place, 8 | 13 | 18 | 23);
+    let is_dash_position = |index| matches!(index, 8 | 13 | 18 | 23);
     text.len() == 36
-        && text.bytes().enumerate().all(|(place, byte)| match byte {
-            b'-' => dash(place),
-            b'0'..=b'9' | b'a'..=b'f' => !dash(place),
+        && text.bytes().enumerate().all(|(index, byte)| match byte {
+            b'-' => is_dash_position(index),
+            b'0'..=b'9' | b'a'..=b'f' => !is_dash_position(index),
             _ => false,
         })
 }
@@ -305,12 +331,16 @@ fn validate_device_status(device: &At, allocated: &BTreeSet<DeviceKey>, errors: 
     if !allocated.contains(&device_key(&value)) {
         device.invalid_as(errors, shown_key(device_key(&value)), "must be an allocated device in the claim");
     }
+
     check::conditions(&device.get("conditions"), MAX_CONDITIONS, errors);
     let data = device.get("data");
     if data.is_set() {
         validate_opaque_data(&data, errors);
     }
-    let network = device.get("networkData");
+    validate_network_data(&device.get("networkData"), errors);
+}
+
+fn validate_network_data(network: &At, errors: &mut Errors) {
     for (field, max) in
         [("interfaceName", MAX_INTERFACE_BYTES), ("hardwareAddress", MAX_HARDWARE_ADDRESS_BYTES)]
     {
@@ -319,20 +349,17 @@ fn validate_device_status(device: &At, allocated: &BTreeSet<DeviceKey>, errors: 
             name.too_long(errors, max);
         }
     }
-    validate_unique_items(&network.get("ips"), MAX_ADDRESSES, "", errors, |address, errors| {
-        match check::parse_cidr(address.text()) {
-            None => {
-                address.invalid(
-                    errors,
-                    "must be a valid address in CIDR form, (e.g. 10.9.8.7/24 or 2001:db8::1/64)",
-                );
-            }
-            Some(net) => {
-                let canonical = net.to_string();
-                if canonical != address.text() {
-                    address.invalid(errors, format!("must be in canonical form (\"{canonical}\")"));
-                }
-            }
-        }
-    });
+    validate_unique_items(&network.get("ips"), MAX_ADDRESSES, "", errors, validate_interface_address);
+}
+
+fn validate_interface_address(address: &At, errors: &mut Errors) {
+    let Some(net) = check::parse_cidr(address.text()) else {
+        let detail = "must be a valid address in CIDR form, (e.g. 10.9.8.7/24 or 2001:db8::1/64)";
+        return address.invalid(errors, detail);
+    };
+
+    let canonical = net.to_string();
+    if canonical != address.text() {
+        address.invalid(errors, format!("must be in canonical form (\"{canonical}\")"));
+    }
 }

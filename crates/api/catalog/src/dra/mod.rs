@@ -80,7 +80,9 @@ fn claim_resource(group_version: &GroupVersion) -> Resource {
             default: |claim| {
                 claim_defaults(claim.get_mut("spec"));
                 if let Some(devices) = at_mut(claim, &["status", "allocation", "devices"]) {
-                    each_mut(devices, "results").for_each(toleration_defaults);
+                    for result in each_mut(devices, "results") {
+                        toleration_defaults(result);
+                    }
                 }
             },
             prepare_create: |claim| {
@@ -137,42 +139,42 @@ fn slice_resource(group_version: &GroupVersion) -> Resource {
 }
 
 fn state_cell(claim: &Value, _: Timestamp) -> Value {
-    let deleted = meta::deletion_timestamp(claim).is_some();
     let status = &claim["status"];
-    let reserved = status["reservedFor"].as_array().is_some_and(|users| !users.is_empty());
-    let words: &[&str] = match (deleted, status["allocation"].is_object(), reserved) {
-        (true, false, _) => &["deleted"],
-        (true, true, false) => &["deleted", "allocated"],
-        (true, true, true) => &["deleted", "allocated", "reserved"],
-        (false, false, _) => &["pending"],
-        (false, true, false) => &["allocated"],
-        (false, true, true) => &["allocated", "reserved"],
-    };
-    Value::from(words.join(","))
+    let mut states = Vec::new();
+    if meta::deletion_timestamp(claim).is_some() {
+        states.push("deleted");
+    }
+    if status["allocation"].is_object() {
+        states.push("allocated");
+        if status["reservedFor"].as_array().is_some_and(|consumers| !consumers.is_empty()) {
+            states.push("reserved");
+        }
+    }
+
+    if states.is_empty() { "pending".into() } else { states.join(",").into() }
 }
 
-/// The exact requests and subrequests of a claim.
-fn requests(spec: Option<&mut Value>) -> impl Iterator<Item = &mut Value> {
-    let devices = spec.and_then(|spec| spec.get_mut("devices"));
-    let requests = devices.into_iter().flat_map(|devices| each_mut(devices, "requests"));
-    requests.flat_map(|request| {
-        let fields = request.as_object_mut().into_iter().flatten();
-        fields.flat_map(|(name, value)| match (name.as_str(), value) {
-            ("exactly", exactly) => std::slice::from_mut(exactly).iter_mut(),
-            ("firstAvailable", Value::Array(alternatives)) => alternatives.iter_mut(),
-            _ => [].iter_mut(),
-        })
-    })
+/// Calls `visit` with each exact request and subrequest in the spec of a ResourceClaim.
+fn visit_requests(spec: Option<&mut Value>, visit: fn(&mut Value)) {
+    let Some(devices) = spec.and_then(|spec| spec.get_mut("devices")) else { return };
+    for request in each_mut(devices, "requests") {
+        if let Some(exactly) = request.get_mut("exactly") {
+            visit(exactly);
+        }
+        for subrequest in each_mut(request, "firstAvailable") {
+            visit(subrequest);
+        }
+    }
 }
 
 fn claim_defaults(spec: Option<&mut Value>) {
-    for request in requests(spec) {
+    visit_requests(spec, |request| {
         fill(request, &[("allocationMode", Fill::Text("ExactCount"))]);
         if request["allocationMode"] == "ExactCount" {
             fill(request, &[("count", Fill::NonZero(1))]);
         }
         toleration_defaults(request);
-    }
+    });
 }
 
 /// The tolerations of a request or of an allocated device.
@@ -183,20 +185,22 @@ fn toleration_defaults(holder: &mut Value) {
 }
 
 fn drop_disabled_claim_fields(spec: Option<&mut Value>) {
-    for request in requests(spec) {
+    visit_requests(spec, |request| {
         remove(request, "derivedAttributes");
-    }
+    });
 }
 
 fn drop_disabled_slice_fields(slice: &mut Value) {
     let Some(spec) = slice.get_mut("spec") else { return };
     remove(spec, "partitionTypeAttribute");
     remove(spec, "skipNodeOperations");
+
     for device in each_mut(spec, "devices") {
         remove(device, "nodeAllocatableResources");
         for consumption in each_mut(device, "consumesCounters") {
             remove(consumption, "compatibilityGroups");
         }
+
         let attributes = device.get_mut("attributes").and_then(Value::as_object_mut);
         for (_, attribute) in attributes.into_iter().flatten() {
             for list in ["bools", "ints", "strings", "versions"] {

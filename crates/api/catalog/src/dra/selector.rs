@@ -15,28 +15,33 @@ const MAX_EXPRESSION_BYTES: usize = 10 << 10;
 
 /// The variable `device`.
 static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
-    let sized = |ty, max_elements| Schema { max_elements, ..Schema::of(ty) };
-    let map = |inner: Schema| {
-        let ty = Type::map(Type::String, inner.ty.clone());
-        Schema {
-            max_elements: MAX_ATTRIBUTES_AND_CAPACITIES as u64,
-            inner: Some(Arc::new(inner)),
-            ..Schema::of(ty)
-        }
-    };
     let fields = [
         ("driver", sized(Type::String, 63)),
-        ("attributes", map(map(sized(Type::Dyn, 64)))),
-        ("capacity", map(map(Schema::of(Type::Opaque("kubernetes.Quantity"))))),
+        ("attributes", map_of(map_of(sized(Type::Dyn, 64)))),
+        ("capacity", map_of(map_of(Schema::of(Type::Opaque("kubernetes.Quantity"))))),
         ("allowMultipleAllocations", Schema::of(Type::Bool)),
     ];
     let fields: BTreeMap<String, Field> = fields
         .into_iter()
         .map(|(name, schema)| (name.to_owned(), Field { json: name.to_owned(), schema: Arc::new(schema) }))
         .collect_btree();
+
     let device = Object { name: "kubernetes.DRADevice".to_owned(), fields };
     Environment::new().with_type("device", Type::Object(Arc::new(device)))
 });
+
+fn sized(ty: Type, max_elements: u64) -> Schema {
+    Schema { max_elements, ..Schema::of(ty) }
+}
+
+fn map_of(values: Schema) -> Schema {
+    let ty = Type::map(Type::String, values.ty.clone());
+    Schema {
+        max_elements: MAX_ATTRIBUTES_AND_CAPACITIES as u64,
+        inner: Some(Arc::new(values)),
+        ..Schema::of(ty)
+    }
+}
 
 /// A device must match all selectors.
 pub(super) fn validate_selectors(list: &At, errors: &mut Errors) {
@@ -50,10 +55,12 @@ pub(super) fn validate_selectors(list: &At, errors: &mut Errors) {
     });
 }
 
+/// Follows upstream's `validateCELSelector`.
 fn validate_expression(at: &At, errors: &mut Errors) {
     if at.text().len() > MAX_EXPRESSION_BYTES {
         return at.too_long(errors, MAX_EXPRESSION_BYTES);
     }
+
     match ENVIRONMENT.compile(at.text()) {
         Err(error) => at.invalid_text(errors, format!("compilation failed: {error}")),
         Ok(program) if !matches!(program.result(), Type::Bool | Type::Dyn) => {

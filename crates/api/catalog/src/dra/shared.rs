@@ -49,13 +49,17 @@ pub(super) fn validate_unique_items<'v>(
     if !field.is_empty() {
         return check::unique_field(list, field, errors);
     }
+
     let mut seen = BTreeSet::new();
-    for item in list.items().filter(|item| !seen.insert(item.text())) {
-        item.duplicate_as(errors, item.text());
+    for item in list.items() {
+        if !seen.insert(item.text()) {
+            item.duplicate_as(errors, item.text());
+        }
     }
 }
 
 /// Validates the entries of a map. Errors leave out the middle of a key that is longer than `longest_key`.
+/// Follows upstream's `validateMap` and `truncateIfTooLong`.
 pub(super) fn validate_entries(
     map: &At,
     longest_key: usize,
@@ -67,6 +71,7 @@ pub(super) fn validate_entries(
             check(key, &entry, errors);
             continue;
         }
+
         let bytes = key.as_bytes();
         let shown = longest_key - "...".len();
         let start = String::from_utf8_lossy(&bytes[..shown.div_ceil(2)]);
@@ -81,6 +86,7 @@ pub(super) fn validate_pool_name(name: &At, errors: &mut Errors) {
     if !name.must_be_set(errors) {
         return;
     }
+
     if name.text().len() > MAX_POOL_BYTES {
         name.too_long(errors, MAX_POOL_BYTES);
     }
@@ -168,6 +174,7 @@ pub(super) fn validate_toleration(toleration: &At, errors: &mut Errors) {
     let key = toleration.get("key");
     let operator = toleration.get("operator");
     let value = toleration.get("value");
+
     check::name(&key, names::is_qualified_name, errors);
     match operator.text() {
         "Exists" if !value.is_empty() => value.invalid(errors, "must be empty for operator `Exists`"),
@@ -179,15 +186,17 @@ pub(super) fn validate_toleration(toleration: &At, errors: &mut Errors) {
 }
 
 /// Conditions that a pod's binding waits for, and those that end the wait.
+/// Follows upstream's `validateDeviceBindingParameters`.
 pub(super) fn validate_binding_conditions(device: &At, errors: &mut Errors) {
-    let wanted = device.get("bindingConditions");
+    let conditions = device.get("bindingConditions");
     let failures = device.get("bindingFailureConditions");
-    for list in [&wanted, &failures] {
+    for list in [&conditions, &failures] {
         validate_items(list, MAX_BINDING_CONDITIONS, errors, |name, errors| {
             name.all_invalid(errors, names::is_qualified_name(name.text()));
         });
     }
-    for list in [&wanted, &failures] {
+
+    for list in [&conditions, &failures] {
         let mut seen = BTreeSet::new();
         for name in list.items() {
             if !seen.insert(name.text()) {
@@ -195,15 +204,17 @@ pub(super) fn validate_binding_conditions(device: &At, errors: &mut Errors) {
             }
         }
     }
-    let awaited: BTreeSet<&str> = wanted.texts().collect_btree();
+
+    let awaited: BTreeSet<&str> = conditions.texts().collect_btree();
     for name in failures.items() {
         if awaited.contains(name.text()) {
             name.invalid(errors, "bindingFailureConditions must not overlap with bindingConditions");
         }
     }
-    match (wanted.is_empty(), failures.is_empty()) {
+
+    match (conditions.is_empty(), failures.is_empty()) {
         (true, false) => {
-            wanted.invalid(errors, "bindingConditions are required to use bindingFailureConditions");
+            conditions.invalid(errors, "bindingConditions are required to use bindingFailureConditions");
         }
         (false, true) => {
             failures.invalid(errors, "bindingFailureConditions are required to use bindingConditions");

@@ -33,6 +33,7 @@ const ONE_NODE_SELECTION: &str =
 const ONE_DEVICE_NODE_SELECTION: &str = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
 const NOT_PER_DEVICE: &str = "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
 
+/// Follows upstream's `validateResourceSliceSpec`.
 pub(super) fn validate_slice(slice: &Value, old: Option<&Value>, errors: &mut Errors) {
     let root = At::root(slice);
     let spec = root.get("spec");
@@ -41,6 +42,7 @@ pub(super) fn validate_slice(slice: &Value, old: Option<&Value>, errors: &mut Er
     let name = pool.get("name");
     validate_driver_name(&driver, errors);
     validate_pool_name(&name, errors);
+
     let count = pool.get("resourceSliceCount");
     let generation = pool.get("generation");
     if count.int().unwrap_or(0) <= 0 {
@@ -49,6 +51,7 @@ pub(super) fn validate_slice(slice: &Value, old: Option<&Value>, errors: &mut Er
     if generation.int().unwrap_or(0) < 0 {
         generation.invalid(errors, "must be greater than or equal to zero");
     }
+
     if let Some(old) = old {
         let old_root = At::root(old);
         let node = spec.get("nodeName");
@@ -58,25 +61,33 @@ pub(super) fn validate_slice(slice: &Value, old: Option<&Value>, errors: &mut Er
         check::immutable(&node, &previous.get("nodeName"), errors);
     }
     validate_node_selection(&spec, errors);
+
     let devices = spec.get("devices");
     let counters = spec.get("sharedCounters");
     if devices.is_set() && counters.is_set() {
         spec.invalid_as(errors, "", "only one of `sharedCounters` or `devices` is allowed");
     }
-    let used =
-        |field| devices.array().iter().any(|d| d[field].as_array().is_some_and(|list| !list.is_empty()));
-    let max = if used("taints") || used("consumesCounters") { MAX_ADVANCED_DEVICES } else { MAX_DEVICES };
+
+    let max =
+        if devices.array().iter().any(has_taints_or_counters) { MAX_ADVANCED_DEVICES } else { MAX_DEVICES };
     let per_device = spec.get("perDeviceNodeSelection").flag();
-    let known = old.and_then(|old| old["spec"]["devices"].as_array());
-    validate_unique_items(&devices, max, "name", errors, |one, errors| {
+    let old_devices = old.and_then(|old| old["spec"]["devices"].as_array());
+    validate_unique_items(&devices, max, "name", errors, |device, errors| {
         let previous =
-            known.into_iter().flatten().find(|previous| previous["name"] == one.get("name").text());
-        validate_device(one, previous, per_device, errors);
+            old_devices.into_iter().flatten().find(|previous| previous["name"] == device.get("name").text());
+        validate_device(device, previous, per_device, errors);
     });
+
     validate_unique_items(&counters, MAX_COUNTER_SETS, "name", errors, |set, errors| {
         check::required_name(&set.get("name"), names::is_dns1123_label, errors);
         validate_counters(set, errors);
     });
+}
+
+fn has_taints_or_counters(device: &Value) -> bool {
+    ["taints", "consumesCounters"]
+        .iter()
+        .any(|field| device[field].as_array().is_some_and(|list| !list.is_empty()))
 }
 
 /// The nodes that a slice's devices are on: one, some, all, or per device.
@@ -88,11 +99,13 @@ fn validate_node_selection(spec: &At, errors: &mut Errors) {
         &flags,
         errors,
     );
+
     let selector = spec.get("nodeSelector");
     let terms = selector.get("nodeSelectorTerms");
     if selector.is_set() && terms.len() != 1 {
         terms.invalid(errors, "must have exactly one node selector term");
     }
+
     match set_fields.len() {
         0 => spec.required(errors, ONE_NODE_SELECTION),
         1 => {}
@@ -104,7 +117,7 @@ fn validate_node_selection(spec: &At, errors: &mut Errors) {
     }
 }
 
-/// The node selection fields, as upstream spells them.
+/// Returns the node selection fields that are set, quoted as in upstream's messages.
 fn validate_node_selection_fields(
     at: &At,
     empty_name_detail: &str,
@@ -120,14 +133,16 @@ fn validate_node_selection_fields(
         set_fields.push("`nodeName`");
         check::name(&node, names::is_dns1123_subdomain, errors);
     }
+
     if selector.is_set() {
         set_fields.push("`nodeSelector`");
         validate_node_selector(&selector, errors);
     }
-    for (field, word) in flags {
+
+    for (field, quoted) in flags {
         let flag = at.get(field);
         match flag.value() {
-            Some(Value::Bool(true)) => set_fields.push(word),
+            Some(Value::Bool(true)) => set_fields.push(quoted),
             Some(_) => flag.invalid(errors, NOT_TRUE),
             None => {}
         }
@@ -135,8 +150,10 @@ fn validate_node_selection_fields(
     set_fields
 }
 
+/// Follows upstream's `validateDevice`.
 fn validate_device(device: &At, old: Option<&Value>, per_device: bool, errors: &mut Errors) {
     validate_dns_label(&device.get("name"), errors);
+
     let attributes = device.get("attributes");
     let capacity = device.get("capacity");
     let total = attributes.len_of_map() + capacity.len_of_map();
@@ -150,33 +167,31 @@ fn validate_device(device: &At, old: Option<&Value>, per_device: bool, errors: &
         validate_qualified_name(value, name, errors);
         validate_attribute(value, errors);
     });
+
     let changed =
         |at: &At, field: &str| old.is_none_or(|old| !check::equal_ignoring_empty(at.value(), old.get(field)));
     let shared = device.get("allowMultipleAllocations");
     if changed(&capacity, "capacity") || changed(&shared, "allowMultipleAllocations") {
-        validate_entries(&capacity, MAX_QUALIFIED_NAME_BYTES, errors, &|name, one, errors| {
-            validate_qualified_name(one, name, errors);
+        validate_entries(&capacity, MAX_QUALIFIED_NAME_BYTES, errors, &|name, entry, errors| {
+            validate_qualified_name(entry, name, errors);
             if shared.flag() {
-                capacity::validate_policy(one, errors);
-            } else if one.get("requestPolicy").is_set() {
-                one.get("requestPolicy").forbidden(errors, "allowMultipleAllocations must be true");
+                capacity::validate_policy(entry, errors);
+            } else if entry.get("requestPolicy").is_set() {
+                entry.get("requestPolicy").forbidden(errors, "allowMultipleAllocations must be true");
             }
         });
     }
+
     let taints = device.get("taints");
     if changed(&taints, "taints") {
         validate_items(&taints, MAX_TAINTS, errors, validate_taint);
     }
-    validate_unique_items(
-        &device.get("consumesCounters"),
-        MAX_CONSUMPTIONS,
-        "counterSet",
-        errors,
-        |set, errors| {
-            set.get("counterSet").must_be_set(errors);
-            validate_counters(set, errors);
-        },
-    );
+
+    let consumptions = device.get("consumesCounters");
+    validate_unique_items(&consumptions, MAX_CONSUMPTIONS, "counterSet", errors, |set, errors| {
+        set.get("counterSet").must_be_set(errors);
+        validate_counters(set, errors);
+    });
     validate_device_node_selection(device, per_device, errors);
     validate_binding_conditions(device, errors);
 }
@@ -188,6 +203,7 @@ fn validate_device_node_selection(device: &At, per_device: bool, errors: &mut Er
         }
         return;
     }
+
     let set_fields =
         validate_node_selection_fields(device, "must not be empty", &[("allNodes", "`allNodes`")], errors);
     match set_fields.len() {
@@ -211,6 +227,7 @@ fn validate_attribute(attribute: &At, errors: &mut Errors) {
             version.too_long(errors, MAX_ATTRIBUTE_BYTES);
         }
     }
+
     match attribute.len_of_map() {
         0 => attribute.required(errors, ONE_VALUE),
         1 => {}
@@ -220,21 +237,34 @@ fn validate_attribute(attribute: &At, errors: &mut Errors) {
 
 /// `1.2.3-rc.1+build`.
 fn is_semver(text: &str) -> bool {
-    let (rest, build) = text.split_once('+').map_or((text, None), |(rest, build)| (rest, Some(build)));
-    let (core, release) = rest.split_once('-').map_or((rest, None), |(core, release)| (core, Some(release)));
-    let is_word =
-        |word: &str| !word.is_empty() && word.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
-    let is_number = |word: &str| {
-        !word.is_empty()
-            && word.bytes().all(|b| b.is_ascii_digit())
-            && (word == "0" || !word.starts_with('0'))
-    };
-    let is_release =
-        |word: &str| is_word(word) && (is_number(word) || !word.bytes().all(|b| b.is_ascii_digit()));
-    core.split('.').count() == 3
-        && core.split('.').all(is_number)
-        && release.is_none_or(|release| release.split('.').all(is_release))
-        && build.is_none_or(|build| build.split('.').all(is_word))
+    let mut rest = text;
+    if let Some((before, build)) = rest.split_once('+') {
+        if !build.split('.').all(is_semver_identifier) {
+            return false;
+        }
+        rest = before;
+    }
+
+    if let Some((before, pre_release)) = rest.split_once('-') {
+        if !pre_release.split('.').all(is_pre_release_identifier) {
+            return false;
+        }
+        rest = before;
+    }
+
+    rest.split('.').count() == 3 && rest.split('.').all(is_semver_number)
+}
+
+fn is_semver_identifier(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+}
+
+fn is_semver_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit()) && (text == "0" || !text.starts_with('0'))
+}
+
+fn is_pre_release_identifier(text: &str) -> bool {
+    if text.bytes().all(|b| b.is_ascii_digit()) { is_semver_number(text) } else { is_semver_identifier(text) }
 }
 
 /// A pool's shared counters, or a device's consumption of them.
@@ -244,6 +274,7 @@ fn validate_counters(set: &At, errors: &mut Errors) {
     if counters.len_of_map() > MAX_COUNTERS {
         counters.too_many(errors, counters.len_of_map(), MAX_COUNTERS);
     }
+
     validate_entries(&counters, MAX_COUNTER_NAME_BYTES, errors, &|name, counter, errors| {
         for message in names::is_dns1123_label(name) {
             counter.invalid_as(errors, name, message);
@@ -258,6 +289,7 @@ pub(super) fn validate_taint_rule(rule: &Value, errors: &mut Errors) {
     let driver = selector.get("driver");
     let pool = selector.get("pool");
     let device = selector.get("device");
+
     if driver.is_set() {
         validate_driver_name(&driver, errors);
     }

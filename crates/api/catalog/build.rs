@@ -21,8 +21,8 @@ const PRESENCE: &str = "x-presence";
 
 type Definitions = BTreeMap<String, Value>;
 
-/// Definitions that k8s-openapi leaves out: those of metrics are published elsewhere, those of explanations are our own.
-const WRITTEN_HERE: [&str; 2] = ["src/usage.json", "src/explanations.json"];
+/// Schemas that k8s-openapi lacks: upstream publishes those of the metrics API elsewhere, and explanations are Skiff's own.
+const HANDWRITTEN_FILES: [&str; 2] = ["src/usage.json", "src/explanations.json"];
 
 macro_rules! roots {
     ($generator:ident; $($kind:ty),+ $(,)?) => { $( $generator.subschema_for::<$kind>(); )+ };
@@ -32,18 +32,20 @@ fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rerun-if-changed=src/facts");
     println!("cargo:rerun-if-changed={PRESENCE_FILE}");
-    for file in WRITTEN_HERE {
+    for file in HANDWRITTEN_FILES {
         println!("cargo:rerun-if-changed={file}");
     }
+
     let out = PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
     let mut definitions = generate();
-    definitions.extend(written_here());
+    definitions.extend(handwritten_definitions());
     add_lists(&mut definitions);
     for file in fact_files() {
         let text = std::fs::read_to_string(&file).expect("fact file is readable");
         apply_facts(&mut definitions, &file, &text);
     }
     apply_presence(&mut definitions);
+
     let mut structure = String::new();
     let mut descriptions = String::new();
     for (name, schema) in &mut definitions {
@@ -51,16 +53,18 @@ fn main() {
         if let Some(required) = schema.get_mut("required").and_then(Value::as_array_mut) {
             required.retain(|field| field != "metadata");
         }
+
         describe_metadata(schema);
         let texts = take_descriptions(schema);
         structure.push_str(&format!("{}\n", json!([name, schema])));
         descriptions.push_str(&format!("{}\n", json!([name, texts])));
     }
+
     write_compressed(&out.join("structure.jsonl.z"), &structure);
     write_compressed(&out.join("descriptions.jsonl.z"), &descriptions);
 }
 
-/// Upstream says nothing about the metadata of a few kinds.
+/// Upstream has no description for the metadata of a few kinds.
 fn describe_metadata(schema: &mut Value) {
     if let Some(metadata) = schema.pointer_mut("/properties/metadata").and_then(Value::as_object_mut) {
         metadata.entry("description").or_insert_with(|| "Name, labels and the like of the object.".into());
@@ -80,6 +84,7 @@ fn apply_presence(definitions: &mut Definitions) {
             property[PRESENCE] = "omitempty".into();
         }
     }
+
     let text = std::fs::read_to_string(PRESENCE_FILE).expect("it is part of this crate");
     let mut prefix = "";
     for (number, line) in text.lines().enumerate().filter(|(_, line)| !line.starts_with('#')) {
@@ -87,8 +92,9 @@ fn apply_presence(definitions: &mut Definitions) {
             prefix = section;
             continue;
         }
-        let place = format!("{PRESENCE_FILE}:{}", number + 1);
-        let (kind, fields) = line.split_once(':').unwrap_or_else(|| panic!("{place}: no type"));
+
+        let location = format!("{PRESENCE_FILE}:{}", number + 1);
+        let (kind, fields) = line.split_once(':').unwrap_or_else(|| panic!("{location}: no type"));
         for field in fields.split_whitespace() {
             let presence = match field.chars().last() {
                 Some('!') => "always",
@@ -97,7 +103,7 @@ fn apply_presence(definitions: &mut Definitions) {
                 _ => "omitempty",
             };
             let field = field.trim_end_matches(['!', '*', '?']);
-            property(definitions, &format!("{prefix}.{kind}"), field, &place)
+            property(definitions, &format!("{prefix}.{kind}"), field, &location)
                 .insert(PRESENCE.into(), presence.into());
         }
     }
@@ -111,12 +117,13 @@ fn generate() -> Definitions {
     generator.take_definitions(false).into_iter().collect()
 }
 
-fn written_here() -> Definitions {
-    let definitions = WRITTEN_HERE.iter().flat_map(|file| {
+fn handwritten_definitions() -> Definitions {
+    let mut definitions = Definitions::new();
+    for file in HANDWRITTEN_FILES {
         let text = std::fs::read_to_string(file).expect("it is part of this crate");
-        serde_json::from_str::<Definitions>(&text).expect("it is JSON")
-    });
-    definitions.collect()
+        definitions.extend(serde_json::from_str::<Definitions>(&text).expect("it is JSON"));
+    }
+    definitions
 }
 
 fn core_roots(generator: &mut SchemaGenerator) {
@@ -161,17 +168,18 @@ fn group_roots(generator: &mut SchemaGenerator) {
 
 /// Adds the list kind of every object that has `metadata`: k8s-openapi's `List<T>` is generic and has no schema.
 fn add_lists(definitions: &mut Definitions) {
-    const SINGLE: [&str; 4] = ["Binding", "Scale", "TokenRequest", "Eviction"];
+    const WITHOUT_LIST: [&str; 4] = ["Binding", "Scale", "TokenRequest", "Eviction"];
     let kinds: Vec<String> = definitions
         .iter()
         .filter(|(name, schema)| {
             !name.starts_with("io.k8s.apimachinery.")
                 && !name.ends_with("Review")
-                && !SINGLE.contains(&name.rsplit('.').next().unwrap_or(name))
+                && !WITHOUT_LIST.contains(&name.rsplit('.').next().unwrap_or(name))
                 && ["apiVersion", "kind", "metadata"].iter().all(|f| !schema["properties"][f].is_null())
         })
         .map(|(name, _)| name.clone())
         .collect();
+
     for name in kinds {
         let text = |field: &str| definitions[&name]["properties"][field]["description"].clone();
         let list = json!({
@@ -205,29 +213,30 @@ fn fact_files() -> Vec<PathBuf> {
 fn apply_facts(definitions: &mut Definitions, file: &Path, text: &str) {
     let mut prefix = String::new();
     for (number, line) in text.lines().enumerate() {
-        let place = format!("{}:{}: {line}", file.display(), number + 1);
+        let location = format!("{}:{}: {line}", file.display(), number + 1);
         let line = line.split('#').next().unwrap_or("").trim();
         if line.is_empty() {
             continue;
         }
+
         if let Some(section) = line.strip_prefix('[').and_then(|l| l.strip_suffix(']')) {
             prefix = section.to_owned();
         } else if let Some(kinds) = line.strip_prefix("atomic types:") {
             for kind in kinds.split_whitespace() {
                 let target = definitions.get_mut(&format!("{prefix}.{kind}"));
-                target.unwrap_or_else(|| panic!("{place}: no type {kind}"))["x-kubernetes-map-type"] =
+                target.unwrap_or_else(|| panic!("{location}: no type {kind}"))["x-kubernetes-map-type"] =
                     "atomic".into();
             }
         } else if let Some((kind, fields)) = line.split_once(" atomic:") {
             for field in fields.split_whitespace() {
-                let target = property(definitions, &format!("{prefix}.{kind}"), field, &place);
+                let target = property(definitions, &format!("{prefix}.{kind}"), field, &location);
                 target.insert("x-kubernetes-list-type".into(), "atomic".into());
             }
         } else {
-            let (target, facts) = line.split_once(' ').unwrap_or_else(|| panic!("{place}: no fact"));
-            let (kind, field) = target.split_once('.').unwrap_or_else(|| panic!("{place}: no field"));
+            let (target, facts) = line.split_once(' ').unwrap_or_else(|| panic!("{location}: no fact"));
+            let (kind, field) = target.split_once('.').unwrap_or_else(|| panic!("{location}: no field"));
             for fact in facts.split_whitespace() {
-                apply_fact(definitions, &format!("{prefix}.{kind}"), field, fact, &place);
+                apply_fact(definitions, &format!("{prefix}.{kind}"), field, fact, &location);
             }
         }
     }
@@ -237,23 +246,24 @@ fn property<'a>(
     definitions: &'a mut Definitions,
     kind: &str,
     field: &str,
-    place: &str,
+    location: &str,
 ) -> &'a mut Map<String, Value> {
-    let schema = definitions.get_mut(kind).unwrap_or_else(|| panic!("{place}: no type {kind}"));
+    let schema = definitions.get_mut(kind).unwrap_or_else(|| panic!("{location}: no type {kind}"));
     schema["properties"]
         .get_mut(field)
         .and_then(Value::as_object_mut)
-        .unwrap_or_else(|| panic!("{place}: no field {field}"))
+        .unwrap_or_else(|| panic!("{location}: no field {field}"))
 }
 
-fn apply_fact(definitions: &mut Definitions, kind: &str, field: &str, fact: &str, place: &str) {
+fn apply_fact(definitions: &mut Definitions, kind: &str, field: &str, fact: &str, location: &str) {
     if let Some(keys) = argument(fact, "map") {
-        check_item_fields(definitions, kind, field, keys, place);
+        check_item_fields(definitions, kind, field, keys, location);
     }
     if let Some(key) = argument(fact, "merge") {
-        check_item_fields(definitions, kind, field, key, place);
+        check_item_fields(definitions, kind, field, key, location);
     }
-    let target = property(definitions, kind, field, place);
+
+    let target = property(definitions, kind, field, location);
     let mut set = |key: &str, value: Value| drop(target.insert(format!("x-kubernetes-{key}"), value));
     if let Some(keys) = argument(fact, "map") {
         set("list-type", "map".into());
@@ -265,7 +275,7 @@ fn apply_fact(definitions: &mut Definitions, kind: &str, field: &str, fact: &str
         set("patch-strategy", "merge,retainKeys".into());
         set("patch-merge-key", key.into());
     } else if let Some(value) = argument(fact, "default") {
-        let value = serde_json::from_str(value).unwrap_or_else(|e| panic!("{place}: default: {e}"));
+        let value = serde_json::from_str(value).unwrap_or_else(|e| panic!("{location}: default: {e}"));
         target.insert("default".into(), value);
     } else {
         match fact {
@@ -276,7 +286,7 @@ fn apply_fact(definitions: &mut Definitions, kind: &str, field: &str, fact: &str
             "merge" => set("patch-strategy", "merge".into()),
             "retainKeys" => set("patch-strategy", "retainKeys".into()),
             "replace" => set("patch-strategy", "replace".into()),
-            _ => panic!("{place}: unknown fact {fact}"),
+            _ => panic!("{location}: unknown fact {fact}"),
         }
     }
 }
@@ -286,14 +296,14 @@ fn argument<'a>(fact: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// Merge keys must be fields of the list's items.
-fn check_item_fields(definitions: &Definitions, kind: &str, field: &str, keys: &str, place: &str) {
+fn check_item_fields(definitions: &Definitions, kind: &str, field: &str, keys: &str, location: &str) {
     let item = &definitions[kind]["properties"][field]["items"]["$ref"];
     let item = item
         .as_str()
         .and_then(|r| r.strip_prefix("#/definitions/"))
-        .unwrap_or_else(|| panic!("{place}: {field} is not a list of objects"));
+        .unwrap_or_else(|| panic!("{location}: {field} is not a list of objects"));
     for key in keys.split(',') {
-        assert!(!definitions[item]["properties"][key].is_null(), "{place}: {item} has no field {key}");
+        assert!(!definitions[item]["properties"][key].is_null(), "{location}: {item} has no field {key}");
     }
 }
 
@@ -301,9 +311,11 @@ fn check_item_fields(definitions: &Definitions, kind: &str, field: &str, keys: &
 fn take_descriptions(schema: &mut Value) -> Map<String, Value> {
     let mut texts = Map::new();
     let Some(object) = schema.as_object_mut() else { return texts };
+
     if let Some(text) = object.remove("description") {
         texts.insert(String::new(), text);
     }
+
     if let Some(properties) = object.get_mut("properties").and_then(Value::as_object_mut) {
         for (name, property) in properties {
             if let Some(text) = property.as_object_mut().and_then(|p| p.remove("description")) {

@@ -24,8 +24,8 @@ fn local_status() -> Value {
 }
 
 const DERIVED: DerivedFields = DerivedFields {
-    on_create: |registration| {
-        set_condition_times_to_creation(registration);
+    on_create: |api_service| {
+        set_condition_times_to_creation(api_service);
         Vec::new()
     },
     ..DerivedFields::NONE
@@ -34,6 +34,7 @@ const DERIVED: DerivedFields = DerivedFields {
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.kube-aggregator.pkg.apis.apiregistration.v1";
     let group_version = GroupVersion { arena, group: "apiregistration.k8s.io", version: "v1", package };
+
     vec![Resource {
         categories: texts(&["api-extensions"]),
         subresources: with_status(),
@@ -43,21 +44,15 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
-            default: |registration| {
-                if let Some(service) = registration.pointer_mut("/spec/service") {
+            default: |api_service| {
+                if let Some(service) = api_service.pointer_mut("/spec/service") {
                     fill(service, &[("port", Fill::Int(443))]);
                 }
             },
             validate,
             validate_status_update,
             prepare_status: keep_spec_and_metadata,
-            prepare_create: |registration| {
-                drop_status(registration);
-                let is_local = !registration["spec"]["service"].is_object();
-                if let Some(fields) = registration.as_object_mut().filter(|_| is_local) {
-                    fields.insert("status".to_owned(), local_status());
-                }
-            },
+            prepare_create,
             derive: &DERIVED,
             // A `generateName` must be a valid name by itself.
             name: |name, _| names::is_path_segment(name),
@@ -68,23 +63,37 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     }]
 }
 
-fn validate(registration: &Value, errors: &mut Errors) {
-    let root = At::root(registration);
+fn prepare_create(api_service: &mut Value) {
+    drop_status(api_service);
+
+    let is_local = !api_service["spec"]["service"].is_object();
+    if is_local && let Some(fields) = api_service.as_object_mut() {
+        fields.insert("status".to_owned(), local_status());
+    }
+}
+
+/// Follows upstream's `ValidateAPIService`.
+fn validate(api_service: &Value, errors: &mut Errors) {
+    let root = At::root(api_service);
     let metadata = root.get("metadata");
     let spec = root.get("spec");
     let group = spec.get("group");
     let version = spec.get("version");
-    let wanted = format!("{}.{}", version.text(), group.text());
+
+    let expected_name = format!("{}.{}", version.text(), group.text());
     for name in [metadata.get("generateName"), metadata.get("name")] {
-        if !name.is_empty() && names::is_path_segment(name.text()).is_empty() && name.text() != wanted {
-            name.invalid(errors, format!("must be `spec.version+\".\"+spec.group`: {wanted:?}"));
+        if !name.is_empty() && names::is_path_segment(name.text()).is_empty() && name.text() != expected_name
+        {
+            name.invalid(errors, format!("must be `spec.version+\".\"+spec.group`: {expected_name:?}"));
         }
     }
+
     if group.is_empty() && version.text() != "v1" {
         group.required(errors, "only v1 may have an empty group and it better be legacy kube");
     }
     check::name(&group, names::is_dns1123_subdomain, errors);
     version.all_invalid(errors, names::is_dns1035_label(version.text()));
+
     validate_priority(&spec.get("groupPriorityMinimum"), 20_000, errors);
     validate_priority(&spec.get("versionPriority"), 1000, errors);
     validate_service_and_tls(&spec, errors);
@@ -102,6 +111,7 @@ fn validate_service_and_tls(spec: &At, errors: &mut Errors) {
     let service = spec.get("service");
     let bundle = spec.get("caBundle");
     let insecure = spec.get("insecureSkipTLSVerify");
+
     if !service.is_set() {
         if !bundle.is_empty() {
             let length = base64_length(bundle.text());
@@ -112,6 +122,7 @@ fn validate_service_and_tls(spec: &At, errors: &mut Errors) {
         }
         return;
     }
+
     for field in ["namespace", "name"] {
         service.get(field).must_be_set(errors);
     }
@@ -119,6 +130,7 @@ fn validate_service_and_tls(spec: &At, errors: &mut Errors) {
     for message in names::is_valid_port_num(port.int().unwrap_or(0)) {
         port.invalid_as(errors, port.int().unwrap_or(0), format!("port is not valid: {message}"));
     }
+
     if insecure.flag() && !bundle.is_empty() {
         insecure.invalid(errors, "may not be true if caBundle is present");
     }
@@ -132,26 +144,23 @@ fn validate_status_update(new: &Value, _: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let status = root.get("status");
     for condition in status.get("conditions").items() {
-        let at = condition.get("status");
-        if !matches!(at.text(), "True" | "False" | "Unknown") {
-            at.not_supported(errors, &["True", "False", "Unknown"]);
-        }
+        check::supported(&condition.get("status"), &["True", "False", "Unknown"], errors);
     }
 }
 
-fn service_cell(registration: &Value, _: Timestamp) -> Value {
-    match &registration["spec"]["service"] {
-        Value::Object(_) => {
-            let service = &registration["spec"]["service"];
-            format!("{}/{}", text(service, "namespace"), text(service, "name")).into()
-        }
-        _ => "Local".into(),
+fn service_cell(api_service: &Value, _: Timestamp) -> Value {
+    let service = &api_service["spec"]["service"];
+    if !service.is_object() {
+        return "Local".into();
     }
+    format!("{}/{}", text(service, "namespace"), text(service, "name")).into()
 }
 
-fn available_cell(registration: &Value, _: Timestamp) -> Value {
-    let mut conditions = registration["status"]["conditions"].array_or_empty().iter();
-    let Some(condition) = conditions.find(|one| one["type"] == "Available") else { return "Unknown".into() };
+fn available_cell(api_service: &Value, _: Timestamp) -> Value {
+    let mut conditions = api_service["status"]["conditions"].array_or_empty().iter();
+    let Some(condition) = conditions.find(|condition| condition["type"] == "Available") else {
+        return "Unknown".into();
+    };
     match (text(condition, "status"), text(condition, "reason")) {
         (status @ "True", _) | (status, "") => status.into(),
         (status, reason) => format!("{status} ({reason})").into(),

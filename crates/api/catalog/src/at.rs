@@ -157,6 +157,7 @@ impl<'p, 'v> At<'p, 'v> {
         if let Some(parent) = self.parent {
             parent.write_path(text);
         }
+
         match self.step {
             Step::Root => {}
             Step::Field(name) => {

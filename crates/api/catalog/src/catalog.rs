@@ -33,6 +33,7 @@ impl Catalog {
     fn build() -> Catalog {
         let arena = Arc::clone(schemas::arena());
         let resources: Vec<Arc<Resource>> = entries(&arena).into_iter().map(Arc::new).collect();
+
         let key = |resource: &Resource| {
             (resource.group.to_string(), resource.version.to_string(), resource.plural.to_string())
         };
@@ -102,6 +103,7 @@ fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let mut all = core::entries(arena);
     all.push(apps::replication_controller(arena));
     all.stable_sort_by(|a, b| a.plural.cmp(&b.plural));
+
     // Discovery lists the groups in this order.
     all.extend(api_service::entries(arena));
     all.extend(apps::entries(arena));
@@ -126,6 +128,7 @@ fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     all.extend(migration::entries(arena));
     all.extend(metrics::entries(arena));
     all.extend(explanations::entries(arena));
+
     for resource in &mut all {
         warnings::install(resource);
         storage_options::install(resource);

@@ -1,6 +1,6 @@
-//! The rules in which upstream tells a list or map that a request sent empty from an absent one.
+//! The cases in which upstream distinguishes a list or map that a request sent empty from an absent one.
 //!
-//! Objects are in their normal form, which has neither. Each function gives one stage of a write the fields that it needs.
+//! Normalization removes empty lists and maps from objects. Each function here restores those that one stage of a write needs.
 
 use std::borrow::Cow;
 
@@ -15,7 +15,7 @@ const NOT_AT_ROOT: [&str; 7] =
     ["allOf", "anyOf", "definitions", "enum", "oneOf", "patternProperties", "x-kubernetes-list-map-keys"];
 const METADATA_LISTS: [&str; 3] = ["finalizers", "managedFields", "ownerReferences"];
 
-/// Without the fields that are empty in the stored object too. An earlier release stored them, and clients send them back.
+/// Leaves out the fields that are empty in the stored object too. An earlier release stored them, and clients send them back.
 pub fn new_since(empty: &EmptyFields, stored: &Value) -> EmptyFields {
     empty.filter(stored, &|path, parent| match field(path, parent) {
         Value::Array(items) => !items.is_empty(),
@@ -36,12 +36,14 @@ pub fn for_validation(resource: &Resource, empty: &EmptyFields, object: &Value) 
         _ => is_validated(&resource.kind, path),
     });
     let nil = nil_bytes(resource, empty, object);
-    (!validated.is_empty() || !nil.is_empty()).then(|| {
-        let mut object = object.clone();
-        nil.restore(&mut object);
-        validated.restore(&mut object);
-        object
-    })
+    if validated.is_empty() && nil.is_empty() {
+        return None;
+    }
+
+    let mut object = object.clone();
+    nil.restore(&mut object);
+    validated.restore(&mut object);
+    Some(object)
 }
 
 fn is_validated(kind: &str, path: &[&str]) -> bool {
@@ -81,6 +83,7 @@ pub fn derive_update(resource: &Resource, empty: &EmptyFields, (new, old): (&mut
         && new["status"]["phase"] != old["status"]["phase"];
     let exact =
         empty.filter(new, &|path, _| changes_phase && matches!(path, ["status", "lastPhaseTransitionTime"]));
+
     exact.restore(new);
     (resource.rules.derive.on_update)(new, old, now);
     if !exact.is_empty() {
@@ -98,6 +101,7 @@ pub fn changes_generation(resource: &Resource, empty: &EmptyFields, object: &Val
         ) => "webhooks",
         _ => return false,
     };
+
     !still_unset(empty, object, &|path, _| path[0] == counted && !is_bytes(path)).is_empty()
 }
 
@@ -109,7 +113,7 @@ pub fn for_field_manager<'a>(resource: &Resource, empty: &EmptyFields, object: &
             && parent["type"] == "Container";
         !is_defaulted && !is_bytes(path) && is_a_change(resource.schema.view(), path)
     });
-    // Only an absent one is defaulted before its manager is recorded.
+    // `allocatable` is defaulted before its manager is recorded only if it was absent, not if it was sent empty.
     let undefaulted = empty.filter(object, &|path, _| matches!(path, ["status", "allocatable"]));
     let nil = nil_bytes(resource, empty, object);
     let no_managers = empty.filter(object, &|path, _| matches!(path, ["metadata", "managedFields"]));
@@ -121,7 +125,7 @@ pub fn for_field_manager<'a>(resource: &Resource, empty: &EmptyFields, object: &
     changes.restore(&mut object);
     nil.restore(&mut object);
     undefaulted.remove(&mut object);
-    // Upstream's `isResetManagedFields` takes an empty list like one with an empty entry, although its manual does not.
+    // Upstream's `isResetManagedFields` treats an empty list like a list with one empty entry, contrary to its documentation.
     if !no_managers.is_empty() {
         object["metadata"]["managedFields"] = serde_json::json!([{}]);
     }

@@ -14,7 +14,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
         GroupVersion { arena, group: "why.skiff.dev", version: "v1", package: "dev.skiff.why.v1" };
     vec![Resource {
         short_names: texts(&["why"]),
-        // The other fields have text of users as they wrote it.
+        // The table shows only `cells`, because the other fields contain users' text verbatim.
         columns: vec![
             Column { format: "name".into(), ..column("Name", "string", Cell::Path(".cells[0]".into())) },
             column("State", "string", Cell::Path(".cells[1]".into())),

@@ -135,27 +135,43 @@ pub fn keep_old(new: &mut Value, old: &Value, field: &str) {
     }
 }
 
-/// Dates the conditions that the server gives a new object from its creation.
+/// Whether the status has a condition of this type that is true.
+pub(crate) fn has_condition(object: &Value, kind: &str) -> bool {
+    items(&object["status"], "conditions")
+        .any(|condition| condition["type"] == kind && condition["status"] == "True")
+}
+
+/// Sets `lastTransitionTime` of the conditions that the server gives a new object.
 pub fn set_condition_times_to_creation(object: &mut Value) {
     let created = object["metadata"]["creationTimestamp"].clone();
-    for condition in object.get_mut("status").into_iter().flat_map(|status| each_mut(status, "conditions")) {
+    let Some(status) = object.get_mut("status") else { return };
+    for condition in each_mut(status, "conditions") {
         set(condition, "lastTransitionTime", created.clone());
     }
 }
 
-/// Rounds the quantities of these resource lists up to thousandths.
+/// Rounds the quantities of these resource lists up to thousandths, as upstream's `SetDefaults_ResourceList` does.
 pub fn round_resources(holder: &mut Value, lists: &[&str]) {
-    const MILLI: i128 = 1_000_000;
     for list in lists {
-        let amounts = holder.get_mut(list).and_then(Value::as_object_mut);
-        for value in amounts.into_iter().flat_map(|amounts| amounts.values_mut()) {
-            let Some(amount) = Quantity::from_json(value).filter(|amount| amount.nanos() % MILLI != 0) else {
-                continue;
-            };
-            let rest = amount.nanos() % MILLI;
-            if let Ok(missing) = Quantity::parse(&format!("{}n", rest.signum() * MILLI - rest)) {
-                *value = Value::from(amount.plus(missing).to_string());
-            }
+        let Some(amounts) = holder.get_mut(list).and_then(Value::as_object_mut) else { continue };
+        for value in amounts.values_mut() {
+            round_up_to_milli(value);
         }
+    }
+}
+
+/// Negative amounts are rounded away from zero.
+fn round_up_to_milli(value: &mut Value) {
+    const NANOS_PER_MILLI: i128 = 1_000_000;
+
+    let Some(amount) = Quantity::from_json(value) else { return };
+    let remainder = amount.nanos() % NANOS_PER_MILLI;
+    if remainder == 0 {
+        return;
+    }
+
+    let missing_nanos = remainder.signum() * NANOS_PER_MILLI - remainder;
+    if let Ok(missing) = Quantity::parse(&format!("{missing_nanos}n")) {
+        *value = Value::from(amount.plus(missing).to_string());
     }
 }

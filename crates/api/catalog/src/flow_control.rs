@@ -29,7 +29,11 @@ const VERBS: &[&str] =
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.api.flowcontrol.v1";
     let group_version = GroupVersion { arena, group: "flowcontrol.apiserver.k8s.io", version: "v1", package };
-    let schema = Resource {
+    vec![flow_schema_resource(&group_version), priority_level_resource(&group_version)]
+}
+
+fn flow_schema_resource(group_version: &GroupVersion) -> Resource {
+    Resource {
         subresources: with_status(),
         has_generation: true,
         columns: columns(&[
@@ -59,9 +63,11 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             ..Rules::default()
         },
         ..group_version.cluster_kind("FlowSchema", "flowschemas")
-    };
+    }
+}
 
-    let level = Resource {
+fn priority_level_resource(group_version: &GroupVersion) -> Resource {
+    Resource {
         subresources: with_status(),
         has_generation: true,
         columns: columns(&[
@@ -84,8 +90,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             ..Rules::default()
         },
         ..group_version.cluster_kind("PriorityLevelConfiguration", "prioritylevelconfigurations")
-    };
-    vec![schema, level]
+    }
 }
 
 fn cell_at(object: &Value, path: &[&str]) -> Value {
@@ -128,6 +133,7 @@ fn level_defaults(level: &mut Value) {
             );
         }
     }
+
     if let Some(exempt) = spec.get_mut("exempt") {
         fill(exempt, &[("nominalConcurrencyShares", Fill::Int(0)), ("lendablePercent", Fill::Int(0))]);
     }
@@ -145,6 +151,7 @@ fn mandatory_schema(name: &str) -> Option<Value> {
             "nonResourceRules": [{"verbs": ["*"], "nonResourceURLs": ["*"]}],
         }])
     };
+
     match name {
         "exempt" => Some(json!({
             "priorityLevelConfiguration": {"name": "exempt"}, "matchingPrecedence": 1,
@@ -159,11 +166,13 @@ fn mandatory_schema(name: &str) -> Option<Value> {
     }
 }
 
+/// Follows upstream's `ValidateFlowSchema`.
 fn validate_flow_schema(schema: &Value, errors: &mut Errors) {
     let root = At::root(schema);
     let metadata = root.get("metadata");
     let spec = root.get("spec");
     let name = metadata.get("name").text();
+
     let precedence = spec.get("matchingPrecedence");
     match precedence.int().unwrap_or(0) {
         number if number <= 0 => precedence.invalid_as(errors, number, "must be a positive value"),
@@ -175,17 +184,20 @@ fn validate_flow_schema(schema: &Value, errors: &mut Errors) {
         }
         _ => {}
     }
+
     let method = spec.get("distinguisherMethod");
     if method.is_set() && !["ByNamespace", "ByUser"].contains(&method.get("type").text()) {
         method.get("type").not_supported_as(errors, method.value().cloned(), &["ByNamespace", "ByUser"]);
     }
-    let level = spec.get("priorityLevelConfiguration");
-    let level = level.get("name");
+
+    let reference = spec.get("priorityLevelConfiguration");
+    let level = reference.get("name");
     if level.is_empty() {
         level.required(errors, "must reference a priority level")
     } else {
         level.all_invalid(errors, names::is_dns1123_subdomain(level.text()))
     }
+
     for rule in spec.get("rules").items() {
         validate_policy_rule(&rule, errors);
     }
@@ -200,13 +212,11 @@ fn validate_status(new: &Value, _: &Value, errors: &mut Errors) {
     let conditions = status.get("conditions");
     check::unique_field(&conditions, "type", errors);
     for condition in conditions.items() {
-        let kind = condition.get("type");
-        if kind.is_empty() {
-            kind.required(errors, "");
-        }
+        condition.get("type").must_be_set(errors);
     }
 }
 
+/// Follows upstream's `ValidateFlowSchemaPolicyRulesWithSubjects`.
 fn validate_policy_rule(rule: &At, errors: &mut Errors) {
     let subjects = rule.get("subjects");
     if subjects.is_empty() {
@@ -215,6 +225,7 @@ fn validate_policy_rule(rule: &At, errors: &mut Errors) {
     for subject in subjects.items() {
         validate_policy_subject(&subject, errors);
     }
+
     let resources = rule.get("resourceRules");
     let urls = rule.get("nonResourceRules");
     if resources.is_empty() && urls.is_empty() {
@@ -224,14 +235,18 @@ fn validate_policy_rule(rule: &At, errors: &mut Errors) {
         validate_resource_rule(&rule, errors);
     }
     for rule in urls.items() {
-        validate_verbs(&rule.get("verbs"), errors);
-        let urls = rule.get("nonResourceURLs");
-        if urls.is_empty() {
-            urls.required(errors, "nonResourceURLs must contain at least one value");
-        } else if !validate_wildcard(&urls, "non-resource URLs", errors) {
-            for url in urls.items() {
-                validate_non_resource_url(&url, errors);
-            }
+        validate_non_resource_rule(&rule, errors);
+    }
+}
+
+fn validate_non_resource_rule(rule: &At, errors: &mut Errors) {
+    validate_verbs(&rule.get("verbs"), errors);
+    let urls = rule.get("nonResourceURLs");
+    if urls.is_empty() {
+        urls.required(errors, "nonResourceURLs must contain at least one value");
+    } else if !validate_wildcard(&urls, "non-resource URLs", errors) {
+        for url in urls.items() {
+            validate_non_resource_url(&url, errors);
         }
     }
 }
@@ -245,6 +260,7 @@ fn validate_policy_subject(subject: &At, errors: &mut Errors) {
     let Some((_, field)) = SUBJECTS.iter().find(|(known, _)| *known == kind.text()) else {
         return kind.not_supported(errors, &["Group", "ServiceAccount", "User"]);
     };
+
     let identity = subject.get(field);
     if !identity.is_set() {
         identity.required(errors, &format!("{field} is required when subject kind is '{}'", kind.text()));
@@ -262,6 +278,7 @@ fn validate_policy_subject(subject: &At, errors: &mut Errors) {
     } else {
         identity.get("name").must_be_set(errors);
     }
+
     for (kind, other) in SUBJECTS.iter().filter(|(_, other)| other != field) {
         if subject.get(other).is_set() {
             let detail = format!("{other} is forbidden when subject kind is not '{kind}'");
@@ -272,11 +289,11 @@ fn validate_policy_subject(subject: &At, errors: &mut Errors) {
 
 /// Whether a list has a `*`, which must then be its only item.
 fn validate_wildcard(list: &At, what: &str, errors: &mut Errors) -> bool {
-    let any = list.texts().any(|text| text == "*");
-    if any && list.len() > 1 {
+    let has_wildcard = list.texts().any(|text| text == "*");
+    if has_wildcard && list.len() > 1 {
         list.invalid(errors, format!("if '*' is present, must not specify other {what}"));
     }
-    any
+    has_wildcard
 }
 
 fn validate_verbs(verbs: &At, errors: &mut Errors) {
@@ -289,16 +306,18 @@ fn validate_verbs(verbs: &At, errors: &mut Errors) {
 
 fn validate_resource_rule(rule: &At, errors: &mut Errors) {
     validate_verbs(&rule.get("verbs"), errors);
-    for (field, one, many) in
+
+    for (field, singular, plural) in
         [("apiGroups", "api group", "api groups"), ("resources", "resource", "resources")]
     {
         let list = rule.get(field);
         if list.is_empty() {
-            list.required(errors, &format!("resource rules must supply at least one {one}"));
+            list.required(errors, &format!("resource rules must supply at least one {singular}"));
         } else {
-            validate_wildcard(&list, many, errors);
+            validate_wildcard(&list, plural, errors);
         }
     }
+
     let namespaces = rule.get("namespaces");
     if namespaces.is_empty() {
         if !rule.get("clusterScope").flag() {
@@ -317,6 +336,7 @@ fn validate_resource_rule(rule: &At, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `ValidateNonResourceURLPath`.
 fn validate_non_resource_url(url: &At, errors: &mut Errors) {
     let path = url.text();
     let wildcards = path.matches('*').count();
@@ -334,27 +354,32 @@ fn validate_non_resource_url(url: &At, errors: &mut Errors) {
     url.invalid_text(errors, detail);
 }
 
+/// Follows upstream's `ValidatePriorityLevelConfiguration`.
 fn validate_priority_level(level: &Value, errors: &mut Errors) {
     let root = At::root(level);
     let metadata = root.get("metadata");
     let spec = root.get("spec");
     let name = metadata.get("name").text();
+
     let annotations = metadata.get("annotations");
     if annotations.key(PRESERVE_ZERO_SHARES).is_set() {
         annotations.forbidden(errors, &format!("annotation '{PRESERVE_ZERO_SHARES}' is forbidden"));
     }
+
     let kind = spec.get("type");
     let limited = spec.get("limited");
     let exempt = spec.get("exempt");
     if (name == "exempt") != (kind.text() == "Exempt") {
         kind.invalid_text(errors, "must be 'Exempt' if and only if `name` is 'exempt'");
     }
+
     match kind.text() {
         "Exempt" => {
             if limited.is_set() {
                 limited.forbidden(errors, "must be nil if the type is not Limited");
             }
-            validate_shares_and_loans(&exempt, errors);
+            validate_shares(&exempt, errors);
+            validate_lendable_percent(&exempt, errors);
         }
         "Limited" => {
             if exempt.is_set() {
@@ -368,41 +393,49 @@ fn validate_priority_level(level: &Value, errors: &mut Errors) {
         }
         _ => kind.not_supported(errors, &["Exempt", "Limited"]),
     }
-    let fixed = json!({"type": "Limited", "limited": {
-        "nominalConcurrencyShares": 5, "lendablePercent": 0, "limitResponse": {"type": "Reject"},
-    }});
-    let mut rest = spec.value().cloned().unwrap_or_default();
-    crate::fill::remove(&mut rest, "exempt");
-    if name == "exempt" && rest != json!({"type": "Exempt"}) {
-        spec.invalid(errors, "spec of 'exempt' except the 'spec.exempt' field must equal the fixed value");
-    }
-    if name == "catch-all" && !check::equal_ignoring_empty(spec.value(), Some(&fixed)) {
-        spec.invalid(errors, "spec of 'catch-all' must equal the fixed value");
+
+    validate_mandatory_level(name, &spec, errors);
+}
+
+/// Follows upstream's `ValidateIfMandatoryPriorityLevelConfigurationObject`.
+fn validate_mandatory_level(name: &str, spec: &At, errors: &mut Errors) {
+    if name == "exempt" {
+        let mut rest = spec.value().cloned().unwrap_or_default();
+        crate::fill::remove(&mut rest, "exempt");
+        if rest != json!({"type": "Exempt"}) {
+            let detail = "spec of 'exempt' except the 'spec.exempt' field must equal the fixed value";
+            spec.invalid(errors, detail);
+        }
+    } else if name == "catch-all" {
+        let fixed = json!({"type": "Limited", "limited": {
+            "nominalConcurrencyShares": 5, "lendablePercent": 0, "limitResponse": {"type": "Reject"},
+        }});
+        if !check::equal_ignoring_empty(spec.value(), Some(&fixed)) {
+            spec.invalid(errors, "spec of 'catch-all' must equal the fixed value");
+        }
     }
 }
 
-fn validate_shares_and_loans(level: &At, errors: &mut Errors) {
+fn validate_shares(level: &At, errors: &mut Errors) {
     let shares = level.get("nominalConcurrencyShares");
-    let lendable = level.get("lendablePercent");
     if shares.int().is_some_and(|shares| shares < 0) {
         shares.invalid(errors, "must be a non-negative integer");
     }
+}
+
+fn validate_lendable_percent(level: &At, errors: &mut Errors) {
+    let lendable = level.get("lendablePercent");
     if lendable.int().is_some_and(|percent| !(0..=100).contains(&percent)) {
         lendable.invalid(errors, "must be between 0 and 100, inclusive");
     }
 }
 
 fn validate_limited_level(limited: &At, errors: &mut Errors) {
-    let shares = limited.get("nominalConcurrencyShares");
-    if shares.int().is_some_and(|shares| shares < 0) {
-        shares.invalid(errors, "must be a non-negative integer");
-    }
+    validate_shares(limited, errors);
     validate_limit_response(&limited.get("limitResponse"), errors);
-    let lendable = limited.get("lendablePercent");
+    validate_lendable_percent(limited, errors);
+
     let borrowing = limited.get("borrowingLimitPercent");
-    if lendable.int().is_some_and(|percent| !(0..=100).contains(&percent)) {
-        lendable.invalid(errors, "must be between 0 and 100, inclusive");
-    }
     if borrowing.int().is_some_and(|percent| percent < 0) {
         borrowing.invalid(errors, "if specified, must be a non-negative integer");
     }
@@ -424,24 +457,25 @@ fn validate_limit_response(response: &At, errors: &mut Errors) {
 
 fn validate_queues(queuing: &At, errors: &mut Errors) {
     let length = queuing.get("queueLengthLimit");
-    let queues = queuing.get("queues");
-    let hand = queuing.get("handSize");
-    let number = |at: &At| at.int().unwrap_or(0);
-    if number(&length) <= 0 {
+    if length.int().unwrap_or(0) <= 0 {
         length.invalid(errors, "must be positive");
     }
-    if number(&queues) <= 0 {
+
+    let queues = queuing.get("queues");
+    let deck = queues.int().unwrap_or(0);
+    if deck <= 0 {
         queues.invalid(errors, "must be positive");
-    } else if number(&queues) > MAX_QUEUES {
+    } else if deck > MAX_QUEUES {
         queues.invalid(errors, format!("must not be greater than {MAX_QUEUES}"));
     }
-    if number(&hand) <= 0 {
+
+    let hand = queuing.get("handSize");
+    let size = hand.int().unwrap_or(0);
+    if size <= 0 {
         hand.invalid(errors, "must be positive");
-    } else if number(&hand) > number(&queues) {
-        hand.invalid(errors, format!("should not be greater than queues ({})", number(&queues)));
-    } else if required_entropy_bits(number(&queues), number(&hand)) > HASH_BITS {
-        let deck = number(&queues);
-        let size = number(&hand);
+    } else if size > deck {
+        hand.invalid(errors, format!("should not be greater than queues ({deck})"));
+    } else if required_entropy_bits(deck, size) > HASH_BITS {
         let detail = format!(
             "required entropy bits of deckSize {deck} and handSize {size} should not be greater than {HASH_BITS}"
         );

@@ -16,7 +16,7 @@ use crate::check;
 use crate::core::{event, validate_endpoint_ip};
 use crate::entry::{GroupVersion, column, columns, computed, selectable, texts, with_status};
 use crate::fill::{Fill, each_mut, fill, get, object_at, set, set_if_absent, text};
-use crate::print::integer_or_zero;
+use crate::print::{integer_or_zero, truncated_list};
 
 pub(crate) fn events(arena: &Arc<Arena>) -> Vec<Resource> {
     let events =
@@ -52,6 +52,7 @@ pub(crate) fn authorization(arena: &Arc<Arena>) -> Vec<Resource> {
         let review = group_version.review(kind, plural);
         Resource { rules: Rules { validate, ..review.rules }, ..review }
     };
+
     vec![
         Resource {
             scope: Scope::Namespaced,
@@ -70,12 +71,14 @@ fn validate_attributes(review: &Value, errors: &mut Errors) {
     let root = At::root(review);
     let spec = root.get("spec");
     let metadata = root.get("metadata");
+
     // The request path sets the namespace of a local review. No other metadata is allowed.
     if metadata.entries().any(|(field, at)| !matches!(field, "namespace" | "managedFields") && !at.is_empty())
     {
         let local = !metadata.get("namespace").is_empty();
         metadata.invalid(errors, if local { "must be empty except for namespace" } else { "must be empty" });
     }
+
     let resource = spec.get("resourceAttributes");
     let non_resource = spec.get("nonResourceAttributes");
     match (resource.is_set(), non_resource.is_set()) {
@@ -89,6 +92,7 @@ fn validate_attributes(review: &Value, errors: &mut Errors) {
         ),
         _ => {}
     }
+
     for selector in ["fieldSelector", "labelSelector"] {
         validate_selector_attributes(&resource.get(selector), selector == "labelSelector", errors);
     }
@@ -99,6 +103,7 @@ fn validate_selector_attributes(selector: &At, of_labels: bool, errors: &mut Err
     if !selector.is_set() {
         return;
     }
+
     let raw = selector.get("rawSelector");
     let requirements = selector.get("requirements");
     match (raw.is_empty(), requirements.is_empty()) {
@@ -112,6 +117,7 @@ fn validate_selector_attributes(selector: &At, of_labels: bool, errors: &mut Err
         }
         _ => {}
     }
+
     for requirement in requirements.items() {
         let key = requirement.get("key");
         let operator = requirement.get("operator");
@@ -126,6 +132,7 @@ fn validate_selector_attributes(selector: &At, of_labels: bool, errors: &mut Err
             }
             _ => {}
         }
+
         if of_labels {
             key.all_invalid(errors, names::is_qualified_name(key.text()));
             for value in values.items() {
@@ -148,6 +155,7 @@ fn validate_subject(review: &Value, errors: &mut Errors) {
 fn validate_local_review(review: &Value, errors: &mut Errors) {
     validate_attributes(review, errors);
     validate_subject(review, errors);
+
     let root = At::root(review);
     let spec = root.get("spec");
     let metadata = root.get("metadata");
@@ -155,6 +163,7 @@ fn validate_local_review(review: &Value, errors: &mut Errors) {
     if non_resource.is_set() {
         non_resource.invalid(errors, "disallowed on this kind of request");
     }
+
     let resource = spec.get("resourceAttributes");
     let namespace = resource.get("namespace");
     if resource.is_set() && namespace.text() != metadata.get("namespace").text() {
@@ -169,12 +178,20 @@ pub(crate) fn policy(arena: &Arc<Arena>) -> Vec<Resource> {
         subresources: with_status(),
         has_generation: true,
         columns: columns(&[
-            column("Min Available", "string", computed(|b, _| or_not_set(&b["spec"]["minAvailable"]))),
-            column("Max Unavailable", "string", computed(|b, _| or_not_set(&b["spec"]["maxUnavailable"]))),
+            column(
+                "Min Available",
+                "string",
+                computed(|budget, _| or_not_set(&budget["spec"]["minAvailable"])),
+            ),
+            column(
+                "Max Unavailable",
+                "string",
+                computed(|budget, _| or_not_set(&budget["spec"]["maxUnavailable"])),
+            ),
             column(
                 "Allowed Disruptions",
                 "integer",
-                computed(|b, _| Value::from(integer_or_zero(&b["status"]["disruptionsAllowed"]))),
+                computed(|budget, _| Value::from(integer_or_zero(&budget["status"]["disruptionsAllowed"]))),
             ),
             column("Age", "string", Cell::Age),
         ]),
@@ -204,9 +221,11 @@ fn or_not_set(value: &Value) -> Value {
     }
 }
 
+/// Follows upstream's `ValidatePodDisruptionBudgetSpec`.
 fn validate_budget(budget: &Value, errors: &mut Errors) {
     let root = At::root(budget);
     let spec = root.get("spec");
+
     let min_available = spec.get("minAvailable");
     let max_unavailable = spec.get("maxUnavailable");
     if min_available.is_set() && max_unavailable.is_set() {
@@ -216,6 +235,7 @@ fn validate_budget(budget: &Value, errors: &mut Errors) {
         check::int_or_percent(at, errors);
         check::at_most_100_percent(at, errors);
     }
+
     check::label_selector(&spec.get("selector"), errors);
     check::one_of(&spec.get("unhealthyPodEvictionPolicy"), &["AlwaysAllow", "IfHealthyBudget"], errors);
 }
@@ -240,7 +260,11 @@ pub(crate) fn scheduling(arena: &Arc<Arena>) -> Vec<Resource> {
         short_names: texts(&["pc"]),
         columns: columns(&[
             column("Value", "integer", Cell::Path(".value".into())),
-            column("Global-Default", "boolean", computed(|c, _| Value::from(c["globalDefault"] == true))),
+            column(
+                "Global-Default",
+                "boolean",
+                computed(|class, _| Value::from(class["globalDefault"] == true)),
+            ),
             column("Age", "string", Cell::Age),
             column("PreemptionPolicy", "string", Cell::Path(".preemptionPolicy".into())),
         ]),
@@ -249,13 +273,7 @@ pub(crate) fn scheduling(arena: &Arc<Arena>) -> Vec<Resource> {
             // The generation never advances.
             prepare_create: |class| meta::set_generation(class, 1),
             validate_create: validate_priority_class,
-            validate_update: |new, old, errors| {
-                let (new, old) = (At::root(new), At::root(old));
-                if new.get("value").int().unwrap_or(0) != old.get("value").int().unwrap_or(0) {
-                    new.get("value").forbidden(errors, "may not be changed in an update.");
-                }
-                check::immutable(&new.get("preemptionPolicy"), &old.get("preemptionPolicy"), errors);
-            },
+            validate_update: validate_priority_class_update,
             ..Rules::default()
         },
         ..group_version.cluster_kind("PriorityClass", "priorityclasses")
@@ -265,35 +283,50 @@ pub(crate) fn scheduling(arena: &Arc<Arena>) -> Vec<Resource> {
 /// The maximum value of a user-defined PriorityClass.
 const MAX_USER_PRIORITY: i64 = 1_000_000_000;
 
+/// Follows upstream's `ValidatePriorityClass`.
 fn validate_priority_class(class: &Value, errors: &mut Errors) {
     let root = At::root(class);
     let metadata = root.get("metadata");
     let name = metadata.get("name");
     let value = root.get("value");
-    let system = [("system-cluster-critical", 2_000_000_000), ("system-node-critical", 2_000_001_000)];
-    let known = system.iter().find(|(known, _)| *known == name.text());
+
     if name.text().starts_with("system-") {
-        let why = match known {
-            None => format!("{} is not a known system priority class", name.text()),
-            Some((_, number)) if value.int() != Some(*number) => {
-                format!("value of {} PriorityClass must be {number}", name.text())
-            }
-            Some(_) if root.get("globalDefault").flag() => {
-                format!("globalDefault of {} PriorityClass must be false", name.text())
-            }
-            Some(_) => return validate_preemption_policy(&root, errors),
-        };
-        let detail = "priority class names with 'system-' prefix are reserved for system use only. error: ";
-        name.forbidden(errors, &format!("{detail}{why}"));
+        if let Some(problem) = system_class_error(name.text(), &root) {
+            let detail = "priority class names with 'system-' prefix are reserved for system use only";
+            name.forbidden(errors, &format!("{detail}. error: {problem}"));
+        }
     } else if value.int().unwrap_or(0) > MAX_USER_PRIORITY {
         let detail = format!("maximum allowed value of a user defined priority is {MAX_USER_PRIORITY}");
         value.forbidden(errors, &detail);
     }
-    validate_preemption_policy(&root, errors);
+
+    check::required_one_of(&root.get("preemptionPolicy"), &["PreemptLowerPriority", "Never"], errors);
 }
 
-fn validate_preemption_policy(class: &At, errors: &mut Errors) {
-    check::required_one_of(&class.get("preemptionPolicy"), &["PreemptLowerPriority", "Never"], errors);
+/// Why a class is not one of the two built-in ones. Follows upstream's `IsKnownSystemPriorityClass`.
+fn system_class_error(name: &str, class: &At) -> Option<String> {
+    let value = match name {
+        "system-cluster-critical" => 2_000_000_000,
+        "system-node-critical" => 2_000_001_000,
+        _ => return Some(format!("{name} is not a known system priority class")),
+    };
+
+    if class.get("value").int() != Some(value) {
+        return Some(format!("value of {name} PriorityClass must be {value}"));
+    }
+    if class.get("globalDefault").flag() {
+        return Some(format!("globalDefault of {name} PriorityClass must be false"));
+    }
+    None
+}
+
+fn validate_priority_class_update(new: &Value, old: &Value, errors: &mut Errors) {
+    let new = At::root(new);
+    let old = At::root(old);
+    if new.get("value").int().unwrap_or(0) != old.get("value").int().unwrap_or(0) {
+        new.get("value").forbidden(errors, "may not be changed in an update.");
+    }
+    check::immutable(&new.get("preemptionPolicy"), &old.get("preemptionPolicy"), errors);
 }
 
 pub(crate) fn coordination(arena: &Arc<Arena>) -> Vec<Resource> {
@@ -318,15 +351,15 @@ pub(crate) fn coordination(arena: &Arc<Arena>) -> Vec<Resource> {
     }]
 }
 
+/// Follows upstream's `ValidateLeaseSpec`.
 fn validate_lease(lease: &Value, errors: &mut Errors) {
     let root = At::root(lease);
     let spec = root.get("spec");
     if spec.get("leaseDurationSeconds").int().is_some_and(|s| s <= 0) {
         spec.get("leaseDurationSeconds").invalid(errors, "must be greater than 0");
     }
-    if spec.get("leaseTransitions").int().is_some_and(|n| n < 0) {
-        spec.get("leaseTransitions").invalid(errors, "must be greater than or equal to 0");
-    }
+    check::not_negative(&spec.get("leaseTransitions"), errors);
+
     let strategy = spec.get("strategy");
     let preferred = spec.get("preferredHolder");
     // Upstream's path has the field twice.
@@ -352,8 +385,7 @@ pub(crate) fn node(arena: &Arc<Arena>) -> Vec<Resource> {
         rules: Rules {
             validate: validate_runtime_class,
             validate_update: |new, old, errors| {
-                let (new, old) = (At::root(new), At::root(old));
-                check::immutable(&new.get("handler"), &old.get("handler"), errors);
+                check::immutable(&At::root(new).get("handler"), &At::root(old).get("handler"), errors);
             },
             allow_create_on_update: true,
             allow_unconditional_update: false,
@@ -363,23 +395,27 @@ pub(crate) fn node(arena: &Arc<Arena>) -> Vec<Resource> {
     }]
 }
 
+/// Follows upstream's `ValidateRuntimeClass`.
 fn validate_runtime_class(class: &Value, errors: &mut Errors) {
     let root = At::root(class);
     let handler = root.get("handler");
     let overhead = root.get("overhead");
     let scheduling = root.get("scheduling");
+
     handler.all_invalid(errors, names::is_dns1123_label(handler.text()));
     crate::core::pod::validate::overhead(
         &root.child_with_value("overhead", overhead.get("podFixed").value()),
         errors,
     );
     check::labels(&scheduling.get("nodeSelector"), errors);
+
     let tolerations = scheduling.get("tolerations");
     // Upstream's path has the field twice.
     crate::core::pod::scheduling::validate_tolerations(
         &tolerations.child_with_value("tolerations", tolerations.value()),
         errors,
     );
+
     let mut seen = std::collections::BTreeSet::new();
     for toleration in tolerations.items() {
         if !seen.insert(["key", "operator", "value", "effect"].map(|field| toleration.get(field).text())) {
@@ -412,31 +448,11 @@ pub(crate) fn discovery(arena: &Arc<Arena>) -> Vec<Resource> {
                 }
             },
             validate: validate_slice,
-            validate_update: |new, old, errors| {
-                // Unchanged endpoints are not validated, even against another address type.
-                if !errors.is_empty() && new["endpoints"] == old["endpoints"] {
-                    errors.retain(|error| !error.field.starts_with("endpoints"));
-                }
-                let (new, old) = (At::root(new), At::root(old));
-                check::immutable(&new.get("addressType"), &old.get("addressType"), errors);
-            },
+            validate_update: validate_slice_update,
             ..Rules::default()
         },
         ..group_version.kind("EndpointSlice", "endpointslices")
     }]
-}
-
-/// The ports or addresses that a table cell lists before "+ N more".
-const MAX_LISTED: usize = 3;
-
-fn truncated_list_cell(all: &[String], empty: &str) -> Value {
-    match all.len() {
-        0 => Value::from(empty),
-        n if n > MAX_LISTED => {
-            Value::from(format!("{} + {} more...", all[..MAX_LISTED].join(","), n - MAX_LISTED))
-        }
-        _ => Value::from(all.join(",")),
-    }
 }
 
 fn slice_ports_cell(slice: &Value, _: Timestamp) -> Value {
@@ -448,14 +464,14 @@ fn slice_ports_cell(slice: &Value, _: Timestamp) -> Value {
             (None, name) => name.to_owned(),
         })
         .collect();
-    truncated_list_cell(&all, "<unset>")
+    truncated_list(&all, "<unset>")
 }
 
 fn slice_endpoints_cell(slice: &Value, _: Timestamp) -> Value {
     let endpoints = slice["endpoints"].array_or_empty().iter();
     let addresses = endpoints.flat_map(|endpoint| endpoint["addresses"].array_or_empty().iter());
     let all: Vec<String> = addresses.filter_map(Value::as_str).map(str::to_owned).collect();
-    truncated_list_cell(&all, "<unset>")
+    truncated_list(&all, "<unset>")
 }
 
 fn slice_defaults(slice: &mut Value) {
@@ -480,10 +496,12 @@ fn drop_deprecated_topology(slice: &mut Value, old: &Value) -> bool {
     dropped
 }
 
+/// Follows upstream's `ValidateEndpointSlice`.
 fn validate_slice(slice: &Value, errors: &mut Errors) {
     let root = At::root(slice);
     let kind = root.get("addressType");
     check::required_one_of(&kind, &["FQDN", "IPv4", "IPv6"], errors);
+
     let endpoints = root.get("endpoints");
     if endpoints.len() > 1000 {
         endpoints.too_many(errors, endpoints.len(), 1000);
@@ -492,10 +510,12 @@ fn validate_slice(slice: &Value, errors: &mut Errors) {
             validate_slice_endpoint(&endpoint, kind.text(), errors);
         }
     }
+
     let ports = root.get("ports");
     if ports.len() > 20_000 {
         return ports.too_many(errors, ports.len(), 20_000);
     }
+
     let mut seen = std::collections::BTreeSet::new();
     for port in ports.items() {
         let name = port.get("name");
@@ -508,34 +528,45 @@ fn validate_slice(slice: &Value, errors: &mut Errors) {
     }
 }
 
+fn validate_slice_update(new: &Value, old: &Value, errors: &mut Errors) {
+    // Unchanged endpoints are not validated, even against another address type.
+    if !errors.is_empty() && new["endpoints"] == old["endpoints"] {
+        errors.retain(|error| !error.field.starts_with("endpoints"));
+    }
+    check::immutable(&At::root(new).get("addressType"), &At::root(old).get("addressType"), errors);
+}
+
 /// The maximum number of zone hints, and of node hints.
 const MAX_HINTS: usize = 8;
 
-fn validate_slice_endpoint(endpoint: &At, kind: &str, errors: &mut Errors) {
+fn validate_slice_endpoint(endpoint: &At, address_type: &str, errors: &mut Errors) {
     let addresses = endpoint.get("addresses");
     if addresses.is_empty() {
         addresses.required(errors, "must contain at least 1 address");
     } else if addresses.len() > 100 {
         addresses.too_many(errors, addresses.len(), 100);
     }
+
     for address in addresses.items() {
         let error_count = errors.len();
-        match kind {
+        match address_type {
             "FQDN" => validate_domain_name(&address, errors),
             "IPv4" => _ = check::ip(&address, errors),
             "IPv6" => address.all_invalid(errors, check::canonical_ip(address.text())),
             _ => continue,
         }
-        if kind != "FQDN" && errors.len() == error_count {
-            // Upstream names the list here.
-            if address.text().contains(':') != (kind == "IPv6") {
-                addresses.invalid_as(errors, address.text(), format!("must be an {kind} address"));
+        if address_type != "FQDN" && errors.len() == error_count {
+            // Upstream's `validateEndpoints` reports this at the list, without an index.
+            if address.text().contains(':') != (address_type == "IPv6") {
+                addresses.invalid_as(errors, address.text(), format!("must be an {address_type} address"));
             }
             validate_endpoint_ip(&address, errors);
         }
     }
+
     check::name_if_set(&endpoint.get("hostname"), names::is_dns1123_label, errors);
     check::name_if_set(&endpoint.get("nodeName"), names::is_dns1123_subdomain, errors);
+
     let hints = endpoint.get("hints");
     let checks: [(&str, check::NameCheck); 2] =
         [("forZones", names::is_valid_label_value), ("forNodes", names::is_dns1123_subdomain)];

@@ -13,6 +13,7 @@ use serde_json::Value;
 use crate::at::At;
 use crate::check;
 use crate::entry::{GroupVersion, with_status};
+use crate::fill::has_condition;
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.api.storagemigration.v1";
@@ -20,15 +21,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     vec![Resource {
         subresources: with_status(),
         rules: Rules {
-            validate: |migration, errors| {
-                let root = At::root(migration);
-                let spec = root.get("spec");
-                let wanted = spec.get("resource");
-                let resource = wanted.get("resource");
-                if resource.is_empty() {
-                    resource.required(errors, "resource is required");
-                }
-            },
+            validate,
             validate_update,
             validate_status_update,
             allow_unconditional_update: false,
@@ -39,29 +32,31 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     }]
 }
 
+fn validate(migration: &Value, errors: &mut Errors) {
+    let resource = At::named("spec.resource.resource", &migration["spec"]["resource"]["resource"]);
+    if resource.is_empty() {
+        resource.required(errors, "resource is required");
+    }
+}
+
 fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     for field in ["group", "resource"] {
-        let [current, previous] =
-            [new, old].map(|migration| migration["spec"]["resource"][field].str_or_empty());
-        if current != previous {
+        let current = new["spec"]["resource"][field].str_or_empty();
+        if current != old["spec"]["resource"][field].str_or_empty() {
             // Upstream's path leaves the parent out.
             At::root(new).get(field).invalid_as(errors, current, check::IMMUTABLE);
         }
     }
 }
 
-fn has_condition(migration: &Value, kind: &str) -> bool {
-    let mut conditions = migration["status"]["conditions"].array_or_empty().iter();
-    conditions.any(|condition| condition["type"] == kind && condition["status"] == "True")
-}
-
 fn validate_status_update(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let old_root = At::root(old);
     let status = root.get("status");
-    let previous = old_root.get("status");
+    let old_status = old_root.get("status");
     let version = status.get("resourceVersion");
     let conditions = status.get("conditions");
+
     if !version.is_empty() {
         match version.text().parse::<i64>() {
             Ok(number) if number < 0 => version.invalid_as(errors, number, check::NEGATIVE),
@@ -75,24 +70,35 @@ fn validate_status_update(new: &Value, old: &Value, errors: &mut Errors) {
             }
         }
     }
+
     check::conditions(&conditions, usize::MAX, errors);
-    let known = previous.get("resourceVersion");
-    if !known.is_empty() && known.text() != version.text() {
+    let old_version = old_status.get("resourceVersion");
+    if !old_version.is_empty() && old_version.text() != version.text() {
         version.invalid_text(errors, "resourceVersion cannot be updated");
     }
-    let [running, succeeded, failed] =
-        ["Running", "Succeeded", "Failed"].map(|kind| has_condition(new, kind));
-    let violations = [
-        (succeeded && failed, "Both success and failed conditions cannot be true at the same time"),
-        (succeeded && running, "Running condition cannot be true when success condition is true"),
-        (failed && running, "Running condition cannot be true when failed condition is true"),
-        (
-            has_condition(old, "Succeeded") && !succeeded,
-            "Success condition cannot be set to false once it is true",
-        ),
-        (has_condition(old, "Failed") && !failed, "Failed condition cannot be set to false once it is true"),
-    ];
-    for (_, detail) in violations.into_iter().filter(|(is_violated, _)| *is_violated) {
-        conditions.invalid(errors, detail);
+    validate_condition_changes(&conditions, new, old, errors);
+}
+
+fn validate_condition_changes(conditions: &At, new: &Value, old: &Value, errors: &mut Errors) {
+    let running = has_condition(new, "Running");
+    let succeeded = has_condition(new, "Succeeded");
+    let failed = has_condition(new, "Failed");
+    let mut reject = |detail: &str| conditions.invalid(errors, detail);
+
+    if succeeded && failed {
+        reject("Both success and failed conditions cannot be true at the same time");
+    }
+    if succeeded && running {
+        reject("Running condition cannot be true when success condition is true");
+    }
+    if failed && running {
+        reject("Running condition cannot be true when failed condition is true");
+    }
+
+    if has_condition(old, "Succeeded") && !succeeded {
+        reject("Success condition cannot be set to false once it is true");
+    }
+    if has_condition(old, "Failed") && !failed {
+        reject("Failed condition cannot be set to false once it is true");
     }
 }

@@ -1,5 +1,7 @@
 //! Table cell formatting that several kinds share, as in upstream's printers.
 
+use std::borrow::Borrow;
+
 use api_machinery::value_ext::ValueExt;
 use api_machinery::{clock, table};
 use jiff::Timestamp;
@@ -19,6 +21,25 @@ pub fn joined<'a>(texts: impl Iterator<Item = &'a str>) -> Value {
     or_none(&texts.collect::<Vec<_>>().join(","))
 }
 
+/// The first three items, followed by the number of the others.
+pub fn truncated_list(items: &[impl Borrow<str>], if_empty: &str) -> Value {
+    const MAX_LISTED: usize = 3;
+
+    match items.len() {
+        0 => if_empty.into(),
+        1..=MAX_LISTED => items.join(",").into(),
+        count => format!("{} + {} more...", items[..MAX_LISTED].join(","), count - MAX_LISTED).into(),
+    }
+}
+
+/// The IP address of an entry of `status.loadBalancer.ingress`, or else its hostname.
+pub fn load_balancer_address(ingress: &Value) -> &str {
+    match text(ingress, "ip") {
+        "" => text(ingress, "hostname"),
+        ip => ip,
+    }
+}
+
 /// Labels as `a=b,c=d`, or `<none>`.
 pub fn labels(labels: &Value) -> Value {
     let pairs: Vec<String> = labels
@@ -36,6 +57,7 @@ pub fn selector(selector: &Value) -> Value {
     for (key, value) in selector["matchLabels"].as_object().into_iter().flatten() {
         terms.push(format!("{key}={}", value.str_or_empty()));
     }
+
     for expression in selector["matchExpressions"].array_or_empty() {
         let key = text(expression, "key");
         let values: Vec<&str> =
@@ -47,6 +69,7 @@ pub fn selector(selector: &Value) -> Value {
             _ => format!("!{key}"),
         });
     }
+
     terms.stable_sort();
     or_none(&terms.join(","))
 }
@@ -90,6 +113,12 @@ pub fn access_modes(modes: &Value) -> String {
         ("ReadWriteMany", "RWX"),
         ("ReadWriteOncePod", "RWOP"),
     ];
-    let has = |mode: &str| modes.array_or_empty().iter().any(|m| m == mode);
-    SHORT.iter().filter(|(mode, _)| has(mode)).map(|(_, short)| *short).collect::<Vec<_>>().join(",")
+
+    let mut names = Vec::new();
+    for (mode, short_name) in SHORT {
+        if modes.array_or_empty().iter().any(|listed| listed == mode) {
+            names.push(short_name);
+        }
+    }
+    names.join(",")
 }

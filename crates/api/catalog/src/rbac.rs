@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use api_machinery::field::Errors;
 use api_machinery::names;
-use api_machinery::resource::{Cell, Column, Resource, Rules, Scope};
+use api_machinery::resource::{Cell, Column, Resource, Rules};
 use api_machinery::schema::Arena;
 use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
@@ -21,36 +21,38 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let rbac = GroupVersion { arena, group: GROUP, version: "v1", package: "io.k8s.api.rbac.v1" };
-    let binding = |kind, plural, scope| Resource {
-        scope,
+    vec![
+        binding_resource(
+            rbac.cluster_kind("ClusterRoleBinding", "clusterrolebindings"),
+            validate_cluster_binding,
+        ),
+        role_resource(rbac.cluster_kind("ClusterRole", "clusterroles"), validate_cluster_role),
+        binding_resource(rbac.kind("RoleBinding", "rolebindings"), validate_binding),
+        role_resource(rbac.kind("Role", "roles"), validate_role),
+    ]
+}
+
+fn binding_resource(base: Resource, validate: fn(&Value, &mut Errors)) -> Resource {
+    Resource {
         columns: binding_table(),
         rules: Rules {
             default: binding_defaults,
-            validate: if scope == Scope::Cluster { validate_cluster_binding } else { validate_binding },
+            validate,
             validate_update: validate_binding_update,
             name: rbac_name,
             allow_create_on_update: true,
             ..Rules::default()
         },
-        ..rbac.kind(kind, plural)
-    };
-    let role = |kind, plural, scope| Resource {
-        scope,
+        ..base
+    }
+}
+
+fn role_resource(base: Resource, validate: fn(&Value, &mut Errors)) -> Resource {
+    Resource {
         columns: columns(&[column("Created At", "date", Cell::Path(".metadata.creationTimestamp".into()))]),
-        rules: Rules {
-            validate: if scope == Scope::Cluster { validate_cluster_role } else { validate_role },
-            name: rbac_name,
-            allow_create_on_update: true,
-            ..Rules::default()
-        },
-        ..rbac.kind(kind, plural)
-    };
-    vec![
-        binding("ClusterRoleBinding", "clusterrolebindings", Scope::Cluster),
-        role("ClusterRole", "clusterroles", Scope::Cluster),
-        binding("RoleBinding", "rolebindings", Scope::Namespaced),
-        role("Role", "roles", Scope::Namespaced),
-    ]
+        rules: Rules { validate, name: rbac_name, allow_create_on_update: true, ..Rules::default() },
+        ..base
+    }
 }
 
 /// Unlike in other kinds, a `generateName` must be a valid name by itself.
@@ -78,11 +80,12 @@ fn role_cell(binding: &Value, _: Timestamp) -> Value {
 }
 
 fn subjects_cell(binding: &Value, kind: &str) -> Value {
-    let all = binding["subjects"].array_or_empty().iter().filter(|s| text(s, "kind") == kind);
-    let names: Vec<String> = all
-        .map(|s| match kind {
-            "ServiceAccount" => format!("{}/{}", text(s, "namespace"), text(s, "name")),
-            _ => text(s, "name").to_owned(),
+    let subjects =
+        binding["subjects"].array_or_empty().iter().filter(|subject| text(subject, "kind") == kind);
+    let names: Vec<String> = subjects
+        .map(|subject| match kind {
+            "ServiceAccount" => format!("{}/{}", text(subject, "namespace"), text(subject, "name")),
+            _ => text(subject, "name").to_owned(),
         })
         .collect();
     Value::from(names.join(", "))
@@ -103,32 +106,37 @@ fn validate_role(role: &Value, errors: &mut Errors) {
     validate_rules(role, true, errors);
 }
 
+/// Follows upstream's `ValidateClusterRole`.
 fn validate_cluster_role(role: &Value, errors: &mut Errors) {
     validate_rules(role, false, errors);
+
     let root = At::root(role);
     let aggregation = root.get("aggregationRule");
-    if aggregation.is_set() {
-        let selectors = aggregation.get("clusterRoleSelectors");
-        if selectors.is_empty() {
-            selectors
-                .required(errors, "at least one clusterRoleSelector required if aggregationRule is non-nil");
-        }
-        for selector in selectors.items() {
-            let error_count = errors.len();
-            check::label_selector(&selector, errors);
-            if errors.len() > error_count {
-                selector.invalid_as(errors, Value::Null, "invalid label selector.");
-            }
+    if !aggregation.is_set() {
+        return;
+    }
+
+    let selectors = aggregation.get("clusterRoleSelectors");
+    if selectors.is_empty() {
+        selectors.required(errors, "at least one clusterRoleSelector required if aggregationRule is non-nil");
+    }
+    for selector in selectors.items() {
+        let error_count = errors.len();
+        check::label_selector(&selector, errors);
+        if errors.len() > error_count {
+            selector.invalid_as(errors, Value::Null, "invalid label selector.");
         }
     }
 }
 
+/// Follows upstream's `ValidatePolicyRule`.
 fn validate_rules(role: &Value, namespaced: bool, errors: &mut Errors) {
     let root = At::root(role);
     for rule in root.get("rules").items() {
         if rule.get("verbs").is_empty() {
             rule.get("verbs").required(errors, "verbs must contain at least one value");
         }
+
         let urls = rule.get("nonResourceURLs");
         if !urls.is_empty() {
             if namespaced {
@@ -139,6 +147,7 @@ fn validate_rules(role: &Value, namespaced: bool, errors: &mut Errors) {
             }
             continue;
         }
+
         if rule.get("apiGroups").is_empty() {
             rule.get("apiGroups").required(errors, "resource rules must supply at least one api group");
         }
@@ -161,16 +170,13 @@ fn validate_cluster_binding(binding: &Value, errors: &mut Errors) {
 fn validate_role_ref(binding: &Value, kinds: &[&str], errors: &mut Errors) {
     let root = At::root(binding);
     let role = root.get("roleRef");
-    if role.get("apiGroup").text() != GROUP {
-        role.get("apiGroup").not_supported(errors, &[GROUP]);
-    }
-    if !kinds.contains(&role.get("kind").text()) {
-        role.get("kind").not_supported(errors, kinds);
-    }
+    check::supported(&role.get("apiGroup"), &[GROUP], errors);
+    check::supported(&role.get("kind"), kinds, errors);
     check::required_name(&role.get("name"), names::is_path_segment, errors);
 }
 
 /// A ServiceAccount subject without a namespace is in the binding's namespace, if it has one.
+/// Follows upstream's `ValidateRoleBindingSubject`.
 fn validate_subjects(binding: &Value, namespaced: bool, errors: &mut Errors) {
     let root = At::root(binding);
     for subject in root.get("subjects").items() {
@@ -178,6 +184,7 @@ fn validate_subjects(binding: &Value, namespaced: bool, errors: &mut Errors) {
         let name = subject.get("name");
         let namespace = subject.get("namespace");
         name.must_be_set(errors);
+
         match subject.get("kind").text() {
             "ServiceAccount" => {
                 check::name(&name, names::is_dns1123_subdomain, errors);
@@ -188,11 +195,7 @@ fn validate_subjects(binding: &Value, namespaced: bool, errors: &mut Errors) {
                     namespace.required(errors, "");
                 }
             }
-            "User" | "Group" => {
-                if group.text() != GROUP {
-                    group.not_supported(errors, &[GROUP]);
-                }
-            }
+            "User" | "Group" => check::supported(&group, &[GROUP], errors),
             _ => subject.get("kind").not_supported(errors, &["ServiceAccount", "User", "Group"]),
         }
     }
@@ -202,8 +205,8 @@ fn validate_binding_update(new: &Value, old: &Value, errors: &mut Errors) {
     let new = At::root(new);
     let old = At::root(old);
     let role = new.get("roleRef");
-    let before = old.get("roleRef");
-    if !check::equal_ignoring_empty(role.value(), before.value()) {
+    let old_role = old.get("roleRef");
+    if !check::equal_ignoring_empty(role.value(), old_role.value()) {
         role.invalid(errors, "cannot change roleRef");
     }
 }

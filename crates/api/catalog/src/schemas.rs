@@ -38,11 +38,13 @@ fn load() -> Arc<Arena> {
     let text = decompress(STRUCTURE);
     let mut arena = Arena::new();
     let lines: Vec<(&str, &str)> = text.lines().map(split_line).collect();
+
     // Definitions refer to each other, so all get their ids before the first is read.
     for (name, _) in &lines {
         let id = arena.add(Node::default());
         arena.define(*name, id);
     }
+
     for (name, schema) in lines {
         let schema: Value = serde_json::from_str(schema).expect("build.rs wrote JSON");
         let mut node = read_node(&mut arena, &schema);
@@ -57,6 +59,7 @@ fn load() -> Arc<Arena> {
             }
             _ => {}
         }
+
         let id = arena.definition(name).expect("defined above");
         arena.set(id, node);
     }
@@ -70,6 +73,7 @@ pub(crate) fn descriptions(arena: &Arena) -> Descriptions {
         let Some(id) = arena.definition(name) else { continue };
         let texts: std::collections::BTreeMap<String, String> =
             serde_json::from_str(texts).expect("build.rs wrote JSON");
+
         for (field, text) in texts {
             let node = match field.as_str() {
                 "" => Some(id),
@@ -106,12 +110,14 @@ fn read_node(arena: &mut Arena, schema: &Value) -> Node {
         "duration" => Format::Duration,
         _ => Format::None,
     };
+
     node.presence = match schema["x-presence"].as_str() {
         Some("always") => Presence::Always,
         Some("nullable") => Presence::Nullable,
         Some("omitempty") => Presence::OmitEmpty,
         _ => Presence::Optional,
     };
+
     read_extra(&mut node, schema);
     node
 }
@@ -128,6 +134,7 @@ fn read_kind(arena: &mut Arena, schema: &Value) -> Kind {
     if schema["x-kubernetes-int-or-string"] == true {
         return Kind::IntOrString;
     }
+
     match schema["type"].str_or_empty() {
         "string" => Kind::String,
         "integer" => Kind::Integer,
@@ -149,6 +156,7 @@ fn read_object(arena: &mut Arena, schema: &Value) -> Kind {
         });
         return Kind::Object(fields.collect());
     }
+
     match &schema["additionalProperties"] {
         Value::Object(_) => Kind::Map(add_node(arena, &schema["additionalProperties"])),
         // Free-form, such as `RawExtension`.
@@ -160,6 +168,7 @@ fn read_extra(node: &mut Node, schema: &Value) {
     if let Some(default) = schema.get("default") {
         node.extra_mut().default = Some(default.clone());
     }
+
     match schema["x-kubernetes-list-type"].as_str() {
         Some("set") => node.extra_mut().list_type = ListType::Set,
         Some("map") => {
@@ -175,6 +184,7 @@ fn read_extra(node: &mut Node, schema: &Value) {
         Some("granular") => node.extra_mut().map_granular = true,
         _ => {}
     }
+
     if let Some(strategy) = schema["x-kubernetes-patch-strategy"].as_str() {
         node.extra_mut().patch = Some(PatchStrategy {
             merge: strategy.split(',').any(|s| s == "merge"),

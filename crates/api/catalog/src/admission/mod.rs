@@ -9,7 +9,7 @@ pub(crate) mod webhook;
 use std::sync::Arc;
 
 use api_machinery::field::Errors;
-use api_machinery::resource::{Cell, Resource, Rules};
+use api_machinery::resource::{Cell, Column, Resource, Rules};
 use api_machinery::schema::Arena;
 use jiff::Timestamp;
 use serde_json::Value;
@@ -21,10 +21,11 @@ const GROUP: &str = "admissionregistration.k8s.io";
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.api.admissionregistration.v1";
     let group_version = GroupVersion { arena, group: GROUP, version: "v1", package };
-    let webhooks = columns(&[
+    let webhook_columns = columns(&[
         column("Webhooks", "integer", computed(|object, _: Timestamp| length_cell(&object["webhooks"]))),
         column("Age", "string", Cell::Age),
     ]);
+
     let mutating = Rules {
         default: webhook::default_mutating,
         validate: webhook::validate_mutating,
@@ -35,10 +36,11 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
         validate: webhook::validate_validating,
         ..Rules::default()
     };
-    let mut all = policy_resources(&group_version);
-    all.extend([
+
+    let mut resources = policy_resources(&group_version);
+    resources.extend([
         Resource {
-            columns: webhooks.clone(),
+            columns: webhook_columns.clone(),
             ..admission_resource(
                 &group_version,
                 "MutatingWebhookConfiguration",
@@ -47,7 +49,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             )
         },
         Resource {
-            columns: webhooks,
+            columns: webhook_columns,
             ..admission_resource(
                 &group_version,
                 "ValidatingWebhookConfiguration",
@@ -56,7 +58,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             )
         },
     ]);
-    all
+    resources
 }
 
 fn admission_resource(
@@ -75,30 +77,19 @@ fn admission_resource(
 
 /// Policies and their bindings. Validating policies have a status with the result of type checking.
 fn policy_resources(group_version: &GroupVersion) -> Vec<Resource> {
-    let policy_columns = |heading, cell| {
-        columns(&[
-            column(heading, "integer", cell),
-            column("ParamKind", "string", computed(|policy, _| policy::param_kind_cell(policy))),
-            column("Age", "string", Cell::Age),
-        ])
-    };
-    let policy = |kind, plural, validate: fn(&Value, &mut Errors)| {
-        let rules = Rules { default: policy::default_policy, validate, ..Rules::default() };
-        admission_resource(group_version, kind, plural, rules)
-    };
-    let binding = |kind, plural, validate: fn(&Value, &mut Errors)| {
-        let rules = Rules { default: policy::default_binding, validate, ..Rules::default() };
-        let columns = columns(&[
-            column("PolicyName", "string", Cell::Path(".spec.policyName".into())),
-            column("ParamRef", "string", computed(|binding, _| policy::param_ref_cell(binding))),
-            column("Age", "string", Cell::Age),
-        ]);
-        Resource { columns, ..admission_resource(group_version, kind, plural, rules) }
-    };
-    let mutating =
-        policy("MutatingAdmissionPolicy", "mutatingadmissionpolicies", policy::validate_mutating_policy);
-    let validating =
-        policy("ValidatingAdmissionPolicy", "validatingadmissionpolicies", policy::validate_policy);
+    let mutating = policy_resource(
+        group_version,
+        "MutatingAdmissionPolicy",
+        "mutatingadmissionpolicies",
+        policy::validate_mutating_policy,
+    );
+    let validating = policy_resource(
+        group_version,
+        "ValidatingAdmissionPolicy",
+        "validatingadmissionpolicies",
+        policy::validate_policy,
+    );
+
     vec![
         Resource {
             columns: policy_columns(
@@ -107,7 +98,8 @@ fn policy_resources(group_version: &GroupVersion) -> Vec<Resource> {
             ),
             ..mutating
         },
-        binding(
+        binding_resource(
+            group_version,
             "MutatingAdmissionPolicyBinding",
             "mutatingadmissionpolicybindings",
             policy::validate_mutating_binding,
@@ -125,12 +117,46 @@ fn policy_resources(group_version: &GroupVersion) -> Vec<Resource> {
             ),
             ..validating
         },
-        binding(
+        binding_resource(
+            group_version,
             "ValidatingAdmissionPolicyBinding",
             "validatingadmissionpolicybindings",
             policy::validate_binding,
         ),
     ]
+}
+
+fn policy_resource(
+    group_version: &GroupVersion,
+    kind: &'static str,
+    plural: &'static str,
+    validate: fn(&Value, &mut Errors),
+) -> Resource {
+    let rules = Rules { default: policy::default_policy, validate, ..Rules::default() };
+    admission_resource(group_version, kind, plural, rules)
+}
+
+fn policy_columns(count_heading: &'static str, count: Cell) -> Vec<Column> {
+    columns(&[
+        column(count_heading, "integer", count),
+        column("ParamKind", "string", computed(|policy, _| policy::param_kind_cell(policy))),
+        column("Age", "string", Cell::Age),
+    ])
+}
+
+fn binding_resource(
+    group_version: &GroupVersion,
+    kind: &'static str,
+    plural: &'static str,
+    validate: fn(&Value, &mut Errors),
+) -> Resource {
+    let rules = Rules { default: policy::default_binding, validate, ..Rules::default() };
+    let columns = columns(&[
+        column("PolicyName", "string", Cell::Path(".spec.policyName".into())),
+        column("ParamRef", "string", computed(|binding, _| policy::param_ref_cell(binding))),
+        column("Age", "string", Cell::Age),
+    ]);
+    Resource { columns, ..admission_resource(group_version, kind, plural, rules) }
 }
 
 fn length_cell(list: &Value) -> Value {

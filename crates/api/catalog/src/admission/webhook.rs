@@ -15,8 +15,8 @@ use crate::check;
 use crate::fill::{Fill, each_mut, fill};
 
 /// The supported versions of `AdmissionReview`.
-const REVIEWS: [&str; 2] = ["v1", "v1beta1"];
-const REVIEWS_TEXT: &str = "v1, v1beta1";
+const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
+const REVIEW_VERSIONS_TEXT: &str = "v1, v1beta1";
 const SIDE_EFFECT_CLASSES: [&str; 2] = ["None", "NoneOnDryRun"];
 const MAX_CONDITIONS: usize = 64;
 /// The suffix of errors about a webhook URL.
@@ -42,6 +42,7 @@ pub fn default_validating(configuration: &mut Value) {
             ("timeoutSeconds", Fill::Int(10)),
         ];
         fill(webhook, &fields);
+
         for rule in each_mut(webhook, "rules") {
             fill(rule, &[("scope", Fill::TextIfAbsent("*"))]);
         }
@@ -72,6 +73,7 @@ fn validate(configuration: &Value, mutating: bool, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `validateValidatingWebhook` and `validateMutatingWebhook`.
 fn validate_webhook(webhook: &At, mutating: bool, errors: &mut Errors) {
     validate_webhook_name(&webhook.get("name"), errors);
     for item in webhook.get("rules").items() {
@@ -79,16 +81,19 @@ fn validate_webhook(webhook: &At, mutating: bool, errors: &mut Errors) {
     }
     check::one_of(&webhook.get("failurePolicy"), &["Fail", "Ignore"], errors);
     check::one_of(&webhook.get("matchPolicy"), &["Equivalent", "Exact"], errors);
+
     let effects = webhook.get("sideEffects");
     if !effects.is_set() {
         effects.required(errors, &format!("must specify one of {}", SIDE_EFFECT_CLASSES.join(", ")));
     } else if !SIDE_EFFECT_CLASSES.contains(&effects.text()) {
         effects.not_supported(errors, &SIDE_EFFECT_CLASSES);
     }
+
     let timeout = webhook.get("timeoutSeconds");
     if timeout.int().is_some_and(|seconds| !(1..=30).contains(&seconds)) {
         timeout.invalid(errors, "the timeout value must be between 1 and 30 seconds");
     }
+
     check::label_selector(&webhook.get("namespaceSelector"), errors);
     check::label_selector(&webhook.get("objectSelector"), errors);
     if mutating {
@@ -103,6 +108,7 @@ fn validate_webhook_name(name: &At, errors: &mut Errors) {
     if !name.must_be_set(errors) {
         return;
     }
+
     let messages = names::is_dns1123_subdomain(name.text());
     if !messages.is_empty() {
         name.invalid(errors, messages.join(","));
@@ -113,8 +119,17 @@ fn validate_webhook_name(name: &At, errors: &mut Errors) {
 
 fn validate_review_versions(versions: &At, errors: &mut Errors) {
     if versions.is_empty() {
-        return versions.required(errors, &format!("must specify one of {REVIEWS_TEXT}"));
+        return versions.required(errors, &format!("must specify one of {REVIEW_VERSIONS_TEXT}"));
     }
+
+    validate_review_version_names(versions, errors);
+    if !versions.texts().any(|version| REVIEW_VERSIONS.contains(&version)) {
+        versions.invalid(errors, format!("must include at least one of {REVIEW_VERSIONS_TEXT}"));
+    }
+}
+
+/// The review versions of admission and conversion webhooks must be unique DNS labels.
+pub fn validate_review_version_names(versions: &At, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for version in versions.items() {
         if seen.insert(version.text()) {
@@ -122,9 +137,6 @@ fn validate_review_versions(versions: &At, errors: &mut Errors) {
         } else {
             version.invalid(errors, "duplicate version");
         }
-    }
-    if !REVIEWS.iter().any(|known| seen.contains(known)) {
-        versions.invalid(errors, format!("must include at least one of {REVIEWS_TEXT}"));
     }
 }
 
@@ -188,6 +200,7 @@ impl<'a> UrlParts<'a> {
         if url.chars().any(|letter| letter.is_ascii_control()) {
             return Err(UrlSyntaxError::ControlCharacter);
         }
+
         let (rest, query) = url.split_once('?').unwrap_or((url, ""));
         let (scheme, rest) = match rest.split_once(':') {
             Some(("", _)) => return Err(UrlSyntaxError::MissingScheme),
@@ -197,6 +210,7 @@ impl<'a> UrlParts<'a> {
             }
             _ => ("", rest),
         };
+
         let Some(rest) = rest.strip_prefix("//") else {
             // A URL such as `mailto:a` is opaque, and not decoded.
             if scheme.is_empty() || rest.starts_with('/') {
@@ -204,6 +218,7 @@ impl<'a> UrlParts<'a> {
             }
             return Ok(UrlParts { scheme, query, ..UrlParts::default() });
         };
+
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
         let (user, host) = match authority.rsplit_once('@') {
             Some((user, host)) => (Some(user), host),
@@ -226,6 +241,7 @@ fn validate_host(host: &str) -> Result<(), UrlSyntaxError> {
     if !port.is_empty() && !is_port {
         return Err(UrlSyntaxError::InvalidPort(port.to_owned()));
     }
+
     if let Some(character) = host.matches([' ', '\\', '^', '`', '{', '|', '}']).next() {
         return Err(UrlSyntaxError::InvalidHostCharacter(character.to_owned()));
     }
@@ -248,11 +264,13 @@ fn is_scheme(text: &str) -> bool {
         && text.chars().all(|letter| letter.is_ascii_alphanumeric() || matches!(letter, '+' | '-' | '.'))
 }
 
+/// Follows upstream's `ValidateWebhookURL`.
 fn validate_url(url: &At, errors: &mut Errors) {
     let parts = match UrlParts::parse(url.text()) {
         Ok(parts) => parts,
         Err(error) => return url.required(errors, &format!("url must be a valid URL: {error}{URL_FORMAT}")),
     };
+
     if !parts.scheme.eq_ignore_ascii_case("https") {
         let detail = format!("'https' is the only allowed URL scheme{URL_FORMAT}");
         url.invalid_as(errors, parts.scheme.to_lowercase(), detail);
@@ -260,6 +278,7 @@ fn validate_url(url: &At, errors: &mut Errors) {
     if parts.host.is_empty() {
         url.invalid_as(errors, "", format!("host must be specified{URL_FORMAT}"));
     }
+
     if let Some(user) = parts.user {
         url.invalid_as(errors, user, "user information is not permitted in the URL");
     }
@@ -272,16 +291,18 @@ fn validate_url(url: &At, errors: &mut Errors) {
 }
 
 fn validate_service(service: &At, errors: &mut Errors) {
-    // Upstream's errors name the other field of the two.
+    // Upstream passes the two to `ValidateWebhookService` in the wrong order, so each is reported at the other's path.
     for (field, shown) in [("namespace", "name"), ("name", "namespace")] {
         service.child_with_value(shown, service.get(field).value()).must_be_set(errors);
     }
+
     let port = service.get("port");
     let number = port.int().unwrap_or(443);
     let messages = names::is_valid_port_num(number);
     if !messages.is_empty() {
         port.invalid_as(errors, number, format!("port is not valid: {}", messages.join(", ")));
     }
+
     validate_service_path(&service.get("path"), errors);
 }
 
@@ -296,9 +317,10 @@ fn validate_service_path(path: &At, errors: &mut Errors) {
     if !text.starts_with('/') {
         path.invalid(errors, "must start with a '/'");
     }
-    // Upstream drops the first byte, whatever it is. The rest of a longer character is as invalid as all of it.
-    let below = text.get(1..).unwrap_or(text);
-    for (index, segment) in below.strip_suffix('/').unwrap_or(below).split('/').enumerate() {
+
+    // Upstream drops the first byte even if it is not a slash. A multi-byte character is invalid either way, so it stays.
+    let relative = text.get(1..).unwrap_or(text);
+    for (index, segment) in relative.strip_suffix('/').unwrap_or(relative).split('/').enumerate() {
         if segment.is_empty() {
             path.invalid(errors, format!("segment[{index}] may not be empty"));
             continue;
@@ -323,6 +345,7 @@ pub fn validate_condition_names(list: &At, errors: &mut Errors) {
     if list.len() > MAX_CONDITIONS {
         return list.too_many(errors, list.len(), MAX_CONDITIONS);
     }
+
     let mut seen = BTreeSet::new();
     for condition in list.items() {
         let name = condition.get("name");

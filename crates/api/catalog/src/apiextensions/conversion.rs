@@ -1,9 +1,6 @@
 //! Validation of a CRD's `spec.conversion`. Error paths are those of upstream's internal type.
 
-use std::collections::BTreeSet;
-
 use api_machinery::field::Errors;
-use api_machinery::names;
 use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -16,13 +13,14 @@ use crate::check;
 /// The supported versions of `ConversionReview`.
 const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 
-/// Validates a conversion. `old` is the stored CRD's.
+/// Follows upstream's `validateCustomResourceConversion`. `old` is the conversion of the stored CRD.
 pub fn validate(conversion: &Value, old: Option<&Value>, errors: &mut Errors) {
     let root = At::named("spec.conversion", conversion);
     let strategy = root.get("strategy");
     if strategy.must_be_set(errors) {
         check::one_of(&strategy, &["None", "Webhook"], errors);
     }
+
     let hook = &conversion["webhook"];
     let client = At::named("spec.conversion.webhookClientConfig", &hook["clientConfig"]);
     let reviews = At::named("spec.conversion.conversionReviewVersions", &hook["conversionReviewVersions"]);
@@ -36,21 +34,29 @@ pub fn validate(conversion: &Value, old: Option<&Value>, errors: &mut Errors) {
         }
         return;
     }
+
     if client.is_set() {
         webhook::validate_client_config(&client, errors);
-        // Only a valid bundle must stay valid: a CRD may be created before its CA is injected.
-        let before = old.map(|old| old["webhook"]["clientConfig"]["caBundle"].str_or_empty());
-        if before.is_some_and(|before| check_ca_bundle(before).is_ok()) {
-            let bundle = client.get("caBundle");
-            if let Err(error) = check_ca_bundle(bundle.text()) {
-                bundle.invalid(errors, format!("unable to load root certificates: {error}"));
-            }
+        if let Some(old) = old {
+            validate_ca_bundle_update(&client.get("caBundle"), old, errors);
         }
     } else {
         client.required(errors, "required when strategy is set to Webhook");
     }
-    let before = old.map(|old| &old["webhook"]["conversionReviewVersions"]);
-    validate_review_versions(&reviews, before.is_none_or(is_known_or_empty), errors);
+
+    let old_reviews = old.map(|old| &old["webhook"]["conversionReviewVersions"]);
+    validate_review_versions(&reviews, old_reviews.is_none_or(is_known_or_empty), errors);
+}
+
+/// Only a valid bundle must stay valid: a CRD may be created before its CA is injected. See upstream's
+/// `allowInvalidCABundle`.
+fn validate_ca_bundle_update(bundle: &At, old_conversion: &Value, errors: &mut Errors) {
+    let old_bundle = old_conversion["webhook"]["clientConfig"]["caBundle"].str_or_empty();
+    if check_ca_bundle(old_bundle).is_ok()
+        && let Err(error) = check_ca_bundle(bundle.text())
+    {
+        bundle.invalid(errors, format!("unable to load root certificates: {error}"));
+    }
 }
 
 /// Whether a CRD's conversion webhook has a usable CA bundle, or none. A CRD does not become Established otherwise.
@@ -74,8 +80,10 @@ fn check_ca_bundle(bundle: &str) -> Result<(), CaBundleError> {
     if bundle.is_empty() {
         return Ok(());
     }
+
     let blocks = STANDARD.decode(bundle).ok().and_then(|bytes| pem::parse_many(bytes).ok());
     let blocks = blocks.filter(|blocks| !blocks.is_empty()).ok_or(CaBundleError::NotPem)?;
+
     let mut error = CaBundleError::NoCertificate;
     for block in blocks.iter().filter(|block| block.tag() == "CERTIFICATE") {
         match x509_parser::parse_x509_certificate(block.contents()) {
@@ -95,15 +103,9 @@ fn validate_review_versions(versions: &At, must_be_known: bool, errors: &mut Err
     if versions.is_empty() {
         return versions.required(errors, "");
     }
-    let mut seen = BTreeSet::new();
-    for version in versions.items() {
-        if seen.insert(version.text()) {
-            version.all_invalid(errors, names::is_dns1035_label(version.text()));
-        } else {
-            version.invalid(errors, "duplicate version");
-        }
-    }
-    if must_be_known && !REVIEW_VERSIONS.iter().any(|known| seen.contains(known)) {
+
+    webhook::validate_review_version_names(versions, errors);
+    if must_be_known && !versions.texts().any(|version| REVIEW_VERSIONS.contains(&version)) {
         versions.invalid(errors, format!("must include at least one of {}", REVIEW_VERSIONS.join(", ")));
     }
 }

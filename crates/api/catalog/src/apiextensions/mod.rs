@@ -18,11 +18,12 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use crate::entry::{GroupVersion, column, columns, texts, with_status};
-use crate::fill::{Fill, fill, object_at, remove, set_if_absent, text};
+use crate::fill::{Fill, fill, has_condition, object_at, remove, set_if_absent, text};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1";
     let group_version = GroupVersion { arena, group: "apiextensions.k8s.io", version: "v1", package };
+
     vec![Resource {
         short_names: texts(&["crd", "crds"]),
         categories: texts(&["api-extensions"]),
@@ -56,10 +57,9 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
 /// its names change. If the controller had to confirm that, its write would conflict with the client's next update.
 fn advance_observed_generation(new: &mut Value, old: &Value) {
     let generation = api_machinery::meta::generation(old);
-    let mut conditions = crate::fill::items(&old["status"], "conditions");
-    let is_settled = old["status"]["observedGeneration"] == generation
-        && conditions.any(|condition| condition["type"] == "Established" && condition["status"] == "True");
-    if !is_settled || new["spec"] == old["spec"] || new["spec"]["names"] != old["spec"]["names"] {
+    let is_up_to_date =
+        old["status"]["observedGeneration"] == generation && has_condition(old, "Established");
+    if !is_up_to_date || new["spec"] == old["spec"] || new["spec"]["names"] != old["spec"]["names"] {
         return;
     }
 
@@ -72,19 +72,25 @@ fn advance_observed_generation(new: &mut Value, old: &Value) {
     new["status"]["observedGeneration"] = next;
 }
 
+/// Follows upstream's `SetDefaults_CustomResourceDefinitionSpec`.
 fn default(crd: &mut Value) {
     let Some(spec) = crd.get_mut("spec").filter(|spec| spec.is_object()) else { return };
+
     let kind = text(&spec["names"], "kind").to_owned();
-    if let Some(names) = spec.get_mut("names").filter(|names| names.is_object() && !kind.is_empty()) {
+    if !kind.is_empty()
+        && let Some(names) = spec.get_mut("names")
+    {
         for (field, value) in [("singular", kind.to_lowercase()), ("listKind", format!("{kind}List"))] {
             if text(names, field).is_empty() {
                 names[field] = value.into();
             }
         }
     }
+
     if spec["preserveUnknownFields"] == false {
         remove(spec, "preserveUnknownFields");
     }
+
     let Some(conversion) = object_at(spec, &["conversion"]) else { return };
     set_if_absent(conversion, "strategy", "None");
     let webhook = &conversion["webhook"];
@@ -93,6 +99,7 @@ fn default(crd: &mut Value) {
     {
         remove(conversion, "webhook");
     }
+
     if let Some(service) = conversion.pointer_mut("/webhook/clientConfig/service") {
         fill(service, &[("port", Fill::Int(443))]);
     }
@@ -100,9 +107,10 @@ fn default(crd: &mut Value) {
 
 /// Adds the storage version to `status.storedVersions`.
 fn record_storage_version(crd: &mut Value) {
-    let versions = crd["spec"]["versions"].array_or_empty().iter();
-    let stored = versions.clone().find(|version| version["storage"] == true);
-    let Some(stored) = stored.and_then(|version| version["name"].as_str()).map(str::to_owned) else { return };
+    let versions = crd["spec"]["versions"].array_or_empty();
+    let Some(storage_version) = versions.iter().find(|version| version["storage"] == true) else { return };
+    let Some(name) = storage_version["name"].as_str().map(str::to_owned) else { return };
+
     if !crd["status"].is_object() {
         crd["status"] = json!({});
     }
@@ -110,9 +118,10 @@ fn record_storage_version(crd: &mut Value) {
     if !status["storedVersions"].is_array() {
         status["storedVersions"] = json!([]);
     }
-    if let Some(known) = status["storedVersions"].as_array_mut()
-        && !known.iter().any(|known| known == stored.as_str())
+
+    if let Some(stored) = status["storedVersions"].as_array_mut()
+        && !stored.iter().any(|stored| stored == name.as_str())
     {
-        known.push(stored.into());
+        stored.push(name.into());
     }
 }

@@ -23,6 +23,7 @@ const REASONS: [&str; 4] =
 pub fn validate(validation: &At, version: &Value, errors: &mut Errors) {
     let schema = validation.get("openAPIV3Schema");
     let Some(value) = schema.value() else { return };
+
     let mut schema_errors = Errors::new();
     if version["subresources"]["status"].is_object() {
         validate_root_with_status(validation, &schema, &mut schema_errors);
@@ -30,6 +31,7 @@ pub fn validate(validation: &At, version: &Value, errors: &mut Errors) {
     if schema.get("nullable").flag() {
         schema.get("nullable").forbidden(&mut schema_errors, "nullable cannot be true at the root");
     }
+
     let unsupported = unsupported_keyword(&schema);
     let mut structural_errors = Errors::new();
     if unsupported.is_none() {
@@ -38,15 +40,21 @@ pub fn validate(validation: &At, version: &Value, errors: &mut Errors) {
             custom::validate_defaults(&schema, &mut structural_errors);
         }
     }
+
     let mut node_errors = Errors::new();
     validate_node(&schema, Context { root: true, ..Context::default() }, &mut node_errors);
     let is_structural = unsupported.is_none() && structural_errors.is_empty();
     let cel_errors =
         if is_structural { rule_errors(value, &schema.path(), &node_errors) } else { Vec::new() };
-    schema_errors
-        .extend(structural_errors.into_vec().into_iter().chain(node_errors.into_vec()).chain(cel_errors));
+
+    schema_errors.extend(structural_errors.into_vec());
+    schema_errors.extend(node_errors.into_vec());
+    schema_errors.extend(cel_errors);
+
     // Most unsupported keywords have errors of their own.
-    if let Some(detail) = unsupported.filter(|_| schema_errors.is_empty()) {
+    if schema_errors.is_empty()
+        && let Some(detail) = unsupported
+    {
         schema.invalid_as(&mut schema_errors, "", detail);
     }
     errors.extend(schema_errors.into_vec());
@@ -56,26 +64,23 @@ pub fn validate(validation: &At, version: &Value, errors: &mut Errors) {
 fn rule_errors(schema: &Value, path: &str, node_errors: &Errors) -> Vec<FieldError> {
     let mut errors = Errors::new();
     rules::compile(schema, &Path::new(path), &mut errors);
-    let is_sound = |error: &FieldError| {
+
+    let has_valid_node = |error: &FieldError| {
         let node = error.field.rsplit_once(".x-kubernetes-validations").map_or(path, |(node, _)| node);
         !node_errors.iter().any(|node_error| node_error.field.starts_with(node))
     };
-    errors.into_vec().into_iter().filter(is_sound).collect()
+    errors.into_vec().into_iter().filter(has_valid_node).collect()
 }
 
 fn validate_root_with_status(validation: &At, schema: &At, errors: &mut Errors) {
     let kind = schema.get("type");
     // Upstream reports the first keyword that is not allowed, and these precede `type`.
-    let precedes = ["id", "$schema", "$ref"].iter().any(|field| schema.get(field).is_set());
-    if kind.is_set() && kind.text() != "object" && !precedes {
+    let has_earlier_keyword = ["id", "$schema", "$ref"].iter().any(|field| schema.get(field).is_set());
+    if kind.is_set() && kind.text() != "object" && !has_earlier_keyword {
         let detail = "only \"object\" is allowed as the type at the root of the schema if the status subresource is enabled";
         return kind.invalid(errors, detail);
     }
-    let go_name = |field: &str| -> String {
-        let extension = field.strip_prefix("x-kubernetes-").map(|rest| format!("X-{rest}"));
-        let words = extension.unwrap_or_else(|| field.to_owned());
-        words.split('-').map(|word| word[..1].to_uppercase() + &word[1..]).collect()
-    };
+
     let mut fields = schema.object().into_iter().flatten().filter(|(_, value)| !value.is_null());
     if fields.any(|(field, _)| !ROOT_KEYWORDS.split_whitespace().any(|known| known == go_name(field))) {
         let known: Vec<&str> = ROOT_KEYWORDS.split_whitespace().collect();
@@ -87,7 +92,17 @@ fn validate_root_with_status(validation: &At, schema: &At, errors: &mut Errors) 
     }
 }
 
-/// Why upstream skips the structural validation of a schema: the first keyword in it or below it that it cannot convert.
+/// The name of a keyword in upstream's internal type: `XListType` for `x-kubernetes-list-type`.
+fn go_name(keyword: &str) -> String {
+    let hyphenated = match keyword.strip_prefix("x-kubernetes-") {
+        Some(extension) => format!("X-{extension}"),
+        None => keyword.to_owned(),
+    };
+    hyphenated.split('-').map(|word| word[..1].to_uppercase() + &word[1..]).collect()
+}
+
+/// The error for the first keyword, in a schema or below it, that upstream's `NewStructural` cannot convert. Such a schema
+/// gets no structural validation.
 pub(super) fn unsupported_keyword(schema: &At) -> Option<String> {
     let keywords =
         ["id", "$schema", "$ref", "patternProperties", "dependencies", "additionalItems", "definitions"];
@@ -99,18 +114,11 @@ pub(super) fn unsupported_keyword(schema: &At) -> Option<String> {
         let name = if keyword == "$schema" { "schema" } else { keyword };
         return Some(format!("OpenAPIV3Schema '{name}' is not supported"));
     }
-    let first_in = |wanted: &str| {
-        let mut found = None;
-        visit_children(schema, &mut |inner, field| {
-            if field == wanted && found.is_none() {
-                found = unsupported_keyword(inner);
-            }
-        });
-        found
-    };
-    if let Some(detail) = ["not", "allOf", "anyOf", "oneOf"].into_iter().find_map(first_in) {
+
+    if let Some(detail) = unsupported_keyword_below(schema, &["not", "allOf", "anyOf", "oneOf"]) {
         return Some(detail);
     }
+
     if schema.get("x-kubernetes-preserve-unknown-fields").value() == Some(&Value::Bool(false)) {
         return Some(
             "internal error: 'x-kubernetes-preserve-unknown-fields' must be true or undefined".to_owned(),
@@ -119,13 +127,30 @@ pub(super) fn unsupported_keyword(schema: &At) -> Option<String> {
     if !schema.get("items").array().is_empty() {
         return Some("OpenAPIV3Schema 'items' must be a schema, but is an array".to_owned());
     }
-    ["items", "properties", "additionalProperties"].into_iter().find_map(first_in)
+
+    unsupported_keyword_below(schema, &["items", "properties", "additionalProperties"])
+}
+
+/// Searches the child schemas under each of `fields`, in that order.
+fn unsupported_keyword_below(schema: &At, fields: &[&str]) -> Option<String> {
+    let mut found = None;
+    for wanted in fields {
+        visit_children(schema, &mut |child, field| {
+            if field == *wanted && found.is_none() {
+                found = unsupported_keyword(child);
+            }
+        });
+        if found.is_some() {
+            break;
+        }
+    }
+    found
 }
 
 /// Whether a schema or one below it has a default.
 pub(super) fn has_default(schema: &At) -> bool {
     let mut found = schema.get("default").is_set();
-    visit_children(schema, &mut |inner, _| found = found || has_default(inner));
+    visit_children(schema, &mut |child, _| found = found || has_default(child));
     found
 }
 
@@ -139,61 +164,65 @@ struct Context<'a> {
     no_default: Option<&'a str>,
 }
 
-/// The child schemas, with what they inherit.
+/// Calls `visit` with each child schema and the keyword that holds it.
 fn visit_children<'a>(schema: &At<'_, 'a>, visit: &mut dyn FnMut(&At<'_, 'a>, &str)) {
     for field in ["items", "additionalProperties", "not"] {
-        let inner = schema.get(field);
-        if inner.object().is_some() {
-            visit(&inner, field);
+        let child = schema.get(field);
+        if child.object().is_some() {
+            visit(&child, field);
         }
     }
+
     for field in ["properties", "definitions", "dependencies"] {
-        let all = schema.get(field);
-        for (_, inner) in all.entries().filter(|(_, inner)| inner.object().is_some()) {
-            visit(&inner, field);
+        let children = schema.get(field);
+        for (_, child) in children.entries().filter(|(_, child)| child.object().is_some()) {
+            visit(&child, field);
         }
     }
+
     for field in ["items", "allOf", "oneOf", "anyOf"] {
-        let all = schema.get(field);
-        for inner in all.items() {
-            visit(&inner, field);
+        let children = schema.get(field);
+        for child in children.items() {
+            visit(&child, field);
         }
     }
 }
 
+/// Follows upstream's `ValidateCustomResourceDefinitionOpenAPISchema`.
 fn validate_node(schema: &At, context: Context, errors: &mut Errors) {
     forbid_unsupported_keywords(schema, context, errors);
     validate_extensions(schema, errors);
     validate_list_type(schema, errors);
     validate_cel_rule_fields(schema, errors);
+
     let embedded = schema.get("x-kubernetes-embedded-resource").flag();
     let properties = schema.get("properties");
-    if properties.len_of_map() > 0 && schema.get("additionalProperties").is_set() {
-        let additional = schema.get("additionalProperties");
-        if additional.value() != Some(&Value::Bool(true)) {
-            additional.forbidden(errors, "additionalProperties and properties are mutual exclusive");
-        }
+    let additional = schema.get("additionalProperties");
+    if properties.len_of_map() > 0 && additional.is_set() && !additional.flag() {
+        additional.forbidden(errors, "additionalProperties and properties are mutual exclusive");
     }
-    for (name, inner) in properties.entries() {
+
+    for (name, child) in properties.entries() {
         let metadata = (context.root || embedded) && matches!(name, "metadata" | "kind" | "apiVersion");
         let reason = format!("in top-level {name}");
         let no_default = if metadata && context.root { Some(reason.as_str()) } else { context.no_default };
         validate_node(
-            &inner,
+            &child,
             Context { root: false, metadata: context.metadata || metadata, no_default },
             errors,
         );
     }
-    visit_children(schema, &mut |inner, field| {
-        let map = context.metadata && field == "additionalProperties";
-        let no_default = if map {
+
+    visit_children(schema, &mut |child, field| {
+        if field == "properties" {
+            return;
+        }
+        let no_default = if context.metadata && field == "additionalProperties" {
             Some("inside additionalProperties applying to object metadata")
         } else {
             context.no_default
         };
-        if field != "properties" {
-            validate_node(inner, Context { root: false, no_default, ..context }, errors);
-        }
+        validate_node(child, Context { root: false, no_default, ..context }, errors);
     });
 }
 
@@ -202,21 +231,26 @@ fn forbid_unsupported_keywords(schema: &At, context: Context, errors: &mut Error
     if !kind.is_empty() && !TYPES.contains(&kind.text()) {
         kind.not_supported(errors, &TYPES);
     }
-    if let Some(reason) = context.no_default.filter(|_| schema.get("default").is_set()) {
+    if let Some(reason) = context.no_default
+        && schema.get("default").is_set()
+    {
         schema.get("default").forbidden(errors, &format!("must not be set {reason}"));
     }
+
     for field in ["id", "additionalItems", "patternProperties", "definitions", "dependencies", "$ref"] {
         let may_be_empty = matches!(field, "patternProperties" | "definitions");
         if schema.get(field).is_set() && !(may_be_empty && schema.get(field).is_empty()) {
             schema.get(field).forbidden(errors, &format!("{field} is not supported"));
         }
     }
+
     if kind.text() == "null" {
         kind.forbidden(errors, "type cannot be set to null, use nullable as an alternative");
     }
     if !schema.get("items").array().is_empty() {
         schema.get("items").forbidden(errors, "items must be a schema object and not an array");
     }
+
     if context.metadata && schema.get("x-kubernetes-embedded-resource").flag() {
         schema
             .get("x-kubernetes-embedded-resource")
@@ -228,10 +262,10 @@ fn forbid_unsupported_keywords(schema: &At, context: Context, errors: &mut Error
     }
 }
 
-/// Checks the `type` that another keyword requires.
-fn require_type(schema: &At, wanted: &str, why: &str, errors: &mut Errors) -> bool {
+/// Checks the `type` that `keyword` requires, and returns whether the schema has it.
+fn require_type(schema: &At, wanted: &str, keyword: &str, errors: &mut Errors) -> bool {
     let kind = schema.get("type");
-    let detail = format!("must be {wanted} if {why} is specified");
+    let detail = format!("must be {wanted} if {keyword} is specified");
     match kind.text() {
         text if text == wanted => return true,
         "" => kind.required(errors, &detail),
@@ -241,10 +275,11 @@ fn require_type(schema: &At, wanted: &str, why: &str, errors: &mut Errors) -> bo
 }
 
 fn validate_extensions(schema: &At, errors: &mut Errors) {
-    let keep = schema.get("x-kubernetes-preserve-unknown-fields");
-    if keep.value() == Some(&Value::Bool(false)) {
-        keep.invalid(errors, "must be true or undefined");
+    let preserve_unknown = schema.get("x-kubernetes-preserve-unknown-fields");
+    if preserve_unknown.value() == Some(&Value::Bool(false)) {
+        preserve_unknown.invalid(errors, "must be true or undefined");
     }
+
     let map = schema.get("x-kubernetes-map-type");
     if map.is_set() {
         require_type(schema, "object", "x-kubernetes-map-type", errors);
@@ -255,32 +290,34 @@ fn validate_extensions(schema: &At, errors: &mut Errors) {
 }
 
 fn validate_list_type(schema: &At, errors: &mut Errors) {
-    let list = schema.get("x-kubernetes-list-type");
+    let list_type = schema.get("x-kubernetes-list-type");
     let keys = schema.get("x-kubernetes-list-map-keys");
     let items = schema.get("items");
     let must_be_map = "must be map if x-kubernetes-list-map-keys is non-empty";
-    if list.is_set() {
+
+    if list_type.is_set() {
         let is_list = require_type(schema, "array", "x-kubernetes-list-type", errors);
-        if is_list && list.text() == "set" {
+        if is_list && list_type.text() == "set" {
             validate_set_items(&items, errors);
         }
-        if !matches!(list.text(), "atomic" | "set" | "map") {
-            list.not_supported(errors, &["atomic", "set", "map"]);
+        if !matches!(list_type.text(), "atomic" | "set" | "map") {
+            list_type.not_supported(errors, &["atomic", "set", "map"]);
         }
-        if !keys.is_empty() && list.text() != "map" {
-            list.invalid(errors, must_be_map);
+        if !keys.is_empty() && list_type.text() != "map" {
+            list_type.invalid(errors, must_be_map);
         }
     } else if !keys.is_empty() {
-        list.required(errors, must_be_map);
+        list_type.required(errors, must_be_map);
     }
-    if list.text() == "map" {
+
+    if list_type.text() == "map" {
         validate_keyed_items(&keys, &items, errors);
     }
-    if matches!(list.text(), "map" | "set") && items.get("nullable").flag() {
-        let detail = format!("cannot be nullable when x-kubernetes-list-type is {}", list.text());
+    if matches!(list_type.text(), "map" | "set") && items.get("nullable").flag() {
+        let detail = format!("cannot be nullable when x-kubernetes-list-type is {}", list_type.text());
         items.get("nullable").forbidden(errors, &detail);
     }
-    if list.text() == "map" {
+    if list_type.text() == "map" {
         require_map_keys(&keys, &items, errors);
     }
 }
@@ -306,6 +343,7 @@ fn validate_keyed_items(keys: &At, items: &At, errors: &mut Errors) {
     if !items.is_set() {
         return items.required(errors, "must have a schema if x-kubernetes-list-type is map");
     }
+
     if items.object().is_none() {
         // Upstream shows its internal type.
         let shown = json!({"Schema": null, "JSONSchemas": items.value()});
@@ -319,6 +357,7 @@ fn validate_keyed_items(keys: &At, items: &At, errors: &mut Errors) {
     if kind.text() != "object" {
         return kind.invalid_text(errors, "must be object if parent array's x-kubernetes-list-type is map");
     }
+
     let properties = items.get("properties");
     let mut seen = Vec::new();
     for key in keys.texts() {
@@ -338,13 +377,15 @@ fn validate_keyed_items(keys: &At, items: &At, errors: &mut Errors) {
 }
 
 /// Every item of a map list has a value for each key.
+/// Follows upstream's `validateMapListKeysMapSet`.
 fn require_map_keys(keys: &At, items: &At, errors: &mut Errors) {
     let properties = items.get("properties");
     let required = items.get("required");
     for key in keys.texts() {
         let property = properties.key(key);
-        let known = required.texts().any(|name| name == key) || property.get("default").is_set();
-        if property.is_set() && !known {
+
+        let always_has_value = required.texts().any(|name| name == key) || property.get("default").is_set();
+        if property.is_set() && !always_has_value {
             let detail = "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required \
                           property";
             property.get("default").required(errors, detail);
@@ -358,29 +399,32 @@ fn require_map_keys(keys: &At, items: &At, errors: &mut Errors) {
 
 /// The fields of `x-kubernetes-validations`. Rules are compiled once the rest is valid.
 fn validate_cel_rule_fields(schema: &At, errors: &mut Errors) {
-    let all = schema.get("x-kubernetes-validations");
-    for rule in all.items() {
+    let validations = schema.get("x-kubernetes-validations");
+    for rule in validations.items() {
         let source = rule.get("rule");
         let message = rule.get("message");
-        let breaks = |text: &str| text.trim().contains(['\n', '\r']);
+        let has_line_breaks = |text: &str| text.trim().contains(['\n', '\r']);
         if source.text().trim().is_empty() {
             source.required(errors, "rule is not specified");
         } else if !message.is_empty() && message.text().trim().is_empty() {
             message.invalid(errors, "must be non-empty if specified");
-        } else if breaks(message.text()) {
+        } else if has_line_breaks(message.text()) {
             message.invalid(errors, "must not contain line breaks");
-        } else if breaks(source.text()) && message.is_empty() {
+        } else if has_line_breaks(source.text()) && message.is_empty() {
             message.required(errors, "message must be specified if rule contains line breaks");
         }
+
         let expression = rule.get("messageExpression");
         if !expression.is_empty() && expression.text().trim().is_empty() {
             expression.required(errors, "messageExpression must be non-empty if specified");
         }
+
         let reason = rule.get("reason");
-        let path = rule.get("fieldPath");
         if reason.is_set() && !REASONS.contains(&reason.text()) {
             reason.not_supported(errors, &REASONS);
         }
+
+        let path = rule.get("fieldPath");
         if !path.is_empty() && path.text().trim().is_empty() {
             path.invalid(errors, "must be non-empty if specified");
         }

@@ -18,10 +18,12 @@ enum Level {
 /// The logical junctors that take a list of schemas.
 const JUNCTORS: [&str; 3] = ["allOf", "anyOf", "oneOf"];
 
+/// Follows upstream's `ValidateStructural`.
 pub fn validate(schema: &At, errors: &mut Errors) {
     let mut violations = Errors::new();
     validate_invariants(schema, Level::Root, &mut violations);
     require_junctors_declared(schema, schema, &mut violations);
+
     let mut violations = violations.into_vec();
     violations.stable_sort_by_cached_key(ToString::to_string);
     errors.extend(violations);
@@ -31,8 +33,8 @@ pub fn validate(schema: &At, errors: &mut Errors) {
 fn require_junctors_declared(checks: &At, schema: &At, errors: &mut Errors) {
     require_declared(&checks.get("not"), schema, errors);
     for junctor in JUNCTORS {
-        for one in checks.get(junctor).items() {
-            require_declared(&one, schema, errors);
+        for operand in checks.get(junctor).items() {
+            require_declared(&operand, schema, errors);
         }
     }
 }
@@ -44,6 +46,7 @@ fn require_declared(checks: &At, schema: &At, errors: &mut Errors) {
     if schema.object().is_none() {
         return schema.required(errors, &format!("because it is defined in {}", checks.path()));
     }
+
     require_junctors_declared(checks, schema, errors);
     require_declared(&checks.get("items"), &schema.get("items"), errors);
     for (name, property) in checks.get("properties").entries() {
@@ -55,10 +58,12 @@ fn has_extension(schema: &At, extension: &str) -> bool {
     schema.get(&format!("x-kubernetes-{extension}")).flag()
 }
 
+/// Follows upstream's `validateStructuralInvariants`.
 fn validate_invariants(schema: &At, level: Level, errors: &mut Errors) {
     let kind = schema.get("type");
     let items = schema.get("items");
     let properties = schema.get("properties");
+
     if kind.text() == "array" && items.object().is_none() {
         items.required(errors, "must be specified");
     }
@@ -68,6 +73,7 @@ fn validate_invariants(schema: &At, level: Level, errors: &mut Errors) {
     for (_, property) in properties.entries() {
         validate_invariants(&property, Level::Field, errors);
     }
+
     let values = schema.get("additionalProperties");
     if values.is_set() && level == Level::Root {
         values.forbidden(errors, "must not be used at the root");
@@ -75,6 +81,7 @@ fn validate_invariants(schema: &At, level: Level, errors: &mut Errors) {
     if values.object().is_some() {
         validate_invariants(&values, Level::Field, errors);
     }
+
     let preserves_unknown = has_extension(schema, "preserve-unknown-fields");
     let embedded = has_extension(schema, "embedded-resource");
     let is_int_or_string = has_extension(schema, "int-or-string");
@@ -83,11 +90,13 @@ fn validate_invariants(schema: &At, level: Level, errors: &mut Errors) {
             schema.get(extension).invalid(errors, "must be false if x-kubernetes-int-or-string is true");
         }
     }
+
     validate_value_validations(schema, int_or_string_exception(schema), level, errors);
     require_type(schema, level, errors);
     if embedded && values.is_set() {
         values.forbidden(errors, "must not be used if x-kubernetes-embedded-resource is set");
     }
+
     if level == Level::Root || embedded {
         validate_metadata(&properties, level, errors);
     }
@@ -111,21 +120,21 @@ fn require_type(schema: &At, level: Level, errors: &mut Errors) {
         && !has_extension(schema, "int-or-string")
         && !has_extension(schema, "preserve-unknown-fields")
     {
-        kind.required(
-            errors,
-            match level {
-                Level::Root => "must not be empty at the root",
-                Level::Item => "must not be empty for specified array items",
-                Level::Field => "must not be empty for specified object fields",
-            },
-        );
+        let detail = match level {
+            Level::Root => "must not be empty at the root",
+            Level::Item => "must not be empty for specified array items",
+            Level::Field => "must not be empty for specified object fields",
+        };
+        kind.required(errors, detail);
     }
+
     if level == Level::Root && !kind.is_empty() && kind.text() != "object" {
         kind.invalid(errors, "must be object at the root");
     }
 }
 
-/// `kind`, `apiVersion` and `metadata` can hardly be restricted.
+/// `kind`, `apiVersion` and `metadata` have fixed types. Of the root's metadata, a schema may restrict only `name` and
+/// `generateName`.
 fn validate_metadata(properties: &At, level: Level, errors: &mut Errors) {
     for (field, wanted) in [("kind", "string"), ("apiVersion", "string"), ("metadata", "object")] {
         let property = properties.key(field);
@@ -133,10 +142,12 @@ fn validate_metadata(properties: &At, level: Level, errors: &mut Errors) {
             property.get("type").invalid_text(errors, format!("must be {wanted}"));
         }
     }
+
     let metadata = properties.key("metadata");
     if level != Level::Root || !metadata.is_set() {
         return;
     }
+
     let has_other_keywords = metadata.entries().any(|(keyword, value)| {
         let harmless = matches!(keyword, "type" | "default" | "properties" | "example" | "externalDocs");
         !harmless && (is_specified(keyword, &value) || (keyword == "additionalProperties" && value.is_set()))
@@ -181,23 +192,21 @@ fn validate_value_validations(
     errors: &mut Errors,
 ) {
     for junctor in JUNCTORS {
-        let all = schema.get(junctor);
-        for (index, one) in all.items().enumerate() {
-            if junctor != "anyOf" || !exception.any_of {
-                let any_of = exception.first_all_of && (junctor, index) == ("allOf", 0);
-                validate_inside_junctor(
-                    &one,
-                    IntOrStringException { any_of, first_all_of: false },
-                    level,
-                    errors,
-                );
-            }
+        if junctor == "anyOf" && exception.any_of {
+            continue;
+        }
+        for (index, operand) in schema.get(junctor).items().enumerate() {
+            let any_of = exception.first_all_of && junctor == "allOf" && index == 0;
+            let nested_exception = IntOrStringException { any_of, first_all_of: false };
+            validate_inside_junctor(&operand, nested_exception, level, errors);
         }
     }
+
     let not = schema.get("not");
     if not.is_set() {
         validate_inside_junctor(&not, IntOrStringException::default(), level, errors);
     }
+
     let pattern = schema.get("pattern");
     if let Err(error) = Pattern::new(pattern.text()) {
         pattern.invalid(errors, format!("must be a valid regular expression, but isn't: {error}"));
@@ -221,12 +230,15 @@ const FORBIDDEN: [(&str, &str); 13] = [
     ("x-kubernetes-map-type", "must be undefined to be structural"),
 ];
 
+/// Follows upstream's `validateNestedValueValidation`.
 fn validate_inside_junctor(schema: &At, exception: IntOrStringException, level: Level, errors: &mut Errors) {
     validate_value_validations(schema, exception, level, errors);
+
     let items = schema.get("items");
     if items.object().is_some() {
         validate_inside_junctor(&items, IntOrStringException::default(), level, errors);
     }
+
     let properties = schema.get("properties");
     for (name, property) in properties.entries() {
         validate_inside_junctor(&property, IntOrStringException::default(), Level::Field, errors);
@@ -234,6 +246,7 @@ fn validate_inside_junctor(schema: &At, exception: IntOrStringException, level: 
             property.forbidden(errors, "must not be specified in a nested context");
         }
     }
+
     for (field, detail) in FORBIDDEN {
         let value = schema.get(field);
         if is_specified(field, &value) {

@@ -48,11 +48,12 @@ const SELECTABLE_WITHOUT_SCHEMA: VersionField = VersionField {
 
 /// Validates all versions. Fields that equal those in `old` are skipped.
 pub fn validate(versions: &At, old: Option<&Value>, errors: &mut Errors) {
-    for (version, schema) in versions.items().zip(versions.array().iter().map(|one| &one["schema"])) {
-        if schema["openAPIV3Schema"].is_null() {
+    for (version, value) in versions.items().zip(versions.array()) {
+        if value["schema"]["openAPIV3Schema"].is_null() {
             version.get("schema").get("openAPIV3Schema").required(errors, "");
         }
     }
+
     let mut names = BTreeSet::new();
     let mut unique = true;
     for version in versions.items() {
@@ -64,23 +65,29 @@ pub fn validate(versions: &At, old: Option<&Value>, errors: &mut Errors) {
         }
         validate_deprecation(&version, errors);
     }
-    // Upstream names the first version a second time.
-    let first = versions.array().first().map(|first| first["name"].str_or_empty());
-    let messages = first.filter(|name| !name.is_empty()).map(names::is_dns1035_label).unwrap_or_default();
-    if !messages.is_empty() {
-        errors.invalid(&Path::new("spec.version"), first, messages.join(","));
+
+    // Upstream's internal type repeats the name of the first version in `spec.version`, so it is reported twice.
+    let first_name = versions.index(0).get("name").text();
+    if !first_name.is_empty() {
+        let messages = names::is_dns1035_label(first_name);
+        if !messages.is_empty() {
+            errors.invalid(&Path::new("spec.version"), first_name, messages.join(","));
+        }
     }
+
     for field in VERSION_FIELDS {
         validate_version_field(versions, old, field, errors);
     }
+
     // Upstream looks for the schema of selectable fields only at their own level, in the version or at the top of
     // `spec`. A stored CRD that has them at different levels may keep that.
-    let stored = old.and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
+    let stored = old.map(Value::array_or_empty).unwrap_or_default();
     if is_selectable_apart_from_schema(versions.array()) && !is_selectable_apart_from_schema(stored) {
         validate_version_field(versions, None, SELECTABLE_WITHOUT_SCHEMA, errors);
     } else {
         validate_version_field(versions, old, SELECTABLE, errors);
     }
+
     if !unique {
         versions.invalid(errors, "must contain unique version names");
     }
@@ -101,29 +108,41 @@ fn is_selectable_apart_from_schema(versions: &[Value]) -> bool {
 }
 
 fn validate_version_field(versions: &At, old: Option<&Value>, field: VersionField, errors: &mut Errors) {
-    let VersionField { name: field, shared_path, validate: check } = field;
     let all = versions.array();
-    let same_in_all = is_shared(all, field);
+    let old_versions = old.map(Value::array_or_empty).unwrap_or_default();
+    let same_in_all = is_shared(all, field.name);
+
     for (version, value) in versions.items().zip(all) {
-        let before = old.and_then(Value::as_array).into_iter().flatten();
-        let before =
-            before.filter(|old| old["name"] == value["name"]).find(|old| old["schema"] == value["schema"]);
-        // The status subresource restricts the schema.
-        let has_status = |version: &Value| version["subresources"]["status"].is_object();
-        if before.is_some_and(|old| old[field] == value[field] && (has_status(old) || !has_status(value))) {
+        if is_already_validated(value, old_versions, field.name) {
             continue;
         }
+
         // A schema that all versions share is restricted by the status subresource of any. Upstream finds others by name.
-        let owner = match (field, same_in_all) {
-            ("schema", true) => all.iter().find(|other| has_status(other)),
-            ("schema", false) => all.iter().find(|other| other["name"] == value["name"]),
-            _ => None,
+        let owner = match (field.name, same_in_all) {
+            ("schema", true) => all.iter().find(|other| has_status(other)).unwrap_or(value),
+            ("schema", false) => all.iter().find(|other| other["name"] == value["name"]).unwrap_or(value),
+            _ => value,
         };
+
         if same_in_all {
-            return check(&At::named(shared_path, &value[field]), owner.unwrap_or(value), errors);
+            return (field.validate)(&At::named(field.shared_path, &value[field.name]), owner, errors);
         }
-        check(&version.get(field), owner.unwrap_or(value), errors);
+        (field.validate)(&version.get(field.name), owner, errors);
     }
+}
+
+/// Whether neither a version's field nor anything that its validity depends on has changed.
+fn is_already_validated(version: &Value, old_versions: &[Value], field: &str) -> bool {
+    let same_version = |old: &&Value| old["name"] == version["name"] && old["schema"] == version["schema"];
+    let Some(old) = old_versions.iter().find(same_version) else { return false };
+
+    // The status subresource restricts the schema.
+    let gains_status = has_status(version) && !has_status(old);
+    old[field] == version[field] && !gains_status
+}
+
+fn has_status(version: &Value) -> bool {
+    version["subresources"]["status"].is_object()
 }
 
 fn validate_deprecation(version: &At, errors: &mut Errors) {
@@ -134,6 +153,7 @@ fn validate_deprecation(version: &At, errors: &mut Errors) {
     if !version.get("deprecated").flag() {
         return warning.invalid(errors, "can only be set for deprecated versions");
     }
+
     let text = warning.text();
     if text.len() > MAX_WARNING_BYTES {
         warning.invalid(errors, format!("must be <= {MAX_WARNING_BYTES} characters long"));
@@ -141,6 +161,7 @@ fn validate_deprecation(version: &At, errors: &mut Errors) {
     if text.is_empty() {
         warning.invalid(errors, "must not be an empty string");
     }
+
     let unprintable = text.char_indices().find(|(_, letter)| !api_machinery::field::is_printable(*letter));
     if let Some((index, _)) = unprintable {
         let detail = "must only contain printable UTF-8 characters; non-printable character found at index";
@@ -153,6 +174,7 @@ fn validate_simple_path(path: &At, errors: &mut Errors) -> bool {
     if !path.must_be_set(errors) {
         return false;
     }
+
     let simple = path.text().starts_with('.');
     if !simple {
         path.invalid(errors, "must be a simple json path starting with .");
@@ -165,12 +187,14 @@ fn validate_subresources(subresources: &At, errors: &mut Errors) {
     if !scale.is_set() {
         return;
     }
+
     for (field, below) in [("specReplicasPath", ".spec"), ("statusReplicasPath", ".status")] {
         let path = scale.get(field);
         if validate_simple_path(&path, errors) && !path.text().starts_with(&format!("{below}.")) {
             path.invalid(errors, format!("should be a json path under {below}"));
         }
     }
+
     let selector = scale.get("labelSelectorPath");
     let text = selector.text();
     let below = text.starts_with(".spec.") || text.starts_with(".status.");
@@ -182,6 +206,7 @@ fn validate_subresources(subresources: &At, errors: &mut Errors) {
 fn validate_columns(columns: &At, errors: &mut Errors) {
     for column in columns.items() {
         column.get("name").must_be_set(errors);
+
         let kind = column.get("type");
         let format = column.get("format");
         let path = column.get("jsonPath");
@@ -194,11 +219,13 @@ fn validate_columns(columns: &At, errors: &mut Errors) {
         if !format.is_empty() && !COLUMN_FORMATS.split(',').any(|known| known == format.text()) {
             format.invalid(errors, format!("must be one of {COLUMN_FORMATS}"));
         }
-        // Upstream's name of the field.
+
+        // Errors use the field's name in upstream's internal type.
         validate_simple_path(&column.child_with_value("JSONPath", path.value()), errors);
     }
 }
 
+/// Follows upstream's `ValidateCustomResourceSelectableFields`.
 fn validate_selectable_fields(fields: &At, version: &Value, errors: &mut Errors) {
     let schema = &version["schema"]["openAPIV3Schema"];
     if fields.is_empty() {
@@ -216,6 +243,7 @@ fn validate_selectable_fields(fields: &At, version: &Value, errors: &mut Errors)
         let path = fields.path().replace("selectableFields", "schema.openAPIV3Schema");
         errors.invalid(&Path::new(&path), "", why);
     }
+
     let mut seen = BTreeSet::new();
     for field in fields.items() {
         let path = field.get("jsonPath");
@@ -229,6 +257,7 @@ fn validate_selectable_fields(fields: &At, version: &Value, errors: &mut Errors)
                 continue;
             }
         };
+
         if path.text().trim_start_matches('.').split('.').next() == Some("metadata") {
             path.invalid(errors, "must not point to fields in metadata");
         }
@@ -241,6 +270,7 @@ fn validate_selectable_fields(fields: &At, version: &Value, errors: &mut Errors)
             path.duplicate(errors);
         }
     }
+
     if seen.len() > MAX_SELECTABLE_FIELDS {
         fields.too_many(errors, seen.len(), MAX_SELECTABLE_FIELDS);
     }
@@ -264,6 +294,7 @@ fn resolve_json_path<'a>(mut schema: &'a Value, mut path: &str) -> Result<&'a Va
     fn token(path: &str) -> (&str, &str) {
         path.split_at(path.find(['.', '[', ']']).map_or(path.len(), |end| end.max(1)))
     }
+
     while !path.is_empty() {
         let name;
         (name, path) = match token(path) {
@@ -272,9 +303,14 @@ fn resolve_json_path<'a>(mut schema: &'a Value, mut path: &str) -> Result<&'a Va
             ("[", _) => return Err(JsonPathError::ArrayNotation),
             (other, _) => return Err(JsonPathError::UnexpectedToken(other.to_owned())),
         };
-        let inner =
-            schema.get("properties").map_or(&schema["additionalProperties"], |properties| &properties[name]);
-        schema = Some(inner).filter(|inner| !inner.is_null()).ok_or(JsonPathError::UnknownField)?;
+
+        schema = match schema.get("properties") {
+            Some(properties) => &properties[name],
+            None => &schema["additionalProperties"],
+        };
+        if schema.is_null() {
+            return Err(JsonPathError::UnknownField);
+        }
     }
     Ok(schema)
 }

@@ -5,6 +5,7 @@ use api_machinery::meta;
 use api_machinery::resource::{Cell, Column, DerivedFields};
 use serde_json::{Value, json};
 
+use super::StatusCounters;
 use crate::at::At;
 use crate::check;
 use crate::entry::{column, columns, computed, wide_column};
@@ -54,14 +55,17 @@ pub(crate) fn table() -> Vec<Column> {
     ])
 }
 
+/// Follows upstream's `SetDefaults_DaemonSet`.
 pub(crate) fn default(set: &mut Value) {
     // Upstream's conversion adds the annotation wherever it is missing, so that the writer owns it.
     if meta::annotation(set, TEMPLATE_GENERATION).is_none() {
         meta::set_annotation(set, TEMPLATE_GENERATION, "0");
     }
     super::template_defaults(set);
+
     let Some(spec) = object_at(set, &["spec"]) else { return };
     fill(spec, &[("revisionHistoryLimit", Fill::Int(10))]);
+
     let Some(strategy) = object_at(spec, &["updateStrategy"]) else { return };
     fill(strategy, &[("type", Fill::Text("RollingUpdate"))]);
     if text(strategy, "type") == "RollingUpdate"
@@ -69,26 +73,31 @@ pub(crate) fn default(set: &mut Value) {
     {
         set_if_absent(rolling, "maxUnavailable", 1);
     }
+
     // Upstream writes both numbers, whatever the type is.
     if let Some(rolling) = strategy.get_mut("rollingUpdate") {
         fill(rolling, &[("maxUnavailable", Fill::Int(0)), ("maxSurge", Fill::Int(0))]);
     }
 }
 
-/// The counters of the status.
-pub(crate) const COUNTS: [&str; 7] = [
-    "currentNumberScheduled",
-    "numberMisscheduled",
-    "desiredNumberScheduled",
-    "numberReady",
-    "updatedNumberScheduled",
-    "numberAvailable",
-    "numberUnavailable",
-];
+pub(super) const COUNTERS: StatusCounters = StatusCounters {
+    unbounded: &[
+        "currentNumberScheduled",
+        "numberMisscheduled",
+        "desiredNumberScheduled",
+        "numberReady",
+        "updatedNumberScheduled",
+        "numberAvailable",
+        "numberUnavailable",
+    ],
+    subsets_of_replicas: &[],
+    ready_field_name: None,
+};
 
 pub(crate) fn prepare_create(object: &mut Value) {
     let status = json!({"currentNumberScheduled": 0, "numberMisscheduled": 0, "desiredNumberScheduled": 0, "numberReady": 0});
     set(object, "status", status);
+
     if let Ok(generation) = meta::annotation(object, TEMPLATE_GENERATION).unwrap_or("1").parse::<i64>() {
         meta::set_annotation(object, TEMPLATE_GENERATION, &generation.max(1).to_string());
     }
@@ -106,7 +115,7 @@ pub(crate) fn conversion_error(object: &Value) -> Option<String> {
     Some(format!("strconv.ParseInt: parsing {}: {detail}", api_machinery::field::go_quote(text)))
 }
 
-/// For what does not pass [`conversion_error`]: an apply, and the changes of webhooks.
+/// Covers the writes that bypass [`conversion_error`]: server-side apply, and the patches of admission webhooks.
 pub(crate) fn validate_template_generation(object: &Value, errors: &mut Errors) {
     let root = At::root(object);
     if meta::annotation(object, TEMPLATE_GENERATION).is_some_and(|value| value.parse::<i64>().is_err()) {
@@ -123,10 +132,11 @@ pub(crate) const DERIVED: DerivedFields =
 fn count_template_change(new: &mut Value, old: &Value, _now: &str) {
     let stored = meta::annotation(old, TEMPLATE_GENERATION);
     let sent = meta::annotation(new, TEMPLATE_GENERATION);
-    // What is not a number stays, for validation to refuse.
+    // A value that is not a number is kept, so that validation rejects it.
     if sent != stored && sent.is_some_and(|value| value.parse::<i64>().is_err()) {
         return;
     }
+
     if !check::equivalent(new.pointer("/spec/template"), old.pointer("/spec/template")) {
         let generation: i64 = stored.and_then(|value| value.parse().ok()).unwrap_or(1);
         meta::set_annotation(new, TEMPLATE_GENERATION, &generation.saturating_add(1).to_string());
@@ -135,13 +145,16 @@ fn count_template_change(new: &mut Value, old: &Value, _now: &str) {
     }
 }
 
+/// Follows upstream's `ValidateDaemonSetSpec`.
 pub(crate) fn validate(set: &Value, errors: &mut Errors) {
     validate_template_generation(set, errors);
+
     let root = At::root(set);
     let spec = root.get("spec");
     super::validate_selector_and_template(&spec, "DaemonSet", errors);
     check::not_negative(&spec.get("minReadySeconds"), errors);
     check::not_negative(&spec.get("revisionHistoryLimit"), errors);
+
     let strategy = spec.get("updateStrategy");
     match strategy.get("type").text() {
         "OnDelete" => {}
@@ -161,8 +174,9 @@ fn validate_rolling_update(rolling: &At, errors: &mut Errors) {
         check::int_or_percent(at, errors);
         check::at_most_100_percent(at, errors);
     }
-    let zero = |at: &At| check::int_or_percent_value(at) == 0;
-    match (zero(&unavailable), zero(&surge)) {
+
+    let is_zero = |at: &At| check::int_or_percent_value(at) == 0;
+    match (is_zero(&unavailable), is_zero(&surge)) {
         (false, false) => surge.invalid(errors, "may not be set when maxUnavailable is non-zero"),
         (true, true) => unavailable.required(errors, "cannot be 0 when maxSurge is 0"),
         _ => {}

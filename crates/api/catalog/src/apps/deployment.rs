@@ -6,11 +6,18 @@ use api_machinery::resource::{Cell, Column, keep_all_but_status, keep_status};
 use jiff::Timestamp;
 use serde_json::Value;
 
+use super::StatusCounters;
 use crate::at::At;
 use crate::check;
 use crate::entry::{column, columns, computed, reading_only_fields, wide_column};
 use crate::fill::{Fill, fill, keep_old, object_at, set_if_absent, text};
 use crate::print::{container_names, images, integer_or_zero, selector};
+
+pub(super) const COUNTERS: StatusCounters = StatusCounters {
+    unbounded: &["replicas", "unavailableReplicas"],
+    subsets_of_replicas: &["updatedReplicas", "readyReplicas", "availableReplicas"],
+    ready_field_name: Some("readyReplicas"),
+};
 
 pub(crate) fn table() -> Vec<Column> {
     let columns = columns(&[
@@ -44,6 +51,7 @@ pub(crate) fn table() -> Vec<Column> {
             computed(|deployment, _| selector(&deployment["spec"]["selector"])),
         ),
     ]);
+
     reading_only_fields(
         &[
             "spec.replicas",
@@ -63,8 +71,10 @@ fn ready_cell(deployment: &Value, _: Timestamp) -> Value {
     Value::from(format!("{}/{wanted}", integer_or_zero(&deployment["status"]["readyReplicas"])))
 }
 
+/// Follows upstream's `SetDefaults_Deployment`.
 pub(crate) fn default(deployment: &mut Value) {
     super::template_defaults(deployment);
+
     let Some(spec) = object_at(deployment, &["spec"]) else { return };
     fill(
         spec,
@@ -74,6 +84,7 @@ pub(crate) fn default(deployment: &mut Value) {
             ("progressDeadlineSeconds", Fill::Int(600)),
         ],
     );
+
     let Some(strategy) = object_at(spec, &["strategy"]) else { return };
     fill(strategy, &[("type", Fill::Text("RollingUpdate"))]);
     if text(strategy, "type") == "RollingUpdate"
@@ -100,6 +111,7 @@ pub(crate) fn prepare_status(new: &mut Value, old: &Value) {
     }
 }
 
+/// Follows upstream's `ValidateDeploymentSpec`.
 pub(crate) fn validate(deployment: &Value, errors: &mut Errors) {
     let root = At::root(deployment);
     let spec = root.get("spec");
@@ -108,16 +120,18 @@ pub(crate) fn validate(deployment: &Value, errors: &mut Errors) {
     validate_strategy(&spec.get("strategy"), errors);
     check::not_negative(&spec.get("minReadySeconds"), errors);
     check::not_negative(&spec.get("revisionHistoryLimit"), errors);
+
     validate_rollback(
         &root.get("metadata").get("annotations").key("deprecated.deployment.rollback.to"),
         &spec,
         errors,
     );
+
     let deadline = spec.get("progressDeadlineSeconds");
-    let ready = spec.get("minReadySeconds");
+    let min_ready = spec.get("minReadySeconds");
     check::not_negative(&deadline, errors);
     if let Some(seconds) = deadline.int()
-        && seconds <= ready.int().unwrap_or(0)
+        && seconds <= min_ready.int().unwrap_or(0)
     {
         deadline.invalid(errors, "must be greater than minReadySeconds");
     }
@@ -156,8 +170,9 @@ fn validate_rolling_update(rolling: &At, errors: &mut Errors) {
     let surge = rolling.get("maxSurge");
     check::int_or_percent(&unavailable, errors);
     check::int_or_percent(&surge, errors);
-    let zero = |at: &At| check::int_or_percent_value(at) == 0;
-    if zero(&unavailable) && zero(&surge) {
+
+    let is_zero = |at: &At| check::int_or_percent_value(at) == 0;
+    if is_zero(&unavailable) && is_zero(&surge) {
         unavailable.invalid(errors, "may not be 0 when `maxSurge` is 0");
     }
     check::at_most_100_percent(&unavailable, errors);

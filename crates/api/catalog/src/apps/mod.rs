@@ -58,7 +58,7 @@ fn daemon_set_resource(apps: &GroupVersion) -> Resource {
             validate_update: validate_selector_update,
             validate_status_update: |new, old, errors| {
                 daemon_set::validate_template_generation(new, errors);
-                validate_status_counters(new, old, &daemon_set::COUNTS, &[], "", errors);
+                validate_status_counters(new, old, &daemon_set::COUNTERS, errors);
             },
             prepare_create: daemon_set::prepare_create,
             derive: &daemon_set::DERIVED,
@@ -81,15 +81,7 @@ fn deployment_resource(apps: &GroupVersion) -> Resource {
             validate: deployment::validate,
             validate_update: validate_selector_update,
             validate_status_update: |new, old, errors| {
-                let of_replicas = ["updatedReplicas", "readyReplicas", "availableReplicas"];
-                validate_status_counters(
-                    new,
-                    old,
-                    &["replicas", "unavailableReplicas"],
-                    &of_replicas,
-                    "readyReplicas",
-                    errors,
-                );
+                validate_status_counters(new, old, &deployment::COUNTERS, errors);
             },
             prepare_create: |object| set(object, "status", json!({})),
             prepare_update: deployment::prepare_update,
@@ -157,16 +149,7 @@ fn stateful_set_resource(apps: &GroupVersion) -> Resource {
             validate_create: stateful_set::validate_create,
             validate_update: stateful_set::validate_update,
             validate_status_update: |new, old, errors| {
-                let of_replicas =
-                    ["readyReplicas", "currentReplicas", "updatedReplicas", "availableReplicas"];
-                validate_status_counters(
-                    new,
-                    old,
-                    &["replicas"],
-                    &of_replicas,
-                    "status.readyReplicas",
-                    errors,
-                );
+                validate_status_counters(new, old, &stateful_set::COUNTERS, errors);
             },
             prepare_create: |object| set(object, "status", json!({"replicas": 0, "availableReplicas": 0})),
             name: api_machinery::names::dns_label_name,
@@ -199,6 +182,7 @@ pub(crate) fn template_defaults(object: &mut Value) {
 pub(crate) fn validate_selector_and_template(spec: &At, kind: &str, errors: &mut Errors) {
     let selector = spec.get("selector");
     let template = spec.get("template");
+
     let error_count = errors.len();
     check::label_selector(&selector, errors);
     if errors.len() > error_count {
@@ -212,6 +196,7 @@ pub(crate) fn validate_selector_and_template(spec: &At, kind: &str, errors: &mut
         }
         return;
     }
+
     if !selector.is_set() {
         if kind != "DaemonSet" {
             selector.required(errors, "");
@@ -228,6 +213,7 @@ pub(crate) fn validate_selector_and_template(spec: &At, kind: &str, errors: &mut
             report_selector_mismatch(&template, errors);
         }
     }
+
     validate_controller_template(&template, kind, errors);
 }
 
@@ -247,40 +233,47 @@ fn require_long_running_pods(template: &At, kind: &str, errors: &mut Errors) {
     let spec = template.get("spec");
     let policy = spec.get("restartPolicy");
     check::one_of(&policy, &["Always"], errors);
+
     let deadline = spec.get("activeDeadlineSeconds");
     if deadline.is_set() {
         deadline.forbidden(errors, &format!("activeDeadlineSeconds in {kind} is not Supported"));
     }
 }
 
-/// Status counters: none is negative, none exceeds `replicas`, and available does not exceed ready.
-pub(crate) fn validate_status_counters(
-    new: &Value,
-    old: &Value,
-    counters: &[&str],
-    of_replicas: &[&str],
-    ready_field_name: &str,
-    errors: &mut Errors,
-) {
+/// The pod counters in the status of a kind.
+struct StatusCounters {
+    unbounded: &'static [&'static str],
+    /// These may not exceed `replicas`.
+    subsets_of_replicas: &'static [&'static str],
+    /// How upstream's error names `readyReplicas`, if the kind has that field.
+    ready_field_name: Option<&'static str>,
+}
+
+/// No counter may be negative or exceed `replicas`, and available pods may not outnumber ready ones.
+fn validate_status_counters(new: &Value, old: &Value, counters: &StatusCounters, errors: &mut Errors) {
     let root = At::root(new);
     let old_root = At::root(old);
     let status = root.get("status");
     let old_status = old_root.get("status");
     let count = |field| status.get(field).int().unwrap_or(0);
-    for field in counters.iter().chain(of_replicas).chain(&[
-        "observedGeneration",
-        "collisionCount",
-        "terminatingReplicas",
-    ]) {
+
+    let common = ["observedGeneration", "collisionCount", "terminatingReplicas"];
+    for field in counters.unbounded.iter().chain(counters.subsets_of_replicas).chain(&common) {
         check::not_negative(&status.get(field), errors);
     }
-    for field in of_replicas.iter().filter(|field| count(field) > count("replicas")) {
-        status.get(field).invalid_as(errors, count(field), "cannot be greater than status.replicas");
+
+    for field in counters.subsets_of_replicas {
+        if count(field) > count("replicas") {
+            status.get(field).invalid_as(errors, count(field), "cannot be greater than status.replicas");
+        }
     }
-    if !ready_field_name.is_empty() && count("availableReplicas") > count("readyReplicas") {
+    if let Some(ready_field_name) = counters.ready_field_name
+        && count("availableReplicas") > count("readyReplicas")
+    {
         let detail = format!("cannot be greater than {ready_field_name}");
         status.get("availableReplicas").invalid_as(errors, count("availableReplicas"), detail);
     }
+
     let collisions = status.get("collisionCount");
     if collisions.int() < old_status.get("collisionCount").int() {
         collisions.invalid_as(errors, count("collisionCount"), "cannot be decremented");

@@ -4,11 +4,18 @@ use api_machinery::field::Errors;
 use api_machinery::resource::{Cell, Column};
 use serde_json::Value;
 
+use super::StatusCounters;
 use crate::at::At;
 use crate::check;
 use crate::entry::{column, columns, computed, reading_only_fields, wide_column};
 use crate::fill::{Fill, fill, get, object_at, set};
 use crate::print::{container_names, images, integer_or_zero};
+
+const COUNTERS: StatusCounters = StatusCounters {
+    unbounded: &["replicas"],
+    subsets_of_replicas: &["fullyLabeledReplicas", "readyReplicas", "availableReplicas"],
+    ready_field_name: Some("readyReplicas"),
+};
 
 pub(crate) fn table() -> Vec<Column> {
     let columns = columns(&[
@@ -36,6 +43,7 @@ pub(crate) fn table() -> Vec<Column> {
         wide_column("Images", "string", computed(|set, _| images(&set["spec"]["template"]["spec"]))),
         wide_column("Selector", "string", computed(|set, _| selector(&set["spec"]["selector"]))),
     ]);
+
     reading_only_fields(
         &[
             "spec.replicas",
@@ -49,6 +57,7 @@ pub(crate) fn table() -> Vec<Column> {
     )
 }
 
+/// A ReplicaSet has a label selector, a ReplicationController a plain map of labels.
 fn selector(selector: &Value) -> Value {
     match get(selector, "matchLabels").or(get(selector, "matchExpressions")) {
         Some(_) => crate::print::selector(selector),
@@ -72,17 +81,19 @@ pub(crate) fn validate(set: &Value, errors: &mut Errors) {
 }
 
 pub(crate) fn validate_status(new: &Value, old: &Value, errors: &mut Errors) {
-    let of_replicas = ["fullyLabeledReplicas", "readyReplicas", "availableReplicas"];
-    super::validate_status_counters(new, old, &["replicas"], &of_replicas, "readyReplicas", errors);
+    super::validate_status_counters(new, old, &COUNTERS, errors);
 }
 
-/// A replication controller's selector is its template's labels, and its labels too, if it has none.
+/// As in upstream's `SetDefaults_ReplicationController`, the selector and the labels default to the template's labels.
 pub(crate) fn controller_defaults(controller: &mut Value) {
     if controller["spec"]["template"].is_object() {
         super::template_defaults(controller);
     }
+
     let labels = controller.pointer("/spec/template/metadata/labels").filter(|l| l.is_object()).cloned();
-    if let (Some(labels), Some(spec)) = (labels, object_at(controller, &["spec"])) {
+    if let Some(labels) = labels
+        && let Some(spec) = object_at(controller, &["spec"])
+    {
         if spec["selector"].as_object().is_none_or(|s| s.is_empty()) {
             set(spec, "selector", labels.clone());
         }
@@ -92,16 +103,19 @@ pub(crate) fn controller_defaults(controller: &mut Value) {
             set(metadata, "labels", labels);
         }
     }
+
     if let Some(spec) = object_at(controller, &["spec"]) {
         fill(spec, &[("replicas", Fill::Int(1))]);
     }
 }
 
+/// Follows upstream's `ValidateReplicationControllerSpec`.
 pub(crate) fn validate_controller(controller: &Value, errors: &mut Errors) {
     let root = At::root(controller);
     let spec = root.get("spec");
     check::not_negative(&spec.get("replicas"), errors);
     check::not_negative(&spec.get("minReadySeconds"), errors);
+
     let selector = spec.get("selector");
     let template = spec.get("template");
     if selector.must_be_set(errors) {
@@ -112,6 +126,7 @@ pub(crate) fn validate_controller(controller: &Value, errors: &mut Errors) {
             labels.invalid(errors, "`selector` does not match template `labels`");
         }
     }
+
     if !template.is_set() {
         return template.required(errors, "");
     }

@@ -6,12 +6,19 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use small_code::StableSort;
 
+use super::StatusCounters;
 use crate::at::At;
 use crate::check;
 use crate::core::{mirror_data_source, pvc_defaults};
 use crate::entry::{column, columns, computed, wide_column};
 use crate::fill::{Fill, at_mut, each_mut, fill, items, object_at, set, set_if_absent, text};
 use crate::print::{container_names, images, integer_or_zero};
+
+pub(super) const COUNTERS: StatusCounters = StatusCounters {
+    unbounded: &["replicas"],
+    subsets_of_replicas: &["readyReplicas", "currentReplicas", "updatedReplicas", "availableReplicas"],
+    ready_field_name: Some("status.readyReplicas"),
+};
 
 pub(crate) fn table() -> Vec<Column> {
     columns(&[
@@ -34,8 +41,10 @@ fn ready_cell(set: &Value, _: Timestamp) -> Value {
     ))
 }
 
+/// Follows upstream's `SetDefaults_StatefulSet`.
 pub(crate) fn default(object: &mut Value) {
     super::template_defaults(object);
+
     let Some(spec) = object_at(object, &["spec"]) else { return };
     fill(
         spec,
@@ -45,6 +54,7 @@ pub(crate) fn default(object: &mut Value) {
             ("revisionHistoryLimit", Fill::Int(10)),
         ],
     );
+
     if let Some(strategy) = object_at(spec, &["updateStrategy"]) {
         // An explicit type gets no `rollingUpdate`: nobody would own it, and it would block an apply of `OnDelete`.
         if text(strategy, "type").is_empty() {
@@ -58,29 +68,32 @@ pub(crate) fn default(object: &mut Value) {
             set_if_absent(rolling, "maxUnavailable", 1);
         }
     }
+
     if let Some(policy) = object_at(spec, &["persistentVolumeClaimRetentionPolicy"]) {
         fill(policy, &[("whenDeleted", Fill::Text("Retain")), ("whenScaled", Fill::Text("Retain"))]);
     }
-    for claim in each_mut(spec, "volumeClaimTemplates") {
-        set(claim, "apiVersion", "v1");
-        set(claim, "kind", "PersistentVolumeClaim");
-        pvc_defaults(claim);
+
+    for pvc in each_mut(spec, "volumeClaimTemplates") {
+        set(pvc, "apiVersion", "v1");
+        set(pvc, "kind", "PersistentVolumeClaim");
+        pvc_defaults(pvc);
     }
 }
 
 /// The set with the template that its pods will have: the controller sets their hostname and subdomain, and gives them a
 /// volume for each claim template.
 fn with_effective_template(set: &Value) -> Value {
-    let name_of = |claim: &Value| text(&claim["metadata"], "name").to_owned();
+    let name_of = |pvc: &Value| text(&pvc["metadata"], "name").to_owned();
     let mut names: Vec<String> = items(&set["spec"], "volumeClaimTemplates").map(name_of).collect();
     names.stable_sort();
     names.dedup();
-    let claimed =
+
+    let pvc_volumes =
         names.iter().map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
-    let own = items(&set["spec"]["template"]["spec"], "volumes");
-    let own =
-        own.filter(|volume| names.binary_search_by(|name| name.as_str().cmp(text(volume, "name"))).is_err());
-    let volumes: Value = claimed.chain(own.cloned()).collect();
+    let other_volumes = items(&set["spec"]["template"]["spec"], "volumes")
+        .filter(|volume| names.binary_search_by(|name| name.as_str().cmp(text(volume, "name"))).is_err());
+    let volumes: Value = pvc_volumes.chain(other_volumes.cloned()).collect();
+
     let mut set = set.clone();
     if let Some(spec) = set.pointer_mut("/spec/template/spec").and_then(Value::as_object_mut) {
         spec.retain(|field, _| field != "hostname" && field != "subdomain");
@@ -92,16 +105,18 @@ fn with_effective_template(set: &Value) -> Value {
 /// These fields are immutable, so they are checked once.
 pub(crate) fn validate_create(set: &Value, errors: &mut Errors) {
     let spec = At::named("spec", &set["spec"]);
-    for claim in spec.get("volumeClaimTemplates").items() {
-        crate::core::validate_pvc_spec(&claim.get("spec"), errors);
+    for pvc in spec.get("volumeClaimTemplates").items() {
+        crate::core::validate_pvc_spec(&pvc.get("spec"), errors);
     }
     check::name(&spec.get("serviceName"), api_machinery::names::is_dns1123_label, errors);
 }
 
+/// Follows upstream's `ValidateStatefulSetSpec`.
 pub(crate) fn validate(set: &Value, errors: &mut Errors) {
     let set = with_effective_template(set);
     let root = At::root(&set);
     let spec = root.get("spec");
+
     let management = spec.get("podManagementPolicy");
     match management.text() {
         "" => management.required(errors, ""),
@@ -109,14 +124,17 @@ pub(crate) fn validate(set: &Value, errors: &mut Errors) {
         _ => management.invalid(errors, "must be 'OrderedReady' or 'Parallel'"),
     }
     validate_strategy(&spec.get("updateStrategy"), errors);
+
     check::not_negative(&spec.get("replicas"), errors);
     check::not_negative(&spec.get("minReadySeconds"), errors);
     let ordinals = spec.get("ordinals");
     check::not_negative(&ordinals.get("start"), errors);
+
     let retention = spec.get("persistentVolumeClaimRetentionPolicy");
     for field in ["whenDeleted", "whenScaled"] {
         check::one_of(&retention.get(field), &["Retain", "Delete"], errors);
     }
+
     super::validate_selector_and_template(&spec, "StatefulSet", errors);
 }
 
@@ -142,8 +160,7 @@ fn validate_strategy(strategy: &At, errors: &mut Errors) {
     }
 }
 
-/// The mutable fields of the spec.
-const MUTABLE: [&str; 7] = [
+const MUTABLE_SPEC_FIELDS: [&str; 7] = [
     "minReadySeconds",
     "ordinals",
     "persistentVolumeClaimRetentionPolicy",
@@ -153,21 +170,23 @@ const MUTABLE: [&str; 7] = [
     "updateStrategy",
 ];
 
+fn immutable_spec(set: &Value) -> Value {
+    let mut spec = set.get("spec").cloned().unwrap_or_default();
+    if let Some(fields) = spec.as_object_mut() {
+        fields.retain(|field, _| !MUTABLE_SPEC_FIELDS.contains(&field.as_str()));
+    }
+
+    // Earlier releases stored PVC templates with both forms of their data source.
+    for pvc in each_mut(&mut spec, "volumeClaimTemplates") {
+        mirror_data_source(pvc, &Value::Null);
+    }
+    spec
+}
+
 pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let spec = root.get("spec");
-    let rest = |object: &Value| {
-        let mut spec = object.get("spec").cloned().unwrap_or_default();
-        if let Some(map) = spec.as_object_mut() {
-            map.retain(|field, _| !MUTABLE.contains(&field.as_str()));
-        }
-        // Earlier releases stored claim templates with both forms of their data source.
-        for claim in each_mut(&mut spec, "volumeClaimTemplates") {
-            mirror_data_source(claim, &Value::Null);
-        }
-        spec
-    };
-    if !check::equivalent(Some(&rest(new)), Some(&rest(old))) {
+    if !check::equivalent(Some(&immutable_spec(new)), Some(&immutable_spec(old))) {
         spec.forbidden(errors, "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden");
     }
 }

@@ -77,9 +77,9 @@ pub(super) enum MetricRole {
 }
 
 impl MetricSource {
-    fn names(&self, part: MetricRole) -> impl Iterator<Item = (String, String)> {
+    fn names(&self, role: MetricRole) -> impl Iterator<Item = (String, String)> {
         self.names.iter().map(move |(v1_name, v2_path)| match v2_path.strip_prefix("target.") {
-            Some(rest) if part == MetricRole::Current => {
+            Some(rest) if role == MetricRole::Current => {
                 (v1_name.replacen("target", "current", 1), format!("current.{rest}"))
             }
             _ => ((*v1_name).to_owned(), (*v2_path).to_owned()),
@@ -88,29 +88,31 @@ impl MetricSource {
 }
 
 /// Converts a `v2` metric to `v1`. `None` for an unknown type.
-pub(super) fn to_v1(metric: &Value, part: MetricRole) -> Option<Value> {
+pub(super) fn to_v1(metric: &Value, role: MetricRole) -> Option<Value> {
     let source = find_source(text(metric, "type"))?;
     let mut fields = Map::new();
-    for (v1_name, v2_path) in source.names(part) {
+    for (v1_name, v2_path) in source.names(role) {
         let v2_path: Vec<&str> = v2_path.split('.').collect();
         if let Some(value) = at(&metric[source.field], &v2_path) {
             fields.insert(v1_name, value.clone());
         }
     }
-    // This quantity is not a pointer in `v1`.
-    if part == MetricRole::Current {
+
+    // This quantity is not a pointer in `v1`, so upstream always writes it.
+    if role == MetricRole::Current {
         let is_total = matches!(source.kind, "External" | "Object");
         let field = if is_total { "currentValue" } else { "currentAverageValue" };
         fields.entry(field).or_insert_with(|| "0".into());
     }
+
     Some(json!({"type": source.kind, source.field: fields}))
 }
 
 /// Converts a `v1` metric to `v2`. `None` for an unknown type.
-pub(super) fn to_v2(metric: &Value, part: MetricRole) -> Option<Value> {
+pub(super) fn to_v2(metric: &Value, role: MetricRole) -> Option<Value> {
     let source = find_source(text(metric, "type"))?;
     let mut fields = json!({});
-    for (v1_name, v2_path) in source.names(part) {
+    for (v1_name, v2_path) in source.names(role) {
         let (parents, last) = v2_path.rsplit_once('.').unwrap_or(("", &v2_path));
         let parents: Vec<&str> = parents.split('.').filter(|step| !step.is_empty()).collect();
         if let Some(value) = at(&metric[source.field], &[&*v1_name])
@@ -119,7 +121,8 @@ pub(super) fn to_v2(metric: &Value, part: MetricRole) -> Option<Value> {
             set(parent, last, value.clone());
         }
     }
-    if part == MetricRole::Target
+
+    if role == MetricRole::Target
         && let Some(target) = object_at(&mut fields, &["target"])
     {
         let has = |field: &str| at(target, &[field]).is_some();
@@ -130,5 +133,6 @@ pub(super) fn to_v2(metric: &Value, part: MetricRole) -> Option<Value> {
         };
         set(target, "type", kind);
     }
+
     Some(json!({"type": source.kind, source.field: fields}))
 }

@@ -20,7 +20,12 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
         GroupVersion { arena, group: "autoscaling", version: "v2", package: "io.k8s.api.autoscaling.v2" };
     let v1 =
         GroupVersion { arena, group: "autoscaling", version: "v1", package: "io.k8s.api.autoscaling.v1" };
-    let autoscaler = |group_version: &GroupVersion| Resource {
+
+    vec![autoscaler_resource(&v2), Resource { view_of: Some(view::VIEW), ..autoscaler_resource(&v1) }]
+}
+
+fn autoscaler_resource(group_version: &GroupVersion) -> Resource {
+    Resource {
         short_names: texts(&["hpa"]),
         categories: texts(&["all"]),
         subresources: with_status(),
@@ -35,33 +40,34 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             ..Rules::default()
         },
         ..group_version.kind("HorizontalPodAutoscaler", "horizontalpodautoscalers")
-    };
-    vec![autoscaler(&v2), Resource { view_of: Some(view::VIEW), ..autoscaler(&v1) }]
+    }
 }
 
 fn table() -> Vec<Column> {
     columns(&[
         column("Reference", "string", computed(print::reference)),
         column("Targets", "string", computed(print::targets)),
-        column("MinPods", "string", computed(print::least)),
+        column("MinPods", "string", computed(print::min_replicas)),
         column("MaxPods", "string", computed(print::max_replicas)),
         column("Replicas", "string", computed(print::replicas)),
         column("Age", "string", Cell::Age),
     ])
 }
 
-/// Without a metric, an autoscaler aims at 80 % of the requested CPU.
+/// Follows upstream's `SetDefaults_HorizontalPodAutoscaler`. Without a metric, the target is 80% of the requested CPU.
 fn defaults(autoscaler: &mut Value) {
     let Some(spec) = object_at(autoscaler, &["spec"]) else { return };
     fill(spec, &[("minReplicas", Fill::Int(1))]);
+
     if get(spec, "metrics").and_then(Value::as_array).is_none_or(Vec::is_empty) {
         let target = json!({"type": "Utilization", "averageUtilization": 80});
         set(spec, "metrics", json!([{"type": "Resource", "resource": {"name": "cpu", "target": target}}]));
     }
+
     if let Some(behavior) = spec.get_mut("behavior").filter(|behavior| behavior.is_object()) {
-        let by = |kind: &str, value: i64| json!({"type": kind, "value": value, "periodSeconds": 15});
-        default_rules(behavior, "scaleUp", json!([by("Pods", 4), by("Percent", 100)]));
-        default_rules(behavior, "scaleDown", json!([by("Percent", 100)]));
+        let policy = |kind: &str, value: i64| json!({"type": kind, "value": value, "periodSeconds": 15});
+        default_rules(behavior, "scaleUp", json!([policy("Pods", 4), policy("Percent", 100)]));
+        default_rules(behavior, "scaleDown", json!([policy("Percent", 100)]));
         if let Some(up) = object_at(behavior, &["scaleUp"]) {
             fill(up, &[("stabilizationWindowSeconds", Fill::Int(0))]);
         }

@@ -17,7 +17,7 @@ pub(super) fn reference(autoscaler: &Value, _: Timestamp) -> Value {
     Value::from(format!("{}/{}", text(target, "kind"), text(target, "name")))
 }
 
-pub(super) fn least(autoscaler: &Value, _: Timestamp) -> Value {
+pub(super) fn min_replicas(autoscaler: &Value, _: Timestamp) -> Value {
     match get(&autoscaler["spec"], "minReplicas") {
         Some(min_replicas) => Value::from(min_replicas.to_string()),
         None => Value::from("<unset>"),
@@ -35,14 +35,15 @@ pub(super) fn replicas(autoscaler: &Value, _: Timestamp) -> Value {
 pub(super) fn targets(autoscaler: &Value, _: Timestamp) -> Value {
     let current = &autoscaler["status"]["currentMetrics"];
     let specs = autoscaler["spec"]["metrics"].array_or_empty();
-    let all: Vec<String> =
+    let metrics: Vec<String> =
         specs.iter().enumerate().map(|(index, spec)| format_metric(spec, &current[index])).collect();
-    match all.len() {
+
+    match metrics.len() {
         0 => Value::from(NONE),
         n if n > MAX_LISTED => {
-            Value::from(format!("{} + {} more...", all[..MAX_LISTED].join(", "), n - MAX_LISTED))
+            Value::from(format!("{} + {} more...", metrics[..MAX_LISTED].join(", "), n - MAX_LISTED))
         }
-        _ => Value::from(all.join(", ")),
+        _ => Value::from(metrics.join(", ")),
     }
 }
 
@@ -52,41 +53,31 @@ fn format_metric(spec: &Value, status: &Value) -> String {
     let source = &spec[kind.field];
     let current = &status[kind.field]["current"];
     let target = &source["target"];
-    let average = get(target, "averageValue").is_some();
+    let is_average = get(target, "averageValue").is_some();
+
     match kind.field {
-        "resource" | "containerResource" if average => {
-            format!(
-                "{}: {}/{}",
-                text(source, "name"),
-                format_quantity(current, "averageValue"),
-                format_quantity(target, "averageValue")
-            )
+        "resource" | "containerResource" if is_average => {
+            format!("{}: {}", text(source, "name"), format_ratio(current, target, "averageValue"))
         }
         "resource" | "containerResource" => {
-            let percent = |value: &Value, unknown: &str| match get(value, "averageUtilization") {
-                Some(percent) => format!("{percent}%"),
-                None => unknown.to_owned(),
-            };
-            format!(
-                "{}: {}/{}",
-                text(source, "name"),
-                percent(current, "<unknown>"),
-                percent(target, "<auto>")
-            )
+            let current = format_utilization(current, "<unknown>");
+            let target = format_utilization(target, "<auto>");
+            format!("{}: {current}/{target}", text(source, "name"))
         }
-        "pods" => format!(
-            "{}/{}",
-            format_quantity(current, "averageValue"),
-            format_quantity(target, "averageValue")
-        ),
-        _ if average => {
-            format!(
-                "{}/{} (avg)",
-                format_quantity(current, "averageValue"),
-                format_quantity(target, "averageValue")
-            )
-        }
-        _ => format!("{}/{}", format_quantity(current, "value"), format_quantity(target, "value")),
+        "pods" => format_ratio(current, target, "averageValue"),
+        _ if is_average => format!("{} (avg)", format_ratio(current, target, "averageValue")),
+        _ => format_ratio(current, target, "value"),
+    }
+}
+
+fn format_ratio(current: &Value, target: &Value, field: &str) -> String {
+    format!("{}/{}", format_quantity(current, field), format_quantity(target, field))
+}
+
+fn format_utilization(values: &Value, if_absent: &str) -> String {
+    match get(values, "averageUtilization") {
+        Some(percent) => format!("{percent}%"),
+        None => if_absent.to_owned(),
     }
 }
 

@@ -11,9 +11,11 @@ use crate::check::{self, resources};
 const MAX_STABILIZATION_WINDOW_SECONDS: i64 = 3600;
 const MAX_PERIOD_SECONDS: i64 = 1800;
 
+/// Follows upstream's `validateHorizontalPodAutoscalerSpec`.
 pub(super) fn autoscaler(autoscaler: &Value, errors: &mut Errors) {
     let root = At::root(autoscaler);
     let spec = root.get("spec");
+
     let min_replicas = spec.get("minReplicas");
     let max_replicas = spec.get("maxReplicas");
     if min_replicas.int().is_some_and(|n| n < 0) {
@@ -26,8 +28,10 @@ pub(super) fn autoscaler(autoscaler: &Value, errors: &mut Errors) {
     if min_replicas.int().is_some_and(|n| n > highest) {
         max_replicas.invalid_as(errors, highest, "must be greater than or equal to `minReplicas`");
     }
+
     let target = spec.get("scaleTargetRef");
     validate_reference(&target, target.get("kind").text() != "ReplicationController", errors);
+
     let metrics = spec.get("metrics");
     for metric in metrics.items() {
         validate_source(&metric, errors);
@@ -39,6 +43,7 @@ pub(super) fn autoscaler(autoscaler: &Value, errors: &mut Errors) {
             "must specify at least one Object or External metric to support scaling to zero replicas";
         metrics.forbidden(errors, detail);
     }
+
     let behavior = spec.get("behavior");
     for direction in ["scaleUp", "scaleDown"] {
         let rules = behavior.get(direction);
@@ -58,6 +63,7 @@ pub(super) fn status(new: &Value, _: &Value, errors: &mut Errors) {
 fn validate_reference(at: &At, needs_group: bool, errors: &mut Errors) {
     check::required_name(&at.get("kind"), names::is_path_segment, errors);
     check::required_name(&at.get("name"), names::is_path_segment, errors);
+
     let version = at.get("apiVersion");
     if version.text().matches('/').count() > 1 {
         version.invalid(errors, format!("unexpected GroupVersion string: {}", version.text()));
@@ -77,7 +83,8 @@ fn validate_source(metric: &At, errors: &mut Errors) {
     if expected.is_none() {
         kind.not_supported(errors, &types);
     }
-    // Upstream validates the first source in this order, whichever the type names.
+
+    // Upstream's `validateMetricSpec` validates only the first source that is set, in this order, whatever `type` says.
     let order = ["object", "external", "pods", "resource", "containerResource"];
     let present: Vec<&str> = order.into_iter().filter(|field| metric.get(field).is_set()).collect();
     if let Some(&field) = present.first() {
@@ -89,6 +96,7 @@ fn validate_source(metric: &At, errors: &mut Errors) {
             _ => validate_resource_source(&source, field == "containerResource", errors),
         }
     }
+
     match expected {
         Some(field) if present.contains(&field) => {}
         Some(field) => {
@@ -97,8 +105,11 @@ fn validate_source(metric: &At, errors: &mut Errors) {
         // Upstream reports it twice.
         None => kind.not_supported(errors, &types),
     }
-    for other in present.iter().filter(|other| present.len() > 1 && Some(**other) != expected) {
-        metric.get(other).forbidden(errors, "must populate the given metric source only");
+
+    if present.len() > 1 {
+        for other in present.into_iter().filter(|field| Some(*field) != expected) {
+            metric.get(other).forbidden(errors, "must populate the given metric source only");
+        }
     }
 }
 
@@ -116,6 +127,7 @@ fn validate_external_source(source: &At, errors: &mut Errors) {
     validate_metric_identifier(&source.get("metric"), errors);
     let target = source.get("target");
     validate_metric_target(&target, errors);
+
     match (target.get("value").is_set(), target.get("averageValue").is_set()) {
         (false, false) => target
             .get("averageValue")
@@ -146,6 +158,7 @@ fn validate_resource_source(source: &At, of_container: bool, errors: &mut Errors
         source.get("container").required(errors, "must specify a container");
     }
     check::name(&source.get("container"), names::is_dns1123_label, errors);
+
     let target = source.get("target");
     validate_metric_target(&target, errors);
     match (target.get("averageUtilization").is_set(), target.get("averageValue").is_set()) {
@@ -176,6 +189,7 @@ fn validate_metric_target(target: &At, errors: &mut Errors) {
     if !["Utilization", "Value", "AverageValue"].contains(&kind.text()) {
         kind.invalid_text(errors, "must be either Utilization, Value, or AverageValue");
     }
+
     for field in ["value", "averageValue"] {
         let amount = target.get(field);
         if amount.is_set() && !is_positive(&amount) {
@@ -199,20 +213,20 @@ fn validate_scaling_rules(rules: &At, errors: &mut Errors) {
     if window.int().is_some_and(|seconds| seconds > MAX_STABILIZATION_WINDOW_SECONDS) {
         window.invalid(errors, format!("must be less than or equal to {MAX_STABILIZATION_WINDOW_SECONDS}"));
     }
+
     check::one_of(&rules.get("selectPolicy"), &["Disabled", "Max", "Min"], errors);
     let tolerance = rules.get("tolerance");
     if resources::parse(&tolerance).is_some_and(|tolerance| tolerance.is_negative()) {
         tolerance.invalid(errors, check::NEGATIVE);
     }
+
     let policies = rules.get("policies");
     if policies.is_empty() {
         policies.required(errors, "must specify at least one Policy");
     }
     for policy in policies.items() {
-        let kind = policy.get("type");
-        if !["Pods", "Percent"].contains(&kind.text()) {
-            kind.not_supported(errors, &["Percent", "Pods"]);
-        }
+        check::supported(&policy.get("type"), &["Percent", "Pods"], errors);
+
         for field in ["value", "periodSeconds"] {
             let number = policy.get(field);
             if number.int().unwrap_or(0) <= 0 {

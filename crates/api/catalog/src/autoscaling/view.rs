@@ -2,6 +2,7 @@
 //! fields in annotations. As upstream does, a malformed annotation is dropped.
 
 use api_machinery::resource::ViewOf;
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Map, Value, json};
 
 use super::annotation;
@@ -30,36 +31,42 @@ fn to_stored(autoscaler: &mut Value) {
     let current = take_annotation(autoscaler, CURRENT);
     let conditions = take_annotation(autoscaler, CONDITIONS);
     let behavior = take_annotation(autoscaler, BEHAVIOR);
+
     if let Some(spec) = at_mut(autoscaler, &["spec"]) {
-        let cpu = remove(spec, CPU_TARGET).filter(|percent| !percent.is_null()).map(|percent| {
+        let mut all = metrics_to_v2(&metrics.unwrap_or_default(), MetricRole::Target);
+        if let Some(percent) = remove(spec, CPU_TARGET)
+            && !percent.is_null()
+        {
             let target = json!({"type": "Utilization", "averageUtilization": percent});
-            json!({"type": "Resource", "resource": {"name": "cpu", "target": target}})
-        });
-        let all: Vec<Value> =
-            convert_metrics(metrics.as_ref(), |m| to_v2(m, MetricRole::Target)).chain(cpu).collect();
+            all.push(json!({"type": "Resource", "resource": {"name": "cpu", "target": target}}));
+        }
         if !all.is_empty() {
             set(spec, "metrics", all);
         }
+
         if let Some(behavior) = behavior {
             set(spec, "behavior", rename_fields(&behavior, &uncapitalized));
         }
     }
+
     if let Some(status) = at_mut(autoscaler, &["status"]) {
         let cpu = remove(status, CPU_CURRENT).filter(|percent| !percent.is_null()).map(|percent| {
             json!({"type": "Resource", "resource": {"name": "cpu", "current": {"averageUtilization": percent}}})
         });
         // The annotation has all metrics, the CPU's among them.
         let current: Vec<Value> = match current.filter(Value::is_array) {
-            Some(all) => convert_metrics(Some(&all), |m| to_v2(m, MetricRole::Current)).collect(),
+            Some(all) => metrics_to_v2(&all, MetricRole::Current),
             None => cpu.into_iter().collect(),
         };
         if !current.is_empty() {
             set(status, "currentMetrics", current);
         }
+
         if let Some(conditions) = conditions.filter(Value::is_array) {
             set(status, "conditions", conditions);
         }
     }
+
     set(autoscaler, "apiVersion", "autoscaling/v2");
 }
 
@@ -70,6 +77,7 @@ fn from_stored(autoscaler: &mut Value) {
             v2_annotations.insert(key.to_owned(), Value::from(annotation::encode(&value)));
         }
     };
+
     if let Some(spec) = at_mut(autoscaler, &["spec"]) {
         let mut metrics = into_items(remove(spec, "metrics"));
         if let Some(index) = metrics.iter().position(is_cpu_target) {
@@ -81,6 +89,7 @@ fn from_stored(autoscaler: &mut Value) {
             annotate(BEHAVIOR, rename_fields(&behavior, &capitalized));
         }
     }
+
     if let Some(status) = at_mut(autoscaler, &["status"]) {
         set_if_absent(status, "currentReplicas", 0);
         let current = into_items(remove(status, "currentMetrics"));
@@ -91,6 +100,7 @@ fn from_stored(autoscaler: &mut Value) {
         annotate(CURRENT, current.iter().filter_map(|metric| to_v1(metric, MetricRole::Current)).collect());
         annotate(CONDITIONS, Value::from(into_items(remove(status, "conditions"))));
     }
+
     if !v2_annotations.is_empty()
         && let Some(Value::Object(annotations)) = object_at(autoscaler, &["metadata", "annotations"])
     {
@@ -113,11 +123,8 @@ fn into_items(value: Option<Value>) -> Vec<Value> {
     }
 }
 
-fn convert_metrics<'a>(
-    metrics: Option<&'a Value>,
-    convert: impl Fn(&Value) -> Option<Value> + 'a,
-) -> impl Iterator<Item = Value> + 'a {
-    metrics.and_then(Value::as_array).into_iter().flatten().filter_map(convert)
+fn metrics_to_v2(metrics: &Value, role: MetricRole) -> Vec<Value> {
+    metrics.array_or_empty().iter().filter_map(|metric| to_v2(metric, role)).collect()
 }
 
 fn take_annotation(autoscaler: &mut Value, key: &str) -> Option<Value> {

@@ -14,7 +14,7 @@ use crate::fill::{Fill, fill, get, object_at};
 use crate::print::{NONE, container_names, images, or_none, selector, since};
 
 /// Leaves room for the timestamp suffix of Job names.
-const MAX_NAME: usize = 52;
+const MAX_NAME_BYTES: usize = 52;
 
 pub(crate) fn table() -> Vec<Column> {
     columns(&[
@@ -64,6 +64,7 @@ pub(crate) fn default(job: &mut Value) {
             ("failedJobsHistoryLimit", Fill::Int(1)),
         ],
     );
+
     // The Job gets its defaults when it is created. Only the pod template is defaulted here.
     if let Some(template) = object_at(spec, &["jobTemplate", "spec", "template"]) {
         crate::core::pod::defaults::template(template);
@@ -74,25 +75,30 @@ pub(crate) fn default(job: &mut Value) {
     object_at(spec, &["jobTemplate", "metadata"]);
 }
 
+/// Follows upstream's `ValidateCronJobCreate`.
 pub(crate) fn validate(job: &Value, errors: &mut Errors) {
     let root = At::root(job);
     let spec = root.get("spec");
     let metadata = root.get("metadata");
-    if metadata.get("name").text().len() > MAX_NAME {
+    if metadata.get("name").text().len() > MAX_NAME_BYTES {
         metadata.get("name").invalid(errors, "must be no more than 52 characters");
     }
+
     let schedule = spec.get("schedule");
     if schedule.must_be_set(errors) {
-        check_schedule(&schedule, errors);
+        validate_schedule(&schedule, errors);
     }
+
     check::not_negative(&spec.get("startingDeadlineSeconds"), errors);
     check::required_one_of(&spec.get("concurrencyPolicy"), &["Allow", "Forbid", "Replace"], errors);
     check::not_negative(&spec.get("successfulJobsHistoryLimit"), errors);
     check::not_negative(&spec.get("failedJobsHistoryLimit"), errors);
+
     let zone = spec.get("timeZone");
     if zone.is_set() {
-        check_zone(&zone, errors);
+        validate_time_zone(&zone, errors);
     }
+
     let template = spec.get("jobTemplate");
     let job = template.get("spec");
     super::job_spec::validate(&job, errors);
@@ -104,8 +110,8 @@ pub(crate) fn validate(job: &Value, errors: &mut Errors) {
     }
 }
 
-/// The schedule must not contain a time zone, and `timeZone` must be a known one.
-fn check_schedule(at: &At, errors: &mut Errors) {
+/// The schedule must not name a time zone: that belongs in `timeZone`.
+fn validate_schedule(at: &At, errors: &mut Errors) {
     let text = at.text();
     if text.contains("TZ") {
         return at.invalid(errors, "cannot use TZ or CRON_TZ in schedule, use timeZone field instead");
@@ -115,18 +121,20 @@ fn check_schedule(at: &At, errors: &mut Errors) {
     }
 }
 
-fn check_zone(at: &At, errors: &mut Errors) {
+fn validate_time_zone(at: &At, errors: &mut Errors) {
     let name = at.text();
     if name.is_empty() {
         at.invalid(errors, "timeZone must be nil or non-empty string");
         return;
     }
+
     if name.eq_ignore_ascii_case("Local") {
         at.invalid(
             errors,
             "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones",
         );
     }
+
     // `Local` differs between hosts. The lookup ignores case; upstream's does not.
     if name != "Local" && !TimeZone::get(name).is_ok_and(|zone| zone.iana_name() == Some(name)) {
         at.invalid(errors, format!("unknown time zone {name}"));

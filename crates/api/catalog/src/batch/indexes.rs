@@ -26,10 +26,12 @@ pub(super) enum IndexesError {
 }
 
 /// The intervals of the set, which must be increasing and below `completions`.
+/// Follows upstream's `validateIndexesFormat`.
 pub(super) fn parse(text: &str, completions: i64) -> Result<Vec<Interval>, IndexesError> {
     if text.is_empty() {
         return Ok(Vec::new());
     }
+
     let mut intervals: Vec<Interval> = Vec::new();
     for fragment in text.split(',') {
         let next = parse_interval(fragment, completions)?;
@@ -44,26 +46,40 @@ pub(super) fn parse(text: &str, completions: i64) -> Result<Vec<Interval>, Index
 }
 
 fn parse_interval(fragment: &str, completions: i64) -> Result<Interval, IndexesError> {
-    let index = |text: &str| match text.parse::<i64>() {
-        Ok(index) if index < completions => Ok(index),
-        Ok(_) => Err(IndexesError::TooLarge(text.to_owned())),
-        Err(_) => Err(IndexesError::NotAnInteger(text.to_owned())),
-    };
     match fragment.split('-').collect::<Vec<_>>()[..] {
-        [only] => index(only).map(|index| Interval { first: index, last: index }),
-        [first, last] => match (index(first)?, index(last)?) {
-            (first, last) if first < last => Ok(Interval { first, last }),
-            (previous, current) => Err(IndexesError::NotIncreasing { previous, current }),
-        },
+        [only] => {
+            let index = parse_index(only, completions)?;
+            Ok(Interval { first: index, last: index })
+        }
+        [first, last] => {
+            let first = parse_index(first, completions)?;
+            let last = parse_index(last, completions)?;
+            if first >= last {
+                return Err(IndexesError::NotIncreasing { previous: first, current: last });
+            }
+            Ok(Interval { first, last })
+        }
         _ => Err(IndexesError::TooManyParts(fragment.to_owned())),
     }
 }
 
+fn parse_index(text: &str, completions: i64) -> Result<i64, IndexesError> {
+    match text.parse::<i64>() {
+        Ok(index) if index < completions => Ok(index),
+        Ok(_) => Err(IndexesError::TooLarge(text.to_owned())),
+        Err(_) => Err(IndexesError::NotAnInteger(text.to_owned())),
+    }
+}
+
+fn valid_intervals(text: &str, completions: i64) -> impl Iterator<Item = Interval> {
+    text.split(',').filter_map(move |fragment| parse_interval(fragment, completions).ok())
+}
+
 /// The first index that two sets share. Malformed intervals are skipped.
 pub(super) fn overlap(one: &str, other: &str, completions: i64) -> Option<i64> {
-    let [mut one, mut other] = [one, other].map(|text| {
-        text.split(',').filter_map(move |part| parse_interval(part, completions).ok()).peekable()
-    });
+    let mut one = valid_intervals(one, completions).peekable();
+    let mut other = valid_intervals(other, completions).peekable();
+
     loop {
         let a = *one.peek()?;
         let b = *other.peek()?;

@@ -5,7 +5,6 @@ use api_machinery::field::Errors;
 use api_machinery::meta;
 use api_machinery::resource::{Cell, Column};
 use api_machinery::selector::LabelSelector;
-use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -13,7 +12,7 @@ use crate::at::At;
 use crate::check;
 use crate::core::pod;
 use crate::entry::{column, columns, computed, wide_column};
-use crate::fill::{Fill, at_mut, each_mut, fill, get, object_at, remove, set, set_if_absent, text};
+use crate::fill::{Fill, at_mut, each_mut, fill, get, has_condition, object_at, remove, set, set_if_absent};
 use crate::print::{container_names, images, integer_or_zero, selector};
 
 pub(crate) fn table() -> Vec<Column> {
@@ -33,20 +32,19 @@ pub(crate) fn table() -> Vec<Column> {
 }
 
 fn state_cell(job: &Value, _: Timestamp) -> Value {
-    let conditions = || job["status"]["conditions"].array_or_empty().iter();
-    let has = |kind: &str| {
-        conditions().any(|condition| text(condition, "type") == kind && text(condition, "status") == "True")
-    };
-    let word = match () {
-        () if has("Complete") => "Complete",
-        () if has("Failed") => "Failed",
-        () if meta::is_deleting(job) => "Terminating",
-        () if has("Suspended") => "Suspended",
-        () if has("FailureTarget") => "FailureTarget",
-        () if has("SuccessCriteriaMet") => "SuccessCriteriaMet",
-        () => "Running",
-    };
-    Value::from(word)
+    if let Some(finished) = first_true_condition(job, &["Complete", "Failed"]) {
+        return finished.into();
+    }
+    if meta::is_deleting(job) {
+        return "Terminating".into();
+    }
+    first_true_condition(job, &["Suspended", "FailureTarget", "SuccessCriteriaMet"])
+        .unwrap_or("Running")
+        .into()
+}
+
+fn first_true_condition(job: &Value, types: &[&'static str]) -> Option<&'static str> {
+    types.iter().copied().find(|kind| has_condition(job, kind))
 }
 
 fn completions_cell(job: &Value, _: Timestamp) -> Value {
@@ -62,20 +60,21 @@ fn completions_cell(job: &Value, _: Timestamp) -> Value {
 
 fn duration_cell(job: &Value, now: Timestamp) -> Value {
     let time = |field: &str| job["status"][field].as_str().and_then(clock::parse);
-    Value::from(match (time("startTime"), time("completionTime")) {
-        (None, _) => String::new(),
-        (Some(start), end) => {
-            api_machinery::table::human_duration(end.unwrap_or(now).as_second() - start.as_second())
-        }
-    })
+    let Some(start) = time("startTime") else { return "".into() };
+    let end = time("completionTime").unwrap_or(now);
+    api_machinery::table::human_duration(end.as_second() - start.as_second()).into()
 }
 
+/// Follows upstream's `SetDefaults_Job`.
 pub(crate) fn default(job: &mut Value) {
     if let Some(spec) = object_at(job, &["spec"]) {
         spec_defaults(spec);
     }
+
     let labels = job.pointer("/spec/template/metadata/labels").filter(|l| l.is_object()).cloned();
-    if let (Some(labels), None) = (labels, meta::labels(job).filter(|l| !l.is_empty())) {
+    if let Some(labels) = labels
+        && meta::labels(job).is_none_or(|own| own.is_empty())
+    {
         meta::metadata_mut(job).insert("labels".to_owned(), labels);
     }
 }
@@ -84,6 +83,7 @@ pub(crate) fn spec_defaults(spec: &mut Value) {
     if let Some(template) = object_at(spec, &["template"]) {
         pod::defaults::template(template);
     }
+
     if get(spec, "completions").is_none() && get(spec, "parallelism").is_none() {
         set(spec, "completions", 1);
     }
@@ -96,6 +96,7 @@ pub(crate) fn spec_defaults(spec: &mut Value) {
             ("manualSelector", Fill::Flag(false)),
         ],
     );
+
     super::job_spec::default_failure_policy(spec);
     let per_index = get(spec, "backoffLimitPerIndex").is_some();
     set_if_absent(spec, "backoffLimit", if per_index { i64::from(i32::MAX) } else { 6 });
@@ -103,14 +104,16 @@ pub(crate) fn spec_defaults(spec: &mut Value) {
     set_if_absent(spec, "podReplacementPolicy", if has_policy { "Failed" } else { "TerminatingOrFailed" });
 }
 
-/// Generates the selector and the pod labels from the Job's UID.
+/// Generates the selector and the pod labels from the Job's UID, as upstream's `generateSelector` does.
 pub(crate) fn prepare_create(job: &mut Value) {
     set(job, "status", json!({}));
+
     let uid = meta::uid(job).to_owned();
     let name = meta::name(job).to_owned();
     if job["spec"]["manualSelector"] == true || uid.is_empty() {
         return;
     }
+
     let Some(spec) = object_at(job, &["spec"]) else { return };
     if let Some(labels) = object_at(spec, &["template", "metadata", "labels"]) {
         for (key, value) in generated_labels(&uid, &name) {
@@ -137,6 +140,7 @@ fn validate_generated_selector(job: &Value, has_prefixed_labels: bool, errors: &
     if spec.get("manualSelector").flag() || !selector.is_set() {
         return;
     }
+
     let metadata = template.get("metadata");
     let labels = metadata.get("labels");
     let mut expected = generated_labels(meta::uid(job), meta::name(job)).to_vec();
@@ -150,6 +154,7 @@ fn validate_generated_selector(job: &Value, has_prefixed_labels: bool, errors: &
             }
         }
     }
+
     let value_of = |key: &str| expected.iter().find(|(known, _)| *known == key).map(|(_, value)| *value);
     if LabelSelector::from_object(selector.value()).is_ok_and(|parsed| !parsed.matches_with(value_of)) {
         selector.invalid(errors, "`selector` not auto-generated");
@@ -169,11 +174,8 @@ fn validate_generated_selector_update(new: &Value, old: &Value, errors: &mut Err
         || spec["template"]["metadata"]["labels"] != *labels
         || old_spec["manualSelector"] == true
     {
-        validate_generated_selector(
-            new,
-            labels[CONTROLLER_UID].is_string() && labels[JOB_NAME].is_string(),
-            errors,
-        );
+        let had_prefixed_labels = labels[CONTROLLER_UID].is_string() && labels[JOB_NAME].is_string();
+        validate_generated_selector(new, had_prefixed_labels, errors);
     }
 }
 
@@ -187,6 +189,7 @@ pub(crate) fn validate(job: &Value, errors: &mut Errors) {
     let parsed = LabelSelector::from_object(selector.value());
     let manual = spec.get("manualSelector").flag();
     super::job_spec::validate(&spec, errors);
+
     // Without a UID, the selector has not been generated yet.
     if selector.is_set() || manual || !meta::uid(job).is_empty() {
         if !selector.is_set() {
@@ -197,8 +200,13 @@ pub(crate) fn validate(job: &Value, errors: &mut Errors) {
             labels.invalid(errors, "`selector` does not match template `labels`");
         }
     }
-    let indexed = spec.get("completionMode").text() == "Indexed";
-    if let Some(completions) = spec.get("completions").int().filter(|count| indexed && *count > 0) {
+
+    // The hostname of an indexed pod ends with its index. Upstream's `ValidateJob` checks the longest one up front, since
+    // the controller could not create that pod.
+    if spec.get("completionMode").text() == "Indexed"
+        && let Some(completions) = spec.get("completions").int()
+        && completions > 0
+    {
         let hostname = format!("{}-{}", meta::name(job), completions - 1);
         if !api_machinery::names::is_dns1123_label(&hostname).is_empty() {
             let detail = format!("will not able to create pod with invalid DNS label: {hostname}");
@@ -213,6 +221,7 @@ const IMMUTABLE_FIELDS: [&str; 6] =
 
 pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     validate_generated_selector_update(new, old, errors);
+
     let new = At::root(new);
     let old = At::root(old);
     let spec = new.get("spec");
@@ -220,6 +229,7 @@ pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     for field in IMMUTABLE_FIELDS {
         check::immutable(&spec.get(field), &old_spec.get(field), errors);
     }
+
     if spec.get("completionMode").text() != "Indexed" {
         check::immutable(&spec.get("completions"), &old_spec.get("completions"), errors);
     } else if let Some(completions) = spec.get("completions").int()
@@ -230,9 +240,10 @@ pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
 
     let suspended = old.value().is_some_and(is_suspended_without_pods);
     let template = spec.get("template");
-    let template_before = old_spec.get("template");
-    let fixed = |template: &At| template.value().map(|value| without_mutable_fields(value, suspended));
-    if !check::equivalent(fixed(&template).as_ref(), fixed(&template_before).as_ref()) {
+    let old_template = old_spec.get("template");
+    let immutable_part =
+        |template: &At| template.value().map(|value| without_mutable_fields(value, suspended));
+    if !check::equivalent(immutable_part(&template).as_ref(), immutable_part(&old_template).as_ref()) {
         template.invalid(errors, check::IMMUTABLE);
     }
 }
@@ -240,8 +251,7 @@ pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
 /// Whether a Job is suspended, and has either never started or stopped all its pods.
 fn is_suspended_without_pods(job: &Value) -> bool {
     let status = &job["status"];
-    let has_stopped =
-        super::job_status::has_condition(job, "Suspended") && status["active"].as_i64().unwrap_or(0) == 0;
+    let has_stopped = has_condition(job, "Suspended") && status["active"].as_i64().unwrap_or(0) == 0;
     job["spec"]["suspend"] == true && (status["startTime"].is_null() || has_stopped)
 }
 
@@ -251,17 +261,23 @@ fn without_mutable_fields(template: &Value, suspended: bool) -> Value {
     if !suspended {
         return template;
     }
-    for field in ["labels", "annotations"] {
-        at_mut(&mut template, &["metadata"]).and_then(|metadata| remove(metadata, field));
+
+    if let Some(metadata) = at_mut(&mut template, &["metadata"]) {
+        remove(metadata, "labels");
+        remove(metadata, "annotations");
     }
+
     if let Some(spec) = template.get_mut("spec") {
-        at_mut(spec, &["affinity"]).and_then(|affinity| remove(affinity, "nodeAffinity"));
+        if let Some(affinity) = at_mut(spec, &["affinity"]) {
+            remove(affinity, "nodeAffinity");
+        }
         for field in ["nodeSelector", "tolerations", "schedulingGates"] {
             remove(spec, field);
         }
         if spec["affinity"].as_object().is_some_and(|affinity| affinity.is_empty()) {
             remove(spec, "affinity");
         }
+
         for list in ["containers", "initContainers"] {
             for container in each_mut(spec, list) {
                 set(container, "resources", Value::Null);

@@ -27,6 +27,7 @@ pub(super) fn default_failure_policy(spec: &mut Value) {
     }
 }
 
+/// Follows upstream's `validateJobSpec`.
 pub(super) fn validate(spec: &At, errors: &mut Errors) {
     for field in [
         "parallelism",
@@ -42,6 +43,7 @@ pub(super) fn validate(spec: &At, errors: &mut Errors) {
     if spec.get("maxFailedIndexes").is_set() && !spec.get("backoffLimitPerIndex").is_set() {
         spec.get("backoffLimitPerIndex").required(errors, "when maxFailedIndexes is specified");
     }
+
     let manager = spec.get("managedBy");
     if manager.is_set() {
         crate::networking::validate_domain_prefixed_path(&manager, errors);
@@ -50,39 +52,38 @@ pub(super) fn validate(spec: &At, errors: &mut Errors) {
         }
     }
     validate_completion_mode(spec, errors);
+
     let failure = spec.get("podFailurePolicy");
-    let success = spec.get("successPolicy");
-    validate_max_items(&failure.get("rules"), MAX_RULES, errors);
+    check::max_items(&failure.get("rules"), MAX_RULES, errors);
     for rule in failure.get("rules").items() {
         validate_failure_rule(&rule, spec, errors);
     }
-    match spec.get("completionMode").text() {
-        _ if !success.is_set() => {}
-        "Indexed" => {
-            validate_success_rules(&success.get("rules"), spec.get("completions").int().unwrap_or(0), errors)
+
+    let success = spec.get("successPolicy");
+    if success.is_set() {
+        if spec.get("completionMode").text() == "Indexed" {
+            let completions = spec.get("completions").int().unwrap_or(0);
+            validate_success_rules(&success.get("rules"), completions, errors);
+        } else {
+            success.invalid(errors, NEEDS_INDEXED);
         }
-        _ => success.invalid(errors, NEEDS_INDEXED),
     }
+
     let replacements: &[&str] =
         if failure.is_set() { &["Failed"] } else { &["Failed", "TerminatingOrFailed"] };
     check::one_of(&spec.get("podReplacementPolicy"), replacements, errors);
+
     let template = spec.get("template");
     pod::validate::template(&template, errors);
     let pod = template.get("spec");
     let policy = pod.get("restartPolicy");
     match policy.text() {
-        // The default of pods does not suit a Job, which has none of its own.
+        // Pods default to `Always`, which a Job cannot use, so that value is reported as missing.
         "" | "Always" => policy.required_value(errors, &["OnFailure", "Never"]),
         "OnFailure" if failure.is_set() => {
             policy.invalid(errors, "only \"Never\" is supported when podFailurePolicy is specified")
         }
         _ => check::one_of(&policy, &["OnFailure", "Never"], errors),
-    }
-}
-
-fn validate_max_items(list: &At, max: usize, errors: &mut Errors) {
-    if list.len() > max {
-        list.too_many(errors, list.len(), max);
     }
 }
 
@@ -92,6 +93,7 @@ fn validate_completion_mode(spec: &At, errors: &mut Errors) {
     let parallelism = spec.get("parallelism");
     let per_index = spec.get("backoffLimitPerIndex");
     let max_failed = spec.get("maxFailedIndexes");
+
     check::one_of(&mode, &["NonIndexed", "Indexed"], errors);
     if !mode.is_set() || mode.text() == "NonIndexed" {
         for at in [&per_index, &max_failed].into_iter().filter(|at| at.is_set()) {
@@ -101,31 +103,38 @@ fn validate_completion_mode(spec: &At, errors: &mut Errors) {
     if mode.text() != "Indexed" {
         return;
     }
-    let above = |at: &At, max: i64| at.int().is_some_and(|count| count > max);
+
+    let exceeds = |at: &At, max: i64| at.int().is_some_and(|count| count > max);
     if !completions.is_set() {
         completions.required(errors, "when completion mode is Indexed");
     }
-    if above(&parallelism, MAX_INDEXED) {
+    if exceeds(&parallelism, MAX_INDEXED) {
         parallelism.invalid(
             errors,
             format!("must be less than or equal to {MAX_INDEXED} when completion mode is Indexed"),
         );
     }
-    if completions.int().is_some_and(|completions| above(&max_failed, completions)) {
+
+    if completions.int().is_some_and(|completions| exceeds(&max_failed, completions)) {
         max_failed.invalid(errors, "must be less than or equal to completions");
     }
-    if above(&max_failed, MAX_INDEXED) {
+    if exceeds(&max_failed, MAX_INDEXED) {
         max_failed.invalid(errors, format!("must be less than or equal to {MAX_INDEXED}"));
     }
-    if above(&completions, MAX_INDEXED) && per_index.is_set() {
+
+    if exceeds(&completions, MAX_INDEXED) && per_index.is_set() {
         if !max_failed.is_set() {
             max_failed
                 .required(errors, &format!("must be specified when completions is above {MAX_INDEXED}"));
         }
-        for count in
-            [&parallelism, &max_failed].into_iter().filter(|count| above(count, MAX_WITH_MANY_COMPLETIONS))
-        {
-            count.invalid(errors, format!("must be less than or equal to {MAX_WITH_MANY_COMPLETIONS} when completions are above {MAX_INDEXED} and used with backoff limit per index"));
+        for count in [&parallelism, &max_failed] {
+            if exceeds(count, MAX_WITH_MANY_COMPLETIONS) {
+                let detail = format!(
+                    "must be less than or equal to {MAX_WITH_MANY_COMPLETIONS} when completions are above \
+                     {MAX_INDEXED} and used with backoff limit per index"
+                );
+                count.invalid(errors, detail);
+            }
         }
     }
 }
@@ -138,22 +147,26 @@ fn validate_required_choice(at: &At, supported: &[&str], errors: &mut Errors) {
     check::one_of(at, supported, errors);
 }
 
+/// Follows upstream's `validatePodFailurePolicyRule`.
 fn validate_failure_rule(rule: &At, spec: &At, errors: &mut Errors) {
     let action = rule.get("action");
     let codes = rule.get("onExitCodes");
     let conditions = rule.get("onPodConditions");
+
     validate_required_choice(&action, &["Count", "FailIndex", "FailJob", "Ignore"], errors);
     if action.text() == "FailIndex" && !spec.get("backoffLimitPerIndex").is_set() {
         action.invalid(errors, "requires the backoffLimitPerIndex to be set");
     }
+
     if codes.is_set() {
         validate_exit_codes(&codes, &spec.get("template").get("spec"), errors);
     }
-    validate_max_items(&conditions, MAX_RULES, errors);
+    check::max_items(&conditions, MAX_RULES, errors);
     for pattern in conditions.items() {
         pod::scheduling::validate_qualified_name(&pattern.get("type"), errors);
         validate_required_choice(&pattern.get("status"), &["False", "True", "Unknown"], errors);
     }
+
     match (codes.is_set(), !conditions.is_empty()) {
         (true, true) => rule.invalid_without_value(
             errors,
@@ -170,14 +183,18 @@ fn validate_exit_codes(codes: &At, pod: &At, errors: &mut Errors) {
     let container = codes.get("containerName");
     let values = codes.get("values");
     validate_required_choice(&operator, &["In", "NotIn"], errors);
-    let named_in = |list: &str| pod.get(list).array().iter().any(|one| one["name"] == container.text());
+
+    let named_in =
+        |list: &str| pod.get(list).array().iter().any(|candidate| candidate["name"] == container.text());
     if container.is_set() && !named_in("containers") && !named_in("initContainers") {
         container.invalid(errors, "must be one of the container or initContainer names in the pod template");
     }
+
     if values.is_empty() {
         values.invalid(errors, "at least one value is required");
     }
-    validate_max_items(&values, MAX_EXIT_CODES, errors);
+    check::max_items(&values, MAX_EXIT_CODES, errors);
+
     let mut seen = BTreeSet::new();
     for value in values.items() {
         if operator.text() == "In" && value.int() == Some(0) {
@@ -187,22 +204,26 @@ fn validate_exit_codes(codes: &At, pod: &At, errors: &mut Errors) {
             value.duplicate(errors);
         }
     }
+
     if !values.array().iter().map(Value::as_i64).is_sorted() {
         values.invalid(errors, "must be ordered");
     }
 }
 
+/// Follows upstream's `validateSuccessPolicy`.
 fn validate_success_rules(rules: &At, completions: i64, errors: &mut Errors) {
     if rules.is_empty() {
         rules.required(errors, "at least one rules must be specified when the successPolicy is specified");
     }
-    validate_max_items(rules, MAX_RULES, errors);
+    check::max_items(rules, MAX_RULES, errors);
+
     for rule in rules.items() {
         let count = rule.get("succeededCount");
         let listed = rule.get("succeededIndexes");
         if !count.is_set() && !listed.is_set() {
             rule.required(errors, "at least one of succeededCount or succeededIndexes must be specified");
         }
+
         if listed.text().len() > MAX_SUCCEEDED_INDEXES {
             listed.too_long(errors, MAX_SUCCEEDED_INDEXES);
         }
@@ -211,6 +232,7 @@ fn validate_success_rules(rules: &At, completions: i64, errors: &mut Errors) {
             Vec::new()
         });
         let total: i64 = intervals.iter().map(|interval| interval.last - interval.first + 1).sum();
+
         check::not_negative(&count, errors);
         if count.int() > Some(completions) {
             count.invalid(

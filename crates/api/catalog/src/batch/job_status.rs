@@ -9,28 +9,26 @@ use serde_json::Value;
 use super::indexes;
 use crate::at::At;
 use crate::check;
-use crate::fill::items;
+use crate::fill::has_condition;
 
 const COMPLETE: &str = "Complete";
 const FAILED: &str = "Failed";
 const FAILURE_TARGET: &str = "FailureTarget";
 const CRITERIA_MET: &str = "SuccessCriteriaMet";
 
-pub(super) fn has_condition(job: &Value, kind: &str) -> bool {
-    items(&job["status"], "conditions")
-        .any(|condition| condition["type"] == kind && condition["status"] == "True")
-}
-
+/// Follows upstream's `ValidateJobStatusUpdate`.
 pub(super) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let old_root = At::root(old);
     let spec = root.get("spec");
     let status = root.get("status");
     let old_status = old_root.get("status");
+
     validate_counts(&spec, &status, &old_status, errors);
     validate_conditions(&status.get("conditions"), new, old, errors);
     validate_times(&status, &old_status, new, old, errors);
     validate_index_sets(&spec, &status, errors);
+
     let uncounted = status.get("uncountedTerminatedPods");
     let mut seen = BTreeSet::new();
     for list in ["succeeded", "failed"] {
@@ -42,21 +40,31 @@ pub(super) fn validate(new: &Value, old: &Value, errors: &mut Errors) {
             }
         }
     }
+
     if has_condition(new, COMPLETE) || has_condition(new, FAILED) {
-        for field in ["active", "terminating"].into_iter().filter(|field| status.get(field).int() > Some(0)) {
-            status.get(field).invalid(errors, format!("{field}>0 is invalid for finished job"));
-        }
-        let never_started = spec.get("suspend").flag() && spec.get("completions").int() == Some(0);
-        if !status.get("startTime").is_set() && !never_started {
-            status.get("startTime").required(errors, "startTime is required for finished job");
-        }
-        if !uncounted.get("succeeded").is_empty() || !uncounted.get("failed").is_empty() {
-            uncounted.invalid(errors, "must be empty for finished job");
-        }
+        validate_finished(&spec, &status, errors);
     }
 }
 
-fn validate_counts(spec: &At, status: &At, before: &At, errors: &mut Errors) {
+fn validate_finished(spec: &At, status: &At, errors: &mut Errors) {
+    for field in ["active", "terminating"] {
+        if status.get(field).int() > Some(0) {
+            status.get(field).invalid(errors, format!("{field}>0 is invalid for finished job"));
+        }
+    }
+
+    let never_started = spec.get("suspend").flag() && spec.get("completions").int() == Some(0);
+    if !status.get("startTime").is_set() && !never_started {
+        status.get("startTime").required(errors, "startTime is required for finished job");
+    }
+
+    let uncounted = status.get("uncountedTerminatedPods");
+    if !uncounted.get("succeeded").is_empty() || !uncounted.get("failed").is_empty() {
+        uncounted.invalid(errors, "must be empty for finished job");
+    }
+}
+
+fn validate_counts(spec: &At, status: &At, old_status: &At, errors: &mut Errors) {
     let count = |status: &At, field: &str| status.get(field).int().unwrap_or(0);
     for field in ["active", "succeeded", "failed", "ready", "terminating"] {
         check::not_negative(&status.get(field), errors);
@@ -64,11 +72,12 @@ fn validate_counts(spec: &At, status: &At, before: &At, errors: &mut Errors) {
     if status.get("ready").int() > Some(count(status, "active")) {
         status.get("ready").invalid(errors, "cannot set more ready pods than active");
     }
+
     // Scaling an elastic Indexed Job down drops completed indexes.
     let elastic = spec.get("completionMode").text() == "Indexed"
         && spec.get("completions").int() == spec.get("parallelism").int();
     for field in ["failed", "succeeded"] {
-        if count(status, field) < count(before, field) && !(elastic && field == "succeeded") {
+        if count(status, field) < count(old_status, field) && !(elastic && field == "succeeded") {
             status.get(field).invalid_as(
                 errors,
                 count(status, field),
@@ -79,7 +88,8 @@ fn validate_counts(spec: &At, status: &At, before: &At, errors: &mut Errors) {
 }
 
 fn validate_conditions(list: &At, new: &Value, old: &Value, errors: &mut Errors) {
-    let mut refuse = |detail: String| list.invalid_without_value(errors, &format!("cannot {detail}"));
+    let mut reject = |detail: String| list.invalid_without_value(errors, &format!("cannot {detail}"));
+
     for (one, other) in [
         (COMPLETE, FAILED),
         (COMPLETE, FAILURE_TARGET),
@@ -87,35 +97,34 @@ fn validate_conditions(list: &At, new: &Value, old: &Value, errors: &mut Errors)
         (CRITERIA_MET, FAILURE_TARGET),
     ] {
         if has_condition(new, one) && has_condition(new, other) {
-            refuse(format!("set {one}=True and {other}=true conditions"));
+            reject(format!("set {one}=True and {other}=true conditions"));
         }
     }
-    for (last, interim) in [(FAILED, FAILURE_TARGET), (COMPLETE, CRITERIA_MET)] {
-        if has_condition(new, last) && !has_condition(new, interim) {
-            refuse(format!("set {last}=True condition without the {interim}=true condition"));
+
+    for (terminal, interim) in [(FAILED, FAILURE_TARGET), (COMPLETE, CRITERIA_MET)] {
+        if has_condition(new, terminal) && !has_condition(new, interim) {
+            reject(format!("set {terminal}=True condition without the {interim}=true condition"));
         }
     }
     if new["spec"]["successPolicy"].is_object()
         && has_condition(new, COMPLETE)
         && !has_condition(new, CRITERIA_MET)
     {
-        refuse("set Complete=True for Job with SuccessPolicy unless SuccessCriteriaMet=True".to_owned());
+        reject("set Complete=True for Job with SuccessPolicy unless SuccessCriteriaMet=True".to_owned());
     }
-    for kind in [FAILED, COMPLETE, FAILURE_TARGET, CRITERIA_MET]
-        .into_iter()
-        .filter(|kind| has_condition(old, kind) && !has_condition(new, kind))
-    {
-        refuse(format!(
-            "disable the {}{kind}=True condition",
-            if kind == CRITERIA_MET { "" } else { "terminal " }
-        ));
+
+    for kind in [FAILED, COMPLETE, FAILURE_TARGET, CRITERIA_MET] {
+        if has_condition(old, kind) && !has_condition(new, kind) {
+            let qualifier = if kind == CRITERIA_MET { "" } else { "terminal " };
+            reject(format!("disable the {qualifier}{kind}=True condition"));
+        }
     }
     if has_condition(old, COMPLETE) && !has_condition(old, CRITERIA_MET) && has_condition(new, CRITERIA_MET) {
-        refuse("set SuccessCriteriaMet=True for Job already has Complete=true conditions".to_owned());
+        reject("set SuccessCriteriaMet=True for Job already has Complete=true conditions".to_owned());
     }
 }
 
-fn validate_times(status: &At, before: &At, new: &Value, old: &Value, errors: &mut Errors) {
+fn validate_times(status: &At, old_status: &At, new: &Value, old: &Value, errors: &mut Errors) {
     let start = status.get("startTime");
     let end = status.get("completionTime");
     match (end.is_set(), has_condition(new, COMPLETE)) {
@@ -125,15 +134,23 @@ fn validate_times(status: &At, before: &At, new: &Value, old: &Value, errors: &m
         (false, true) => end.required(errors, "completionTime is required for Complete jobs"),
         _ => {}
     }
-    if clock::parse(start.text()).zip(clock::parse(end.text())).is_some_and(|(start, end)| end < start) {
+
+    if let Some(started_at) = clock::parse(start.text())
+        && let Some(completed_at) = clock::parse(end.text())
+        && completed_at < started_at
+    {
         end.invalid(errors, "must be equal to or after `startTime`");
     }
-    if end.is_set() && before.get("completionTime").is_set() {
-        check::immutable(&end, &before.get("completionTime"), errors);
+    if end.is_set() && old_status.get("completionTime").is_set() {
+        check::immutable(&end, &old_status.get("completionTime"), errors);
     }
+
     // Resuming a Job starts its clock again.
     let suspended = new["spec"]["suspend"] == true || has_condition(old, "Suspended");
-    if before.get("startTime").is_set() && start.value() != before.get("startTime").value() && !suspended {
+    if old_status.get("startTime").is_set()
+        && start.value() != old_status.get("startTime").value()
+        && !suspended
+    {
         start.required(errors, "startTime cannot be removed for unsuspended job");
     }
 }
@@ -142,6 +159,7 @@ fn validate_index_sets(spec: &At, status: &At, errors: &mut Errors) {
     let completed = status.get("completedIndexes");
     let failed = status.get("failedIndexes");
     let per_index = spec.get("backoffLimitPerIndex").is_set();
+
     if let Some(completions) = spec.get("completions").int() {
         if let Err(problem) = indexes::parse(completed.text(), completions) {
             completed.invalid(errors, format!("error parsing completedIndexes: {problem}"));
@@ -153,6 +171,7 @@ fn validate_index_sets(spec: &At, status: &At, errors: &mut Errors) {
             failed.invalid(errors, format!("failedIndexes and completedIndexes overlap at index: {index}"));
         }
     }
+
     if !completed.is_empty() && spec.get("completionMode").text() != "Indexed" {
         completed.invalid(errors, "cannot set non-empty completedIndexes when non-indexed completion mode");
     }

@@ -44,12 +44,14 @@ fn validate_names_and_signer(bundle: &Value, errors: &mut Errors) {
     let metadata = root.get("metadata");
     let spec = root.get("spec");
     let signer = spec.get("signerName");
-    for (field, prefix) in [("generateName", true), ("name", false)] {
+
+    for (field, is_prefix) in [("generateName", true), ("name", false)] {
         let name = metadata.get(field);
         if !name.is_empty() {
-            name.all_invalid(errors, name_errors_for_signer(signer.text(), name.text(), prefix));
+            name.all_invalid(errors, name_errors_for_signer(signer.text(), name.text(), is_prefix));
         }
     }
+
     if !signer.is_empty() {
         super::validate_signer(&signer, errors);
     }
@@ -61,19 +63,23 @@ pub(crate) fn bundle_name_errors(name: &str) -> Vec<String> {
     name_errors_for_signer(&signer, name, false)
 }
 
-fn name_errors_for_signer(signer: &str, name: &str, prefix: bool) -> Vec<String> {
+/// Follows upstream's `ValidateClusterTrustBundleName`.
+fn name_errors_for_signer(signer: &str, name: &str, is_prefix: bool) -> Vec<String> {
     if signer.is_empty() {
         return if name.contains(':') {
             vec!["ClusterTrustBundle without signer name must not have \":\" in its name".to_owned()]
         } else {
-            names::dns_subdomain_name(name, prefix)
+            names::dns_subdomain_name(name, is_prefix)
         };
     }
-    let wanted = format!("{}:", signer.replace('/', ":"));
-    match name.strip_prefix(&wanted) {
-        Some(rest) => names::dns_subdomain_name(rest, prefix),
+
+    let signer_prefix = format!("{}:", signer.replace('/', ":"));
+    match name.strip_prefix(&signer_prefix) {
+        Some(rest) => names::dns_subdomain_name(rest, is_prefix),
         None => {
-            vec![format!("ClusterTrustBundle for signerName {signer} must be named with prefix {wanted}")]
+            vec![format!(
+                "ClusterTrustBundle for signerName {signer} must be named with prefix {signer_prefix}"
+            )]
         }
     }
 }
@@ -91,23 +97,27 @@ fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
 }
 
 /// PEM-encoded CA certificates, without duplicates.
+/// Follows upstream's `validateTrustBundle`.
 fn validate_trust_anchors(bundle: &At, errors: &mut Errors) {
     if bundle.text().len() > MAX_BYTES {
         return bundle.too_long(errors, MAX_BYTES);
     }
+
     let error_count = errors.len();
     let blocks = pem::parse_many(bundle.text()).unwrap_or_default();
     let mut indices: BTreeMap<&[u8], Vec<String>> = BTreeMap::new();
     for (index, block) in blocks.iter().enumerate() {
         match trust_anchor_error(block) {
-            Some(fault) => bundle.invalid_as(errors, OMITTED, format!("entry {index} {fault}")),
+            Some(problem) => bundle.invalid_as(errors, OMITTED, format!("entry {index} {problem}")),
             None => indices.entry(block.contents()).or_default().push(index.to_string()),
         }
     }
+
     // After an invalid block, these errors would be redundant.
     if errors.len() > error_count {
         return;
     }
+
     if indices.is_empty() {
         bundle.invalid_as(errors, OMITTED, "at least one trust anchor must be provided");
     }
@@ -128,6 +138,7 @@ fn trust_anchor_error(block: &pem::Pem) -> Option<String> {
     if block.headers().iter().next().is_some() {
         return Some("has PEM block headers".to_owned());
     }
+
     let Ok((_, certificate)) = x509_parser::parse_x509_certificate(block.contents()) else {
         return Some("does not parse as X.509".to_owned());
     };

@@ -69,6 +69,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
         GroupVersionKind { group: GROUP, version: "v1", kind: KIND },
         Verbs::GET_PATCH_UPDATE,
     )];
+
     vec![
         Resource {
             short_names: crate::entry::texts(&["csr"]),
@@ -115,12 +116,9 @@ fn duration_cell(request: &Value, _: Timestamp) -> Value {
 
 fn condition_cell(request: &Value, _: Timestamp) -> Value {
     let has = |kind: &str| conditions(request).iter().any(|condition| text(condition, "type") == kind);
-    let mut summary = match (has("Denied"), has("Approved")) {
-        (true, _) => "Denied",
-        (_, true) => "Approved",
-        _ => "Pending",
-    }
-    .to_owned();
+    let decision = ["Denied", "Approved"].into_iter().find(|kind| has(kind));
+    let mut summary = decision.unwrap_or("Pending").to_owned();
+
     if has("Failed") {
         summary.push_str(",Failed");
     }
@@ -140,16 +138,17 @@ fn conditions_of_type<'a>(request: &'a Value, kind: &'a str) -> impl Iterator<It
     conditions(request).iter().filter(move |condition| condition["type"] == kind)
 }
 
-/// `/status` cannot modify an Approved or Denied condition. Adding or removing one is left for validation to refuse.
+/// `/status` cannot modify an Approved or Denied condition, as in upstream's `preserveConditionInstances`.
 fn keep_decisions(new: &mut Value, old: &Value) {
     let mut all = conditions(new).to_vec();
-    for kind in DECISIONS
-        .into_iter()
-        .filter(|kind| conditions_of_type(new, kind).count() == conditions_of_type(old, kind).count())
-    {
-        for (sent, stored) in
-            all.iter_mut().filter(|sent| sent["type"] == kind).zip(conditions_of_type(old, kind))
-        {
+    for kind in DECISIONS {
+        // An added or removed condition is left for validation to reject.
+        if conditions_of_type(new, kind).count() != conditions_of_type(old, kind).count() {
+            continue;
+        }
+
+        let sent_conditions = all.iter_mut().filter(|sent| sent["type"] == kind);
+        for (sent, stored) in sent_conditions.zip(conditions_of_type(old, kind)) {
             sent.clone_from(stored);
         }
     }
@@ -162,12 +161,13 @@ fn set_conditions(request: &mut Value, all: Vec<Value>) {
     if status.is_null() {
         *status = json!({});
     }
+
     let Some(status) = status.as_object_mut() else { return };
     if all.is_empty() {
-        status.remove("conditions")
+        status.remove("conditions");
     } else {
-        status.insert("conditions".to_owned(), all.into())
-    };
+        status.insert("conditions".to_owned(), all.into());
+    }
 }
 
 /// `/approval` changes conditions and nothing else.
@@ -178,29 +178,31 @@ fn prepare_approval(new: &mut Value, old: &Value) {
     set_conditions(new, all);
 }
 
+/// Follows upstream's `validateCertificateSigningRequest`.
 fn validate(request: &Value, errors: &mut Errors) {
     let root = At::root(request);
     let spec = root.get("spec");
     if let Err(error) = request::check(spec.get("request").text()) {
         spec.get("request").invalid(errors, error.to_string());
     }
+
     let usages = spec.get("usages");
     usages.must_be_set(errors);
     let mut seen = std::collections::BTreeSet::new();
     for usage in usages.items() {
-        if !USAGES.contains(&usage.text()) {
-            usage.not_supported(errors, &USAGES);
-        }
+        check::supported(&usage, &USAGES, errors);
         if !seen.insert(usage.text()) {
             usage.duplicate(errors);
         }
     }
+
     let signer = spec.get("signerName");
     if signer.text() == "kubernetes.io/legacy-unknown" {
         signer.invalid(errors, "the legacy signerName is not allowed via this API version");
     } else {
         validate_signer(&signer, errors);
     }
+
     let seconds = spec.get("expirationSeconds");
     if seconds.int().is_some_and(|seconds| seconds < MIN_EXPIRATION_SECONDS) {
         seconds.invalid(errors, "may not specify a duration less than 600 seconds (10 minutes)");
@@ -208,9 +210,11 @@ fn validate(request: &Value, errors: &mut Errors) {
 }
 
 /// A signer name: a domain of at least two labels, a slash, and a dotted path.
+/// Follows upstream's `ValidateSignerName`.
 pub(crate) fn validate_signer(signer: &At, errors: &mut Errors) {
     const MAX_DOMAIN_BYTES: usize = 253;
     const MAX_BYTES: usize = 571;
+
     if !signer.must_be_set(errors) {
         return;
     }
@@ -220,23 +224,27 @@ pub(crate) fn validate_signer(signer: &At, errors: &mut Errors) {
             "must be a fully qualified domain and path of the form 'example.com/signer-name'",
         );
     };
-    let report = |part: &str, invalid: Option<(&str, Vec<String>)>, errors: &mut Errors| {
-        let Some((label, messages)) = invalid else { return };
-        for message in messages {
-            signer.invalid_as(errors, part, format!("validating label {}: {message}", go_quote(label)));
-        }
-    };
+
     if domain.len() > MAX_DOMAIN_BYTES {
         signer.too_long(errors, MAX_DOMAIN_BYTES);
     }
-    report(domain, check::first_invalid_label(domain), errors);
+    validate_signer_labels(signer, domain, names::is_dns1123_label, errors);
     if !domain.contains('.') {
         signer.invalid_as(errors, domain, "should be a domain with at least two segments separated by dots");
     }
-    let mut labels = path.split('.').map(|label| (label, names::is_dns1123_subdomain(label)));
-    report(path, labels.find(|(_, messages)| !messages.is_empty()), errors);
+
+    validate_signer_labels(signer, path, names::is_dns1123_subdomain, errors);
+
     if signer.text().len() > MAX_BYTES {
         signer.too_long(errors, MAX_BYTES);
+    }
+}
+
+/// Reports the first invalid label in `part`, which is the domain or the path of a signer name.
+fn validate_signer_labels(signer: &At, part: &str, check: check::NameCheck, errors: &mut Errors) {
+    let Some(label) = part.split('.').find(|label| !check(label).is_empty()) else { return };
+    for message in check(label) {
+        signer.invalid_as(errors, part, format!("validating label {}: {message}", go_quote(label)));
     }
 }
 
@@ -244,6 +252,7 @@ fn validate_conditions(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let status = root.get("status");
     let list = status.get("conditions");
+
     let mut seen = std::collections::BTreeSet::new();
     for condition in list.items() {
         let kind = condition.get("type");
@@ -254,6 +263,7 @@ fn validate_conditions(new: &Value, old: &Value, errors: &mut Errors) {
         if DECISIONS.contains(&kind.text()) && DECISIONS.iter().all(|decision| seen.contains(decision)) {
             list.invalid_as(errors, kind.text(), "Approved and Denied conditions are mutually exclusive");
         }
+
         match kind.text() {
             "Approved" | "Denied" | "Failed" => {
                 check::required_one_of(&condition.get("status"), &["True"], errors);
@@ -261,6 +271,7 @@ fn validate_conditions(new: &Value, old: &Value, errors: &mut Errors) {
             _ => check::required_one_of(&condition.get("status"), &["False", "True", "Unknown"], errors),
         }
     }
+
     for kind in conditions(old).iter().map(|condition| text(condition, "type")) {
         if matches!(kind, "Approved" | "Denied" | "Failed") && !seen.contains(kind) {
             list.forbidden(errors, &format!("updates may not remove a condition of type {kind:?}"));
@@ -270,48 +281,52 @@ fn validate_conditions(new: &Value, old: &Value, errors: &mut Errors) {
 
 fn validate_status_update(new: &Value, old: &Value, errors: &mut Errors) {
     validate_conditions(new, old, errors);
+
     let root = At::root(new);
     let status = root.get("status");
-    for kind in DECISIONS
-        .into_iter()
-        .filter(|kind| conditions_of_type(new, kind).count() > conditions_of_type(old, kind).count())
-    {
-        status
-            .get("conditions")
-            .forbidden(errors, &format!("updates may not add a condition of type {kind:?}"));
+    for kind in DECISIONS {
+        if conditions_of_type(new, kind).count() > conditions_of_type(old, kind).count() {
+            let detail = format!("updates may not add a condition of type {kind:?}");
+            status.get("conditions").forbidden(errors, &detail);
+        }
     }
+
     let certificate = status.get("certificate");
-    let before = old.pointer("/status/certificate").and_then(Value::as_str).unwrap_or_default();
-    if before == certificate.text() {
+    let old_certificate = old.pointer("/status/certificate").and_then(Value::as_str).unwrap_or_default();
+    if old_certificate == certificate.text() {
         return;
     }
+
     if !certificate.is_empty() {
         validate_certificates(&certificate, errors);
     }
-    if !before.is_empty() {
+    if !old_certificate.is_empty() {
         certificate.forbidden(errors, "updates may not modify existing certificate content");
     }
 }
 
 fn validate_certificates(certificate: &At, errors: &mut Errors) {
     let blocks = STANDARD.decode(certificate.text()).ok().and_then(|bytes| pem::parse_many(bytes).ok());
-    let fault = |block: &pem::Pem| {
-        if block.tag() != "CERTIFICATE" {
-            return Some(format!("only CERTIFICATE PEM blocks are allowed, found {}", go_quote(block.tag())));
-        }
-        if block.headers().iter().next().is_some() {
-            return Some("no PEM block headers are permitted".to_owned());
-        }
-        let is_malformed = x509_parser::parse_x509_certificate(block.contents()).is_err();
-        is_malformed.then(|| "x509: malformed certificate".to_owned())
-    };
     let detail = match blocks.filter(|blocks| !blocks.is_empty()) {
-        Some(blocks) => blocks.iter().find_map(fault),
+        Some(blocks) => blocks.iter().find_map(certificate_block_error),
         None => Some("must contain at least one CERTIFICATE PEM block".to_owned()),
     };
     if let Some(detail) = detail {
         certificate.invalid_as(errors, "<certificate data>", detail);
     }
+}
+
+fn certificate_block_error(block: &pem::Pem) -> Option<String> {
+    if block.tag() != "CERTIFICATE" {
+        return Some(format!("only CERTIFICATE PEM blocks are allowed, found {}", go_quote(block.tag())));
+    }
+    if block.headers().iter().next().is_some() {
+        return Some("no PEM block headers are permitted".to_owned());
+    }
+    if x509_parser::parse_x509_certificate(block.contents()).is_err() {
+        return Some("x509: malformed certificate".to_owned());
+    }
+    None
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ const MAX_BUILT_IN_LIFETIME_SECONDS: i64 = DAY;
 /// Size limits of the request, the certificate chain and the user annotations.
 const MAX_REQUEST_BYTES: usize = 10 << 10;
 const MAX_CHAIN_BYTES: usize = 100 << 10;
-const MAX_ANNOTATIONS: usize = 256 << 10;
+const MAX_ANNOTATION_BYTES: usize = 256 << 10;
 const MAX_UID_BYTES: usize = 128;
 /// The minimum distance of `beginRefreshAt` from both ends of the validity period.
 const REFRESH_MARGIN: SignedDuration = SignedDuration::from_mins(10);
@@ -61,11 +61,13 @@ pub(super) fn entry(group_version: &GroupVersion) -> Resource {
     }
 }
 
+/// Follows upstream's `ValidatePodCertificateRequestCreate`.
 fn validate_create(request: &Value, errors: &mut Errors) {
     let root = At::root(request);
     let spec = root.get("spec");
     super::validate_signer(&spec.get("signerName"), errors);
     validate_user_annotations(&spec.get("unverifiedUserAnnotations"), errors);
+
     for (name, uid) in
         [("podName", "podUID"), ("serviceAccountName", "serviceAccountUID"), ("nodeName", "nodeUID")]
     {
@@ -79,11 +81,13 @@ fn validate_create(request: &Value, errors: &mut Errors) {
             uid.too_long(errors, MAX_UID_BYTES);
         }
     }
+
     let lifetime = spec.get("maxExpirationSeconds");
     let max_lifetime = max_lifetime_seconds(&spec.get("signerName"));
     if !lifetime.int().is_some_and(|seconds| (MIN_LIFETIME_SECONDS..=max_lifetime).contains(&seconds)) {
         lifetime.invalid(errors, format!("must be in the range [{MIN_LIFETIME_SECONDS}, {max_lifetime}]"));
     }
+
     verify_proof_of_possession(&spec.get("stubPKCS10Request"), errors);
 }
 
@@ -96,15 +100,14 @@ fn max_lifetime_seconds(signer: &At) -> i64 {
 
 const KEY_TYPES: &[&str] = &["RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519"];
 
-pub(crate) fn validate_projection(part: &At, errors: &mut Errors) {
-    let signer = part.get("signerName");
-    let kind = part.get("keyType");
-    let lifetime = part.get("maxExpirationSeconds");
+pub(crate) fn validate_projection(projection: &At, errors: &mut Errors) {
+    let signer = projection.get("signerName");
+    let kind = projection.get("keyType");
+    let lifetime = projection.get("maxExpirationSeconds");
     super::validate_signer(&signer, errors);
-    validate_user_annotations(&part.get("userAnnotations"), errors);
-    if !KEY_TYPES.contains(&kind.text()) {
-        kind.not_supported(errors, KEY_TYPES);
-    }
+    validate_user_annotations(&projection.get("userAnnotations"), errors);
+    check::supported(&kind, KEY_TYPES, errors);
+
     let max_lifetime = max_lifetime_seconds(&signer);
     match lifetime.int() {
         Some(..MIN_LIFETIME_SECONDS) => lifetime
@@ -117,20 +120,25 @@ pub(crate) fn validate_projection(part: &At, errors: &mut Errors) {
 }
 
 /// User annotations need domain-prefixed keys and have a size limit.
-fn validate_user_annotations(all: &At, errors: &mut Errors) {
+fn validate_user_annotations(annotations: &At, errors: &mut Errors) {
     let mut size = 0;
-    for (key, value) in all.entries() {
+    for (key, value) in annotations.entries() {
         size += key.len() + value.text().len();
         let lower = key.to_lowercase();
         for message in names::is_qualified_name(&lower) {
-            all.invalid_as(errors, lower.as_str(), message);
+            annotations.invalid_as(errors, lower.as_str(), message);
         }
         if !key.contains('/') {
-            all.invalid_as(errors, lower.as_str(), "must be a domain-prefixed key (such as \"acme.io/foo\")");
+            annotations.invalid_as(
+                errors,
+                lower.as_str(),
+                "must be a domain-prefixed key (such as \"acme.io/foo\")",
+            );
         }
     }
-    if size > MAX_ANNOTATIONS {
-        all.too_long(errors, MAX_ANNOTATIONS);
+
+    if size > MAX_ANNOTATION_BYTES {
+        annotations.too_long(errors, MAX_ANNOTATION_BYTES);
     }
 }
 
@@ -140,6 +148,7 @@ fn verify_proof_of_possession(request: &At, errors: &mut Errors) {
     if bytes.len() > MAX_REQUEST_BYTES {
         return request.too_long(errors, MAX_REQUEST_BYTES);
     }
+
     let Ok((_, parsed)) = X509CertificationRequest::from_der(&bytes) else {
         return request.invalid_as(errors, OMITTED, "must be a valid PKCS#10 CSR");
     };
@@ -157,9 +166,11 @@ fn check_key_type(info: &SubjectPublicKeyInfo<'_>) -> Result<(), (String, &'stat
     const P256: &str = "1.2.840.10045.3.1.7";
     const P384: &str = "1.3.132.0.34";
     const P521: &str = "1.3.132.0.35";
+
     if info.algorithm.algorithm.to_id_string() == ED25519 {
         return Ok(());
     }
+
     match info.parsed() {
         Ok(PublicKey::RSA(key)) if matches!(key.key_size(), 3072 | 4096) => Ok(()),
         Ok(PublicKey::RSA(key)) => {
@@ -182,13 +193,15 @@ fn check_key_type(info: &SubjectPublicKeyInfo<'_>) -> Result<(), (String, &'stat
 
 fn terminal_condition(request: &Value) -> Option<&str> {
     let conditions = request.pointer("/status/conditions")?.as_array()?;
-    let given = conditions.iter().find(|condition| condition["status"] == "True")?;
-    given["type"].as_str().filter(|kind| TERMINAL_CONDITIONS.contains(kind))
+    let first_true = conditions.iter().find(|condition| condition["status"] == "True")?;
+    first_true["type"].as_str().filter(|kind| TERMINAL_CONDITIONS.contains(kind))
 }
 
+/// Follows upstream's `ValidatePodCertificateRequestStatusUpdate`.
 fn validate_status_update(new: &Value, old: &Value, errors: &mut Errors) {
     let root = At::root(new);
     let status = root.get("status");
+
     let error_count = errors.len();
     let conditions = status.get("conditions");
     for (index, condition) in conditions.items().enumerate() {
@@ -210,11 +223,12 @@ fn validate_status_update(new: &Value, old: &Value, errors: &mut Errors) {
     if errors.len() > error_count {
         return;
     }
-    let same = new.get("status") == old.get("status");
+
+    let is_unchanged = new.get("status") == old.get("status");
     let has_other_fields =
         || status.entries().any(|(field, value)| field != "conditions" && !value.is_empty());
     match (terminal_condition(old), terminal_condition(new)) {
-        (Some(_), _) if !same => {
+        (Some(_), _) if !is_unchanged => {
             let detail = "immutable after PodCertificateRequest is issued, denied, or failed";
             status.invalid_as(errors, OMITTED, detail);
         }
@@ -224,7 +238,7 @@ fn validate_status_update(new: &Value, old: &Value, errors: &mut Errors) {
                 "non-condition status fields must be empty when denying or failing the PodCertificateRequest";
             status.invalid_as(errors, OMITTED, detail);
         }
-        (None, None) if !same => {
+        (None, None) if !is_unchanged => {
             let detail = "status is immutable unless transitioning to \"Issued\", \"Denied\", or \"Failed\"";
             status.invalid_as(errors, OMITTED, detail);
         }
@@ -238,6 +252,7 @@ fn validate_issued_certificate(status: &At, spec: &At, errors: &mut Errors) {
     if chain.text().len() > MAX_CHAIN_BYTES {
         return chain.too_long(errors, MAX_CHAIN_BYTES);
     }
+
     let blocks = pem::parse_many(chain.text()).unwrap_or_default();
     let Some(leaf) = blocks.first() else {
         return chain.invalid(errors, "issued certificate chain must contain at least one certificate");
@@ -252,30 +267,28 @@ fn validate_issued_certificate(status: &At, spec: &At, errors: &mut Errors) {
     if blocks.iter().any(|block| x509_parser::parse_x509_certificate(block.contents()).is_err()) {
         return chain.invalid(errors, "intermediate certificate does not parse as valid X.509");
     }
+
     let request = STANDARD.decode(spec.get("stubPKCS10Request").text()).unwrap_or_default();
-    let requested = X509CertificationRequest::from_der(&request);
-    let requested = requested.is_ok_and(|(_, requested)| {
-        requested.certification_request_info.subject_pki.raw == leaf.public_key().raw
-    });
-    if !requested {
+    let has_requested_key = X509CertificationRequest::from_der(&request)
+        .is_ok_and(|(_, parsed)| parsed.certification_request_info.subject_pki.raw == leaf.public_key().raw);
+    if !has_requested_key {
         return chain.invalid(errors, "leaf certificate was not issued to the requested public key");
     }
+
     let validity = leaf.validity();
     let not_before = validity.not_before.timestamp();
     let not_after = validity.not_after.timestamp();
     validate_times(status, not_before, not_after, errors);
-    if not_after - not_before < MIN_LIFETIME_SECONDS {
-        chain.invalid_as(
-            errors,
-            format!("{}s", not_after - not_before),
-            "leaf certificate lifetime must be >= 1 hour",
-        );
+
+    let lifetime = not_after - not_before;
+    if lifetime < MIN_LIFETIME_SECONDS {
+        chain.invalid_as(errors, format!("{lifetime}s"), "leaf certificate lifetime must be >= 1 hour");
     }
     let max_lifetime = spec.get("maxExpirationSeconds").int().unwrap_or(DAY);
-    if not_after - not_before > max_lifetime {
+    if lifetime > max_lifetime {
         let detail =
             format!("leaf certificate lifetime must be <= spec.maxExpirationSeconds ({max_lifetime})");
-        chain.invalid_as(errors, format!("{}s", not_after - not_before), detail);
+        chain.invalid_as(errors, format!("{lifetime}s"), detail);
     }
 }
 
@@ -295,6 +308,7 @@ fn validate_times(status: &At, not_before: i64, not_after: i64, errors: &mut Err
             Some(_) => {}
         }
     }
+
     let refresh = status.get("beginRefreshAt");
     let (Some(at), Some(from), Some(until)) = (time("beginRefreshAt"), time("notBefore"), time("notAfter"))
     else {
@@ -303,6 +317,7 @@ fn validate_times(status: &At, not_before: i64, not_after: i64, errors: &mut Err
         }
         return;
     };
+
     if at.duration_since(from) < REFRESH_MARGIN {
         refresh.invalid(errors, "must be at least 10 minutes after status.notBefore");
     }

@@ -26,21 +26,29 @@ pub(super) enum CsrError {
 /// Checks that a base64 string is a PEM-encoded PKCS #10 request that its own key has signed.
 pub(super) fn check(encoded: &str) -> Result<(), CsrError> {
     let bytes = STANDARD.decode(encoded)?;
-    let block = pem::parse(&bytes).ok().filter(|block| block.tag() == "CERTIFICATE REQUEST");
-    let block = block.ok_or(CsrError::WrongPemType)?;
+    let block = match pem::parse(&bytes) {
+        Ok(block) if block.tag() == "CERTIFICATE REQUEST" => block,
+        _ => return Err(CsrError::WrongPemType),
+    };
+
     let (rest, request) = X509CertificationRequest::from_der(block.contents())?;
     if !rest.is_empty() {
         return Err(CsrError::TrailingData);
     }
-    wrong_signature(&request).map_or(Ok(()), |message| Err(CsrError::WrongSignature(message)))
+
+    match signature_error(&request) {
+        Some(message) => Err(CsrError::WrongSignature(message)),
+        None => Ok(()),
+    }
 }
 
 /// Go's error for a signature that is known to be wrong. One that Skiff cannot verify may suit an external signer, and
 /// the built-in signer refuses it.
-fn wrong_signature(request: &X509CertificationRequest<'_>) -> Option<&'static str> {
+fn signature_error(request: &X509CertificationRequest<'_>) -> Option<&'static str> {
     if trust::verify_request_signature(request) != Err(trust::SignatureError::Mismatch) {
         return None;
     }
+
     let info = &request.certification_request_info.subject_pki;
     if info.algorithm.algorithm == OID_SIG_ED25519 {
         return Some("x509: Ed25519 verification failure");

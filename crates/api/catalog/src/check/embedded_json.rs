@@ -49,19 +49,22 @@ fn decode_struct(item: &Value, name: &str, fields: &[(&str, &str)]) -> Result<Va
     if !item.is_object() && !item.is_null() {
         return Err(wrong_type(item, &format!("core.{name}")));
     }
+
     let mut decoded = Map::new();
     for (key, value) in item.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null()) {
         let Some((field, go_type)) = fields.iter().find(|(field, _)| field.eq_ignore_ascii_case(key)) else {
             continue;
         };
-        let fits = if *go_type == "int64" { value.is_i64() } else { value.is_string() };
-        if !fits {
+
+        let has_right_type = if *go_type == "int64" { value.is_i64() } else { value.is_string() };
+        if !has_right_type {
             return Err(JsonError::WrongFieldType {
                 found: json_type_name(value),
                 field: format!("{name}.{field}"),
                 go_type: (*go_type).to_owned(),
             });
         }
+
         if value.as_str() != Some("") {
             decoded.insert(field[..1].to_lowercase() + &field[1..], value.clone());
         }
@@ -75,7 +78,7 @@ fn wrong_type(value: &Value, go_type: &str) -> JsonError {
 
 fn parse(bytes: &[u8]) -> Result<Value, JsonError> {
     serde_json::from_slice(bytes).map_err(|_| {
-        // Go ends its input with a space, which an unfinished number or literal is then blamed on.
+        // Go's scanner appends a space to its input, and names that space in the error for an unfinished number or literal.
         let padded = [bytes, b" ".as_slice()].concat();
         // Well-formed JSON can still have invalid Unicode or a number out of range.
         Scanner { rest: &padded }.document().err().unwrap_or(JsonError::InvalidValue)
@@ -148,6 +151,7 @@ impl Scanner<'_> {
         if self.accept(&[close]) {
             return Ok(());
         }
+
         loop {
             if close == b'}' {
                 self.skip_space();
@@ -163,9 +167,10 @@ impl Scanner<'_> {
     }
 
     fn literal(&mut self, word: &str) -> Result<(), JsonError> {
-        word.bytes().try_for_each(|byte| {
-            self.require(&[byte], &format!("in literal {word} (expecting '{}')", char::from(byte)))
-        })
+        for byte in word.bytes() {
+            self.require(&[byte], &format!("in literal {word} (expecting '{}')", char::from(byte)))?;
+        }
+        Ok(())
     }
 
     fn number(&mut self) -> Result<(), JsonError> {
@@ -207,7 +212,10 @@ impl Scanner<'_> {
         if !self.accept(b"u") {
             return self.require(b"bfnrt\\/\"", "in string escape code");
         }
-        (0..4)
-            .try_for_each(|_| self.require(b"0123456789abcdefABCDEF", "in \\u hexadecimal character escape"))
+
+        for _ in 0..4 {
+            self.require(b"0123456789abcdefABCDEF", "in \\u hexadecimal character escape")?;
+        }
+        Ok(())
     }
 }

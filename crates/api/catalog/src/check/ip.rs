@@ -15,19 +15,19 @@ pub(crate) fn parse_ip(text: &str) -> Option<IpAddr> {
 /// Also accepts IPv4 octets with leading zeros, as Go did before 1.17.
 pub(crate) fn parse_sloppy_ip(text: &str) -> Option<IpAddr> {
     parse_ip(text).or_else(|| {
-        let octets: Vec<u8> = text.split('.').map(decimal).collect::<Option<_>>()?;
+        let octets: Vec<u8> = text.split('.').map(parse_decimal).collect::<Option<_>>()?;
         <[u8; 4]>::try_from(octets).ok().map(IpAddr::from)
     })
 }
 
-fn decimal(text: &str) -> Option<u8> {
-    text.parse().ok().filter(|_| !text.starts_with('+'))
+fn parse_decimal(text: &str) -> Option<u8> {
+    if text.starts_with('+') { None } else { text.parse().ok() }
 }
 
 /// Parses a CIDR, with or without leading zeros and host bits.
 pub(crate) fn parse_cidr(text: &str) -> Option<IpNet> {
     let (address, prefix) = text.split_once('/')?;
-    IpNet::new(parse_sloppy_ip(address)?, decimal(prefix)?).ok()
+    IpNet::new(parse_sloppy_ip(address)?, parse_decimal(prefix)?).ok()
 }
 
 /// Whether the address or the prefix length of a parsable CIDR has leading zeros.
@@ -40,9 +40,8 @@ pub(crate) fn cidr_has_leading_zeros(text: &str) -> bool {
 /// Why a string is not an unambiguous IP address.
 pub(crate) fn ip_problem(text: &str) -> Option<&'static str> {
     match parse_ip(text) {
-        Some(address) => {
-            (address != address.to_canonical()).then_some("must not be an IPv4-mapped IPv6 address")
-        }
+        Some(address) if address != address.to_canonical() => Some("must not be an IPv4-mapped IPv6 address"),
+        Some(_) => None,
         None if parse_sloppy_ip(text).is_some() => Some("must not have leading 0s"),
         None => Some("must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)"),
     }
@@ -50,9 +49,16 @@ pub(crate) fn ip_problem(text: &str) -> Option<&'static str> {
 
 /// Why a string is not an IP address in canonical form, which newer fields require.
 pub(crate) fn canonical_ip(text: &str) -> Vec<String> {
-    let canonical = parse_ip(text).filter(|address| address.to_string() != text);
-    let problem = ip_problem(text).map(str::to_owned);
-    Vec::from_iter(problem.or(canonical.map(|address| format!("must be in canonical form (\"{address}\")"))))
+    if let Some(problem) = ip_problem(text) {
+        return vec![problem.to_owned()];
+    }
+
+    match parse_ip(text) {
+        Some(address) if address.to_string() != text => {
+            vec![format!("must be in canonical form (\"{address}\")")]
+        }
+        _ => Vec::new(),
+    }
 }
 
 /// Why a string is not an unambiguous CIDR.
@@ -63,9 +69,8 @@ pub(crate) fn cidr_problem(text: &str) -> Option<&'static str> {
         Some(net) if net.addr() != net.addr().to_canonical() => {
             Some("must not have an IPv4-mapped IPv6 address")
         }
-        Some(net) => {
-            (net.addr() != net.network()).then_some("must not have bits set beyond the prefix length")
-        }
+        Some(net) if net.addr() != net.network() => Some("must not have bits set beyond the prefix length"),
+        Some(_) => None,
     }
 }
 

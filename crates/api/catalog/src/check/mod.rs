@@ -40,6 +40,12 @@ pub(crate) fn between(at: &At, low: i64, high: i64, errors: &mut Errors) {
     }
 }
 
+pub(crate) fn max_items(list: &At, max: usize, errors: &mut Errors) {
+    if list.len() > max {
+        list.too_many(errors, list.len(), max);
+    }
+}
+
 /// An optional enum. An empty string counts as set: normalization keeps it only where upstream sees it too.
 pub(crate) fn one_of(at: &At, supported: &[&str], errors: &mut Errors) {
     if at.is_set() && !supported.contains(&at.text()) {
@@ -99,9 +105,11 @@ pub(crate) fn template_metadata(metadata: &At, errors: &mut Errors) {
         api_machinery::meta::validate_annotations(map, &Path::new(&annotations.path()), errors);
     }
     labels(&metadata.get("labels"), errors);
+
     for (field, value) in metadata.entries() {
         let is_set = !value.is_empty() || value.value().is_some_and(Value::is_array);
         if is_set && !matches!(field, "annotations" | "labels") {
+            // Upstream's `validateFieldAllowList` lowercases only the first letter of the Go field's name.
             metadata.get(if field == "uid" { "uID" } else { field }).forbidden(errors, "cannot be set");
         }
     }
@@ -137,12 +145,14 @@ pub(crate) fn unchanged(new: Option<&Value>, old: Option<&Value>) -> bool {
 
 /// As [`unchanged`] for specs of pods and PVCs, whose quantities are compared by value: `1Ki` equals `1024`.
 pub(crate) fn equivalent(new: Option<&Value>, old: Option<&Value>) -> bool {
-    unchanged(new, old)
-        || new.zip(old).is_some_and(|(new, old)| {
-            let mut new = new.clone();
-            resources::keep_notation(&mut new, old, "");
-            unchanged(Some(&new), Some(old))
-        })
+    if unchanged(new, old) {
+        return true;
+    }
+    let (Some(new), Some(old)) = (new, old) else { return false };
+
+    let mut in_old_notation = new.clone();
+    resources::keep_notation(&mut in_old_notation, old, "");
+    unchanged(Some(&in_old_notation), Some(old))
 }
 
 /// Equality of values that were derived from objects: absent, null and empty are equal.
@@ -156,13 +166,14 @@ pub(crate) fn equal_unless_sent_empty(new: Option<&Value>, old: Option<&Value>) 
 }
 
 fn equal(new: Option<&Value>, old: Option<&Value>, ignore_empty_objects: bool) -> bool {
-    let blank = |value: &Value| match value {
+    let is_blank = |value: &Value| match value {
         Value::Null => true,
         Value::Array(a) => a.is_empty(),
         Value::Object(o) => ignore_empty_objects && o.is_empty(),
         _ => false,
     };
-    match (new.filter(|value| !blank(value)), old.filter(|value| !blank(value))) {
+
+    match (new.filter(|value| !is_blank(value)), old.filter(|value| !is_blank(value))) {
         (None, None) => true,
         (Some(new), Some(old)) if new == old => true,
         (Some(Value::Object(new)), Some(Value::Object(old))) => {
@@ -195,7 +206,9 @@ pub(crate) fn port_number(at: &At, errors: &mut Errors) {
 /// Parses a percentage such as `25%`.
 pub(crate) fn percent_of(at: &At) -> Option<i64> {
     let digits = at.text().strip_suffix('%')?;
-    let digits = (!digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit())).then_some(digits)?;
+    if !digits.bytes().all(|b| b.is_ascii_digit()) {
+        return None;
+    }
     digits.parse().ok()
 }
 
@@ -225,9 +238,9 @@ pub(crate) fn at_most_100_percent(at: &At, errors: &mut Errors) {
 
 /// Whether a string matches upstream's pattern for a condition's reason.
 fn is_reason(text: &str) -> bool {
-    let inner = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b',' | b':');
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b',' | b':');
     text.starts_with(|c: char| c.is_ascii_alphabetic())
-        && text.bytes().all(inner)
+        && text.bytes().all(is_allowed)
         && !text.ends_with([',', ':'])
 }
 
@@ -237,9 +250,8 @@ const MAX_MESSAGE_BYTES: usize = 32 << 10;
 
 /// Conditions with unique types.
 pub(crate) fn conditions(list: &At, max: usize, errors: &mut Errors) {
-    if list.len() > max {
-        list.too_many(errors, list.len(), max);
-    }
+    max_items(list, max, errors);
+
     let mut seen = BTreeSet::new();
     for condition in list.items() {
         let kind = condition.get("type");
@@ -248,21 +260,21 @@ pub(crate) fn conditions(list: &At, max: usize, errors: &mut Errors) {
             kind.duplicate(errors);
         }
         kind.all_invalid(errors, names::is_qualified_name(kind.text()));
-        let status = condition.get("status");
-        if !["False", "True", "Unknown"].contains(&status.text()) {
-            status.not_supported(errors, &["False", "True", "Unknown"]);
-        }
+        supported(&condition.get("status"), &["False", "True", "Unknown"], errors);
+
         let generation = condition.get("observedGeneration");
         if generation.int().is_some_and(|generation| generation < 0) {
             generation.invalid(errors, "must be greater than or equal to zero");
         }
         condition.get("lastTransitionTime").must_be_set(errors);
+
         if reason.must_be_set(errors) && !is_reason(reason.text()) {
             reason.invalid(errors, REASON);
         }
-        for (text, longest) in [(&reason, MAX_REASON_BYTES), (&condition.get("message"), MAX_MESSAGE_BYTES)] {
-            if text.text().len() > longest {
-                text.too_long(errors, longest);
+        for (text, max_bytes) in [(&reason, MAX_REASON_BYTES), (&condition.get("message"), MAX_MESSAGE_BYTES)]
+        {
+            if text.text().len() > max_bytes {
+                text.too_long(errors, max_bytes);
             }
         }
     }

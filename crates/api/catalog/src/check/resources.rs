@@ -33,7 +33,7 @@ const AMOUNTS: [&str; 10] = [
     "limits.ephemeral-storage",
 ];
 const HUGE_PAGES: &str = "hugepages-";
-const INTEGER: &str = "must be an integer";
+const NOT_AN_INTEGER: &str = "must be an integer";
 
 pub(crate) fn parse(at: &At) -> Option<Quantity> {
     Quantity::from_json(at.value()?)
@@ -69,6 +69,7 @@ pub(crate) fn validate_name(at: &At, name: &str, errors: &mut Errors) {
     for message in messages {
         at.invalid_as(errors, name, message);
     }
+
     let known = name == "storage" || is_standard_for_quota(name);
     if is_valid && !name.contains('/') && !known {
         at.invalid_as(errors, name, "must be a standard resource type or fully qualified");
@@ -77,6 +78,7 @@ pub(crate) fn validate_name(at: &At, name: &str, errors: &mut Errors) {
 
 pub(crate) fn validate_container_resource_name(at: &At, name: &str, errors: &mut Errors) {
     self::validate_name(at, name, errors);
+
     let standard = matches!(name, "cpu" | "memory" | "ephemeral-storage") || name.starts_with(HUGE_PAGES);
     if !name.contains('/') && !standard {
         at.invalid_as(errors, name, "must be a standard resource for containers");
@@ -105,11 +107,12 @@ pub(crate) fn validate_quantity(at: &At, name: &str, errors: &mut Errors) {
             "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'",
         );
     };
+
     if amount.is_negative() {
         at.invalid_text_or_value(errors, crate::check::NEGATIVE);
     }
     if is_integer(name) && amount.nanos() % 1_000_000_000 != 0 {
-        at.invalid_text_or_value(errors, INTEGER);
+        at.invalid_text_or_value(errors, NOT_AN_INTEGER);
     }
 }
 
@@ -126,17 +129,20 @@ fn validate_huge_page_multiple(at: &At, name: &str, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `validateResourceRequirements`.
 pub(crate) fn validate_requirements(at: &At, pod_level: bool, errors: &mut Errors) {
     let requests = at.get("requests");
     let limits = at.get("limits");
     let mut has_cpu_or_memory = false;
     let check_name = if pod_level { validate_pod_resource_name } else { validate_container_resource_name };
+
     for (name, limit) in limits.entries() {
         check_name(&limit, name, errors);
         validate_quantity(&limit, name, errors);
         validate_huge_page_multiple(&limit, name, errors);
         has_cpu_or_memory |= matches!(name, "cpu" | "memory");
     }
+
     for (name, request) in requests.entries() {
         check_name(&request, name, errors);
         validate_quantity(&request, name, errors);
@@ -144,13 +150,14 @@ pub(crate) fn validate_requirements(at: &At, pod_level: bool, errors: &mut Error
         validate_request_against_limit(&requests, &request, name, &limits, errors);
         validate_huge_page_multiple(&request, name, errors);
     }
+
     let has_huge_pages = |list: &At| list.entries().any(|(name, _)| name.starts_with(HUGE_PAGES));
     if !has_cpu_or_memory && (has_huge_pages(&limits) || has_huge_pages(&requests)) {
         at.forbidden(errors, "HugePages require cpu or memory");
     }
 }
 
-/// Upstream names the lists here, and not the entries.
+/// As upstream does, reports errors at `requests` or `limits` rather than at their entries.
 fn validate_request_against_limit(requests: &At, request: &At, name: &str, limits: &At, errors: &mut Errors) {
     let limit = limits.key(name);
     let overcommit_ok = is_native(name) && !name.starts_with(HUGE_PAGES);
@@ -171,14 +178,17 @@ fn validate_request_against_limit(requests: &At, request: &At, name: &str, limit
 }
 
 /// The resource claims that a container names must be among the pod's `declared` ones.
+/// Follows upstream's `validateResourceClaimNames`.
 pub(crate) fn validate_claim_references(at: &At, declared: &At, errors: &mut Errors) {
     if at.get("claims").is_empty() {
         return;
     }
+
     let mut declared: Vec<&str> = declared.array().iter().filter_map(|c| c["name"].as_str()).collect();
     declared.retain(|name| !name.is_empty());
     declared.stable_sort();
     declared.dedup();
+
     let mut seen = std::collections::BTreeSet::<String>::new();
     for claim in at.get("claims").items() {
         let name = claim.get("name").text();
@@ -187,6 +197,7 @@ pub(crate) fn validate_claim_references(at: &At, declared: &At, errors: &mut Err
             claim.required(errors, "");
             continue;
         }
+
         let claim_key = if request.is_empty() { name.to_owned() } else { format!("{name}/{request}") };
         if seen.contains(name) {
             claim.duplicate_as(errors, name);
@@ -194,12 +205,13 @@ pub(crate) fn validate_claim_references(at: &At, declared: &At, errors: &mut Err
             super::name(&claim.get("request"), names::is_dns1123_label, errors);
             let prefix = format!("{name}/");
             // The first slash ends the name of an entry.
-            let part_is_named = !name.contains('/')
+            let has_seen_request = !name.contains('/')
                 && seen.range(prefix.clone()..).next().is_some_and(|key| key.starts_with(&prefix));
-            if !seen.insert(claim_key.clone()) || request.is_empty() && part_is_named {
+            if !seen.insert(claim_key.clone()) || request.is_empty() && has_seen_request {
                 claim.duplicate_as(errors, claim_key);
             }
         }
+
         if declared.binary_search(&name).is_err() {
             let detail = match declared.as_slice() {
                 [] => "must be one of the names in pod.spec.resourceClaims which is empty".to_owned(),
@@ -215,7 +227,7 @@ pub(crate) fn validate_claim_references(at: &At, declared: &At, errors: &mut Err
     }
 }
 
-/// As upstream prints it: canonical.
+/// The canonical form of a quantity, which upstream's errors show.
 pub(crate) fn canonical_text(at: &At) -> String {
     parse(at).map(|quantity| quantity.to_string()).unwrap_or_default()
 }
@@ -230,7 +242,7 @@ pub(super) fn keep_notation(new: &mut Value, old: &Value, field: &str) {
         }
         Value::Object(fields) => {
             for (name, value) in fields.iter_mut() {
-                let before = &old[name.as_str()];
+                let old_value = &old[name.as_str()];
                 let is_quantity = matches!(
                     (field, name.as_str()),
                     ("limits" | "requests" | "overhead" | "capacity", _)
@@ -238,11 +250,11 @@ pub(super) fn keep_notation(new: &mut Value, old: &Value, field: &str) {
                         | ("resourceFieldRef", "divisor")
                 );
                 if !is_quantity {
-                    keep_notation(value, before, name);
-                } else if Quantity::from_json(value)
-                    .is_some_and(|now| Quantity::from_json(before) == Some(now))
+                    keep_notation(value, old_value, name);
+                } else if let Some(amount) = Quantity::from_json(value)
+                    && Quantity::from_json(old_value) == Some(amount)
                 {
-                    value.clone_from(before);
+                    value.clone_from(old_value);
                 }
             }
         }

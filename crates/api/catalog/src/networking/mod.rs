@@ -16,7 +16,7 @@ use crate::entry::{
     GroupVersion, column, columns, computed, keep_spec_and_metadata, selectable, texts, with_status,
 };
 use crate::fill::{Fill, at_mut, each_mut, fill, get, set, text};
-use crate::print::{NONE, or_none, selector};
+use crate::print::{NONE, load_balancer_address, or_none, selector, truncated_list};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.api.networking.v1";
@@ -74,7 +74,7 @@ fn ingress_resource(group_version: &GroupVersion) -> Resource {
             ),
             column("Hosts", "string", computed(hosts_cell)),
             column("Address", "string", computed(addresses_cell)),
-            column("Ports", "string", computed(|object, _| ports(object))),
+            column("Ports", "string", computed(|object, _| ports_cell(object))),
             column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
@@ -90,22 +90,17 @@ fn ingress_resource(group_version: &GroupVersion) -> Resource {
 
 fn hosts_cell(ingress: &Value, _: Timestamp) -> Value {
     let rules = ingress["spec"]["rules"].array_or_empty().iter();
-    let all: Vec<&str> = rules.map(|rule| text(rule, "host")).filter(|host| !host.is_empty()).collect();
-    match all.len() {
-        0 => Value::from("*"),
-        n if n > 3 => Value::from(format!("{} + {} more...", all[..3].join(","), n - 3)),
-        _ => Value::from(all.join(",")),
-    }
+    let hosts: Vec<&str> = rules.map(|rule| text(rule, "host")).filter(|host| !host.is_empty()).collect();
+    truncated_list(&hosts, "*")
 }
 
 fn addresses_cell(ingress: &Value, _: Timestamp) -> Value {
-    let all = ingress["status"]["loadBalancer"]["ingress"].array_or_empty().iter();
-    let all: Vec<&str> =
-        all.map(|i| if text(i, "ip").is_empty() { text(i, "hostname") } else { text(i, "ip") }).collect();
-    Value::from(all.join(","))
+    let entries = ingress["status"]["loadBalancer"]["ingress"].array_or_empty();
+    let addresses: Vec<&str> = entries.iter().map(load_balancer_address).collect();
+    Value::from(addresses.join(","))
 }
 
-fn ports(ingress: &Value) -> Value {
+fn ports_cell(ingress: &Value) -> Value {
     let tls = ingress["spec"]["tls"].as_array().is_some_and(|t| !t.is_empty());
     Value::from(if tls { "80, 443" } else { "80" })
 }
@@ -146,12 +141,14 @@ fn policy_resource(group_version: &GroupVersion) -> Resource {
     }
 }
 
+/// Follows upstream's `SetDefaults_NetworkPolicy`.
 fn policy_defaults(policy: &mut Value) {
     let Some(spec) = crate::fill::object_at(policy, &["spec"]) else { return };
     if spec["policyTypes"].as_array().is_none_or(Vec::is_empty) {
         let egress = spec["egress"].as_array().is_some_and(|rules| !rules.is_empty());
         set(spec, "policyTypes", if egress { json!(["Ingress", "Egress"]) } else { json!(["Ingress"]) });
     }
+
     for direction in ["ingress", "egress"] {
         for rule in each_mut(spec, direction) {
             for port in each_mut(rule, "ports") {
@@ -176,9 +173,9 @@ fn service_cidr_resource(group_version: &GroupVersion) -> Resource {
             column("Age", "string", Cell::Age),
         ]),
         rules: Rules {
-            validate_create: validate::service_ranges,
+            validate_create: validate::service_cidr,
             prepare_status: keep_spec_and_metadata,
-            validate_update: validate::service_ranges_update,
+            validate_update: validate::service_cidr_update,
             ..Rules::default()
         },
         ..group_version.cluster_kind("ServiceCIDR", "servicecidrs")

@@ -27,6 +27,7 @@ pub(super) fn address_update(new: &Value, old: &Value, errors: &mut Errors) {
     );
 }
 
+/// Follows upstream's `validateIngressClassSpec`.
 pub(super) fn class(class: &Value, errors: &mut Errors) {
     let root = At::root(class);
     let spec = root.get("spec");
@@ -37,11 +38,13 @@ pub(super) fn class(class: &Value, errors: &mut Errors) {
         }
         validate_domain_prefixed_path(&controller, errors);
     }
+
     let parameters = spec.get("parameters");
     if !parameters.is_set() {
         return;
     }
     validate_object_reference(&parameters, errors);
+
     let scope = parameters.get("scope");
     let namespace = parameters.get("namespace");
     match scope.text() {
@@ -58,10 +61,7 @@ pub(super) fn class(class: &Value, errors: &mut Errors) {
 }
 
 fn validate_object_reference(reference: &At, errors: &mut Errors) {
-    let group = reference.get("apiGroup");
-    if group.is_set() {
-        group.all_invalid(errors, names::is_dns1123_subdomain(group.text()));
-    }
+    check::name_if_set(&reference.get("apiGroup"), names::is_dns1123_subdomain, errors);
     check::required_name(&reference.get("kind"), names::is_path_segment, errors);
     check::required_name(&reference.get("name"), names::is_path_segment, errors);
 }
@@ -69,13 +69,15 @@ fn validate_object_reference(reference: &At, errors: &mut Errors) {
 /// A name such as `example.com/controller`.
 pub(crate) fn validate_domain_prefixed_path(at: &At, errors: &mut Errors) {
     const PATH: &str = r"[A-Za-z0-9/\-._~%!$&'()*+,;=:]+";
+
     if !at.must_be_set(errors) {
         return;
     }
-    let Some((domain, path)) = at.text().split_once('/').filter(|(d, p)| !d.is_empty() && !p.is_empty())
-    else {
+    let (domain, path) = at.text().split_once('/').unwrap_or_default();
+    if domain.is_empty() || path.is_empty() {
         return at.invalid(errors, "must be a domain-prefixed path (such as \"acme.io/foo\")");
-    };
+    }
+
     for message in names::is_dns1123_subdomain(domain) {
         at.invalid_as(errors, domain, message);
     }
@@ -85,11 +87,13 @@ pub(crate) fn validate_domain_prefixed_path(at: &At, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `ValidateIngressSpec`.
 pub(super) fn ingress(ingress: &Value, errors: &mut Errors) {
     let root = At::root(ingress);
     let spec = root.get("spec");
     let rules = spec.get("rules");
     let backend = spec.get("defaultBackend");
+
     if rules.is_empty() && !backend.is_set() {
         spec.invalid_as(
             errors,
@@ -100,12 +104,14 @@ pub(super) fn ingress(ingress: &Value, errors: &mut Errors) {
     if backend.is_set() {
         validate_ingress_backend(&backend, errors);
     }
+
     for rule in rules.items() {
         let host = rule.get("host");
         validate_not_an_address(&host, errors);
         if !host.is_empty() {
             validate_ingress_host(&host, errors);
         }
+
         let http = rule.get("http");
         let paths = http.get("paths");
         if http.is_set() {
@@ -115,16 +121,15 @@ pub(super) fn ingress(ingress: &Value, errors: &mut Errors) {
             validate_ingress_path(&path, errors);
         }
     }
+
     for tls in spec.get("tls").items() {
         for host in tls.get("hosts").items() {
             validate_ingress_host(&host, errors);
         }
         check::name(&tls.get("secretName"), names::is_dns1123_subdomain, errors);
     }
-    let class = spec.get("ingressClassName");
-    if class.is_set() {
-        class.all_invalid(errors, names::is_dns1123_subdomain(class.text()));
-    }
+
+    check::name_if_set(&spec.get("ingressClassName"), names::is_dns1123_subdomain, errors);
 }
 
 /// The deprecated class annotation must equal `ingressClassName`.
@@ -135,6 +140,7 @@ pub(super) fn new_ingress(ingress: &Value, errors: &mut Errors) {
     let class = spec.get("ingressClassName");
     let annotations = metadata.get("annotations");
     let annotation = annotations.key(CLASS_ANNOTATION);
+
     if annotation.is_set() && class.is_set() && annotation.text() != class.text() {
         let path = format!("annotations.{CLASS_ANNOTATION}");
         let detail = "must match `ingressClassName` when both are specified";
@@ -172,23 +178,27 @@ fn validate_ingress_host(host: &At, errors: &mut Errors) {
     host.all_invalid(errors, check(host.text()));
 }
 
+/// Follows upstream's `validateHTTPIngressPath`.
 fn validate_ingress_path(path: &At, errors: &mut Errors) {
     let kind = path.get("pathType");
+    if !kind.is_set() {
+        return kind.required(errors, "pathType must be specified");
+    }
+
     let url_path = path.get("path");
     match kind.text() {
-        _ if !kind.is_set() => return kind.required(errors, "pathType must be specified"),
         "Exact" | "Prefix" => {
             if !url_path.text().starts_with('/') {
                 url_path.invalid_text(errors, "must be an absolute path");
             }
-            for bad in ["//", "/./", "/../", "%2f", "%2F"] {
-                if url_path.text().contains(bad) {
-                    url_path.invalid(errors, format!("must not contain '{bad}'"));
+            for forbidden in ["//", "/./", "/../", "%2f", "%2F"] {
+                if url_path.text().contains(forbidden) {
+                    url_path.invalid(errors, format!("must not contain '{forbidden}'"));
                 }
             }
-            for bad in ["/..", "/."] {
-                if url_path.text().ends_with(bad) {
-                    url_path.invalid(errors, format!("cannot end with '{bad}'"));
+            for forbidden in ["/..", "/."] {
+                if url_path.text().ends_with(forbidden) {
+                    url_path.invalid(errors, format!("cannot end with '{forbidden}'"));
                 }
             }
         }
@@ -199,6 +209,7 @@ fn validate_ingress_path(path: &At, errors: &mut Errors) {
         }
         _ => kind.not_supported(errors, &["Exact", "ImplementationSpecific", "Prefix"]),
     }
+
     validate_ingress_backend(&path.get("backend"), errors);
 }
 
@@ -213,6 +224,7 @@ fn validate_ingress_backend(backend: &At, errors: &mut Errors) {
             let name = service.get("name");
             let port = service.get("port");
             check::required_name(&name, names::is_dns1123_label, errors);
+
             let by_name = port.get("name");
             let by_number = port.get("number");
             match (by_name.is_empty(), by_number.int().unwrap_or(0) == 0) {
@@ -225,10 +237,12 @@ fn validate_ingress_backend(backend: &At, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `ValidateNetworkPolicySpec`.
 pub(super) fn policy(policy: &Value, errors: &mut Errors) {
     let root = At::root(policy);
     let spec = root.get("spec");
     check::label_selector(&spec.get("podSelector"), errors);
+
     for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
         for rule in spec.get(direction).items() {
             for port in rule.get("ports").items() {
@@ -239,14 +253,13 @@ pub(super) fn policy(policy: &Value, errors: &mut Errors) {
             }
         }
     }
+
     let types = spec.get("policyTypes");
     if types.len() > 2 {
         return types.invalid(errors, "may not specify more than two policyTypes");
     }
     for kind in types.items() {
-        if !["Ingress", "Egress"].contains(&kind.text()) {
-            kind.not_supported(errors, &["Ingress", "Egress"]);
-        }
+        check::supported(&kind, &["Ingress", "Egress"], errors);
     }
 }
 
@@ -254,9 +267,8 @@ fn validate_policy_port(port: &At, errors: &mut Errors) {
     let protocol = port.get("protocol");
     let first = port.get("port");
     let last = port.get("endPort");
-    if protocol.is_set() && !["TCP", "UDP", "SCTP"].contains(&protocol.text()) {
-        protocol.not_supported(errors, &["TCP", "UDP", "SCTP"]);
-    }
+    check::one_of(&protocol, &["TCP", "UDP", "SCTP"], errors);
+
     match first.value() {
         Some(Value::Number(_)) => {
             check::port_number(&first, errors);
@@ -287,6 +299,7 @@ fn validate_policy_peer(peer: &At, errors: &mut Errors) {
     if block.is_set() {
         validate_ip_block(&block, errors);
     }
+
     let selected = pods.is_set() || namespaces.is_set();
     if !selected && !block.is_set() {
         peer.required(errors, "must specify a peer");
@@ -302,6 +315,7 @@ fn validate_ip_block(block: &At, errors: &mut Errors) {
     }
     check::cidr(&range, errors);
     let Some(net) = check::parse_cidr(range.text()) else { return };
+
     for except in block.get("except").items() {
         check::cidr(&except, errors);
         let is_outside = |inner: IpNet| inner.prefix_len() <= net.prefix_len() || !net.contains(&inner);
@@ -318,14 +332,16 @@ pub(super) fn address(address: &Value, errors: &mut Errors) {
     if !parent.is_set() {
         return parent.required(errors, "");
     }
-    // The group of Services is empty.
+
+    // The group is optional, because Services are in the core group.
     check::name(&parent.get("group"), names::is_dns1123_subdomain, errors);
     check::required_name(&parent.get("resource"), names::is_path_segment, errors);
     check::required_name(&parent.get("name"), names::is_path_segment, errors);
     check::name(&parent.get("namespace"), names::is_path_segment, errors);
 }
 
-pub(super) fn service_ranges(object: &Value, errors: &mut Errors) {
+/// Follows upstream's `validateServiceCIDRSpec`.
+pub(super) fn service_cidr(object: &Value, errors: &mut Errors) {
     let root = At::root(object);
     let spec = root.get("spec");
     let ranges = spec.get("cidrs");
@@ -334,9 +350,11 @@ pub(super) fn service_ranges(object: &Value, errors: &mut Errors) {
         1 | 2 => {}
         _ => return ranges.invalid_as(errors, spec.value().cloned(), "may only hold up to 2 values"),
     }
+
     for range in ranges.items() {
         validate_canonical_cidr(&range, errors);
     }
+
     let families: Vec<bool> =
         ranges.texts().filter_map(check::parse_cidr).map(|net| net.addr().is_ipv4()).collect();
     if let [first, second] = families[..]
@@ -350,24 +368,26 @@ pub(super) fn service_ranges(object: &Value, errors: &mut Errors) {
 
 fn validate_canonical_cidr(range: &At, errors: &mut Errors) {
     if check::cidr(range, errors)
-        && let Some(net) = check::parse_cidr(range.text()).filter(|net| net.to_string() != range.text())
+        && let Some(net) = check::parse_cidr(range.text())
+        && net.to_string() != range.text()
     {
         range.invalid(errors, format!("must be in canonical form (\"{net}\")"));
     }
 }
 
 /// The CIDRs are immutable, except that one of the other family may be added.
-pub(super) fn service_ranges_update(new: &Value, old: &Value, errors: &mut Errors) {
+pub(super) fn service_cidr_update(new: &Value, old: &Value, errors: &mut Errors) {
     let ranges = At::named("spec.cidrs", &new["spec"]["cidrs"]);
-    let before = At::named("spec.cidrs", &old["spec"]["cidrs"]);
-    let becomes_dual_stack = (before.len(), ranges.len()) == (1, 2);
-    if ranges.len() != before.len() && !becomes_dual_stack {
+    let old_ranges = At::named("spec.cidrs", &old["spec"]["cidrs"]);
+    let becomes_dual_stack = old_ranges.len() == 1 && ranges.len() == 2;
+    if ranges.len() != old_ranges.len() && !becomes_dual_stack {
         return ranges.invalid(errors, check::IMMUTABLE);
     }
-    for (range, before) in ranges.items().zip(before.items()) {
-        check::immutable(&range, &before, errors);
+
+    for (range, old_range) in ranges.items().zip(old_ranges.items()) {
+        check::immutable(&range, &old_range, errors);
     }
     if becomes_dual_stack {
-        service_ranges(new, errors);
+        service_cidr(new, errors);
     }
 }

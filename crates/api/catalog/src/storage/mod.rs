@@ -73,6 +73,7 @@ fn token_requests_cell(driver: &Value, _: Timestamp) -> Value {
     }
 }
 
+/// Follows upstream's `SetDefaults_CSIDriver`.
 fn driver_defaults(driver: &mut Value) {
     let Some(spec) = object_at(driver, &["spec"]) else { return };
     fill(
@@ -87,6 +88,7 @@ fn driver_defaults(driver: &mut Value) {
             ("preventPodSchedulingIfMissing", Fill::Flag(false)),
         ],
     );
+
     if spec["volumeLifecycleModes"].as_array().is_none_or(Vec::is_empty) {
         crate::fill::set(spec, "volumeLifecycleModes", serde_json::json!(["Persistent"]));
     }
@@ -135,7 +137,7 @@ fn capacity_resource(group_version: &GroupVersion) -> Resource {
 const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 
 fn class_resource(group_version: &GroupVersion) -> Resource {
-    let mut all = columns(&[
+    let mut table = columns(&[
         column("Provisioner", "string", Cell::Path(".provisioner".into())),
         column(
             "ReclaimPolicy",
@@ -154,16 +156,11 @@ fn class_resource(group_version: &GroupVersion) -> Resource {
         ),
         column("Age", "string", Cell::Age),
     ]);
-    all[0].cell = computed(|class, _| {
-        let name = meta::name(class);
-        match meta::annotation(class, DEFAULT_CLASS) {
-            Some("true") => Value::from(format!("{name} (default)")),
-            _ => Value::from(name),
-        }
-    });
+    table[0].cell = computed(class_name_cell);
+
     Resource {
         short_names: texts(&["sc"]),
-        columns: all,
+        columns: table,
         rules: Rules {
             default: |class| {
                 fill(
@@ -179,6 +176,14 @@ fn class_resource(group_version: &GroupVersion) -> Resource {
             ..Rules::default()
         },
         ..group_version.cluster_kind("StorageClass", "storageclasses")
+    }
+}
+
+fn class_name_cell(class: &Value, _: Timestamp) -> Value {
+    let name = meta::name(class);
+    match meta::annotation(class, DEFAULT_CLASS) {
+        Some("true") => Value::from(format!("{name} (default)")),
+        _ => Value::from(name),
     }
 }
 

@@ -29,21 +29,24 @@ pub(super) fn immutable_fields(new: &Value, old: &Value, fields: &[&str], errors
     }
 }
 
+/// Follows upstream's `ValidateStorageClass`.
 pub(super) fn class(class: &Value, errors: &mut Errors) {
     let root = At::root(class);
     validate_provisioner(&root.get("provisioner"), errors);
     validate_parameters(&root.get("parameters"), errors);
+
     let policy = root.get("reclaimPolicy");
     if !policy.is_empty() {
         check::supported(&policy, &["Delete", "Retain"], errors);
     }
     check::supported(&root.get("volumeBindingMode"), &["Immediate", "WaitForFirstConsumer"], errors);
+
     // Upstream counts an empty term as a duplicate.
     let mut terms = BTreeSet::from([BTreeMap::new()]);
     for term in root.get("allowedTopologies").items() {
         let expressions = term.get("matchLabelExpressions");
-        let known = validate_topology_term(&expressions, errors);
-        if !terms.insert(known) {
+        let requirements = validate_topology_term(&expressions, errors);
+        if !terms.insert(requirements) {
             expressions.duplicate_as(errors, "");
         }
     }
@@ -69,6 +72,7 @@ fn validate_parameters(parameters: &At, errors: &mut Errors) {
     if parameters.len_of_map() > MAX_PARAMETERS {
         return parameters.too_long(errors, MAX_PARAMETERS);
     }
+
     let mut size = 0;
     for (key, value) in parameters.entries() {
         if key.is_empty() {
@@ -81,7 +85,7 @@ fn validate_parameters(parameters: &At, errors: &mut Errors) {
     }
 }
 
-/// The keys and values of a topology term, for finding duplicates.
+/// Returns the keys and values of the term, for finding duplicates.
 fn validate_topology_term<'v>(
     expressions: &At<'_, 'v>,
     errors: &mut Errors,
@@ -91,12 +95,14 @@ fn validate_topology_term<'v>(
         let key = expression.get("key");
         let values = expression.get("values");
         values.must_be_set(errors);
+
         let mut seen = BTreeSet::new();
         for value in values.items() {
             if !seen.insert(value.text()) {
                 value.duplicate(errors);
             }
         }
+
         key.all_invalid(errors, names::is_qualified_name(key.text()));
         if term.insert(key.text(), seen).is_some() {
             key.duplicate(errors);
@@ -105,6 +111,7 @@ fn validate_topology_term<'v>(
     term
 }
 
+/// Follows upstream's `validateCSIDriverSpec`.
 pub(super) fn driver(driver: &Value, errors: &mut Errors) {
     let root = At::root(driver);
     let spec = root.get("spec");
@@ -129,10 +136,12 @@ pub(super) fn driver(driver: &Value, errors: &mut Errors) {
             _ => {}
         }
     }
+
     let modes = spec.get("volumeLifecycleModes");
     for mode in modes.texts().filter(|mode| !["Persistent", "Ephemeral"].contains(mode)) {
         modes.not_supported_as(errors, mode, &["Persistent", "Ephemeral"]);
     }
+
     let period = spec.get("nodeAllocatableUpdatePeriodSeconds");
     if period.int().is_some_and(|seconds| seconds < MIN_UPDATE_PERIOD_SECONDS) {
         period.invalid(errors, "must be greater than or equal to 10 seconds");
@@ -144,7 +153,8 @@ pub(super) fn driver_update(new: &Value, old: &Value, errors: &mut Errors) {
     let old = At::root(old);
     let spec = new.get("spec");
     let old_spec = old.get("spec");
-    // Upstream's name of the field.
+
+    // Upstream's `ValidateCSIDriverUpdate` misspells the field in the error's path.
     let attach = spec.get("attachRequired");
     if attach.flag() != old_spec.get("attachRequired").flag() {
         spec.get("attachedRequired").invalid_as(errors, attach.flag(), check::IMMUTABLE);
@@ -152,6 +162,7 @@ pub(super) fn driver_update(new: &Value, old: &Value, errors: &mut Errors) {
     check::immutable(&spec.get("volumeLifecycleModes"), &old_spec.get("volumeLifecycleModes"), errors);
 }
 
+/// Follows upstream's `validateCSINodeDriver`.
 pub(super) fn node(node: &Value, errors: &mut Errors) {
     let root = At::root(node);
     let spec = root.get("spec");
@@ -164,11 +175,13 @@ pub(super) fn node(node: &Value, errors: &mut Errors) {
         if id.text().len() > MAX_NODE_ID_BYTES {
             id.invalid(errors, format!("must be {MAX_NODE_ID_BYTES} characters or less"));
         }
+
         let allocatable = driver.get("allocatable");
         check::not_negative(&allocatable.get("count"), errors);
         if !seen.insert(name.text()) {
             name.duplicate(errors);
         }
+
         let mut keys = BTreeSet::new();
         for key in driver.get("topologyKeys").texts() {
             if key.is_empty() {
@@ -186,20 +199,17 @@ pub(super) fn node(node: &Value, errors: &mut Errors) {
 
 /// Only the allocatable count of a registered driver may change.
 pub(super) fn node_update(new: &Value, old: &Value, errors: &mut Errors) {
-    let new = At::root(new);
-    let old = At::root(old);
-    let spec = new.get("spec");
-    let before = old.get("spec");
-    let drivers = spec.get("drivers");
-    let before = before.get("drivers");
-    let positions = before.positions_by_name();
+    let drivers = At::named("spec.drivers", &new["spec"]["drivers"]);
+    let old_drivers = At::named("spec.drivers", &old["spec"]["drivers"]);
+    let old_positions = old_drivers.positions_by_name();
+
     for driver in drivers.items() {
-        if let Some(old_driver) = positions.get(driver.get("name").text()).map(|at| before.index(*at)) {
-            let same =
-                |field| check::equal_ignoring_empty(driver.get(field).value(), old_driver.get(field).value());
-            if !(same("nodeID") && same("topologyKeys")) {
-                drivers.invalid_as(errors, driver.value().cloned(), check::IMMUTABLE);
-            }
+        let Some(&position) = old_positions.get(driver.get("name").text()) else { continue };
+        let old_driver = old_drivers.index(position);
+        let changed =
+            |field| !check::equal_ignoring_empty(driver.get(field).value(), old_driver.get(field).value());
+        if changed("nodeID") || changed("topologyKeys") {
+            drivers.invalid_as(errors, driver.value().cloned(), check::IMMUTABLE);
         }
     }
 }
@@ -223,14 +233,17 @@ pub(super) fn capacity_update(new: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
+/// Follows upstream's `validateVolumeAttachmentSpec`.
 pub(super) fn attachment(attachment: &Value, errors: &mut Errors) {
+    const ONE_SOURCE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
+
     let root = At::root(attachment);
     let spec = root.get("spec");
     spec.get("attacher").must_be_set(errors);
+
     let source = spec.get("source");
     let inline = source.get("inlineVolumeSpec");
     let volume_name = source.get("persistentVolumeName");
-    const ONE_SOURCE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
     match (inline.is_set(), volume_name.is_set()) {
         (false, false) => source.required(errors, ONE_SOURCE),
         (true, true) => source.forbidden(errors, ONE_SOURCE),
@@ -240,6 +253,7 @@ pub(super) fn attachment(attachment: &Value, errors: &mut Errors) {
         (false, true) => {}
         (true, false) => validate_inline_volume(&inline, errors),
     }
+
     let node = spec.get("nodeName");
     node.all_invalid(errors, names::is_dns1123_subdomain(node.text()));
 }
@@ -247,17 +261,18 @@ pub(super) fn attachment(attachment: &Value, errors: &mut Errors) {
 pub(super) fn attachment_status(new: &Value, _: &Value, errors: &mut Errors) {
     const MAX_METADATA_BYTES: usize = 256 << 10;
     const MAX_MESSAGE_BYTES: usize = 1 << 10;
+
     let status = At::named("status", &new["status"]);
     let metadata = status.get("attachmentMetadata");
-    if metadata.entries().map(|(key, value)| key.len() + value.text().len()).sum::<usize>()
-        > MAX_METADATA_BYTES
-    {
+    let metadata_bytes: usize = metadata.entries().map(|(key, value)| key.len() + value.text().len()).sum();
+    if metadata_bytes > MAX_METADATA_BYTES {
         metadata.too_long(errors, MAX_METADATA_BYTES);
     }
+
     for field in ["attachError", "detachError"] {
         let error = status.get(field);
         if error.get("message").text().len() > MAX_MESSAGE_BYTES {
-            // Upstream quotes the other limit.
+            // The message of upstream's `validateVolumeError` has the limit of the metadata.
             error.get("message").too_long(errors, MAX_METADATA_BYTES);
         }
         let code = error.get("errorCode");
@@ -273,10 +288,7 @@ pub(super) fn new_attachment(attachment: &Value, errors: &mut Errors) {
     let spec = root.get("spec");
     validate_driver_name(&spec.get("attacher"), errors);
     let source = spec.get("source");
-    let volume_name = source.get("persistentVolumeName");
-    if volume_name.is_set() {
-        volume_name.all_invalid(errors, names::is_dns1123_subdomain(volume_name.text()));
-    }
+    check::name_if_set(&source.get("persistentVolumeName"), names::is_dns1123_subdomain, errors);
 }
 
 pub(super) fn attachment_update(new: &Value, old: &Value, errors: &mut Errors) {
@@ -288,9 +300,9 @@ pub(super) fn attachment_update(new: &Value, old: &Value, errors: &mut Errors) {
 pub(super) fn attributes_class(class: &Value, errors: &mut Errors) {
     let root = At::root(class);
     validate_provisioner(&root.get("driverName"), errors);
-    let all = root.get("parameters");
-    validate_parameters(&all, errors);
-    if all.is_empty() {
-        all.required(errors, "must contain at least one key/value pair");
+    let parameters = root.get("parameters");
+    validate_parameters(&parameters, errors);
+    if parameters.is_empty() {
+        parameters.required(errors, "must contain at least one key/value pair");
     }
 }

@@ -17,6 +17,7 @@ pub(super) fn node(node: &Value, _: Option<&Value>) -> Vec<String> {
     })
 }
 
+/// Follows upstream's `GetWarningsForRuntimeClass`.
 pub(super) fn runtime_class(class: &Value, _: Option<&Value>) -> Vec<String> {
     Warnings::collect(class, |root, warnings| {
         visit(root, "scheduling.nodeSelector", &mut |selector| {
@@ -31,6 +32,7 @@ pub(super) fn service_account(new: &Value, old: Option<&Value>) -> Vec<String> {
     const KEY: &str = "kubernetes.io/enforce-mountable-secrets";
     const ADVICE: &str =
         "deprecated in v1.32+; prefer separate namespaces to isolate access to mounted secrets";
+
     if old.is_some_and(|old| meta::annotation(old, KEY).is_some()) {
         return Vec::new();
     }

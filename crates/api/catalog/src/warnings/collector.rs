@@ -47,6 +47,7 @@ impl Warnings {
         if quantity.nanos().unsigned_abs().div_ceil(1_000_000).is_multiple_of(1000) {
             return;
         }
+
         let shown = go_quote(&quantity.to_string());
         self.add_at(at, format_args!("fractional byte value {shown} is invalid, must be an integer"));
     }
@@ -57,15 +58,20 @@ pub(super) fn visit<'v>(at: &At<'_, 'v>, path: &str, visitor: &mut dyn FnMut(&At
     if !at.is_set() {
         return;
     }
+
     // Faster than `split_once` for such short steps.
-    let dot = path.bytes().position(|byte| byte == b'.');
-    match dot.map_or((path, ""), |dot| (&path[..dot], &path[dot + 1..])) {
-        ("", _) => visitor(at),
-        ("*", rest) => {
+    let (step, rest) = match path.bytes().position(|byte| byte == b'.') {
+        Some(dot) => (&path[..dot], &path[dot + 1..]),
+        None => (path, ""),
+    };
+
+    match step {
+        "" => visitor(at),
+        "*" => {
             for item in at.items() {
                 visit(&item, rest, visitor);
             }
         }
-        (field, rest) => visit(&at.get(field), rest, visitor),
+        field => visit(&at.get(field), rest, visitor),
     }
 }

@@ -28,27 +28,38 @@ fn unrecognized_formats(crd: &Value) -> BTreeSet<&str> {
     let versions = crd["spec"]["versions"].array_or_empty().iter();
     let mut pending: Vec<&Value> = versions.map(|version| &version["schema"]["openAPIV3Schema"]).collect();
     let mut found = BTreeSet::new();
+
     while let Some(schema) = pending.pop() {
-        let format =
-            schema["format"].as_str().filter(|format| !format.is_empty() && schema["type"] == "string");
-        found.extend(format.filter(|format| {
-            let name = format.replace('-', "");
-            !FORMATS.split(' ').any(|known| known == name)
-        }));
-        pending.extend(["items", "additionalProperties", "not"].iter().filter_map(|field| schema.get(field)));
-        pending.extend(
-            ["allOf", "anyOf", "oneOf"].iter().filter_map(|field| schema[field].as_array()).flatten(),
-        );
-        pending.extend(schema["properties"].as_object().into_iter().flat_map(|fields| fields.values()));
+        let format = schema["format"].str_or_empty();
+        if !format.is_empty() && schema["type"] == "string" && !is_recognized(format) {
+            found.insert(format);
+        }
+
+        for field in ["items", "additionalProperties", "not"] {
+            pending.extend(schema.get(field));
+        }
+        for junctor in ["allOf", "anyOf", "oneOf"] {
+            pending.extend(schema[junctor].array_or_empty());
+        }
+        if let Some(properties) = schema["properties"].as_object() {
+            pending.extend(properties.values());
+        }
     }
     found
 }
 
+fn is_recognized(format: &str) -> bool {
+    let name = format.replace('-', "");
+    FORMATS.split(' ').any(|known| known == name)
+}
+
 /// Finalizers that this write adds and that a built-in kind would refuse.
+/// Follows upstream's `validateKubeFinalizerName`.
 pub(super) fn custom_resource(new: &Value, old: Option<&Value>) -> Vec<String> {
     let known: BTreeSet<&str> = old.into_iter().flat_map(meta::finalizers).collect_btree();
     let added: BTreeSet<&str> =
         meta::finalizers(new).into_iter().filter(|name| !known.contains(name)).collect_btree();
+
     Warnings::collect(new, |_, warnings| {
         for name in added {
             let mut messages = names::is_qualified_name(name);

@@ -48,7 +48,7 @@ pub(crate) fn install(resource: &mut Resource) {
         "NetworkPolicy" => &const { WarningRules::about(networking::network_policy) },
         "Node" => &const { WarningRules::about(cluster::node) },
         "PersistentVolume" => &const { WarningRules::about(storage::volume) },
-        "PersistentVolumeClaim" => &const { WarningRules::about(storage::claim) },
+        "PersistentVolumeClaim" => &const { WarningRules::about(storage::pvc) },
         "Pod" => &POD,
         "PodTemplate" => &const { WarningRules::about(workloads::pod_template) },
         "ReplicationController" => &const { WarningRules::about(workloads::replication_controller) },

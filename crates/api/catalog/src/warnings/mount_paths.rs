@@ -61,6 +61,7 @@ impl<'v> Overlaps<'v> {
     }
 }
 
+/// Follows upstream's `warningsForOverlappingVirtualPaths`.
 pub(super) fn warn_about_overlaps(volume: &At, warnings: &mut Warnings) {
     let name = go_quote(volume.get("name").text());
     for (field, name_field) in [("configMap", "name"), ("secret", "secretName"), ("downwardAPI", "")] {
@@ -70,11 +71,13 @@ pub(super) fn warn_about_overlaps(volume: &At, warnings: &mut Warnings) {
             Overlaps::new(&name, &description).check(item_files(&source, ""), warnings);
         }
     }
+
     let mut projected = Overlaps::new(&name, "Projected");
     for projection in volume.get("projected").get("sources").items() {
         if !projection.entries().any(|(_, source)| source.is_set()) {
             warnings.add(format_args!("volume {name} (Projected) has no sources provided"));
         }
+
         // A template may have several sources in one projection. The first that has files counts.
         let present = PROJECTIONS.into_iter().filter(|field| projection.get(field).is_set());
         let mut files = present.map(|field| projected_files(field, &projection.get(field)));

@@ -6,8 +6,10 @@ use serde_json::Value;
 use super::collector::{Warnings, visit};
 use super::ip;
 
+/// Follows upstream's `GetWarningsForService`.
 pub(super) fn service(service: &Value, _: Option<&Value>) -> Vec<String> {
     const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
+
     Warnings::collect(service, |root, warnings| {
         let spec = root.get("spec");
         if meta::annotation(service, HINTS).is_some() {
@@ -16,24 +18,27 @@ pub(super) fn service(service: &Value, _: Option<&Value>) -> Vec<String> {
             ));
         }
         visit(&spec, "clusterIPs.*", &mut |at| ip::address(at, warnings));
+
         let kind = spec.get("type").text();
         let is_headless = kind == "ClusterIP" && spec.get("clusterIP").text() == "None";
         if is_headless {
-            for field in
-                ["loadBalancerIP", "externalIPs"].into_iter().filter(|field| !spec.get(field).is_empty())
-            {
-                warnings.add(format_args!("spec.{field} is ignored for headless services"));
+            for field in ["loadBalancerIP", "externalIPs"] {
+                if !spec.get(field).is_empty() {
+                    warnings.add(format_args!("spec.{field} is ignored for headless services"));
+                }
             }
             if spec.get("sessionAffinity").text() != "None" {
                 warnings.add("spec.SessionAffinity is ignored for headless services");
             }
         }
+
         visit(&spec, "externalIPs.*", &mut |at| ip::address(at, warnings));
         if !spec.get("externalIPs").is_empty() && !is_headless && kind != "ExternalName" {
             warnings.add("spec.externalIPs is deprecated and may no longer be implemented in some clusters");
         }
         ip::address(&spec.get("loadBalancerIP"), warnings);
         visit(&spec, "loadBalancerSourceRanges.*", &mut |at| ip::cidr(at, warnings));
+
         if kind == "ExternalName" && !spec.get("externalIPs").is_empty() {
             warnings.add(r#"spec.externalIPs is ignored when spec.type is "ExternalName""#);
         }
@@ -46,7 +51,7 @@ pub(super) fn service(service: &Value, _: Option<&Value>) -> Vec<String> {
     })
 }
 
-/// The status of a Service or an Ingress. Upstream names the entry, not its `ip`.
+/// The status of a Service or an Ingress. Upstream's path ends at the entry, without `ip`.
 pub(super) fn load_balancer_status(object: &Value) -> Vec<String> {
     let warnings = Warnings::collect(object, |root, warnings| {
         visit(root, "status.loadBalancer.ingress.*.ip", &mut |at| ip::address(at, warnings));
@@ -66,6 +71,7 @@ pub(super) fn endpoints(endpoints: &Value, _: Option<&Value>) -> Vec<String> {
     if meta::label(endpoints, "endpoints.kubernetes.io/managed-by") == Some("endpoint-controller") {
         return Vec::new();
     }
+
     Warnings::collect(endpoints, |root, warnings| {
         for subset in root.get("subsets").items() {
             for path in ["addresses.*.ip", "notReadyAddresses.*.ip"] {
@@ -78,13 +84,14 @@ pub(super) fn endpoints(endpoints: &Value, _: Option<&Value>) -> Vec<String> {
 pub(super) fn endpoint_slice(new: &Value, old: Option<&Value>) -> Vec<String> {
     const CONTROLLERS: [&str; 2] =
         ["endpointslice-controller.k8s.io", "endpointslicemirroring-controller.k8s.io"];
+
     Warnings::collect(new, |root, warnings| {
         if old.is_none() && new["addressType"] == "FQDN" {
             warnings.add("spec.addressType: FQDN endpoints are deprecated");
         }
-        if !meta::label(new, "endpointslice.kubernetes.io/managed-by")
-            .is_some_and(|by| CONTROLLERS.contains(&by))
-        {
+
+        let manager = meta::label(new, "endpointslice.kubernetes.io/managed-by").unwrap_or("");
+        if !CONTROLLERS.contains(&manager) {
             visit(root, "endpoints.*.addresses.*", &mut |at| ip::address(at, warnings));
         }
     })

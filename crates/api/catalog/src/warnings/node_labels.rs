@@ -3,6 +3,7 @@
 use super::collector::{Warnings, visit};
 use crate::at::At;
 
+/// Follows upstream's `GetNodeLabelDeprecatedMessage`.
 pub(super) fn deprecation(key: &str) -> Option<&'static str> {
     Some(match key {
         "beta.kubernetes.io/arch" => r#"deprecated since v1.14; use "kubernetes.io/arch" instead"#,

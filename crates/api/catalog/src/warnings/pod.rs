@@ -13,7 +13,7 @@ use crate::core::pod::app_armor;
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 const CONTAINERS: [&str; 3] = ["initContainers.*", "containers.*", "ephemeralContainers.*"];
-const IN_BYTES: [&str; 2] = ["memory", "ephemeral-storage"];
+const BYTE_RESOURCES: [&str; 2] = ["memory", "ephemeral-storage"];
 const USE_SECCOMP_FIELD: &str = r#"non-functional in v1.27+; use the "seccompProfile" field instead"#;
 const USE_SYSCTLS_FIELD: &str = r#"non-functional in v1.11+; use the "sysctls" field instead"#;
 /// A port is compared with at most this many earlier ones of the same number and protocol.
@@ -26,41 +26,46 @@ pub(super) enum Holder {
     Template,
 }
 
-/// All warnings, in upstream's order.
+/// All warnings, in the order of upstream's `warningsForPodSpecAndMeta`.
 pub(super) fn spec_and_metadata(pod: &At, holder: Holder, warnings: &mut Warnings) {
     let metadata = pod.get("metadata");
     let spec = pod.get("spec");
     let annotations = metadata.get("annotations");
+
     warn_about_node_selection(&spec, warnings);
     let advice = r#"non-functional in v1.16+; use the "priorityClassName" field instead"#;
     warnings.add_if_set(&annotations.key("scheduler.alpha.kubernetes.io/critical-pod"), advice);
     warnings.add_if_set(&annotations.key("security.alpha.kubernetes.io/sysctls"), USE_SYSCTLS_FIELD);
     warnings.add_if_set(&annotations.key("security.alpha.kubernetes.io/unsafe-sysctls"), USE_SYSCTLS_FIELD);
+
     for volume in spec.get("volumes").items() {
         storage::warn_about_removed_source(&volume, warnings);
         warnings.add_if_set(&volume.get("gitRepo"), "deprecated in v1.11, and disabled by default in v1.33+");
         visit(&volume, "ephemeral.volumeClaimTemplate.spec.resources", &mut |at| {
-            storage::warn_about_claim_resources(at, warnings)
+            storage::warn_about_pvc_resources(at, warnings)
         });
     }
     for volume in spec.get("volumes").items() {
         mount_paths::warn_about_overlaps(&volume, warnings);
     }
+
     warn_about_duplicates(&spec.get("hostAliases"), "ip", warnings);
     warn_about_duplicates(&spec.get("imagePullSecrets"), "name", warnings);
     for secret in spec.get("imagePullSecrets").items().filter(|secret| secret.get("name").is_empty()) {
         warnings.add_at(&secret.get("name"), r#"invalid empty name """#);
     }
-    for resource in IN_BYTES {
+
+    for resource in BYTE_RESOURCES {
         warnings.fractional_bytes(&spec.get("overhead").key(resource));
     }
     if !spec.get("securityContext").get("seccompProfile").is_set() {
         warnings.add_if_set(&annotations.key("seccomp.security.alpha.kubernetes.io/pod"), USE_SECCOMP_FIELD);
     }
+
     for path in CONTAINERS {
         visit(&spec, path, &mut |container| {
             warn_about_security_annotations(container, &spec, &annotations, holder, warnings);
-            for resource in IN_BYTES {
+            for resource in BYTE_RESOURCES {
                 for side in ["limits", "requests"] {
                     warnings.fractional_bytes(&container.get("resources").get(side).key(resource));
                 }
@@ -68,12 +73,14 @@ pub(super) fn spec_and_metadata(pod: &At, holder: Holder, warnings: &mut Warning
             warn_about_hidden_variables(&container.get("env"), warnings);
         });
     }
+
     warn_about_port_numbers(&spec, warnings);
     warn_about_port_names(&spec, warnings);
     let grace_period = spec.get("terminationGracePeriodSeconds");
     if grace_period.int().is_some_and(i64::is_negative) {
         warnings.add_at(&grace_period, "must be >= 0; negative values are invalid and will be treated as 1");
     }
+
     for path in ["affinity.podAffinity", "affinity.podAntiAffinity"] {
         visit(&spec, path, &mut |affinity| {
             visit(&affinity.get(REQUIRED), "*", &mut |term| warn_about_null_selector(term, warnings));
@@ -82,6 +89,7 @@ pub(super) fn spec_and_metadata(pod: &At, holder: Holder, warnings: &mut Warning
             });
         });
     }
+
     for path in ["dnsConfig.nameservers.*", "hostAliases.*.ip"] {
         visit(&spec, path, &mut |at| ip::address(at, warnings));
     }
@@ -93,6 +101,7 @@ fn warn_about_node_selection(spec: &At, warnings: &mut Warnings) {
             warnings.add_at(&label, message);
         }
     }
+
     visit(spec, "affinity.nodeAffinity", &mut |affinity| {
         node_labels::warn_about_selector(&affinity.get(REQUIRED), warnings);
         visit(&affinity.get(PREFERRED), "*.preference.matchExpressions.*", &mut |requirement| {
@@ -104,6 +113,7 @@ fn warn_about_node_selection(spec: &At, warnings: &mut Warnings) {
             }
         });
     });
+
     for constraint in spec.get("topologySpreadConstraints").items() {
         node_labels::warn_about_key(&constraint.get("topologyKey"), warnings);
         warn_about_null_selector(&constraint, warnings);
@@ -140,12 +150,13 @@ fn warn_about_security_annotations(
         let key = format!("container.seccomp.security.alpha.kubernetes.io/{name}");
         warnings.add_if_set(&annotations.key(&key), USE_SECCOMP_FIELD);
     }
+
     // A pod gets this warning when its annotation is copied to the field.
     if holder == Holder::Template && !context.get("appArmorProfile").is_set() {
         let key = format!("{}{name}", app_armor::PREFIX);
         let annotation = annotations.key(&key);
-        let of_pod = spec.get("securityContext").get("appArmorProfile").value();
-        if of_pod.is_none() || of_pod != app_armor::profile_of(annotation.text()).as_ref() {
+        let pod_profile = spec.get("securityContext").get("appArmorProfile").value();
+        if pod_profile.is_none() || pod_profile != app_armor::profile_of(annotation.text()).as_ref() {
             warnings.add_if_set(&annotation, app_armor::DEPRECATED);
         }
     }
@@ -160,6 +171,7 @@ fn warn_about_hidden_variables(env: &At, warnings: &mut Warnings) {
         if seen.insert(name) {
             continue;
         }
+
         let reference = format!("$({name})");
         if variable.get("valueFrom").is_set() || value == reference || !value.contains(&reference) {
             let name = go_quote(name);
@@ -171,7 +183,7 @@ fn warn_about_hidden_variables(env: &At, warnings: &mut Warnings) {
     }
 }
 
-fn each_port<'v>(spec: &At<'_, 'v>, visitor: &mut dyn FnMut(&At<'_, 'v>)) {
+fn visit_ports<'v>(spec: &At<'_, 'v>, visitor: &mut dyn FnMut(&At<'_, 'v>)) {
     for path in CONTAINERS {
         visit(spec, path, &mut |container| visit(container, "ports.*", visitor));
     }
@@ -185,17 +197,19 @@ struct HostBinding<'v> {
 
 fn warn_about_port_numbers(spec: &At, warnings: &mut Warnings) {
     let mut seen: BTreeMap<(i64, &str), Vec<HostBinding>> = BTreeMap::new();
-    each_port(spec, &mut |at| {
+    visit_ports(spec, &mut |at| {
         let ip = at.get("hostIP").text();
         let port = at.get("hostPort").int().unwrap_or(0);
         let number = at.get("containerPort").int().unwrap_or(0);
         let protocol = at.get("protocol").text();
+
         if !ip.is_empty() && port == 0 {
             let name = at.get("name").text();
             let shown =
                 format!("{{Name:{name} HostPort:0 ContainerPort:{number} Protocol:{protocol} HostIP:{ip}}}");
             warnings.add_at(at, format_args!("hostIP set without hostPort: {shown}"));
         }
+
         let earlier = seen.entry((number, protocol)).or_default();
         for other in earlier.iter() {
             let problem = if ip == other.ip && port == other.port {
@@ -209,6 +223,7 @@ fn warn_about_port_numbers(spec: &At, warnings: &mut Warnings) {
             };
             warnings.add_at(at, format_args!("{problem} port definition with {}", other.path));
         }
+
         if earlier.len() < MAX_COMPARED_PORTS {
             earlier.push(HostBinding { path: at.path(), ip, port });
         }
@@ -217,7 +232,7 @@ fn warn_about_port_numbers(spec: &At, warnings: &mut Warnings) {
 
 fn warn_about_port_names(spec: &At, warnings: &mut Warnings) {
     let mut seen: BTreeMap<&str, String> = BTreeMap::new();
-    each_port(spec, &mut |at| {
+    visit_ports(spec, &mut |at| {
         let name = at.get("name").text();
         if let Some(first) = seen.get(name) {
             let effect = "services and probes that select ports by name will use";

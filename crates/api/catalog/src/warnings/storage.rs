@@ -9,21 +9,27 @@ use crate::at::At;
 const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 const USE_CLASS_NAME: &str = r#"deprecated since v1.8; use "storageClassName" attribute instead"#;
 
-/// Volume sources whose plugins were removed: the field, and the minor versions of deprecation and removal.
-const REMOVED_SOURCES: [(&str, u8, u8); 8] = [
-    ("cephfs", 28, 31),
-    ("flocker", 22, 25),
-    ("glusterfs", 25, 26),
-    ("photonPersistentDisk", 11, 16),
-    ("quobyte", 22, 25),
-    ("rbd", 28, 31),
-    ("scaleIO", 16, 22),
-    ("storageos", 22, 25),
+/// A volume source whose plugin was removed, with the minor versions of its deprecation and removal.
+struct RemovedSource {
+    field: &'static str,
+    deprecated: u8,
+    removed: u8,
+}
+
+const REMOVED_SOURCES: [RemovedSource; 8] = [
+    RemovedSource { field: "cephfs", deprecated: 28, removed: 31 },
+    RemovedSource { field: "flocker", deprecated: 22, removed: 25 },
+    RemovedSource { field: "glusterfs", deprecated: 25, removed: 26 },
+    RemovedSource { field: "photonPersistentDisk", deprecated: 11, removed: 16 },
+    RemovedSource { field: "quobyte", deprecated: 22, removed: 25 },
+    RemovedSource { field: "rbd", deprecated: 28, removed: 31 },
+    RemovedSource { field: "scaleIO", deprecated: 16, removed: 22 },
+    RemovedSource { field: "storageos", deprecated: 22, removed: 25 },
 ];
 
 /// Warns of a removed source in a pod's volume or a PersistentVolume's spec.
 pub(super) fn warn_about_removed_source(volume: &At, warnings: &mut Warnings) {
-    for (field, deprecated, removed) in REMOVED_SOURCES {
+    for RemovedSource { field, deprecated, removed } in REMOVED_SOURCES {
         let name = if field == "storageos" { "storageOS" } else { field };
         let source = volume.child_with_value(name, volume.get(field).value());
         warnings.add_if_set(
@@ -33,7 +39,7 @@ pub(super) fn warn_about_removed_source(volume: &At, warnings: &mut Warnings) {
     }
 }
 
-/// Upstream refuses such a driver. It is harmless, and earlier releases accepted it.
+/// Upstream rejects `serviceAccountTokenInSecrets` without `tokenRequests`. It is harmless, and earlier releases accepted it.
 pub(super) fn driver(driver: &Value, _: Option<&Value>) -> Vec<String> {
     Warnings::collect(driver, |root, warnings| {
         let spec = root.get("spec");
@@ -47,6 +53,7 @@ pub(super) fn driver(driver: &Value, _: Option<&Value>) -> Vec<String> {
     })
 }
 
+/// Follows upstream's `GetWarningsForPersistentVolume`.
 pub(super) fn volume(volume: &Value, _: Option<&Value>) -> Vec<String> {
     Warnings::collect(volume, |root, warnings| {
         let metadata = root.get("metadata");
@@ -55,11 +62,13 @@ pub(super) fn volume(volume: &Value, _: Option<&Value>) -> Vec<String> {
         warnings.add_if_set(&annotations.key(CLASS_ANNOTATION), USE_CLASS_NAME);
         let advice = r#"deprecated since v1.31; use "mountOptions" attribute instead"#;
         warnings.add_if_set(&annotations.key("volume.beta.kubernetes.io/mount-options"), advice);
+
         let policy = spec.get("persistentVolumeReclaimPolicy");
         if policy.text() == "Recycle" {
             let advice = "Instead, the recommended approach is to use dynamic provisioning.";
             warnings.add_at(&policy, format_args!("The Recycle reclaim policy is deprecated. {advice}"));
         }
+
         node_labels::warn_about_selector(&spec.get("nodeAffinity").get("required"), warnings);
         // Upstream warns of these two in pods only.
         if !spec.get("flocker").is_set() && !spec.get("quobyte").is_set() {
@@ -68,14 +77,15 @@ pub(super) fn volume(volume: &Value, _: Option<&Value>) -> Vec<String> {
     })
 }
 
-pub(super) fn claim(claim: &Value, _: Option<&Value>) -> Vec<String> {
-    Warnings::collect(claim, |root, warnings| {
+/// Follows upstream's `GetWarningsForPersistentVolumeClaim`.
+pub(super) fn pvc(pvc: &Value, _: Option<&Value>) -> Vec<String> {
+    Warnings::collect(pvc, |root, warnings| {
         warnings.add_if_set(&root.get("metadata").get("annotations").key(CLASS_ANNOTATION), USE_CLASS_NAME);
-        warn_about_claim_resources(&root.get("spec").get("resources"), warnings);
+        warn_about_pvc_resources(&root.get("spec").get("resources"), warnings);
     })
 }
 
-pub(super) fn warn_about_claim_resources(resources: &At, warnings: &mut Warnings) {
+pub(super) fn warn_about_pvc_resources(resources: &At, warnings: &mut Warnings) {
     for side in ["requests", "limits"] {
         warnings.fractional_bytes(&resources.get(side).key("storage"));
     }
@@ -95,6 +105,7 @@ pub(super) fn capacity(capacity: &Value, _: Option<&Value>) -> Vec<String> {
     Warnings::collect(capacity, |root, warnings| {
         let topology = root.get("nodeTopology");
         visit(&topology, "matchExpressions.*.key", &mut |key| node_labels::warn_about_key(key, warnings));
+
         let labels = topology.get("matchLabels");
         for (key, _) in labels.entries() {
             if let Some(message) = node_labels::deprecation(key) {

@@ -1,5 +1,5 @@
-//! The warning about a TLS Secret whose certificate and key are no pair. The texts are those of Go's `crypto/tls`, and
-//! never hold key material.
+//! The warning about a TLS Secret whose certificate and key do not match. The messages are those of Go's `crypto/tls`, and
+//! never contain key material.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -15,12 +15,19 @@ const RSA: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x01";
 const ECDSA: &[u8] = b"\x2a\x86\x48\xce\x3d\x02\x01";
 const ED25519: &[u8] = b"\x2b\x65\x70";
 
+/// The fields of a PKCS #1 key. No other key has more.
+const RSA_KEY_FIELDS: usize = 9;
+
 pub(super) fn secret(secret: &Value, _: Option<&Value>) -> Vec<String> {
     if secret["type"] != "kubernetes.io/tls" {
         return Vec::new();
     }
+
     let read = |key| pem_blocks(&STANDARD.decode(text(&secret["data"], key)).unwrap_or_default());
-    check_pair(&read("tls.crt"), &read("tls.key")).err().iter().map(KeyPairError::to_string).collect()
+    match check_pair(&read("tls.crt"), &read("tls.key")) {
+        Ok(()) => Vec::new(),
+        Err(error) => vec![error.to_string()],
+    }
 }
 
 /// The errors of Go's `tls.X509KeyPair`.
@@ -92,6 +99,7 @@ fn check_pair(certificates: &[Pem], keys: &[Pem]) -> Result<(), KeyPairError> {
     let (_, certificate) = x509_parser::parse_x509_certificate(certificate.contents())
         .map_err(|_| KeyPairError::MalformedCertificate)?;
     let key = PrivateKey::parse(key.contents()).ok_or(KeyPairError::MalformedKey)?;
+
     let info = certificate.public_key();
     let algorithm = info.algorithm.algorithm.as_bytes();
     let bits = &*info.subject_public_key.data;
@@ -101,6 +109,7 @@ fn check_pair(certificates: &[Pem], keys: &[Pem]) -> Result<(), KeyPairError> {
     if algorithm != key.algorithm {
         return Err(KeyPairError::AlgorithmMismatch);
     }
+
     let public =
         if algorithm == RSA { der_sequence(bits).first().map(|modulus| modulus.data) } else { Some(bits) };
     if key.public.is_some_and(|own| Some(own.as_slice()) != public) {
@@ -109,16 +118,27 @@ fn check_pair(certificates: &[Pem], keys: &[Pem]) -> Result<(), KeyPairError> {
     Ok(())
 }
 
-/// The first elements of a DER sequence, as many as any key has; none if it is no sequence.
+/// The leading elements of a DER sequence; empty if the input is not a sequence.
 fn der_sequence(der: &[u8]) -> Vec<Any<'_>> {
-    let outer = Any::from_der(der).ok().filter(|(_, outer)| outer.tag() == Tag::Sequence);
-    let mut rest = outer.map_or(&[][..], |(_, outer)| outer.data);
-    let next = || {
-        let (after, element) = Any::from_der(rest).ok()?;
-        rest = after;
-        Some(element)
+    let mut rest = match Any::from_der(der) {
+        Ok((_, outer)) if outer.tag() == Tag::Sequence => outer.data,
+        _ => return Vec::new(),
     };
-    std::iter::from_fn(next).take(9).collect()
+
+    let mut elements = Vec::new();
+    while elements.len() < RSA_KEY_FIELDS
+        && let Ok((after, element)) = Any::from_der(rest)
+    {
+        elements.push(element);
+        rest = after;
+    }
+    elements
+}
+
+/// The contents of the first DER element.
+fn der_contents(der: &[u8]) -> Option<&[u8]> {
+    let (_, element) = Any::from_der(der).ok()?;
+    Some(element.data)
 }
 
 struct PrivateKey {
@@ -132,7 +152,7 @@ impl PrivateKey {
     fn parse(der: &[u8]) -> Option<PrivateKey> {
         match der_sequence(der).as_slice() {
             [_, algorithm, key, ..] if algorithm.tag() == Tag::Sequence => {
-                match Any::from_der(algorithm.data).ok()?.1.data {
+                match der_contents(algorithm.data)? {
                     RSA => PrivateKey::rsa(key.data),
                     ECDSA => PrivateKey::ecdsa(key.data),
                     ED25519 => PrivateKey::ed25519(key.data),
@@ -145,24 +165,29 @@ impl PrivateKey {
 
     fn rsa(der: &[u8]) -> Option<PrivateKey> {
         let fields = der_sequence(der);
-        let valid = fields.len() == 9 && fields.iter().all(|field| field.tag() == Tag::Integer);
-        valid.then(|| PrivateKey { algorithm: RSA, public: Some(fields[1].data.to_vec()) })
+        if fields.len() != RSA_KEY_FIELDS || fields.iter().any(|field| field.tag() != Tag::Integer) {
+            return None;
+        }
+
+        let modulus = fields[1].data;
+        Some(PrivateKey { algorithm: RSA, public: Some(modulus.to_vec()) })
     }
 
     fn ecdsa(der: &[u8]) -> Option<PrivateKey> {
         let fields = der_sequence(der);
         let [_, scalar, optional @ ..] = fields.as_slice() else { return None };
-        let bits = optional
-            .iter()
-            .find(|field| field.tag() == Tag(1))
-            .and_then(|field| Any::from_der(field.data).ok());
+        if scalar.tag() != Tag::OctetString {
+            return None;
+        }
+
+        let public_field = optional.iter().find(|field| field.tag() == Tag(1));
         // A bit string begins with the number of its unused bits.
-        let public = bits.and_then(|(_, bits)| bits.data.get(1..)).map(<[u8]>::to_vec);
-        (scalar.tag() == Tag::OctetString).then_some(PrivateKey { algorithm: ECDSA, public })
+        let point = public_field.and_then(|field| der_contents(field.data)?.get(1..));
+        Some(PrivateKey { algorithm: ECDSA, public: point.map(<[u8]>::to_vec) })
     }
 
     fn ed25519(der: &[u8]) -> Option<PrivateKey> {
-        let pair = Ed25519KeyPair::from_seed_unchecked(Any::from_der(der).ok()?.1.data).ok()?;
+        let pair = Ed25519KeyPair::from_seed_unchecked(der_contents(der)?).ok()?;
         Some(PrivateKey { algorithm: ED25519, public: Some(pair.public_key().as_ref().to_vec()) })
     }
 }

@@ -13,14 +13,15 @@ const EXCLUDED_RESOURCES: [(&str, &str); 6] = [
     ("authorization.k8s.io", "subjectaccessreviews"),
 ];
 
-/// Warns about rules that name an excluded resource. A wildcard does not show that it was meant.
+/// Warns about rules that name an excluded resource explicitly, rather than through a wildcard.
 pub(super) fn configuration(new: &Value, _old: Option<&Value>) -> Vec<String> {
     let mut warnings = Vec::new();
     for (webhook_index, webhook) in new.array_field("webhooks").iter().enumerate() {
         for (rule_index, rule) in webhook.array_field("rules").iter().enumerate() {
-            let names = |field: &str, name: &str| rule.array_field(field).iter().any(|entry| entry == name);
+            let rule_lists =
+                |field: &str, name: &str| rule.array_field(field).iter().any(|entry| entry == name);
             for (group, resource) in EXCLUDED_RESOURCES {
-                if names("apiGroups", group) && names("resources", resource) {
+                if rule_lists("apiGroups", group) && rule_lists("resources", resource) {
                     warnings.push(format!(
                         "webhooks[{webhook_index}].rules[{rule_index}]: {resource}.{group} is excluded from admission \
                          webhooks; this rule will have no effect"

@@ -74,9 +74,8 @@ pub(super) fn replication_controller(new: &Value, old: Option<&Value>) -> Vec<St
 
 pub(super) fn daemon_set(new: &Value, old: Option<&Value>) -> Vec<String> {
     Warnings::collect(new, |root, warnings| {
-        if old.is_none_or(|old| {
-            !check::equal_ignoring_empty(new.pointer("/spec/template"), old.pointer("/spec/template"))
-        }) {
+        let template = new.pointer("/spec/template");
+        if old.is_none_or(|old| !check::equal_ignoring_empty(template, old.pointer("/spec/template"))) {
             warn_about_template(&root.get("spec"), warnings);
         }
     })
@@ -88,12 +87,14 @@ pub(super) fn stateful_set(new: &Value, old: Option<&Value>) -> Vec<String> {
         if spec_is_new(new, old) {
             warn_about_template(&spec, warnings);
         }
+
         // Upstream's paths leave out `spec` on create, and capitalize it on update.
-        for claim in spec.get("volumeClaimTemplates").items() {
-            let resources = claim.get("spec").get("resources").value();
-            let parent = if old.is_some() { claim.get("Spec") } else { claim };
-            storage::warn_about_claim_resources(&parent.child_with_value("resources", resources), warnings);
+        for pvc in spec.get("volumeClaimTemplates").items() {
+            let resources = pvc.get("spec").get("resources").value();
+            let parent = if old.is_some() { pvc.get("Spec") } else { pvc };
+            storage::warn_about_pvc_resources(&parent.child_with_value("resources", resources), warnings);
         }
+
         let limit = spec.get("revisionHistoryLimit");
         if limit.int().is_some_and(i64::is_negative) {
             warnings.add_at(
@@ -104,16 +105,18 @@ pub(super) fn stateful_set(new: &Value, old: Option<&Value>) -> Vec<String> {
     })
 }
 
+/// Follows upstream's `WarningsForJobSpec`.
 fn warn_about_job_spec(spec: &At, warnings: &mut Warnings) {
-    let above = |field, limit| spec.get(field).int().is_some_and(|number| number > limit);
+    let exceeds = |field, limit| spec.get(field).int().is_some_and(|number| number > limit);
     if spec.get("completionMode").text() == "Indexed"
-        && above("completions", 100_000)
-        && above("parallelism", 10_000)
+        && exceeds("completions", 100_000)
+        && exceeds("parallelism", 10_000)
     {
         let text = "In Indexed Jobs with a number of completions higher than 10^5 and a parallelism higher than 10^4, \
             Kubernetes might not be able to track completedIndexes when a big number of indexes fail";
         warnings.add_at(spec, text);
     }
+
     warn_about_template(spec, warnings);
 }
 
@@ -132,6 +135,7 @@ pub(super) fn cron_job(new: &Value, old: Option<&Value>) -> Vec<String> {
         if spec_is_new(new, old) {
             visit(root, "spec.jobTemplate.spec", &mut |spec| warn_about_job_spec(spec, warnings));
         }
+
         if old.is_some() && root.get("spec").get("schedule").text().contains("TZ") {
             warnings.add(
                 "cannot use TZ or CRON_TZ in spec.spec.schedule, use timeZone instead, \

@@ -203,6 +203,7 @@ impl Watch {
             let revision = events.last().map_or(0, |event| event.revision);
             return Some(Ok(Batch { events, revision }));
         }
+
         futures::future::poll_fn(|context| self.poll_batch(context)).await
     }
 
@@ -215,6 +216,7 @@ impl Watch {
         if self.failed {
             return Poll::Ready(None);
         }
+
         let next = ready!(self.batches.poll_next_unpin(context));
         self.failed = !matches!(next, Some(Ok(_)));
         Poll::Ready(next)
@@ -229,6 +231,7 @@ impl Stream for Watch {
             if let Some(event) = self.pending.pop_front() {
                 return Poll::Ready(Some(Ok(event)));
             }
+
             match ready!(self.poll_batch(context)) {
                 Some(Ok(batch)) => self.pending = batch.events.into(),
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),

@@ -68,7 +68,8 @@ pub(crate) struct Cipher {
 impl Cipher {
     pub(crate) fn new(encryption: &Encryption, random: Random) -> Result<Cipher, StoreError> {
         let cipher = Cipher { prefixes: encryption.prefixes.clone(), keys: RwLock::default(), random };
-        cipher.set_keys(&encryption.keys).map(|()| cipher)
+        cipher.set_keys(&encryption.keys)?;
+        Ok(cipher)
     }
 
     /// Replaces the keys for all later calls.
@@ -76,6 +77,7 @@ impl Cipher {
         if !self.prefixes.is_empty() && new.is_empty() {
             return Err(StoreError::InvalidOptions("encryption is configured without a key".to_owned()));
         }
+
         let mut keys: Vec<(u32, LessSafeKey)> = Vec::new();
         for EncryptionKey { id, secret } in new {
             if keys.iter().any(|(known, _)| known == id) {
@@ -85,6 +87,7 @@ impl Cipher {
                 .map_err(|_| StoreError::InvalidOptions(format!("encryption key {id} is invalid")))?;
             keys.push((*id, LessSafeKey::new(key)));
         }
+
         *self.keys.write() = keys;
         Ok(())
     }
@@ -129,17 +132,16 @@ impl Cipher {
     ) -> io::Result<()> {
         let keys = self.keys.read();
         let (id, cipher) = keys.first().ok_or_else(|| io::Error::other("no encryption key"))?;
+
         out.reserve(size_of_val(id) + NONCE_LEN + value.len() + cipher.algorithm().tag_len());
         out.extend_from_slice(&id.to_le_bytes());
         out.extend_from_slice(&nonce);
+
         let begin = out.len();
         out.extend_from_slice(value);
+        let nonce = Nonce::assume_unique_for_key(nonce);
         let tag = cipher
-            .seal_in_place_separate_tag(
-                Nonce::assume_unique_for_key(nonce),
-                associated_data(*id, key),
-                &mut out[begin..],
-            )
+            .seal_in_place_separate_tag(nonce, associated_data(*id, key), &mut out[begin..])
             .map_err(|_| io::Error::other("failed to encrypt a value"))?;
         out.extend_from_slice(tag.as_ref());
         Ok(())
@@ -150,8 +152,10 @@ impl Cipher {
         let (id, rest) = sealed.split_first_chunk::<4>().ok_or(OpenError::Damaged)?;
         let (nonce, ciphertext) = rest.split_first_chunk::<NONCE_LEN>().ok_or(OpenError::Damaged)?;
         let id = u32::from_le_bytes(*id);
+
         let keys = self.keys.read();
         let (_, cipher) = keys.iter().find(|(known, _)| *known == id).ok_or(OpenError::UnknownKey(id))?;
+
         let mut value = ciphertext.to_vec();
         let nonce = Nonce::assume_unique_for_key(*nonce);
         let length = cipher

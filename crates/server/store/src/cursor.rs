@@ -80,6 +80,7 @@ pub(crate) fn watch(shared: &Arc<SharedIndex>, prefix: &str, after: Revision) ->
     let position = Arc::new(AtomicU64::new(after));
     shared.positions.lock().push(Arc::downgrade(&position));
     shared.read().check_readable(after)?;
+
     let cursor = Cursor { shared: Arc::clone(shared), prefix: prefix.into(), after, position };
     Ok(Watch::new(stream::unfold(cursor, |mut cursor| async move {
         let next = cursor.next().await?;
@@ -90,11 +91,13 @@ pub(crate) fn watch(shared: &Arc<SharedIndex>, prefix: &str, after: Revision) ->
 impl Cursor {
     async fn next(&mut self) -> Option<Result<Batch, StoreError>> {
         self.position.store(self.after, Ordering::Relaxed);
+
         loop {
             // Register before reading, so that no change is missed between the read and the wait.
             let mut changed = pin!(self.shared.changed.notified());
             changed.as_mut().enable();
             let closed = self.shared.closed.load(Ordering::Acquire);
+
             match self.read_batch() {
                 Ok(batch) if batch.revision == self.after => {}
                 Ok(batch) => {
@@ -103,6 +106,7 @@ impl Cursor {
                 }
                 Err(error) => return Some(Err(error)),
             }
+
             if closed {
                 return None;
             }

@@ -39,12 +39,13 @@ impl DataKey {
             store.commit(create).await?;
             found = store.get(&key).await?;
         }
+
         let value = found.map(|item| item.value).unwrap_or_default();
-        let secret =
-            value.strip_prefix(FORMAT).and_then(|secret| secret.try_into().ok()).ok_or_else(|| {
-                let reason = unreadable::reason(&value).unwrap_or("it has an unknown format");
-                StoreError::Encryption(format!("cannot read {key}: {reason}"))
-            })?;
+        let Some(Ok(secret)) = value.strip_prefix(FORMAT).map(<[u8; 32]>::try_from) else {
+            let reason = unreadable::reason(&value).unwrap_or("it has an unknown format");
+            return Err(StoreError::Encryption(format!("cannot read {key}: {reason}")));
+        };
+
         let encryption = Encryption { prefixes: Vec::new(), keys: vec![EncryptionKey { id: 1, secret }] };
         Cipher::new(&encryption, random.clone()).map(DataKey)
     }
@@ -74,7 +75,8 @@ impl Sealer<'_> {
     pub fn seal(&mut self, context: &str, value: &[u8]) -> io::Result<Vec<u8>> {
         let nonce = self.nonces.pop().ok_or_else(|| io::Error::other("no nonce is left for this batch"))?;
         let mut sealed = Vec::new();
-        self.cipher.seal_with(nonce, context, value, &mut sealed).map(|()| sealed)
+        self.cipher.seal_with(nonce, context, value, &mut sealed)?;
+        Ok(sealed)
     }
 }
 

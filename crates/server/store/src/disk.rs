@@ -117,15 +117,21 @@ impl FileDisk {
     }
 }
 
-/// Creates a directory and those above it, each with its entry synced in its parent.
-fn create_durably(directory: &Path) -> io::Result<()> {
-    let parent = match directory.parent() {
+/// The directory that holds a path; `.` for a bare name.
+pub(crate) fn parent_directory(path: &Path) -> &Path {
+    match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
-    };
+    }
+}
+
+/// Creates a directory and those above it, each with its entry synced in its parent.
+fn create_durably(directory: &Path) -> io::Result<()> {
+    let parent = parent_directory(directory);
     if !parent.is_directory() {
         create_durably(parent)?;
     }
+
     match fs::create_dir(directory) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => File::open(parent)?.sync_all(),
@@ -138,15 +144,17 @@ impl Disk for FileDisk {
     }
 
     fn lock(&self) -> Result<Box<dyn DiskLock>, LockError> {
-        let created = Some(self.path(LOCK)).filter(|path| !path.is_present());
+        let created = if self.path(LOCK).is_present() { None } else { Some(self.path(LOCK)) };
         let mut options = owner_only_options();
         let mut file =
             options.read(true).write(true).create(true).open(self.path(LOCK)).map_err(LockError::Io)?;
+
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(LockError::Held(describe_lock_holder(&mut file))),
             Err(TryLockError::Error(error)) => return Err(LockError::Io(error)),
         }
+
         let metadata = file.metadata().map_err(LockError::Io)?;
         if metadata.nlink() == 0 {
             // The previous holder removed the file after we opened it, so this lock excludes no other process.
@@ -165,6 +173,7 @@ impl Disk for FileDisk {
                 names.push(name);
             }
         }
+
         names.stable_sort();
         Ok(names)
     }
@@ -223,8 +232,8 @@ impl DiskLock for FileLock {
     fn mark_used(&mut self) {
         self.created = None;
         // A full disk must not keep the store from opening.
-        let noted = self.file.set_len(0).and_then(|()| write!(self.file, "{}", std::process::id()));
-        if let Err(error) = noted {
+        let written = self.file.set_len(0).and_then(|()| write!(self.file, "{}", std::process::id()));
+        if let Err(error) = written {
             tracing::debug!(%error, "failed to write the PID to the lock file");
         }
     }

@@ -34,6 +34,14 @@ struct OpenFile {
     file: Box<dyn DiskFile>,
 }
 
+impl OpenFile {
+    fn open(disk: &dyn Disk, revision: Revision, name: &str) -> Result<OpenFile, StoreError> {
+        let path = disk.describe(name);
+        let file = disk.open(name).map_err(|error| StoreError::io(format!("reading {path}"), error))?;
+        Ok(OpenFile { revision, path, file })
+    }
+}
+
 /// The state of a store at one revision, read from its files.
 pub struct StoreFiles {
     cipher: Cipher,
@@ -47,11 +55,12 @@ pub struct StoreFiles {
 impl StoreFiles {
     /// Opens the files at a revision that includes every write acknowledged before this call. Writes nothing.
     pub fn open(disk: &dyn Disk, encryption: &Encryption) -> Result<StoreFiles, StoreError> {
-        let mut opened = StoreFiles::open_once(disk, encryption);
         for _ in 1..ATTEMPTS {
-            opened = opened.or_else(|_| StoreFiles::open_once(disk, encryption));
+            if let Ok(files) = StoreFiles::open_once(disk, encryption) {
+                return Ok(files);
+            }
         }
-        opened
+        StoreFiles::open_once(disk, encryption)
     }
 
     fn open_once(disk: &dyn Disk, encryption: &Encryption) -> Result<StoreFiles, StoreError> {
@@ -61,20 +70,21 @@ impl StoreFiles {
         let base = snapshot.unwrap_or(FIRST_REVISION);
         recovery::split_obsolete(&mut listing.segments, base);
         recovery::check_beginning(disk, &listing.segments, snapshot, base)?;
-        let open = |revision, name: String| {
-            let path = disk.describe(&name);
-            let file = disk.open(&name).map_err(|error| StoreError::io(format!("reading {path}"), error))?;
-            Ok::<_, StoreError>(OpenFile { revision, path, file })
-        };
+
         let mut files = StoreFiles {
             cipher: Cipher::new(encryption, system_random())?,
-            snapshot: snapshot.map(|revision| open(revision, layout::snapshot_name(revision))).transpose()?,
-            segments: (listing.segments.iter())
-                .map(|first| open(*first, layout::segment_name(*first)))
-                .collect::<Result<_, _>>()?,
+            snapshot: None,
+            segments: Vec::new(),
             changed: BTreeMap::new(),
             revision: base,
         };
+        if let Some(revision) = snapshot {
+            files.snapshot = Some(OpenFile::open(disk, revision, &layout::snapshot_name(revision))?);
+        }
+        for first in listing.segments {
+            files.segments.push(OpenFile::open(disk, first, &layout::segment_name(first))?);
+        }
+
         let mut changed = BTreeMap::new();
         let found = files.replay(Revision::MAX, &mut |revision, op| {
             if revision > base {
@@ -83,10 +93,12 @@ impl StoreFiles {
             Ok(())
         })?;
         let found = found.ok_or_else(|| StoreError::Emptied(disk.describe("")))?;
+
         let expected = expected.unwrap_or(base).max(base);
         if found < expected {
             return Err(StoreError::Shortened { directory: disk.describe(""), found, expected });
         }
+
         files.changed = changed;
         files.revision = found;
         Ok(files)
@@ -104,6 +116,7 @@ impl StoreFiles {
                 if self.changed.contains_key(&item.key) { Ok(()) } else { visit(&item.key, &item.value) }
             })?;
         }
+
         let found = self.replay(self.revision, &mut |revision, op| match op {
             Op::Put(key, value) if self.changed.get(&key) == Some(&revision) => visit(&key, &value),
             _ => Ok(()),
@@ -121,33 +134,41 @@ impl StoreFiles {
         visit: &mut dyn FnMut(Revision, Op) -> Result<(), StoreError>,
     ) -> Result<Option<Revision>, StoreError> {
         let Some(mut next) = self.segments.first().map(|segment| segment.revision) else { return Ok(None) };
+
         for OpenFile { revision: first, path, file } in &self.segments {
             if *first != next && next <= until {
-                return Err(StoreError::corrupt(
-                    path,
-                    0,
-                    format!("the previous segment ends before revision {next}"),
-                ));
+                let what = format!("the previous segment ends before revision {next}");
+                return Err(StoreError::corrupt(path, 0, what));
             }
+
             let unreadable = |error| StoreError::io(format!("reading {path}"), error);
-            let mut bytes = vec![0; usize::try_from(file.len().map_err(unreadable)?).unwrap_or(usize::MAX)];
-            file.read_exact_at(&mut bytes, 0).map_err(unreadable)?;
+            let bytes = layout::read_all(&**file).map_err(unreadable)?;
             let header = FileHeader::decode(&bytes, FileKind::Wal, *first);
             let salt = header.map_err(|what| StoreError::corrupt(path, 0, what))?.salt;
-            let mut at = SECTOR;
+
+            let mut offset = SECTOR;
             while next <= until {
-                let frame = match frame::read(&bytes, at, salt) {
+                let frame = match frame::read(&bytes, offset, salt) {
                     Read::Frame(frame) if frame.first == next => frame,
-                    _ if frame::find(&bytes, at, salt).is_none() => break,
-                    _ => return Err(StoreError::corrupt(path, at as u64, "a record is damaged or missing")),
+                    _ if frame::find(&bytes, offset, salt).is_none() => break,
+                    _ => {
+                        return Err(StoreError::corrupt(
+                            path,
+                            offset as u64,
+                            "a record is damaged or missing",
+                        ));
+                    }
                 };
+
                 let mut entries = Reader::new(frame.payload, &self.cipher);
                 for _ in 0..frame.count {
-                    let ops = entries.read_txn().map_err(|error| decode_error(error, path, at as u64))?;
-                    ops.into_iter().try_for_each(|op| visit(next, op))?;
+                    let ops = entries.read_txn().map_err(|error| decode_error(error, path, offset as u64))?;
+                    for op in ops {
+                        visit(next, op)?;
+                    }
                     next += 1;
                 }
-                at = frame.next;
+                offset = frame.next;
             }
         }
         Ok(Some(next - 1))
@@ -168,11 +189,12 @@ pub fn create(
         let next = Some(key.clone());
         Ok(Page { items: vec![Item { key, value, mod_revision: revision }], visited: 1, next })
     });
-    written.map_err(|failure| match failure {
-        SnapshotFailure::Error(error) => error,
-        SnapshotFailure::Cancelled => StoreError::stopped("it was cancelled"),
-    })?;
-    ActiveSegment::create(disk, cipher.random(), revision + 1).map(drop)
+
+    match written {
+        Ok(_) => ActiveSegment::create(disk, cipher.random(), revision + 1).map(drop),
+        Err(SnapshotFailure::Error(error)) => Err(error),
+        Err(SnapshotFailure::Cancelled) => Err(StoreError::stopped("it was cancelled")),
+    }
 }
 
 /// The highest revision that the names of a store's files or its watermark show, even if the store is damaged.

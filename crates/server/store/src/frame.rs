@@ -28,19 +28,23 @@ impl FrameBuffer {
 
     /// Starts a new frame. An oversized buffer is released.
     pub(crate) fn clear(&mut self) {
-        const KEEP: usize = 1 << 20;
+        const MAX_RETAINED_BYTES: usize = 1 << 20;
         self.bytes.truncate(HEADER_BYTES);
         self.end = None;
-        if self.bytes.capacity() > KEEP {
-            self.bytes.shrink_to(KEEP);
+        if self.bytes.capacity() > MAX_RETAINED_BYTES {
+            self.bytes.shrink_to(MAX_RETAINED_BYTES);
         }
     }
 
     pub(crate) fn payload(&mut self) -> &mut Vec<u8> {
+        self.remove_padding();
+        &mut self.bytes
+    }
+
+    fn remove_padding(&mut self) {
         if let Some(end) = self.end.take() {
             self.bytes.truncate(end);
         }
-        &mut self.bytes
     }
 
     pub(crate) fn payload_len(&self) -> usize {
@@ -50,18 +54,20 @@ impl FrameBuffer {
     /// The padded frame, to be written at a multiple of [`SECTOR`]. It can be finished again for another file if the
     /// write fails.
     pub(crate) fn finish(&mut self, salt: u32, first: u64, count: u32) -> &[u8] {
-        self.payload();
+        self.remove_padding();
         let length = u32::try_from(self.payload_len()).expect("groups are bounded far below 4 GiB");
-        let payload = checksum(salt, &self.bytes[HEADER_BYTES..]);
+        let payload_checksum = checksum(salt, &self.bytes[HEADER_BYTES..]);
+
         let header = &mut self.bytes[..HEADER_BYTES];
         header[0..4].copy_from_slice(&MAGIC.to_le_bytes());
         header[4..8].copy_from_slice(&length.to_le_bytes());
         header[8..16].copy_from_slice(&first.to_le_bytes());
         header[16..20].copy_from_slice(&count.to_le_bytes());
-        header[20..24].copy_from_slice(&payload.to_le_bytes());
+        header[20..24].copy_from_slice(&payload_checksum.to_le_bytes());
         header[24..28].fill(0);
-        let own = checksum(salt, &header[..28]);
-        header[28..32].copy_from_slice(&own.to_le_bytes());
+        let header_checksum = checksum(salt, &header[..28]);
+        header[28..32].copy_from_slice(&header_checksum.to_le_bytes());
+
         self.end = Some(self.bytes.len());
         self.bytes.resize(self.bytes.len().next_multiple_of(SECTOR), 0);
         &self.bytes
@@ -116,14 +122,28 @@ pub(crate) fn find(bytes: &[u8], from: usize, salt: u32) -> Option<usize> {
 
 /// The salt of a file whose header is damaged, computed from its first intact frame by running the checksum backwards.
 pub(crate) fn recover_salt(bytes: &[u8]) -> Option<u32> {
-    const POLYNOMIAL: u32 = 0xedb8_8320;
-    let undo_bit = |state: u32, _| if state >> 31 == 1 { (state ^ POLYNOMIAL) << 1 | 1 } else { state << 1 };
-    let undo_byte = |state: u32, byte: &u8| (0..8).fold(state, undo_bit) ^ u32::from(*byte);
-    (SECTOR..bytes.len()).step_by(SECTOR).find_map(|offset| {
+    for offset in (SECTOR..bytes.len()).step_by(SECTOR) {
         let header = bytes.get(offset..offset + HEADER_BYTES)?;
-        let salt = !header[..28].iter().rev().fold(!u32_at(header, 28), undo_byte);
-        parse(bytes, offset, salt).is_ok().then_some(salt)
-    })
+        let salt = salt_of_checksum(u32_at(header, 28), &header[..28]);
+        if parse(bytes, offset, salt).is_ok() {
+            return Some(salt);
+        }
+    }
+    None
+}
+
+/// The inverse of [`checksum`]: undoes the CRC-32 bit by bit, from the last byte to the first.
+fn salt_of_checksum(checksum: u32, bytes: &[u8]) -> u32 {
+    const POLYNOMIAL: u32 = 0xedb8_8320;
+
+    let mut state = !checksum;
+    for byte in bytes.iter().rev() {
+        for _ in 0..8 {
+            state = if state >> 31 == 1 { (state ^ POLYNOMIAL) << 1 | 1 } else { state << 1 };
+        }
+        state ^= u32::from(*byte);
+    }
+    !state
 }
 
 fn parse(bytes: &[u8], offset: usize, salt: u32) -> Result<Frame<'_>, &'static str> {
@@ -134,6 +154,7 @@ fn parse(bytes: &[u8], offset: usize, salt: u32) -> Result<Frame<'_>, &'static s
     if u32_at(header, 20) != checksum(salt, payload) {
         return Err("the checksum of a record does not match");
     }
+
     let first = u64::from(u32_at(header, 8)) | u64::from(u32_at(header, 12)) << 32;
     let next = offset + (HEADER_BYTES + length).next_multiple_of(SECTOR);
     Ok(Frame { first, count: u32_at(header, 16), payload, next })
@@ -200,6 +221,7 @@ impl FileHeader {
         if u32_at(frame.payload, 0) != FORMAT {
             return Err("the file has an unsupported format version");
         }
+
         if u32_at(frame.payload, 4) != kind as u32 {
             return Err("the file's type does not match its name");
         }

@@ -19,8 +19,11 @@ pub(crate) const MAX_TXN_BYTES: usize = 32 << 20;
 /// Rejects a transaction that is too large or changes a key twice.
 pub(crate) fn validate_txn(txn: &Txn) -> Result<(), StoreError> {
     let mut keys = BTreeSet::new();
-    if let Some(twice) = txn.ops.iter().map(Op::key).find(|key| !keys.insert(&***key)) {
-        return Err(StoreError::BadTransaction(format!("it changes {twice} twice")));
+    for op in &txn.ops {
+        let key: &str = op.key();
+        if !keys.insert(key) {
+            return Err(StoreError::BadTransaction(format!("it changes {key} twice")));
+        }
     }
 
     let bytes = txn_bytes(txn);
@@ -33,11 +36,11 @@ pub(crate) fn validate_txn(txn: &Txn) -> Result<(), StoreError> {
 }
 
 pub(crate) fn txn_bytes(txn: &Txn) -> usize {
-    let of = |op: &Op| match op {
+    let op_bytes = |op: &Op| match op {
         Op::Put(key, value) => key.len() + value.len(),
         Op::Delete(key) => key.len(),
     };
-    txn.ops.iter().map(of).sum()
+    txn.ops.iter().map(op_bytes).sum()
 }
 
 /// A group of transactions that is being evaluated.

@@ -155,11 +155,17 @@ impl Index {
     /// A key's value at a revision, without expanding it.
     pub(crate) fn packed(&self, key: &str, at: Revision) -> Option<Packed> {
         // Callers ask for what a watch has just delivered, and most transactions have one event.
-        let behind = self.revision.checked_sub(at).and_then(|behind| usize::try_from(behind).ok());
-        match behind.and_then(|behind| self.history.iter().nth_back(behind)) {
-            Some(event) if event.revision == at && *event.key == *key => event.value.clone(),
-            _ => Some(self.keys.get(key)?.at(at)?.0.clone()),
+        if let Some(behind) = self.revision.checked_sub(at)
+            && let Ok(behind) = usize::try_from(behind)
+            && let Some(event) = self.history.iter().nth_back(behind)
+            && event.revision == at
+            && *event.key == *key
+        {
+            return event.value.clone();
         }
+
+        let (value, _) = self.keys.get(key)?.at(at)?;
+        Some(value.clone())
     }
 
     /// All current keys and values.

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use offload::fs::{self, File};
 
 use crate::cipher::{Encryption, EncryptionKey, Random};
+use crate::disk::parent_directory;
 use crate::error::StoreError;
 
 /// The largest key file. A real one has a few lines.
@@ -23,23 +24,7 @@ impl Encryption {
         random: &Random,
     ) -> Result<Encryption, StoreError> {
         let keys = match fs::metadata(path) {
-            Ok(metadata) => {
-                let mode = metadata.permissions().mode() & 0o777;
-                if mode & 0o077 != 0 {
-                    return Err(invalid_file_error(
-                        path,
-                        format!("others can read it (mode {mode:o}); run chmod 600"),
-                    ));
-                }
-                if metadata.len() > MAX_KEY_FILE_BYTES {
-                    return Err(invalid_file_error(
-                        path,
-                        format!("it is larger than {MAX_KEY_FILE_BYTES} bytes"),
-                    ));
-                }
-                let text = fs::read_to_string(path).map_err(|error| io_error("reading", path, error))?;
-                parse_key_file(path, &text)?
-            }
+            Ok(metadata) => read_key_file(path, metadata.permissions().mode() & 0o777, metadata.len())?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => vec![create_key_file(path, random)?],
             Err(error) => return Err(io_error("reading", path, error)),
         };
@@ -59,6 +44,18 @@ impl EncryptionKey {
     }
 }
 
+fn read_key_file(path: &Path, mode: u32, size: u64) -> Result<Vec<EncryptionKey>, StoreError> {
+    if mode & 0o077 != 0 {
+        return Err(invalid_file_error(path, format!("others can read it (mode {mode:o}); run chmod 600")));
+    }
+    if size > MAX_KEY_FILE_BYTES {
+        return Err(invalid_file_error(path, format!("it is larger than {MAX_KEY_FILE_BYTES} bytes")));
+    }
+
+    let text = fs::read_to_string(path).map_err(|error| io_error("reading", path, error))?;
+    parse_key_file(path, &text)
+}
+
 fn create_key_file(path: &Path, random: &Random) -> Result<EncryptionKey, StoreError> {
     let mut id = [0; 4];
     let mut secret = [0; 32];
@@ -66,24 +63,24 @@ fn create_key_file(path: &Path, random: &Random) -> Result<EncryptionKey, StoreE
         .and_then(|()| random(&mut secret))
         .map_err(|error| io_error("generating a key for", path, error))?;
     let key = EncryptionKey { id: u32::from_le_bytes(id), secret };
+
     write_durably(path, &format_line(&key)).map_err(|error| io_error("creating", path, error))?;
     tracing::info!(file = %path.display(), "created the encryption key file; back it up with the store");
     Ok(key)
 }
 
-/// Complete and durable under its name, or not there: a lost key is lost data.
+/// Writes the file atomically and syncs it, because a lost key means lost data.
 fn write_durably(path: &Path, text: &str) -> io::Result<()> {
-    let directory = match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
-    };
+    let directory = parent_directory(path);
     fs::create_dir_all(directory)?;
+
     let mut temporary = PathBuf::from(path);
     temporary.as_mut_os_string().push(".tmp");
     let mut options = File::options();
     let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
+
     fs::rename(&temporary, path)?;
     File::open(directory)?.sync_all()
 }
@@ -104,22 +101,28 @@ fn parse_key_file(path: &Path, text: &str) -> Result<Vec<EncryptionKey>, StoreEr
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let key = line.split_once(' ').and_then(|(id, hex)| {
-            Some(EncryptionKey { id: id.parse().ok()?, secret: parse_secret(hex.trim())? })
-        });
-        // The line itself is a secret.
-        keys.push(
-            key.ok_or_else(|| invalid_file_error(path, format!("line {} is not `ID HEX`", number + 1)))?,
-        );
+
+        let Some(key) = parse_line(line) else {
+            // The line is secret, so the error does not quote it.
+            return Err(invalid_file_error(path, format!("line {} is not `ID HEX`", number + 1)));
+        };
+        keys.push(key);
     }
+
     if keys.is_empty() { Err(invalid_file_error(path, "it holds no key".to_owned())) } else { Ok(keys) }
 }
 
+fn parse_line(line: &str) -> Option<EncryptionKey> {
+    let (id, hex) = line.split_once(' ')?;
+    Some(EncryptionKey { id: id.parse().ok()?, secret: parse_secret(hex.trim())? })
+}
+
 fn parse_secret(hex: &str) -> Option<[u8; 32]> {
-    let mut secret = [0; 32];
     if hex.len() != 64 || !hex.is_ascii() {
         return None;
     }
+
+    let mut secret = [0; 32];
     for (byte, position) in secret.iter_mut().zip((0..64).step_by(2)) {
         *byte = u8::from_str_radix(&hex[position..position + 2], 16).ok()?;
     }

@@ -50,6 +50,7 @@ fn classify_names(names: Vec<String>) -> Listing {
             listing.temporary.push(name);
         }
     }
+
     listing.segments.stable_sort();
     listing.snapshots.stable_sort();
     listing
@@ -57,6 +58,12 @@ fn classify_names(names: Vec<String>) -> Listing {
 
 fn parse_revision(text: &str) -> Option<Revision> {
     if text.len() == 20 && text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse().ok() } else { None }
+}
+
+pub(crate) fn read_all(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; usize::try_from(file.len()?).unwrap_or(usize::MAX)];
+    file.read_exact_at(&mut bytes, 0)?;
+    Ok(bytes)
 }
 
 /// Durably renames a complete file to its final name.
@@ -97,11 +104,10 @@ pub(crate) fn write_error(doing: impl Into<String>, error: io::Error) -> StoreEr
 /// Removes files that are no longer needed. What a crash leaves of this is harmless and removed at the next start.
 pub(crate) fn remove(disk: &dyn Disk, names: &[String]) -> Result<(), StoreError> {
     for name in names {
-        match disk.remove(name) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(write_error(format!("removing {}", disk.describe(name)), error));
-            }
-            _ => {}
+        if let Err(error) = disk.remove(name)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Err(write_error(format!("removing {}", disk.describe(name)), error));
         }
     }
     if names.is_empty() { Ok(()) } else { sync_directory(disk) }

@@ -98,14 +98,14 @@ pub(crate) struct Quota {
     /// Set from the size when the quota first matters, which may exceed the quota.
     ceiling: Option<u64>,
     /// The store counts as full until this much fits again.
-    refused: u64,
+    refused_bytes: u64,
     is_near: bool,
 }
 
 impl Quota {
     pub(crate) fn new(bytes: u64, counting: Counting) -> Quota {
         QUOTA_BYTES.with([]).set(bytes as f64);
-        Quota { bytes, counting, ceiling: None, refused: 0, is_near: false }
+        Quota { bytes, counting, ceiling: None, refused_bytes: 0, is_near: false }
     }
 
     /// The bytes that count against the quota.
@@ -142,18 +142,22 @@ impl Quota {
 
     /// Records what an admission refused.
     pub(crate) fn record_refusal(&mut self, admission: &Admission) {
-        self.refused = admission.refused_by_quota.unwrap_or(self.refused);
+        if let Some(growth) = admission.refused_by_quota {
+            self.refused_bytes = growth;
+        }
     }
 
     /// The space at this size. The warning starts at 80 % and ends at 75 %, so that it does not flap.
     pub(crate) fn assess(&mut self, used: u64) -> Space {
         USED_BYTES.with([]).set(used as f64);
+
         let warning_percent = if self.is_near { 75 } else { 80 };
         self.is_near = used >= self.bytes / 100 * warning_percent;
-        if self.is_near && !self.fits(used + self.refused) {
+        if self.is_near && !self.fits(used + self.refused_bytes) {
             return Space::Exhausted(quota_message(used, self.bytes));
         }
-        self.refused = 0;
+
+        self.refused_bytes = 0;
         if self.is_near { Space::Low(quota_message(used, self.bytes)) } else { Space::Ample }
     }
 }
@@ -209,12 +213,14 @@ impl Admission {
             if is_shared && !op.key().starts_with(LEASES) {
                 total.uncounted += saved_by_sharing(old_charge);
             }
+
             let Op::Put(key, value) = op else { continue };
             total.added += charge_of(key, value);
             let Some(old) = old else {
                 total.creates_key = true;
                 continue;
             };
+
             let is_large = value.len() as u64 > SMALL_GROWTH;
             total.stops_sharing |= is_shared && is_large && !packed::is_similar(&old.value, value);
             total.starts_deletion |= (self.is_terminating)(value) && !(self.is_terminating)(&old.value);
@@ -234,6 +240,7 @@ impl Admission {
             self.measure(ops, current, shares_base);
         let growth = added.saturating_sub(removed);
         let is_small = growth == 0 || (!creates_key && growth <= SMALL_GROWTH);
+
         let fits_disk = if self.deletions_only {
             is_small && is_deletion(ops, self.is_terminating)
         } else {
@@ -243,6 +250,7 @@ impl Admission {
             self.refused_by_disk = Some(growth);
             return Err(StoreError::DiskFull(self.disk_message.clone()));
         }
+
         let resident_growth = added.saturating_sub(removed - uncounted);
         let limit = if is_small && !stops_sharing { self.ceiling } else { self.quota };
         let continues_deletion =
@@ -251,6 +259,7 @@ impl Admission {
             self.refused_by_quota = Some(resident_growth);
             return Err(StoreError::QuotaExceeded(quota_message(self.used, self.quota)));
         }
+
         self.used = (self.used + added).saturating_sub(removed - uncounted);
         self.disk_budget = self.disk_budget.saturating_sub(growth);
         Ok(())

@@ -34,40 +34,60 @@ pub async fn copy(from: &dyn Store, to: &dyn Store) -> Result<usize, StoreError>
     loop {
         let options = ListOptions { at: None, limit: BATCH_KEYS, after: after.as_deref() };
         let mut items = from.list("", options).await?.items;
-        let mut bytes = 0;
-        let fitting = items.iter().take_while(|item| {
-            bytes += item.value.len();
-            bytes <= BATCH_BYTES
-        });
-        let fitting = fitting.count();
-        items.truncate(fitting.max(1));
+        items.truncate(batch_len(&items));
         let Some(last) = items.last() else { break };
-        let put = |txn: Txn, item: &Item| txn.put(item.key.clone(), item.value.clone());
-        commit_if_absent(to, &last.key, items.iter().fold(Txn::new(), put)).await?;
+
+        let mut txn = Txn::new();
+        for item in &items {
+            txn = txn.put(item.key.clone(), item.value.clone());
+        }
+        commit_if_absent(to, &last.key, txn).await?;
+
         for item in &items {
             if to.get(&item.key).await?.is_none_or(|copy| copy.value != item.value) {
                 return Err(StoreError::Unsuitable(format!("the copy of {:?} differs", item.key)));
             }
         }
+
         copied += items.len();
         after = Some(last.key.clone());
     }
+
     commit_if_absent(to, OFFSET_KEY, Txn::new().put(OFFSET_KEY, from.current_revision().to_string())).await?;
     Ok(copied)
+}
+
+/// How many of the first items fit one transaction. An oversized item gets one of its own.
+fn batch_len(items: &[Item]) -> usize {
+    let mut bytes = 0;
+    for (index, item) in items.iter().enumerate() {
+        bytes += item.value.len();
+        if bytes > BATCH_BYTES {
+            return index.max(1);
+        }
+    }
+    items.len()
 }
 
 /// Marks a store as being restored, and removes what an interrupted restore left. Refuses a store that holds any other
 /// data of a cluster.
 pub async fn begin_restore(store: &dyn Store) -> Result<(), StoreError> {
     let is_interrupted = store.get(OFFSET_KEY).await?.is_some_and(|found| found.value == RESTORING);
+
     let mut scan = Scan::new(store, store.newest_revision().await?, BATCH_KEYS);
     while let Some(items) = scan.next_page().await? {
         let Some(first) = items.first() else { continue };
         if !is_interrupted {
             return Err(StoreError::Unsuitable(format!("it is not empty: it has {:?}", first.key)));
         }
-        store.commit(items.iter().fold(Txn::new(), |txn, item| txn.delete(item.key.clone()))).await?;
+
+        let mut txn = Txn::new();
+        for item in items {
+            txn = txn.delete(item.key);
+        }
+        store.commit(txn).await?;
     }
+
     if is_interrupted {
         Ok(())
     } else {
@@ -92,10 +112,12 @@ pub async fn finish_restore(
             commit_if_absent(store, &key, std::mem::take(&mut txn)).await?;
             bytes = 0;
         }
+
         let Some((key, value)) = entry else { break };
         bytes += value.len();
         txn = txn.put(key, value);
     }
+
     let marker = store.get(OFFSET_KEY).await?.filter(|found| found.value == RESTORING);
     let unchanged = Compare::ModRevision(marker.map_or(1, |marker| marker.mod_revision));
     match store.commit(Txn::new().when(OFFSET_KEY, unchanged).put(OFFSET_KEY, offset.to_string())).await? {
@@ -137,9 +159,11 @@ async fn recorded_offset(store: &dyn Store) -> Result<Option<Revision>, StoreErr
             "a restore into this etcd is running or was interrupted; run `skiff snapshot restore` again";
         return Err(StoreError::Unsuitable(why.to_owned()));
     }
-    let offset = std::str::from_utf8(&recorded.value).ok().and_then(|text| text.parse::<i64>().ok());
-    let offset = offset.and_then(|offset| Revision::try_from(offset).ok());
-    offset.map(Some).ok_or_else(|| StoreError::Unsuitable(format!("{OFFSET_KEY} is not a revision")))
+
+    match String::from_utf8_lossy(&recorded.value).parse::<i64>() {
+        Ok(offset @ 0..) => Ok(Some(offset.unsigned_abs())),
+        _ => Err(StoreError::Unsuitable(format!("{OFFSET_KEY} is not a revision"))),
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -148,8 +172,15 @@ struct Offset(Revision);
 impl Offset {
     /// The copy's revision for a read.
     fn to_inner_revision(self, requested: Revision) -> Result<Revision, StoreError> {
-        let inner = requested.checked_sub(self.0).filter(|inner| *inner > 0);
-        inner.ok_or(StoreError::Compacted { requested, oldest: self.0 + 1 })
+        if requested <= self.0 {
+            return Err(StoreError::Compacted { requested, oldest: self.0 + 1 });
+        }
+        Ok(requested - self.0)
+    }
+
+    /// The revision that callers see for one of the copy's.
+    fn shift(self, inner: Revision) -> Revision {
+        inner + self.0
     }
 
     fn shift_item(self, item: Item) -> Item {
@@ -181,7 +212,7 @@ impl Store for OffsetStore {
     }
 
     async fn create_revision(&self, key: &str) -> Result<Option<Revision>, StoreError> {
-        Ok(self.store.create_revision(key).await?.map(|revision| revision + self.offset.0))
+        Ok(self.store.create_revision(key).await?.map(|revision| self.offset.shift(revision)))
     }
 
     async fn list(&self, prefix: &str, options: ListOptions<'_>) -> Result<Listing, StoreError> {
@@ -189,9 +220,10 @@ impl Store for OffsetStore {
         let at = options.at.map(|at| offset.to_inner_revision(at)).transpose()?;
         let listing = self.store.list(prefix, ListOptions { at, ..options }).await;
         let mut listing = listing.map_err(|error| offset.shift_error(error))?;
-        listing.revision += offset.0;
+
+        listing.revision = offset.shift(listing.revision);
         for item in &mut listing.items {
-            item.mod_revision += offset.0;
+            item.mod_revision = offset.shift(item.mod_revision);
         }
         Ok(listing)
     }
@@ -204,8 +236,9 @@ impl Store for OffsetStore {
                 *revision = offset.to_inner_revision(*revision).unwrap_or(i64::MAX.unsigned_abs());
             }
         }
+
         Ok(match self.store.commit(txn).await.map_err(|error| offset.shift_error(error))? {
-            Outcome::Committed { revision } => Outcome::Committed { revision: revision + offset.0 },
+            Outcome::Committed { revision } => Outcome::Committed { revision: offset.shift(revision) },
             Outcome::Conflict { key, current } => {
                 Outcome::Conflict { key, current: current.map(|item| offset.shift_item(item)) }
             }
@@ -219,12 +252,13 @@ impl Store for OffsetStore {
             .watch(prefix, offset.to_inner_revision(after)?)
             .await
             .map_err(|error| offset.shift_error(error))?;
+
         Ok(Watch::new(stream::unfold(watch, move |mut watch| async move {
             let mut next = watch.next_batch().await?.map_err(|error| offset.shift_error(error));
             if let Ok(batch) = &mut next {
-                batch.revision += offset.0;
+                batch.revision = offset.shift(batch.revision);
                 for event in &mut batch.events {
-                    event.revision += offset.0;
+                    event.revision = offset.shift(event.revision);
                 }
             }
             Some((next, watch))
@@ -237,11 +271,11 @@ impl Store for OffsetStore {
     }
 
     fn current_revision(&self) -> Revision {
-        self.store.current_revision() + self.offset.0
+        self.offset.shift(self.store.current_revision())
     }
 
     async fn newest_revision(&self) -> Result<Revision, StoreError> {
-        Ok(self.store.newest_revision().await? + self.offset.0)
+        Ok(self.offset.shift(self.store.newest_revision().await?))
     }
 
     fn has_shared_barrier(&self) -> bool {

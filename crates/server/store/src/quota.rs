@@ -31,10 +31,22 @@ pub struct QuotaStore {
     state: Arc<Mutex<State>>,
 }
 
+struct KeySize {
+    /// The bytes of the key and its value.
+    bytes: u32,
+    /// Set if the value packs into a delta.
+    base: Option<BaseId>,
+}
+
+impl KeySize {
+    fn usage(&self) -> Usage {
+        Usage::of_size(self.bytes.into(), self.base.is_some())
+    }
+}
+
 #[derive(Default)]
 struct State {
-    /// The bytes of each key and its value, and its base if the value packs into a delta.
-    sizes: BTreeMap<Arc<str>, (u32, Option<BaseId>)>,
+    sizes: BTreeMap<Arc<str>, KeySize>,
     usage: Usage,
     bases: BaseLedger,
     /// Predicts what the server's cache does with a value.
@@ -47,45 +59,44 @@ struct State {
 
 impl State {
     fn used(&self) -> u64 {
-        self.quota
-            .as_ref()
-            .map_or(0, |quota| quota.used(Usage { base_bytes: self.bases.bytes(), ..self.usage }))
+        let Some(quota) = &self.quota else { return 0 };
+        quota.used(Usage { base_bytes: self.bases.bytes(), ..self.usage })
     }
 
     fn set(&mut self, key: &Arc<str>, value: Option<&Bytes>) {
-        let size = value.map(|value| {
-            let packed = self.packer.pack(key, value.clone(), None);
-            self.bases.add(&packed);
-            (u32::try_from(key.len() + value.len()).unwrap_or(u32::MAX), BaseId::of(&packed))
-        });
-        let usage = |size: &Option<(u32, Option<BaseId>)>| {
-            size.as_ref()
-                .map(|(bytes, base)| Usage::of_size((*bytes).into(), base.is_some()))
-                .unwrap_or_default()
-        };
-        let new_usage = usage(&size);
-        let old = match size {
-            Some(size) => self.sizes.insert(key.clone(), size),
+        let old = match value {
+            Some(value) => {
+                let packed = self.packer.pack(key, value.clone(), None);
+                let bytes = u32::try_from(key.len() + value.len()).unwrap_or(u32::MAX);
+                let size = KeySize { bytes, base: BaseId::of(&packed) };
+                self.bases.add(&packed);
+                self.usage.replace(Usage::default(), size.usage());
+                self.sizes.insert(key.clone(), size)
+            }
             None => self.sizes.remove(key),
         };
-        self.usage.replace(usage(&old), new_usage);
-        if let Some((_, Some(base))) = old {
-            self.bases.remove(&base);
+
+        let Some(old) = old else { return };
+        self.usage.replace(old.usage(), Usage::default());
+        if let Some(base) = &old.base {
+            self.bases.remove(base);
         }
     }
 
     fn shares_base(&self, key: &str) -> bool {
-        let base = self.sizes.get(key).and_then(|(_, base)| base.as_ref());
+        let base = self.sizes.get(key).and_then(|size| size.base.as_ref());
         base.is_some_and(|base| self.bases.has_several_users(base))
     }
 
     fn apply(&mut self, batch: &Batch) {
-        let known = self.revision;
-        for event in batch.events.iter().filter(|event| event.revision > known && is_cluster_key(&event.key))
-        {
-            self.set(&event.key, event.value.as_ref());
+        for event in &batch.events {
+            if event.revision > self.revision && is_cluster_key(&event.key) {
+                self.set(&event.key, event.value.as_ref());
+            }
         }
-        self.revision = known.max(batch.revision);
+
+        self.revision = self.revision.max(batch.revision);
+
         self.publish();
     }
 
@@ -118,6 +129,7 @@ impl QuotaStore {
         if state.revision == 0 {
             return None;
         }
+
         let used = state.used();
         let quota = state.quota.as_mut()?;
         if quota.fits(used + max_charge) {
@@ -127,17 +139,19 @@ impl QuotaStore {
     }
 
     async fn admit(&self, txn: &Txn, mut admission: Admission) -> Result<(), StoreError> {
-        let mut current: Vec<Item> = Vec::new();
+        let mut items: Vec<Item> = Vec::new();
         for op in &txn.ops {
-            current.extend(self.store.get(op.key()).await?);
+            items.extend(self.store.get(op.key()).await?);
         }
-        let current = |key: &str| current.iter().find(|item| &*item.key == key).cloned();
+        let current = |key: &str| items.iter().find(|item| &*item.key == key).cloned();
+
         // The store reports a conflict, which the caller handles better than a refusal.
         let conflicts =
             txn.compares.iter().any(|(key, compare)| *compare == Compare::Absent && current(key).is_some());
         if conflicts || txn.ops.iter().all(|op| !is_cluster_key(op.key())) {
             return Ok(());
         }
+
         let mut state = self.state.lock();
         let admitted = admission.admit(&txn.ops, &current, &|key| state.shares_base(key));
         if let Some(quota) = &mut state.quota {
@@ -155,6 +169,7 @@ impl QuotaStore {
                 measured.set(&item.key, Some(&item.value));
             }
         }
+
         let mut state = self.state.lock();
         if revision > state.revision {
             state.sizes = measured.sizes;
@@ -192,10 +207,12 @@ impl Store for QuotaStore {
         if prefix != "/" {
             return self.store.watch(prefix, after).await;
         }
+
         let known = self.state.lock().revision;
         if after > known {
             self.measure(after).await?;
         }
+
         let following = (self.store.watch(prefix, after).await?, self.state.clone());
         Ok(Watch::new(stream::unfold(following, |(mut watch, state)| async move {
             let next = watch.next_batch().await?;

@@ -25,6 +25,7 @@ pub(crate) enum DecodeError {
 pub(crate) fn encode_txn(ops: &[Op], cipher: &Cipher, out: &mut Vec<u8>) -> io::Result<()> {
     let before = out.len();
     put_length(out, ops.len());
+
     for op in ops {
         let written = match op {
             Op::Put(key, value) => encode_put(key, value, cipher, out),
@@ -50,6 +51,8 @@ fn encode_put(key: &str, value: &[u8], cipher: &Cipher, out: &mut Vec<u8>) -> io
         put_bytes(out, value);
         return Ok(());
     }
+
+    // The length is known only after encryption.
     let length_at = out.len();
     put_length(out, 0);
     cipher.seal(key, value, out)?;
@@ -78,15 +81,22 @@ fn length_as_u32(value: usize) -> u32 {
 
 /// The keys in damaged bytes: every operation tag that is followed by a length and a printable path of that length.
 pub(crate) fn find_keys(bytes: &[u8]) -> Vec<String> {
+    (0..bytes.len()).filter_map(|start| key_of_operation(&bytes[start..])).map(str::to_owned).collect()
+}
+
+/// The key of the operation that these bytes seem to begin with.
+fn key_of_operation(bytes: &[u8]) -> Option<&str> {
     const MAX_KEY_BYTES: usize = 2048;
-    let key_at = |at: usize| {
-        let (length, rest) = bytes[at + 1..].split_first_chunk::<4>().filter(|_| bytes[at] <= SEALED)?;
-        let key =
-            rest.get(..u32::from_le_bytes(*length) as usize).filter(|key| key.len() <= MAX_KEY_BYTES)?;
-        let key = std::str::from_utf8(key).ok()?;
-        (key.starts_with('/') && !key.contains(char::is_control)).then(|| key.to_owned())
-    };
-    (0..bytes.len()).filter_map(key_at).collect()
+
+    let [DELETE | PLAIN | SEALED, after_tag @ ..] = bytes else { return None };
+    let (length, rest) = after_tag.split_first_chunk::<4>()?;
+    let length = u32::from_le_bytes(*length) as usize;
+    if length > MAX_KEY_BYTES {
+        return None;
+    }
+
+    let key = std::str::from_utf8(rest.get(..length)?).ok()?;
+    if key.starts_with('/') && !key.contains(char::is_control) { Some(key) } else { None }
 }
 
 /// Decodes the entries of a payload in order.
@@ -131,6 +141,7 @@ impl<'a> Reader<'a> {
         let key = self.read_key()?;
         let length = self.read_length()?;
         let stored = self.take(length)?;
+
         let value = match tag {
             // Copied: a slice would keep the whole file in memory for one small value.
             PLAIN => Bytes::copy_from_slice(stored),

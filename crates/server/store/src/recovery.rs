@@ -256,9 +256,7 @@ impl Replay<'_> {
         let path = self.disk.describe(&name);
         let unreadable = |error| StoreError::io(format!("reading {path}"), error);
         let file = self.disk.open(&name).map_err(unreadable)?;
-        let length = file.len().map_err(unreadable)?;
-        let mut bytes = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];
-        file.read_exact_at(&mut bytes, 0).map_err(unreadable)?;
+        let mut bytes = layout::read_all(&*file).map_err(unreadable)?;
         let header = FileHeader::decode(&bytes, FileKind::Wal, first)
             .map_err(|what| StoreError::corrupt(&path, 0, what))?;
 

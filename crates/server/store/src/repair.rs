@@ -56,6 +56,7 @@ impl Repair {
             ) => error,
             Err(error) => return Err(error),
         };
+
         let listing = layout::list(disk)?;
         let mut salvage =
             Salvage { disk, cipher: &cipher, next: FIRST_REVISION + 1, state: State::default() };
@@ -66,9 +67,13 @@ impl Repair {
             salvage.salvage_segment(*first)?;
         }
         let revision = salvage.finish();
+
         let State { items, suspects, mut loss, .. } = salvage.state;
-        let kept = |key: &str| items.get(key).map(|item| item.mod_revision);
-        loss.keys = suspects.into_iter().map(|key| (key.clone(), kept(&key))).collect();
+        for key in suspects {
+            let kept_revision = items.get(key.as_str()).map(|item| item.mod_revision);
+            loss.keys.insert(key, kept_revision);
+        }
+
         let mut files: Vec<String> = listing.snapshots.into_iter().map(layout::snapshot_name).collect();
         files.extend(listing.segments.into_iter().map(layout::segment_name));
         if disk.open(watermark::NAME).is_ok() {
@@ -125,6 +130,7 @@ impl<'a> Salvage<'a> {
         let unreadable = |error| StoreError::io(format!("reading {path}"), error);
         let file = self.disk.open(name).map_err(unreadable)?;
         let mut bytes = vec![0; usize::try_from(file.len().map_err(unreadable)?).unwrap_or(usize::MAX)];
+
         if let Err(error) = file.read_exact_at(&mut bytes, 0) {
             self.state.loss.damage.push(format!("{path}: some sectors cannot be read: {error}"));
             for (number, sector) in bytes.chunks_mut(SECTOR).enumerate() {
@@ -153,30 +159,32 @@ impl<'a> Salvage<'a> {
                 return Err(StoreError::Unsuitable(format!("cannot repair {path}: {what}")));
             }
             Err(_) => {
-                self.state
-                    .loss
-                    .damage
-                    .push(format!("{path}: the file header is damaged; it holds no objects"));
+                let damage = format!("{path}: the file header is damaged; it holds no objects");
+                self.state.loss.damage.push(damage);
                 frame::recover_salt(&bytes).unwrap_or(0)
             }
         };
-        let mut at = SECTOR;
-        while at < bytes.len() {
-            if let Read::Frame(frame) = frame::read(&bytes, at, salt) {
+
+        let mut offset = SECTOR;
+        while offset < bytes.len() {
+            if let Read::Frame(frame) = frame::read(&bytes, offset, salt) {
                 // The checksum holds, so a failure here means a wrong key or another format.
-                apply(self, &frame).map_err(|error| decode_error(error, &path, at as u64))?;
-                at = frame.next;
+                apply(self, &frame).map_err(|error| decode_error(error, &path, offset as u64))?;
+                offset = frame.next;
                 continue;
             }
-            let intact = frame::find(&bytes, at + SECTOR, salt);
-            let end = intact
-                .or_else(|| bytes.iter().rposition(|byte| *byte != 0).map(|last| last + 1))
-                .unwrap_or(0);
-            if end > at {
-                self.state.loss.damage.push(format!("{path}: bytes {at} to {} are damaged", end - 1));
-                self.state.pending.extend(record::find_keys(&bytes[at..end]));
+
+            let intact = frame::find(&bytes, offset + SECTOR, salt);
+            let end = match intact {
+                Some(next_frame) => next_frame,
+                // Trailing zeros are padding or preallocated space, not damage.
+                None => bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1),
+            };
+            if end > offset {
+                self.state.loss.damage.push(format!("{path}: bytes {offset} to {} are damaged", end - 1));
+                self.state.pending.extend(record::find_keys(&bytes[offset..end]));
             }
-            at = intact.unwrap_or(bytes.len());
+            offset = intact.unwrap_or(bytes.len());
         }
         Ok(())
     }
@@ -188,6 +196,7 @@ impl<'a> Salvage<'a> {
             if frame.count == 0 {
                 total = frame.payload.try_into().ok().map(u64::from_le_bytes);
             }
+
             let mut entries = Reader::new(frame.payload, salvage.cipher);
             for _ in 0..frame.count {
                 let item = entries.read_item()?;
@@ -195,6 +204,7 @@ impl<'a> Salvage<'a> {
             }
             Ok(())
         })?;
+
         let State { items, suspects, pending, loss } = &mut self.state;
         let path = self.disk.describe(&name);
         let found = items.len() as u64;
@@ -208,6 +218,7 @@ impl<'a> Salvage<'a> {
                 items.keys().next_back().map_or("", |key| &**key)
             )),
         }
+
         loss.has_unnamed |= total.is_none_or(|total| total > found + pending.len() as u64);
         suspects.extend(pending.drain(..));
         self.next = revision + 1;
@@ -218,6 +229,7 @@ impl<'a> Salvage<'a> {
         self.continue_at(first);
         self.apply_intact_frames(&layout::segment_name(first), FileKind::Wal, first, &mut |salvage, frame| {
             salvage.continue_at(frame.first);
+
             let mut entries = Reader::new(frame.payload, salvage.cipher);
             for revision in (frame.first..).take(frame.count as usize) {
                 let ops = entries.read_txn()?;
@@ -248,6 +260,7 @@ impl<'a> Salvage<'a> {
     fn finish(&mut self) -> Revision {
         // Damaged bytes at the end may hold writes that the watermark does not know of.
         self.state.suspects.extend(self.state.pending.iter().cloned());
+
         match watermark::read(self.disk) {
             Ok(Some(last)) => self.continue_at(last + 1),
             Ok(None) | Err(_) => self.state.loss.damage.push(format!(

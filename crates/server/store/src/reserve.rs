@@ -21,8 +21,8 @@ pub(crate) struct Reserve {
 impl Reserve {
     /// The reserve that an earlier process left, if any.
     pub(crate) fn open(disk: &dyn Disk) -> Reserve {
-        let file = disk.open(NAME).ok();
-        Reserve { held: file.as_ref().and_then(|file| file.len().ok()).unwrap_or(0), file }
+        let Ok(file) = disk.open(NAME) else { return Reserve::default() };
+        Reserve { held: file.len().unwrap_or(0), file: Some(file) }
     }
 
     /// Its size in bytes.
@@ -32,10 +32,11 @@ impl Reserve {
 
     /// Grows it to this size. Returns whether that succeeded.
     pub(crate) fn fill(&mut self, disk: &dyn Disk, random: &Random, size: u64) -> bool {
-        let filled = self.write(disk, random, size);
-        filled
-            .inspect_err(|error| tracing::warn!(%error, "failed to reserve disk space for deletions"))
-            .is_ok()
+        if let Err(error) = self.write(disk, random, size) {
+            tracing::warn!(%error, "failed to reserve disk space for deletions");
+            return false;
+        }
+        true
     }
 
     fn write(&mut self, disk: &dyn Disk, random: &Random, size: u64) -> io::Result<()> {
@@ -44,6 +45,7 @@ impl Reserve {
             None => disk.create(NAME)?,
         };
         let file = self.file.insert(file);
+
         // Zeros would take no space on a compressing file system.
         let mut block = vec![0; BLOCK_BYTES];
         while self.held < size {
@@ -57,7 +59,11 @@ impl Reserve {
 
     /// Releases up to this many bytes. Returns whether it released any.
     pub(crate) fn release(&mut self, bytes: u64) -> bool {
-        let Some(file) = self.file.as_mut().filter(|_| self.held > 0 && bytes > 0) else { return false };
+        let Some(file) = &mut self.file else { return false };
+        if self.held == 0 || bytes == 0 {
+            return false;
+        }
+
         let left = self.held.saturating_sub(bytes);
         match file.set_len(left).and_then(|()| file.sync()) {
             Ok(()) => self.held = left,

@@ -6,8 +6,10 @@ use crate::api::{Item, ListOptions, Store};
 use crate::error::StoreError;
 use crate::revision::Revision;
 
+const REGISTRY: &str = "/registry/";
+const SKIFF: &str = "/skiff/";
 /// The prefixes of a cluster's keys. An etcd may hold other programs' keys too.
-pub const PREFIXES: [&str; 2] = ["/registry/", "/skiff/"];
+pub const PREFIXES: [&str; 2] = [REGISTRY, SKIFF];
 /// Keys below `/skiff/` that describe one particular etcd or set of servers, not the cluster.
 const BOOKKEEPING: [&str; 8] = [
     "cluster",
@@ -22,9 +24,9 @@ const BOOKKEEPING: [&str; 8] = [
 
 /// Whether a key holds data of the cluster.
 pub fn is_cluster_key(key: &str) -> bool {
-    match key.strip_prefix(PREFIXES[1]) {
+    match key.strip_prefix(SKIFF) {
         Some(rest) => !BOOKKEEPING.contains(&rest.split('/').next().unwrap_or(rest)),
-        None => key.starts_with(PREFIXES[0]),
+        None => key.starts_with(REGISTRY),
     }
 }
 
@@ -49,10 +51,16 @@ impl<'a> Scan<'a> {
         let options =
             ListOptions { at: Some(self.revision), limit: self.limit, after: self.after.as_deref() };
         let mut listing = self.store.list(prefix, options).await?;
-        self.after = listing.items.last().filter(|_| listing.more).map(|item| item.key.clone());
-        if self.after.is_none() {
+
+        if listing.more
+            && let Some(last) = listing.items.last()
+        {
+            self.after = Some(last.key.clone());
+        } else {
+            self.after = None;
             self.prefixes = rest;
         }
+
         listing.items.retain(|item| is_cluster_key(&item.key));
         Ok(Some(listing.items))
     }

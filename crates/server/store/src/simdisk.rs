@@ -100,12 +100,14 @@ impl SimDisk {
     pub fn lose_power(&self) -> SimDisk {
         let mut state = self.state.lock();
         state.is_powered_off = true;
+
         let mut names = state.durable_names.clone();
         for change in std::mem::take(&mut state.pending) {
             if state.rng.below(2) == 0 {
                 change.apply(&mut names);
             }
         }
+
         let mut files = BTreeMap::new();
         for (name, id) in names {
             let State { files: all, rng, .. } = &mut *state;
@@ -118,6 +120,7 @@ impl SimDisk {
     pub fn kill(&self) -> SimDisk {
         let mut state = self.state.lock();
         state.is_powered_off = true;
+
         let mut next = State::empty(SplitMix64(state.rng.next()));
         next.files = state.files.clone();
         next.names = state.names.clone();
@@ -208,6 +211,7 @@ impl State {
     fn begin_operation(&mut self, operation: Operation) -> io::Result<()> {
         self.check_power()?;
         self.operations += 1;
+
         if let Some(left) = &mut self.operations_left {
             if *left == 0 {
                 self.is_powered_off = true;
@@ -215,10 +219,12 @@ impl State {
             }
             *left -= 1;
         }
-        match self.faults.iter().position(|(planned, _)| *planned == operation) {
-            Some(position) => Err(io::Error::new(self.faults.remove(position).1, "simulated")),
-            None => Ok(()),
-        }
+
+        let Some(position) = self.faults.iter().position(|(planned, _)| *planned == operation) else {
+            return Ok(());
+        };
+        let (_, kind) = self.faults.remove(position);
+        Err(io::Error::new(kind, "simulated"))
     }
 
     fn change_name(&mut self, change: NameChange) {
@@ -240,6 +246,7 @@ impl State {
             self.contents(id).write(&bytes[..written], offset);
             return Err(error);
         }
+
         let length = self.contents(id).current.len();
         let free = self.capacity.map_or(usize::MAX, |capacity| {
             usize::try_from(capacity.saturating_sub(self.used())).unwrap_or(usize::MAX)
@@ -272,6 +279,7 @@ impl Contents {
         if bytes.is_empty() {
             return;
         }
+
         let end = offset + bytes.len();
         if self.current.len() < end {
             self.resize(end);
@@ -307,22 +315,23 @@ impl Contents {
 
     /// The contents that survive a power loss.
     fn after_power_loss(&self, rng: &mut SplitMix64) -> Vec<u8> {
-        let lengths = [self.durable.len(), self.current.len()];
+        let length = if rng.below(2) == 0 { self.current.len() } else { self.durable.len() };
         let mut bytes = self.durable.clone();
-        bytes.resize(lengths[usize::from(rng.below(2) == 0)], 0);
+        bytes.resize(length, 0);
+
         // Sometimes all unsynced sectors of a file are lost, or none.
-        let file_fate = rng.below(4);
+        let common_fate = match rng.below(4) {
+            0 => Some(SectorFate::Lost),
+            1 => Some(SectorFate::Kept),
+            _ => None,
+        };
+
         for sector in self.dirty.union(&self.forgotten) {
             let range = sector_range(*sector, bytes.len().min(self.current.len()));
-            let fate = match file_fate {
-                0 => 0,
-                1 => 1,
-                _ => rng.below(4),
-            };
-            match fate {
-                0 => {}
-                1 | 2 => bytes[range.clone()].copy_from_slice(&self.current[range]),
-                _ => {
+            match common_fate.unwrap_or_else(|| SectorFate::random(rng)) {
+                SectorFate::Lost => {}
+                SectorFate::Kept => bytes[range.clone()].copy_from_slice(&self.current[range]),
+                SectorFate::Torn => {
                     let torn = usize::try_from(rng.below(range.len() as u64 + 1)).unwrap_or(0);
                     let start = range.start;
                     let end = range.end;
@@ -334,6 +343,24 @@ impl Contents {
             }
         }
         bytes
+    }
+}
+
+/// What a power loss does to an unsynced sector.
+#[derive(Clone, Copy)]
+enum SectorFate {
+    Lost,
+    Kept,
+    Torn,
+}
+
+impl SectorFate {
+    fn random(rng: &mut SplitMix64) -> SectorFate {
+        match rng.below(4) {
+            0 => SectorFate::Lost,
+            1 | 2 => SectorFate::Kept,
+            _ => SectorFate::Torn,
+        }
     }
 }
 
@@ -371,6 +398,7 @@ impl Disk for SimDisk {
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let mut state = self.state.lock();
         state.begin_operation(Operation::Create)?;
+
         let id = match state.names.get(name) {
             Some(id) => *id,
             None => {
@@ -404,6 +432,7 @@ impl Disk for SimDisk {
         state.begin_operation(Operation::SyncDirectory)?;
         state.durable_names = state.names.clone();
         state.pending.clear();
+
         // Unlinked files are dropped; an open handle to one sees it as empty.
         let State { files, names, .. } = &mut *state;
         let named: BTreeSet<u64> = names.values().copied().collect();
@@ -439,6 +468,7 @@ impl DiskFile for SimFile {
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let mut state = self.disk.state.lock();
         state.check_power()?;
+
         let begin = usize::try_from(offset).map_err(io::Error::other)?;
         let bytes = state
             .contents(self.id)
@@ -464,14 +494,14 @@ impl DiskFile for SimFile {
 
     fn sync(&mut self) -> io::Result<()> {
         let mut state = self.disk.state.lock();
-        let stepped = state.begin_operation(Operation::Sync);
+        let result = state.begin_operation(Operation::Sync);
         let contents = state.contents(self.id);
-        if stepped.is_ok() {
+        if result.is_ok() {
             contents.sync()
         } else {
             contents.fail_to_sync()
         }
-        stepped
+        result
     }
 }
 

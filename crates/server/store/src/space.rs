@@ -57,6 +57,11 @@ impl Size {
         self.compacted_bytes() + 2 * incoming + DISK_MARGIN
     }
 
+    /// The free space that new data must leave. A quarter of the data's size is for the WAL, so that compactions are rare.
+    fn headroom_bytes(self) -> u64 {
+        self.compacted_bytes() + self.compacted_bytes() / 4 + DISK_MARGIN
+    }
+
     /// What a compaction would free.
     fn garbage_bytes(self) -> u64 {
         self.files.saturating_sub(self.compacted_bytes())
@@ -68,8 +73,14 @@ impl Size {
 pub(crate) struct SpaceReport {
     pub(crate) has_limits: AtomicBool,
     has_problem: AtomicBool,
-    /// The space, and whether the disk is what is exhausted.
-    state: Mutex<(Space, bool)>,
+    state: Mutex<Assessment>,
+}
+
+#[derive(Default)]
+struct Assessment {
+    space: Space,
+    /// Whether the disk, rather than the quota, is what is exhausted.
+    is_disk_full: bool,
 }
 
 impl SpaceReport {
@@ -77,13 +88,15 @@ impl SpaceReport {
         if !self.has_problem.load(Ordering::Relaxed) {
             return Space::Ample;
         }
-        self.state.lock().0.clone()
+        self.state.lock().space.clone()
     }
 
     /// Fails while the disk is full.
     pub(crate) fn check(&self) -> Result<(), StoreError> {
         match &*self.state.lock() {
-            (Space::Exhausted(why), true) => Err(StoreError::DiskFull(why.clone())),
+            Assessment { space: Space::Exhausted(why), is_disk_full: true } => {
+                Err(StoreError::DiskFull(why.clone()))
+            }
             _ => Ok(()),
         }
     }
@@ -92,16 +105,18 @@ impl SpaceReport {
         if space == Space::Ample && !self.has_problem.load(Ordering::Relaxed) {
             return;
         }
+
         let mut state = self.state.lock();
-        if std::mem::discriminant(&state.0) != std::mem::discriminant(&space) {
+        if std::mem::discriminant(&state.space) != std::mem::discriminant(&space) {
             match &space {
                 Space::Ample => tracing::info!("the store has enough space again"),
                 Space::Low(why) => tracing::warn!("the store is nearly full: {why}"),
                 Space::Exhausted(why) => tracing::error!("the store is full and refuses new data: {why}"),
             }
         }
+
         self.has_problem.store(space != Space::Ample, Ordering::Relaxed);
-        *state = (space, is_disk_full);
+        *state = Assessment { space, is_disk_full };
     }
 }
 
@@ -166,6 +181,7 @@ impl SpaceTracker {
         {
             self.measure(now);
         }
+
         let missing = (size.compacted_bytes() + BLOCK_SLACK).saturating_sub(self.available);
         let is_due = self.is_short(size, incoming)
             && size.garbage_bytes() >= (size.compacted_bytes() / 8).max(MIN_AVAILABLE)
@@ -194,11 +210,10 @@ impl SpaceTracker {
         }
     }
 
-    /// How much the data may grow. A quarter of its size stays free for the WAL, so that compactions are rare.
+    /// How much the data may grow.
     fn disk_budget(&self, size: Size) -> u64 {
-        let needed = size.compacted_bytes() + size.compacted_bytes() / 4 + DISK_MARGIN;
         // A new byte takes 9/4 of disk space: itself, its copy in a compaction, and the quarter for the WAL.
-        (self.available + size.garbage_bytes()).saturating_sub(needed) * 4 / 9
+        (self.available + size.garbage_bytes()).saturating_sub(size.headroom_bytes()) * 4 / 9
     }
 
     fn disk_message(&self, size: Size) -> String {
@@ -206,7 +221,7 @@ impl SpaceTracker {
             "the disk of {} has {} free, and new data must leave {} for compaction; free disk space or delete objects",
             self.disk.describe(""),
             format_mib(self.available),
-            format_mib(size.compacted_bytes() + size.compacted_bytes() / 4 + DISK_MARGIN),
+            format_mib(size.headroom_bytes()),
         )
     }
 
@@ -219,6 +234,7 @@ impl SpaceTracker {
         if self.quota.fits(used + max_charge) && max_charge <= disk_budget && !deletions_only {
             return None;
         }
+
         Some(Admission {
             disk_budget,
             deletions_only,
@@ -230,7 +246,9 @@ impl SpaceTracker {
     /// Records what an admission refused.
     pub(crate) fn record_refusals(&mut self, admission: &Admission) {
         self.quota.record_refusal(admission);
-        self.refused_by_disk = admission.refused_by_disk.unwrap_or(self.refused_by_disk);
+        if let Some(growth) = admission.refused_by_disk {
+            self.refused_by_disk = growth;
+        }
     }
 
     /// Releases the space for a frame, if it holds only deletions. Returns whether it did.
@@ -250,12 +268,14 @@ impl SpaceTracker {
     /// Updates the report and the metrics.
     pub(crate) fn publish(&mut self, size: Size) {
         FILE_BYTES.with(["embedded"]).set(size.files as f64);
+
         let budget = self.disk_budget(size);
         let is_disk_full =
             self.write_failed || budget <= self.refused_by_disk || self.available <= MIN_AVAILABLE;
         if !is_disk_full {
             self.refused_by_disk = 0;
         }
+
         let space = match self.quota.assess(self.quota.used(size.usage)) {
             _ if is_disk_full => Space::Exhausted(self.disk_message(size)),
             Space::Ample if budget < size.compacted_bytes() / 4 => Space::Low(self.disk_message(size)),

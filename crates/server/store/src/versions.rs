@@ -5,9 +5,16 @@ use std::collections::VecDeque;
 use crate::packed::Packed;
 use crate::revision::Revision;
 
-/// The versions of one key, oldest first; `None` is a deletion. Most keys have one.
+#[derive(Debug)]
+struct Version {
+    revision: Revision,
+    /// `None` for a deletion.
+    value: Option<Packed>,
+}
+
+/// The versions of one key, oldest first. Most keys have one.
 #[derive(Debug, Default)]
-pub(crate) struct Versions(VecDeque<(Revision, Option<Packed>)>);
+pub(crate) struct Versions(VecDeque<Version>);
 
 impl Versions {
     /// Adds a version; `None` is a deletion.
@@ -15,28 +22,28 @@ impl Versions {
         if self.0.is_empty() {
             self.0.reserve_exact(1);
         }
-        self.0.push_back((revision, value));
+        self.0.push_back(Version { revision, value });
     }
 
     /// The newest value, unless the key is deleted.
     pub(crate) fn current(&self) -> Option<&Packed> {
-        self.0.back()?.1.as_ref()
+        self.0.back()?.value.as_ref()
     }
 
     fn position(&self, at: Revision) -> Option<usize> {
-        self.0.partition_point(|(revision, _)| *revision <= at).checked_sub(1)
+        self.0.partition_point(|version| version.revision <= at).checked_sub(1)
     }
 
     /// The value at a revision, and the revision that wrote it.
     pub(crate) fn at(&self, at: Revision) -> Option<(&Packed, Revision)> {
-        let (revision, value) = &self.0[self.position(at)?];
+        let Version { revision, value } = &self.0[self.position(at)?];
         Some((value.as_ref()?, *revision))
     }
 
     /// Drops the versions that are not visible at this revision or later.
     pub(crate) fn forget_before(&mut self, at: Revision) {
         let Some(position) = self.position(at) else { return };
-        let is_deleted = self.0[position].1.is_none();
+        let is_deleted = self.0[position].value.is_none();
         self.0.drain(..position + usize::from(is_deleted));
         if self.0.len() == 1 {
             self.0.shrink_to_fit();

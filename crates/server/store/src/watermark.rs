@@ -29,6 +29,7 @@ pub(crate) fn read(disk: &dyn Disk) -> Result<Option<Revision>, StoreError> {
         let what = format!("{what} (if no other file is damaged, delete this one: it holds no objects)");
         StoreError::corrupt(&path, 0, what)
     };
+
     let file = match disk.open(NAME) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         opened => opened.map_err(unreadable)?,
@@ -36,9 +37,11 @@ pub(crate) fn read(disk: &dyn Disk) -> Result<Option<Revision>, StoreError> {
     if file.len().map_err(unreadable)? < LENGTH as u64 {
         return Err(corrupt("the file is truncated"));
     }
+
     let mut bytes = [0; LENGTH];
     file.read_exact_at(&mut bytes, 0).map_err(unreadable)?;
     FileHeader::decode(&bytes, FileKind::Watermark, 0).map_err(corrupt)?;
+
     let slots = [CHECKPOINT_SLOT, LIVE_SLOT].map(|offset| match frame::read(&bytes, offset, 0) {
         Read::Frame(frame) => Some(frame.first),
         // Torn by a power loss.
@@ -56,12 +59,7 @@ pub(crate) struct Watermark {
 impl Watermark {
     /// Records a revision durably, and creates the file if needed.
     pub(crate) fn checkpoint(&mut self, disk: &dyn Disk, revision: Revision) {
-        let written = open_or_create(disk).and_then(|mut file| {
-            write_slot(&mut *file, CHECKPOINT_SLOT, revision)?;
-            file.sync()?;
-            Ok(file)
-        });
-        self.file = written.inspect_err(log_failure).ok();
+        self.file = write_checkpoint(disk, revision).inspect_err(log_failure).ok();
     }
 
     /// Records a revision in the page cache, where it survives a crash of the process.
@@ -75,13 +73,22 @@ impl Watermark {
     }
 }
 
+fn write_checkpoint(disk: &dyn Disk, revision: Revision) -> io::Result<Box<dyn DiskFile>> {
+    let mut file = open_or_create(disk)?;
+    write_slot(&mut *file, CHECKPOINT_SLOT, revision)?;
+    file.sync()?;
+    Ok(file)
+}
+
 fn open_or_create(disk: &dyn Disk) -> io::Result<Box<dyn DiskFile>> {
     match disk.open(NAME) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         opened => return opened,
     }
+
     let mut bytes = FileHeader { kind: FileKind::Watermark, salt: 0, revision: 0 }.encode().as_ref().to_vec();
     bytes.resize(LENGTH, 0);
+
     let mut file = disk.create(&layout::temporary_name(NAME))?;
     file.write_all_at(&bytes, 0)?;
     layout::publish(disk, file, NAME).map_err(io::Error::other)

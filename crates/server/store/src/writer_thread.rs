@@ -30,6 +30,7 @@ impl WriterThread {
     pub(crate) fn start(mut writer: Writer) -> Result<WriterThread, StoreError> {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         writer.report_to(sender.downgrade());
+
         let thread = std::thread::Builder::new()
             .name("store-writer".to_owned())
             .spawn(move || {
@@ -52,11 +53,12 @@ impl WriterThread {
         &self,
         message: impl FnOnce(oneshot::Sender<Result<T, StoreError>>) -> WriterRequest,
     ) -> Result<T, StoreError> {
-        let ended = || StoreError::stopped("it is closed");
-        let queue = self.queue.lock().clone().ok_or_else(ended)?;
+        let closed_error = || StoreError::stopped("it is closed");
+        let queue = self.queue.lock().clone().ok_or_else(closed_error)?;
         let (reply, replied) = oneshot::channel();
-        queue.send(message(reply)).await.map_err(|_| ended())?;
+        queue.send(message(reply)).await.map_err(|_| closed_error())?;
         drop(queue);
+
         replied.await.map_err(|_| StoreError::stopped("its writer failed"))?
     }
 
@@ -85,9 +87,11 @@ fn run(mut writer: Writer, mut queue: mpsc::Receiver<WriterRequest>) {
             }
             next = if group.is_full() { None } else { queue.try_recv().ok() };
         }
+
         group.commit(&mut writer);
         writer.maintain();
     }
+
     drop(queue);
     writer.close();
 }
@@ -116,6 +120,7 @@ impl PendingGroup {
         if txns.is_empty() {
             return;
         }
+
         for (reply, result) in replies.into_iter().zip(writer.commit(txns)) {
             log_if_caller_gone(reply.send(result));
         }

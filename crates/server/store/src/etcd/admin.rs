@@ -6,13 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::messages::{
-    Compare, CompareResult, CompareTarget, PutRequest, Request, ResponseHeader, Target, TxnRequest,
-    TxnResponse,
-};
+use super::messages::{PutRequest, Request, ResponseHeader, TxnRequest, TxnResponse};
 use super::options::EtcdTls;
 use super::transport::{Member, STATUS};
 use super::{RANGE, TXN, txn};
+use crate::api::Compare;
 use crate::error::StoreError;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -166,12 +164,12 @@ impl EtcdAdmin {
         Q: prost::Message + 'static,
         A: prost::Message + Default + 'static,
     {
-        let why = match tokio::time::timeout(limit, self.0.unary(path, request)).await {
+        let reason = match tokio::time::timeout(limit, self.0.unary(path, request)).await {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(failure)) => failure.message(),
             Err(_) => format!("no response within {limit:.0?}"),
         };
-        Err(StoreError::Unavailable(format!("{}: {why}", self.0.address)))
+        Err(StoreError::Unavailable(format!("{}: {reason}", self.0.address)))
     }
 
     /// The member's status. A learner responds too.
@@ -199,6 +197,7 @@ impl EtcdAdmin {
         if !status.errors.iter().any(|error| error.contains("NOSPACE")) {
             return Ok(false);
         }
+
         if status.file_bytes > limit {
             self.defragment().await?;
             status = self.call(STATUS, ()).await?;
@@ -206,9 +205,11 @@ impl EtcdAdmin {
         if status.file_bytes > limit {
             return Ok(false);
         }
+
         let member = status.header.map_or(0, |header| header.member_id);
         let request = AlarmRequest { action: ACTION_DEACTIVATE, member, alarm: ALARM_NOSPACE };
-        self.call::<_, ()>("/etcdserverpb.Maintenance/Alarm", request).await.map(|()| true)
+        self.call::<_, ()>("/etcdserverpb.Maintenance/Alarm", request).await?;
+        Ok(true)
     }
 
     /// Succeeds if the member votes, has a quorum and has applied all that was committed.
@@ -261,19 +262,20 @@ impl EtcdAdmin {
     pub async fn try_lock(&self, key: &str, duration: Duration) -> Result<Option<u64>, StoreError> {
         let request = LeaseGrantRequest { seconds: duration.as_secs() };
         let LeaseGrantResponse { id } = self.call("/etcdserverpb.Lease/LeaseGrant", request).await?;
-        let absent = Compare {
-            result: CompareResult::Equal.into(),
-            target: CompareTarget::Version.into(),
-            key: key.into(),
-            target_union: Some(Target::Version(0)),
-        };
+
+        let absent = txn::condition(key, Compare::Absent);
         let put = Request::Put(PutRequest { key: key.into(), value: Bytes::new(), lease: id });
         let request = TxnRequest { compare: vec![absent], success: vec![put.into()], failure: Vec::new() };
-        match self.call::<_, TxnResponse>(TXN, request).await {
-            Ok(response) if response.succeeded => Ok(Some(id)),
-            // After an error the lock may have been taken all the same.
-            outcome => self.unlock(id).await.and(outcome).map(|_| None),
+
+        let outcome = self.call::<_, TxnResponse>(TXN, request).await;
+        if outcome.as_ref().is_ok_and(|response| response.succeeded) {
+            return Ok(Some(id));
         }
+
+        // After an error the lock may have been taken all the same.
+        self.unlock(id).await?;
+        outcome?;
+        Ok(None)
     }
 
     /// Releases a lock.

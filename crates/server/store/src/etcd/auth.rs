@@ -35,18 +35,22 @@ impl EtcdUser {
     }
 
     fn password(&self) -> Result<String, StoreError> {
-        let bad = |why: &dyn std::fmt::Display| {
+        let file_error = |why: &dyn std::fmt::Display| {
             StoreError::InvalidOptions(format!("etcd password file {}: {why}", self.password_file.display()))
         };
+
         let mut text = String::new();
-        let file = offload::fs::File::open(&self.password_file).map_err(|error| bad(&error))?;
-        file.take(MAX_PASSWORD_BYTES as u64 + 1).read_to_string(&mut text).map_err(|error| bad(&error))?;
+        let file = offload::fs::File::open(&self.password_file).map_err(|error| file_error(&error))?;
+        file.take(MAX_PASSWORD_BYTES as u64 + 1)
+            .read_to_string(&mut text)
+            .map_err(|error| file_error(&error))?;
         if text.len() > MAX_PASSWORD_BYTES {
-            return Err(bad(&format_args!("it is larger than {MAX_PASSWORD_BYTES} bytes")));
+            return Err(file_error(&format_args!("it is larger than {MAX_PASSWORD_BYTES} bytes")));
         }
+
         let password = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
         if password.is_empty() || password.contains('\n') {
-            return Err(bad(&"it must have one line, with the password"));
+            return Err(file_error(&"it must have one line, with the password"));
         }
         Ok(password.to_owned())
     }
@@ -77,8 +81,14 @@ pub(crate) struct Session {
     user: EtcdUser,
     /// Marked as sensitive, so that `Debug` hides it.
     token: Mutex<Option<Token>>,
-    /// Held while authenticating. It has the last rejection, and its time.
-    authenticating: tokio::sync::Mutex<Option<(Instant, Failure)>>,
+    /// Held while authenticating. It has the last rejection.
+    authenticating: tokio::sync::Mutex<Option<Rejection>>,
+}
+
+#[derive(Debug)]
+struct Rejection {
+    at: Instant,
+    failure: Failure,
 }
 
 impl Session {
@@ -104,9 +114,12 @@ impl Session {
         if let Some(token) = self.token() {
             return Ok(token);
         }
-        if let Some((_, failure)) = rejection.as_ref().filter(|(at, _)| at.elapsed() < REJECTION_BACKOFF) {
-            return Err(failure.clone());
+        if let Some(last) = &*rejection
+            && last.at.elapsed() < REJECTION_BACKOFF
+        {
+            return Err(last.failure.clone());
         }
+
         let name = self.user.name.clone();
         let password = self.user.password().map_err(Failure::Final)?;
         let token = match send(AuthenticateRequest { name, password }).await {
@@ -130,12 +143,13 @@ impl Session {
                     self.user.password_file.display(),
                     status.message()
                 )));
-                *rejection = Some((Instant::now(), failure.clone()));
+                *rejection = Some(Rejection { at: Instant::now(), failure: failure.clone() });
                 return Err(failure);
             }
             // The call that needs the token has not been sent.
             Err(status) => return Err(Failure::Refused(classify(&status).message())),
         };
+
         *self.token.lock() = Some(token.clone());
         Ok(token)
     }

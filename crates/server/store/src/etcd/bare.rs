@@ -25,6 +25,7 @@ impl BareEtcdClient {
             success: vec![txn::put_op(key, value)],
             failure: Vec::new(),
         };
+
         match self.0.unary::<_, TxnResponse>(TXN, request).await {
             Ok(response) => Ok(response.succeeded),
             Err(failure) => Err(StoreError::Unavailable(failure.message())),
@@ -39,6 +40,7 @@ impl BareEtcdClient {
             Ok(responses) => responses,
             Err(failure) => return StoreError::Unavailable(failure.message()),
         };
+
         loop {
             match responses.message().await {
                 Ok(Some(response)) if !response.canceled => {}

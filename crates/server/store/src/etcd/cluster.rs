@@ -25,9 +25,9 @@ use crate::revision::Revision;
 
 /// The timeout of a call that waits for no fsync.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(6);
-/// What the timeout of the others grows to while etcd is slow.
+/// The upper bound of the other calls' timeout, which grows while etcd is slow.
 const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// With such an average, etcd counts as slow.
+/// The average latency at which etcd counts as slow.
 const SLOW_LATENCY: Duration = Duration::from_millis(500);
 const SLOW_WARNING_INTERVAL: Duration = Duration::from_mins(5);
 /// The timeout of reads while etcd is down.
@@ -93,6 +93,7 @@ impl Cluster {
         if members.is_empty() {
             return Err(StoreError::InvalidOptions("no etcd endpoint is configured".to_owned()));
         }
+
         Ok(Cluster {
             unresponsive_since: Mutex::new(vec![None; members.len()]),
             members,
@@ -131,22 +132,27 @@ impl Cluster {
     /// Makes the next call start at another member, preferably a responsive one. `responded` is whether this one
     /// responded.
     pub(crate) fn avoid(&self, member: &Member, responded: bool) {
-        let Some(at) = self.position(member) else { return };
+        let Some(index) = self.position(member) else { return };
         let mut unresponsive_since = self.unresponsive_since.lock();
         let now = Instant::now();
-        unresponsive_since[at] = (!responded).then_some(now);
-        if !responded {
+        if responded {
+            unresponsive_since[index] = None;
+        } else {
+            unresponsive_since[index] = Some(now);
             self.became_unresponsive.notify_waiters();
         }
-        // Otherwise another call has already switched.
-        if self.preferred.load(Ordering::Relaxed) == at {
-            let others = (1..self.members.len()).map(|step| (at + step) % self.members.len());
-            let since =
-                |other: &usize| unresponsive_since[*other].filter(|since| now - *since < UNRESPONSIVE_PERIOD);
-            // `None` sorts first, so this is the next responsive member, or else the one that stopped responding
-            // first.
-            self.preferred.store(others.min_by_key(since).unwrap_or(at), Ordering::Relaxed);
+
+        // Another call may have switched already.
+        if self.preferred.load(Ordering::Relaxed) != index {
+            return;
         }
+
+        // `None` sorts first, so this is the next responsive member, or else the one that stopped responding first.
+        let others = (1..self.members.len()).map(|step| (index + step) % self.members.len());
+        let next = others.min_by_key(|other| {
+            unresponsive_since[*other].filter(|since| now - *since < UNRESPONSIVE_PERIOD)
+        });
+        self.preferred.store(next.unwrap_or(index), Ordering::Relaxed);
     }
 
     /// Resolves once calls have left this member because it does not respond. That is sooner than its connection times out.
@@ -154,6 +160,7 @@ impl Cluster {
         loop {
             self.became_unresponsive.notified().await;
             tokio::time::sleep(MAX_OVERDUE_AFTER).await;
+
             let unresponsive_since = self.unresponsive_since.lock();
             if self.preferred().address != member.address
                 && self.position(member).is_some_and(|at| unresponsive_since[at].is_some())
@@ -169,10 +176,10 @@ impl Cluster {
 
     /// Makes the next call start at this member, which has just responded.
     fn prefer(&self, member: &Member) {
-        let Some(at) = self.position(member) else { return };
+        let Some(index) = self.position(member) else { return };
         let mut unresponsive_since = self.unresponsive_since.lock();
-        unresponsive_since[at] = None;
-        self.preferred.store(at, Ordering::Relaxed);
+        unresponsive_since[index] = None;
+        self.preferred.store(index, Ordering::Relaxed);
     }
 
     fn latency(&self) -> Duration {
@@ -212,23 +219,31 @@ impl Cluster {
         if !self.down.load(Ordering::Acquire) {
             return self.call_timeout();
         }
+
+        self.start_probes();
+        READ_TIMEOUT_WHILE_DOWN
+    }
+
+    /// Probes every member, unless the previous probes are still running.
+    fn start_probes(&self) {
         let mut probes = self.probes.lock();
         while probes.try_join_next().is_some() {}
-        if probes.is_empty() {
-            for member in &self.members {
-                let member = member.clone();
-                let request = self.probe.clone();
-                let down = self.down.clone();
-                let limit = self.call_timeout();
-                probes.spawn_boxed(async move {
-                    let reading = member.unary::<_, RangeResponse>(RANGE, request);
-                    if matches!(timeout(limit, reading).await, Ok(Ok(_))) {
-                        down.store(false, Ordering::Release);
-                    }
-                });
-            }
+        if !probes.is_empty() {
+            return;
         }
-        READ_TIMEOUT_WHILE_DOWN
+
+        for member in &self.members {
+            let member = member.clone();
+            let request = self.probe.clone();
+            let down = self.down.clone();
+            let limit = self.call_timeout();
+            probes.spawn_boxed(async move {
+                let reading = member.unary::<_, RangeResponse>(RANGE, request);
+                if matches!(timeout(limit, reading).await, Ok(Ok(_))) {
+                    down.store(false, Ordering::Release);
+                }
+            });
+        }
     }
 
     /// Records a response, and rejects one from another etcd cluster than the first.
@@ -247,6 +262,7 @@ impl Cluster {
                 member.address, header.cluster_id
             )));
         }
+
         self.revision.fetch_max(from_etcd_revision(header.revision), Ordering::AcqRel);
         Ok(())
     }
@@ -265,6 +281,7 @@ impl Cluster {
         let sent = Instant::now();
         let response: A = member.unary(path, request).await?;
         self.record_header(member, response.header())?;
+
         self.down.store(false, Ordering::Release);
         self.record_latency(sent.elapsed());
         Ok(response)
@@ -284,38 +301,43 @@ impl Cluster {
     {
         let mut attempts = Attempts::new(self, limit);
         let mut pending = FuturesUnordered::new();
-        let mut waited_for = Vec::new();
+        let mut in_flight = Vec::new();
+
         // At least once, also with no time left, so that the error names a member.
         while attempts.errors.is_empty() || !attempts.time_left().is_zero() {
             let member = self.preferred();
             // A small request may have been lost with a leader. A large one is more likely still being served.
-            if cost == Cost::Low || !waited_for.contains(&&member.address) {
+            if cost == Cost::Low || !in_flight.contains(&&member.address) {
                 let request = request.clone();
                 pending.push(async move { (member, self.call::<Q, A>(member, path, request).await) });
-                waited_for.push(&member.address);
+                in_flight.push(&member.address);
             }
+
             let mut until = attempts.overdue_at(cost);
             let mut has_failed = false;
-            while let Ok(Some((from, response))) = timeout_at(until, pending.next()).await {
+            while let Ok(Some((responder, response))) = timeout_at(until, pending.next()).await {
                 let Err(failure @ (Failure::Refused(_) | Failure::Unknown(_))) = response else {
                     if !attempts.errors.is_empty() {
-                        self.prefer(from);
+                        self.prefer(responder);
                     }
                     return response;
                 };
-                attempts.record_failure(from, &failure);
-                waited_for.retain(|address| **address != from.address);
-                if from.address == member.address {
+
+                attempts.record_failure(responder, &failure);
+                in_flight.retain(|address| **address != responder.address);
+                if responder.address == member.address {
                     until = until.min(attempts.retry_at());
                     has_failed = true;
                 }
             }
+
             if !has_failed {
                 attempts.record_overdue(member);
             } else if until > Instant::now() {
                 sleep_until(until).await;
             }
         }
+
         if (pending.is_empty() && !attempts.errors.is_empty()) || limit >= DOWN_AFTER {
             self.down.store(true, Ordering::Release);
         }
@@ -348,7 +370,7 @@ impl<'a> Attempts<'a> {
         if at > Instant::now() {
             sleep_until(at).await;
         }
-        (!self.time_left().is_zero()).then(|| self.cluster.preferred())
+        if self.time_left().is_zero() { None } else { Some(self.cluster.preferred()) }
     }
 
     /// When to retry: at once, unless all members have failed in turn.
@@ -356,6 +378,7 @@ impl<'a> Attempts<'a> {
         if self.failures < self.cluster.members.len() {
             return self.began;
         }
+
         self.failures = 0;
         self.deadline.min(Instant::now() + self.backoff.next_delay())
     }
@@ -382,6 +405,7 @@ impl<'a> Attempts<'a> {
     pub(crate) fn record_overdue(&mut self, member: &Member) {
         tracing::debug!(member = %member.address, "an etcd response is overdue");
         self.cluster.avoid(member, false);
+
         // An earlier failure's reason is more useful than a timeout.
         if self.errors.get(&member.address).is_none_or(|why| why.starts_with("no response")) {
             self.errors

@@ -2,7 +2,7 @@
 
 use super::failure::Failure;
 use super::messages::{self, KeyValue, RangeRequest, from_etcd_revision, to_etcd_revision};
-use super::open::{CANARY_KEY, CANARY_TEXT};
+use super::open::{CANARY_KEY, seal_canary};
 use super::{EtcdClient, txn};
 use crate::api::{Compare, Txn};
 use crate::cipher::EncryptionKey;
@@ -33,24 +33,26 @@ impl EtcdClient {
         if !cipher.covers(key) || !cipher.has_old_keys() {
             return Ok(false);
         }
-        Ok(self.read_raw(txn::get_request(key)).await?.iter().any(|found| cipher.is_stale(&found.value)))
+
+        let stored = self.read_raw(txn::get_request(key)).await?;
+        Ok(stored.iter().any(|found| cipher.is_stale(&found.value)))
     }
 
-    /// Rewrites values until none has an old key, and then discards the history that still has.
+    /// Rewrites values until none is encrypted with an old key, and then discards the history, which still is.
     pub(super) async fn reencrypt(&self) -> Result<(), StoreError> {
         for _ in 0..MAX_ROUNDS {
-            let mut found = false;
+            let mut found_stale = false;
             for prefix in self.codec.cipher.prefixes() {
-                found |= self.rewrite_stale(prefix).await?;
+                found_stale |= self.rewrite_stale(prefix).await?;
             }
-            if !found {
-                let mut canary = Vec::new();
-                let sealed = self.codec.cipher.seal(CANARY_KEY, CANARY_TEXT, &mut canary);
-                sealed.map_err(|error| StoreError::io("encrypting a value", error))?;
+
+            if !found_stale {
+                let canary = seal_canary(&self.codec.cipher)?;
                 self.commit(&Txn::new().put(CANARY_KEY, canary)).await?;
                 return self.discard_history().await;
             }
         }
+
         Err(StoreError::Encryption("another server still writes with the old encryption key".to_owned()))
     }
 
@@ -59,18 +61,20 @@ impl EtcdClient {
         let cipher = &self.codec.cipher;
         let range_end = messages::prefix_end(prefix.as_bytes());
         let mut request = RangeRequest { range_end, limit: PAGE_KEYS, ..txn::get_request(prefix) };
-        let mut found = false;
+
+        let mut found_stale = false;
         loop {
             let page = self.read_raw(request.clone()).await?;
-            let Some(last) = page.last() else { return Ok(found) };
+            let Some(last) = page.last() else { return Ok(found_stale) };
             request.key = [&last.key[..], &[0]].concat();
+
             for stored in page.into_iter().filter(|stored| cipher.is_stale(&stored.value)) {
                 // No key makes a damaged value readable.
                 let Some(key) = txn::decode_key(stored.key) else { continue };
                 let Ok(value) = cipher.open(&key, &stored.value) else { continue };
                 let unchanged = Compare::ModRevision(from_etcd_revision(stored.mod_revision));
                 self.commit(&Txn::new().when(key.clone(), unchanged).put(key, value)).await?;
-                found = true;
+                found_stale = true;
             }
         }
     }
@@ -80,18 +84,16 @@ impl EtcdClient {
         for _ in 0..MAX_ROUNDS {
             // Does nothing if it was another server's turn.
             self.compact(newest).await?;
-            match self
-                .range(RangeRequest {
-                    revision: to_etcd_revision(newest - 1),
-                    ..txn::get_request(CANARY_KEY)
-                })
-                .await
-            {
+
+            let probe =
+                RangeRequest { revision: to_etcd_revision(newest - 1), ..txn::get_request(CANARY_KEY) };
+            match self.range(probe).await {
                 Err(Failure::Compacted) => return Ok(()),
                 Err(failure) => return Err(self.to_store_error(failure, newest).await),
                 Ok(_) => {}
             }
         }
+
         Err(StoreError::Encryption("etcd did not compact its history".to_owned()))
     }
 }

@@ -1,5 +1,7 @@
 //! Classifies a failed etcd call: whether it may have taken effect, and whether another member may succeed.
 
+use std::error::Error;
+
 use tonic::{Code, Status};
 
 use crate::error::StoreError;
@@ -40,6 +42,7 @@ impl Failure {
 pub(crate) fn classify(status: &Status) -> Failure {
     let message = message_with_causes(status);
     let contains_text = |text: &str| status.message().contains(text);
+
     match status.code() {
         Code::OutOfRange if contains_text("has been compacted") => Failure::Compacted,
         Code::OutOfRange if contains_text("future revision") => Failure::Future,
@@ -47,9 +50,7 @@ pub(crate) fn classify(status: &Status) -> Failure {
             "etcd requires a user name and a password, or a client certificate for a user: {message}"
         ))),
         // etcd 3.4 passes some errors of its authentication store on without a code.
-        _ if contains_text("permission denied") && std::error::Error::source(status).is_none() => {
-            Failure::Denied(message)
-        }
+        _ if contains_text("permission denied") && status.source().is_none() => Failure::Denied(message),
         Code::InvalidArgument => Failure::Final(StoreError::BadTransaction(message)),
         // etcd rejects a slightly oversized request; gRPC rejects a much larger one first.
         Code::ResourceExhausted if contains_text("received message larger than max") => {
@@ -76,27 +77,22 @@ pub(crate) fn classify(status: &Status) -> Failure {
 
 /// Whether there was no connection on which the call could have been sent.
 fn never_connected(status: &Status) -> bool {
-    let mut cause = std::error::Error::source(status);
-    while let Some(error) = cause {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
+    causes(status).any(|error| error.is::<tonic::ConnectError>())
+}
+
+fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    std::iter::successors(status.source(), |&error| error.source())
 }
 
 /// An error with its causes, since tonic's own message is only "transport error".
 fn message_with_causes(status: &Status) -> String {
     let mut message = status.message().to_owned();
-    let mut cause = std::error::Error::source(status);
-    while let Some(error) = cause {
-        let more = error.to_string();
-        if !message.contains(&more) {
+    for error in causes(status) {
+        let cause = error.to_string();
+        if !message.contains(&cause) {
             message.push_str(": ");
-            message.push_str(&more);
+            message.push_str(&cause);
         }
-        cause = error.source();
     }
     message
 }

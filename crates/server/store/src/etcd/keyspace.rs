@@ -1,6 +1,6 @@
 //! Maps the store's keys to etcd's, so that several clusters can share an etcd. Pure.
 //!
-//! With the default prefix the two are the same. With another prefix `P`, `/registry/X` becomes `P/X`, as in a stock API
+//! With the default prefix the two are the same. With another prefix `P`, `/registry/X` becomes `P/X`, as in upstream's API
 //! server. All other keys move below `P/!` or `P/~`, which keeps the order of keys, and one etcd role covers them all.
 
 use super::messages::{RangeRequest, Request, TxnRequest, prefix_end};
@@ -32,21 +32,23 @@ pub(crate) struct Keyspace {
 impl Keyspace {
     /// As upstream, leading, trailing and repeated slashes make no difference.
     pub(crate) fn new(prefix: &str) -> Result<Keyspace, StoreError> {
-        let bad = |why: &str| Err(StoreError::InvalidOptions(format!("etcd prefix {prefix:?}: {why}")));
+        let invalid = |why: &str| Err(StoreError::InvalidOptions(format!("etcd prefix {prefix:?}: {why}")));
         if prefix.len() > MAX_PREFIX_BYTES {
-            return bad(&format!("it is longer than {MAX_PREFIX_BYTES} bytes"));
+            return invalid(&format!("it is longer than {MAX_PREFIX_BYTES} bytes"));
         }
         if prefix.is_empty() || prefix.contains(char::is_control) {
-            return bad("it is empty or contains a control character");
+            return invalid("it is empty or contains a control character");
         }
-        let mut clean = "/".to_owned();
+
+        let mut normalized = "/".to_owned();
         for segment in prefix.split('/').filter(|segment| !segment.is_empty()) {
             if matches!(segment, "." | "..") {
-                return bad("it contains . or .. as a segment");
+                return invalid("it contains . or .. as a segment");
             }
-            clean.extend([segment, "/"]);
+            normalized.extend([segment, "/"]);
         }
-        Ok(Keyspace { prefix: Some(clean).filter(|clean| clean != REGISTRY) })
+
+        Ok(Keyspace { prefix: if normalized == REGISTRY { None } else { Some(normalized) } })
     }
 
     /// The prefix of the API objects in etcd.
@@ -63,9 +65,11 @@ impl Keyspace {
     pub(crate) fn to_etcd_key(&self, key: Vec<u8>) -> Vec<u8> {
         let Some(prefix) = self.prefix.as_deref().map(str::as_bytes) else { return key };
         match key.strip_prefix(REGISTRY.as_bytes()) {
+            // As the start of a range, the bare prefix must exclude the keys that are marked with `BEFORE`.
             Some([]) => [prefix, &[BEFORE + 1]].concat(),
             Some(object) => [prefix, object].concat(),
-            None => [prefix, &[if *key < *REGISTRY.as_bytes() { BEFORE } else { AFTER }], &key].concat(),
+            None if *key < *REGISTRY.as_bytes() => [prefix, &[BEFORE], &key].concat(),
+            None => [prefix, &[AFTER], &key].concat(),
         }
     }
 
@@ -91,16 +95,20 @@ impl Keyspace {
 
     /// Maps a transaction.
     pub(crate) fn map_txn(&self, mut request: TxnRequest) -> TxnRequest {
-        let operations = request.success.iter_mut().chain(&mut request.failure);
-        let keys =
-            operations.filter_map(|operation| operation.request.as_mut()).map(|request| match request {
-                Request::Range(range) => &mut range.key,
-                Request::Put(put) => &mut put.key,
-                Request::DeleteRange(delete) => &mut delete.key,
-            });
-        for key in keys.chain(request.compare.iter_mut().map(|compare| &mut compare.key)) {
+        for operation in request.success.iter_mut().chain(&mut request.failure) {
+            let key = match &mut operation.request {
+                Some(Request::Range(range)) => &mut range.key,
+                Some(Request::Put(put)) => &mut put.key,
+                Some(Request::DeleteRange(delete)) => &mut delete.key,
+                None => continue,
+            };
             *key = self.to_etcd_key(std::mem::take(key));
         }
+
+        for compare in &mut request.compare {
+            compare.key = self.to_etcd_key(std::mem::take(&mut compare.key));
+        }
+
         request
     }
 }

@@ -275,16 +275,16 @@ impl_has_header!(
     StatusResponse
 );
 
-pub(crate) fn from_etcd_revision(of: i64) -> Revision {
-    u64::try_from(of).unwrap_or(0)
+pub(crate) fn from_etcd_revision(revision: i64) -> Revision {
+    u64::try_from(revision).unwrap_or(0)
 }
 
 pub(crate) fn header_revision(header: Option<ResponseHeader>) -> Revision {
     header.map_or(0, |header| from_etcd_revision(header.revision))
 }
 
-pub(crate) fn to_etcd_revision(of: Revision) -> i64 {
-    i64::try_from(of).unwrap_or(i64::MAX)
+pub(crate) fn to_etcd_revision(revision: Revision) -> i64 {
+    i64::try_from(revision).unwrap_or(i64::MAX)
 }
 
 /// The end of the range of all keys that begin with this; an empty prefix means all there are.

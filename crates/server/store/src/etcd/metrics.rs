@@ -50,18 +50,22 @@ static SIZE: Gauge<1> = Gauge::new(
 );
 
 fn built_in_resource<'a>(names: &'a ResourceNames, key: &str) -> Option<(&'a str, &'a str)> {
-    let before = names.range::<str, _>((Bound::Unbounded, Bound::Included(key))).next_back();
-    let (_, (group, resource)) = before.filter(|(prefix, _)| key.starts_with(*prefix))?;
-    Some((group, resource))
+    let (prefix, (group, resource)) =
+        names.range::<str, _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
+    if key.starts_with(prefix) { Some((group, resource)) } else { None }
 }
 
-/// The labels of a key. That of a custom resource begins with them.
+/// The group and the resource of a key. A custom resource has them as the first two segments of its key.
 fn resource_of<'a>(names: &'a ResourceNames, key: &'a str) -> (&'a str, &'a str) {
     if let Some(labels) = built_in_resource(names, key) {
         return labels;
     }
+
     let mut segments = key.strip_prefix(REGISTRY).unwrap_or_default().split('/');
-    segments.next().filter(|group| group.contains('.')).zip(segments.next()).unwrap_or_default()
+    match (segments.next(), segments.next()) {
+        (Some(group), Some(resource)) if group.contains('.') => (group, resource),
+        _ => ("", ""),
+    }
 }
 
 /// Upstream's name for what a transaction does to its first key, and that key.
@@ -80,6 +84,7 @@ impl EtcdClient {
         let labels = [group, operation, resource];
         let is_built_in = resource.is_empty() || built_in_resource(&self.resource_names, key).is_some();
         let lifetime = if is_built_in { Lifetime::Process } else { Lifetime::OfResource };
+
         DURATION.observe(lifetime, labels, began.elapsed().as_secs_f64());
         REQUESTS.inc(lifetime, labels);
         if failed {
@@ -91,17 +96,17 @@ impl EtcdClient {
 /// Follows the size and the NOSPACE alarm until the store is dropped.
 pub(super) async fn poll_status(store: Weak<EtcdClient>) {
     loop {
-        let Some(member) = store.upgrade().map(|inner| inner.cluster.preferred().clone()) else { return };
+        let Some(member) = store.upgrade().map(|client| client.cluster.preferred().clone()) else { return };
         let status = timeout(CALL_TIMEOUT, member.unary::<_, StatusResponse>(STATUS, StatusRequest {})).await;
         match (status, store.upgrade()) {
-            (Ok(Ok(status)), Some(inner)) => {
+            (Ok(Ok(status)), Some(client)) => {
                 SIZE.with(["etcd-0"]).set(status.file_bytes as f64);
-                inner
-                    .is_full
-                    .store(status.errors.iter().any(|error| error.contains("NOSPACE")), Ordering::Relaxed);
+                let has_alarm = status.errors.iter().any(|error| error.contains("NOSPACE"));
+                client.is_full.store(has_alarm, Ordering::Relaxed);
             }
             (status, _) => tracing::debug!(member = %member.address, ?status, "failed to read etcd's status"),
         }
+
         sleep(POLL_INTERVAL).await;
     }
 }

@@ -100,9 +100,9 @@ impl EtcdStore {
     /// # Errors
     /// The options are invalid.
     pub fn member_copy(options: &EtcdOptions) -> Result<EtcdStore, StoreError> {
-        let mut inner = EtcdClient { reads_locally: true, ..EtcdClient::new(options)? };
-        inner.cluster.allow_missing_quorum();
-        Ok(EtcdStore(Arc::new(inner)))
+        let mut client = EtcdClient { reads_locally: true, ..EtcdClient::new(options)? };
+        client.cluster.allow_missing_quorum();
+        Ok(EtcdStore(Arc::new(client)))
     }
 
     /// Connects, and checks that etcd belongs to this cluster and is readable.
@@ -110,23 +110,23 @@ impl EtcdStore {
     /// # Errors
     /// No member responds, or etcd is too old, damaged, another cluster's, or encrypted with other keys.
     pub async fn open(options: EtcdOptions) -> Result<EtcdStore, StoreError> {
-        let mut inner = EtcdClient::new(&options)?;
-        inner.sees_all_keys = open::check(&inner, &options).await?;
-        if !inner.sees_all_keys {
-            inner.newest.get(&inner, inner.cluster.call_timeout()).await?;
+        let mut client = EtcdClient::new(&options)?;
+        client.sees_all_keys = open::check(&client, &options).await?;
+        if !client.sees_all_keys {
+            client.newest.get(&client, client.cluster.call_timeout()).await?;
         }
         tracing::info!(
-            revision = inner.cluster.revision(),
+            revision = client.cluster.revision(),
             "opened etcd at {}",
             options.endpoints.join(", ")
         );
 
         // The client owns the task, so a strong reference would keep both alive for good.
-        let inner = Arc::new(inner);
+        let client = Arc::new(client);
         let mut polling = JoinSet::new();
-        polling.spawn_boxed(metrics::poll_status(Arc::downgrade(&inner)));
-        inner.polling.get_or_init(|| polling);
-        Ok(EtcdStore(inner))
+        polling.spawn_boxed(metrics::poll_status(Arc::downgrade(&client)));
+        client.polling.get_or_init(|| polling);
+        Ok(EtcdStore(client))
     }
 }
 
@@ -265,8 +265,7 @@ impl Store for EtcdStore {
                 Err(failure) => return Err(self.0.to_store_error(failure, at.unwrap_or(0)).await),
             };
 
-            let listed_at =
-                *at.get_or_insert(response.header.map_or(0, |header| from_etcd_revision(header.revision)));
+            let listed_at = *at.get_or_insert(messages::header_revision(response.header));
             let found = u64::try_from(response.kvs.len()).unwrap_or(u64::MAX);
             let next = response.kvs.last().map(|last| [&last.key[..], &[0]].concat());
             let items: Vec<_> =

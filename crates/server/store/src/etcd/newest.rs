@@ -44,7 +44,7 @@ impl Default for RevisionReader {
 
 impl RevisionReader {
     /// A revision that is not older than anything acknowledged before this call.
-    pub(crate) async fn get(&self, inner: &EtcdClient, timeout: Duration) -> Result<Revision, StoreError> {
+    pub(crate) async fn get(&self, client: &EtcdClient, timeout: Duration) -> Result<Revision, StoreError> {
         let ticket = self.tickets.fetch_add(1, Ordering::AcqRel);
         let timed_out = |_| StoreError::Unavailable(format!("no response within {timeout:.1?}"));
         let waiting = tokio::time::timeout(timeout, self.last_read.lock());
@@ -52,72 +52,84 @@ impl RevisionReader {
         if last_read.last_ticket >= ticket {
             return last_read.result.clone();
         }
+
         let last_ticket = self.tickets.load(Ordering::Acquire) - 1;
-        let result = watchable_revision(inner, timeout).await;
+        let result = watchable_revision(client, timeout).await;
         *last_read = LastRead { last_ticket, result: result.clone() };
         result
     }
 }
 
-/// The last health check, and when it finished. A caller that arrives during a check shares its result.
+/// A caller that arrives during a health check shares its result.
 #[derive(Debug, Default)]
-pub(crate) struct HealthCheck(Mutex<Option<(Instant, Result<(), StoreError>)>>);
+pub(crate) struct HealthCheck {
+    last: Mutex<Option<LastCheck>>,
+}
+
+#[derive(Debug)]
+struct LastCheck {
+    finished: Instant,
+    result: Result<(), StoreError>,
+}
 
 impl HealthCheck {
     /// Succeeds if a quorum serves a read in time, or is serving other requests slowly.
-    pub(crate) async fn run(&self, inner: &EtcdClient) -> Result<(), StoreError> {
+    pub(crate) async fn run(&self, client: &EtcdClient) -> Result<(), StoreError> {
         let arrived = Instant::now();
-        let mut last = self.0.lock().await;
-        if let Some((_, result)) = last.as_ref().filter(|(finished, _)| *finished > arrived) {
-            return result.clone();
+        let mut last = self.last.lock().await;
+        if let Some(check) = &*last
+            && check.finished > arrived
+        {
+            return check.result.clone();
         }
-        let result =
-            read_txn_id_key(inner, HEALTH_CHECK_TIMEOUT.saturating_sub(arrived.elapsed())).await.map(drop);
-        // Every server would fail alike, and addresses and agents would move from one to the next.
-        let result = match result {
-            Err(StoreError::Unavailable(_)) if inner.cluster.is_only_slow() => Ok(()),
-            result => result,
+
+        let time_left = HEALTH_CHECK_TIMEOUT.saturating_sub(arrived.elapsed());
+        let result = match read_txn_id_key(client, time_left).await {
+            Ok(_) => Ok(()),
+            // A slow etcd would fail every server's check, so addresses and agents would only move from one to the next.
+            Err(StoreError::Unavailable(_)) if client.cluster.is_only_slow() => Ok(()),
+            Err(error) => Err(error),
         };
-        *last = Some((Instant::now(), result.clone()));
+
+        *last = Some(LastCheck { finished: Instant::now(), result: result.clone() });
+
         result
     }
 }
 
 /// The newest revision that a watch will reach. One that sees only this cluster's keys does not learn of other clusters'
 /// revisions, so after those a key is written.
-async fn watchable_revision(inner: &EtcdClient, timeout: Duration) -> Result<Revision, StoreError> {
-    let mut response = read_txn_id_key(inner, timeout).await?;
+async fn watchable_revision(client: &EtcdClient, timeout: Duration) -> Result<Revision, StoreError> {
+    let mut response = read_txn_id_key(client, timeout).await?;
     let newest = header_revision(response.header);
-    if inner.sees_all_keys {
+    if client.sees_all_keys {
         return Ok(newest);
     }
-    inner.observe_revision(response.kvs.pop().map_or(0, |last| from_etcd_revision(last.mod_revision)));
-    if inner.current_revision() < newest {
-        let request =
-            TxnRequest { success: vec![txn::put_op(txn::TXN_ID_KEY, Bytes::new())], ..TxnRequest::default() };
-        match inner
-            .cluster
-            .call_with_failover::<_, TxnResponse>(timeout, TXN, inner.keyspace.map_txn(request), Cost::Low)
-            .await
-        {
-            Ok(response) => inner.observe_revision(header_revision(response.header)),
+
+    client.observe_revision(response.kvs.pop().map_or(0, |last| from_etcd_revision(last.mod_revision)));
+    if client.current_revision() < newest {
+        let success = vec![txn::put_op(txn::TXN_ID_KEY, Bytes::new())];
+        let request = client.keyspace.map_txn(TxnRequest { success, ..TxnRequest::default() });
+        match client.cluster.call_with_failover::<_, TxnResponse>(timeout, TXN, request, Cost::Low).await {
+            Ok(response) => client.observe_revision(header_revision(response.header)),
             // Reads must work in a full etcd. Other servers' deletes may then show a moment late.
             Err(Failure::Final(StoreError::DiskFull(_))) => {}
-            Err(failure) => return Err(inner.to_store_error(failure, 0).await),
+            Err(failure) => return Err(client.to_store_error(failure, 0).await),
         }
     }
-    Ok(inner.current_revision())
+    Ok(client.current_revision())
 }
 
-async fn read_txn_id_key(inner: &EtcdClient, timeout: Duration) -> Result<RangeResponse, StoreError> {
-    let known = inner.cluster.revision();
+async fn read_txn_id_key(client: &EtcdClient, timeout: Duration) -> Result<RangeResponse, StoreError> {
+    let known = client.cluster.revision();
     let mut request = RangeRequest { keys_only: true, ..txn::get_request(txn::TXN_ID_KEY) };
-    inner.keyspace.map_range(&mut request);
+    client.keyspace.map_range(&mut request);
     let response: RangeResponse =
-        match inner.cluster.call_with_failover(timeout, RANGE, request, Cost::Low).await {
+        match client.cluster.call_with_failover(timeout, RANGE, request, Cost::Low).await {
             Ok(response) => response,
-            Err(failure) => return Err(Box::pin(inner.to_store_error(failure, 0)).await),
+            Err(failure) => return Err(Box::pin(client.to_store_error(failure, 0)).await),
         };
+
     let newest = header_revision(response.header);
     if newest < known {
         return Err(StoreError::Unsuitable(format!(

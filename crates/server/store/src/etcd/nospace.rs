@@ -26,14 +26,14 @@ impl EtcdClient {
                     StoreError::Unsuitable("etcd rejected a transaction whose conditions hold".to_owned())
                 })
             }
-            Err(StoreError::DiskFull(_)) => self.delete_singly(txn).await,
+            Err(StoreError::DiskFull(_)) => self.delete_without_txn(txn).await,
             Err(error) => Err(error),
         }
     }
 
     /// Once its file is larger than the quota, etcd 3.4 rejects every transaction, and accepts only plain deletes. The
     /// conditions can be checked beforehand, because no key can be written while the alarm is raised.
-    async fn delete_singly(&self, txn: &Txn) -> Result<Outcome, StoreError> {
+    async fn delete_without_txn(&self, txn: &Txn) -> Result<Outcome, StoreError> {
         let mut compared = Vec::new();
         for (key, _) in &txn.compares {
             match self.range(txn::get_request(key)).await {
@@ -44,6 +44,7 @@ impl EtcdClient {
         if let Some(conflict) = txn::find_conflict(txn, compared, &self.codec) {
             return Ok(conflict);
         }
+
         let mut revision = None;
         for key in txn.ops.iter().map(|op| op.key()) {
             let request = DeleteRangeRequest { key: self.keyspace.to_etcd_key(key.as_bytes().into()) };
@@ -53,6 +54,7 @@ impl EtcdClient {
                 }
                 response => response?,
             };
+
             let must_exist =
                 txn.compares.iter().any(|(other, compare)| other == key && *compare != Compare::Absent);
             // Of several concurrent deletes, one succeeds.
@@ -84,6 +86,7 @@ impl EtcdClient {
             }
             return Err(StoreError::OutcomeUnknown(attempts.message()));
         }
+
         Err(StoreError::Unavailable(attempts.message()))
     }
 }

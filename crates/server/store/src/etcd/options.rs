@@ -14,7 +14,7 @@ use super::keyspace::REGISTRY;
 use crate::cipher::{Encryption, Random, system_random};
 use crate::error::StoreError;
 
-/// Converts a value in etcd, which a stock API server may have written, to our format; or says why it is unreadable.
+/// Converts a value in etcd, which upstream's API server may have written, to our format; or says why it is unreadable.
 pub type Translate = Arc<dyn Fn(&str, Bytes) -> Result<Bytes, String> + Send + Sync>;
 
 /// The group and the plural name of built-in resources, by the prefix of their keys.
@@ -38,7 +38,7 @@ pub struct EtcdOptions {
     pub identity: String,
     /// Whether to adopt an etcd that has objects and no identity.
     pub adopt: bool,
-    /// Converts values that a stock API server wrote.
+    /// Converts values that upstream's API server wrote.
     pub translate: Option<Translate>,
     /// The labels of keys in metrics.
     pub resource_names: ResourceNames,
@@ -93,22 +93,23 @@ impl EtcdTls {
     /// # Errors
     /// Something is not PEM, or certificate and key do not belong together.
     pub fn from_pem(ca: &[u8], own: Option<(&[u8], &[u8])>) -> Result<EtcdTls, StoreError> {
-        let bad = |what: &str, error: &dyn fmt::Display| {
+        let invalid = |what: &str, error: &dyn fmt::Display| {
             StoreError::InvalidOptions(format!("etcd's {what}: {error}"))
         };
-        let authorities = parse_certificates(ca).map_err(|error| bad("CA file", &error))?;
+        let authorities = parse_certificates(ca).map_err(|error| invalid("CA file", &error))?;
         if authorities.is_empty() {
-            return Err(bad("CA file", &"it holds no certificate"));
+            return Err(invalid("CA file", &"it holds no certificate"));
         }
-        let roots = trust::Roots::new(&authorities).map_err(|error| bad("CA file", &error))?;
-        let mut config = trust::client_config(roots).map_err(|error| bad("TLS versions", &error))?;
+        let roots = trust::Roots::new(&authorities).map_err(|error| invalid("CA file", &error))?;
+        let mut config = trust::client_config(roots).map_err(|error| invalid("TLS versions", &error))?;
 
         if let Some((certificate, key)) = own {
-            let chain =
-                parse_certificates(certificate).map_err(|error| bad("client certificate file", &error))?;
-            let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| bad("client key file", &error))?;
-            config.client_auth_cert_resolver =
-                trust::single_certificate(chain, key).map_err(|error| bad("client certificate", &error))?;
+            let chain = parse_certificates(certificate)
+                .map_err(|error| invalid("client certificate file", &error))?;
+            let key =
+                PrivateKeyDer::from_pem_slice(key).map_err(|error| invalid("client key file", &error))?;
+            config.client_auth_cert_resolver = trust::single_certificate(chain, key)
+                .map_err(|error| invalid("client certificate", &error))?;
         }
 
         config.alpn_protocols = vec![b"h2".to_vec()];

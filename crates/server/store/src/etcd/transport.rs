@@ -53,19 +53,21 @@ impl Member {
         tls: Option<&EtcdTls>,
         user: Option<&EtcdUser>,
     ) -> Result<Member, StoreError> {
-        let bad = |why: &str| StoreError::InvalidOptions(format!("etcd endpoint {address:?}: {why}"));
-        let uri: Uri = address.parse().map_err(|_| bad("not a URL such as https://10.0.0.1:2379"))?;
+        let invalid = |why: &str| StoreError::InvalidOptions(format!("etcd endpoint {address:?}: {why}"));
+        let uri: Uri = address.parse().map_err(|_| invalid("not a URL such as https://10.0.0.1:2379"))?;
         let tls = match (uri.scheme_str(), tls) {
             (Some("http"), _) => None,
             (Some("https"), Some(tls)) => Some(TlsConnector::from(tls.config.clone())),
-            (Some("https"), None) => return Err(bad("https needs a CA file to verify etcd")),
-            _ => return Err(bad("it begins neither with https:// nor with http://")),
+            (Some("https"), None) => return Err(invalid("https needs a CA file to verify etcd")),
+            _ => return Err(invalid("it begins neither with https:// nor with http://")),
         };
-        let host = uri.host().ok_or_else(|| bad("it names no host"))?.to_owned();
+
+        let host = uri.host().ok_or_else(|| invalid("it names no host"))?.to_owned();
         if !matches!(uri.path(), "" | "/") {
-            return Err(bad("it has a path"));
+            return Err(invalid("it has a path"));
         }
         let port = uri.port_u16().unwrap_or(2379);
+
         let connector = tower::service_fn(move |_: Uri| connect(host.clone(), port, tls.clone()));
         // The connector handles TLS. The origin only sets the requests' authority.
         let channel = Endpoint::from_static("http://etcd")
@@ -74,6 +76,7 @@ impl Member {
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true)
             .connect_with_connector_lazy(connector);
+
         Ok(Member {
             address: address.into(),
             channel,
@@ -110,6 +113,7 @@ impl Member {
         if let Some(token) = session.token() {
             return Ok(token);
         }
+
         let send = |request| self.send::<_, AuthenticateResponse>(AUTHENTICATE, request, None);
         Box::pin(session.authenticate(send)).await
     }
@@ -163,18 +167,18 @@ impl Member {
         create: WatchRequest,
     ) -> Result<tonic::Streaming<WatchResponse>, Failure> {
         use futures::StreamExt;
+
         let token = self.token().await?;
         let failure = |status: Status| self.handle_error_status(&status, &token);
         let mut grpc = self.ready().await.map_err(failure)?;
+
         let codec = ProstCodec::<WatchRequest, WatchResponse>::default();
         // The request stream must stay open for the duration of the watch.
         let requests = futures::stream::iter([create]).chain(futures::stream::pending());
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
-        Ok(grpc
-            .streaming(self.with_headers(requests, token.clone()), path, codec)
-            .await
-            .map_err(failure)?
-            .into_inner())
+        let request = self.with_headers(requests, token.clone());
+        let response = grpc.streaming(request, path, codec).await.map_err(failure)?;
+        Ok(response.into_inner())
     }
 }
 
@@ -184,13 +188,16 @@ async fn connect(
     tls: Option<TlsConnector>,
 ) -> std::io::Result<TokioIo<Box<dyn Io>>> {
     let connecting = async {
-        let bare = host.trim_start_matches('[').trim_end_matches(']');
-        let socket = TcpStream::connect((bare, port)).await?;
+        let unbracketed = host.trim_start_matches('[').trim_end_matches(']');
+        let socket = TcpStream::connect((unbracketed, port)).await?;
         socket.set_nodelay(true)?;
+
         let Some(tls) = tls else { return Ok(Box::new(Corked::new(socket)) as Box<dyn Io>) };
-        let name = rustls::pki_types::ServerName::try_from(bare.to_owned()).map_err(std::io::Error::other)?;
+        let name =
+            rustls::pki_types::ServerName::try_from(unbracketed.to_owned()).map_err(std::io::Error::other)?;
         Ok(Box::new(Corked::new(tls.connect(name, socket).await?)) as Box<dyn Io>)
     };
+
     match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(connected) => connected.map(TokioIo::new),
         Err(_) => Err(std::io::Error::new(

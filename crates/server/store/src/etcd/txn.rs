@@ -41,6 +41,7 @@ pub(crate) fn request_with_id(
 /// Like [`request_with_id`], but with no changes besides the transaction's own.
 pub(crate) fn request_without_id(txn: &Txn, cipher: &Cipher) -> Result<messages::TxnRequest, StoreError> {
     let compare = txn.compares.iter().map(|(key, compare)| condition(key, *compare)).collect();
+
     let mut success = Vec::with_capacity(txn.ops.len() + 1);
     for op in &txn.ops {
         success.push(match op {
@@ -50,6 +51,7 @@ pub(crate) fn request_without_id(txn: &Txn, cipher: &Cipher) -> Result<messages:
             }
         });
     }
+
     let failure = txn.compares.iter().map(|(key, _)| Request::Range(get_request(key)).into()).collect();
     Ok(messages::TxnRequest { compare, success, failure })
 }
@@ -110,10 +112,11 @@ pub(crate) fn find_conflict(txn: &Txn, read: Vec<Option<KeyValue>>, codec: &Valu
 
 /// The value to store in etcd, encrypted if its key requires that.
 fn encode_value(key: &str, value: &Bytes, cipher: &Cipher) -> Result<Bytes, StoreError> {
-    // A provider's values are stored as a stock API server expects them.
+    // A provider's values are stored as upstream's API server expects them.
     if !cipher.covers(key) || value.starts_with(PROVIDER_PREFIX) {
         return Ok(value.clone());
     }
+
     let mut out = Vec::new();
     cipher.seal(key, value, &mut out).map_err(|error| StoreError::io("encrypting a value", error))?;
     Ok(out.into())
@@ -123,19 +126,24 @@ fn encode_value(key: &str, value: &Bytes, cipher: &Cipher) -> Result<Bytes, Stor
 pub(crate) fn decode_value(key: &str, value: Bytes, codec: &ValueCodec) -> Bytes {
     // The value is a slice of a whole response, which a cached object would otherwise keep in memory.
     let value = Bytes::copy_from_slice(&value);
-    let opened = match &codec.translate {
-        _ if value.starts_with(PROVIDER_PREFIX) => Ok(value),
-        _ if codec.cipher.covers(key) => {
-            codec.cipher.open(key, &value).map(Bytes::from).map_err(|error| match error {
-                // The id is not shown: if the value is plain text, it is the first bytes of a secret.
-                OpenError::UnknownKey(_) => "it is not encrypted with any of this server's keys".to_owned(),
-                OpenError::Damaged => "it does not decrypt".to_owned(),
-            })
-        }
-        Some(translate) => translate(key, value),
-        None => Ok(value),
-    };
-    opened.unwrap_or_else(|reason| unreadable::marker(&reason))
+
+    if value.starts_with(PROVIDER_PREFIX) {
+        return value;
+    }
+
+    if codec.cipher.covers(key) {
+        return match codec.cipher.open(key, &value) {
+            Ok(plaintext) => plaintext.into(),
+            // The id is not shown: if the value is plain text, it is the first bytes of a secret.
+            Err(OpenError::UnknownKey(_)) => {
+                unreadable::marker("it is not encrypted with any of this server's keys")
+            }
+            Err(OpenError::Damaged) => unreadable::marker("it does not decrypt"),
+        };
+    }
+
+    let Some(translate) = &codec.translate else { return value };
+    translate(key, value).unwrap_or_else(|reason| unreadable::marker(&reason))
 }
 
 /// A key and its value; `None` if the key is not text.
@@ -148,10 +156,13 @@ pub(crate) fn decode_item(found: KeyValue, codec: &ValueCodec) -> Option<Item> {
 
 /// A key as text, which Skiff's keys always are. Any other key names no object and is logged.
 pub(crate) fn decode_key(key: Vec<u8>) -> Option<Arc<str>> {
-    let key = String::from_utf8(key).inspect_err(|error| {
-        tracing::error!(key = %error.as_bytes().escape_ascii(), "ignoring an etcd key that is not UTF-8");
-    });
-    key.ok().map(Arc::from)
+    match String::from_utf8(key) {
+        Ok(key) => Some(key.into()),
+        Err(error) => {
+            tracing::error!(key = %error.as_bytes().escape_ascii(), "ignoring an etcd key that is not UTF-8");
+            None
+        }
+    }
 }
 
 #[cfg(test)]

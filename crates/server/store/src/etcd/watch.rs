@@ -28,9 +28,9 @@ const WATCH_START_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_BACKOFF: Backoff = Backoff::from_millis(20, 500);
 
 /// A watch that begins after a revision which is known to be readable.
-pub(crate) fn start_resuming(inner: Arc<EtcdClient>, prefix: &str, after: Revision) -> Watch {
+pub(crate) fn start_resuming(client: Arc<EtcdClient>, prefix: &str, after: Revision) -> Watch {
     let watch = ResumingWatch {
-        inner,
+        client,
         prefix: prefix.into(),
         after,
         stream: None,
@@ -38,6 +38,7 @@ pub(crate) fn start_resuming(inner: Arc<EtcdClient>, prefix: &str, after: Revisi
         backoff: RETRY_BACKOFF,
         start_timeout: WATCH_START_TIMEOUT,
     };
+
     Watch::new(stream::unfold(Some(watch), |watch| async move {
         let mut watch = watch?;
         match watch.next().await {
@@ -48,7 +49,7 @@ pub(crate) fn start_resuming(inner: Arc<EtcdClient>, prefix: &str, after: Revisi
 }
 
 struct ResumingWatch {
-    inner: Arc<EtcdClient>,
+    client: Arc<EtcdClient>,
     prefix: Box<str>,
     /// Events up to this revision were delivered.
     after: Revision,
@@ -70,7 +71,7 @@ impl ResumingWatch {
             let received = tokio::select! {
                 biased;
                 received = stream.message() => received,
-                () = self.inner.cluster.wait_until_abandoned(member) => Err(tonic::Status::unavailable("the member does not respond")),
+                () = self.client.cluster.wait_until_abandoned(member) => Err(tonic::Status::unavailable("the member does not respond")),
             };
             let response = match received {
                 Ok(Some(response)) => response,
@@ -84,7 +85,7 @@ impl ResumingWatch {
                 }
             };
 
-            if let Err(failure) = self.inner.cluster.record_header(&member.clone(), response.header) {
+            if let Err(failure) = self.client.cluster.record_header(&member.clone(), response.header) {
                 self.handle_interruption(&failure.message()).await;
                 continue;
             }
@@ -108,8 +109,8 @@ impl ResumingWatch {
         // The new watch delivers the held events again.
         self.incomplete.clear();
 
-        let member = self.inner.cluster.preferred().clone();
-        let create = everything_after(&self.inner, self.after);
+        let member = self.client.cluster.preferred().clone();
+        let create = everything_after(&self.client, self.after);
         let begun = tokio::time::timeout(self.start_timeout, member.watch(create)).await;
         let responded = begun.is_ok();
         self.start_timeout = if responded { WATCH_START_TIMEOUT } else { CALL_TIMEOUT };
@@ -126,14 +127,14 @@ impl ResumingWatch {
             Err(_) => tracing::debug!(member = %member.address, "timed out starting an etcd watch"),
         }
 
-        self.inner.cluster.avoid(&member, responded);
+        self.client.cluster.avoid(&member, responded);
         self.backoff.wait().await;
     }
 
     async fn handle_interruption(&mut self, why: &str) {
         if let Some((member, _)) = self.stream.take() {
             tracing::info!(member = %member.address, after = self.after, why, "the etcd watch was interrupted; resuming on another member");
-            self.inner.cluster.avoid(&member, true);
+            self.client.cluster.avoid(&member, true);
         }
         self.backoff.wait().await;
     }
@@ -153,33 +154,33 @@ impl ResumingWatch {
         let reached = revision_of(&self.incomplete[complete_events.checked_sub(1)?]);
         let mut reported = Vec::new();
         for event in self.incomplete.drain(..complete_events) {
-            reported.extend(convert_event(event, &self.prefix, &self.inner));
+            reported.extend(convert_event(event, &self.prefix, &self.client));
         }
 
         self.after = reached;
-        self.inner.observe_revision(reached);
+        self.client.observe_revision(reached);
         Some(Batch { events: reported, revision: reached })
     }
 }
 
-fn everything_after(inner: &EtcdClient, after: Revision) -> messages::WatchRequest {
-    let (key, range_end) = inner.visible_keys();
+fn everything_after(client: &EtcdClient, after: Revision) -> messages::WatchRequest {
+    let (key, range_end) = client.visible_keys();
     let create =
         WatchCreateRequest { key, range_end, start_revision: to_etcd_revision(after + 1), fragment: true };
     messages::WatchRequest { create: Some(create) }
 }
 
 /// Converts an event; `None` if it is outside the prefix.
-fn convert_event(event: messages::Event, prefix: &str, inner: &EtcdClient) -> Option<Event> {
+fn convert_event(event: messages::Event, prefix: &str, client: &EtcdClient) -> Option<Event> {
     let deleted = event.r#type == i32::from(EventType::Delete);
-    let kv = inner.with_store_key(event.kv?)?;
+    let kv = client.with_store_key(event.kv?)?;
     if !kv.key.starts_with(prefix.as_bytes()) || kv.key == txn::TXN_ID_KEY.as_bytes() {
         return None;
     }
 
     let at = from_etcd_revision(kv.mod_revision);
     let key = txn::decode_key(kv.key)?;
-    let value = if deleted { None } else { Some(txn::decode_value(&key, kv.value, &inner.codec)) };
+    let value = if deleted { None } else { Some(txn::decode_value(&key, kv.value, &client.codec)) };
     Some(Event { revision: at, key, value })
 }
 
@@ -194,31 +195,31 @@ pub(crate) enum Search {
 
 /// The first revision after `base` that wrote this value to this key.
 pub(crate) async fn find_write(
-    inner: &EtcdClient,
+    client: &EtcdClient,
     key: &str,
     value: &[u8],
     base: Revision,
     search: Search,
     deadline: Instant,
 ) -> Result<Option<Revision>, Failure> {
-    let wanted = inner.keyspace.to_etcd_key(key.into());
+    let wanted = client.keyspace.to_etcd_key(key.into());
     let ((key, range_end), last) = match search {
         Search::Key(last) => ((wanted.clone(), Vec::new()), last),
-        Search::All(last) => (inner.visible_keys(), last),
+        Search::All(last) => (client.visible_keys(), last),
     };
     // Without fragments, a response has whole revisions.
     let create =
         WatchCreateRequest { key, range_end, start_revision: to_etcd_revision(base + 1), fragment: false };
 
     let search = async {
-        let member = inner.cluster.preferred().clone();
+        let member = client.cluster.preferred().clone();
         let request = messages::WatchRequest { create: Some(create) };
         let mut stream = member.watch(request).await?;
         loop {
             let response = stream.message().await.map_err(|status| classify(&status))?;
             let response =
                 response.ok_or_else(|| Failure::Unknown("the member closed the watch".to_owned()))?;
-            inner.cluster.record_header(&member, response.header)?;
+            client.cluster.record_header(&member, response.header)?;
             if response.canceled {
                 member.discard_token();
                 return Err(Failure::Unknown(response.cancel_reason));

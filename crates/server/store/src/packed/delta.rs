@@ -23,24 +23,31 @@ pub(super) fn encode(base: &[u8], value: &[u8], limit: usize) -> Option<Box<[u8]
     if base.len() > MAX_BYTES {
         return None;
     }
+
     // Most replicas differ only in place, and need no index.
     let words = LazyCell::new(|| Words::of(base));
-    // `expected` is where the base continues if the current difference replaces as many bytes as it has.
     let mut at = 0;
     let mut literal_start = 0;
+    // Where the base continues if the current difference replaces as many bytes as it has.
     let mut expected = 0;
     while let Some(word) = word_at(value, at) {
         if out.len() + at - literal_start > limit {
             return None;
         }
-        let in_place = if at == literal_start { resumes_after(value, at, base, expected) } else { None };
-        at += in_place.unwrap_or(0);
-        let Some(from) = in_place.map(|skipped| expected + skipped).or_else(|| words.find(word, expected))
-        else {
+
+        let from = if at == literal_start
+            && let Some(skipped) = resumes_after(value, at, base, expected)
+        {
+            at += skipped;
+            expected + skipped
+        } else if let Some(position) = words.find(word, expected) {
+            position
+        } else {
             at += 1;
             expected += 1;
             continue;
         };
+
         // The match may begin before the word that was found, which shortens the literal.
         let before = value[literal_start..at].iter().rev().zip(base[..from].iter().rev());
         let back = before.take_while(|(a, b)| a == b).count();
@@ -48,12 +55,14 @@ pub(super) fn encode(base: &[u8], value: &[u8], limit: usize) -> Option<Box<[u8]
         put_literal(&mut out, &value[literal_start..at - back]);
         put_length(&mut out, back + length);
         out.extend_from_slice(&((from - back) as u16).to_le_bytes());
+
         at += length;
         literal_start = at;
         expected = from + length;
     }
+
     put_literal(&mut out, &value[literal_start..]);
-    (out.len() <= limit).then(|| out.as_slice().into())
+    if out.len() <= limit { Some(out.as_slice().into()) } else { None }
 }
 
 /// After how many bytes the value and the base have the same word again, if that is soon. It may overshoot a little.
@@ -100,9 +109,11 @@ impl<'a> Iterator for Pieces<'a> {
         if let Some(copy) = self.copy.take() {
             return Some(copy);
         }
+
         let (length, rest) = split_length(self.rest)?;
         let (literal, rest) = rest.split_at(length);
         self.rest = rest;
+
         if let Some((length, [low, high, rest @ ..])) = split_length(rest) {
             let from = usize::from(u16::from_le_bytes([*low, *high]));
             self.copy = Some(&self.base[from..from + length]);
@@ -123,6 +134,7 @@ impl<'a> Words<'a> {
     fn of(base: &'a [u8]) -> Words<'a> {
         let slots = (base.len() / 2).max(64).next_power_of_two();
         let mut words = Words { base, positions: vec![0; slots], shift: 64 - slots.trailing_zeros() };
+
         let mut at = 0;
         while let Some(word) = word_at(base, at) {
             let slot = words.slot(word);
@@ -140,12 +152,18 @@ impl<'a> Words<'a> {
     /// A position of the word. JSON repeats itself, and the occurrence nearest to `expected` continues longest.
     #[inline]
     fn find(&self, word: u64, expected: usize) -> Option<usize> {
-        let holds = |at: &usize| word_at(self.base, *at) == Some(word);
-        if holds(&expected) {
+        let has_word = |at: &usize| word_at(self.base, *at) == Some(word);
+        if has_word(&expected) {
             return Some(expected);
         }
-        let indexed = Some(usize::from(self.positions[self.slot(word)])).filter(holds)?;
-        Some((expected.saturating_sub(NEARBY)..expected + NEARBY).find(holds).unwrap_or(indexed))
+
+        let indexed = usize::from(self.positions[self.slot(word)]);
+        if !has_word(&indexed) {
+            return None;
+        }
+
+        let mut nearby = expected.saturating_sub(NEARBY)..expected + NEARBY;
+        Some(nearby.find(has_word).unwrap_or(indexed))
     }
 }
 

@@ -13,7 +13,10 @@ pub(crate) struct BaseId(Weak<Form>);
 impl BaseId {
     /// `None` for a whole value.
     pub(crate) fn of(value: &Packed) -> Option<BaseId> {
-        value.as_whole().is_none().then(|| BaseId(Arc::downgrade(&value.base().0)))
+        match &*value.0 {
+            Form::Whole(_) => None,
+            Form::Delta { base, .. } => Some(BaseId(Arc::downgrade(&base.0))),
+        }
     }
 
     fn address(&self) -> usize {

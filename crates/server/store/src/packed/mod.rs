@@ -86,6 +86,7 @@ impl Packed {
         if let Some(value) = self.as_whole() {
             return value.clone();
         }
+
         let mut value = Vec::with_capacity(self.size());
         self.append_to(&mut value, 0);
         value.into()
@@ -102,6 +103,7 @@ impl Packed {
         let mut next_gap = || gaps.next().unwrap_or(usize::MAX..usize::MAX);
         let mut gap = next_gap();
         let mut offset = 0;
+
         for mut piece in self.pieces() {
             while !piece.is_empty() && offset + piece.len() > gap.start {
                 if gap.start > offset {
@@ -114,6 +116,7 @@ impl Packed {
                     gap = next_gap();
                 }
             }
+
             if !piece.is_empty() {
                 out.put_slice(piece);
                 offset += piece.len();
@@ -136,6 +139,11 @@ impl Packed {
     /// Whether this is the value.
     pub fn equals(&self, value: &[u8]) -> bool {
         self.size() == value.len() && self.starts_with(value)
+    }
+
+    /// Whether the two are clones of one value.
+    fn is_same(&self, other: &Packed) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
     }
 
     #[inline]
@@ -165,7 +173,7 @@ impl Packed {
 pub struct Packer {
     /// By the first two segments of a key; the most recently used first.
     recent: BTreeMap<Box<str>, VecDeque<Packed>>,
-    /// By a hash of the approximate size and of the key without its last `-` and what follows: a generated name's prefix.
+    /// By [`family_slot`].
     families: Vec<Weak<Form>>,
     /// By [`fingerprint_slots`]. A snapshot is read in the order of its keys, which may separate the values that were written
     /// together. They must share their memory again, or the store would not fit its quota.
@@ -181,10 +189,12 @@ impl Packer {
         {
             return value.into();
         }
+
         let previous = previous.map(Packed::base);
         if key.starts_with(SECRETS) {
             return pack_against(value, previous.into_iter());
         }
+
         let resource = key.match_indices('/').nth(2).map_or("", |(end, _)| &key[..end]);
         if !self.recent.contains_key(resource) {
             if self.recent.len() == MAX_RESOURCES {
@@ -194,27 +204,28 @@ impl Packer {
             self.families.resize_with(FAMILY_SLOTS, Weak::new);
         }
         let recent = self.recent.get_mut(resource).expect("it was just added");
-        let family = key.rsplit_once('-').map_or(key, |(family, _)| family);
-        let slot =
-            (crc32fast::hash(family.as_bytes()) as usize).wrapping_add(value.len() / 512) % FAMILY_SLOTS;
-        let relative = self.families[slot].upgrade().map(Packed);
+
+        let slot = family_slot(key, value.len());
+        let family_base = self.families[slot].upgrade().map(Packed);
         let value_len = value.len();
-        // Objects in the same state have almost the same size.
+        // Objects in the same state have almost the same size. The sort runs only if the family's base does not fit.
         let others = std::iter::once_with(|| {
             let mut others: Vec<&Packed> = previous.into_iter().chain(recent.iter()).collect();
             others.stable_sort_by_key(|base| base.size().abs_diff(value_len));
             others
         });
-        let mut packed = pack_against(value, relative.iter().chain(others.flatten()));
+        let mut packed = pack_against(value, family_base.iter().chain(others.flatten()));
+
         if value_len >= MIN_FINGERPRINT_BYTES
             && let Some(value) = packed.as_whole().cloned()
         {
             packed = pack_by_content(value, &mut self.by_content);
         }
+
         let base = packed.base();
         self.families[slot] = Arc::downgrade(&base.0);
-        if !recent.front().is_some_and(|newest| Arc::ptr_eq(&newest.0, &base.0)) {
-            recent.retain(|known| !Arc::ptr_eq(&known.0, &base.0));
+        if !recent.front().is_some_and(|newest| newest.is_same(base)) {
+            recent.retain(|known| !known.is_same(base));
             recent.truncate(RECENT_BASES - 1);
             recent.push_front(base.clone());
         }
@@ -222,11 +233,18 @@ impl Packer {
     }
 }
 
+/// A hash of the approximate size and of the key up to its last `-`, which generated names have in common.
+fn family_slot(key: &str, value_len: usize) -> usize {
+    let family = key.rsplit_once('-').map_or(key, |(family, _)| family);
+    (crc32fast::hash(family.as_bytes()) as usize).wrapping_add(value_len / 512) % FAMILY_SLOTS
+}
+
 fn pack_by_content(value: Bytes, bases: &mut Vec<Weak<Form>>) -> Packed {
     bases.resize_with(FAMILY_SLOTS, Weak::new);
     let slots = fingerprint_slots(&value);
     let similar = slots.map(|slot| bases[slot].upgrade().map(Packed));
     let packed = pack_against(value, similar.iter().flatten());
+
     for slot in slots {
         bases[slot] = Arc::downgrade(&packed.base().0);
     }
@@ -249,7 +267,8 @@ fn fingerprint_slots(value: &[u8]) -> [usize; 2] {
 
 /// The largest delta that is worth keeping in place of a value.
 fn delta_limit(value: &[u8]) -> usize {
-    DELTA_LIMITS.iter().fold(0, |limit, (divisor, most)| (value.len() / divisor).min(*most).max(limit))
+    let limits = DELTA_LIMITS.iter().map(|(divisor, max_bytes)| (value.len() / divisor).min(*max_bytes));
+    limits.max().unwrap_or(0)
 }
 
 /// Whether `value` would be kept as a delta against `base`.
@@ -261,14 +280,16 @@ pub(crate) fn is_similar(base: &[u8], value: &[u8]) -> bool {
 fn pack_against<'a>(value: Bytes, bases: impl Iterator<Item = &'a Packed>) -> Packed {
     let limit = delta_limit(&value);
     let mut tried: Vec<&Packed> = Vec::new();
+
     // A delta keeps its base alive, so that must not be much larger.
     for base in bases.filter(|base| (value.len() - limit..=2 * value.len()).contains(&base.size())) {
         if tried.len() == MAX_ATTEMPTS {
             break;
         }
-        if tried.iter().any(|known| Arc::ptr_eq(&known.0, &base.0)) {
+        if tried.iter().any(|known| known.is_same(base)) {
             continue;
         }
+
         if let Some(delta) = delta::encode(base.base_bytes(), &value, limit) {
             return Packed(Arc::new(Form::Delta { base: base.clone(), delta }));
         }

@@ -47,6 +47,7 @@ impl Allocations {
         if !self.accepts_resizes {
             return ResizeOutcome::TooEarly;
         }
+
         match self.shortage_message(uid, &resize.requests) {
             Some(message) => {
                 self.deferred.push((uid.to_owned(), resize));
@@ -60,15 +61,16 @@ impl Allocations {
     }
 
     fn infeasible_message(&self, requests: &Resources) -> Option<String> {
-        let check = |name: &str, requested: i64, capacity: i64| {
-            (requested > capacity).then(|| {
-                format!(
-                    "Node didn't have enough capacity: {name}, requested: {requested}, capacity: {capacity}"
-                )
-            })
+        let (name, requested, capacity) = if requests.memory > self.memory {
+            ("memory", requests.memory, self.memory)
+        } else if requests.milli_cpu > self.milli_cpu {
+            ("cpu", requests.milli_cpu, self.milli_cpu)
+        } else {
+            return None;
         };
-        check("memory", requests.memory, self.memory)
-            .or_else(|| check("cpu", requests.milli_cpu, self.milli_cpu))
+        Some(format!(
+            "Node didn't have enough capacity: {name}, requested: {requested}, capacity: {capacity}"
+        ))
     }
 
     /// Why the requests do not fit beside the other pods. A pod may always keep its current allocation.
@@ -78,6 +80,7 @@ impl Allocations {
             others.add(granted);
         }
         let current = self.granted.get(uid).cloned().unwrap_or_default();
+
         let check = |name: &str, capacity: i64, amount_of: fn(&Resources) -> i64| {
             let requested = amount_of(requests);
             let used = amount_of(&others);
@@ -96,6 +99,7 @@ impl Allocations {
     fn grant_pending(&mut self) -> Vec<String> {
         let mut deferred = std::mem::take(&mut self.deferred);
         deferred.stable_sort_by_key(|(_, resize)| (Reverse(resize.priority), resize.class));
+
         let mut granted_uids = Vec::new();
         for (uid, resize) in deferred {
             if self.shortage_message(&uid, &resize.requests).is_some() {
@@ -149,11 +153,11 @@ impl AllocationManager {
 
     /// Requests a larger or smaller allocation.
     pub fn request_resize(&self, uid: &str, resize: PendingResize) -> ResizeOutcome {
-        let response = self.lock().request_resize(uid, resize);
-        if response == ResizeOutcome::Granted {
+        let outcome = self.lock().request_resize(uid, resize);
+        if outcome == ResizeOutcome::Granted {
             self.grant_pending();
         }
-        response
+        outcome
     }
 
     pub fn cancel_resize(&self, uid: &str) {

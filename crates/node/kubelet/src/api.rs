@@ -38,6 +38,7 @@ pub(crate) async fn delete_pod(client: &Client, pod: &Pod, uid: Option<String>) 
         preconditions: Some(Preconditions { uid, resource_version: None }),
         ..DeleteParams::default()
     };
+
     with_request_timeout(async {
         match api.delete(name(pod), &parameters).await {
             // The pod is gone, or another pod has its name.

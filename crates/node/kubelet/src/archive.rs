@@ -59,6 +59,7 @@ impl Image {
             "history": [{"created_by": "skiff"}],
         });
         let config = config.to_string().into_bytes();
+
         let manifest = json!({
             "schemaVersion": 2,
             "mediaType": "application/vnd.oci.image.manifest.v1+json",
@@ -66,6 +67,7 @@ impl Image {
             "layers": [oci_descriptor("application/vnd.oci.image.layer.v1.tar", &layer)],
         });
         let manifest = manifest.to_string().into_bytes();
+
         let mut index_entry = oci_descriptor("application/vnd.oci.image.manifest.v1+json", &manifest);
         let tag = self.name.rsplit_once(':').map_or("latest", |(_, tag)| tag);
         index_entry["annotations"] = json!({
@@ -82,6 +84,7 @@ impl Image {
         for blob in [&layer, &config, &manifest] {
             append_file(&mut archive, &path(blob), blob, 0o644)?;
         }
+
         let docker = json!([{"Config": path(&config), "RepoTags": [self.name], "Layers": [path(&layer)]}]);
         append_file(&mut archive, "manifest.json", docker.to_string().as_bytes(), 0o644)?;
         archive.into_inner()
@@ -97,6 +100,7 @@ impl Image {
                     append_directory(&mut layer, &parent.to_string_lossy(), 0o755)?;
                 }
             }
+
             match &file.content {
                 Content::File { bytes, mode } => append_file(&mut layer, &file.path, bytes, *mode)?,
                 Content::Link(target) => {

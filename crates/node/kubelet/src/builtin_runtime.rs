@@ -28,7 +28,7 @@ const INHERITED_VARIABLES: [&str; 5] =
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Invocation {
     format: u32,
-    /// Without those for registries, whose file may be gone when they are repeated.
+    /// Without the registry flags: their file may be gone by the time that the arguments are reused.
     arguments: Vec<String>,
     /// A digest of everything else that it reads only at its start.
     fingerprint: String,
@@ -67,6 +67,7 @@ impl BuiltinRuntime {
             let directory = Path::new(STANDARD_CONFIG_DIR);
             offload::fs::create_dir_all(directory).map_err(DaemonError::file(directory))?;
         }
+
         Ok(Self {
             arguments: render_arguments(config, &daemon),
             program: config.builtin.program.clone(),
@@ -83,6 +84,7 @@ impl BuiltinRuntime {
         let Some(invocation) = read_invocation(&daemon.directory.join(INVOCATION_FILE))? else {
             return Ok(None);
         };
+
         daemon.create_directories()?;
         Ok(Some(Self {
             daemon,
@@ -103,7 +105,7 @@ impl BuiltinRuntime {
     }
 
     pub(crate) fn cni_config_dir(&self) -> Option<&Path> {
-        self.arguments.iter().skip_while(|word| *word != "--cni-conf-dir").nth(1).map(Path::new)
+        self.arguments.iter().skip_while(|argument| *argument != "--cni-conf-dir").nth(1).map(Path::new)
     }
 
     fn has_flag(&self, flag: &str, value: &str) -> bool {
@@ -118,19 +120,24 @@ impl BuiltinRuntime {
             arguments: self.arguments.clone(),
             fingerprint: self.fingerprint(),
         };
+
         // An unreadable record only costs a restart, which replaces it.
         let is_current = read_invocation(&file).is_ok_and(|last| last.as_ref() == Some(&desired));
         if let Some(running) = self.daemon.adopt_or_stop(|_| is_current || self.adopts_any).await? {
             return Ok(running);
         }
+
         let text =
             serde_json::to_vec(&desired).map_err(io::Error::other).map_err(DaemonError::file(&file))?;
         write_private(&file, &text)?;
+
         let mut command = Daemon::new(&self.program, &self.daemon.log_file).args(&self.arguments);
         if let Some(registries) = &self.registries_file {
             command = command.args([Path::new("--private-registry"), registries]);
         }
-        let command = command.args(self.mirrors_only.then_some("--disable-default-registry-endpoint"));
+        if self.mirrors_only {
+            command = command.args(["--disable-default-registry-endpoint"]);
+        }
         self.daemon.start(command).await
     }
 
@@ -141,6 +148,7 @@ impl BuiltinRuntime {
         let registries = self.registries_file.as_ref().map(|path| (path, offload::fs::read(path).ok()));
         let variables = INHERITED_VARIABLES.map(std::env::var_os);
         let proxies = proxy::desired_variables();
+
         let inputs = format!("{binary:?} {registries:?} {} {variables:?} {proxies:?}", self.mirrors_only);
         format!("{:x}", Sha256::digest(inputs))
     }
@@ -155,6 +163,7 @@ fn render_arguments(config: &Config, daemon: &RuntimeDaemon) -> Vec<String> {
     let mut add = |flag: &str, value: &str| arguments.extend([flag.to_owned(), value.to_owned()]);
     add("--root", &daemon.directory.to_string_lossy());
     add("--socket", &daemon.socket.to_string_lossy());
+
     if config.external_cni {
         add("--cni-conf-dir", STANDARD_CONFIG_DIR);
     } else {
@@ -162,6 +171,7 @@ fn render_arguments(config: &Config, daemon: &RuntimeDaemon) -> Vec<String> {
         add("--cni-bin-dir", &config.cni_plugins.to_string_lossy());
     }
     add("--cni-bin-dir", STANDARD_PLUGINS_DIR);
+
     match config.cgroup_driver {
         Driver::Cgroupfs => add("--cgroup-driver", "cgroupfs"),
         Driver::Systemd => add("--cgroup-driver", "systemd"),

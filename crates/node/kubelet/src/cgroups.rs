@@ -38,26 +38,32 @@ impl CgroupManager {
     /// Creates the pod's cgroup if it is missing, and sets its limits.
     pub async fn apply(&self, pod: &Pod, limits: Limits) -> io::Result<()> {
         let Some(cgroups) = &self.cgroups else { return Ok(()) };
+
         let mut limits = with_cfs_period(limits, self.cfs_period);
-        limits.cpu_quota =
-            limits.cpu_quota.filter(|_| self.cpu_cfs_quota && !self.cpus.has_exclusive_cpus(uid(pod)));
+        // Upstream also drops the quota of a pod with exclusive CPUs (`DisableCPUQuotaWithExclusiveCPUs`).
+        if limits.cpu_quota.is_some() && (!self.cpu_cfs_quota || self.cpus.has_exclusive_cpus(uid(pod))) {
+            limits.cpu_quota = None;
+        }
         limits.pids = self.pids;
+
         let burstable_millis = match qos_class(pod) {
             "Burstable" => pod_rules::resources::spec_requests(spec(pod)).milli_cpu,
             _ => 0,
         };
         let is_new = self.known.lock().insert(uid(pod).to_owned(), burstable_millis).is_none();
+
         let started = Instant::now();
         let result = cgroups.apply(&self.names.pod_cgroup(pod), &limits).await;
         CGROUP_DURATION.with([if is_new { "create" } else { "update" }]).observe_duration(started.elapsed());
         result?;
+
         self.update_class_weights(cgroups).await;
         Ok(())
     }
 
     /// The kernel shares CPU time between siblings, so a pod's weight counts only within its class. The Burstable class
-    /// therefore gets the sum of its requests, and BestEffort the minimum. A failure does not keep a pod from running, and the
-    /// next change tries again.
+    /// therefore gets the sum of its requests, and BestEffort the minimum, as in upstream's `setCPUCgroupConfig`. A failure does
+    /// not keep a pod from running, and the next change tries again.
     async fn update_class_weights(&self, cgroups: &Groups) {
         let mut written = self.burstable_shares.lock().await;
         let requested = self.known.lock().values().copied().fold(0, i64::saturating_add);
@@ -65,17 +71,19 @@ impl CgroupManager {
         if *written == Some(burstable) {
             return;
         }
+
         let mut weights = vec![(self.names.burstable(), burstable)];
         if written.is_none() {
             weights.push((self.names.best_effort(), cpu_shares(0)));
             weights.push((self.names.kubepods(), cpu_shares(self.allocatable_cpu)));
         }
+
         *written = None;
         for (group, shares) in weights {
-            if let Err(error) =
-                cgroups.apply(&group, &Limits { cpu_shares: Some(shares), ..Limits::default() }).await
-            {
-                return tracing::warn!(%error, group, "failed to set the CPU weight of a QoS class");
+            let limits = Limits { cpu_shares: Some(shares), ..Limits::default() };
+            if let Err(error) = cgroups.apply(&group, &limits).await {
+                tracing::warn!(%error, group, "failed to set the CPU weight of a QoS class");
+                return;
             }
         }
         *written = Some(burstable);
@@ -84,6 +92,7 @@ impl CgroupManager {
     /// Removes the pod's cgroup. Its QoS class may no longer be known, so all are tried.
     pub async fn remove(&self, uid: &str) -> io::Result<()> {
         let Some(cgroups) = &self.cgroups else { return Ok(()) };
+
         let started = Instant::now();
         for group in self.names.in_every_qos_class(uid) {
             if let Err(error) = cgroups.remove(&group).await {
@@ -93,6 +102,7 @@ impl CgroupManager {
             }
         }
         CGROUP_DURATION.with(["destroy"]).observe_duration(started.elapsed());
+
         let was_known = self.known.lock().remove(uid).is_some();
         if was_known {
             self.update_class_weights(cgroups).await;

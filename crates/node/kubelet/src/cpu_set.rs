@@ -79,6 +79,7 @@ impl FromStr for CpuSet {
         if list.trim().is_empty() {
             return Ok(Self(cpus));
         }
+
         for range in list.split(',').map(str::trim) {
             let (first, last) = range.split_once('-').unwrap_or((range, range));
             let first: u32 = first.parse().map_err(|_| invalid())?;
@@ -101,6 +102,7 @@ impl fmt::Display for CpuSet {
             while let Some(next) = cpus.next_if_eq(&(last + 1)) {
                 last = next;
             }
+
             write!(out, "{separator}{first}")?;
             if last > first {
                 write!(out, "-{last}")?;

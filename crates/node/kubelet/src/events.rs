@@ -58,6 +58,7 @@ impl EventRecorder {
         } else {
             "spec.containers"
         };
+
         let mut object = involved_object(pod);
         object.field_path = Some(format!("{field}{{{container}}}"));
         self.recorder.event(&object, kind, reason, note);

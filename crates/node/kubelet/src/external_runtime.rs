@@ -52,6 +52,7 @@ impl ExternalRuntimeManager {
             }
             backoff.wait().await;
         };
+
         let directory = cni_directory(&status.info);
         tokio::join!(
             self.import_images(&version.runtime_name, &status.info),
@@ -69,6 +70,7 @@ impl ExternalRuntimeManager {
             tracing::error!(error = note, "failed to import the sandbox image");
             self.events.node_event(EventType::Warning, "ImageImportFailed", note);
         }
+
         // Nothing is remembered between starts: the runtime's store may have been emptied or replaced.
         let archives =
             ArchiveImporter::new(loader, self.config.paths().images_dir(), None, self.events.clone());
@@ -92,6 +94,7 @@ impl ExternalRuntimeManager {
                 }
             }
             checked = loaded;
+
             if names.changed().await.is_err() {
                 return;
             }
@@ -123,6 +126,7 @@ impl ExternalRuntimeManager {
                 Some(_) => {}
             }
             reported = problem;
+
             tokio::select! {
                 Ok(()) = pod_cidrs.changed() => {}
                 () = backoff.wait(), if reported.is_some() => {}
@@ -150,6 +154,7 @@ impl ExternalRuntimeManager {
         if !config.install_cni_config {
             return Ok(());
         }
+
         match network::conflicting_config(directory).map_err(|error| update_error(directory, &error))? {
             None => write(directory),
             Some(other) => Err(anyhow!(

@@ -31,6 +31,7 @@ pub(crate) fn read_versioned<T: serde::de::DeserializeOwned>(
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         bytes => bytes?,
     };
+
     let record: serde_json::Value = serde_json::from_slice(&bytes)?;
     if record["format"] != format {
         let message =

@@ -27,6 +27,14 @@ const TABLE: &str = "nat";
 /// A sandbox that is being created during a reload is listed only later, so each change is checked a second time.
 const RECHECK_DELAY: Duration = Duration::from_secs(10);
 const RETRY: Backoff = Backoff::from_millis(500, 30_000);
+/// The chains and targets of the rules that all sandboxes share. If one is missing, no sandbox's rules count as installed.
+const SHARED_RULES: [(&str, &str); 5] = [
+    ("PREROUTING", "-j CNI-HOSTPORT-DNAT"),
+    ("OUTPUT", "-j CNI-HOSTPORT-DNAT"),
+    ("POSTROUTING", "-j CNI-HOSTPORT-MASQ"),
+    ("CNI-HOSTPORT-MASQ", "-j MASQUERADE"),
+    ("CNI-HOSTPORT-SETMARK", "-j MARK"),
+];
 
 #[derive(Debug, thiserror::Error)]
 enum Error {
@@ -50,21 +58,24 @@ struct HostPorts {
 impl HostPorts {
     /// Reads containerd's verbose information about a sandbox.
     fn parse_mappings(info: &Value) -> Vec<Value> {
-        let all = info.array_at("/config/port_mappings").iter();
-        let mapping = |port: &Value| {
+        let mut mappings = Vec::new();
+        for port in info.array_at("/config/port_mappings") {
             let protocol = match port["protocol"].as_u64() {
                 Some(1) => "udp",
                 Some(2) => "sctp",
                 _ => "tcp",
             };
-            let host = port["host_port"].as_u64()?;
-            let container = port["container_port"].as_u64()?;
+            let Some(host) = port["host_port"].as_u64() else { continue };
+            let Some(container) = port["container_port"].as_u64() else { continue };
             let host_ip = port.str_field("host_ip");
-            Some(
-                json!({"hostPort": host, "containerPort": container, "protocol": protocol, "hostIP": host_ip}),
-            )
-        };
-        all.filter_map(mapping).collect()
+            mappings.push(json!({
+                "hostPort": host,
+                "containerPort": container,
+                "protocol": protocol,
+                "hostIP": host_ip,
+            }));
+        }
+        mappings
     }
 
     /// How many DNAT rules the sandbox has in a family.
@@ -72,6 +83,7 @@ impl HostPorts {
         if !self.addresses.iter().any(|address| IpFamily::of(*address) == family) {
             return 0;
         }
+
         let applies = |host_ip: &str| host_ip.is_empty() || family.parse_address(host_ip).is_some();
         let distinct: BTreeSet<String> = self
             .mappings
@@ -89,22 +101,20 @@ fn installed_rule_counts(saved: &str) -> BTreeMap<&str, usize> {
         let start = format!("-A {chain} ");
         saved.lines().filter(|line| line.starts_with(&start) && line.contains(target)).count()
     };
-    let reachable = [
-        ("PREROUTING", "-j CNI-HOSTPORT-DNAT"),
-        ("OUTPUT", "-j CNI-HOSTPORT-DNAT"),
-        ("POSTROUTING", "-j CNI-HOSTPORT-MASQ"),
-        ("CNI-HOSTPORT-MASQ", "-j MASQUERADE"),
-        ("CNI-HOSTPORT-SETMARK", "-j MARK"),
-    ]
-    .into_iter()
-    .all(|(chain, target)| count_rules(chain, target) > 0);
-    let owner = format!("name: \\\"{}\\\" id: \\\"", NAME);
-    let entries = saved.lines().filter(|line| line.starts_with("-A CNI-HOSTPORT-DNAT ")).filter_map(|line| {
-        let (id, _) = line.split_once(&owner)?.1.split_once('\\')?;
-        let (_, chain) = line.rsplit_once("-j ")?;
-        Some((id, if reachable { count_rules(chain, "-j DNAT") } else { 0 }))
-    });
-    entries.collect_btree()
+    let reachable = SHARED_RULES.into_iter().all(|(chain, target)| count_rules(chain, target) > 0);
+
+    let comment_prefix = format!("name: \\\"{NAME}\\\" id: \\\"");
+    let mut counts = BTreeMap::new();
+    for line in saved.lines() {
+        if line.starts_with("-A CNI-HOSTPORT-DNAT ")
+            && let Some((_, rest)) = line.split_once(&comment_prefix)
+            && let Some((id, _)) = rest.split_once('\\')
+            && let Some((_, chain)) = line.rsplit_once("-j ")
+        {
+            counts.insert(id, if reachable { count_rules(chain, "-j DNAT") } else { 0 });
+        }
+    }
+    counts
 }
 
 /// Keeps the hostPort rules of Skiff's own pod network complete.
@@ -127,16 +137,20 @@ impl HostPortRestorer {
                 return tracing::warn!(%error, "hostPorts will not be restored after a firewall reload");
             }
         };
+
         let mut known = BTreeMap::new();
         let mut backoff = RETRY;
         let mut last_error = None;
         let mut recheck = true;
         loop {
             let error = self.sync(&mut known).await.err().map(|error| error.to_string());
-            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+            if error != last_error
+                && let Some(error) = &error
+            {
                 tracing::warn!(error, "failed to check or restore hostPort rules; retrying");
             }
             last_error = error;
+
             tokio::select! {
                 () = monitor.changed() => recheck = true,
                 () = tokio::time::sleep(RECHECK_DELAY), if recheck => recheck = false,
@@ -147,9 +161,10 @@ impl HostPortRestorer {
 
     /// `known` caches the ready sandboxes, whose ports and addresses never change.
     async fn sync(&self, known: &mut BTreeMap<String, HostPorts>) -> Result<(), Error> {
-        let sandboxes = self.runtime.sandboxes(None).await?.into_iter();
-        let ready = sandboxes.filter(|sandbox| sandbox.state() == PodSandboxState::SandboxReady);
-        let ready: BTreeSet<String> = ready.map(|sandbox| sandbox.id).collect_btree();
+        let mut sandboxes = self.runtime.sandboxes(None).await?;
+        sandboxes.retain(|sandbox| sandbox.state() == PodSandboxState::SandboxReady);
+        let ready: BTreeSet<String> = sandboxes.into_iter().map(|sandbox| sandbox.id).collect_btree();
+
         known.retain(|id, _| ready.contains(id));
         for id in ready {
             if let Entry::Vacant(entry) = known.entry(id) {
@@ -157,15 +172,18 @@ impl HostPortRestorer {
                 entry.insert(ports);
             }
         }
+
         let mut outcome = Ok(());
         for family in IpFamily::ALL {
             if known.values().all(|ports| ports.expected_rule_count(family) == 0) {
                 continue;
             }
+
             let saved = Iptables { backend: Backend::Default, family }.save(TABLE).await?;
             let installed = installed_rule_counts(&saved);
             // Read after the rules: a sandbox has its address from before its rules are added until they are removed.
             let allocated = self.sandboxes_with_address()?;
+
             for id in installed.keys().filter(|id| !allocated.contains(**id) && !known.contains_key(**id)) {
                 // Reloading saved rules brings back those of deleted pods, which hide a successor's.
                 outcome = outcome.and(self.remove(id).await);
@@ -186,10 +204,11 @@ impl HostPortRestorer {
         };
         let info: Value =
             info.get("info").and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
+
         // A sandbox on the host's network has no addresses, and so no rules.
         let network = status.network.unwrap_or_default();
-        let addresses = [network.ip].into_iter().chain(network.additional_ips.into_iter().map(|one| one.ip));
-        let addresses = addresses.filter_map(|address| address.parse().ok()).collect();
+        let ips = [network.ip].into_iter().chain(network.additional_ips.into_iter().map(|one| one.ip));
+        let addresses = ips.filter_map(|ip| ip.parse().ok()).collect();
         Ok(HostPorts { addresses, mappings: HostPorts::parse_mappings(&info) })
     }
 
@@ -207,6 +226,7 @@ impl HostPortRestorer {
 
     async fn restore(&self, id: &str, ports: &HostPorts) -> Result<(), Error> {
         let added = self.run_portmap("ADD", id, ports).await;
+
         // containerd stops a sandbox before it removes its rules. If that has begun, these may have come too late.
         match self.runtime.sandbox(id).await {
             Ok(status) if status.state() == PodSandboxState::SandboxReady => {
@@ -225,17 +245,9 @@ impl HostPortRestorer {
 
     async fn run_portmap(&self, verb: &str, id: &str, ports: &HostPorts) -> Result<(), Error> {
         let cidrs = self.pod_cidrs.borrow().clone();
-        let entry = |address: &IpAddr| {
-            let (version, host_prefix) = IpFamily::of(*address).select(("4", 32), ("6", 128));
-            // The plugin masquerades clients in the pod's own subnet.
-            let subnet = cidrs
-                .iter()
-                .filter_map(|cidr| host::network::parse_cidr(cidr))
-                .find(|net| net.contains(address));
-            let length = subnet.map_or(host_prefix, |subnet| subnet.prefix_len());
-            json!({"version": version, "address": format!("{address}/{length}")})
-        };
-        let addresses: Vec<Value> = ports.addresses.iter().map(entry).collect();
+        let addresses: Vec<Value> =
+            ports.addresses.iter().map(|address| cni_result_ip(*address, &cidrs)).collect();
+
         let config = json!({
             "cniVersion": CNI_VERSION,
             "name": NAME,
@@ -244,21 +256,31 @@ impl HostPortRestorer {
             "runtimeConfig": {"portMappings": ports.mappings},
             "prevResult": {"cniVersion": CNI_VERSION, "ips": addresses},
         });
+
         let mut command = Command::new(self.plugins.join("portmap")).stdin(config.to_string());
         // The plugin requires a namespace and an interface, and uses neither.
         let fixed = [("CNI_NETNS", "/dev/null"), ("CNI_IFNAME", "eth0"), ("CNI_NETNS_OVERRIDE", "true")];
         let variables = [("CNI_COMMAND", verb), ("CNI_CONTAINERID", id)].into_iter().chain(fixed);
         command.env.extend(variables.map(|(name, value)| (name.into(), value.into())));
         command.env.insert("CNI_PATH".into(), self.plugins.clone().into());
+
         let output = LinuxRunner.output(&command).await?;
-        if output.success() {
-            Ok(())
-        } else {
-            Err(Error::Plugin(
-                String::from_utf8_lossy(&output.stdout).split_whitespace().collect::<Vec<_>>().join(" "),
-            ))
+        if !output.success() {
+            let one_line =
+                String::from_utf8_lossy(&output.stdout).split_whitespace().collect::<Vec<_>>().join(" ");
+            return Err(Error::Plugin(one_line));
         }
+        Ok(())
     }
+}
+
+/// An entry of a CNI result's `ips`. It has the pod CIDR's prefix length, because portmap masquerades clients in that subnet.
+fn cni_result_ip(address: IpAddr, pod_cidrs: &[String]) -> Value {
+    let (version, host_prefix) = IpFamily::of(address).select(("4", 32), ("6", 128));
+    let mut subnets = pod_cidrs.iter().filter_map(|cidr| host::network::parse_cidr(cidr));
+    let subnet = subnets.find(|subnet| subnet.contains(&address));
+    let length = subnet.map_or(host_prefix, |subnet| subnet.prefix_len());
+    json!({"version": version, "address": format!("{address}/{length}")})
 }
 
 #[cfg(test)]

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use host::cgroup::Hierarchy;
+use host::process::ProcessError;
 use host::tunables;
 
 use crate::config::{Config, SwapBehavior};
 use crate::podspec::SwapLimit;
 
-/// The kernel parameters that upstream's kubelet expects.
+/// The kernel parameters that upstream's `setupKernelTunables` expects.
 const KERNEL_DEFAULTS: [(&str, i64); 6] = [
     ("vm/overcommit_memory", 1),
     ("vm/panic_on_oom", 0),
@@ -25,10 +26,12 @@ const CHAIN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub fn check(config: &Config) -> anyhow::Result<()> {
     // Only the text is kept: it includes the cause, which a report of the error chain would repeat.
     crate::cpu_manager::CpuManager::load(config).map_err(|error| anyhow!("{error}"))?;
+
     let settings = &config.host;
     if settings.protect_kernel_defaults {
         check_kernel_defaults(tunables::sysctl)?;
     }
+
     if settings.fail_swap_on {
         let (devices, _) = tunables::swap().map_err(|error| anyhow!("failSwapOn: /proc/swaps: {error}"))?;
         if !devices.is_empty() {
@@ -38,6 +41,7 @@ pub fn check(config: &Config) -> anyhow::Result<()> {
             );
         }
     }
+
     if settings.fail_cgroup_v1 || config.pod_pids_limit.is_some() || config.single_process_oom_kill.is_some()
     {
         check_cgroups(config, &Hierarchy::detect().map_err(|error| anyhow!("{error}"))?)?;
@@ -66,6 +70,7 @@ fn check_kernel_defaults(read: impl Fn(&str) -> std::io::Result<i64>) -> anyhow:
             wrong.push(format!("{}={expected} (it is {actual})", name.replace('/', ".")));
         }
     }
+
     if wrong.is_empty() {
         return Ok(());
     }
@@ -116,6 +121,7 @@ pub(crate) fn swap_limit(config: &Config, hierarchy: &Hierarchy) -> std::io::Res
         }
         return Ok(SwapLimit::Unmanaged);
     }
+
     Ok(match (behavior, hierarchy) {
         (SwapBehavior::LimitedSwap, Hierarchy::V2(_)) => SwapLimit::Share(total),
         (SwapBehavior::NoSwap, Hierarchy::V2(_)) => SwapLimit::Share(0),
@@ -131,16 +137,17 @@ pub(crate) fn swap_limit(config: &Config, hierarchy: &Hierarchy) -> std::io::Res
 /// Keeps upstream's utility chains in iptables. Never returns.
 pub(crate) async fn sync_iptables_chains() {
     loop {
-        let ensure = async {
-            match missing_chains(&host::iptables::save().await?) {
-                Some(script) => host::iptables::restore(&script, |_| {}).await,
-                None => Ok(()),
-            }
-        };
-        if let Err(error) = ensure.await {
+        if let Err(error) = create_missing_chains().await {
             tracing::warn!(%error, "makeIPTablesUtilChains: failed to create the chains; retrying");
         }
         tokio::time::sleep(CHAIN_CHECK_INTERVAL).await;
+    }
+}
+
+async fn create_missing_chains() -> Result<(), ProcessError> {
+    match missing_chains(&host::iptables::save().await?) {
+        Some(script) => host::iptables::restore(&script, |_| {}).await,
+        None => Ok(()),
     }
 }
 
@@ -152,18 +159,21 @@ fn missing_chains(saved: &str) -> Option<String> {
     if !has(":KUBE-IPTABLES-HINT ") {
         script += "*mangle\n:KUBE-IPTABLES-HINT - [0:0]\nCOMMIT\n";
     }
+
     let mut filter = String::new();
     if !has("-A KUBE-FIREWALL ") {
         filter += ":KUBE-FIREWALL - [0:0]\n\
                    -A KUBE-FIREWALL ! -s 127.0.0.0/8 -d 127.0.0.0/8 -m conntrack ! --ctstate RELATED,ESTABLISHED,DNAT -j DROP\n";
     }
-    for chain in ["INPUT", "OUTPUT"].into_iter().filter(|chain| !has(&format!("-A {chain} -j KUBE-FIREWALL")))
-    {
-        filter += &format!("-I {chain} -j KUBE-FIREWALL\n");
+    for chain in ["INPUT", "OUTPUT"] {
+        if !has(&format!("-A {chain} -j KUBE-FIREWALL")) {
+            filter += &format!("-I {chain} -j KUBE-FIREWALL\n");
+        }
     }
     if !filter.is_empty() {
         script += &format!("*filter\n{filter}COMMIT\n");
     }
+
     (!script.is_empty()).then_some(script)
 }
 

@@ -159,9 +159,11 @@ impl Termination<'_> {
 
         let run = async {
             let network = self.runtime.sandbox(&container.pod_sandbox_id).await?.network;
-            // A pod in the host's network has no address of its own.
-            let pod_ip = network.map(|network| network.ip).filter(|ip| !ip.is_empty());
-            let pod_ip = pod_ip.unwrap_or_else(|| host::system::primary_address().to_string());
+            let pod_ip = match network {
+                Some(network) if !network.ip.is_empty() => network.ip,
+                // A pod in the host's network has no address of its own.
+                _ => host::system::primary_address().to_string(),
+            };
             run_hook(self.runtime, spec, &container.id, &pod_ip, hook, self.deadline - Instant::now())
                 .await?;
             anyhow::Ok(())
@@ -174,9 +176,8 @@ impl Termination<'_> {
 
     async fn stop(&self, container: &Container) {
         let signal = self.spec_of(container).and_then(stop_signal::of);
-        if let Err(error) =
-            stop_with_signal(self.runtime, &container.id, signal, self.deadline - Instant::now()).await
-        {
+        let remaining = self.deadline - Instant::now();
+        if let Err(error) = stop_with_signal(self.runtime, &container.id, signal, remaining).await {
             tracing::warn!(container = container.id, %error, "failed to stop a container");
         }
     }

@@ -33,6 +33,7 @@ impl PathProber {
         } else {
             mount_point_of(path)
         };
+
         let probe = async {
             let lock = self.probes.lock(key).await;
             let path = path.to_owned();
@@ -42,10 +43,11 @@ impl PathProber {
             })
             .await
         };
-        tokio::time::timeout(TIMEOUT, probe)
-            .await
-            .map(drop)
-            .map_err(|_| NotResponding { path: path.to_owned() })
+
+        match tokio::time::timeout(TIMEOUT, probe).await {
+            Ok(_) => Ok(()),
+            Err(_) => Err(NotResponding { path: path.to_owned() }),
+        }
     }
 }
 

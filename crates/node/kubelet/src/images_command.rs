@@ -70,6 +70,7 @@ pub async fn run(flags: ImagesFlags, configured_data_dir: fn() -> Result<PathBuf
         // The second is the default of `skiff kubelet`.
         (None, None) => find_socket(&[configured_data_dir()?, UPSTREAM_ROOT.into()])?,
     };
+
     let runtime: &dyn Runtime = &cri::Client::new(&socket);
     let version = runtime.version().await.with_context(|| {
         format!(
@@ -77,10 +78,13 @@ pub async fn run(flags: ImagesFlags, configured_data_dir: fn() -> Result<PathBuf
             socket.display()
         )
     })?;
+
     match flags.command.unwrap_or(ImagesCommand::List) {
         ImagesCommand::List => {
             let images = runtime.images().await.context("cannot list images")?;
-            render_table(&images).iter().try_for_each(|line| print_line(line))?;
+            for line in render_table(&images) {
+                print_line(&line)?;
+            }
         }
         ImagesCommand::Pull { images, username } => {
             let auth = small_code::spawn_blocking(|| username.map(read_credentials).transpose()).await??;
@@ -122,6 +126,7 @@ fn read_credentials(username: String) -> Result<AuthConfig> {
     let mut input = io::stdin().take(MAX_PASSWORD_BYTES + 1);
     let text = io::read_to_string(&mut input).context("cannot read the password from standard input")?;
     ensure!(input.limit() > 0, "the password is longer than {MAX_PASSWORD_BYTES} bytes");
+
     let password = text.trim_end_matches(['\r', '\n']).to_owned();
     ensure!(!password.is_empty(), "--username needs a password on standard input");
     Ok(AuthConfig { username, password, ..AuthConfig::default() })
@@ -155,6 +160,7 @@ async fn remove_image(runtime: &dyn Runtime, name: &str) -> Result<()> {
         !image.repo_tags.iter().any(|tag| tag == PAUSE_IMAGE),
         "no pod can start without the sandbox image"
     );
+
     runtime.remove_image(&image.id).await?;
     print_line(&format!("removed {}", display_names(&image).join(", ")))
 }
@@ -165,19 +171,26 @@ fn short_id(image: &Image) -> String {
 
 /// An image's tags, or else its digests, or else its ID.
 fn display_names(image: &Image) -> &[String] {
-    let named = [&image.repo_tags, &image.repo_digests].into_iter().find(|names| !names.is_empty());
-    named.map_or(std::slice::from_ref(&image.id), Vec::as_slice)
+    if !image.repo_tags.is_empty() {
+        &image.repo_tags
+    } else if !image.repo_digests.is_empty() {
+        &image.repo_digests
+    } else {
+        std::slice::from_ref(&image.id)
+    }
 }
 
 fn render_table(images: &[Image]) -> Vec<String> {
     let width = images.iter().flat_map(display_names).map(String::len).max().unwrap_or(0);
     let row = |name: &str, id: &str, size: &str| format!("{name:<width$}   {id:<SHORT_ID_LENGTH$}   {size}");
+
     let mut lines = Vec::new();
     for image in images {
         let tenths = image.size.div_ceil(100_000);
         let size = format!("{}.{} MB", tenths / 10, tenths % 10);
         lines.extend(display_names(image).iter().map(|name| row(name, &short_id(image), &size)));
     }
+
     lines.stable_sort();
     lines.insert(0, row("NAME", "ID", "SIZE"));
     lines

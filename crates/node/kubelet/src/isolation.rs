@@ -59,13 +59,17 @@ impl IsolationResolver {
         pod: &Pod,
         container: Option<&Container>,
     ) -> Result<PodIsolation, IsolationError> {
-        let containers: Vec<_> = container.map_or_else(|| all_containers(pod).collect(), |one| vec![one]);
+        let containers = match container {
+            Some(container) => vec![container],
+            None => all_containers(pod).collect(),
+        };
         let has_label = |container: &Container| selinux_options(pod, Some(container)).is_some();
         let has_selinux_label = container.is_some_and(has_label);
         let has_user_namespace = spec(pod).host_users == Some(false);
-        let mut mounts =
-            container.and_then(|container| container.volume_mounts.as_deref()).unwrap_or_default().iter();
-        let needs_handler = has_user_namespace || mounts.any(|mount| mount.recursive_read_only.is_some());
+        let mounts = container.and_then(|container| container.volume_mounts.as_deref()).unwrap_or_default();
+        let needs_handler =
+            has_user_namespace || mounts.iter().any(|mount| mount.recursive_read_only.is_some());
+
         let mut status = StatusResponse::default();
         if needs_handler || has_selinux_label || has_strict_groups(pod) {
             status = self
@@ -74,34 +78,41 @@ impl IsolationResolver {
                 .await
                 .map_err(|error| IsolationError::Failed(error.into()))?;
         }
+
         check_node_support(pod, &containers, &self.node.facts, &status)?;
         if has_selinux_label && (!self.node.facts.selinux || disables_selinux(&status)) {
             let note = "seLinuxOptions have no effect: SELinux is not enabled for containers on this node";
             self.events.pod_event(pod, EventType::Warning, "SELinuxNotEnabled", note);
         }
+
         let mut handler = String::new();
         if needs_handler {
             handler = self.classes.handler(pod).await.map_err(IsolationError::Failed)?;
         }
-        let features = status.runtime_handlers.iter().find(|runtime_handler| runtime_handler.name == handler);
-        let features = features.and_then(|runtime_handler| runtime_handler.features).unwrap_or_default();
+        let reported_handler = status.runtime_handlers.iter().find(|reported| reported.name == handler);
+        let features = reported_handler.and_then(|reported| reported.features).unwrap_or_default();
+
         let mut id_mappings = Vec::new();
         if has_user_namespace {
             let mapping = self.id_mapping(pod, &handler, features.user_namespaces);
             id_mappings.push(mapping.map_err(IsolationError::Failed)?);
         }
+
         // A runtime that Skiff runs confines only pods that ask for a label: the others may rely on unlabelled host paths.
         let confined = self.managed_runtime.is_none()
             || selinux_options(pod, None).is_some()
             || all_containers(pod).any(has_label);
-        let unconfined = SeLinuxOption { r#type: "spc_t".to_owned(), ..SeLinuxOption::default() };
         // containerd would invent a label for a pod without one. The built-in runtime does not, and refuses any label.
-        let needs_default_label = !confined && self.managed_runtime == Some(RuntimeKind::Containerd);
+        let mut default_label = None;
+        if self.node.facts.selinux && !confined && self.managed_runtime == Some(RuntimeKind::Containerd) {
+            default_label = Some(SeLinuxOption { r#type: "spc_t".to_owned(), ..SeLinuxOption::default() });
+        }
+
         Ok(PodIsolation {
             id_mappings,
             recursive_read_only: features.recursive_read_only_mounts,
             relabel: self.node.facts.selinux && confined,
-            default_label: (self.node.facts.selinux && needs_default_label).then_some(unconfined),
+            default_label,
         })
     }
 
@@ -114,6 +125,7 @@ impl IsolationResolver {
             };
             bail!("can't set `spec.hostUsers: false`, {runtime} does not support user namespaces");
         }
+
         let failed = |error| anyhow!("create user namespace: {error}");
         if self.managed_runtime == Some(RuntimeKind::Containerd) {
             user_namespaces::allow_traversal(&self.paths.data_dir).map_err(failed)?;

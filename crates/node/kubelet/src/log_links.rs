@@ -22,10 +22,11 @@ pub fn links_beside(pod_logs: &Path) -> PathBuf {
     pod_logs.with_file_name("containers")
 }
 
-/// Creates the link to a container's log.
+/// Creates the link to a container's log. A name that is too long is truncated, as in upstream's `logSymlink`.
 pub(crate) fn link(directory: &Path, pod: &Pod, container: &str, id: &str, log: &Path) -> io::Result<()> {
     let stem = format!("{}_{}_{container}-{id}", name(pod), namespace(pod));
     let stem = stem.get(..MAX_FILE_NAME - SUFFIX.len()).unwrap_or(&stem);
+
     host::files::create_dir(directory, 0o755)?;
     match offload::fs::symlink(log, directory.join(format!("{stem}{SUFFIX}"))) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
@@ -35,9 +36,12 @@ pub(crate) fn link(directory: &Path, pod: &Pod, container: &str, id: &str, log: 
 
 /// Removes dangling links.
 pub fn remove_dead_links(directory: &Path) -> io::Result<()> {
-    let mut dangling =
-        files::list(directory)?.into_iter().filter(|link| link.is_link() && !link.is_present());
-    dangling.try_for_each(|link| files::remove_file(&link))
+    for link in files::list(directory)? {
+        if link.is_link() && !link.is_present() {
+            files::remove_file(&link)?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -50,6 +50,7 @@ impl LogOptions {
                 Ok(number) if number >= minimum => Ok(number),
                 _ => Err(anyhow!("Invalid value: {value:?}: {key}: must be a number of at least {minimum}")),
             };
+
             match key.as_str() {
                 "follow" => options.follow = flag,
                 "previous" => options.previous = flag,
@@ -92,20 +93,21 @@ pub(crate) fn percent_decode(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((first, tail)) = rest.split_first() {
-        let digits =
-            tail.get(..2).filter(|_| *first == b'%').and_then(|digits| std::str::from_utf8(digits).ok());
-        match digits.and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
-            Some(byte) => {
-                bytes.push(byte);
-                rest = &tail[2..];
-            }
-            None => {
-                bytes.push(*first);
-                rest = tail;
-            }
+        if *first == b'%'
+            && let Some(byte) = tail.get(..2).and_then(parse_hex_byte)
+        {
+            bytes.push(byte);
+            rest = &tail[2..];
+        } else {
+            bytes.push(*first);
+            rest = tail;
         }
     }
     String::from_utf8_lossy(&bytes).into_owned()
+}
+
+fn parse_hex_byte(digits: &[u8]) -> Option<u8> {
+    u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
 }
 
 struct Line<'a> {
@@ -128,7 +130,9 @@ struct DockerRecord<'a> {
 fn parse_docker(line: &[u8]) -> Option<Line<'_>> {
     let DockerRecord { mut log, stream, time } = serde_json::from_slice(line).ok()?;
     let partial = !log.ends_with('\n');
-    log.truncate(log.len() - usize::from(!partial));
+    if !partial {
+        log.pop();
+    }
     Some(Line { time: time.as_bytes(), stderr: stream == "stderr", partial, text: log.into_bytes().into() })
 }
 
@@ -136,17 +140,21 @@ fn parse_record(line: &[u8]) -> Option<Line<'_>> {
     if line.starts_with(b"{") {
         return parse_docker(line);
     }
+
     let mut fields = line.splitn(4, |byte| *byte == b' ');
     let time = fields.next()?;
     let stream = fields.next()?;
     let tag = fields.next()?;
     let text = Cow::Borrowed(fields.next().unwrap_or_default());
+
     let stderr = match stream {
         b"stdout" => false,
         b"stderr" => true,
         _ => return None,
     };
-    Some(Line { time, stderr, partial: tag.split(|byte| *byte == b':').next() == Some(b"P"), text })
+    // The field may hold several tags, and the first one counts; see upstream's `parseCRILog`.
+    let partial = tag.split(|byte| *byte == b':').next() == Some(b"P");
+    Some(Line { time, stderr, partial, text })
 }
 
 /// The text of a log without the runtime's prefixes. Malformed lines, such as a truncated first one, are omitted.
@@ -197,6 +205,7 @@ impl Filter {
         if !wanted || self.is_old(line.time) {
             return;
         }
+
         let begin = out.len();
         if self.timestamps && self.at_line_start {
             write_fixed_width(line.time, out);
@@ -207,6 +216,7 @@ impl Filter {
             out.push(b'\n');
         }
         self.at_line_start = !line.partial;
+
         if let Some(bytes_left) = &mut self.bytes_left {
             let remaining = usize::try_from(*bytes_left).unwrap_or(usize::MAX);
             out.truncate(out.len().min(begin.saturating_add(remaining)));
@@ -229,6 +239,7 @@ fn write_fixed_width(time: &[u8], out: &mut Vec<u8>) {
     };
     let rest = rest.strip_prefix(b".").unwrap_or(rest);
     let (decimals, zone) = rest.split_at(rest.iter().take_while(|byte| byte.is_ascii_digit()).count());
+
     out.extend_from_slice(seconds);
     out.push(b'.');
     out.extend(decimals.iter().chain(b"000000000").take(9));
@@ -246,6 +257,7 @@ async fn tail_offset(file: &mut File, end: u64, count: u64) -> io::Result<u64> {
         let part = &mut block[..usize::try_from(size).map_err(io::Error::other)?];
         file.seek(SeekFrom::Start(offset)).await?;
         file.read_exact(part).await?;
+
         for (position, _) in part.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n') {
             if lines_left == 0 {
                 return Ok(offset + position as u64 + 1);
@@ -283,6 +295,7 @@ pub(crate) async fn send(
     // With Docker the path is a link, and the file is rotated in the directory that it leads to.
     let path = &tokio::fs::canonicalize(path).await?;
     let mut watch = if options.follow { Some(host::notify::Watch::of_log(path)?) } else { None };
+
     let mut file = File::open(path).await?;
     let end = file.metadata().await?.len();
     let from = match options.tail {
@@ -292,23 +305,29 @@ pub(crate) async fn send(
     file.seek(SeekFrom::Start(from)).await?;
     let unread = if options.follow { u64::MAX } else { end - from };
     let mut reader = Reader { file, unread, rest: VecDeque::new(), filter: Filter::new(options) };
+
     loop {
         // Checked before reading, so that everything written before the exit is sent.
         let is_running = source.is_running();
         reader.rewind_if_truncated().await?;
-        if !reader.drain(out).await? {
+        if reader.drain(out).await? == Drained::NoMoreWanted {
             return Ok(());
         }
+
         if options.follow && was_rotated(path, &reader.file).await? {
             // Nothing is appended to the old file once the new one exists.
-            if !reader.drain(out).await? {
+            if reader.drain(out).await? == Drained::NoMoreWanted {
                 return Ok(());
             }
             watch = Some(host::notify::Watch::of_log(path)?);
             reader.file = File::open(path).await?;
             continue;
         }
-        let Some(watch) = watch.as_mut().filter(|_| is_running) else { return Ok(()) };
+
+        if !is_running {
+            return Ok(());
+        }
+        let Some(watch) = &mut watch else { return Ok(()) };
         tokio::select! {
             changed = watch.changed() => changed?,
             changed = source.observed.changed() => if changed.is_err() {
@@ -326,6 +345,14 @@ async fn was_rotated(path: &Path, file: &File) -> io::Result<bool> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
     }
+}
+
+/// Why a [`Reader`] stopped sending.
+#[derive(PartialEq, Eq)]
+enum Drained {
+    EndOfData,
+    /// The client is gone, or `limitBytes` is reached.
+    NoMoreWanted,
 }
 
 struct Reader {
@@ -347,23 +374,24 @@ impl Reader {
         Ok(())
     }
 
-    /// Sends the available data. Returns false if no more is wanted.
-    async fn drain(&mut self, out: &mpsc::Sender<Result<Bytes, io::Error>>) -> io::Result<bool> {
+    /// Sends the available data.
+    async fn drain(&mut self, out: &mpsc::Sender<Result<Bytes, io::Error>>) -> io::Result<Drained> {
         let mut block = vec![0; READ_SIZE];
         loop {
             let count = (&mut self.file).take(self.unread).read(&mut block).await?;
             if count == 0 {
-                return Ok(true);
+                return Ok(Drained::EndOfData);
             }
             self.unread -= count as u64;
             self.rest.extend(&block[..count]);
+
             let mut text = Vec::new();
             self.take_complete_lines(&mut text);
             if !text.is_empty() && out.send(Ok(text.into())).await.is_err() {
-                return Ok(false);
+                return Ok(Drained::NoMoreWanted);
             }
             if self.filter.is_full() {
-                return Ok(false);
+                return Ok(Drained::NoMoreWanted);
             }
         }
     }
@@ -375,6 +403,7 @@ impl Reader {
             self.filter.write_record(&bytes[begin..begin + length], text);
             begin += length + 1;
         }
+
         // A runtime can be told not to split long lines. Such a record is sent in parts, and its prefix is kept for the next.
         let unfinished = &bytes[begin..];
         if unfinished.len() > 2 * READ_SIZE {
@@ -385,6 +414,7 @@ impl Reader {
             }
             self.rest.truncate(begin + prefix);
         }
+
         self.rest.drain(..begin);
     }
 }

@@ -40,6 +40,7 @@ pub(crate) async fn run(
         let logs = workers.running_container_logs();
         let timestamp = clock.now().strftime("%Y%m%d-%H%M%S").to_string();
         reported.retain(|known| logs.iter().any(|(id, _)| id == known));
+
         for (id, path) in logs {
             let Err(error) = rotate(runtime.as_ref(), &id, &path, &timestamp, policy).await else {
                 continue;
@@ -87,6 +88,7 @@ async fn rotate(
     if path.is_link() {
         return Err(RotateError::Linked);
     }
+
     let rotated_path = with_suffix(path, &format!(".{timestamp}"));
     offload::fs::rename(path, &rotated_path)?;
     if let Err(error) = runtime.reopen_log(id).await {
@@ -94,6 +96,7 @@ async fn rotate(
         offload::fs::rename(&rotated_path, path)?;
         return Err(error.into());
     }
+
     let path = path.to_owned();
     let pruned = small_code::spawn_blocking(move || remove_and_compress(&path, policy.files)).await;
     Ok(pruned.map_err(io::Error::other)??)
@@ -107,8 +110,16 @@ fn remove_and_compress(path: &Path, max_files: usize) -> io::Result<()> {
     let is_leftover = |file: &PathBuf| has_extension(file, "tmp") || all.contains(&with_suffix(file, ".gz"));
     let (leftovers, rotated): (Vec<_>, Vec<_>) = all.iter().partition(|file| is_leftover(file));
     let (surplus, kept) = rotated.split_at(rotated.len().saturating_sub(max_files.saturating_sub(1)));
-    leftovers.iter().chain(surplus).try_for_each(|file| files::remove_file(file))?;
-    kept.iter().rev().skip(1).filter(|file| !has_extension(file, "gz")).try_for_each(|file| compress(file))
+
+    for file in leftovers.iter().chain(surplus) {
+        files::remove_file(file)?;
+    }
+    for file in kept.iter().rev().skip(1) {
+        if !has_extension(file, "gz") {
+            compress(file)?;
+        }
+    }
+    Ok(())
 }
 
 fn compress(path: &Path) -> io::Result<()> {
@@ -116,9 +127,11 @@ fn compress(path: &Path) -> io::Result<()> {
     let temporary = with_suffix(path, ".tmp");
     let mode = plain.metadata()?.permissions().mode();
     let file = File::options().write(true).create_new(true).mode(mode).open(&temporary)?;
+
     let mut compressed = GzEncoder::new(file, Compression::fast());
     io::copy(&mut plain, &mut compressed)?;
     compressed.finish()?;
+
     offload::fs::rename(&temporary, with_suffix(path, ".gz"))?;
     offload::fs::remove_file(path)
 }
@@ -143,7 +156,9 @@ fn rotated_files(path: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
-    rotated_files(path)?.iter().try_for_each(|part| files::remove_file(part))?;
+    for file in rotated_files(path)? {
+        files::remove_file(&file)?;
+    }
     files::remove_file(path)
 }
 

@@ -129,6 +129,7 @@ pub(crate) fn create_series() {
     }
     POD_WORKER_DURATION.with(["create"]);
     CGROUP_DURATION.with(["create"]);
+
     // Nearly every pod has a projected volume, for its token.
     let plugin = "kubernetes.io/projected";
     STORAGE_DURATION.with(["false", "volume_mount", "success", plugin]);

@@ -59,22 +59,24 @@ pub(crate) fn watch_pod_cidrs(own_node: &Informer<Node>, pod_cidrs: watch::Sende
 /// puts IPv4 first whatever the cluster prefers.
 pub(crate) fn order_pod_ips(sandbox: &[String], node: &[String]) -> Vec<String> {
     let is_ipv6 = |text: &String| text.parse::<IpAddr>().is_ok_and(|address| address.is_ipv6());
-    let primary = node.first().is_some_and(is_ipv6);
-    [primary, !primary]
-        .iter()
-        .filter_map(|ipv6| sandbox.iter().find(|ip| is_ipv6(ip) == *ipv6))
-        .cloned()
-        .collect()
+    let prefers_ipv6 = node.first().is_some_and(is_ipv6);
+    let primary = sandbox.iter().find(|ip| is_ipv6(ip) == prefers_ipv6);
+    let secondary = sandbox.iter().find(|ip| is_ipv6(ip) != prefers_ipv6);
+    primary.into_iter().chain(secondary).cloned().collect()
 }
 
 /// The CNI configuration. `pod_cidrs` has one CIDR per family; `addresses` is the IPAM data
 /// directory; without `mtu` the kernel's default applies.
 #[must_use]
 pub fn render_cni_config(pod_cidrs: &[String], mtu: Option<u32>, addresses: &Path) -> String {
-    let cidrs = || pod_cidrs.iter().map(|cidr| cidr.trim());
-    let ranges: Vec<_> = cidrs().map(|cidr| json!([{"subnet": cidr}])).collect();
-    let default = |cidr: &str| if cidr.contains(':') { "::/0" } else { "0.0.0.0/0" };
-    let routes: Vec<_> = cidrs().map(|cidr| json!({"dst": default(cidr)})).collect();
+    let mut ranges = Vec::new();
+    let mut routes = Vec::new();
+    for cidr in pod_cidrs {
+        let default_route = if cidr.contains(':') { "::/0" } else { "0.0.0.0/0" };
+        ranges.push(json!([{"subnet": cidr.trim()}]));
+        routes.push(json!({"dst": default_route}));
+    }
+
     let mut config = json!({
         "cniVersion": CNI_VERSION,
         "name": NAME,
@@ -96,6 +98,7 @@ pub fn render_cni_config(pod_cidrs: &[String], mtu: Option<u32>, addresses: &Pat
             {"type": "portmap", "capabilities": {"portMappings": true}, "snat": true},
         ],
     });
+
     if let Some(mtu) = mtu {
         config["plugins"][0]["mtu"] = mtu.into();
     }
@@ -143,12 +146,16 @@ pub fn is_extended(directory: &Path) -> bool {
 /// Whether Skiff's network gave a sandbox one of `ips` from a pod CIDR that the node no longer has. No other node routes to it.
 /// `directory` has Skiff's CNI configuration, and `addresses` is the IPAM data directory.
 pub(crate) fn has_outdated_address(ips: &[String], directory: &Path, addresses: &Path) -> bool {
-    // Without a configuration there are no ranges: another pod network is in use.
     let config = read(directory);
     let ranges = config["plugins"][0]["ipam"]["ranges"].array_or_empty().iter();
     let cidrs: Vec<ipnet::IpNet> =
         ranges.filter_map(|range| range[0]["subnet"].as_str()?.parse().ok()).collect();
-    let is_outside = |ip: IpAddr| !cidrs.is_empty() && !cidrs.iter().any(|cidr| cidr.contains(&ip));
+    // Without a configuration there are no ranges: another pod network is in use.
+    if cidrs.is_empty() {
+        return false;
+    }
+
+    let is_outside = |ip: IpAddr| !cidrs.iter().any(|cidr| cidr.contains(&ip));
     ips.iter().any(|ip| ip.parse().is_ok_and(is_outside) && addresses.join(NAME).join(ip).is_present())
 }
 
@@ -157,6 +164,7 @@ pub(crate) fn conflicting_config(directory: &Path) -> io::Result<Option<PathBuf>
     let own = directory.join(FILE);
     let all = files::list(directory)?;
     let is_installed = all.contains(&own);
+
     Ok(all.into_iter().find(|path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let is_config = [".conf", ".conflist", ".json"].iter().any(|ending| name.ends_with(ending));
@@ -170,6 +178,7 @@ pub fn uninstall(own: &Path, directory: &Path) -> io::Result<()> {
     if host::bind_mounts::is_same_file(own, directory) {
         return Ok(());
     }
+
     match [own, directory].map(|directory| offload::fs::read(directory.join(FILE))) {
         [Ok(own), Ok(installed)] if own == installed => files::remove_file(&directory.join(FILE)),
         [Err(error), _] | [Ok(_), Err(error)] if error.kind() != io::ErrorKind::NotFound => Err(error),

@@ -68,18 +68,18 @@ pub fn read_archive_names(archive: &Path) -> Result<BTreeSet<String>> {
     Ok(read_image_names(archive)?.iter().map(|name| full_image_name(name)).collect_btree())
 }
 
-fn below(root: &Path, path: &Path) -> PathBuf {
+fn path_in_root(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
 impl NodeRuntime {
     /// `root` leads to the node's root directory, and `data_dir` is a path on the node. `None` if no kubelet ever ran there.
     pub fn find(root: &Path, data_dir: &Path) -> Result<Option<Self>> {
-        let choice = RuntimeChoice::read(&below(root, data_dir))?;
+        let choice = RuntimeChoice::read(&path_in_root(root, data_dir))?;
         let Some(socket) = choice.socket(data_dir) else { return Ok(None) };
-        let data_dir = below(root, data_dir);
+        let data_dir = path_in_root(root, data_dir);
         Ok(Some(Self {
-            client: cri::Client::new(&below(root, &socket)),
+            client: cri::Client::new(&path_in_root(root, &socket)),
             root: root.to_owned(),
             import_record: choice.managed_directory(&data_dir).map(|directory| directory.join(RECORD_FILE)),
             data_dir,
@@ -93,7 +93,7 @@ impl NodeRuntime {
 
     /// How the kubelet's import of an archive in its images directory has ended; `None` if that is not known yet.
     pub fn import_outcome(&self, archive: &Path) -> Option<Result<(), String>> {
-        read_outcome(self.import_record.as_ref()?, archive, &below(&self.root, archive))
+        read_outcome(self.import_record.as_ref()?, archive, &path_in_root(&self.root, archive))
     }
 
     /// Lists the images, except the sandbox image.

@@ -27,7 +27,11 @@ const LOGIND_BACKOFF: Backoff = Backoff::from_millis(1_000, 300_000);
 /// The rejection of a pod that has not started yet, during a shutdown.
 pub(crate) fn shutdown_rejection(shutting_down: bool, pod: &Pod) -> Option<Eviction> {
     let has_started = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
-    (shutting_down && !has_started).then(|| Eviction {
+    if !shutting_down || has_started {
+        return None;
+    }
+
+    Some(Eviction {
         reason: "NodeShutdown".to_owned(),
         message: format!("{REJECTED}{REJECTED_MESSAGE}"),
         grace: Duration::ZERO,
@@ -75,10 +79,12 @@ impl ShutdownManager {
                 Some(is_shutdown) => is_shutdown,
                 None => inhibitor.next().await?,
             };
+
             let what = if is_shutdown { "event" } else { "cancellation" };
             let note = format!("Shutdown manager detected shutdown {what}");
             self.events.node_event(EventType::Normal, "NodeShutdown", note);
             self.shutting_down.send_replace(is_shutdown);
+
             if !is_shutdown {
                 inhibitor.hold().await?;
                 continue;
@@ -104,6 +110,7 @@ impl ShutdownManager {
                 );
             }
         }
+
         let reported = join_all(active.iter().map(|pod| self.workers.wait_until_reported_terminal(uid(pod))));
         if tokio::time::timeout(STATUS_TIMEOUT, reported).await.is_err() {
             tracing::warn!("not all pod statuses were written before the shutdown");
@@ -120,6 +127,7 @@ impl ShutdownManager {
         if !self.workers.evict(uid(pod), eviction) {
             tracing::debug!(pod = full_name(pod), "pod is already gone or terminating");
         }
+
         // The next group may have the CSI driver that must unmount this pod's volumes.
         self.workers.wait_until_torn_down(uid(pod)).await;
     }

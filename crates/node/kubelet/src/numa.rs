@@ -34,6 +34,7 @@ impl NumaSet {
 
     /// All but the empty one.
     fn subsets(self) -> impl Iterator<Item = Self> {
+        // Subtracting one and masking with the set gives its next smaller subset.
         let descending =
             std::iter::successors(Some(self), move |last| Some(Self(last.0.checked_sub(1)? & self.0)));
         descending.filter(|subset| !subset.is_empty())
@@ -116,6 +117,7 @@ impl Aligner {
         if !self.settings.prefer_closest {
             return 0;
         }
+
         let rows = self.distances.iter().filter(|(from, _)| nodes.contains(**from));
         let pairs = rows.flat_map(|(_, row)| self.distances.keys().zip(row));
         pairs.filter(|(to, _)| nodes.contains(**to)).map(|(_, distance)| distance).sum()

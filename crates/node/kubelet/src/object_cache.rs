@@ -10,7 +10,9 @@ use api_client::informer::{Informer, Selection};
 use api_client::selector::{self, FieldSelector};
 use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
-use k8s_openapi::api::core::v1::{ClusterTrustBundleProjection, ConfigMap, Pod, Secret};
+use k8s_openapi::api::core::v1::{
+    ClusterTrustBundleProjection, ConfigMap, EnvFromSource, EnvVar, Pod, Secret, Volume,
+};
 use kube::Client;
 use kube::core::NamespaceResourceScope;
 use offload::Mutex;
@@ -97,6 +99,7 @@ impl ObjectCache {
                 ObjectRef::Secret(name) => secrets.insert(WatchKey::named(namespace(pod), &name)),
             };
         }
+
         self.sync_watches(&self.config_maps, uid, &config_maps, namespaced_api);
         self.sync_watches(&self.secrets, uid, &secrets, namespaced_api);
         self.sync_watches(&self.bundles, uid, &trust_bundles(pod), |client, _| Api::all(client));
@@ -140,6 +143,7 @@ impl ObjectCache {
             }
             !pods.is_empty()
         });
+
         for key in needed {
             let start = || self.start_watch(api(self.context.client.clone(), &key.namespace), key);
             let watch = table.entry(key.clone()).or_insert_with(start);
@@ -155,6 +159,7 @@ impl ObjectCache {
         let stop = self.context.shutdown.child_token();
         let selection = Selection::from(key.fields.clone());
         let informer = Informer::start(&self.context.tasks, stop.clone(), api, selection);
+
         let pods: Arc<Mutex<BTreeSet<String>>> = Arc::default();
         let referencing_pods = pods.clone();
         let workers = self.workers.clone();
@@ -186,13 +191,15 @@ async fn synced_informer<K: Object>(table: &Table<K>, key: &WatchKey) -> Option<
 }
 
 async fn read_one<K: Object>(table: &Table<K>, namespace: &str, name: &str) -> Cached<K> {
-    match synced_informer(table, &WatchKey::named(namespace, name)).await {
-        Some(informer) if informer.is_unreadable(&ObjectKey::new(namespace, name)) => Cached::Unread,
-        Some(informer) => {
-            informer.get(&ObjectKey::new(namespace, name)).map_or(Cached::Missing, Cached::Found)
-        }
-        None => Cached::Unread,
+    let Some(informer) = synced_informer(table, &WatchKey::named(namespace, name)).await else {
+        return Cached::Unread;
+    };
+
+    let key = ObjectKey::new(namespace, name);
+    if informer.is_unreadable(&key) {
+        return Cached::Unread;
     }
+    informer.get(&key).map_or(Cached::Missing, Cached::Found)
 }
 
 pub(crate) fn has_trust_bundles(pod: &Pod) -> bool {
@@ -207,31 +214,63 @@ fn trust_bundles(pod: &Pod) -> BTreeSet<WatchKey> {
 
 /// The ConfigMaps and Secrets that a pod references.
 pub(crate) fn referenced_objects(pod: &Pod) -> BTreeSet<ObjectRef> {
-    let map = |name: &String| ObjectRef::ConfigMap(name.clone());
-    let secret = |name: &String| ObjectRef::Secret(name.clone());
     let mut references = BTreeSet::new();
-    let ephemeral = ephemeral_containers(pod);
-    let env_from = ephemeral.iter().map(|container| &container.env_from);
-    let env_from = all_containers(pod).map(|container| &container.env_from).chain(env_from);
-    for source in env_from.flatten().flatten() {
-        references.extend(source.config_map_ref.iter().map(|source| map(&source.name)));
-        references.extend(source.secret_ref.iter().map(|source| secret(&source.name)));
+    for container in all_containers(pod) {
+        add_env_references(&container.env_from, &container.env, &mut references);
     }
-    let variables = ephemeral.iter().map(|container| &container.env);
-    let variables = all_containers(pod).map(|container| &container.env).chain(variables);
-    for source in variables.flatten().flatten().filter_map(|variable| variable.value_from.as_ref()) {
-        references.extend(source.config_map_key_ref.iter().map(|source| map(&source.name)));
-        references.extend(source.secret_key_ref.iter().map(|source| secret(&source.name)));
+    for container in ephemeral_containers(pod) {
+        add_env_references(&container.env_from, &container.env, &mut references);
     }
     for volume in spec(pod).volumes.iter().flatten() {
-        references.extend(volume.config_map.iter().map(|source| map(&source.name)));
-        references.extend(volume.secret.iter().filter_map(|source| source.secret_name.as_ref()).map(secret));
-        let projected = volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten());
-        for source in projected {
-            references.extend(source.config_map.iter().map(|source| map(&source.name)));
-            references.extend(source.secret.iter().map(|source| secret(&source.name)));
+        add_volume_references(volume, &mut references);
+    }
+    for secret in spec(pod).image_pull_secrets.iter().flatten() {
+        references.insert(ObjectRef::Secret(secret.name.clone()));
+    }
+    references
+}
+
+fn add_env_references(
+    env_from: &Option<Vec<EnvFromSource>>,
+    env: &Option<Vec<EnvVar>>,
+    references: &mut BTreeSet<ObjectRef>,
+) {
+    for source in env_from.iter().flatten() {
+        if let Some(config_map) = &source.config_map_ref {
+            references.insert(ObjectRef::ConfigMap(config_map.name.clone()));
+        }
+        if let Some(secret) = &source.secret_ref {
+            references.insert(ObjectRef::Secret(secret.name.clone()));
         }
     }
-    references.extend(spec(pod).image_pull_secrets.iter().flatten().map(|reference| secret(&reference.name)));
-    references
+
+    for source in env.iter().flatten().filter_map(|variable| variable.value_from.as_ref()) {
+        if let Some(config_map) = &source.config_map_key_ref {
+            references.insert(ObjectRef::ConfigMap(config_map.name.clone()));
+        }
+        if let Some(secret) = &source.secret_key_ref {
+            references.insert(ObjectRef::Secret(secret.name.clone()));
+        }
+    }
+}
+
+fn add_volume_references(volume: &Volume, references: &mut BTreeSet<ObjectRef>) {
+    if let Some(config_map) = &volume.config_map {
+        references.insert(ObjectRef::ConfigMap(config_map.name.clone()));
+    }
+    if let Some(secret) = &volume.secret
+        && let Some(name) = &secret.secret_name
+    {
+        references.insert(ObjectRef::Secret(name.clone()));
+    }
+
+    let Some(projected) = &volume.projected else { return };
+    for source in projected.sources.iter().flatten() {
+        if let Some(config_map) = &source.config_map {
+            references.insert(ObjectRef::ConfigMap(config_map.name.clone()));
+        }
+        if let Some(secret) = &source.secret {
+            references.insert(ObjectRef::Secret(secret.name.clone()));
+        }
+    }
 }

@@ -138,13 +138,15 @@ pub(crate) const UPSTREAM_ROOT: &str = "/var/lib/kubelet";
 /// The directories below it that CSI and DRA drivers use. Skiff keeps them in the agent directory.
 pub(crate) const PLUGIN_DIRS: [&str; 3] = ["plugins", PLUGIN_REGISTRY_DIR, "pods"];
 pub(crate) const PLUGIN_REGISTRY_DIR: &str = "plugins_registry";
+
 /// Maps a driver's path below upstream's root to Skiff's; `None` for other paths.
 pub(crate) fn resolve_plugin_path(data_dir: &Path, path: &Path) -> Option<PathBuf> {
     let below = path.strip_prefix(UPSTREAM_ROOT).ok()?;
     // Some drivers mount the whole root. If that is ours, it has mounts of these directories or symlinks to them.
-    let whole = below.as_os_str().is_empty() && !is_upstream_root(data_dir) && !has_upstream_root(data_dir);
-    let known = PLUGIN_DIRS.iter().any(|directory| below.starts_with(directory));
-    (whole || known).then(|| agent_dir_in(data_dir).join(below))
+    let is_foreign_root =
+        below.as_os_str().is_empty() && !is_upstream_root(data_dir) && !has_upstream_root(data_dir);
+    let is_in_plugin_dir = PLUGIN_DIRS.iter().any(|directory| below.starts_with(directory));
+    if is_foreign_root || is_in_plugin_dir { Some(agent_dir_in(data_dir).join(below)) } else { None }
 }
 
 /// Whether this node's directories are in upstream's root, for programs on the host too.
@@ -164,11 +166,12 @@ pub(crate) const POD_RESOURCES_DIR: &str = "pod-resources";
 
 /// Maps a path in a plugin directory below upstream's root to Skiff's. Other paths are unchanged.
 pub(crate) fn resolve_kubelet_path(data_dir: &Path, path: &Path) -> PathBuf {
-    let below = path.strip_prefix(UPSTREAM_ROOT).ok();
-    let below =
-        below.filter(|below| below.starts_with(DEVICE_PLUGINS_DIR) || below.starts_with(POD_RESOURCES_DIR));
-    let own = below.map(|below| data_dir.join(below)).or_else(|| resolve_plugin_path(data_dir, path));
-    own.unwrap_or_else(|| path.to_owned())
+    if let Ok(below) = path.strip_prefix(UPSTREAM_ROOT)
+        && (below.starts_with(DEVICE_PLUGINS_DIR) || below.starts_with(POD_RESOURCES_DIR))
+    {
+        return data_dir.join(below);
+    }
+    resolve_plugin_path(data_dir, path).unwrap_or_else(|| path.to_owned())
 }
 
 /// Removes a directory tree after unmounting everything in it, so that no volume's data is deleted.

@@ -72,6 +72,7 @@ impl PluginWatcher {
         for directory in PLUGIN_DIRS {
             host::files::create_dir(&self.paths.agent_dir().join(directory), 0o750)?;
         }
+
         let mut directory = Watch::of_sockets(registry)?;
         loop {
             let present = list_sockets(registry)?;
@@ -91,23 +92,9 @@ impl PluginWatcher {
     /// Keeps one plugin registered until its socket disappears.
     async fn keep_registered(self: Arc<Self>, socket: PathBuf, stop: CancellationToken) {
         let plugin = Connection::new(&socket);
-        let handshake = async {
-            let mut backoff = RETRY;
-            loop {
-                let info =
-                    plugin.unary("/pluginregistration.Registration/GetInfo", Empty {}, INFO_TIMEOUT).await;
-                let detail = match info {
-                    Ok(info) => match self.handshake(&plugin, info).await {
-                        Ok(registered) => return registered,
-                        Err(error) => error.to_string(),
-                    },
-                    Err(error) => error.to_string(),
-                };
-                tracing::warn!(socket = %socket.display(), detail, "failed to register plugin; retrying");
-                backoff.wait().await;
-            }
-        };
+        let handshake = self.handshake_with_retries(&plugin);
         let Some(registered) = stop.run_until_cancelled(handshake).await else { return };
+
         let follow = async {
             match &registered {
                 Registered::Csi { name, .. } => self.csi.track_volume_limit(name, stop.clone()).await,
@@ -126,14 +113,29 @@ impl PluginWatcher {
         }
     }
 
-    /// Registers a plugin and tells it the result.
-    async fn handshake(&self, plugin: &Connection, mut info: PluginInfo) -> anyhow::Result<Registered> {
+    async fn handshake_with_retries(&self, plugin: &Connection) -> Registered {
+        let mut backoff = RETRY;
+        loop {
+            let detail = match self.handshake(plugin).await {
+                Ok(registered) => return registered,
+                Err(error) => error.to_string(),
+            };
+            tracing::warn!(socket = %plugin.socket().display(), detail, "failed to register plugin; retrying");
+            backoff.wait().await;
+        }
+    }
+
+    /// Registers a plugin and tells it the result, as upstream's `GenerateRegisterPluginFunc` does.
+    async fn handshake(&self, plugin: &Connection) -> anyhow::Result<Registered> {
+        let mut info: PluginInfo =
+            plugin.unary("/pluginregistration.Registration/GetInfo", Empty {}, INFO_TIMEOUT).await?;
         // Without an endpoint, the plugin serves at its registration socket.
         if info.endpoint.is_empty() {
             info.endpoint = plugin.socket().to_string_lossy().into_owned();
         }
         let endpoint = Path::new(info.endpoint.strip_prefix("unix://").unwrap_or(&info.endpoint));
         let socket = resolve_kubelet_path(&self.paths.data_dir, endpoint);
+
         let name = &info.name;
         let versions = &info.supported_versions;
         let registered = match info.r#type.as_str() {
@@ -146,13 +148,13 @@ impl PluginWatcher {
                 .await
                 .map(|registration_id| Registered::Csi { name: name.clone(), registration_id }),
         };
+
         let status = RegistrationStatus {
             plugin_registered: registered.is_ok(),
             error: registered.as_ref().err().map(ToString::to_string).unwrap_or_default(),
         };
         let path = "/pluginregistration.Registration/NotifyRegistrationStatus";
-        let reported: Result<Empty, _> = plugin.unary(path, status, INFO_TIMEOUT).await;
-        reported?;
+        plugin.unary::<_, Empty>(path, status, INFO_TIMEOUT).await?;
         registered
     }
 }

@@ -61,10 +61,12 @@ pub(crate) fn as_container(ephemeral: &EphemeralContainer) -> Container {
 }
 
 pub(crate) fn find_container<'a>(pod: &'a Pod, name: &str) -> Option<Cow<'a, Container>> {
-    let mut declared = init_containers(pod).iter().chain(&spec(pod).containers);
-    let found = declared.find(|container| container.name == name).map(Cow::Borrowed);
-    let mut ephemeral = ephemeral_containers(pod).iter();
-    found.or_else(|| ephemeral.find(|found| found.name == name).map(|found| Cow::Owned(as_container(found))))
+    if let Some(container) = all_containers(pod).find(|container| container.name == name) {
+        return Some(Cow::Borrowed(container));
+    }
+
+    let ephemeral = ephemeral_containers(pod).iter().find(|container| container.name == name)?;
+    Some(Cow::Owned(as_container(ephemeral)))
 }
 
 /// The annotation that holds the static pod's UID, on both the static pod and its mirror pod.
@@ -86,16 +88,14 @@ pub(crate) fn uid(pod: &Pod) -> &str {
 
 /// `name_namespace(uid)`, as messages name a pod.
 pub(crate) fn full_name(pod: &Pod) -> String {
-    let name = pod.metadata.name.as_deref().unwrap_or_default();
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    format!("{name}_{namespace}({})", uid(pod))
+    format!("{}_{}({})", name(pod), namespace(pod), uid(pod))
 }
 
 /// The pod's termination grace period. A deletion can shorten it.
 pub(crate) fn grace_period(pod: &Pod) -> Duration {
-    let requested = pod.metadata.deletion_timestamp.as_ref().and(pod.metadata.deletion_grace_period_seconds);
+    let requested = if is_deleted(pod) { pod.metadata.deletion_grace_period_seconds } else { None };
     let seconds = requested.or(spec(pod).termination_grace_period_seconds).unwrap_or(DEFAULT_GRACE_SECONDS);
-    // Upstream's minimum is one second.
+    // Upstream's `calculateEffectiveGracePeriod` also has a minimum of one second.
     clamped_seconds(seconds.max(1))
 }
 
@@ -130,16 +130,17 @@ pub(crate) fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
 /// The volumes that some container mounts or has as a device. As upstream, the others are not set up: charts list volumes
 /// for features that are switched off, whose Secrets do not exist.
 pub(crate) fn used_volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
-    spec(pod).volumes.iter().flatten().filter(move |volume| {
-        let declared =
-            all_containers(pod).map(|container| (&container.volume_mounts, &container.volume_devices));
-        let ephemeral = ephemeral_containers(pod)
-            .iter()
-            .map(|ephemeral| (&ephemeral.volume_mounts, &ephemeral.volume_devices));
-        declared.chain(ephemeral).any(|(mounts, devices)| {
-            mounts.iter().flatten().any(|mount| mount.name == volume.name)
-                || devices.iter().flatten().any(|device| device.name == volume.name)
-        })
+    spec(pod).volumes.iter().flatten().filter(move |volume| is_volume_used(pod, volume))
+}
+
+fn is_volume_used(pod: &Pod, volume: &Volume) -> bool {
+    let declared = all_containers(pod).map(|container| (&container.volume_mounts, &container.volume_devices));
+    let ephemeral = ephemeral_containers(pod)
+        .iter()
+        .map(|ephemeral| (&ephemeral.volume_mounts, &ephemeral.volume_devices));
+    declared.chain(ephemeral).any(|(mounts, devices)| {
+        mounts.iter().flatten().any(|mount| mount.name == volume.name)
+            || devices.iter().flatten().any(|device| device.name == volume.name)
     })
 }
 

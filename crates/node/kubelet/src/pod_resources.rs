@@ -27,26 +27,33 @@ pub(crate) fn service(sources: Sources) -> Service {
     let for_list = sources.clone();
     let for_get = sources.clone();
     Service::default()
-        .unary("/v1.PodResourcesLister/List", move |Empty {}| {
-            let pod_resources =
-                for_list.workers.active_pods().iter().map(|pod| resources_of_pod(&for_list, pod)).collect();
-            ready(Ok(ListPodResourcesResponse { pod_resources }))
-        })
-        .unary("/v1.PodResourcesLister/Get", move |request: GetPodResourcesRequest| {
-            let GetPodResourcesRequest { pod_name, pod_namespace } = request;
-            let mut pods = for_get.workers.active_pods().into_iter();
-            let found = pods.find(|pod| (namespace(pod), name(pod)) == (&pod_namespace, &pod_name));
-            let not_found =
-                || Status::unknown(format!("pod {pod_name} in namespace {pod_namespace} not found"));
-            let response = |pod: Arc<Pod>| GetPodResourcesResponse {
-                pod_resources: Some(resources_of_pod(&for_get, &pod)),
-            };
-            ready(found.map(response).ok_or_else(not_found))
-        })
+        .unary("/v1.PodResourcesLister/List", move |Empty {}| ready(Ok(for_list.list())))
+        .unary("/v1.PodResourcesLister/Get", move |request| ready(for_get.get(request)))
         .unary("/v1.PodResourcesLister/GetAllocatableResources", move |Empty {}| {
-            let cpu_ids = cpu_ids(&sources.cpus.allocatable());
-            ready(Ok(AllocatableResourcesResponse { devices: sources.devices.allocatable(), cpu_ids }))
+            ready(Ok(sources.allocatable()))
         })
+}
+
+impl Sources {
+    fn list(&self) -> ListPodResourcesResponse {
+        let pods = self.workers.active_pods();
+        let pod_resources = pods.iter().map(|pod| resources_of_pod(self, pod)).collect();
+        ListPodResourcesResponse { pod_resources }
+    }
+
+    fn get(&self, request: GetPodResourcesRequest) -> Result<GetPodResourcesResponse, Status> {
+        let GetPodResourcesRequest { pod_name, pod_namespace } = request;
+        let pods = self.workers.active_pods();
+        match pods.iter().find(|pod| namespace(pod) == pod_namespace && name(pod) == pod_name) {
+            Some(pod) => Ok(GetPodResourcesResponse { pod_resources: Some(resources_of_pod(self, pod)) }),
+            None => Err(Status::unknown(format!("pod {pod_name} in namespace {pod_namespace} not found"))),
+        }
+    }
+
+    fn allocatable(&self) -> AllocatableResourcesResponse {
+        let cpu_ids = cpu_ids(&self.cpus.allocatable());
+        AllocatableResourcesResponse { devices: self.devices.allocatable(), cpu_ids }
+    }
 }
 
 fn cpu_ids(cpus: &CpuSet) -> Vec<i64> {
@@ -64,6 +71,7 @@ fn resources_of_pod(sources: &Sources, pod: &Pod) -> PodResources {
         // A container has none until its claims are prepared.
         dynamic_resources: dra.resources(pod, container).unwrap_or_default(),
     };
+
     PodResources {
         name: name(pod).to_owned(),
         namespace: namespace(pod).to_owned(),

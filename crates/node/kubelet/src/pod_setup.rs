@@ -37,6 +37,7 @@ impl PodSetup {
         host::files::create_dir(&directory, 0o750)?;
         host::files::create_dir(&directory.join("volumes"), 0o750)?;
         host::files::create_dir(&self.paths.log_dir(pod), 0o755)?;
+
         if let Some(limits) = limits {
             self.cgroups.apply(pod, limits).await?;
         }
@@ -49,6 +50,7 @@ impl PodSetup {
         let unprepared = self.dra.unprepare(uid).await;
         self.volumes.teardown(uid).await?;
         unprepared?;
+
         self.cgroups.remove(uid).await?;
         Ok(user_namespaces::release(&self.paths.pod_dir(uid))?)
     }
@@ -67,13 +69,11 @@ impl PodSetup {
     pub fn slow_to_tear_down(&self) -> std::io::Result<Vec<String>> {
         let mut uids = Vec::new();
         for entry in offload::fs::read_dir(self.paths.pods_dir())? {
-            uids.extend(
-                entry?
-                    .file_name()
-                    .into_string()
-                    .ok()
-                    .filter(|uid| self.volumes.may_be_slow_to_tear_down(uid)),
-            );
+            if let Ok(uid) = entry?.file_name().into_string()
+                && self.volumes.may_be_slow_to_tear_down(&uid)
+            {
+                uids.push(uid);
+            }
         }
         Ok(uids)
     }
@@ -94,6 +94,7 @@ impl PodSetup {
                 }
             }
         }
+
         self.paths.remove_dead_links();
     }
 

@@ -24,17 +24,18 @@ impl RuntimeClassManager {
         let Some(class) = spec(pod).runtime_class_name.as_deref().filter(|class| !class.is_empty()) else {
             return Ok(String::new());
         };
-        let known = || self.handlers.lock();
-        if let Some(handler) = known().get(class).cloned() {
+        if let Some(handler) = self.handlers.lock().get(class).cloned() {
             return Ok(handler);
         }
+
         let api = Api::<RuntimeClass>::all(self.client.clone());
         let handler = match with_request_timeout(api.get_opt(class)).await {
             Ok(Some(runtime_class)) => runtime_class.handler,
             Ok(None) => bail!("failed to get runtime handler: RuntimeClass {class:?} not found"),
             Err(error) => bail!("failed to get runtime handler: {error}"),
         };
-        known().insert(class.to_owned(), handler.clone());
+
+        self.handlers.lock().insert(class.to_owned(), handler.clone());
         Ok(handler)
     }
 }

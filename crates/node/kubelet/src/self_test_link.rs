@@ -30,7 +30,7 @@ pub enum Verdict {
     /// A node that is not Ready yet waits. One that is stays so.
     #[default]
     Pending,
-    /// Nothing speaks against Ready.
+    /// The self-test found nothing that keeps the node from being Ready.
     MayBeReady,
     /// The node is not Ready, for this reason.
     NotReady(String),

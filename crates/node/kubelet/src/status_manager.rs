@@ -143,6 +143,7 @@ impl StatusManager {
         let parameters = PatchParams::default();
         let patch = Patch::Strategic(patch);
         let call = api.patch_status(name(pod), &parameters, &patch);
+
         match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
             Ok(Ok(response)) => {
                 self.record_failure_event(pod, &response);
@@ -164,10 +165,10 @@ impl StatusManager {
     /// Records an event when the status first reports an exceeded deadline or a forbidden sysctl.
     fn record_failure_event(&self, before: &Pod, after: &Pod) {
         let reason_of = |pod: &Pod| pod.status.as_ref().and_then(|status| status.reason.clone());
-        let Some(reason) = reason_of(after).filter(|reason| reason_of(before).as_ref() != Some(reason))
-        else {
+        let Some(reason) = reason_of(after) else { return };
+        if reason_of(before).as_ref() == Some(&reason) {
             return;
-        };
+        }
 
         let kind = match reason.as_str() {
             "DeadlineExceeded" => EventType::Normal,
@@ -217,9 +218,12 @@ fn status_patch(pod: &Pod, desired: &PodStatus) -> Option<Value> {
     for field in old.keys().filter(|field| !new.contains_key(*field)) {
         changes.insert(field.clone(), Value::Null);
     }
+    if changes.is_empty() {
+        return None;
+    }
 
     // The UID keeps the patch from reaching a new pod of the same name.
-    (!changes.is_empty()).then(|| json!({"metadata": {"uid": pod.metadata.uid}, "status": changes}))
+    Some(json!({"metadata": {"uid": pod.metadata.uid}, "status": changes}))
 }
 
 /// The patch of a merged list: new and changed items, and deletions. Removed fields must be null, or the API keeps
@@ -227,6 +231,7 @@ fn status_patch(pod: &Pod, desired: &PodStatus) -> Option<Value> {
 fn merged_list_patch(old: Option<&Value>, new: &Value, key: &str) -> Value {
     let old = old.map(ValueExt::array_or_empty).unwrap_or_default();
     let new = new.array_or_empty();
+
     let mut patch = Vec::new();
     for item in new.iter().filter(|item| !old.contains(item)) {
         let mut fields = Map::new();

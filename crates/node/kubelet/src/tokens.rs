@@ -1,5 +1,5 @@
 //! The token manager: requests service account tokens for pods, caches them in memory and renews them after 80% of
-//! their lifetime, or after a day. If renewal fails, a token is used until it expires.
+//! their lifetime, or after a day, as upstream's `requiresRefresh` decides. If renewal fails, a token is used until it expires.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,6 +22,7 @@ const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
 const MIN_AGE: Duration = Duration::from_secs(10);
 /// Renewing long-lived tokens daily lets a signing key be retired long before they expire.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
+const RENEW_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The parameters of a TokenRequest.
 #[derive(Debug, Clone, Copy, Default)]
@@ -79,21 +80,24 @@ impl TokenManager {
             audience: token_spec.audience.to_owned(),
             lifetime: token_spec.lifetime.unwrap_or(DEFAULT_EXPIRATION_SECONDS),
         };
+
         let now = context.clock.now();
         let cached = self.cache.lock().get(&key).cloned();
-        if let Some(token) = cached.as_ref().filter(|token| !token.is_due(now)) {
+        if let Some(token) = &cached
+            && !token.is_due(now)
+        {
             return Ok(token.clone());
         }
+
         match request_token(context, pod, &key).await {
             Ok(token) => {
-                let mut cache = self.cache.lock();
-                cache.insert(key, token.clone());
+                self.cache.lock().insert(key, token.clone());
                 Ok(token)
             }
             Err(error) => match cached.filter(|token| token.expires > now) {
                 Some(token) => {
                     tracing::warn!(%error, account, "failed to renew a service account token; using the old one");
-                    Ok(Token { renew_at: now + Duration::from_secs(30), ..token })
+                    Ok(Token { renew_at: now + RENEW_RETRY_INTERVAL, ..token })
                 }
                 None => Err(anyhow!("failed to fetch token: {error}")),
             },
@@ -123,11 +127,13 @@ async fn request_token(context: &Context, pod: &Pod, key: &Key) -> anyhow::Resul
         }),
         ..TokenRequest::default()
     };
+
     let parameters = PostParams::default();
     let call = api.create_subresource::<_, TokenRequest>("token", &key.account, &parameters, &request);
     let status = api::with_request_timeout(call).await?.status.unwrap_or_default();
     let text =
         status.token.filter(|token| !token.is_empty()).context("the TokenRequest response has no token")?;
+
     let now = context.clock.now();
     let expires =
         status.expiration_timestamp.context("the TokenRequest response has no expirationTimestamp")?.0;

@@ -49,6 +49,7 @@ pub(crate) fn load_aligner(config: &Config) -> anyhow::Result<Option<Aligner>> {
     if config.topology_manager.policy == Policy::None {
         return Ok(None);
     }
+
     let directory = Path::new(SYSFS_DEVICES).join("node");
     let aligner = discover(config.topology_manager, &directory);
     aligner.map(Some).map_err(|error| anyhow!("topologyManagerPolicy: {}: {error}", directory.display()))
@@ -148,7 +149,8 @@ impl TopologyManager {
             } else {
                 devices.supplies(&resource)
             };
-            // A resource whose place is unknown suits any node.
+
+            // A resource without NUMA information fits any node.
             if let Ok(count @ 1..) = usize::try_from(count)
                 && !supplies.is_empty()
             {

@@ -37,7 +37,8 @@ struct RangeRecord {
 pub(crate) fn mapping(pods_dir: &Path, uid: &str) -> io::Result<IdMapping> {
     let mut subordinate = String::new();
     for path in ["/etc/subuid", "/etc/subgid"] {
-        subordinate.extend([read_optional(Path::new(path))?.unwrap_or_default().as_str(), "\n"]);
+        subordinate += &read_optional(Path::new(path))?.unwrap_or_default();
+        subordinate.push('\n');
     }
     Ok(IdMapping { host_id: allocate(pods_dir, uid, &subordinate)?, container_id: 0, length: IDS_PER_POD })
 }
@@ -53,16 +54,20 @@ fn allocate(pods_dir: &Path, uid: &str, subordinate: &str) -> io::Result<u32> {
     if let Some(host_id) = recorded_host_id(&pod_dir)? {
         return Ok(host_id);
     }
+
     let mut used = BTreeSet::new();
     for entry in offload::fs::read_dir(pods_dir)? {
         used.extend(recorded_host_id(&entry?.path())?);
     }
-    // Upstream picks at random, so pods on different nodes, or one after the other, rarely have the same IDs.
+
     let free: Vec<u32> = usable_range_starts(subordinate).filter(|start| !used.contains(start)).collect();
+    if free.is_empty() {
+        return Err(io::Error::other("no free range of 65536 host IDs; see /etc/subuid"));
+    }
+    // Upstream picks at random, so pods on different nodes, or one after the other, rarely have the same IDs.
     let choice = crc32fast::hash(uid.as_bytes()) as usize;
-    let host_id = choice.checked_rem(free.len().min(MAX_CANDIDATES)).map(|index| free[index]);
-    let host_id =
-        host_id.ok_or_else(|| io::Error::other("no free range of 65536 host IDs; see /etc/subuid"))?;
+    let host_id = free[choice % free.len().min(MAX_CANDIDATES)];
+
     host::files::create_dir(&pod_dir, 0o750)?;
     let record = serde_json::to_vec(&RangeRecord { version: FORMAT_VERSION, host_id })?;
     host::files::write_atomic(&pod_dir.join(FILE), &record, 0o600)?;
@@ -92,23 +97,33 @@ fn read_optional(path: &Path) -> io::Result<Option<String>> {
     }
 }
 
+/// An `OWNER:START:COUNT` line of `/etc/subuid` or `/etc/subgid`.
+fn parse_subordinate_range(line: &str) -> Option<(&str, Range<u64>)> {
+    let (owner, range) = line.trim().split_once(':')?;
+    let (start, count) = range.split_once(':')?;
+    let start: u64 = start.parse().ok()?;
+    Some((owner, start..start.saturating_add(count.parse().ok()?)))
+}
+
 /// The first IDs of the usable ranges: within those of [`POOL_OWNER`] if it has any, and outside those of other users.
 fn usable_range_starts(subordinate: &str) -> impl Iterator<Item = u32> {
-    let entries = subordinate.lines().filter_map(|line| {
-        let (owner, range) = line.trim().split_once(':')?;
-        let (start, count) = range.split_once(':')?;
-        let start: u64 = start.parse().ok()?;
-        Some((owner, start..start.saturating_add(count.parse().ok()?)))
-    });
-    let (pod_ranges, foreign_ranges): (Vec<(&str, Range<u64>)>, Vec<_>) =
-        entries.partition(|(owner, _)| *owner == POOL_OWNER);
+    let mut pod_ranges = Vec::new();
+    let mut foreign_ranges = Vec::new();
+    for (owner, range) in subordinate.lines().filter_map(parse_subordinate_range) {
+        if owner == POOL_OWNER {
+            pod_ranges.push(range);
+        } else {
+            foreign_ranges.push(range);
+        }
+    }
+
     // The first range is the host's own, and the last one contains the invalid ID.
     (1..u32::MAX / IDS_PER_POD).map(|index| index * IDS_PER_POD).filter(move |start| {
         let end = u64::from(start + IDS_PER_POD);
         let start = u64::from(*start);
-        (pod_ranges.is_empty()
-            || pod_ranges.iter().any(|(_, range)| range.start <= start && end <= range.end))
-            && foreign_ranges.iter().all(|(_, range)| end <= range.start || range.end <= start)
+        let is_in_pool = pod_ranges.iter().any(|range| range.start <= start && end <= range.end);
+        let is_foreign = foreign_ranges.iter().any(|range| range.start < end && start < range.end);
+        (pod_ranges.is_empty() || is_in_pool) && !is_foreign
     })
 }
 
@@ -124,10 +139,12 @@ pub(crate) fn allow_traversal(data_dir: &Path) -> io::Result<()> {
             )));
         }
     }
+
     let state = Layout::under(&data_dir).directory.join("state");
     for plugin in ["io.containerd.grpc.v1.cri", "io.containerd.sandbox.controller.v1.shim"] {
         host::files::create_dir(&state.join(plugin), 0o700)?;
     }
+
     let mut is_closed = false;
     let mut path: Vec<_> = state.ancestors().skip(1).take_while(|path| path.starts_with(&data_dir)).collect();
     path.reverse();
@@ -137,9 +154,11 @@ pub(crate) fn allow_traversal(data_dir: &Path) -> io::Result<()> {
             make_entries_private(directory, &state)?;
         }
     }
-    path.iter().try_for_each(|directory| {
-        host::files::set_mode(directory, (directory.stat()?.mode() & 0o7777) | 0o001)
-    })
+
+    for directory in &path {
+        host::files::set_mode(directory, (directory.stat()?.mode() & 0o7777) | 0o001)?;
+    }
+    Ok(())
 }
 
 /// Removes other users' access to the entries of `directory`, except the one that leads to `keep`.

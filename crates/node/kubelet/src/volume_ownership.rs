@@ -21,6 +21,7 @@ pub(crate) fn fs_user(pod: &Pod) -> Option<i64> {
     let contexts = all_containers(pod).map(|container| &container.security_context);
     let mut users =
         contexts.map(|context| context.as_ref().and_then(|context| context.run_as_user).or(default));
+
     let first = users.next().flatten()?;
     users.all(|user| user == Some(first)).then_some(first)
 }
@@ -66,6 +67,7 @@ pub(crate) async fn apply_fs_group(
         }
         host::fs_group::apply(&path, group)
     });
+
     if let Err(error) = walk.await.unwrap_or_else(|error| Err(error.into())) {
         let note = format!("fsGroup was not applied to all files of volume {volume:?}: {error}");
         events.pod_event(pod, EventType::Warning, "VolumePermissionChangeFailed", note);

@@ -35,14 +35,17 @@ pub(crate) fn evaluate(
         reason: reason.into(),
         message: message.into(),
     };
+
     let os_label = pod.metadata.labels.as_ref().and_then(|labels| labels.get("kubernetes.io/os"));
     if os_label.is_some_and(|os| os != "linux") {
         let message = "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label";
         return reject("PodOSSelectorNodeLabelDoesNotMatch", message);
     }
     if spec(pod).os.as_ref().is_some_and(|os| os.name != "linux") {
-        return reject(OS_NOT_SUPPORTED.0, OS_NOT_SUPPORTED.1);
+        let (reason, message) = OS_NOT_SUPPORTED;
+        return reject(reason, message);
     }
+
     let shortages = insufficient_resources(pod, node, others, devices);
     if let Some(Shortage { resource, requested, used, capacity }) = shortages.first()
         && !is_critical(pod)
@@ -52,21 +55,30 @@ pub(crate) fn evaluate(
         );
         return reject(&format!("OutOf{resource}"), &message);
     }
+
     if let Some((predicate, explanation)) = failed_predicate(pod, node, others) {
         return reject(predicate, &format!("Predicate {predicate} failed: {explanation}"));
     }
     if shortages.is_empty() {
         return AdmissionVerdict::Admit;
     }
-    preempt::select_victims(pod, others, &shortages).map(AdmissionVerdict::Preempt).unwrap_or_else(|error| {
-        let message = format!("Unexpected error while attempting to recover from admission failure: {error}");
-        reject("UnexpectedAdmissionError", &message)
-    })
+
+    // Only a critical pod gets here. As in upstream's `HandleAdmissionFailure`, it preempts only if it lacks nothing but resources.
+    match preempt::select_victims(pod, others, &shortages) {
+        Ok(victims) => AdmissionVerdict::Preempt(victims),
+        Err(error) => {
+            let message =
+                format!("Unexpected error while attempting to recover from admission failure: {error}");
+            reject("UnexpectedAdmissionError", &message)
+        }
+    }
 }
 
+/// The name of the first predicate that fails, and its explanation.
 fn failed_predicate(pod: &Pod, node: &Node, others: &[AdmittedPod]) -> Option<(&'static str, &'static str)> {
     let used_ports: Vec<_> = others.iter().flat_map(|other| ports::host_ports(&other.pod)).collect();
     let node_taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
+
     if !affinity::matches_required(pod, node) {
         Some(("NodeAffinity", "node(s) didn't match Pod's node affinity/selector"))
     } else if ports::any_conflict(&ports::host_ports(pod), &used_ports) {

@@ -97,19 +97,17 @@ impl AdmissionQueue {
         if self.pods.is_empty() || !self.recheck.is_empty() {
             return;
         }
+
         let api = Api::all(self.client.clone());
         let name = self.node_name.clone();
         let runtime = self.runtime.clone();
         let uids = self.pods.keys().cloned().collect_btree();
+
         self.recheck.spawn(async move {
             let mut backoff = RECHECK_BACKOFF;
             loop {
-                match tokio::time::timeout(
-                    RECHECK_TIMEOUT,
-                    read_node_and_sandboxes(&api, &name, runtime.as_ref(), &uids),
-                )
-                .await
-                {
+                let read = read_node_and_sandboxes(&api, &name, runtime.as_ref(), &uids);
+                match tokio::time::timeout(RECHECK_TIMEOUT, read).await {
                     Ok(Ok(recheck)) => return recheck,
                     Ok(Err(error)) => tracing::warn!(%error, "pod admission is delayed"),
                     Err(_) => tracing::warn!("pod admission is delayed: reading the node timed out"),
@@ -140,6 +138,7 @@ async fn read_node_and_sandboxes(
     if !has_allocatable(&node) {
         bail!("the node has not reported its allocatable resources yet");
     }
+
     let mut has_sandbox = BTreeMap::new();
     for uid in uids {
         has_sandbox.insert(uid.clone(), !runtime.sandboxes(Some(uid)).await?.is_empty());

@@ -46,25 +46,27 @@ pub(super) fn insufficient_resources(
 ) -> Vec<Shortage> {
     let requests = spec_requests(spec(pod));
     let allocatable = allocatable(node);
-    // An extended resource that the node does not list is a cluster-level one.
-    let extended = requests.extended.keys().filter(|name| {
-        !is_extended(name) || (allocatable.extended.contains_key(*name) && !devices.contains(*name))
+
+    // An extended resource that the node does not list is a cluster-level one; see upstream's `removeMissingExtendedResources`.
+    let extended = requests.extended.keys().map(String::as_str).filter(|name| {
+        let is_listed = allocatable.extended.contains_key(*name) && !devices.contains(*name);
+        (!is_extended(name) || is_listed) && !provides_resource(pod, name)
     });
-    let extended = extended.filter(|name| !provides_resource(pod, name));
-    let resources =
-        ["pods", "cpu", "memory", "ephemeral-storage"].into_iter().chain(extended.map(String::as_str));
-    let all = resources.map(|resource| Shortage {
-        resource: resource.to_owned(),
-        requested: resource_amount(&requests, resource),
-        used: others
+
+    let mut shortages = Vec::new();
+    for resource in ["pods", "cpu", "memory", "ephemeral-storage"].into_iter().chain(extended) {
+        let requested = resource_amount(&requests, resource);
+        let used = others
             .iter()
             .map(|other| resource_amount(&other.requests, resource))
-            .fold(0, i64::saturating_add),
-        capacity: if resource == "pods" {
-            allowed_pods(node)
-        } else {
-            resource_amount(&allocatable, resource)
-        },
-    });
-    all.filter(|shortage| shortage.requested > 0 && shortage.missing() > 0).collect()
+            .fold(0, i64::saturating_add);
+        let capacity =
+            if resource == "pods" { allowed_pods(node) } else { resource_amount(&allocatable, resource) };
+
+        let shortage = Shortage { resource: resource.to_owned(), requested, used, capacity };
+        if requested > 0 && shortage.missing() > 0 {
+            shortages.push(shortage);
+        }
+    }
+    shortages
 }

@@ -35,6 +35,14 @@ pub(super) struct Device {
     pub sysfs: PathBuf,
 }
 
+/// How the device of a volume is recognized.
+struct DeviceNames {
+    /// What the kernel would report for it.
+    identity: String,
+    /// Its usual names below `/dev`.
+    links: Vec<String>,
+}
+
 /// The devices of a machine.
 pub(super) struct Devices {
     pub cloud: Cloud,
@@ -60,6 +68,7 @@ impl Devices {
         let minor = rustix::fs::minor(number);
         let sysfs = self.root.join(format!("sys/dev/block/{major}:{minor}")).real_path();
         let sysfs = sysfs.with_context(|| format!("{major}:{minor} is not a block device"))?;
+
         let path = self.root.join("dev").join(sysfs.file_name().unwrap_or_default());
         ensure!((self.number_at)(&path) == Some(number), "{} is not device {major}:{minor}", path.display());
         ensure!(!sysfs.join("partition").is_present(), "{} is a partition", path.display());
@@ -72,7 +81,10 @@ impl Devices {
 
     /// The device of a volume, given the attachment's `devicePath`; `None` if it has not appeared.
     pub async fn find(&self, runner: &dyn Runner, handle: &str, device_path: &str) -> Result<Option<Device>> {
-        let (identity, links) = self.expected_identity_and_links(handle, device_path)?;
+        let Some(DeviceNames { identity, links }) = self.expected_names(handle, device_path) else {
+            bail!("the attachment of volume {handle} has the unknown devicePath {device_path:?}");
+        };
+
         let mut identified = BTreeSet::new();
         for entry in
             offload::fs::read_dir(self.root.join("sys/block")).context("cannot list block devices")?
@@ -86,6 +98,7 @@ impl Devices {
         if let Some(device) = identified.pop_first() {
             return Ok(Some(device));
         }
+
         for device in links.iter().filter_map(|link| self.by_dev_name(Path::new(link))) {
             if self.identities(runner, &device).await.is_empty() {
                 return Ok(Some(device));
@@ -94,35 +107,33 @@ impl Devices {
         Ok(None)
     }
 
-    /// The identity that the kernel would report for a volume, and its usual names below `/dev`.
-    fn expected_identity_and_links(&self, handle: &str, device_path: &str) -> Result<(String, Vec<String>)> {
-        let is_name = |text: &&str| {
-            !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
-        };
-        let after = |prefix: &str| device_path.strip_prefix(prefix).filter(is_name);
-        let found = match self.cloud {
+    /// `None` if `device_path` does not have the form that this cloud uses.
+    fn expected_names(&self, handle: &str, device_path: &str) -> Option<DeviceNames> {
+        let name_after = |prefix: &str| device_path.strip_prefix(prefix).filter(|name| is_plain_name(name));
+        match self.cloud {
+            Cloud::Aws if !is_plain_name(handle) => None,
             Cloud::Aws => {
-                after("/dev/sd").or(after("/dev/xvd")).filter(|_| is_name(&handle)).map(|letters| {
-                    let serial = handle.replace('-', "");
-                    let by_id = format!("disk/by-id/nvme-Amazon_Elastic_Block_Store_{serial}");
-                    (serial, vec![by_id, format!("xvd{letters}"), format!("sd{letters}")])
-                })
+                let letters = name_after("/dev/sd").or(name_after("/dev/xvd"))?;
+                let serial = handle.replace('-', "");
+                let by_id = format!("disk/by-id/nvme-Amazon_Elastic_Block_Store_{serial}");
+                let links = vec![by_id, format!("xvd{letters}"), format!("sd{letters}")];
+                Some(DeviceNames { identity: serial, links })
             }
-            Cloud::Gce => after("/dev/disk/by-id/google-").map(|name| {
-                let links = ["google-", "scsi-0Google_PersistentDisk_"]
-                    .map(|prefix| format!("disk/by-id/{prefix}{name}"));
-                (name.to_owned(), links.into())
-            }),
-            Cloud::Azure => after("/dev/disk/azure/scsi1/lun").map(|lun| {
-                (
-                    format!("lun{lun}"),
-                    vec![format!("disk/azure/scsi1/lun{lun}"), format!("disk/azure/data/by-lun/{lun}")],
-                )
-            }),
-        };
-        found.with_context(|| {
-            format!("the attachment of volume {handle} has the unknown devicePath {device_path:?}")
-        })
+            Cloud::Gce => {
+                let name = name_after("/dev/disk/by-id/google-")?;
+                let links = vec![
+                    format!("disk/by-id/google-{name}"),
+                    format!("disk/by-id/scsi-0Google_PersistentDisk_{name}"),
+                ];
+                Some(DeviceNames { identity: name.to_owned(), links })
+            }
+            Cloud::Azure => {
+                let lun = name_after("/dev/disk/azure/scsi1/lun")?;
+                let links =
+                    vec![format!("disk/azure/scsi1/lun{lun}"), format!("disk/azure/data/by-lun/{lun}")];
+                Some(DeviceNames { identity: format!("lun{lun}"), links })
+            }
+        }
     }
 
     /// The identity that a device reports. Empty if it reports none, as Xen's disks do.
@@ -138,36 +149,43 @@ impl Devices {
             Cloud::Gce => device.serials(),
             Cloud::Azure if is_nvme => {
                 let is_managed = device.attribute("device/model").starts_with(AZURE_NVME_MODEL);
-                let lun = device
-                    .attribute("nsid")
-                    .parse::<u32>()
-                    .ok()
-                    .and_then(|namespace| namespace.checked_sub(2));
-                vec![lun.filter(|_| is_managed).map_or_else(|| "nvme".to_owned(), |lun| format!("lun{lun}"))]
+                match device.attribute("nsid").parse::<u32>() {
+                    Ok(namespace @ 2..) if is_managed => vec![format!("lun{}", namespace - 2)],
+                    _ => vec!["nvme".to_owned()],
+                }
             }
             Cloud::Azure => {
                 let mut controllers =
                     device.sysfs.ancestors().map(|directory| read_attribute(&directory.join("device_id")));
                 let is_data_disk = controllers.any(|id| id.contains(AZURE_DATA_CONTROLLER));
-                let lun = address
-                    .as_deref()
-                    .and_then(|address| address.rsplit(':').next())
-                    .filter(|_| is_data_disk);
-                lun.map(|lun| format!("lun{lun}")).or(address.clone()).into_iter().collect()
+
+                let Some(address) = address else { return Vec::new() };
+                match address.rsplit_once(':') {
+                    Some((_, lun)) if is_data_disk => vec![format!("lun{lun}")],
+                    _ => vec![address],
+                }
             }
         }
     }
 
     /// Asks the SCSI controllers to look for new disks.
     pub fn rescan_scsi_hosts(&self) {
+        if self.cloud != Cloud::Azure {
+            return;
+        }
+
         let hosts =
             offload::fs::read_dir(self.root.join("sys/class/scsi_host")).into_iter().flatten().flatten();
-        for host in hosts.filter(|_| self.cloud == Cloud::Azure) {
+        for host in hosts {
             if let Err(error) = offload::fs::write(host.path().join("scan"), "- - -") {
                 tracing::debug!(%error, host = %host.path().display(), "failed to scan for disks");
             }
         }
     }
+}
+
+fn is_plain_name(text: &str) -> bool {
+    !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
 }
 
 fn read_attribute(path: &Path) -> String {
@@ -194,6 +212,7 @@ impl Device {
         let page = |name: &str| offload::fs::read(self.sysfs.join(name)).unwrap_or_default();
         let mut serials = vec![self.attribute("device/serial"), self.attribute("serial")];
         serials.extend(page("device/vpd_pg80").get(4..).map(trimmed_text));
+
         let identification = page("device/vpd_pg83");
         let mut rest = identification.get(4..).unwrap_or_default();
         while let [_, kind, _, length, tail @ ..] = rest
@@ -205,6 +224,7 @@ impl Device {
             }
             rest = next;
         }
+
         serials.retain(|serial| !serial.is_empty());
         serials
     }
@@ -229,6 +249,7 @@ impl Device {
             let requested = offload::fs::write(self.sysfs.join("device/rescan"), "1");
             requested.with_context(|| format!("cannot rescan {}", self.path.display()))?;
         }
+
         match self.attribute("size").parse::<u64>() {
             Ok(sectors) if sectors > 0 => Ok(sectors * 512),
             _ => bail!("{} has no size", self.path.display()),

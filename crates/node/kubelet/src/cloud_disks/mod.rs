@@ -59,6 +59,7 @@ pub(crate) fn start(context: &Context, config: &Config, csi: Arc<CsiManager>, mo
     if !config.external_cloud && config.provider_id.is_none() {
         return;
     }
+
     let task_context = context.clone();
     let node = config.node_name.clone();
     let socket = config.paths().agent_dir().join(SOCKET);
@@ -68,6 +69,7 @@ pub(crate) fn start(context: &Context, config: &Config, csi: Arc<CsiManager>, mo
         else {
             return;
         };
+
         let listener = match bind_socket(&socket) {
             Ok(listener) => listener,
             Err(error) => {
@@ -75,6 +77,7 @@ pub(crate) fn start(context: &Context, config: &Config, csi: Arc<CsiManager>, mo
                 return;
             }
         };
+
         let devices = Devices::of_host(driver.cloud);
         let plugin = NodePlugin { devices, mounts, runner: Arc::new(LinuxRunner) };
         let server = Server { context: task_context, plugin: Arc::new(plugin), locks: Arc::default() };
@@ -83,6 +86,7 @@ pub(crate) fn start(context: &Context, config: &Config, csi: Arc<CsiManager>, mo
             max_volumes_per_node: driver.max_volumes,
             accessible_topology: None,
         };
+
         tokio::join!(
             grpc::serve(listener, server.service(info)),
             register_with_retries(&csi, driver.name, &socket)
@@ -122,6 +126,7 @@ async fn register_with_retries(csi: &CsiManager, name: &str, socket: &Path) {
         endpoint: socket.to_string_lossy().into_owned(),
         supported_versions: vec!["1.0.0".to_owned()],
     };
+
     let mut backoff = RETRY;
     while let Err(error) = registration::register(csi, &info).await {
         tracing::warn!(%error, driver = name, "failed to register the cloud disk driver; retrying");
@@ -142,6 +147,7 @@ impl Server {
         let capabilities = NodeGetCapabilitiesResponse {
             capabilities: [STAGE_UNSTAGE_VOLUME, EXPAND_VOLUME].map(capability).into(),
         };
+
         macro_rules! method {
             ($request:ty, $method:ident) => {{
                 let server = self.clone();
@@ -152,6 +158,7 @@ impl Server {
                 }
             }};
         }
+
         Service::default()
             .unary("/csi.v1.Node/NodeGetInfo", move |_: Empty| std::future::ready(Ok(info.clone())))
             .unary("/csi.v1.Node/NodeGetCapabilities", move |_: Empty| {
@@ -176,6 +183,7 @@ impl Server {
             drop(lock);
             result
         });
+
         let result = task.await.unwrap_or_else(|error| Err(error.into()));
         result.map_err(|error| Status::internal(format!("{error:#}")))
     }

@@ -42,6 +42,16 @@ fn require_same_device(staged: &Path, device: &Device) -> Result<()> {
     Ok(())
 }
 
+/// Flushes the file system or the block device that is mounted at a path.
+fn flush_to_disk(mount_point: &Path) -> std::io::Result<()> {
+    let file = File::open(mount_point)?;
+    if mount_point.is_directory() {
+        Ok(offload::in_place(|| rustix::fs::syncfs(&file))?)
+    } else {
+        file.sync_all()
+    }
+}
+
 impl NodePlugin {
     fn is_mounted(&self, path: &Path) -> Result<bool> {
         // Only the parent is looked at: a file system whose disk is gone fails every call.
@@ -67,12 +77,14 @@ impl NodePlugin {
         let Some(mount) = mount_of(request.volume_capability.as_ref()) else { return Ok(Empty {}) };
         let context = &request.publish_context;
         let target = Path::new(&request.staging_target_path);
+
         let device = self.wait_for_device(&request.volume_id, context.get("devicePath")).await?;
         if self.is_mounted(target)? {
             require_same_device(target, &device)?;
             return Ok(Empty {});
         }
         device.require_unmounted(&read_mountinfo()?)?;
+
         let blank = match context.get("unwrittenBlocks").map(String::as_str) {
             Some("random") => Blank::ZeroesOrNoise,
             _ => Blank::Zeroes,
@@ -101,6 +113,7 @@ impl NodePlugin {
             };
             self.mounts.bind(&source, target).with_context(|| format!("cannot bind {}", source.display()))?;
         }
+
         if request.readonly {
             self.runner.run(&tool_command("mount", &["-o", "remount,bind,ro"], target)).await?;
         }
@@ -109,6 +122,7 @@ impl NodePlugin {
 
     pub async fn unpublish(&self, request: &NodeTeardownRequest) -> Result<Empty> {
         self.unmount(request).await?;
+
         let target = Path::new(&request.path);
         match target.lstat() {
             Ok(found) if found.is_dir() => offload::fs::remove_dir(target)?,
@@ -125,19 +139,14 @@ impl NodePlugin {
         if !self.is_mounted(&path)? {
             return Ok(Empty {});
         }
+
         // Another mount namespace may keep the file system mounted, and then unmounting writes nothing back.
-        let flushed = path.clone();
-        let flush = small_code::spawn_blocking(move || -> std::io::Result<()> {
-            let file = File::open(&flushed)?;
-            if flushed.is_directory() {
-                Ok(offload::in_place(|| rustix::fs::syncfs(&file))?)
-            } else {
-                file.sync_all()
-            }
-        });
+        let mount_point = path.clone();
+        let flush = small_code::spawn_blocking(move || flush_to_disk(&mount_point));
         if let Err(error) = flush.await? {
             tracing::warn!(%error, volume = request.volume_id, "failed to flush a disk before unmounting it");
         }
+
         self.runner.run(&tool_command("umount", &[], &path)).await?;
         Ok(Empty {})
     }
@@ -145,6 +154,7 @@ impl NodePlugin {
     pub async fn expand(&self, request: &NodeExpandVolumeRequest) -> Result<NodeExpandVolumeResponse> {
         let published = Path::new(&request.volume_path);
         ensure!(self.is_mounted(published)?, "the volume is not published at {}", published.display());
+
         let block_device = block_device_at(published);
         let device = self.devices.by_number(block_device.unwrap_or(published.stat()?.dev()))?;
         let size = device.current_size()?;
@@ -155,6 +165,7 @@ impl NodePlugin {
             "{} has not grown to {required} bytes yet",
             device.path.display()
         );
+
         if block_device.is_none() {
             filesystems::grow(&*self.runner, &device.path, size, published).await?;
         }

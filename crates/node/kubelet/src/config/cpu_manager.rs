@@ -71,6 +71,7 @@ impl StaticPolicyOptions {
                 }
                 _ => return Err(InvalidOption::Unknown(name.clone())),
             };
+
             // The spellings of Go's `ParseBool`.
             *option = match value.as_str() {
                 "1" | "t" | "T" | "true" | "True" | "TRUE" => true,
@@ -78,6 +79,7 @@ impl StaticPolicyOptions {
                 _ => return Err(InvalidOption::NotBoolean(name.clone())),
             };
         }
+
         if options.align_by_cache && options.distribute_across_numa {
             return Err(InvalidOption::Conflict);
         }

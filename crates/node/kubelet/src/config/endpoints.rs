@@ -42,7 +42,10 @@ impl EnabledEndpoints {
         if !self.debugging && DEBUGGING.contains(first) {
             return Some("Debug endpoints are disabled.");
         }
-        (!self.system_logs && *first == "logs").then_some("logs endpoint is disabled.")
+        if !self.system_logs && *first == "logs" {
+            return Some("logs endpoint is disabled.");
+        }
+        None
     }
 }
 
@@ -58,8 +61,10 @@ pub struct LocalListeners {
 impl LocalListeners {
     /// The address for `healthzBindAddress` and `healthzPort`, with upstream's defaults. Port 0 disables it.
     pub(crate) fn healthz_address(address: Option<IpAddr>, port: Option<u16>) -> Option<SocketAddr> {
-        let port = port.unwrap_or(10248);
-        (port != 0).then(|| SocketAddr::new(address.unwrap_or(Ipv4Addr::LOCALHOST.into()), port))
+        match port.unwrap_or(10248) {
+            0 => None,
+            port => Some(SocketAddr::new(address.unwrap_or(Ipv4Addr::LOCALHOST.into()), port)),
+        }
     }
 }
 

@@ -127,6 +127,7 @@ impl Amount {
                 _ => Err(anyhow!("percentage must be between 0% and 100%: {text}")),
             };
         }
+
         let quantity = Quantity::parse(text).map_err(|error| anyhow!("{text:?}: {error}"))?;
         u64::try_from(quantity.units()).map(Amount::Units).map_err(|_| anyhow!("must be positive: {text}"))
     }
@@ -230,11 +231,14 @@ impl EvictionSettings {
                 hard.entry(signal).or_insert(amount);
             }
         }
+
         let soft = parse_amounts("evictionSoft", &configured.soft)?;
         for name in configured.soft_grace.keys() {
             parse_signal("evictionSoftGracePeriod", name)?;
         }
+
         // A threshold on the node's memory also applies to the pods' allocatable memory, with its minimum reclaim.
+        // See upstream's `addAllocatableThresholds`.
         if let Some(amount) = hard.get(&Signal::MemoryAvailable).copied()
             && !configured.allocatable_unenforced
         {
@@ -243,6 +247,7 @@ impl EvictionSettings {
                 reclaim.entry(Signal::AllocatableMemoryAvailable).or_insert(amount);
             }
         }
+
         let mut thresholds = Vec::new();
         let mut add = |signal: Signal, amount, grace| {
             let reclaim = reclaim.get(&signal).copied().unwrap_or(Amount::Units(0));
@@ -261,13 +266,12 @@ impl EvictionSettings {
             })?;
             add(signal, amount, Some(*grace));
         }
-        // 0% and 100% disable a threshold.
-        thresholds.retain(|threshold| {
-            !matches!(threshold.amount, Amount::Units(0))
-                && threshold.amount != Amount::Share(0.0)
-                && threshold.amount != Amount::Share(1.0)
-        });
+
+        // 0% and 100% disable a threshold, as in upstream's `parseThresholdStatement`.
+        let disabling = [Amount::Units(0), Amount::Share(0.0), Amount::Share(1.0)];
+        thresholds.retain(|threshold| !disabling.contains(&threshold.amount));
         thresholds.stable_sort_by_key(|threshold| (threshold.signal, threshold.grace.is_some()));
+
         Ok(EvictionSettings {
             thresholds,
             transition: Duration::from_secs(300),
@@ -309,14 +313,14 @@ fn parse_amounts(
     field: &'static str,
     list: &BTreeMap<String, String>,
 ) -> Result<BTreeMap<Signal, Amount>, InvalidField> {
-    let mut found = BTreeMap::new();
+    let mut amounts = BTreeMap::new();
     for (name, text) in list {
         let signal = parse_signal(field, name)?;
         let amount = Amount::parse(text)
             .map_err(|message| InvalidField { field, message: format!("{name}: {message}") })?;
-        found.insert(signal, amount);
+        amounts.insert(signal, amount);
     }
-    Ok(found)
+    Ok(amounts)
 }
 
 #[cfg(test)]

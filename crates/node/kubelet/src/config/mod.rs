@@ -311,7 +311,8 @@ impl Config {
         let address = self.server.as_ref().map(|(address, _)| *address);
         let time = |time: std::time::Duration| format!("{}s", time.as_secs());
         let endpoint = self.runtime_endpoint.as_ref().map(|path| format!("unix://{}", path.display()));
-        let basic = serde_json::json!({
+
+        let mut configz = serde_json::json!({
             "apiVersion": "kubelet.config.k8s.io/v1beta1",
             "kind": "KubeletConfiguration",
             "address": address.map(|address| address.ip()),
@@ -349,9 +350,13 @@ impl Config {
             "maxParallelImagePulls": (self.parallel_pulls < usize::MAX).then_some(self.parallel_pulls),
             "imageMaximumGCAge": time(self.images.maximum_age),
         });
-        let basic = api_machinery::patch::merge::apply(&basic, &self.cpu_manager.to_configz());
-        let basic = api_machinery::patch::merge::apply(&basic, &self.topology_manager.to_configz());
-        api_machinery::patch::merge::apply(&basic, &self.limits_to_configz())
+
+        for part in
+            [self.cpu_manager.to_configz(), self.topology_manager.to_configz(), self.limits_to_configz()]
+        {
+            configz = api_machinery::patch::merge::apply(&configz, &part);
+        }
+        configz
     }
 
     /// The hardening settings and limits. Unset ones are null.

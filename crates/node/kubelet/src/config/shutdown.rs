@@ -38,6 +38,7 @@ impl ShutdownSettings {
     pub fn new(configured: &ShutdownFields) -> Result<Self, InvalidField> {
         const GRACE: &str = "shutdownGracePeriod";
         const CRITICAL_PODS: &str = "shutdownGracePeriodCriticalPods";
+
         let second = Duration::from_secs(1);
         for (field, grace) in [(GRACE, configured.grace), (CRITICAL_PODS, configured.critical)] {
             if !grace.is_zero() && grace < second {
@@ -51,6 +52,7 @@ impl ShutdownSettings {
             let message = format!("{:?} must be <= {GRACE} {:?}", configured.critical, configured.grace);
             return Err(InvalidField { field: CRITICAL_PODS, message });
         }
+
         if !configured.by_priority.is_empty() {
             if !configured.grace.is_zero() {
                 let field = "shutdownGracePeriodByPodPriority";
@@ -63,15 +65,16 @@ impl ShutdownSettings {
             periods.stable_sort_by_key(|period| period.priority);
             return Ok(Self(periods));
         }
+
         if configured.grace.is_zero() {
             return Ok(Self::default());
         }
-        let others =
+
+        // Upstream's `migrateConfig` turns the two fields into the same two periods.
+        let regular =
             PriorityGracePeriod { priority: 0, grace: configured.grace.saturating_sub(configured.critical) };
-        Ok(Self(vec![
-            others,
-            PriorityGracePeriod { priority: CRITICAL_PRIORITY, grace: configured.critical },
-        ]))
+        let critical = PriorityGracePeriod { priority: CRITICAL_PRIORITY, grace: configured.critical };
+        Ok(Self(vec![regular, critical]))
     }
 
     /// Whether graceful node shutdown is disabled.
@@ -101,11 +104,12 @@ impl ShutdownSettings {
         for pod in pods {
             let priority = spec(&pod).priority.unwrap_or(0);
             let above = self.0.partition_point(|period| period.priority <= priority);
-            // A pod below every period joins the lowest.
+            // A pod below every period joins the lowest, as in upstream's `groupByPriority`.
             if let Some((_, group)) = groups.get_mut(above.saturating_sub(1)) {
                 group.push(pod);
             }
         }
+
         groups.retain(|(_, group)| !group.is_empty());
         groups
     }

@@ -123,12 +123,15 @@ pub fn render(layout: &Layout, facts: &HostCapabilities) -> String {
     let path = |path: &Path| quote(&path.to_string_lossy());
     let mut text = String::from("# Written by skiff at each start; changes are lost.\nversion = 2\n");
     let mut line = |line: String| writeln!(text, "{line}").expect("writing to a string");
+
     line(format!("root = {}", path(&layout.directory.join("root"))));
     line(format!("state = {}", path(&layout.directory.join("state"))));
     line(format!("disabled_plugins = [{}]", DISABLED_PLUGINS.map(quote).join(", ")));
+
     line("[grpc]".into());
     line(format!("address = {}", path(&layout.socket)));
     line(format!("max_send_message_size = {}", cri::MAX_RESPONSE_BYTES));
+
     line("[plugins.\"io.containerd.grpc.v1.cri\"]".into());
     line(format!("sandbox_image = {}", quote(&facts.sandbox_image)));
     line(format!("restrict_oom_score_adj = {}", !facts.may_lower_oom_score));
@@ -144,6 +147,7 @@ pub fn render(layout: &Layout, facts: &HostCapabilities) -> String {
     if facts.huge_pages {
         line("disable_hugetlb_controller = false".into());
     }
+
     line("[plugins.\"io.containerd.grpc.v1.cri\".containerd]".into());
     line(format!("snapshotter = {}", quote(facts.snapshotter)));
     line("default_runtime_name = \"runc\"".into());
@@ -152,6 +156,7 @@ pub fn render(layout: &Layout, facts: &HostCapabilities) -> String {
     line("[plugins.\"io.containerd.grpc.v1.cri\".containerd.runtimes.runc.options]".into());
     let by_systemd = facts.cgroup_driver == Driver::Systemd;
     line(if by_systemd { SYSTEMD } else { "SystemdCgroup = false" }.into());
+
     line("[plugins.\"io.containerd.grpc.v1.cri\".cni]".into());
     let plugins = path(&facts.cni_plugins);
     line(if facts.has_bin_dirs { format!("bin_dirs = [{plugins}]") } else { format!("bin_dir = {plugins}") });

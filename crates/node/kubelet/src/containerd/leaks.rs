@@ -80,12 +80,14 @@ impl Containerd {
         let mut leaked = Vec::new();
         // One list saves a call for each running pod.
         let sandboxes = client.list_pod_sandbox(ListPodSandboxRequest::default()).await?.items;
+
         // containerd knows a container from before its shim starts until the shim is told to exit.
         for shim in process::all().map_err(fail)? {
             let Some(id) = container_of(&shim.arguments(), socket) else { continue };
             if sandboxes.iter().any(|sandbox| sandbox.id == id) {
                 continue;
             }
+
             match client.get_container(GetContainerRequest { id: id.clone() }).await {
                 Ok(_) => {}
                 Err(error) if error.is_not_found() => {
@@ -106,11 +108,13 @@ impl Containerd {
 /// The init processes of a shim's containers.
 fn child_processes(shim: Identity) -> Vec<Identity> {
     let threads = offload::fs::read_dir(format!("/proc/{}/task", shim.pid)).into_iter().flatten().flatten();
-    let lists = threads.filter_map(|thread| offload::fs::read_to_string(thread.path().join("children")).ok());
-    let pids: Vec<i32> = lists
-        .flat_map(|list| list.split_whitespace().filter_map(|pid| pid.parse().ok()).collect::<Vec<_>>())
-        .collect();
-    pids.into_iter().filter_map(Identity::of).collect()
+    let mut children = Vec::new();
+    for thread in threads {
+        let Ok(list) = offload::fs::read_to_string(thread.path().join("children")) else { continue };
+        let pids = list.split_whitespace().filter_map(|pid| pid.parse().ok());
+        children.extend(pids.filter_map(Identity::of));
+    }
+    children
 }
 
 /// The container of the shim with these arguments, if it is in the CRI namespace of the containerd at `socket`. The CRI
@@ -124,6 +128,7 @@ fn container_of(arguments: &[String], socket: &Path) -> Option<String> {
     {
         return None;
     }
+
     let value = |flag: &str| rest.iter().skip_while(|argument| *argument != flag).nth(1);
     let is_ours = Path::new(value("-address")?) == socket && value("-namespace")? == NAMESPACE;
     if is_ours { value("-id").cloned() } else { None }

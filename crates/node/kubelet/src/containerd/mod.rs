@@ -38,25 +38,22 @@ impl Containerd {
 
         layout.daemon().create_directories()?;
         offload::fs::create_dir_all(&layout.cni_config).map_err(DaemonError::file(&layout.cni_config))?;
+
         let filesystem =
             host::mount::filesystem_of(&layout.directory).map_err(DaemonError::file(&layout.directory))?;
         // Overlay on overlay is refused by the kernel.
         let snapshotter = if filesystem == "overlay" { "native" } else { "overlayfs" };
-        let may_lower_oom_score = host::system::has_capability(host::system::CAP_SYS_RESOURCE);
-        let sandbox_image = PAUSE_IMAGE.to_owned();
-        let cgroup_driver = Driver::default();
-        let selinux = host::kernel_features::has_container_selinux();
         let pools = host::kernel_features::huge_pages()
             .map_err(DaemonError::file(Path::new("/sys/kernel/mm/hugepages")))?;
-        let huge_pages = pools.values().any(|bytes| *bytes > 0);
+
         let facts = HostCapabilities {
-            may_lower_oom_score,
+            may_lower_oom_score: host::system::has_capability(host::system::CAP_SYS_RESOURCE),
             snapshotter,
             cni_plugins,
-            sandbox_image,
-            cgroup_driver,
-            selinux,
-            huge_pages,
+            sandbox_image: PAUSE_IMAGE.to_owned(),
+            cgroup_driver: Driver::default(),
+            selinux: host::kernel_features::has_container_selinux(),
+            huge_pages: pools.values().any(|bytes| *bytes > 0),
             has_bin_dirs: false,
         };
         Ok(Self {
@@ -110,17 +107,19 @@ impl Containerd {
             current.clone()
         } else {
             self.write_registry_hosts()?;
-            // A program that cannot be run is reported when it is started. It must not cost the running containerd.
+            // A program that cannot be run is reported when it is started. The running containerd must not be stopped over it.
             let has_bin_dirs = self.has_bin_dirs().await.unwrap_or_else(|_| current.contains("bin_dirs"));
             let facts = HostCapabilities { has_bin_dirs, ..self.facts.clone() };
             self.additions.merge(config::render(&self.layout, &facts), &self.layout.registry_hosts())
         };
+
         let is_current = |running: Identity| {
             current == desired && (self.keeps_configuration || proxy::is_current(running.pid))
         };
         if let Some(running) = self.layout.daemon().adopt_or_stop(is_current).await? {
             return Ok(running);
         }
+
         write_private(&self.layout.config_file(), desired.as_bytes())?;
         self.start().await
     }
@@ -138,10 +137,12 @@ impl Containerd {
         let root = self.layout.registry_hosts();
         let hosts = self.additions.hosts();
         let fail = |cause| DaemonError::File { path: root.clone(), cause };
+
         for (name, text) in hosts {
             host::files::create_dir(&root.join(name), 0o700).map_err(fail)?;
             write_private(&root.join(name).join("hosts.toml"), text.as_bytes())?;
         }
+
         for directory in crate::files::list(&root).map_err(fail)? {
             if !hosts.keys().any(|name| directory.ends_with(name)) {
                 host::remove::remove_tree(&directory).map_err(fail)?;
@@ -153,11 +154,13 @@ impl Containerd {
     async fn start(&self) -> Result<Identity, DaemonError> {
         // Listed while containerd is down, so that no sandbox is being created.
         let networks = networks::SandboxNetworks::read(&self.layout)
-            .map_err(|cause| DaemonError::File { path: self.layout.directory.clone(), cause })?;
+            .map_err(DaemonError::file(&self.layout.directory))?;
+
         let command = Daemon::new(&self.program, self.layout.log_file())
             .args(["--config".into(), self.layout.config_file().into_os_string()])
             .args(["--log-level", "warn"]);
         let identity = self.layout.daemon().start(command).await?;
+
         if let Err(error) = networks.release_leaked(&cri::Client::new(&self.layout.socket)).await {
             warn!(%error, "failed to clean up the network state of the previous containerd");
         }
@@ -184,14 +187,12 @@ impl Containerd {
         {
             return Ok(());
         }
-        let architecture = host::system::machine()
-            .map_err(|cause| DaemonError::File { path: "/proc/meminfo".into(), cause })?
-            .architecture;
-        let archive = pause_image(&architecture)
-            .map_err(|cause| DaemonError::File { path: PAUSE_IMAGE.into(), cause })?;
-        runner
-            .run(&ctr_import(&self.layout.socket, Some(self.facts.snapshotter), None).stdin(archive))
-            .await?;
+
+        let machine = host::system::machine().map_err(DaemonError::file(Path::new("/proc/meminfo")))?;
+        let archive =
+            pause_image(&machine.architecture).map_err(DaemonError::file(Path::new(PAUSE_IMAGE)))?;
+        let import = ctr_import(&self.layout.socket, Some(self.facts.snapshotter), None).stdin(archive);
+        runner.run(&import).await?;
         Ok(())
     }
 }

@@ -72,26 +72,27 @@ pub(super) fn runtime_key(runtime: &str, rest: &[&str]) -> Key {
 
 /// The `SystemdCgroup` option of each runtime that sets it or uses the runc shim.
 pub(super) fn cgroup_driver_keys(document: &Document) -> BTreeSet<Key> {
-    let runtime = |(key, value): (&Key, &String)| match in_cri(key)?[..] {
-        ["containerd", "runtimes", name, "options", SYSTEMD_CGROUP] => Some(name.to_owned()),
-        ["containerd", "runtimes", name, "runtime_type"] if value == RUNC_SHIM => Some(name.to_owned()),
-        _ => None,
-    };
-    document
-        .iter()
-        .filter_map(runtime)
-        .map(|name| runtime_key(&name, &["options", SYSTEMD_CGROUP]))
-        .collect_btree()
+    let mut keys = BTreeSet::new();
+    for (key, value) in document {
+        let runtime = match in_cri(key).unwrap_or_default()[..] {
+            ["containerd", "runtimes", name, "options", SYSTEMD_CGROUP] => name,
+            ["containerd", "runtimes", name, "runtime_type"] if value == RUNC_SHIM => name,
+            _ => continue,
+        };
+        keys.insert(runtime_key(runtime, &["options", SYSTEMD_CGROUP]));
+    }
+    keys
 }
 
 fn list_drop_in_files(data_dir: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for directory in DIRECTORIES.map(|name| data_dir.join(PARENT).join(name)) {
-        let found = crate::files::list(&directory).with_context(|| directory.display().to_string())?;
-        let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-        files.extend(
-            found.into_iter().filter(|path| name(path).ends_with(".toml") && !name(path).starts_with('.')),
-        );
+        for path in crate::files::list(&directory).with_context(|| directory.display().to_string())? {
+            let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+            if name.ends_with(".toml") && !name.starts_with('.') {
+                files.push(path);
+            }
+        }
     }
     Ok(files)
 }
@@ -108,6 +109,7 @@ pub(super) fn read(data_dir: &Path) -> Result<Vec<DropInSetting>> {
             directory.display()
         );
     }
+
     let mut settings = Vec::new();
     for file in list_drop_in_files(data_dir)? {
         let parsed = read_text(&file).and_then(|text| toml_text::parse(&text));
@@ -118,6 +120,7 @@ pub(super) fn read(data_dir: &Path) -> Result<Vec<DropInSetting>> {
                 key: setting.key,
                 value: setting.value,
             };
+
             if setting.key == ["version"] {
                 ensure!(["2", "3"].contains(&setting.value.as_str()), "{setting}: must be 2 or 3");
                 continue;
@@ -125,6 +128,7 @@ pub(super) fn read(data_dir: &Path) -> Result<Vec<DropInSetting>> {
             if setting.key.len() > 2 && setting.key[..2] == ["plugins", "io.containerd.cri.v1.runtime"] {
                 setting.key[1] = CRI.to_owned();
             }
+
             if let Some(reason) = why_forbidden(&setting.key) {
                 bail!("{setting}: {reason}");
             }
@@ -132,6 +136,7 @@ pub(super) fn read(data_dir: &Path) -> Result<Vec<DropInSetting>> {
             ensure!(settings.len() <= MAX_SETTINGS, "{}: more than {MAX_SETTINGS} settings", file.display());
         }
     }
+
     check_consistency(&settings)?;
     Ok(settings)
 }
@@ -147,6 +152,7 @@ fn why_forbidden(key: &[String]) -> Option<String> {
     {
         return Some("Skiff manages this setting; remove it".to_owned());
     }
+
     match (&parts[..], &cri[..]) {
         (_, ["registry", "mirrors" | "configs" | "auths", ..]) => {
             Some("set this in registries.yaml".to_owned())
@@ -170,12 +176,14 @@ fn check_consistency(settings: &[DropInSetting]) -> Result<()> {
         let key = runtime_key(name, &["runtime_type"]);
         name == "runc" || settings.iter().any(|setting| setting.key == key)
     };
+
     for setting in settings {
         let is_below =
             |other: &&DropInSetting| other.key != setting.key && other.key.starts_with(&setting.key);
         if let Some(other) = settings.iter().find(is_below) {
             bail!("{setting}: conflicts with the table of {other}");
         }
+
         match in_cri(&setting.key).unwrap_or_default()[..] {
             ["containerd", "runtimes", name, ..] => {
                 ensure!(is_defined(name), "{setting}: runtime {name:?} has no runtime_type");
@@ -195,6 +203,7 @@ pub(super) async fn verify(settings: &[DropInSetting], program: &Path) -> Result
     if settings.is_empty() {
         return Ok(Vec::new());
     }
+
     let known = match dump_config(settings, program).await? {
         ConfigDump::Accepted(text) => {
             toml_text::parse(&text).map_err(|error| anyhow!("containerd config dump: {error}"))?
@@ -211,6 +220,7 @@ pub(super) async fn verify(settings: &[DropInSetting], program: &Path) -> Result
             bail!("invalid containerd drop-ins: {message}");
         }
     };
+
     // containerd 2 moves settings to other plugins, so only their last names are comparable.
     let known: BTreeSet<_> = known.iter().filter_map(|setting| setting.key.last()).collect_btree();
     let unknown =
@@ -231,13 +241,16 @@ async fn dump_config(settings: &[DropInSetting], program: &Path) -> Result<Confi
     let mut document: Document =
         settings.iter().map(|setting| (setting.key.clone(), setting.value.clone())).collect_btree();
     document.insert(vec!["version".to_owned()], "2".to_owned());
+
     // A file, because containerd 2 reads it twice.
     let file = settings[0].file.with_file_name(format!(".verify-{}", std::process::id()));
     host::files::write_atomic(&file, toml_text::render(&document).as_bytes(), 0o600)
         .with_context(|| format!("cannot write {}", file.display()))?;
+
     let command = Command::new(program).args(["--config"]).args([&file]).args(["config", "dump"]);
     let output = LinuxRunner.run(&command).await;
     crate::files::remove_file(&file).with_context(|| format!("cannot remove {}", file.display()))?;
+
     match output {
         Ok(output) => Ok(ConfigDump::Accepted(String::from_utf8_lossy(&output.stdout).into_owned())),
         Err(ProcessError::Failed { stderr, .. }) => {

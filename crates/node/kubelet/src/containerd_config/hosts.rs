@@ -14,16 +14,20 @@ use super::toml_text::{CRI, Document, quote};
 pub(super) fn render(registries: &Registries, mirrors_only: bool) -> BTreeMap<String, String> {
     let with_tls = registries.configs.iter().filter(|(_, config)| config.tls.is_some()).map(|(host, _)| host);
     let hosts: BTreeSet<&Host> = registries.mirrors.keys().chain(with_tls).collect_btree();
-    let directory = |host: &Host| if host.0 == WILDCARD { "_default".to_owned() } else { host.0.clone() };
-    let with_rewrites = registries.mirrors.iter().filter(|(_, mirror)| !mirror.rewrite.is_empty());
-    // An alias leads only to the mirrors.
-    let aliases =
-        with_rewrites.map(|(host, _)| (rewrites::alias(&host.0), hosts_file(registries, host, true)));
-    hosts
-        .into_iter()
-        .map(|host| (directory(host), hosts_file(registries, host, mirrors_only)))
-        .chain(aliases)
-        .collect_btree()
+
+    let mut files = BTreeMap::new();
+    for host in hosts {
+        let directory = if host.0 == WILDCARD { "_default" } else { &host.0 };
+        files.insert(directory.to_owned(), hosts_file(registries, host, mirrors_only));
+    }
+
+    for (host, mirror) in &registries.mirrors {
+        if !mirror.rewrite.is_empty() {
+            // An alias leads only to the mirrors.
+            files.insert(rewrites::alias(&host.0), hosts_file(registries, host, true));
+        }
+    }
+    files
 }
 
 /// containerd tries each `[host]` in order, and then the server that the top level describes.
@@ -35,13 +39,14 @@ fn hosts_file(registries: &Registries, registry: &Host, mirrors_only: bool) -> S
             mirrors.push(endpoint);
         }
     }
-    let last = mirrors.pop_if(|last| mirrors_only || (last.host == *registry && last.path.is_empty()));
+    let server = mirrors.pop_if(|last| mirrors_only || (last.host == *registry && last.path.is_empty()));
+
     let mut text = String::from("# Written by skiff from registries.yaml; changes are lost.\n");
     let tls = registries.tls_of(registry);
     let has_certificates = tls.is_some_and(|tls| tls.has_ca() || tls.has_client_certificate());
-    match last {
-        Some(last) => {
-            text += &format!("server = {}\n{}", quoted_url(last), endpoint_settings(registries, last))
+    match server {
+        Some(server) => {
+            text += &format!("server = {}\n{}", quoted_url(server), endpoint_settings(registries, server))
         }
         // Certificates are pointless over the plain HTTP that containerd would choose.
         None if registry.defaults_to_http() && has_certificates => {
@@ -49,6 +54,7 @@ fn hosts_file(registries: &Registries, registry: &Host, mirrors_only: bool) -> S
         }
         None => text += &tls_settings(tls),
     }
+
     // containerd 1.6 ignores a file without this table.
     text += "[host]\n";
     for mirror in mirrors {
@@ -64,7 +70,7 @@ fn quoted_url(endpoint: &Endpoint) -> String {
 
 fn endpoint_settings(registries: &Registries, endpoint: &Endpoint) -> String {
     let path = if endpoint.path.is_empty() { "" } else { "override_path = true\n" };
-    let tls = tls_settings(registries.tls_of(&endpoint.host).filter(|_| endpoint.is_https));
+    let tls = if endpoint.is_https { tls_settings(registries.tls_of(&endpoint.host)) } else { String::new() };
     format!("capabilities = [\"pull\", \"resolve\"]\n{path}{tls}")
 }
 
@@ -72,6 +78,7 @@ fn tls_settings(tls: Option<&Tls>) -> String {
     let mut text = String::new();
     let Some(tls) = tls else { return text };
     let path = |path: &Path| quote(&path.to_string_lossy());
+
     if tls.has_ca() {
         text += &format!("ca = [{}]\n", path(&tls.ca_file));
     }

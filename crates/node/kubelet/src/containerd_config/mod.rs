@@ -54,8 +54,11 @@ impl ContainerdAdditions {
             let rules = registries.mirrors.into_iter().map(|(host, mirror)| (host.0, mirror.rewrite));
             additions.rewrites = Rewrites { rules: rules.collect_btree(), mirrors_only };
         }
+
         let conflict = additions.drop_ins.iter().find(|setting| setting.is_cri(&["registry", "config_path"]));
-        if let Some(setting) = conflict.filter(|_| !additions.hosts.is_empty()) {
+        if let Some(setting) = conflict
+            && !additions.hosts.is_empty()
+        {
             bail!("{setting}: cannot be combined with the mirrors and TLS settings of registries.yaml");
         }
         Ok(additions)
@@ -63,9 +66,12 @@ impl ContainerdAdditions {
 
     /// A digest of the drop-ins below `data_dir`, or of the error in reading them.
     pub fn drop_in_digest(data_dir: &Path) -> String {
-        let settings = drop_ins::read(data_dir).map_err(|error| error.to_string());
-        let settings =
-            settings.map(|all| all.into_iter().map(|one| (one.key, one.value)).collect_btree::<Document>());
+        let settings: Result<Document, String> = match drop_ins::read(data_dir) {
+            Ok(settings) => {
+                Ok(settings.into_iter().map(|setting| (setting.key, setting.value)).collect_btree())
+            }
+            Err(error) => Err(error.to_string()),
+        };
         format!("{:x}", Sha256::digest(format!("{settings:?}")))
     }
 
@@ -95,12 +101,14 @@ impl ContainerdAdditions {
         if self.is_empty() {
             return base;
         }
+
         let settings = toml_text::parse(&base).expect("Skiff's own configuration is valid TOML");
         let mut merged: Document =
             settings.into_iter().map(|setting| (setting.key, setting.value)).collect_btree();
         let runc_cgroups = drop_ins::runtime_key("runc", &["options", SYSTEMD_CGROUP]);
         let systemd = merged.get(&runc_cgroups).cloned().unwrap_or_else(|| "false".to_owned());
         merged.extend(self.drop_ins.iter().map(|setting| (setting.key.clone(), setting.value.clone())));
+
         // Every runtime gets the kubelet's cgroup paths, so all must use its driver.
         for key in drop_ins::cgroup_driver_keys(&merged) {
             let previous = merged.insert(key.clone(), systemd.clone());
@@ -109,11 +117,14 @@ impl ContainerdAdditions {
                 tracing::warn!(key, "overriding a containerd drop-in to match the kubelet's cgroupDriver");
             }
         }
+
         merged.extend(self.credentials.clone());
         if !self.hosts.is_empty() {
             let key = ["plugins", CRI, "registry", "config_path"].map(str::to_owned).to_vec();
             merged.insert(key, quote(&hosts_directory.to_string_lossy()));
         }
-        format!("{}\n{}", base.lines().next().unwrap_or_default(), toml_text::render(&merged))
+
+        let header_comment = base.lines().next().unwrap_or_default();
+        format!("{header_comment}\n{}", toml_text::render(&merged))
     }
 }

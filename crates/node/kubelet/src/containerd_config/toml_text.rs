@@ -28,6 +28,7 @@ pub(super) fn parse(text: &str) -> anyhow::Result<Vec<Setting>> {
     let root = DeTable::parse(text).map_err(|error| {
         anyhow!("line {}: {}", error.span().map_or(1, |span| line(span.start)), error.message())
     })?;
+
     let mut settings = Vec::new();
     let mut tables = vec![(Key::new(), root.get_ref())];
     while let Some((parent, table)) = tables.pop() {
@@ -44,6 +45,7 @@ pub(super) fn parse(text: &str) -> anyhow::Result<Vec<Setting>> {
             }
         }
     }
+
     settings.stable_sort_by_key(|setting| setting.line);
     Ok(settings)
 }
@@ -60,10 +62,11 @@ fn format_inline_value(value: &DeValue<'_>) -> String {
             format!("[{}]", items.join(", "))
         }
         DeValue::Table(table) => {
-            let entries = table
-                .iter()
-                .map(|(key, value)| (format_key_part(key.get_ref()), format_inline_value(value.get_ref())));
-            let entries: Vec<_> = entries.map(|(key, value)| format!("{key} = {value}")).collect();
+            let mut entries = Vec::new();
+            for (key, value) in table.iter() {
+                let key = format_key_part(key.get_ref());
+                entries.push(format!("{key} = {}", format_inline_value(value.get_ref())));
+            }
             format!("{{{}}}", entries.join(", "))
         }
     }
@@ -77,11 +80,15 @@ pub(super) fn render(document: &Document) -> String {
         writeln!(tables.entry(table).or_default(), "{} = {value}", format_key_part(last))
             .expect("writing to a string");
     }
-    let section = |(table, lines): (&[String], String)| match table {
-        [] => lines,
-        _ => format!("[{}]\n{lines}", dotted_key(table)),
-    };
-    tables.into_iter().map(section).collect()
+
+    let mut text = String::new();
+    for (table, lines) in tables {
+        if !table.is_empty() {
+            text += &format!("[{}]\n", dotted_key(table));
+        }
+        text += &lines;
+    }
+    text
 }
 
 /// A key as it is written in a table header.

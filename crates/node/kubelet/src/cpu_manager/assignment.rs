@@ -11,7 +11,7 @@ use crate::cpu_set::CpuSet;
 /// The search for the most even distribution grows exponentially with the number of NUMA nodes.
 pub(super) const MAX_DISTRIBUTED_NUMA_NODES: usize = 16;
 
-/// `count` of the `free` CPUs, in as few groups as possible. There must be enough.
+/// `count` of the `free` CPUs, in as few groups as possible. There must be enough. See upstream's `takeByTopologyNUMAPacked`.
 pub(super) fn take_packed(topology: &Topology, free: &CpuSet, count: usize, align_by_cache: bool) -> CpuSet {
     let mut selection = Selection { topology, free: free.clone(), needed: count };
     let [outer, inner] = outer_and_inner_levels(topology);
@@ -21,10 +21,11 @@ pub(super) fn take_packed(topology: &Topology, free: &CpuSet, count: usize, alig
         selection.take_from_few_caches();
     }
     selection.take_whole_groups(Level::Core);
+
     let cores = selection.ordered_groups(Level::Core);
-    let single = cores.iter().flat_map(|core| core.iter()).filter(|cpu| selection.free.contains(*cpu));
-    let single: CpuSet = single.take(selection.needed).collect();
-    selection.take(&single);
+    let free_threads = cores.iter().flat_map(|core| core.iter()).filter(|cpu| selection.free.contains(*cpu));
+    let remainder: CpuSet = free_threads.take(selection.needed).collect();
+    selection.take(&remainder);
     free.difference(&selection.free)
 }
 
@@ -58,6 +59,7 @@ impl<'a> Selection<'a> {
             Level::Cache => self.ordered_groups(Level::NumaNode),
             Level::Core => self.ordered_groups(inner),
         };
+
         let mut ordered: Vec<&CpuSet> = Vec::new();
         for parent in parents {
             let mut groups = self.topology.groups_of(level, &parent.intersection(&self.free));
@@ -71,8 +73,10 @@ impl<'a> Selection<'a> {
 
     fn take_whole_groups(&mut self, level: Level) {
         // On processors with two kinds of cores, upstream takes only those of the average size as a whole.
-        let is_sized = matches!(level, Level::Socket | Level::Core);
-        let size = is_sized.then(|| self.topology.cpus_per(level));
+        let size = match level {
+            Level::Socket | Level::Core => Some(self.topology.cpus_per(level)),
+            Level::NumaNode | Level::Cache => None,
+        };
         for group in self.ordered_groups(level) {
             let has_usual_size = size.is_none_or(|size| size == group.len());
             if has_usual_size && group.len() <= self.needed && group.is_subset(&self.free) {
@@ -88,6 +92,7 @@ impl<'a> Selection<'a> {
             if self.needed >= self.topology.cpus_per(Level::Cache) {
                 self.take_whole_groups(Level::Cache);
             }
+
             let cores = self.topology.groups_of(Level::Core, &cache.intersection(&self.free));
             let cores = cores.iter().take(self.needed.div_ceil(threads));
             let mut cpus =
@@ -96,6 +101,7 @@ impl<'a> Selection<'a> {
             if self.needed % 2 == 1 && threads > 1 && cpus.len() > self.needed {
                 cpus = cpus.iter().take(cpus.len() - 1).collect();
             }
+
             if cpus.len() == self.needed {
                 return self.take(&cpus);
             }
@@ -104,8 +110,12 @@ impl<'a> Selection<'a> {
 }
 
 /// `count` of the `free` CPUs, in even shares of as few NUMA nodes as possible. Shares are multiples of `unit`. There must be
-/// enough CPUs; if they allow no even shares, they are packed.
+/// enough CPUs; if they allow no even shares, they are packed. See upstream's `takeByTopologyNUMADistributed`.
 pub(super) fn take_distributed(topology: &Topology, free: &CpuSet, count: usize, unit: usize) -> CpuSet {
+    if !count.is_multiple_of(unit) {
+        return take_packed(topology, free, count, false);
+    }
+
     let selection = Selection { topology, free: free.clone(), needed: count };
     let nodes: Vec<CpuSet> =
         selection.ordered_groups(Level::NumaNode).iter().map(|node| node.intersection(free)).collect();
@@ -115,7 +125,7 @@ pub(super) fn take_distributed(topology: &Topology, free: &CpuSet, count: usize,
     let units = count / unit;
     let mut node_counts = units.div_ceil(units_per_node).max(1)..=units.min(nodes.len());
     let shares = node_counts.find_map(|node_count| most_even_shares(&sizes, node_count, count, unit));
-    let Some(Shares { even, extra, .. }) = shares.filter(|_| count.is_multiple_of(unit)) else {
+    let Some(Shares { even, extra, .. }) = shares else {
         return take_packed(topology, free, count, false);
     };
 
@@ -141,17 +151,20 @@ fn most_even_shares(free: &[usize], node_count: usize, count: usize, unit: usize
     let share = count / node_count / unit * unit;
     let extra_units = (count - share * node_count) / unit;
     let candidates: Vec<usize> = (0..free.len()).filter(|node| free[*node] >= share).collect();
+
     let mut best: Option<Shares> = None;
     for nodes in combinations(&candidates, node_count) {
         let mut left = free.to_vec();
         for node in &nodes {
             left[*node] -= share;
         }
+
         let donors: Vec<usize> = nodes.iter().copied().filter(|node| left[*node] >= unit).collect();
         let donor_sets = match extra_units {
             0 => vec![Vec::new()],
             _ => (1..=donors.len()).rev().flat_map(|size| combinations(&donors, size)).collect(),
         };
+
         for donors in donor_sets {
             let mut left = left.clone();
             let Some(extra) = take_in_turns(&mut left, &donors, extra_units, unit) else { continue };
@@ -185,6 +198,7 @@ fn combinations(items: &[usize], size: usize) -> Vec<Vec<usize>> {
     if size == 0 {
         return vec![Vec::new()];
     }
+
     let mut all = Vec::new();
     for (position, first) in items.iter().enumerate() {
         for mut rest in combinations(&items[position + 1..], size - 1) {

@@ -66,6 +66,7 @@ impl Checkpoint {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => file?,
         };
+
         let mut text = Vec::new();
         file.take(MAX_BYTES).read_to_end(&mut text)?;
         Ok(Some(serde_json::from_slice(&text)?))
@@ -82,6 +83,7 @@ impl Checkpoint {
             let containers: Vec<_> = containers.iter().map(|(name, cpus)| format!("{name}:{cpus}")).collect();
             pods.push(format!("{uid}:map[{}]", containers.join(" ")));
         }
+
         let text = format!(
             "(*state.CPUManagerCheckpoint){{PolicyName:(string){} DefaultCPUSet:(string){} \
              Entries:(map[string]map[string]string)map[{}] Checksum:(checksum.Checksum)0}}",
@@ -89,11 +91,12 @@ impl Checkpoint {
             self.default_cpu_set,
             pods.join(" ")
         );
+
         text.bytes().fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193))
     }
 
     /// Refuses the policy `none` after `static`, whose containers would keep their CPUs. Earlier releases started beside a
-    /// checkpoint that the stock kubelet had left, so only Skiff's own counts.
+    /// checkpoint that upstream's kubelet had left, so only Skiff's own counts.
     pub fn check_for_none_policy(self) -> Result<(), CheckpointError> {
         match self.skiff_format {
             Some(_) => Err(CheckpointError::OtherPolicy { configured: "none", stored: self.policy_name }),
@@ -115,6 +118,7 @@ impl Checkpoint {
         if self.checksum != 0 && self.checksum != self.computed_checksum() {
             return Err(CheckpointError::Checksum);
         }
+
         // Upstream writes the file once before it has looked at the CPUs.
         if self.default_cpu_set.is_empty() && self.entries.is_empty() {
             return Ok(self.entries);
@@ -124,6 +128,7 @@ impl Checkpoint {
         if !reserved_in_use.is_empty() {
             return Err(CheckpointError::ReservedInUse(reserved_in_use));
         }
+
         let mut stored = self.default_cpu_set;
         for containers in self.entries.values() {
             // Within a pod, containers reuse the CPUs of init containers.
@@ -133,6 +138,7 @@ impl Checkpoint {
             }
             stored = stored.union(&of_pod);
         }
+
         if stored != policy.usable() {
             return Err(CheckpointError::OtherCpus { current: policy.usable(), stored });
         }

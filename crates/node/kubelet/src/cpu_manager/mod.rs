@@ -75,6 +75,7 @@ impl CpuManager {
         let path = config.data_dir.join(checkpoint::FILE_NAME);
         let unusable = |cause| CpuManagerError::Checkpoint { path: path.clone(), cause };
         let checkpoint = Checkpoint::read(&path);
+
         let Some(options) = config.cpu_manager.static_policy else {
             match checkpoint {
                 Ok(Some(checkpoint)) => checkpoint.check_for_none_policy().map_err(unusable)?,
@@ -85,12 +86,14 @@ impl CpuManager {
             }
             return Ok(Self::default());
         };
+
         let reserved = &config.cpu_manager.reserved_cpus;
         let policy = StaticPolicy::new(topology()?, options, reserved, config.reserved.cpu_millis)?;
         let assignments = match checkpoint.map_err(unusable)? {
             Some(checkpoint) => checkpoint.restore(&policy).map_err(unusable)?,
             None => Assignments::new(),
         };
+
         Ok(Self {
             policy: Some(policy),
             checkpoint_path: path,
@@ -139,17 +142,21 @@ impl CpuManager {
         if pod_rules::resources::is_resize_infeasible(pod) {
             return Ok(());
         }
+
         let mut assignments = self.lock();
         let before = assignments.get(uid(pod)).cloned().unwrap_or_default();
-        let allocated = allocate(policy, before.clone(), &policy.shared_pool(&assignments));
-        let allocated = allocated.inspect_err(|_| metrics::count_failure(policy))?;
-        if allocated != before {
-            let mut added = allocated.clone();
-            added.retain(|name, _| !before.contains_key(name));
-            metrics::count_allocation(policy, &added);
-            assignments.insert(uid(pod).to_owned(), allocated);
-            self.commit_assignments(policy, &assignments);
+        let allocated = allocate(policy, before.clone(), &policy.shared_pool(&assignments))
+            .inspect_err(|_| metrics::count_failure(policy))?;
+        if allocated == before {
+            return Ok(());
         }
+
+        let mut added = allocated.clone();
+        added.retain(|name, _| !before.contains_key(name));
+        metrics::count_allocation(policy, &added);
+
+        assignments.insert(uid(pod).to_owned(), allocated);
+        self.commit_assignments(policy, &assignments);
         Ok(())
     }
 
@@ -194,8 +201,13 @@ impl CpuManager {
 
     /// The CPUs that a container runs on; empty for any.
     fn cpus_of(&self, uid: &str, container: &str) -> CpuSet {
-        let shared_pool = || Some(self.policy.as_ref()?.shared_pool(&self.lock()));
-        self.exclusive_cpus(uid, container).or_else(shared_pool).unwrap_or_default()
+        if let Some(exclusive) = self.exclusive_cpus(uid, container) {
+            return exclusive;
+        }
+        match &self.policy {
+            Some(policy) => policy.shared_pool(&self.lock()),
+            None => CpuSet::default(),
+        }
     }
 
     /// Sets the CPUs of a container that is being created.
@@ -213,11 +225,14 @@ impl CpuManager {
 
     /// Why a resize is infeasible, if it is: assignments do not change, and a Guaranteed pod's would have to.
     pub fn infeasible_resize_message(&self, pod: &Pod, granted: &Grants, desired: &Grants) -> Option<String> {
-        self.policy.as_ref()?;
+        if self.policy.is_none() || class(pod) != QosClass::Guaranteed {
+            return None;
+        }
+
         let request = |grants: &Grants, name: &str| quantity(grants.get(name)?.requests.as_ref(), "cpu");
         let changes_cpu = desired.keys().any(|name| request(granted, name) != request(desired, name));
         let message = "Resize is infeasible for Guaranteed Pods alongside CPU Manager policy \"static\"";
-        (changes_cpu && class(pod) == QosClass::Guaranteed).then(|| message.to_owned())
+        changes_cpu.then(|| message.to_owned())
     }
 
     /// Keeps running containers on their CPUs: at once when the shared pool changes, and every `period` for those that were
@@ -231,6 +246,7 @@ impl CpuManager {
         let Some(policy) = &self.policy else { return };
         metrics::create_series(policy);
         self.commit_assignments(policy, &self.lock());
+
         // By container ID.
         let mut applied = BTreeMap::<String, CpuSet>::new();
         loop {
@@ -248,6 +264,7 @@ impl CpuManager {
                 }
                 applied.insert(running.id, cpus);
             }
+
             tokio::select! {
                 () = self.changed.notified() => {}
                 () = tokio::time::sleep(period) => {}

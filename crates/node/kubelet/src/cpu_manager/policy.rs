@@ -84,6 +84,7 @@ impl StaticPolicy {
         {
             return Err(PolicyError::TooManyNumaNodes);
         }
+
         let mut policy = Self { topology, options, reserved: reserved.clone() };
         if reserved.is_empty() {
             let count = usize::try_from(reserved_millis.div_ceil(1000)).unwrap_or(usize::MAX);
@@ -188,6 +189,7 @@ impl StaticPolicy {
             if !requested.is_multiple_of(threads) {
                 return Err(AllocationError::PartOfCore { requested, threads });
             }
+
             // The sibling of a reserved CPU can never be part of a whole core.
             let reserved_cores = self.topology.groups_of(Level::Core, &self.reserved);
             let reserved: CpuSet = reserved_cores.iter().flat_map(|(_, core)| core.iter()).collect();
@@ -196,6 +198,7 @@ impl StaticPolicy {
                 return Err(AllocationError::NotEnoughCores { requested, available, threads });
             }
         }
+
         if requested > free.len() {
             return Err(AllocationError::NotEnoughCpus { requested, available: free.len() });
         }
@@ -232,6 +235,7 @@ pub(super) fn all_exclusive_cpus(assignments: &Assignments) -> CpuSet {
 }
 
 /// The number of exclusive CPUs of a container: its request, if that is whole and its pod is Guaranteed.
+/// See upstream's `guaranteedCPUs`.
 pub(crate) fn exclusive_count(pod: &Pod, container: &Container) -> usize {
     // Containers share pod-level resources, which exclusive CPUs would prevent.
     let pod_level = spec(pod).resources.iter().flat_map(|resources| [&resources.requests, &resources.limits]);
@@ -239,6 +243,7 @@ pub(crate) fn exclusive_count(pod: &Pod, container: &Container) -> usize {
     if has_pod_level || class(pod) != QosClass::Guaranteed {
         return 0;
     }
+
     let requests = container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
     let millis = quantity(requests, "cpu").map_or(0, |cpu| cpu.millis());
     if millis % 1000 == 0 { usize::try_from(millis / 1000).unwrap_or(0) } else { 0 }

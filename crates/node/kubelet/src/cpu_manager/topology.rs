@@ -53,8 +53,9 @@ impl Topology {
 
     /// Reads the topology below `devices`, which is /sys/devices/system.
     pub fn discover(devices: &Path) -> Result<Self, TopologyError> {
-        let online = devices.join("cpu/online");
-        let online = cpu_set::read(&online).map_err(|cause| TopologyError { path: online, cause })?;
+        let path = devices.join("cpu/online");
+        let online = cpu_set::read(&path).map_err(|cause| TopologyError { path, cause })?;
+
         let mut cpus = Vec::new();
         for cpu in online.iter() {
             let path = devices.join(format!("cpu/cpu{cpu}"));
@@ -89,8 +90,10 @@ impl Topology {
 fn read_cpu_location(cpu_dir: &Path, online: &CpuSet) -> io::Result<Location> {
     let siblings = cpu_set::read(&cpu_dir.join("topology/thread_siblings_list"))?.intersection(online);
     let core = siblings.iter().next().ok_or_else(|| io::Error::other("the CPU is in no core"))?;
+
     // Some virtual machines and ARM boards report the package -1.
     let socket = read_number(&cpu_dir.join("topology/physical_package_id"))?.unwrap_or(0);
+
     // A kernel without NUMA support has no such link.
     let entries = files::list(cpu_dir)?;
     let node_number = |entry: &PathBuf| entry.file_name()?.to_str()?.strip_prefix("node")?.parse().ok();

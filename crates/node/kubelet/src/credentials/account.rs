@@ -54,13 +54,16 @@ pub(super) async fn fetch_service_account(
     if name.is_empty() {
         return if attributes.needs_account() { Err(SkipReason::NoAccount) } else { Ok(None) };
     }
+
     let accounts = Api::<ServiceAccount>::namespaced(context.client.clone(), namespace(pod));
     let metadata = with_request_timeout(accounts.get(name)).await.map_err(SkipReason::Unreadable)?.metadata;
     let annotations = select_annotations(metadata.annotations.unwrap_or_default(), attributes)?;
+
     let uid = metadata.uid.unwrap_or_default();
     let audience = attributes.service_account_token_audience.as_str();
-    let token = tokens.get(context, pod, TokenSpec { audience, lifetime: None, account: &uid }).await;
-    let token = token.map_err(SkipReason::NoToken)?;
+    let token_spec = TokenSpec { audience, lifetime: None, account: &uid };
+    let token = tokens.get(context, pod, token_spec).await.map_err(SkipReason::NoToken)?;
+
     Ok(Some(Account {
         identity: [namespace(pod).to_owned(), name.to_owned(), uid],
         annotations,

@@ -53,13 +53,14 @@ pub(super) struct TokenAttributes {
 const CACHE_BY_ACCOUNT: &str = "ServiceAccount";
 const CACHE_BY_TOKEN: &str = "Token";
 
-/// Validates the providers, with upstream's messages.
+/// Validates the providers, with the messages of upstream's `validateCredentialProviderConfig`.
 pub(super) fn validate(list: &[ProviderConfiguration]) -> Errors {
     let mut errors = Errors::new();
     let providers = Path::new("providers");
     if list.is_empty() {
         errors.required(&providers, "at least 1 item in plugins is required");
     }
+
     let mut names = BTreeSet::new();
     for (index, provider) in list.iter().enumerate() {
         let path = providers.index(index);
@@ -84,21 +85,25 @@ impl ProviderConfiguration {
         if let Some(problem) = problem {
             errors.invalid(&path.child("name"), self.name.as_str(), problem);
         }
+
         if self.api_version.is_empty() {
             errors.required(&path.child("apiVersion"), "");
         } else if !VERSIONS.contains(&self.api_version.as_str()) {
             errors.not_supported(&path.child("apiVersion"), self.api_version.as_str(), &VERSIONS);
         }
+
         let images = path.child("matchImages");
         if self.match_images.is_empty() {
             errors.required(&images, "at least 1 item in matchImages is required");
         }
         let is_forbidden =
             |letter: char| letter.is_whitespace() || letter.is_control() || "[]\\%#".contains(letter);
-        for image in self.match_images.iter().filter(|image| image.is_empty() || image.contains(is_forbidden))
-        {
-            errors.invalid(&images, image.as_str(), "match image is invalid");
+        for image in &self.match_images {
+            if image.is_empty() || image.contains(is_forbidden) {
+                errors.invalid(&images, image.as_str(), "match image is invalid");
+            }
         }
+
         let cache_duration = path.child("defaultCacheDuration");
         match self.default_cache_duration {
             None => errors.required(&cache_duration, ""),
@@ -108,6 +113,7 @@ impl ProviderConfiguration {
             }
             Some(_) => {}
         }
+
         if let Some(attributes) = &self.token_attributes {
             let path = path.child("tokenAttributes");
             if self.api_version != VERSIONS[0] {
@@ -132,6 +138,7 @@ impl TokenAttributes {
         if self.service_account_token_audience.is_empty() {
             errors.required(&path.child("serviceAccountTokenAudience"), "");
         }
+
         let required = &self.required_service_account_annotation_keys;
         let optional = &self.optional_service_account_annotation_keys;
         let required_path = path.child("requiredServiceAccountAnnotationKeys");
@@ -143,12 +150,14 @@ impl TokenAttributes {
             ),
             Some(_) => {}
         }
+
         validate_keys(&required_path, required, errors);
         validate_keys(&path.child("optionalServiceAccountAnnotationKeys"), optional, errors);
         let both: BTreeSet<_> = required.iter().filter(|key| optional.contains(key)).collect_btree();
         if !both.is_empty() {
             errors.invalid(path, json!(both), "annotation keys cannot be both required and optional");
         }
+
         let types = [CACHE_BY_ACCOUNT, CACHE_BY_TOKEN];
         let path = path.child("cacheType");
         if self.cache_type.is_empty() {

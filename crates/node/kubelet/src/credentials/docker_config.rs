@@ -32,6 +32,7 @@ pub(crate) fn credentials_in_secret(secret: &Secret, repository: &str) -> Vec<Au
     let keys = [(".dockerconfigjson", Format::ConfigJson), (".dockercfg", Format::Legacy)];
     let found = keys.into_iter().find_map(|(key, format)| Some((secret.data.as_ref()?.get(key)?, format)));
     let Some((bytes, format)) = found else { return Vec::new() };
+
     parse_credentials(&bytes.0, format, repository).unwrap_or_else(|error| {
         tracing::warn!(%error, secret = secret.metadata.name, "an image pull secret is not valid JSON");
         Vec::new()
@@ -48,17 +49,23 @@ impl NodeDockerConfig {
     /// Looks where upstream does, and in the data directory, which is Skiff's kubelet root.
     pub fn of_node(data_dir: &Path) -> Self {
         let roots = [data_dir, Path::new(UPSTREAM_ROOT), Path::new(".")].map(Path::to_owned);
-        let homes: Vec<PathBuf> =
-            std::env::var_os("HOME").map(PathBuf::from).into_iter().chain(["/".into()]).collect();
-        let docker_dirs = homes.iter().map(|home| home.join(".docker"));
-        let current = roots
-            .iter()
-            .cloned()
-            .chain(docker_dirs)
-            .map(|directory| (directory.join("config.json"), Format::ConfigJson));
-        let legacy =
-            roots.iter().chain(&homes).map(|directory| (directory.join(".dockercfg"), Format::Legacy));
-        Self { files: current.chain(legacy).collect() }
+        let mut homes = Vec::new();
+        if let Some(home) = std::env::var_os("HOME") {
+            homes.push(PathBuf::from(home));
+        }
+        homes.push(PathBuf::from("/"));
+
+        let mut files = Vec::new();
+        for root in &roots {
+            files.push((root.join("config.json"), Format::ConfigJson));
+        }
+        for home in &homes {
+            files.push((home.join(".docker/config.json"), Format::ConfigJson));
+        }
+        for directory in roots.iter().chain(&homes) {
+            files.push((directory.join(".dockercfg"), Format::Legacy));
+        }
+        Self { files }
     }
 
     /// Reads the files anew, so that a login needs no restart.
@@ -88,19 +95,19 @@ fn parse_credentials(bytes: &[u8], format: Format, repository: &str) -> serde_js
         Format::ConfigJson => field_ignoring_case(&parsed, "auths"),
         Format::Legacy => Some(&parsed),
     };
+
     let entries = registries.and_then(Value::as_object).into_iter().flatten();
-    Ok(matching_credentials(
-        entries.map(|(server, entry)| (server_pattern(server), auth_config(entry))),
-        repository,
-    ))
+    let by_pattern = entries.map(|(server, entry)| (server_pattern(server), auth_config(entry)));
+    Ok(matching_credentials(by_pattern, repository))
 }
 
 /// Go matches field names in any case.
 fn field_ignoring_case<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
-    let mut fields = object.as_object()?.iter();
-    object
-        .get(name)
-        .or_else(|| fields.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value))
+    if let Some(exact) = object.get(name) {
+        return Some(exact);
+    }
+    let (_, value) = object.as_object()?.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;
+    Some(value)
 }
 
 /// The server address is left empty: runtimes compare it with the host that they contact, which may be a mirror.
@@ -113,6 +120,7 @@ fn auth_config(entry: &Value) -> AuthConfig {
         identity_token: text("identitytoken"),
         ..AuthConfig::default()
     };
+
     // base64(1) wraps its output.
     let encoded = text("auth").replace(['\r', '\n'], "");
     let decoded = LENIENT_BASE64.decode(encoded).unwrap_or_default();

@@ -15,6 +15,7 @@ pub(crate) fn repository_of(image: &str) -> String {
         Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (host, path),
         _ => (DOCKER_HUB, name),
     };
+
     let host = if host == DOCKER_HUB_LEGACY_KEY { DOCKER_HUB } else { host };
     let path = path.split_once(':').map_or(path, |(path, _)| path);
     let official = if host == DOCKER_HUB && !path.contains('/') { "library/" } else { "" };
@@ -26,22 +27,23 @@ pub(super) fn registry_of(repository: &str) -> &str {
 }
 
 /// Whether a pattern such as `*.example.com:5000/team` matches a repository: each host label may have wildcards, the
-/// port must be equal, and the path is a prefix.
+/// port must be equal, and the path is a prefix. See upstream's `URLsMatch`.
 pub(super) fn pattern_matches(pattern: &str, repository: &str) -> bool {
     let (host, path) = split_host_and_path(pattern);
     let (image_host, image_path) = split_host_and_path(repository);
     if host == DOCKER_HUB_LEGACY_KEY && image_host == DOCKER_HUB {
         return image_path.starts_with(path);
     }
+
     let (name, pattern_port) = split_port(host);
     let (image_name, image_port) = split_port(image_host);
-    pattern_port == image_port
-        && image_path.starts_with(path)
-        && name.split('.').count() == image_name.split('.').count()
-        && name
-            .split('.')
-            .zip(image_name.split('.'))
-            .all(|(label, image_label)| glob_matches(label.as_bytes(), image_label.as_bytes()))
+    pattern_port == image_port && image_path.starts_with(path) && host_labels_match(name, image_name)
+}
+
+fn host_labels_match(pattern: &str, host: &str) -> bool {
+    let mut pairs = pattern.split('.').zip(host.split('.'));
+    pattern.split('.').count() == host.split('.').count()
+        && pairs.all(|(glob, label)| glob_matches(glob.as_bytes(), label.as_bytes()))
 }
 
 fn split_host_and_path(name: &str) -> (&str, &str) {
@@ -79,6 +81,7 @@ fn glob_matches(pattern: &[u8], text: &[u8]) -> bool {
             }
         }
     }
+
     pattern[pattern_index..].iter().all(|letter| *letter == b'*')
 }
 
@@ -97,12 +100,10 @@ pub(super) fn matching_credentials(
 pub(super) fn server_pattern(server: &str) -> String {
     let plain = server.trim_start_matches("https://").trim_start_matches("http://");
     let (host, path) = split_host_and_path(plain);
-    let path = ["/v1", "/v2"]
-        .into_iter()
-        .find_map(|version| {
-            path.strip_prefix(version).filter(|rest| rest.is_empty() || rest.starts_with('/'))
-        })
-        .unwrap_or(path);
+    let path = match path.split_at_checked("/v1".len()) {
+        Some(("/v1" | "/v2", rest)) if rest.is_empty() || rest.starts_with('/') => rest,
+        _ => path,
+    };
     format!("{host}{}", if path == "/" { "" } else { path })
 }
 

@@ -42,17 +42,25 @@ impl Provider {
         if !errors.is_empty() {
             bail!(aggregate(&errors));
         }
-        let provider = |(index, config): (usize, &ProviderConfiguration)| {
+
+        let mut providers = Vec::new();
+        for (index, config) in list.iter().enumerate() {
             let program = directory.join(&config.name);
             let is_executable = offload::fs::metadata(&program)
                 .is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0);
-            if is_executable {
-                return Ok(Provider { program, config: config.clone() });
+            if !is_executable {
+                bail!(
+                    "providers[{index}].name: plugin binary executable {} did not exist",
+                    program.display()
+                );
             }
-            let program = program.display();
-            Err(anyhow!("providers[{index}].name: plugin binary executable {program} did not exist"))
-        };
-        list.iter().enumerate().map(provider).collect()
+            providers.push(Provider { program, config: config.clone() });
+        }
+        Ok(providers)
+    }
+
+    fn matches_repository(&self, repository: &str) -> bool {
+        self.config.match_images.iter().any(|pattern| keyring::pattern_matches(pattern, repository))
     }
 
     async fn send_request(
@@ -70,6 +78,7 @@ impl Provider {
                 request["serviceAccountAnnotations"] = json!(account.annotations);
             }
         }
+
         let mut command = Command::new(&self.program)
             .args(&self.config.args)
             .stdin(request.to_string())
@@ -77,6 +86,7 @@ impl Provider {
         command.env =
             self.config.env.iter().map(|entry| ((&entry.name).into(), (&entry.value).into())).collect_btree();
         let output = runner.run(&command).await?;
+
         // The output is not quoted: it may hold credentials.
         let response: Response = serde_json::from_slice(&output.stdout)
             .map_err(|_| anyhow!("error decoding credential provider plugin response from stdout"))?;
@@ -87,6 +97,7 @@ impl Provider {
                 response.kind
             );
         }
+
         let returns_token =
             |account: &Account| response.auth.values().any(|login| login.password == account.token);
         if !self.caches_by_token() && account.is_some_and(returns_token) {
@@ -192,14 +203,10 @@ impl CredentialProviders {
     ) -> Vec<Credentials> {
         let mut credentials = Vec::new();
         for (provider, cache) in &self.all {
-            if !provider
-                .config
-                .match_images
-                .iter()
-                .any(|pattern| keyring::pattern_matches(pattern, repository))
-            {
+            if !provider.matches_repository(repository) {
                 continue;
             }
+
             let program = provider.program.display();
             let account = match &provider.config.token_attributes {
                 None => None,
@@ -215,13 +222,15 @@ impl CredentialProviders {
                     }
                 },
             };
+
             let now = context.clock.now();
             match self.get_or_fetch_logins(provider, cache, repository, account.as_ref(), now).await {
                 Ok(logins) => {
                     let holder =
                         account.map(|account| format!("serviceaccount {}", account.identity.join("/")));
-                    let with_holder = |auth| Credentials { auth, holder: holder.clone() };
-                    credentials.extend(logins.into_iter().map(with_holder));
+                    for auth in logins {
+                        credentials.push(Credentials { auth, holder: holder.clone() });
+                    }
                 }
                 Err(error) => {
                     tracing::warn!(%program, repository, error = error.to_string(), "failed to get credentials from a credential provider");
@@ -251,6 +260,7 @@ impl CredentialProviders {
                     None => provider.config.default_cache_duration.unwrap_or_default(),
                 };
                 let expires_at = now.checked_add(cache_duration).unwrap_or(Timestamp::MAX).min(latest_expiry);
+
                 let mut cache = cache.lock();
                 cache.retain(|_, entry| entry.expires_at > now);
                 if expires_at > now {
@@ -260,24 +270,26 @@ impl CredentialProviders {
                 response.auth
             }
         };
-        let auth = |login: Login| AuthConfig {
-            username: login.username,
-            password: login.password,
-            ..AuthConfig::default()
-        };
-        // Plugins name registries as Docker's configuration does, with a scheme too.
-        let logins =
-            logins.into_iter().map(|(server, login)| (keyring::server_pattern(&server), auth(login)));
-        Ok(keyring::matching_credentials(logins, repository))
+
+        let by_pattern = logins.into_iter().map(|(server, Login { username, password })| {
+            // Plugins name registries as Docker's configuration does, with a scheme too.
+            (keyring::server_pattern(&server), AuthConfig { username, password, ..AuthConfig::default() })
+        });
+        Ok(keyring::matching_credentials(by_pattern, repository))
     }
 }
 
 fn cached_logins(cache: &Mutex<Cache>, repository: &str, holder: &str, now: Timestamp) -> Option<Logins> {
     let cache = cache.lock();
-    let kinds = [CacheKeyType::Image, CacheKeyType::Registry, CacheKeyType::Global];
-    let keys = kinds.iter().map(|kind| CacheKey { scope: kind.key(repository), account: holder.to_owned() });
-    let entry = keys.filter_map(|key| cache.get(&key)).find(|entry| entry.expires_at > now)?;
-    Some(entry.logins.clone())
+    for key_type in [CacheKeyType::Image, CacheKeyType::Registry, CacheKeyType::Global] {
+        let key = CacheKey { scope: key_type.key(repository), account: holder.to_owned() };
+        if let Some(entry) = cache.get(&key)
+            && entry.expires_at > now
+        {
+            return Some(entry.logins.clone());
+        }
+    }
+    None
 }
 
 #[cfg(test)]

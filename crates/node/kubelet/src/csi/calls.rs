@@ -11,7 +11,7 @@ use super::{CsiManager, Driver, VOLUME_TIMEOUT};
 /// The exclusive right to call a volume's driver.
 pub(super) struct VolumeLock(Arc<OwnedMutexGuard<()>>);
 
-/// Whether the driver has given up on a call. After other errors it may still be working.
+/// Whether the driver has given up on a call. After other errors it may still be working. See upstream's `isFinalError`.
 pub(super) fn is_final(error: &Error) -> bool {
     !matches!(
         error,
@@ -46,6 +46,7 @@ impl CsiManager {
             drop(held);
             response
         };
+
         let task = self.context.tasks.spawn(self.context.shutdown.clone().run_until_cancelled_owned(call));
         match task.await {
             Ok(Some(response)) => response,

@@ -62,6 +62,13 @@ enum ExpansionCause {
     OtherNode,
 }
 
+/// The outcome of an attempt that did not fail.
+enum ExpansionOutcome {
+    Completed,
+    /// There was nothing to expand, or the PVC changed meanwhile and the next check decides again.
+    Skipped,
+}
+
 /// The size to expand to, if any. `expanded_bytes` is the size in bytes that this node last gave the volume.
 fn plan_expansion(
     claim: &PersistentVolumeClaim,
@@ -76,12 +83,19 @@ fn plan_expansion(
         Some(_) => return None,
         None => {}
     }
-    if let Some(size) = volume_capacity.filter(|size| allocated.is_none() && *size > reported) {
+
+    if let Some(size) = volume_capacity
+        && allocated.is_none()
+        && size > reported
+    {
         return Some((ExpansionCause::LargerVolume, size));
     }
+
     let required = volumes::annotation(&claim.metadata, NOT_REQUIRED_ANNOTATION).is_none();
-    (is_shared(claim) && required && expanded_bytes < reported.units())
-        .then_some((ExpansionCause::OtherNode, reported))
+    if is_shared(claim) && required && expanded_bytes < reported.units() {
+        return Some((ExpansionCause::OtherNode, reported));
+    }
+    None
 }
 
 /// The size to which the node must expand a volume that only it has.
@@ -93,11 +107,14 @@ pub(crate) fn pending_size(claim: &PersistentVolumeClaim, volume: &PersistentVol
 fn completion_patch(claim: &PersistentVolumeClaim, size: Quantity) -> Value {
     let status = claim.status.as_ref();
     let conditions = status.into_iter().flat_map(|status| status.conditions.iter().flatten());
-    let stale = conditions.filter(|condition| RESIZE_CONDITIONS.contains(&condition.type_.as_str()));
-    let stale: Vec<_> = stale.map(|condition| json!({"type": condition.type_, "$patch": "delete"})).collect();
+    let deletions: Vec<_> = conditions
+        .filter(|condition| RESIZE_CONDITIONS.contains(&condition.type_.as_str()))
+        .map(|condition| json!({"type": condition.type_, "$patch": "delete"}))
+        .collect();
+
     let mut patch = json!({"capacity": {"storage": size.to_string()}});
-    if !stale.is_empty() {
-        patch["conditions"] = stale.into();
+    if !deletions.is_empty() {
+        patch["conditions"] = deletions.into();
     }
     if let Some(statuses) = status.and_then(|status| status.allocated_resource_statuses.as_ref()) {
         let has_others = statuses.keys().any(|resource| resource != "storage");
@@ -111,21 +128,27 @@ fn failure_patch(claim: &PersistentVolumeClaim, error: &Error, now: &str) -> Opt
     if !is_final(error) {
         return None;
     }
+
     let infeasible = match error {
+        // The codes of upstream's `isInfeasibleError`.
         Error::NotFound(_) | Error::Failed { code: "InvalidArgument" | "OutOfRange", .. } => true,
         // If the user has since requested another size, only the resizer can continue, and it waits for this status.
         _ => volumes::requested_size(claim) != allocated_storage(claim),
     };
+
     let message = format!("failed to expand pvc with {error}");
     let mut conditions = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let is_reported = conditions
         .any(|condition| condition.type_ == ERROR_CONDITION && condition.message.as_ref() == Some(&message));
+
     let condition =
         json!({"type": ERROR_CONDITION, "status": "True", "lastTransitionTime": now, "message": message});
     if infeasible {
         Some(json!({"conditions": [condition], "allocatedResourceStatuses": {"storage": INFEASIBLE}}))
+    } else if is_reported {
+        None
     } else {
-        (!is_reported).then(|| json!({"conditions": [condition]}))
+        Some(json!({"conditions": [condition]}))
     }
 }
 
@@ -150,10 +173,7 @@ impl CsiManager {
         grown: anyhow::Result<Quantity>,
     ) {
         let outcome = match grown {
-            Ok(size) => self
-                .patch_claim_status(claim, &completion_patch(claim, size))
-                .await
-                .map(|written| written.is_some()),
+            Ok(size) => self.mark_expansion_complete(claim, size).await,
             Err(error) => Err(anyhow!("{error:#}")),
         };
         self.record_expansion(pod, volumes::volume_name(claim).unwrap_or_default(), claim, outcome);
@@ -164,63 +184,68 @@ impl CsiManager {
         pod: &Pod,
         volume: &str,
         claim: &PersistentVolumeClaim,
-        outcome: anyhow::Result<bool>,
+        outcome: anyhow::Result<ExpansionOutcome>,
     ) {
-        let describe =
-            |outcome: &str| format!("MountVolume.NodeExpandVolume {outcome} for volume {volume:?}");
         let (kind, reason, note) = match outcome {
-            Ok(false) => return,
-            Ok(true) => (
-                EventType::Normal,
-                "FileSystemResizeSuccessful",
-                format!("{} {}", describe("succeeded"), self.node),
-            ),
+            Ok(ExpansionOutcome::Skipped) => return,
+            Ok(ExpansionOutcome::Completed) => {
+                let note =
+                    format!("MountVolume.NodeExpandVolume succeeded for volume {volume:?} {}", self.node);
+                (EventType::Normal, "FileSystemResizeSuccessful", note)
+            }
             Err(error) => {
-                (EventType::Warning, "VolumeResizeFailed", format!("{} : {error}", describe("failed")))
+                let note = format!("MountVolume.NodeExpandVolume failed for volume {volume:?} : {error}");
+                (EventType::Warning, "VolumeResizeFailed", note)
             }
         };
+
         self.events.object_event(&reference(claim), kind, reason, &note);
         self.events.pod_event(pod, kind, reason, note);
     }
 
-    /// Returns whether there was anything to expand.
     async fn try_expand(
         &self,
         pod: &Pod,
         source: &CsiVolume,
         claim: &PersistentVolumeClaim,
         target: &Path,
-    ) -> anyhow::Result<bool> {
-        let Some(mut volume) = PodVolume::published_at(&self.paths, target) else { return Ok(false) };
+    ) -> anyhow::Result<ExpansionOutcome> {
+        use ExpansionOutcome::{Completed, Skipped};
+
+        let Some(mut volume) = PodVolume::published_at(&self.paths, target) else { return Ok(Skipped) };
         // Earlier versions recorded no size.
         if volume.record.capacity_bytes.is_none() && source.record.capacity_bytes.is_some() {
             volume.record.capacity_bytes = source.record.capacity_bytes;
             volume.write(&self.paths)?;
         }
+
         let expanded_bytes = volume.record.capacity_bytes.unwrap_or(0);
         let Some((cause, size)) = plan_expansion(claim, source.capacity, expanded_bytes) else {
-            return Ok(false);
+            return Ok(Skipped);
         };
+
         let driver = self.driver(&volume.record.driver_name)?;
         if !driver.capabilities.contains(&EXPAND_VOLUME) {
             if cause == ExpansionCause::Status {
                 bail!("NodeExpand is not supported by the CSI driver {}", driver.name);
             }
-            return Ok(false);
+            return Ok(Skipped);
         }
         if source.read_only {
             if cause != ExpansionCause::OtherNode {
                 bail!("requested read-only file system");
             }
-            return Ok(false);
+            return Ok(Skipped);
         }
+
         let lock = self.lock_volume(&volume.record).await;
         let mut claim = claim.clone();
         if resize_status(&claim) == Some(PENDING) {
             let status = json!({"allocatedResourceStatuses": {"storage": IN_PROGRESS}});
-            let Some(written) = self.patch_claim_status(&claim, &status).await? else { return Ok(false) };
+            let Some(written) = self.patch_claim_status(&claim, &status).await? else { return Ok(Skipped) };
             claim = written;
         }
+
         let request = NodeExpandVolumeRequest {
             volume_id: volume.record.volume_handle.clone(),
             volume_path: self.path_for_driver(&driver, target),
@@ -230,23 +255,35 @@ impl CsiManager {
             secrets: self.read_secret_data(source.expand_secret.as_ref()).await?,
         };
         let method = "/csi.v1.Node/NodeExpandVolume";
-        if let Err(error) =
-            self.call_locked::<_, NodeExpandVolumeResponse>(&lock, &driver, method, request).await
-        {
-            let status = failure_patch(&claim, &error, &self.context.clock.now_rfc3339());
-            if let Some(status) = status.filter(|_| cause == ExpansionCause::Status) {
+        let call = self.call_locked::<_, NodeExpandVolumeResponse>(&lock, &driver, method, request);
+        if let Err(error) = call.await {
+            if cause == ExpansionCause::Status
+                && let Some(status) = failure_patch(&claim, &error, &self.context.clock.now_rfc3339())
+            {
                 self.patch_claim_status(&claim, &status)
                     .await
                     .map_err(|patch_error| anyhow!("{error}; {patch_error}"))?;
             }
             return Err(error.into());
         }
+
         volume.record.capacity_bytes = Some(size.units());
         volume.write(&self.paths)?;
         if cause == ExpansionCause::OtherNode {
-            return Ok(true);
+            return Ok(Completed);
         }
-        Ok(self.patch_claim_status(&claim, &completion_patch(&claim, size)).await?.is_some())
+        self.mark_expansion_complete(&claim, size).await
+    }
+
+    async fn mark_expansion_complete(
+        &self,
+        claim: &PersistentVolumeClaim,
+        size: Quantity,
+    ) -> anyhow::Result<ExpansionOutcome> {
+        match self.patch_claim_status(claim, &completion_patch(claim, size)).await? {
+            Some(_) => Ok(ExpansionOutcome::Completed),
+            None => Ok(ExpansionOutcome::Skipped),
+        }
     }
 
     /// `None` if the PVC has changed since it was read: the next check decides again.
@@ -259,6 +296,7 @@ impl CsiManager {
         let api = Api::<PersistentVolumeClaim>::namespaced(self.context.client.clone(), &key.namespace);
         let metadata = json!({"resourceVersion": claim.metadata.resource_version});
         let patch = Patch::Strategic(json!({"metadata": metadata, "status": status}));
+
         let written = with_request_timeout(async {
             match api.patch_status(&key.name, &PatchParams::default(), &patch).await {
                 Err(kube::Error::Api(status)) if status.code == 409 => Ok(None),

@@ -180,9 +180,10 @@ impl CsiManager {
         } else {
             agent_dir_in(&self.paths.configured_data_dir)
         };
-        let seen = path
-            .strip_prefix(self.paths.agent_dir())
-            .map_or_else(|_| path.to_owned(), |below| root.join(below));
-        seen.to_string_lossy().into_owned()
+        let translated = match path.strip_prefix(self.paths.agent_dir()) {
+            Ok(relative) => root.join(relative),
+            Err(_) => path.to_owned(),
+        };
+        translated.to_string_lossy().into_owned()
     }
 }

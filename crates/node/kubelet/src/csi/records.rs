@@ -92,8 +92,7 @@ impl PodVolume {
     /// The volume that is published at `target`. Never touches `target` itself, which may be a hung mount.
     pub fn published_at(paths: &Paths, target: &Path) -> Option<Self> {
         let below = |directory: PathBuf| target.strip_prefix(directory).ok()?.to_str();
-        let volume = if let Some(relative) = below(paths.agent_dir().join(PLUGIN_DIR).join(BLOCK_PUBLISH_DIR))
-        {
+        let volume = if let Some(relative) = below(block_publish_dir(paths)) {
             let (name, uid) = relative.split_once('/')?;
             Self::read(paths, uid, name)
         } else {
@@ -168,12 +167,7 @@ impl PodVolume {
     /// Where the driver publishes the volume: a directory, or for a block volume a file.
     pub fn target(&self, paths: &Paths) -> PathBuf {
         if self.record.block {
-            return paths
-                .agent_dir()
-                .join(PLUGIN_DIR)
-                .join(BLOCK_PUBLISH_DIR)
-                .join(&self.name)
-                .join(&self.uid);
+            return block_publish_dir(paths).join(&self.name).join(&self.uid);
         }
         self.directory(paths).join(MOUNT_DIR)
     }
@@ -192,6 +186,10 @@ impl PodVolume {
         let directory = self.staging_dir(paths);
         if self.record.block { directory } else { directory.join("globalmount") }
     }
+}
+
+fn block_publish_dir(paths: &Paths) -> PathBuf {
+    paths.agent_dir().join(PLUGIN_DIR).join(BLOCK_PUBLISH_DIR)
 }
 
 /// The names in a directory.
@@ -228,6 +226,7 @@ pub(super) fn pending_unstage(paths: &Paths) -> io::Result<Vec<PodVolume>> {
         if file.extension().is_none_or(|extension| extension != "json") {
             continue;
         }
+
         let record: UnstageRecord = match offload::fs::read(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             text => serde_json::from_slice(&text?)?,
@@ -250,6 +249,7 @@ pub(crate) fn volumes_in_use(
     let mut volumes = persistent_volumes(paths)?;
     volumes.extend(pending_unstage(paths)?);
     volumes.retain(|volume| !without_attachments.contains(&volume.record.driver_name));
+
     let mut names: Vec<_> = volumes.iter().map(|volume| volume.record.unique_name()).collect();
     names.stable_sort();
     names.dedup();
@@ -258,7 +258,7 @@ pub(crate) fn volumes_in_use(
 
 /// Whether CSI drivers publish volumes at such a path.
 pub(crate) fn is_target(paths: &Paths, path: &Path) -> bool {
-    path.starts_with(paths.agent_dir().join(PLUGIN_DIR).join(BLOCK_PUBLISH_DIR))
+    path.starts_with(block_publish_dir(paths))
         || (path.starts_with(paths.pods_dir()) && path.ends_with(MOUNT_DIR))
 }
 

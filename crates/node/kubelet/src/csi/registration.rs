@@ -35,6 +35,7 @@ pub(crate) async fn deregister(csi: &CsiManager, name: &str, registration_id: u6
         if csi.lock().drivers.get(name).is_none_or(|current| current.registration_id != registration_id) {
             return;
         }
+
         match update_node_and_csi_node(csi, name, None).await {
             Ok(()) => {
                 csi.lock().drivers.remove(name);
@@ -42,6 +43,7 @@ pub(crate) async fn deregister(csi: &CsiManager, name: &str, registration_id: u6
             }
             Err(error) => tracing::warn!(%error, "failed to update the CSINode; retrying"),
         }
+
         drop(write_lock);
         backoff.wait().await;
     }
@@ -56,6 +58,7 @@ pub(crate) async fn register(csi: &CsiManager, info: &PluginInfo) -> anyhow::Res
     if !supported_versions.iter().any(|version| version.trim_start_matches('v').starts_with("1.")) {
         bail!("none of the CSI versions {supported_versions:?} of {name} is supported, only 1.x is");
     }
+
     let endpoint = Path::new(endpoint.strip_prefix("unix://").unwrap_or(endpoint));
     let socket = resolve_plugin_path(&csi.paths.data_dir, endpoint);
     let connection = Connection::new(socket.as_deref().unwrap_or(endpoint));
@@ -69,24 +72,26 @@ pub(crate) async fn register(csi: &CsiManager, info: &PluginInfo) -> anyhow::Res
         uses_upstream_root: socket.is_some() || is_in_upstream_root,
         registration_id: 0,
     };
-    let capabilities: NodeGetCapabilitiesResponse =
+
+    let NodeGetCapabilitiesResponse { capabilities } =
         driver.call("/csi.v1.Node/NodeGetCapabilities", Empty {}, INFO_TIMEOUT).await?;
-    driver.capabilities = capabilities
-        .capabilities
-        .iter()
-        .filter_map(|capability| Some(capability.rpc?.r#type))
-        .collect_btree();
-    let node: NodeGetInfoResponse = driver.call("/csi.v1.Node/NodeGetInfo", Empty {}, INFO_TIMEOUT).await?;
+    driver.capabilities =
+        capabilities.iter().filter_map(|capability| Some(capability.rpc?.r#type)).collect_btree();
+    let node_info: NodeGetInfoResponse =
+        driver.call("/csi.v1.Node/NodeGetInfo", Empty {}, INFO_TIMEOUT).await?;
+
     let _write_lock = csi.csi_node_lock.lock().await;
     let own_node = Api::<Node>::all(csi.context.client.clone()).get(&csi.node).await?;
-    check_topology(&own_node, &node)?;
-    let mut written = update_node_and_csi_node(csi, name, Some(&node)).await;
-    // A CSINode's entries are immutable, so that of a driver with a new node ID or volume limit must be replaced.
-    if matches!(&written, Err(kube::Error::Api(status)) if status.code == 422) {
-        update_node_and_csi_node(csi, name, None).await?;
-        written = update_node_and_csi_node(csi, name, Some(&node)).await;
+    check_topology(&own_node, &node_info)?;
+    match update_node_and_csi_node(csi, name, Some(&node_info)).await {
+        // A CSINode's entries are immutable, so that of a driver with a new node ID or volume limit must be replaced.
+        Err(kube::Error::Api(status)) if status.code == 422 => {
+            update_node_and_csi_node(csi, name, None).await?;
+            update_node_and_csi_node(csi, name, Some(&node_info)).await?;
+        }
+        written => written?,
     }
-    written?;
+
     let mut state = csi.lock();
     state.registrations += 1;
     driver.registration_id = state.registrations;
@@ -96,7 +101,7 @@ pub(crate) async fn register(csi: &CsiManager, info: &PluginInfo) -> anyhow::Res
     Ok(registration_id)
 }
 
-/// A driver may add topology labels to its node, but not change existing ones.
+/// A driver may add topology labels to its node, but not change existing ones. See upstream's `updateTopologyLabels`.
 fn check_topology(node: &Node, info: &NodeGetInfoResponse) -> anyhow::Result<()> {
     for (key, value) in info.accessible_topology.iter().flat_map(|topology| &topology.segments) {
         let existing = node.metadata.labels.as_ref().and_then(|labels| labels.get(key));
@@ -118,6 +123,7 @@ pub(crate) async fn reconcile_csi_node(csi: Arc<CsiManager>, own_node: Informer<
             sender.send_replace(());
         }
     });
+
     let key = ObjectKey::new("", &csi.node);
     loop {
         let mut backoff = RETRY;
@@ -129,6 +135,7 @@ pub(crate) async fn reconcile_csi_node(csi: Arc<CsiManager>, own_node: Informer<
             drop(write_lock);
             backoff.wait().await;
         }
+
         if replaced.changed().await.is_err() {
             return;
         }
@@ -142,6 +149,7 @@ async fn adopt_csi_node(csi: &CsiManager, node: &Node) -> kube::Result<()> {
     let Some(existing) = api.get_opt(&csi.node).await? else {
         return api.create(&PostParams::default(), &desired).await.map(drop);
     };
+
     if existing.metadata.owner_references == desired.metadata.owner_references {
         return Ok(());
     }
@@ -165,6 +173,12 @@ fn new_csi_node(node: &Node, drivers: Vec<CSINodeDriver>) -> CSINode {
     CSINode { metadata, spec: CSINodeSpec { drivers }, status: None }
 }
 
+/// The node's ID for each driver. An unreadable annotation counts as empty.
+fn annotated_node_ids(node: &Node) -> BTreeMap<String, String> {
+    let annotation = node.metadata.annotations.as_ref().and_then(|all| all.get(NODE_ID_ANNOTATION));
+    annotation.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+}
+
 /// Adds a driver to the Node and the CSINode, or with `None` removes it. The caller holds `csi_node_lock`.
 async fn update_node_and_csi_node(
     csi: &CsiManager,
@@ -177,33 +191,32 @@ async fn update_node_and_csi_node(
     let topology_labels = node_info
         .and_then(|node_info| node_info.accessible_topology.as_ref())
         .map(|topology| &topology.segments);
-    let annotations = node.metadata.annotations.as_ref();
-    let node_ids = annotations.and_then(|all| serde_json::from_str(all.get(NODE_ID_ANNOTATION)?).ok());
-    let mut node_ids: BTreeMap<String, String> = node_ids.unwrap_or_default();
+
+    let mut node_ids = annotated_node_ids(&node);
     match node_info {
-        Some(node_info) => {
-            node_ids.insert(name.to_owned(), node_info.node_id.clone());
-        }
-        None => {
-            node_ids.remove(name);
-        }
-    }
-    let node_ids = (!node_ids.is_empty()).then(|| json!(node_ids).to_string());
+        Some(node_info) => node_ids.insert(name.to_owned(), node_info.node_id.clone()),
+        None => node_ids.remove(name),
+    };
+    let annotation = if node_ids.is_empty() { None } else { Some(json!(node_ids).to_string()) };
+
     // In a merge patch, `labels: null` would delete every label.
     let labels = topology_labels.cloned().unwrap_or_default();
-    let patch = json!({"metadata": {"annotations": {NODE_ID_ANNOTATION: node_ids}, "labels": labels}});
+    let patch = json!({"metadata": {"annotations": {NODE_ID_ANNOTATION: annotation}, "labels": labels}});
     nodes.patch(&csi.node, &PatchParams::default(), &Patch::Merge(patch)).await?;
 
     let api = Api::<CSINode>::all(client.clone());
     let existing = api.get_opt(&csi.node).await?;
     let mut drivers = existing.as_ref().map(|existing| existing.spec.drivers.clone()).unwrap_or_default();
     drivers.retain(|driver| driver.name != name);
-    drivers.extend(node_info.map(|node_info| CSINodeDriver {
-        name: name.to_owned(),
-        node_id: node_info.node_id.clone(),
-        topology_keys: topology_labels.map(|topology_labels| topology_labels.keys().cloned().collect()),
-        allocatable: super::volume_limit::allocatable(node_info),
-    }));
+    if let Some(node_info) = node_info {
+        drivers.push(CSINodeDriver {
+            name: name.to_owned(),
+            node_id: node_info.node_id.clone(),
+            topology_keys: topology_labels.map(|labels| labels.keys().cloned().collect()),
+            allocatable: super::volume_limit::allocatable(node_info),
+        });
+    }
+
     let Some(existing) = existing else {
         return api.create(&PostParams::default(), &new_csi_node(&node, drivers)).await.map(drop);
     };

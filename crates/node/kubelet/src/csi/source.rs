@@ -57,6 +57,7 @@ pub(crate) fn persistent_source(
         let reference = reference?;
         Some(SecretName { namespace: reference.namespace?, name: reference.name? })
     };
+
     Some(CsiVolume {
         name: volume.metadata.name.clone().unwrap_or_default(),
         name_in_pod: name_in_pod.to_owned(),
@@ -84,6 +85,7 @@ pub(crate) fn inline_source(pod: &Pod, volume: &Volume) -> Option<CsiVolume> {
     let secret = source
         .node_publish_secret_ref
         .map(|secret| SecretName { namespace: namespace(pod).to_owned(), name: secret.name });
+
     Some(CsiVolume {
         name: volume.name.clone(),
         name_in_pod: volume.name.clone(),
@@ -108,7 +110,9 @@ impl CsiVolume {
 
     pub(super) fn with_selinux_label(&self, label: Option<&str>) -> Self {
         let mut labelled = self.clone();
-        labelled.mount_options.extend(label.map(|label| format!("context=\"{label}\"")));
+        if let Some(label) = label {
+            labelled.mount_options.push(format!("context=\"{label}\""));
+        }
         labelled
     }
 
@@ -125,30 +129,31 @@ impl CsiVolume {
     }
 
     pub(super) fn capability(&self, driver: &Driver, pod: &Pod) -> VolumeCapability {
-        let group = pod_fs_group(pod).filter(|_| driver.capabilities.contains(&VOLUME_MOUNT_GROUP));
+        let access_mode = Some(AccessMode { mode: self.access_mode(driver) });
+        if self.record.block {
+            // A driver that is asked for a file system formats the device.
+            return VolumeCapability { block: Some(Empty {}), mount: None, access_mode };
+        }
+
+        let group = if driver.capabilities.contains(&VOLUME_MOUNT_GROUP) { pod_fs_group(pod) } else { None };
         let mount = MountVolume {
             fs_type: self.fs_type.clone(),
             mount_flags: self.mount_options.clone(),
             volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
         };
-        VolumeCapability {
-            block: self.record.block.then_some(Empty {}),
-            // A driver that is asked for a file system formats the device.
-            mount: (!self.record.block).then_some(mount),
-            access_mode: Some(AccessMode { mode: self.access_mode(driver) }),
-        }
+        VolumeCapability { block: None, mount: Some(mount), access_mode }
     }
 
-    /// Whether the kubelet applies `fsGroup`.
+    /// Whether the kubelet applies `fsGroup`, given the CSIDriver's `fsGroupPolicy`. See upstream's `supportsFSGroup`.
     pub(super) fn needs_fs_group(&self, policy: Option<&str>, driver: &Driver) -> bool {
         let single_node =
             self.access_modes.iter().any(|mode| mode == "ReadWriteOnce" || mode == "ReadWriteOncePod");
-        let default_policy_allows = || !self.fs_type.is_empty() && (single_node || self.record.ephemeral);
         let policy_allows = match policy {
             Some("None") => false,
             Some("File") => true,
-            _ => default_policy_allows(),
+            _ => !self.fs_type.is_empty() && (single_node || self.record.ephemeral),
         };
+
         policy_allows
             && !self.read_only
             && !self.record.block

@@ -44,6 +44,7 @@ impl CsiManager {
         request: NodeStageVolumeRequest,
     ) -> Result<(), PublishError> {
         create_staging_target(&volume.staging_target(&self.paths))?;
+
         let method = "/csi.v1.Node/NodeStageVolume";
         if let Err(error) = self.call_locked::<_, Empty>(lock, driver, method, request).await {
             if is_final(&error) {
@@ -51,6 +52,7 @@ impl CsiManager {
             }
             return Err(PublishError::Stage(error));
         }
+
         self.lock().staged.insert(volume.staging_dir(&self.paths));
         Ok(())
     }
@@ -60,6 +62,7 @@ impl CsiManager {
         if volume.users(&self.paths)?.iter().any(|user| user.record.publication != Publication::Absent) {
             return Ok(());
         }
+
         match offload::fs::remove_dir(volume.staging_target(&self.paths)) {
             // The driver has left a mount or files there, which only unstaging removes.
             Err(error)
@@ -113,6 +116,7 @@ impl CsiManager {
         if !file.try_is_present()? {
             return Ok(());
         }
+
         // A new pod takes the volume over, and releases it in its turn.
         if volume.users(paths)?.is_empty() {
             let driver = self.driver(&volume.record.driver_name)?;
@@ -125,6 +129,7 @@ impl CsiManager {
             self.call_locked::<_, Empty>(&lock, &driver, "/csi.v1.Node/NodeUnstageVolume", request).await?;
             unmount_and_remove(self.mounts.as_ref(), &volume.staging_dir(paths))?;
         }
+
         files::remove_file(&file)?;
         self.notify_volumes_in_use_changed();
         Ok(())

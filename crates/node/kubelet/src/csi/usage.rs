@@ -22,6 +22,7 @@ impl CsiManager {
         if !driver.capabilities.contains(&GET_VOLUME_STATS) {
             return None;
         }
+
         let request = NodeGetVolumeStatsRequest {
             volume_id: record.volume_handle,
             volume_path: self.path_for_driver(&driver, path),
@@ -56,6 +57,7 @@ fn to_disk_usage(reported: &[VolumeUsage]) -> Option<(Disk, DiskUsage)> {
     let unsigned = |number: i64| u64::try_from(number).unwrap_or(0);
     let bytes = in_unit(UNIT_BYTES)?;
     let inodes = in_unit(UNIT_INODES).unwrap_or_default();
+
     let disk = Disk {
         total: unsigned(bytes.total),
         available: unsigned(bytes.available),

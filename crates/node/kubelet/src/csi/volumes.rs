@@ -67,8 +67,9 @@ impl CsiManager {
         let api = Api::<Secret>::namespaced(self.context.client.clone(), namespace);
         let secret = get_optional(api, name)
             .await
-            .and_then(|secret| secret.ok_or_else(|| anyhow!("secrets {name:?} not found")));
-        let secret = secret.map_err(|error| anyhow!("failed to get secret {namespace}/{name}: {error}"))?;
+            .and_then(|secret| secret.ok_or_else(|| anyhow!("secrets {name:?} not found")))
+            .map_err(|error| anyhow!("failed to get secret {namespace}/{name}: {error}"))?;
+
         let mut data = Map::new();
         for (key, value) in secret.data.unwrap_or_default() {
             data.insert(key, String::from_utf8(value.0)?);
@@ -79,11 +80,15 @@ impl CsiManager {
     /// A driver's CSIDriver, read at most `max_age` ago. Without the object, upstream's defaults apply.
     async fn driver_spec(&self, driver: &str, max_age: Duration) -> anyhow::Result<CSIDriverSpec> {
         let cached = self.lock().specs.get(driver).cloned();
-        if let Some((_, spec)) = cached.filter(|(read_at, _)| read_at.elapsed() < max_age) {
+        if let Some((read_at, spec)) = cached
+            && read_at.elapsed() < max_age
+        {
             return Ok(spec);
         }
+
         let csi_driver = get_optional(Api::<CSIDriver>::all(self.context.client.clone()), driver).await?;
         let spec = csi_driver.map(|csi_driver| csi_driver.spec).unwrap_or_default();
+
         self.lock().specs.insert(driver.to_owned(), (Instant::now(), spec.clone()));
         self.drivers_without_attachments.send_if_modified(|without_attachments| match spec.attach_required {
             Some(false) => without_attachments.insert(driver.to_owned()),
@@ -103,6 +108,7 @@ impl CsiManager {
         let name = attachments::name(driver, handle, &self.node);
         let api = Api::<VolumeAttachment>::all(self.context.client.clone());
         let deadline = Instant::now() + ATTACH_WAIT;
+
         loop {
             let attachment = with_request_timeout(async {
                 match api.get_opt(&name).await {
@@ -121,6 +127,7 @@ impl CsiManager {
                     if status.attached {
                         return Ok(status.attachment_metadata.unwrap_or_default());
                     }
+
                     let error = status.attach_error.unwrap_or_default();
                     let has_mutable_limit = driver_spec.node_allocatable_update_period_seconds.is_some();
                     if has_mutable_limit && error.error_code == Some(RESOURCE_EXHAUSTED) {
@@ -134,6 +141,7 @@ impl CsiManager {
                     })
                 }
             };
+
             if Instant::now() >= deadline {
                 return Err(NotReady(anyhow!(timeout_message)));
             }
@@ -152,6 +160,7 @@ impl CsiManager {
         let mut add = |key: &str, value: String| {
             context.insert(format!("csi.storage.k8s.io/{key}"), value);
         };
+
         if driver_spec.pod_info_on_mount == Some(true) {
             add("pod.name", name(pod).to_owned());
             add("pod.namespace", namespace(pod).to_owned());
@@ -159,12 +168,13 @@ impl CsiManager {
             add("serviceAccount.name", spec(pod).service_account_name.clone().unwrap_or_default());
             add("ephemeral", source.record.ephemeral.to_string());
         }
+
         let mut tokens_by_audience = BTreeMap::new();
         for requested in driver_spec.token_requests.iter().flatten() {
             let audience = requested.audience.as_str();
             let lifetime = requested.expiration_seconds;
-            let token = tokens::TokenSpec { audience, lifetime, ..tokens::TokenSpec::default() };
-            let token = self.tokens.get(&self.context, pod, token).await?;
+            let token_spec = tokens::TokenSpec { audience, lifetime, ..tokens::TokenSpec::default() };
+            let token = self.tokens.get(&self.context, pod, token_spec).await?;
             tokens_by_audience.insert(
                 audience,
                 json!({"token": token.text, "expirationTimestamp": token.expires.to_string()}),
@@ -180,20 +190,21 @@ impl CsiManager {
     /// it.
     async fn wait_until_reported_in_use(&self, volume: &String) -> anyhow::Result<()> {
         self.notify_volumes_in_use_changed();
+
         let api = Api::<Node>::all(self.context.client.clone());
-        let listed = async {
-            while get_optional(api.clone(), &self.node)
-                .await?
-                .is_none_or(|node| !attachments::in_use(&node).contains(volume))
-            {
+        let poll = async {
+            loop {
+                let node = get_optional(api.clone(), &self.node).await?;
+                if node.is_some_and(|node| attachments::in_use(&node).contains(volume)) {
+                    return Ok(());
+                }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            Ok(())
         };
-        let listed = tokio::time::timeout(REQUEST_TIMEOUT, listed).await;
-        listed.unwrap_or_else(|_| {
-            Err(anyhow!("volume {volume} is not yet listed in the node's status.volumesInUse"))
-        })
+        match tokio::time::timeout(REQUEST_TIMEOUT, poll).await {
+            Ok(result) => result,
+            Err(_) => Err(anyhow!("volume {volume} is not yet listed in the node's status.volumesInUse")),
+        }
     }
 
     /// Stages and publishes a volume for the pod. Returns its mount point, or the device of a block volume.
@@ -204,6 +215,7 @@ impl CsiManager {
         let lock = self.lock_volume(record).await;
         let driver_spec = self.driver_spec(&record.driver_name, Duration::ZERO).await.map_err(NotReady)?;
         check_lifecycle_mode(record, &driver_spec).map_err(NotReady)?;
+
         let mut volume = pod_volume(pod, source);
         if let Some(earlier) = PodVolume::read(&self.paths, &volume.uid, &volume.name)? {
             volume.record.publication = earlier.record.publication;
@@ -222,6 +234,7 @@ impl CsiManager {
             self.wait_until_reported_in_use(&record.unique_name()).await.map_err(NotReady)?;
             publish_context = self.attachment_metadata(record, &driver_spec).await?;
         }
+
         if driver.needs_staging(record) && !self.is_staged(&volume) {
             let request = NodeStageVolumeRequest {
                 volume_id: record.volume_handle.clone(),
@@ -233,15 +246,18 @@ impl CsiManager {
             };
             self.stage(&lock, &driver, &volume, request).await?;
         }
+
         let request = self
             .publish_request(pod, source, &driver, &driver_spec, publish_context)
             .await
             .map_err(NotReady)?;
         self.call_publish(&lock, &driver, &mut volume, request).await?;
+
         let target = volume.target(&self.paths);
         if source.needs_fs_group(driver_spec.fs_group_policy.as_deref(), &driver) {
             apply_fs_group(&self.events, pod, &source.name, &target, ChangePolicy::Always).await;
         }
+
         volume.record.publication = Publication::Complete;
         volume.write(&self.paths)?;
         Ok(target)
@@ -257,12 +273,15 @@ impl CsiManager {
     ) -> Result<(), PublishError> {
         let target = volume.target(&self.paths);
         host::files::create_dir(target.parent().unwrap_or(&target), 0o750)?;
+
         let was_absent = volume.record.publication == Publication::Absent;
         volume.record.publication = Publication::Uncertain;
         volume.write(&self.paths)?;
+
         let Err(error) = self.call_locked::<_, Empty>(lock, driver, PUBLISH_METHOD, request).await else {
             return Ok(());
         };
+
         // A driver that refuses a volume may refuse to unpublish it too, and the pod could then never be deleted.
         if was_absent && is_final(&error) && self.mounts.under(&target)?.is_empty() {
             volume.record.publication = Publication::Absent;
@@ -286,10 +305,12 @@ impl CsiManager {
         } else {
             Map::new()
         };
+
         let published = PodVolume::read(&self.paths, uid(pod), &source.name)?;
-        let source =
-            &source.with_selinux_label(published.and_then(|volume| volume.record.selinux_label).as_deref());
+        let label = published.and_then(|volume| volume.record.selinux_label);
+        let source = &source.with_selinux_label(label.as_deref());
         let request = self.publish_request(pod, source, &driver, &driver_spec, publish_context).await?;
+
         let publish = async {
             let lock = self.lock_volume(record).await;
             self.call_locked::<_, Empty>(&lock, &driver, PUBLISH_METHOD, request).await
@@ -297,6 +318,7 @@ impl CsiManager {
         tokio::time::timeout(REPUBLISH_TIMEOUT, publish)
             .await
             .map_err(|_| anyhow!("the CSI driver did not respond within {REPUBLISH_TIMEOUT:?}"))??;
+
         // The driver may have replaced the files of an inline volume. A persistent one is too large to walk each time.
         if record.ephemeral && source.needs_fs_group(driver_spec.fs_group_policy.as_deref(), &driver) {
             let target = pod_volume(pod, source).target(&self.paths);
@@ -372,10 +394,9 @@ impl CsiManager {
                 volume_id: record.volume_handle.clone(),
                 path: self.path_for_driver(&driver, &volume.target(&self.paths)),
             };
-            let call =
-                self.call_locked::<_, Empty>(&lock, &driver, "/csi.v1.Node/NodeUnpublishVolume", request);
-            call.await?;
+            self.call_locked::<_, Empty>(&lock, &driver, "/csi.v1.Node/NodeUnpublishVolume", request).await?;
         }
+
         Ok(self.release(volume)?)
     }
 
@@ -384,14 +405,17 @@ impl CsiManager {
         let paths = &self.paths;
         let is_last =
             volume.users(paths)?.iter().all(|user| user.uid == volume.uid && user.name == volume.name);
+
         if volume.record.block {
             let target = volume.target(paths);
-            let unused = target.parent().filter(|_| is_last).unwrap_or(&target);
+            // The parent holds the targets of all pods that have this volume.
+            let unused = if is_last { target.parent().unwrap_or(&target) } else { &target };
             unmount_and_remove(self.mounts.as_ref(), unused)?;
         }
         if is_last && !volume.record.ephemeral {
             self.release_staging(volume)?;
         }
+
         // Last: until the record is gone, the volume counts as in use and the calls are retried.
         volume.remove(paths)?;
         self.notify_volumes_in_use_changed();
@@ -409,10 +433,14 @@ fn needs_attachment(record: &VolumeRecord, driver: &CSIDriverSpec) -> bool {
 }
 
 /// A driver must opt in to inline volumes: their attributes come from the pod's author, not from an administrator.
+/// See upstream's `supportsVolumeLifecycleMode`.
 fn check_lifecycle_mode(record: &VolumeRecord, driver: &CSIDriverSpec) -> anyhow::Result<()> {
     let mode = if record.ephemeral { "Ephemeral" } else { "Persistent" };
-    let supported = driver.volume_lifecycle_modes.clone().filter(|modes| !modes.is_empty());
-    let supported = supported.unwrap_or_else(|| vec!["Persistent".to_owned()]);
+    let mut supported = driver.volume_lifecycle_modes.clone().unwrap_or_default();
+    if supported.is_empty() {
+        supported.push("Persistent".to_owned());
+    }
+
     if supported.iter().any(|supported| supported == mode) {
         return Ok(());
     }
@@ -424,10 +452,11 @@ fn check_lifecycle_mode(record: &VolumeRecord, driver: &CSIDriverSpec) -> anyhow
 
 /// Moves service account tokens out of the volume context, which drivers log, if the driver asks for that.
 fn move_tokens_to_secrets(request: &mut NodePublishVolumeRequest, driver: &CSIDriverSpec) {
-    if driver.service_account_token_in_secrets == Some(true) {
-        request
-            .secrets
-            .extend(request.volume_context.remove_entry("csi.storage.k8s.io/serviceAccount.tokens"));
+    if driver.service_account_token_in_secrets == Some(true)
+        && let Some((key, tokens)) =
+            request.volume_context.remove_entry("csi.storage.k8s.io/serviceAccount.tokens")
+    {
+        request.secrets.insert(key, tokens);
     }
 }
 

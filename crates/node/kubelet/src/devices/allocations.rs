@@ -9,6 +9,8 @@ use small_code::CollectBTree;
 use super::messages::{ContainerAllocateResponse, ContainerDevices, Device, HEALTHY};
 use crate::numa::{NumaSet, Supply};
 
+const UNKNOWN_HEALTH: &str = "Unknown";
+
 pub(super) type DeviceIds = BTreeSet<String>;
 
 /// Why a container cannot have its devices, with upstream's messages.
@@ -65,6 +67,17 @@ struct Resource {
 impl Resource {
     fn usable(&self) -> impl Iterator<Item = &Device> {
         self.devices.values().filter(|device| self.is_served && device.health == HEALTHY)
+    }
+
+    fn device_health(&self, id: &str) -> &'static str {
+        if !self.is_served {
+            return UNKNOWN_HEALTH;
+        }
+        match self.devices.get(id) {
+            Some(device) if device.health == HEALTHY => HEALTHY,
+            Some(_) => "Unhealthy",
+            None => UNKNOWN_HEALTH,
+        }
     }
 }
 
@@ -136,8 +149,8 @@ impl DeviceAllocations {
 
     /// Drops the devices of a plugin whose grace period is over.
     pub fn remove_stale_devices(&mut self, resource: &str, registration_id: u64) {
-        if let Some(resource) =
-            self.resource_of_registration(resource, registration_id).filter(|resource| !resource.is_served)
+        if let Some(resource) = self.resource_of_registration(resource, registration_id)
+            && !resource.is_served
         {
             resource.devices.clear();
         }
@@ -161,6 +174,7 @@ impl DeviceAllocations {
         if resource.usable().next().is_none() {
             return Err(AllocationError::NoHealthyDevices { resource: name.to_owned() });
         }
+
         let reused: DeviceIds = reusable.iter().take(count).cloned().collect_btree();
         let free = self.free_devices(name, resource);
         let needed = count - reused.len();
@@ -185,9 +199,9 @@ impl DeviceAllocations {
     }
 
     fn free_devices(&self, name: &str, resource: &Resource) -> DeviceIds {
-        let in_use =
+        let allocations =
             self.pods.values().flat_map(BTreeMap::values).filter_map(|container| container.get(name));
-        let in_use: BTreeSet<&String> = in_use.flat_map(|allocation| &allocation.ids).collect_btree();
+        let in_use: BTreeSet<&String> = allocations.flat_map(|allocation| &allocation.ids).collect_btree();
         resource.usable().map(|device| &device.id).filter(|id| !in_use.contains(id)).cloned().collect_btree()
     }
 
@@ -195,6 +209,7 @@ impl DeviceAllocations {
     pub fn supplies(&self, name: &str, reusable: &DeviceIds) -> BTreeMap<NumaSet, Supply> {
         let mut supplies = BTreeMap::<NumaSet, Supply>::new();
         let Some(resource) = self.resources.get(name) else { return supplies };
+
         let free = self.free_devices(name, resource);
         for device in resource.devices.values().filter(|device| !numa_nodes(device).is_empty()) {
             let supply = supplies.entry(numa_nodes(device)).or_default();
@@ -206,6 +221,7 @@ impl DeviceAllocations {
     }
 
     /// Allocates devices: first those that the pod has, then those that the plugin prefers, then any.
+    /// That is the order of upstream's `devicesToAllocate`.
     pub fn allocate(
         &mut self,
         request: &DeviceRequest<'_>,
@@ -220,6 +236,7 @@ impl DeviceAllocations {
             }
             ids.insert(id.clone());
         }
+
         let allocation = Allocation { ids: ids.clone(), response: ContainerAllocateResponse::default() };
         let container =
             self.pods.entry(request.uid.to_owned()).or_default().entry(request.container.to_owned());
@@ -261,44 +278,45 @@ impl DeviceAllocations {
         self.pods.remove(uid);
     }
 
+    /// By resource.
+    fn container_allocations(&self, uid: &str, container: &str) -> Option<&BTreeMap<String, Allocation>> {
+        self.pods.get(uid)?.get(container)
+    }
+
     pub fn devices_of(&self, uid: &str, container: &str) -> Vec<ContainerDevices> {
-        let allocation = self.pods.get(uid).and_then(|pod| pod.get(container)).into_iter().flatten();
-        let each = allocation.flat_map(|(name, allocation)| allocation.ids.iter().map(move |id| (name, id)));
-        each.map(|(name, id)| {
-            let known = self.resources.get(name).and_then(|resource| resource.devices.get(id));
-            to_container_devices(name, id, known)
-        })
-        .collect()
+        let mut devices = Vec::new();
+        for (name, allocation) in self.container_allocations(uid, container).into_iter().flatten() {
+            for id in &allocation.ids {
+                let known = self.resources.get(name).and_then(|resource| resource.devices.get(id));
+                devices.push(to_container_devices(name, id, known));
+            }
+        }
+        devices
     }
 
     /// The health of a container's devices; unknown if their plugin is gone.
     pub fn health_of(&self, uid: &str, container: &str) -> Vec<ResourceStatus> {
-        let allocation = self.pods.get(uid).and_then(|pod| pod.get(container)).into_iter().flatten();
-        let reported = allocation.map(|(name, allocation)| {
-            let served_resource = self.resources.get(name).filter(|resource| resource.is_served);
-            let health = |id: &String| {
-                let device = served_resource.and_then(|resource| resource.devices.get(id));
-                let known = device.map(|device| if device.health == HEALTHY { HEALTHY } else { "Unhealthy" });
-                ResourceHealth {
-                    resource_id: id.clone(),
-                    health: Some(known.unwrap_or("Unknown").to_owned()),
-                    message: None,
-                }
-            };
-            ResourceStatus {
-                name: name.clone(),
-                resources: Some(allocation.ids.iter().map(health).collect()),
-            }
-        });
-        reported.collect()
+        let mut statuses = Vec::new();
+        for (name, allocation) in self.container_allocations(uid, container).into_iter().flatten() {
+            let resource = self.resources.get(name);
+            let devices = allocation.ids.iter().map(|id| {
+                let health = resource.map_or(UNKNOWN_HEALTH, |resource| resource.device_health(id));
+                ResourceHealth { resource_id: id.clone(), health: Some(health.to_owned()), message: None }
+            });
+            statuses.push(ResourceStatus { name: name.clone(), resources: Some(devices.collect()) });
+        }
+        statuses
     }
 
     /// All healthy devices, allocated or not.
     pub fn usable(&self) -> Vec<ContainerDevices> {
-        let each = self.resources.iter().flat_map(|(name, resource)| {
-            resource.usable().map(move |device| to_container_devices(name, &device.id, Some(device)))
-        });
-        each.collect()
+        let mut devices = Vec::new();
+        for (name, resource) in &self.resources {
+            for device in resource.usable() {
+                devices.push(to_container_devices(name, &device.id, Some(device)));
+            }
+        }
+        devices
     }
 }
 

@@ -75,9 +75,10 @@ pub(crate) fn are_requested(pod: &Pod) -> bool {
 
 pub(crate) fn requested_devices(container: &Container) -> impl Iterator<Item = (String, usize)> {
     let limits = container.resources.as_ref().and_then(|resources| resources.limits.as_ref());
-    let requested = Resources::of(limits).extended.into_iter().filter(|(name, _)| is_extended(name));
-    requested
-        .filter_map(|(name, count)| Some((name, usize::try_from(count).ok().filter(|count| *count > 0)?)))
+    Resources::of(limits).extended.into_iter().filter_map(|(name, count)| match usize::try_from(count) {
+        Ok(count @ 1..) if is_extended(&name) => Some((name, count)),
+        _ => None,
+    })
 }
 
 impl DeviceManager {
@@ -96,6 +97,7 @@ impl DeviceManager {
                 tracing::warn!(%error, "failed to access the device plugin checkpoint; resources of plugins that do not register again stay in the node's capacity")
             }
         }
+
         Arc::new(Self {
             context,
             directory: config.data_dir.join(DEVICE_PLUGINS_DIR),
@@ -118,9 +120,11 @@ impl DeviceManager {
     fn update_and_notify(&self, change: impl FnOnce(&mut DeviceAllocations)) {
         let mut state = self.lock();
         change(&mut state.allocations);
+
         let current = state.allocations.amounts();
         self.amounts.send_if_modified(|previous| std::mem::replace(previous, current.clone()) != current);
         drop(state);
+
         self.health_updates.send_replace(());
     }
 
@@ -211,17 +215,20 @@ impl DeviceManager {
     }
 
     async fn allocate_devices(&self, request: &DeviceRequest<'_>) -> Result<DeviceIds, AllocationError> {
-        let (offer, plugin) = {
+        let (candidates, plugin) = {
             let state = self.lock();
             let plugin = state.plugins.get(request.resource).map(|(plugin, _)| plugin.clone());
             (state.allocations.candidates(request)?, plugin)
         };
-        let plugin =
-            plugin.ok_or_else(|| AllocationError::UnknownPlugin { resource: request.resource.to_owned() })?;
+        let Some(plugin) = plugin else {
+            return Err(AllocationError::UnknownPlugin { resource: request.resource.to_owned() });
+        };
+
         let preferred = plugin
-            .preferred_allocation(&offer, request.count)
+            .preferred_allocation(&candidates, request.count)
             .await
             .map_err(AllocationError::GetPreferredAllocation)?;
+
         // The lock was released for that call, so the devices are chosen from those that are free now.
         let ids = self.lock().allocations.allocate(request, &preferred)?;
         let response = plugin.allocate(&ids).await.map_err(AllocationError::Allocate)?;
@@ -251,13 +258,15 @@ impl DeviceManager {
                 ConfigError::new(format!("device plugin PreStartContainer rpc failed with err: {error}"))
             })?;
         }
-        let checkpoint =
-            (!pod_allocations.is_empty()).then(|| serde_json::to_string(&pod_allocations)).transpose();
-        let checkpoint = checkpoint.map_err(ConfigError::caused_by)?;
-        Ok(DeviceRunOptions::new(
-            by_resource.into_iter().flat_map(BTreeMap::values).map(|allocation| &allocation.response),
-            checkpoint,
-        ))
+
+        let checkpoint = if pod_allocations.is_empty() {
+            None
+        } else {
+            Some(serde_json::to_string(&pod_allocations).map_err(ConfigError::caused_by)?)
+        };
+        let responses =
+            by_resource.into_iter().flat_map(BTreeMap::values).map(|allocation| &allocation.response);
+        Ok(DeviceRunOptions::new(responses, checkpoint))
     }
 
     /// Releases the devices of the pods whose UIDs are not kept.
@@ -308,6 +317,7 @@ impl DeviceAdmission<'_> {
             if *name != container.name {
                 continue;
             }
+
             let reusable = self.reusable.entry(resource.clone()).or_default();
             let request = DeviceRequest {
                 uid: uid(self.pod),
@@ -359,6 +369,7 @@ pub(crate) fn serve(context: &Context, directory: &Path, service: grpc::Service)
 /// Removes all sockets in the directory and binds `kubelet.sock`, which tells plugins to register again.
 fn bind_kubelet_socket(directory: &Path) -> std::io::Result<UnixListener> {
     use std::os::unix::fs::FileTypeExt;
+
     host::files::create_dir(directory, 0o750)?;
     for entry in offload::fs::read_dir(directory)? {
         let entry = entry?;
@@ -366,6 +377,7 @@ fn bind_kubelet_socket(directory: &Path) -> std::io::Result<UnixListener> {
             offload::fs::remove_file(entry.path())?;
         }
     }
+
     UnixListener::bind(directory.join("kubelet.sock"))
 }
 
@@ -374,10 +386,14 @@ async fn read_allocations(runtime: &dyn Runtime) -> Result<BTreeMap<String, PodA
     let mut by_pod: BTreeMap<String, PodAllocations> = BTreeMap::new();
     let mut sandboxes = runtime.sandboxes(None).await?;
     sandboxes.retain(|sandbox| sandbox.state() == PodSandboxState::SandboxReady);
+
     for container in runtime.containers(None).await? {
-        let is_sandbox_ready = sandboxes.iter().any(|sandbox| sandbox.id == container.pod_sandbox_id);
-        let Some(uid) = container.labels.get(POD_UID).filter(|_| is_sandbox_ready) else { continue };
+        if !sandboxes.iter().any(|sandbox| sandbox.id == container.pod_sandbox_id) {
+            continue;
+        }
+        let Some(uid) = container.labels.get(POD_UID) else { continue };
         let pod_allocations = by_pod.entry(uid.clone()).or_default();
+
         let Some(checkpoint) = container.annotations.get(run_options::DEVICES_ANNOTATION) else { continue };
         match serde_json::from_str(checkpoint) {
             Ok(restored) => *pod_allocations = restored,

@@ -36,18 +36,20 @@ impl Plugin {
     /// Calls `GetPreferredAllocation`, if the plugin supports it.
     pub async fn preferred_allocation(
         &self,
-        offer: &CandidateDevices,
+        candidates: &CandidateDevices,
         count: usize,
     ) -> Result<Vec<String>, Error> {
-        if !self.options.get_preferred_allocation_available || offer.reused.len() == count {
+        if !self.options.get_preferred_allocation_available || candidates.reused.len() == count {
             return Ok(Vec::new());
         }
+
         let container_request = ContainerPreferredAllocationRequest {
-            available: offer.free.union(&offer.reused).cloned().collect(),
-            must_include: offer.reused.iter().cloned().collect(),
+            available: candidates.free.union(&candidates.reused).cloned().collect(),
+            must_include: candidates.reused.iter().cloned().collect(),
             allocation_size: i32::try_from(count).unwrap_or(i32::MAX),
         };
         let request = PreferredAllocationRequest { container_requests: vec![container_request] };
+
         let method = "/v1beta1.DevicePlugin/GetPreferredAllocation";
         let response: PreferredAllocationResponse =
             self.connection.unary(method, request, OPTIONS_TIMEOUT).await?;
@@ -66,6 +68,7 @@ impl Plugin {
         if !self.options.pre_start_required {
             return Ok(());
         }
+
         let method = "/v1beta1.DevicePlugin/PreStartContainer";
         self.connection
             .unary::<_, Empty>(method, container_allocate_request(ids), PRE_START_TIMEOUT)

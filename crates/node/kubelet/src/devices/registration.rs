@@ -31,7 +31,8 @@ fn validate_request(request: &RegisterRequest) -> anyhow::Result<()> {
             "requested API version {version:?} is not supported by kubelet. Supported version is [{VERSION:?}]"
         );
     }
-    check_name(name)?;
+    validate_resource_name(name)?;
+
     // The endpoint must be in the plugin directory.
     if Path::new(endpoint).file_name().is_none_or(|file| file != endpoint.as_str()) {
         bail!("the Endpoint {endpoint:?} is invalid");
@@ -39,7 +40,7 @@ fn validate_request(request: &RegisterRequest) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn check_name(name: &str) -> anyhow::Result<()> {
+fn validate_resource_name(name: &str) -> anyhow::Result<()> {
     if !is_extended(name) || !is_qualified_name(&format!("requests.{name}")).is_empty() {
         bail!("the ResourceName {name:?} is invalid");
     }
@@ -57,7 +58,8 @@ impl DeviceManager {
         if !versions.iter().any(|version| version == VERSION) {
             bail!("manager version, {VERSION}, is not among plugin supported versions {versions:?}");
         }
-        check_name(resource)?;
+        validate_resource_name(resource)?;
+
         let removed = CancellationToken::new();
         let connected = connect_plugin(self.clone(), resource.to_owned(), socket, removed.clone()).await;
         connected.map_err(|status| anyhow!("{}", status.message()))?;
@@ -79,9 +81,10 @@ async fn connect_plugin(
     socket: &Path,
     removed: CancellationToken,
 ) -> Result<(), Status> {
-    let plugin = Plugin::connect(socket).await;
-    let plugin =
-        plugin.map_err(|error| Status::unknown(format!("failed to get device plugin options: {error}")))?;
+    let plugin = Plugin::connect(socket)
+        .await
+        .map_err(|error| Status::unknown(format!("failed to get device plugin options: {error}")))?;
+
     let stop = devices.context.shutdown.child_token();
     let registration_id = {
         let mut state = devices.lock();
@@ -95,6 +98,7 @@ async fn connect_plugin(
     };
     tracing::info!(resource = name, "registered device plugin");
     devices.write_checkpoint();
+
     let watch_task = watch_plugin(devices.clone(), name, plugin, registration_id, removed);
     devices.context.tasks.spawn_boxed(stop.run_until_cancelled_owned(watch_task));
     Ok(())
@@ -107,11 +111,14 @@ async fn watch_plugin(
     registration_id: u64,
     removed: CancellationToken,
 ) {
-    let detail =
-        removed.run_until_cancelled(apply_device_lists(&devices, &resource, &plugin, registration_id)).await;
-    let detail = detail.unwrap_or_else(|| "its registration socket was removed".to_owned());
+    let stream = apply_device_lists(&devices, &resource, &plugin, registration_id);
+    let detail = match removed.run_until_cancelled(stream).await {
+        Some(reason) => reason,
+        None => "its registration socket was removed".to_owned(),
+    };
     tracing::warn!(resource, detail, "device plugin disconnected");
     devices.update_and_notify(|allocations| allocations.mark_disconnected(&resource, registration_id));
+
     tokio::time::sleep(DISCONNECT_GRACE_PERIOD).await;
     devices.update_and_notify(|allocations| allocations.remove_stale_devices(&resource, registration_id));
 }
@@ -127,6 +134,7 @@ async fn apply_device_lists(
         Ok(lists) => lists,
         Err(error) => return error.to_string(),
     };
+
     loop {
         match lists.next().await {
             Ok(Some(list)) => devices.update_and_notify(|allocations| {

@@ -17,7 +17,7 @@ pub(crate) struct DeviceRunOptions {
 }
 
 impl DeviceRunOptions {
-    /// Merges the responses of several plugins. On conflict the first wins.
+    /// Merges the responses of several plugins. On conflict the first wins, as in upstream's `deviceRunContainerOptions`.
     pub fn new<'a>(
         responses: impl Iterator<Item = &'a ContainerAllocateResponse>,
         checkpoint: Option<String>,
@@ -26,6 +26,7 @@ impl DeviceRunOptions {
         for response in responses {
             insert_missing(&mut merged.envs, &response.envs);
             insert_missing(&mut merged.annotations, &response.annotations);
+
             for mount in &response.mounts {
                 if !merged.mounts.iter().any(|existing| existing.container_path == mount.container_path) {
                     merged.mounts.push(mount.clone());
@@ -36,9 +37,9 @@ impl DeviceRunOptions {
                     merged.devices.push(device.clone());
                 }
             }
-            let additional =
-                response.cdi_devices.iter().filter(|device| !merged.cdi_devices.contains(device));
-            let additional: Vec<_> = additional.cloned().collect();
+
+            let mut additional = response.cdi_devices.clone();
+            additional.retain(|device| !merged.cdi_devices.contains(device));
             merged.cdi_devices.extend(additional);
         }
         Self { merged, checkpoint }
@@ -46,10 +47,14 @@ impl DeviceRunOptions {
 
     /// Adds the plugins' variables to an environment. The pod's own take precedence.
     pub fn environment(&self, own: Vec<(String, String)>) -> Vec<(String, String)> {
-        let additional =
-            self.merged.envs.iter().filter(|(name, _)| !own.iter().any(|(existing, _)| existing == *name));
-        let additional: Vec<_> = additional.map(|(name, value)| (name.clone(), value.clone())).collect();
-        additional.into_iter().chain(own).collect()
+        let mut environment = Vec::new();
+        for (name, value) in &self.merged.envs {
+            if !own.iter().any(|(existing, _)| existing == name) {
+                environment.push((name.clone(), value.clone()));
+            }
+        }
+        environment.extend(own);
+        environment
     }
 
     /// Adds mounts, devices and annotations.
@@ -63,12 +68,14 @@ impl DeviceRunOptions {
         });
         // The pod's own volumes are mounted later, and so take precedence.
         config.mounts.splice(..0, mounts);
+
         config.devices.extend(devices.into_iter().map(|device| Device {
             container_path: device.container_path,
             host_path: device.host_path,
             permissions: device.permissions,
         }));
         config.cdi_devices.extend(cdi_devices.into_iter().map(|device| CdiDevice { name: device.name }));
+
         insert_missing(&mut config.annotations, &annotations);
         if let Some(checkpoint) = self.checkpoint {
             config.annotations.insert(DEVICES_ANNOTATION.to_owned(), checkpoint);

@@ -14,6 +14,7 @@ pub(crate) async fn check_runtime(runtime: &dyn Runtime) -> anyhow::Result<()> {
     if version.runtime_name != "containerd" {
         return Ok(());
     }
+
     let status = runtime.status(true).await?;
     check_containerd(&version.runtime_version, status.info.get("config").map(String::as_str))
 }
@@ -24,6 +25,7 @@ fn check_containerd(version: &str, config: Option<&str>) -> anyhow::Result<()> {
     if numbers.len() == 3 && numbers.as_slice() < FIRST_CONTAINERD.as_slice() {
         bail!("containerd {version} does not support CDI devices; 1.7.2 or later is required");
     }
+
     let config = config.and_then(|config| serde_json::from_str::<Value>(config).ok());
     if config.is_some_and(|config| config["enableCDI"] == false) {
         bail!("CDI devices need enable_cdi = true in containerd's configuration");

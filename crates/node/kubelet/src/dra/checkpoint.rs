@@ -3,13 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
 use pod_rules::resource_claims;
 use serde::{Deserialize, Serialize};
-use small_code::CollectBTree;
 
 use super::messages::{Claim, Device};
 use crate::files;
@@ -45,31 +44,26 @@ pub(super) struct ClaimState {
 impl ClaimState {
     pub fn of(claim: &ResourceClaim) -> Self {
         let results = resource_claims::allocation(claim).map(resource_claims::results).unwrap_or_default();
-        let driver = |name: &String| {
-            let skips = |operation: &str| {
-                let mut driver_results = results.iter().filter(|result| result.driver == *name);
-                driver_results.all(|result| {
-                    result
-                        .skip_node_operations
-                        .iter()
-                        .flatten()
-                        .any(|skipped| skipped == operation || skipped == "*")
-                })
-            };
-            let skips_prepare = skips("NodePrepareResources");
-            let skips_unprepare = skips("NodeUnprepareResources");
-            (name.clone(), DriverState { skips_prepare, skips_unprepare, devices: Vec::new() })
-        };
-        let device = |result: &DeviceRequestAllocationResult| {
+        let mut allocated = BTreeMap::new();
+        let mut drivers = BTreeMap::new();
+        for result in results {
             let is_exclusive = result.admin_access != Some(true) && result.share_id.is_none();
-            (format!("{}/{}/{}", result.driver, result.pool, result.device), is_exclusive)
-        };
+            allocated.insert(format!("{}/{}/{}", result.driver, result.pool, result.device), is_exclusive);
+
+            let driver_state = DriverState {
+                skips_prepare: driver_skips(results, &result.driver, "NodePrepareResources"),
+                skips_unprepare: driver_skips(results, &result.driver, "NodeUnprepareResources"),
+                devices: Vec::new(),
+            };
+            drivers.insert(result.driver.clone(), driver_state);
+        }
+
         Self {
             namespace: claim.metadata.namespace.clone().unwrap_or_default(),
             name: claim.metadata.name.clone().unwrap_or_default(),
             uid: claim.metadata.uid.clone().unwrap_or_default(),
-            allocated: results.iter().map(device).collect_btree(),
-            drivers: results.iter().map(|result| driver(&result.driver)).collect_btree(),
+            allocated,
+            drivers,
             ..Self::default()
         }
     }
@@ -88,6 +82,17 @@ impl ClaimState {
             self.allocated.iter().filter(|(_, is_exclusive)| **is_exclusive).map(|(device, _)| device);
         exclusive.find(|device| other.allocated.get(*device) == Some(&true))
     }
+}
+
+/// A call is made once for all of a driver's devices, so it is skipped only if each of them allows that.
+fn driver_skips(results: &[DeviceRequestAllocationResult], driver: &str, operation: &str) -> bool {
+    results.iter().filter(|result| result.driver == driver).all(|result| {
+        result.skip_node_operations.iter().flatten().any(|skipped| skipped == operation || skipped == "*")
+    })
+}
+
+fn read_claim_file(file: &Path) -> io::Result<ClaimState> {
+    Ok(serde_json::from_slice(&offload::fs::read(file)?)?)
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -118,16 +123,19 @@ impl Checkpoint {
             checkpoint.damage = Some(format!("cannot read {}: {error}", checkpoint.directory.display()));
             Vec::new()
         });
-        for file in files.iter().filter(|file| file.extension().is_some_and(|extension| extension == "json"))
-        {
-            match offload::fs::read(file).and_then(|bytes| Ok(serde_json::from_slice::<ClaimState>(&bytes)?))
-            {
+
+        for file in &files {
+            if file.extension().is_none_or(|extension| extension != "json") {
+                continue;
+            }
+            match read_claim_file(file) {
                 Ok(claim) => {
                     checkpoint.claims.insert(claim.key(), claim);
                 }
                 Err(error) => checkpoint.damage = Some(format!("cannot read {}: {error}", file.display())),
             }
         }
+
         if let Some(damage) = &checkpoint.damage {
             tracing::error!(damage, "the DRA checkpoint is damaged; no new ResourceClaim will be prepared");
         }

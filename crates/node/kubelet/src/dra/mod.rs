@@ -88,23 +88,23 @@ impl DraManager {
             let Some(claim) = reference.name() else { continue };
             let key = ClaimKey::new(namespace(pod), claim);
             let _lock = self.locks.lock(key.clone()).await;
+
             // A pod that has been admitted to a claim does not need the API server again.
-            let mut state = match self
-                .claim_state(&key)
-                .filter(|state| state.pods.contains(uid(pod)) && !state.is_released)
-            {
-                Some(state) => state,
-                None => self.add_pod(pod, &self.fetch_reserved_claim(pod, reference, claim).await?).await?,
+            let mut state = match self.claim_state(&key) {
+                Some(state) if state.pods.contains(uid(pod)) && !state.is_released => state,
+                _ => self.add_pod(pod, &self.fetch_reserved_claim(pod, reference, claim).await?).await?,
             };
             if state.is_prepared {
                 continue;
             }
+
             let message = state.to_grpc_claim();
-            for (driver, driver_state) in
-                state.drivers.iter_mut().filter(|(_, driver_state)| !driver_state.skips_prepare)
-            {
-                driver_state.devices = self.plugins.prepare(driver, &message).await?;
+            for (driver, driver_state) in &mut state.drivers {
+                if !driver_state.skips_prepare {
+                    driver_state.devices = self.plugins.prepare(driver, &message).await?;
+                }
             }
+
             state.has_devices = true;
             state.is_prepared = true;
             self.checkpoint.lock().save(&state)?;
@@ -130,6 +130,7 @@ impl DraManager {
                 bail!("fetch ResourceClaim {claim}: no response within {REQUEST_TIMEOUT:?}");
             }
         };
+
         reference.check_owner(pod, &object).map_err(anyhow::Error::msg)?;
         if !resource_claims::is_reserved_for(&object, pod) || resource_claims::allocation(&object).is_none() {
             let claim_uid = object.metadata.uid.unwrap_or_default();
@@ -148,6 +149,7 @@ impl DraManager {
         let directory = self.pods_dir.join(uid(pod));
         host::files::create_dir(&directory, 0o750)
             .map_err(|error| anyhow!("{}: {error}", directory.display()))?;
+
         let mut new = ClaimState::of(claim);
         match self.claim_state(&new.key()) {
             Some(old) if old.uid != new.uid => {
@@ -168,10 +170,12 @@ impl DraManager {
             }
             None => {}
         }
-        // A recorded claim must be unprepared before its pod can be deleted, which takes the driver.
+
+        // A recorded claim must be unprepared before its pod can be deleted, so it is not recorded while a driver is missing.
         for (driver, _) in new.drivers.iter().filter(|(_, driver_state)| !driver_state.skips_prepare) {
             self.plugins.require(driver)?;
         }
+
         new.pods.insert(uid(pod).to_owned());
         self.checkpoint.lock().add(&new)?;
         Ok(new)
@@ -185,6 +189,7 @@ impl DraManager {
             let Some(mut state) = self.claim_state(&key).filter(|state| state.pods.contains(pod_uid)) else {
                 continue;
             };
+
             if state.pods.len() > 1 {
                 state.pods.remove(pod_uid);
                 result = result.and(self.checkpoint.lock().save(&state));
@@ -201,11 +206,13 @@ impl DraManager {
             state.is_released = true;
             self.checkpoint.lock().save(&state)?;
         }
+
         let mut result = Ok(());
         for (driver, _) in state.drivers.iter().filter(|(_, driver_state)| !driver_state.skips_unprepare) {
             result = result.and(self.plugins.unprepare(driver, &state.to_grpc_claim()).await);
         }
         result?;
+
         self.checkpoint.lock().remove(&state)
     }
 
@@ -226,6 +233,7 @@ impl DraManager {
                     );
                 }
             }
+
             if let Ok(Err(_)) = timeout(SWEEP_INTERVAL, registrations.changed()).await {
                 return;
             }
@@ -252,14 +260,19 @@ impl DraManager {
             if requests.is_empty() || reference == ClaimReference::NotNeeded {
                 continue;
             }
-            let state =
-                reference.name().and_then(|claim| self.claim_state(&ClaimKey::new(namespace(pod), claim)));
-            let state = state
-                .filter(|state| state.has_devices && !state.is_released && state.pods.contains(uid(pod)));
-            let state = state.ok_or_else(|| anyhow!("the ResourceClaim for {name:?} is not prepared"))?;
+
+            let key = reference.name().map(|claim| ClaimKey::new(namespace(pod), claim));
+            let state = match key.and_then(|key| self.claim_state(&key)) {
+                Some(state) if state.has_devices && !state.is_released && state.pods.contains(uid(pod)) => {
+                    state
+                }
+                _ => bail!("the ResourceClaim for {name:?} is not prepared"),
+            };
+
             let mut claim_resources = Vec::new();
             for (driver, driver_state) in state.drivers {
-                let devices = driver_state.devices.into_iter().filter(|device| is_for_any(device, &requests));
+                let devices =
+                    driver_state.devices.into_iter().filter(|device| serves_any_request(device, &requests));
                 claim_resources.extend(devices.map(|device| ClaimResource {
                     cdi_devices: device.cdi_device_ids.into_iter().map(|name| CdiDevice { name }).collect(),
                     driver_name: driver.clone(),
@@ -281,6 +294,7 @@ impl DraManager {
         if self.resources(pod, container).is_err() {
             self.prepare(pod).await?;
         }
+
         let devices = self.resources(pod, container)?.into_iter().flat_map(|claim| claim.claim_resources);
         let mut names = Vec::new();
         for CdiDevice { name } in devices.flat_map(|device| device.cdi_devices) {
@@ -323,7 +337,7 @@ fn list_claim_uses<'a>(pod: &'a Pod, container: &'a Container) -> Vec<ClaimUse<'
 }
 
 /// An empty request name stands for all requests, and a device without request names belongs to all.
-fn is_for_any(device: &Device, requests: &[&str]) -> bool {
+fn serves_any_request(device: &Device, requests: &[&str]) -> bool {
     let is_for = |request: &&str| {
         request.is_empty() || device.request_names.iter().any(|name| covers_request(request, name))
     };

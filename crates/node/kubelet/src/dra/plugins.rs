@@ -8,7 +8,6 @@ use std::time::Duration;
 use anyhow::{anyhow, bail};
 use grpc::Connection;
 use offload::{Mutex, MutexGuard};
-use small_code::CollectBTree;
 use tokio::sync::watch;
 
 use super::health::{Health, HealthMonitor};
@@ -89,6 +88,7 @@ impl Plugins {
                 "none of services supported by the plugin ({services:?}) are supported by the kubelet ({supported:?})"
             );
         };
+
         let health = HealthMonitor::new(services, self.health_changes.clone());
         let plugin = Arc::new(Plugin { connection: Connection::new(socket), service, health });
         self.lock().entry(driver.to_owned()).or_default().push(Arc::downgrade(&plugin));
@@ -119,10 +119,13 @@ impl Plugins {
     /// The sockets of each driver. A driver whose last plugin is gone is reported one more time, without sockets.
     pub(super) fn sockets(&self) -> BTreeMap<String, Vec<PathBuf>> {
         let mut drivers = self.lock();
-        let socket = |plugin: &Weak<Plugin>| Some(plugin.upgrade()?.connection.socket().to_owned());
-        let sockets =
-            drivers.iter().map(|(name, plugins)| (name.clone(), plugins.iter().filter_map(socket).collect()));
-        let sockets = sockets.collect_btree();
+        let mut sockets = BTreeMap::new();
+        for (name, plugins) in drivers.iter() {
+            let paths =
+                plugins.iter().filter_map(Weak::upgrade).map(|plugin| plugin.connection.socket().to_owned());
+            sockets.insert(name.clone(), paths.collect());
+        }
+
         drivers.retain(|_, plugins| !plugins.is_empty());
         sockets
     }
@@ -157,9 +160,11 @@ impl Plugins {
     }
 
     pub(super) async fn prepare(&self, driver: &str, claim: &Claim) -> anyhow::Result<Vec<Device>> {
-        let response =
-            self.call::<NodePrepareResourcesResponse>(driver, |service| service.prepare, claim).await;
-        let mut response = response.map_err(|error| anyhow!("NodePrepareResources: {error}"))?;
+        let mut response: NodePrepareResourcesResponse = self
+            .call(driver, |service| service.prepare, claim)
+            .await
+            .map_err(|error| anyhow!("NodePrepareResources: {error}"))?;
+
         match response.claims.remove(&claim.uid) {
             Some(result) if result.error.is_empty() => Ok(result.devices),
             Some(result) => {
@@ -170,9 +175,11 @@ impl Plugins {
     }
 
     pub(super) async fn unprepare(&self, driver: &str, claim: &Claim) -> anyhow::Result<()> {
-        let response =
-            self.call::<NodeUnprepareResourcesResponse>(driver, |service| service.unprepare, claim).await;
-        let mut response = response.map_err(|error| anyhow!("NodeUnprepareResources: {error}"))?;
+        let mut response: NodeUnprepareResourcesResponse = self
+            .call(driver, |service| service.unprepare, claim)
+            .await
+            .map_err(|error| anyhow!("NodeUnprepareResources: {error}"))?;
+
         match response.claims.remove(&claim.uid) {
             Some(result) if result.error.is_empty() => Ok(()),
             Some(result) => Err(anyhow!(

@@ -8,7 +8,6 @@ use api_client::Api;
 use api_client::selector;
 use k8s_openapi::api::resource::v1::ResourceSlice;
 use kube::api::{DeleteParams, Preconditions};
-use small_code::CollectBTree;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout};
 use transport::retry::Backoff;
@@ -24,12 +23,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) async fn wipe_abandoned(client: kube::Client, node: &str, plugins: &Plugins) {
     let api = Api::<ResourceSlice>::all(client);
     let mut registrations = plugins.registrations();
+
     // Since when each driver has been away; `None` once its slices are deleted.
-    let mut absent_since: BTreeMap<String, Option<Instant>> = drivers_at_start(&api, node)
-        .await
-        .into_iter()
-        .map(|driver| (driver, Some(Instant::now())))
-        .collect_btree();
+    let mut absent_since: BTreeMap<String, Option<Instant>> = BTreeMap::new();
+    for driver in drivers_at_start(&api, node).await {
+        absent_since.insert(driver, Some(Instant::now()));
+    }
+
     loop {
         registrations.mark_unchanged();
         let drivers = plugins.sockets();
@@ -40,6 +40,7 @@ pub(super) async fn wipe_abandoned(client: kube::Client, node: &str, plugins: &P
                 absent_since.entry(driver.clone()).or_insert_with(|| Some(Instant::now()));
             }
         }
+
         for (driver, since) in &mut absent_since {
             if since.is_some_and(|since| since.elapsed() >= WIPING_DELAY) {
                 match timeout(REQUEST_TIMEOUT, delete_driver_slices(&api, node, driver)).await {
@@ -50,6 +51,7 @@ pub(super) async fn wipe_abandoned(client: kube::Client, node: &str, plugins: &P
             }
         }
         absent_since.retain(|driver, since| since.is_some() || drivers.contains_key(driver));
+
         if !absent_since.is_empty() || !drivers.is_empty() {
             sleep(CHECK_INTERVAL).await;
         } else if registrations.changed().await.is_err() {
@@ -88,6 +90,7 @@ async fn delete_driver_slices(api: &Api<ResourceSlice>, node: &str, driver: &str
         selector::on_node(node),
         selector::equal("spec.driver", driver),
     ]));
+
     for slice in api.list(&parameters).await?.items {
         let name = slice.metadata.name.unwrap_or_default();
         let preconditions = Preconditions { uid: slice.metadata.uid, resource_version: None };

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{
 use pod_rules::resource_claims::ClaimReference;
 
 use super::checkpoint::ClaimKey;
-use super::{DraManager, is_for_any};
+use super::{DraManager, serves_any_request};
 use crate::pod::{namespace, spec, uid};
 
 const PREFIX: &str = "claim:";
@@ -33,7 +33,8 @@ impl DraManager {
 
         let mut devices: Vec<ResourceHealth> = Vec::new();
         for (driver, driver_state) in &state.drivers {
-            for device in driver_state.devices.iter().filter(|device| is_for_any(device, &[request])) {
+            for device in driver_state.devices.iter().filter(|device| serves_any_request(device, &[request]))
+            {
                 let resource_id = match device.cdi_device_ids.first() {
                     Some(id) => id.clone(),
                     None => format!("{driver}/{}/{}", device.pool_name, device.device_name),
@@ -49,9 +50,12 @@ impl DraManager {
                 }
             }
         }
+        if devices.is_empty() {
+            return None;
+        }
 
         let separator = if request.is_empty() { "" } else { "/" };
         let name = format!("{PREFIX}{}{separator}{request}", claim.name);
-        (!devices.is_empty()).then_some(ResourceStatus { name, resources: Some(devices) })
+        Some(ResourceStatus { name, resources: Some(devices) })
     }
 }

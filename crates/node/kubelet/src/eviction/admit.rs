@@ -1,6 +1,7 @@
 //! Admission under node pressure. Pure.
 
 use k8s_openapi::api::core::v1::{Pod, Taint};
+use pod_rules::taints;
 
 use super::{Condition, Conditions, IMMEDIATE_GRACE};
 use crate::lifecycle::EVICTED;
@@ -14,23 +15,27 @@ pub(crate) fn pressure_rejection(conditions: &Conditions, pod: &Pod) -> Option<E
     if conditions.is_empty() || has_started || is_critical(pod) {
         return None;
     }
-    if conditions.iter().eq([&Condition::MemoryPressure]) {
-        let taint = Taint {
-            key: "node.kubernetes.io/memory-pressure".to_owned(),
-            effect: "NoSchedule".to_owned(),
-            ..Taint::default()
-        };
-        let mut tolerations = pod_rules::taints::tolerations(pod).iter();
-        // Only BestEffort pods are rejected under memory pressure.
-        if qos_class(pod) != "BestEffort"
-            || tolerations.any(|toleration| pod_rules::taints::tolerates(toleration, &taint))
-        {
-            return None;
-        }
+    if conditions.iter().eq([&Condition::MemoryPressure]) && is_admitted_under_memory_pressure(pod) {
+        return None;
     }
+
     let names: Vec<_> = conditions.iter().map(|condition| condition.name()).collect();
     let message = format!("The node had condition: [{}]. ", names.join(" "));
     Some(Eviction { reason: EVICTED.to_owned(), message, grace: IMMEDIATE_GRACE, disruption_target: false })
+}
+
+/// As in the `Admit` of upstream's eviction manager, memory pressure rejects only BestEffort pods that do not tolerate its taint.
+fn is_admitted_under_memory_pressure(pod: &Pod) -> bool {
+    if qos_class(pod) != "BestEffort" {
+        return true;
+    }
+
+    let taint = Taint {
+        key: "node.kubernetes.io/memory-pressure".to_owned(),
+        effect: "NoSchedule".to_owned(),
+        ..Taint::default()
+    };
+    taints::tolerations(pod).iter().any(|toleration| taints::tolerates(toleration, &taint))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use api_machinery::quantity::{Notation, Quantity};
 use host::disk_usage::DiskUsage;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, Volume};
 
 use crate::pod::{all_containers, spec};
 use crate::podspec::{container_limit, total_limit};
@@ -18,11 +18,11 @@ pub(crate) struct ExceededLimit {
 }
 
 pub(crate) fn has_limits(pod: &Pod) -> bool {
-    let sized = |volume: &k8s_openapi::api::core::v1::Volume| size_limit(volume).is_some();
-    spec(pod).volumes.iter().flatten().any(sized) || total_limit(pod, STORAGE).is_some()
+    let has_sized_volume = spec(pod).volumes.iter().flatten().any(|volume| size_limit(volume).is_some());
+    has_sized_volume || total_limit(pod, STORAGE).is_some()
 }
 
-fn size_limit(volume: &k8s_openapi::api::core::v1::Volume) -> Option<Quantity> {
+fn size_limit(volume: &Volume) -> Option<Quantity> {
     let limit = volume.empty_dir.as_ref()?.size_limit.as_ref()?;
     Quantity::parse(&limit.0).ok().filter(|limit| limit.units() > 0)
 }
@@ -44,8 +44,10 @@ fn without_completed_init_containers(pod: &Pod, disks: &PodDisks) -> PodDisks {
     disks
 }
 
+/// The first exceeded limit, in the order of upstream's `localStorageEviction`: emptyDir volumes, the pod, its containers.
 pub(crate) fn exceeded_limit(pod: &Pod, disks: &PodDisks) -> Option<ExceededLimit> {
     let disks = without_completed_init_containers(pod, disks);
+
     for volume in spec(pod).volumes.iter().flatten() {
         let Some(limit) = size_limit(volume) else { continue };
         let found = disks.volumes.iter().find(|found| found.name == volume.name);
@@ -55,6 +57,7 @@ pub(crate) fn exceeded_limit(pod: &Pod, disks: &PodDisks) -> Option<ExceededLimi
             return Some(ExceededLimit { signal: "emptydirfs.limit", message });
         }
     }
+
     if let Some(limit) = total_limit(pod, STORAGE)
         && exceeds_limit(disks.ephemeral(), limit)
     {
@@ -63,20 +66,19 @@ pub(crate) fn exceeded_limit(pod: &Pod, disks: &PodDisks) -> Option<ExceededLimi
             format!("Pod ephemeral local storage usage exceeds the total limit of containers {limit}. ");
         return Some(ExceededLimit { signal: "ephemeralpodfs.limit", message });
     }
-    all_containers(pod).find_map(|container| {
-        let limit = container_limit(container, STORAGE)?;
-        let part = |list: &std::collections::BTreeMap<String, DiskUsage>| {
-            list.get(&container.name).copied().unwrap_or_default()
-        };
-        let used = part(&disks.logs) + part(&disks.layers);
-        exceeds_limit(used, limit.units()).then(|| ExceededLimit {
-            signal: "ephemeralcontainerfs.limit",
-            message: format!(
-                "Container {} exceeded its local ephemeral storage limit \"{limit}\". ",
-                container.name
-            ),
-        })
-    })
+
+    for container in all_containers(pod) {
+        let Some(limit) = container_limit(container, STORAGE) else { continue };
+        let name = &container.name;
+        let logs = disks.logs.get(name).copied().unwrap_or_default();
+        let layer = disks.layers.get(name).copied().unwrap_or_default();
+        if exceeds_limit(logs + layer, limit.units()) {
+            let message =
+                format!("Container {name} exceeded its local ephemeral storage limit \"{limit}\". ");
+            return Some(ExceededLimit { signal: "ephemeralcontainerfs.limit", message });
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -57,6 +57,7 @@ impl EvictionCounts {
     pub fn write(&self, page: &mut Page) {
         let help = "[ALPHA] Cumulative number of pod evictions by eviction signal";
         let family = page.family("kubelet_evictions", Kind::Counter, help);
+
         let mut counts = self.0.lock();
         // Without an earlier zero, `rate` would miss the first eviction.
         for signal in Signal::ALL {
@@ -100,6 +101,7 @@ impl EvictionManager {
                 tokio::time::sleep(MONITORING_INTERVAL).await;
                 continue;
             }
+
             // The next evaluation follows as soon as the pods' resources are free: earlier it would evict a bystander, and
             // later the node may have run out.
             let releases =
@@ -118,14 +120,15 @@ impl EvictionManager {
             current.clone_from(&verdict.conditions);
             changed
         });
+
         let over_limits = self.enforce_limits().await?;
-        // As upstream, an eviction for a storage limit ends this round: it may relieve the pressure too.
-        match verdict.shortage {
-            Some(shortage) if over_limits.is_empty() => {
-                Ok(self.reclaim(&shortage, history).await?.into_iter().collect())
-            }
-            _ => Ok(over_limits),
+        // As in upstream's `synchronize`, an eviction for a storage limit ends this round: it may relieve the pressure too.
+        if !over_limits.is_empty() {
+            return Ok(over_limits);
         }
+
+        let Some(shortage) = verdict.shortage else { return Ok(Vec::new()) };
+        Ok(self.reclaim(&shortage, history).await?.into_iter().collect())
     }
 
     async fn observe_signals(&self) -> Result<Observations, StatsError> {
@@ -137,6 +140,7 @@ impl EvictionManager {
         let (used_pids, max_pids) = host::system::pid_usage()?;
         let disk = host::system::disk(&self.data_dir)?;
         let image_disk = self.images.image_fs_usage().await.unwrap_or(disk);
+
         let mut observations = Observations::from([
             (Signal::MemoryAvailable, Observation { available: available_memory, capacity: total_memory }),
             (
@@ -155,6 +159,7 @@ impl EvictionManager {
                 Observation { available: max_pids.saturating_sub(used_pids), capacity: max_pids },
             ),
         ]);
+
         // Some file systems report no inode limit.
         observations.retain(|_, observation| observation.capacity > 0);
         Ok(observations)
@@ -172,6 +177,7 @@ impl EvictionManager {
         for pod in self.evictable_pods().into_iter().filter(|pod| has_limits(pod)) {
             let disks = self.stats.pod_disks(&pod).await?;
             let Some(exceeded) = exceeded_limit(&pod, &disks) else { continue };
+
             let eviction = Eviction {
                 reason: EVICTED.to_owned(),
                 message: exceeded.message,
@@ -195,16 +201,17 @@ impl EvictionManager {
         let resource = signal.resource();
         let note = format!("Attempting to reclaim {resource}");
         self.events.node_event(EventType::Warning, "EvictionThresholdMet", note);
+
         if signal.condition() == Condition::DiskPressure && self.reclaim_unused_disk(signal).await {
             self.images.wait_for_deletions().await;
             let now = self.clock.now();
-            if evaluate_thresholds(&self.settings, &self.observe_signals().await?, &mut history.clone(), now)
-                .shortage
-                .is_none()
-            {
+            let observations = self.observe_signals().await?;
+            let verdict = evaluate_thresholds(&self.settings, &observations, &mut history.clone(), now);
+            if verdict.shortage.is_none() {
                 return Ok(None);
             }
         }
+
         let mut candidates = self.candidates(signal).await?;
         rank_for_eviction(resource, &mut candidates);
         let grace = match shortage.threshold.grace {
@@ -212,6 +219,7 @@ impl EvictionManager {
             // A soft threshold without a grace period is a hard one.
             _ => IMMEDIATE_GRACE,
         };
+
         for candidate in &candidates {
             let message = eviction_message(shortage, candidate);
             let eviction = Eviction { reason: EVICTED.to_owned(), message, grace, disruption_target: true };
@@ -219,6 +227,7 @@ impl EvictionManager {
                 return Ok(Some(EvictedPod { pod: candidate.pod.clone(), grace }));
             }
         }
+
         tracing::warn!(resource, "an eviction threshold is met, but no pod can be evicted");
         Ok(None)
     }
@@ -229,6 +238,7 @@ impl EvictionManager {
         if is_node_fs && self.images.has_dedicated_image_fs().await {
             return false;
         }
+
         let removed_containers = self.workers.remove_finished_containers(TERMINATION_TIMEOUT).await;
         let removed_images = self.images.remove_unused().await;
         removed_containers || removed_images
@@ -239,10 +249,12 @@ impl EvictionManager {
     async fn candidates(&self, signal: Signal) -> Result<Vec<Candidate>, StatsError> {
         let samples = self.stats.samples().await?;
         let has_dedicated_image_fs = self.images.has_dedicated_image_fs().await;
+
         let mut candidates = Vec::new();
         for pod in self.evictable_pods() {
             let Some(observed) = self.workers.observed(&pod) else { continue };
             let is_running = observed.borrow().has_running_containers();
+
             // Measured now: cached figures may be from before the culprit began to write.
             let disks = match signal.condition() {
                 Condition::DiskPressure => self.stats.pod_disks(&pod).await?,
@@ -252,6 +264,7 @@ impl EvictionManager {
                 disk: usage_on_pressured_disk(&disks, signal, has_dedicated_image_fs),
                 ..PodUsage::default()
             };
+
             let sample = samples.now.pods.iter().find(|sample| sample.uid == uid(&pod));
             if let Some(sample) = sample {
                 used.memory = sample.usage.memory.working_set();
@@ -259,12 +272,14 @@ impl EvictionManager {
                 used.containers =
                     sample.containers.iter().map(|container| container_usage(container, &disks)).collect();
             }
+
             let is_known = sample.is_some() || !is_running;
             candidates.push(Candidate { pod, used: is_known.then_some(used) });
         }
         Ok(candidates)
     }
 
+    /// Returns whether the pod's worker accepted the eviction.
     fn evict(&self, pod: &Pod, eviction: Eviction, signal: &'static str) -> bool {
         let message = eviction.message.clone();
         let evicted = self.workers.evict(uid(pod), eviction);

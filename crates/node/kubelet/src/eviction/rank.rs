@@ -37,6 +37,7 @@ pub(crate) struct Candidate {
 }
 
 /// Sorts into eviction order: usage above requests first, then lower priority, then the larger excess.
+/// See upstream's `rankMemoryPressure`, `rankDiskPressureFunc` and `rankPIDPressure`.
 pub(crate) fn rank_for_eviction(resource: &str, candidates: &mut [Candidate]) {
     candidates.stable_sort_by_cached_key(|candidate| eviction_order(resource, candidate));
 }
@@ -68,6 +69,7 @@ fn eviction_order(resource: &str, candidate: &Candidate) -> EvictionOrder {
         Some(1..) => Tier::ExceedsRequests,
         Some(_) => Tier::WithinRequests,
     };
+
     EvictionOrder {
         tier,
         priority: spec(pod).priority.unwrap_or(0),
@@ -87,23 +89,28 @@ fn usage_above_request(resource: &str, pod: &Pod, used: &PodUsage) -> i128 {
     }
 }
 
+/// The text of upstream's `evictionMessage`, with its trailing space.
 pub(crate) fn eviction_message(shortage: &MetThreshold, candidate: &Candidate) -> String {
     let resource = shortage.threshold.signal.resource();
     let mut text = format!("The node was low on resource: {resource}. ");
+
     let is_bytes = !matches!(resource, "inodes" | "pids");
     let format_amount = |amount: u64| {
         let notation = if is_bytes { Notation::BinarySi } else { Notation::DecimalSi };
         Quantity::from_units(i64::try_from(amount).unwrap_or(i64::MAX), notation).to_string()
     };
+
     let threshold = shortage.threshold.amount.resolve(shortage.observation.capacity);
     text.push_str(&format!(
         "Threshold quantity: {}, available: {}. ",
         format_amount(threshold),
         format_amount(shortage.observation.available)
     ));
+
     let pod_level = spec(&candidate.pod).resources.as_ref().and_then(|resources| resources.requests.as_ref());
     if resource == "memory"
-        && let Some((request, used)) = quantity(pod_level, resource).zip(candidate.used.as_ref())
+        && let Some(request) = quantity(pod_level, resource)
+        && let Some(used) = &candidate.used
     {
         text.push_str(&format!(
             "Pod {} was using {}, request is {request}, has larger consumption of memory. ",
@@ -111,6 +118,7 @@ pub(crate) fn eviction_message(shortage: &MetThreshold, candidate: &Candidate) -
             format_amount(used.memory)
         ));
     }
+
     for ContainerUsage { name, memory, disk } in candidate.used.iter().flat_map(|used| &used.containers) {
         let used = match resource {
             "memory" => *memory,
@@ -120,6 +128,7 @@ pub(crate) fn eviction_message(shortage: &MetThreshold, candidate: &Candidate) -
         let Some(container) = all_containers(&candidate.pod).find(|container| container.name == *name) else {
             continue;
         };
+
         let request = container_request(container, resource);
         if i128::from(used) > i128::from(request.units()) {
             text.push_str(&format!(

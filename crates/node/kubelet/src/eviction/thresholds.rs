@@ -58,34 +58,33 @@ pub(crate) fn evaluate_thresholds(
     for threshold in &settings.thresholds {
         let Some(observation) = observations.get(&threshold.signal) else { continue };
         let key = ThresholdKey { signal: threshold.signal, is_soft: threshold.grace.is_some() };
-        let minimum_reclaim = if history.reclaiming.contains(&key) {
-            threshold.reclaim.resolve(observation.capacity)
-        } else {
-            0
-        };
-        if observation.available
-            < threshold.amount.resolve(observation.capacity).saturating_add(minimum_reclaim)
-        {
+
+        let mut required = threshold.amount.resolve(observation.capacity);
+        if history.reclaiming.contains(&key) {
+            required = required.saturating_add(threshold.reclaim.resolve(observation.capacity));
+        }
+        if observation.available < required {
             met.insert(key, MetThreshold { threshold: *threshold, observation: *observation });
         }
     }
+
     history.met_since.retain(|key, _| met.contains_key(key));
     for (key, shortage) in &met {
         history.met_since.entry(*key).or_insert(now);
         history.last_true_at.insert(shortage.threshold.signal.condition(), now);
     }
+
     // A condition outlasts its threshold by the transition period, so that it does not flap.
-    history
-        .last_true_at
-        .retain(|_, last_true_at| *last_true_at == now || *last_true_at + settings.transition > now);
-    let is_due = |key: &ThresholdKey, shortage: &MetThreshold| {
-        shortage
-            .threshold
-            .grace
-            .is_none_or(|grace| history.met_since.get(key).is_some_and(|at| *at + grace <= now))
-    };
-    met.retain(|key, shortage| is_due(key, shortage));
+    history.last_true_at.retain(|_, at| *at == now || *at + settings.transition > now);
+
+    // A soft threshold sets its condition at once, but evicts only after its grace period; see upstream's `thresholdsMetGracePeriod`.
+    met.retain(|key, shortage| match shortage.threshold.grace {
+        Some(grace) => history.met_since.get(key).is_some_and(|since| *since + grace <= now),
+        None => true,
+    });
+
     history.reclaiming = met.keys().copied().collect_btree();
+
     Verdict {
         conditions: history.last_true_at.keys().copied().collect_btree(),
         shortage: met.into_values().next(),

@@ -23,9 +23,11 @@ pub(super) fn first_written_block(device: &File, size: u64, allow_noise: bool) -
     let spaced = (1..SAMPLES).map(|index| size / SAMPLES * index / SAMPLE_BYTES * SAMPLE_BYTES);
     let samples = (22..63).map(|power| 1_u64 << power).chain(spaced).map(|start| (start, SAMPLE_BYTES));
     let ends = [(0, END_BYTES), (size.saturating_sub(END_BYTES), END_BYTES)];
+
     for (start, length) in ends.into_iter().chain(samples).filter(|(start, _)| *start < size) {
         let mut bytes = vec![0; length.min(size - start) as usize];
         device.read_exact_at(&mut bytes, start)?;
+
         let is_unwritten =
             |block: &[u8]| *block == [0_u8; BLOCK_BYTES][..block.len()] || (allow_noise && is_noise(block));
         if let Some(index) = bytes.chunks(BLOCK_BYTES).position(|block| !is_unwritten(block)) {

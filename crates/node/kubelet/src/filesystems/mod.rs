@@ -54,6 +54,7 @@ async fn probe_signature(runner: &dyn Runner, device: &Path) -> Result<Option<St
     let output = runner.output(&tool_command("blkid", &["-p", "-o", "export"], device)).await?;
     let text = String::from_utf8_lossy(&output.stdout);
     let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name));
+
     match (output.status, field("PTTYPE="), field("TYPE=")) {
         (0, Some(table), _) => Ok(Some(format!("a {table} partition table"))),
         (0, None, Some(fs_type)) => Ok(Some(fs_type.to_owned())),
@@ -87,12 +88,14 @@ pub(crate) async fn mount(
     );
     let is_read_only =
         desired.options.iter().flat_map(|options| options.split(',')).any(|option| option == "ro");
+
     // Exists while `mkfs` runs, so that what an interrupted one wrote is not taken for the user's data. It counts only
     // within one attachment, during which no other node can have written.
     let marker = target.with_file_name("formatting");
     let was_interrupted = !desired.attachment.is_empty()
         && offload::fs::read_to_string(&marker).is_ok_and(|uid| uid == desired.attachment);
     let content = if was_interrupted { None } else { probe_signature(runner, device).await? };
+
     let fs_type = match content {
         Some(found) => {
             ensure!(
@@ -111,6 +114,7 @@ pub(crate) async fn mount(
             if !was_interrupted && desired.blank != Blank::AnyContent {
                 require_blank(device, size, desired.blank == Blank::ZeroesOrNoise).await?;
             }
+
             let fs_type = if desired_type.is_empty() { SUPPORTED[0] } else { desired_type };
             host::files::write_atomic(&marker, desired.attachment.as_bytes(), 0o600)?;
             tracing::info!(device = %name, kind = fs_type, "formatting a blank disk");
@@ -119,28 +123,27 @@ pub(crate) async fn mount(
             fs_type.to_owned()
         }
     };
+
     if marker.is_present() {
         offload::fs::remove_file(&marker)?;
     }
     // A crash must not bring the marker back once there is data.
     File::open(marker.parent().unwrap_or(target))?.sync_all()?;
-    // A disk that was restored from a snapshot has its origin's UUID.
-    let base_option = if is_ext(&fs_type) { "defaults" } else { "nouuid" };
-    let options: Vec<&str> =
-        std::iter::once(base_option).chain(desired.options.iter().map(String::as_str)).collect();
-    runner
-        .run(&tool_command("mount", &["-t", &fs_type, "-o", &options.join(",")], device).args([target]))
-        .await?;
+
+    // A disk that was restored from a snapshot has its origin's UUID, and XFS refuses to mount a duplicate.
+    let mut options = vec![if is_ext(&fs_type) { "defaults" } else { "nouuid" }];
+    options.extend(desired.options.iter().map(String::as_str));
+    let command = tool_command("mount", &["-t", &fs_type, "-o", &options.join(",")], device).args([target]);
+    runner.run(&command).await?;
     Ok(())
 }
 
 /// Fails if the device is mounted anywhere, or otherwise claimed.
 fn open_exclusively(device: &Path) -> std::io::Result<File> {
     use rustix::fs::{Mode, OFlags};
-    Ok(offload::in_place(|| {
-        rustix::fs::open(device, OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC, Mode::empty())
-    })?
-    .into())
+    let flags = OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC;
+    let descriptor = offload::in_place(|| rustix::fs::open(device, flags, Mode::empty()))?;
+    Ok(descriptor.into())
 }
 
 async fn require_blank(device: &Path, size: u64, allow_noise: bool) -> Result<()> {
@@ -149,6 +152,7 @@ async fn require_blank(device: &Path, size: u64, allow_noise: bool) -> Result<()
     let written = small_code::spawn_blocking(move || {
         first_written_block(&open_exclusively(&owned)?, size, allow_noise)
     });
+
     match written.await?.with_context(|| format!("cannot check that {name} is blank"))? {
         None => Ok(()),
         Some(offset) => {
@@ -163,19 +167,17 @@ async fn check_and_repair(runner: &dyn Runner, device: &Path, size: u64) -> Resu
     if open_exclusively(device).is_err() {
         return Ok(());
     }
+
     let must_grow_now = !can_grow_ext_online() && is_ext_smaller_than(device, size)?;
-    let output =
-        runner.output(&tool_command("e2fsck", &[if must_grow_now { "-pf" } else { "-p" }], device)).await?;
-    ensure!(
-        output.status < 4,
-        "e2fsck could not repair {} (exit code {}): {}",
-        device.display(),
-        output.status,
-        String::from_utf8_lossy(&[output.stderr, output.stdout].concat())
-            .chars()
-            .take(500)
-            .collect::<String>()
-    );
+    let flags = if must_grow_now { "-pf" } else { "-p" };
+    let output = runner.output(&tool_command("e2fsck", &[flags], device)).await?;
+    // Lower exit codes mean that all errors were corrected.
+    if output.status >= 4 {
+        let printed = [output.stderr, output.stdout].concat();
+        let excerpt: String = String::from_utf8_lossy(&printed).chars().take(500).collect();
+        bail!("e2fsck could not repair {} (exit code {}): {excerpt}", device.display(), output.status);
+    }
+
     if must_grow_now {
         runner.run(&tool_command("resize2fs", &[], device)).await?;
     }
@@ -193,6 +195,7 @@ fn is_ext_smaller_than(device: &Path, size: u64) -> Result<bool> {
     const SLACK: u64 = 64 << 20;
     let mut superblock = [0; 1024];
     File::open(device)?.read_exact_at(&mut superblock, 1024)?;
+
     let field = |at: usize| {
         superblock[at..at + 4].iter().rev().fold(0, |value, byte| (value << 8) | u64::from(*byte))
     };

@@ -71,8 +71,15 @@ pub(crate) fn ctr_import(socket: &Path, snapshotter: Option<&str>, file: Option<
 /// The image names in the output of `docker load` or `podman load`.
 pub(super) fn loaded_names(output: &[u8]) -> Vec<String> {
     let text = String::from_utf8_lossy(output);
-    let lists = text.lines().filter_map(|line| Some(line.strip_prefix("Loaded image")?.split_once(": ")?.1));
-    lists.flat_map(|list| list.split(',')).map(|name| name.trim().to_owned()).collect()
+    let mut names = Vec::new();
+    for line in text.lines() {
+        if line.starts_with("Loaded image")
+            && let Some((_, list)) = line.split_once(": ")
+        {
+            names.extend(list.split(',').map(|name| name.trim().to_owned()));
+        }
+    }
+    names
 }
 
 #[cfg(test)]

@@ -59,6 +59,19 @@ struct Failure {
 /// containerd's imports they look like pulled ones, so garbage collection must be told.
 pub(crate) type ImportedNames = watch::Sender<BTreeSet<String>>;
 
+struct DirectoryWatches {
+    /// Files that are completely written or moved in.
+    written: Watch,
+    /// New entries, since links cause no other event.
+    created: Watch,
+}
+
+impl DirectoryWatches {
+    fn start(directory: &Path) -> io::Result<Self> {
+        Ok(Self { written: Watch::new(directory)?, created: Watch::of_sockets(directory)? })
+    }
+}
+
 pub(crate) struct ArchiveImporter {
     loader: ImageLoader,
     directory: PathBuf,
@@ -68,8 +81,7 @@ pub(crate) struct ArchiveImporter {
     record: Option<PathBuf>,
     names: ImportedNames,
     events: EventRecorder,
-    /// For files that are completely written or moved in, and for new entries, since links cause no other event.
-    watches: Option<(Watch, Watch)>,
+    watches: Option<DirectoryWatches>,
     failures: BTreeMap<PathBuf, Failure>,
 }
 
@@ -80,9 +92,8 @@ impl ArchiveImporter {
         record: Option<PathBuf>,
         events: EventRecorder,
     ) -> Self {
-        let watches =
-            Watch::new(&directory).and_then(|written| Ok((written, Watch::of_sockets(&directory)?)));
-        let watches = watches.inspect_err(warn_not_watching).ok();
+        let watches = DirectoryWatches::start(&directory).inspect_err(warn_not_watching).ok();
+
         let imported = record.as_deref().map(read_fingerprints).unwrap_or_default();
         let names = ImportedNames::default();
         Self { loader, directory, imported, record, names, events, watches, failures: BTreeMap::new() }
@@ -108,18 +119,22 @@ impl ArchiveImporter {
     async fn import_next(&mut self) -> bool {
         let retry_at = self.failures.values().filter_map(|failure| failure.retry_at).min();
         let changed = async {
-            let Some((written, created)) = &mut self.watches else { return std::future::pending().await };
+            let Some(DirectoryWatches { written, created }) = &mut self.watches else {
+                return std::future::pending().await;
+            };
             tokio::select! {
                 result = written.changed() => result.map(|()| ImportScope::All),
                 result = created.changed() => result.map(|()| ImportScope::LinksOnly),
             }
         };
+
         let woken = match retry_at {
             Some(deadline) => {
                 tokio::time::timeout_at(deadline, changed).await.unwrap_or(Ok(ImportScope::All))
             }
             None => changed.await,
         };
+
         match woken {
             Ok(scope) => self.import(scope).await,
             Err(error) => {
@@ -138,12 +153,14 @@ impl ArchiveImporter {
         });
         self.failures.retain(|path, _| paths.contains(path));
         self.imported.retain(|path, _| paths.contains(path));
+
         let mut imported_any = false;
         for path in paths {
             let is_archive = has_suffix(&path, &SUPPORTED) || has_suffix(&path, &UNSUPPORTED);
             if !is_archive || (scope == ImportScope::LinksOnly && !is_link(&path)) {
                 continue;
             }
+
             let fingerprint = fingerprint_of(&path);
             let previous = self.failures.remove(&path).filter(|failure| failure.fingerprint == fingerprint);
             if self.imported.get(&path) == Some(&fingerprint) {
@@ -154,8 +171,10 @@ impl ArchiveImporter {
                     self.failures.insert(path, failure);
                     continue;
                 }
-                previous => previous.map_or(0, |failure| failure.attempts),
+                Some(failure) => failure.attempts,
+                None => 0,
             };
+
             match import_file(&self.loader, &path).await {
                 Ok(loaded) => {
                     self.names.send_modify(|names| names.extend(loaded));
@@ -166,6 +185,7 @@ impl ArchiveImporter {
                 Err(error) => self.record_failure(path, fingerprint, attempts + 1, &error),
             }
         }
+
         if imported_any
             && let Some(record) = &self.record
             && let Err(error) = write_fingerprints(record, &self.imported)
@@ -187,6 +207,7 @@ impl ArchiveImporter {
         } else {
             tracing::info!(archive = ?path, "an image archive is still being written");
         }
+
         let is_retried = attempts < MAX_ATTEMPTS && has_suffix(&path, &SUPPORTED);
         let retry_at = is_retried.then(|| Instant::now() + RETRY.delay(attempts - 1));
         self.failures
@@ -268,14 +289,17 @@ async fn run_loader_program(loader: &ImageLoader, path: &Path) -> Result<Output>
         }
         return Ok(LinuxRunner.run(&loader.command(Some(path))?.timeout(IMPORT_TIMEOUT)).await?);
     };
+
     let input = offload::fs::File::open(path)?;
     let (reader, writer) = io::pipe()?;
     let mut command = loader.command(None)?.timeout(IMPORT_TIMEOUT);
     command.stdin_pipe = Some(Arc::new(reader));
+
     let decompressed = small_code::spawn_blocking(move || compression.decompress(input, writer));
     let imported = LinuxRunner.run(&command).await;
     // Closes the pipe, which stops the thread if the program did not read everything.
     drop(command);
+
     match decompressed.await.context("decompression failed")? {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => bail!("damaged or incomplete: {error}"),
         _ => Ok(imported?),
@@ -286,17 +310,21 @@ async fn run_loader_program(loader: &ImageLoader, path: &Path) -> Result<Output>
 /// image's name to the unusable version. Errors of the tar format are left to containerd, which finds them in time.
 fn damaged_blob(input: impl io::Read) -> Option<String> {
     let mut archive = tar::Archive::new(input);
-    archive.entries().ok()?.map_while(Result::ok).find_map(|mut entry| {
+    for mut entry in archive.entries().ok()?.map_while(Result::ok) {
         let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-        let digest = path.trim_start_matches("./").strip_prefix("blobs/sha256/")?;
+        let Some(digest) = path.trim_start_matches("./").strip_prefix("blobs/sha256/") else { continue };
         let is_digest = digest.len() == 64 && digest.bytes().all(|byte| byte.is_ascii_hexdigit());
         if !is_digest || !entry.header().entry_type().is_file() {
-            return None;
+            continue;
         }
+
         let mut hash = Sha256::new();
         let is_intact = io::copy(&mut entry, &mut hash).is_ok() && format!("{:x}", hash.finalize()) == digest;
-        (!is_intact).then(|| digest.to_owned())
-    })
+        if !is_intact {
+            return Some(digest.to_owned());
+        }
+    }
+    None
 }
 
 fn read_fingerprints(path: &Path) -> BTreeMap<PathBuf, String> {

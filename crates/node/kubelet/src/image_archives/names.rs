@@ -20,6 +20,7 @@ pub(crate) fn read_image_names(path: &Path) -> Result<BTreeSet<String>> {
     let (mut reader, writer) = io::pipe()?;
     let decompression = std::thread::Builder::new().spawn(move || compression.decompress(file, writer))?;
     let names = read_tar(&mut reader);
+
     // The checksum comes last.
     io::copy(&mut reader, &mut io::sink())?;
     decompression.join().map_err(|_| anyhow!("decompression failed"))?.context("damaged or incomplete")?;
@@ -38,6 +39,7 @@ fn read_tar(input: impl Read) -> Result<BTreeSet<String>> {
             _ => {}
         }
     }
+
     docker_names.or(oci_names).context("not an image archive: it has no manifest.json or index.json")
 }
 

@@ -86,7 +86,9 @@ fn removal_candidates<'a>(
         // A new image may be one whose container is about to be created.
         .filter(|(record, _)| record.first_seen + settings.minimum_age <= now)
         .collect();
+    // The order of upstream's `byLastUsedAndDetected`.
     unused.stable_sort_by_key(|(record, image)| (record.last_used, record.first_seen, &image.id));
+
     let is_too_old = |record: &Record| {
         !settings.maximum_age.is_zero()
             && record.last_used.unwrap_or(record.first_seen) + settings.maximum_age <= now
@@ -150,6 +152,7 @@ impl ImageGcManager {
         let bytes_to_free =
             self.image_fs_usage().await.map_or(0, |disk| bytes_over_threshold(&self.settings, &disk));
         let freed = self.free_space(bytes_to_free).await?;
+
         if freed < bytes_to_free {
             let note = format!(
                 "Failed to garbage collect required amount of images. Attempted to free {bytes_to_free} bytes, but only found \
@@ -165,15 +168,18 @@ impl ImageGcManager {
         let mut used = used_images(&*self.runtime).await?;
         let images = self.runtime.images().await?;
         used.extend(self.imported.borrow().iter().cloned());
+
         let now = self.clock.now();
         let mut records = self.records.lock().await;
         update_records(&mut records, &images, &used, now);
+
         let mut freed = 0;
         for (image, is_too_old) in removal_candidates(&self.settings, &records, &images, &used, now) {
             // Only what is really removed counts, so an image that cannot be removed does not shield the next.
             if freed >= bytes_to_free && !is_too_old {
                 continue;
             }
+
             match self.runtime.remove_image(&image.id).await {
                 Ok(()) => {
                     tracing::info!(

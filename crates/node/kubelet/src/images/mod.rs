@@ -116,36 +116,50 @@ pub(crate) fn with_tag(image: &str) -> String {
 
 /// Whether this is a valid image reference: `[host[:port]/]path[:tag][@digest]`, with a lower-case path.
 pub(crate) fn is_valid_reference(name: &str) -> bool {
-    let (rest, digest) = name.split_once('@').map_or((name, None), |(rest, digest)| (rest, Some(digest)));
-    let is_hex = |text: &str| text.len() >= 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let is_valid_digest =
-        digest.is_none_or(|digest| digest.split_once(':').is_some_and(|(_, hex)| is_hex(hex)));
-    let (host, path) = match rest.split_once('/') {
+    let (rest, digest) = split_suffix(name, '@');
+    let (host, tagged_path) = match rest.split_once('/') {
         Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (host, path),
         _ => ("", rest),
     };
-    let (path, tag) = path.split_once(':').map_or((path, None), |(path, tag)| (path, Some(tag)));
-    let is_word_byte = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
-    let is_valid_tag = tag.is_none_or(|tag| {
-        tag.len() <= 128
-            && tag.bytes().next().is_some_and(is_word_byte)
-            && tag.bytes().all(|byte| is_word_byte(byte) || b".-".contains(&byte))
-    });
-    let is_lower_or_digit = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-    let is_valid_component = |part: &str| {
-        let ends = part.bytes().next().is_some_and(is_lower_or_digit)
-            && part.bytes().last().is_some_and(is_lower_or_digit);
-        ends && part.bytes().all(|byte| is_lower_or_digit(byte) || b"._-".contains(&byte))
-    };
+    let (path, tag) = split_suffix(tagged_path, ':');
+
+    rest.len() <= 512
+        && is_valid_host(host)
+        && path.split('/').all(is_valid_path_component)
+        && tag.is_none_or(is_valid_tag)
+        && digest.is_none_or(is_valid_digest)
+}
+
+fn split_suffix(text: &str, separator: char) -> (&str, Option<&str>) {
+    match text.split_once(separator) {
+        Some((rest, suffix)) => (rest, Some(suffix)),
+        None => (text, None),
+    }
+}
+
+fn is_valid_host(host: &str) -> bool {
     let port = host.rsplit_once(':').map_or("", |(_, port)| port);
-    let is_valid_host = port.bytes().all(|byte| byte.is_ascii_digit() || byte == b']');
-    let is_valid_host =
-        is_valid_host && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-[]".contains(&byte));
-    is_valid_digest
-        && is_valid_tag
-        && is_valid_host
-        && rest.len() <= 512
-        && path.split('/').all(is_valid_component)
+    port.bytes().all(|byte| byte.is_ascii_digit() || byte == b']')
+        && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-[]".contains(&byte))
+}
+
+fn is_valid_path_component(component: &str) -> bool {
+    let is_lower_or_digit = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    component.bytes().next().is_some_and(is_lower_or_digit)
+        && component.bytes().last().is_some_and(is_lower_or_digit)
+        && component.bytes().all(|byte| is_lower_or_digit(byte) || b"._-".contains(&byte))
+}
+
+fn is_valid_tag(tag: &str) -> bool {
+    let is_word_byte = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
+    tag.len() <= 128
+        && tag.bytes().next().is_some_and(is_word_byte)
+        && tag.bytes().all(|byte| is_word_byte(byte) || b".-".contains(&byte))
+}
+
+fn is_valid_digest(digest: &str) -> bool {
+    let Some((_algorithm, hex)) = digest.split_once(':') else { return false };
+    hex.len() >= 32 && hex.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// As upstream, names the most common mistake, with the repository as Docker Hub would have it.
@@ -155,10 +169,12 @@ pub(crate) fn invalid_reference_reason(name: &str) -> String {
     };
     let (registry, path) =
         name.split_once('/').filter(|(first, _)| is_registry(first)).unwrap_or(("docker.io", name));
+
     let repository = path.split(':').next().unwrap_or(path);
     if !repository.contains(char::is_uppercase) {
         return "invalid reference format".to_owned();
     }
+
     let is_official = matches!(registry, "docker.io" | "index.docker.io") && !path.contains('/');
     let namespace = if is_official { "library/" } else { "" };
     format!("invalid reference format: repository name ({namespace}{repository}) must be lowercase")
@@ -207,6 +223,7 @@ impl ImageManager {
         table.retain(|_, backoff| {
             backoff.failed_at.is_some_and(|failed_at| now.duration_since(failed_at) < BACKOFF_EXPIRY)
         });
+
         let entry = table.entry(key).or_default();
         entry.backoff = entry.backoff.next(now, now);
         entry.failed_at = Some(now);
@@ -218,6 +235,7 @@ impl ImageManager {
     }
 
     /// Pulls the image if its pull policy requires that, and returns the runtime's record of it.
+    /// The events and reasons are those of upstream's `EnsureImageExists`.
     pub async fn ensure_image(
         &self,
         pod: &Pod,
@@ -227,6 +245,7 @@ impl ImageManager {
         let name = request.name;
         let event =
             |kind, reason: &str, note: String| request.record_event(&self.events, pod, kind, reason, &note);
+
         // Under a mirror's alias, a pod could use an image that another pod's credentials are pulling.
         if !is_valid_reference(name) || Rewrites::is_alias(name) {
             let reason = invalid_reference_reason(name);
@@ -236,16 +255,19 @@ impl ImageManager {
             event(EventType::Warning, "InspectFailed", message.clone());
             return Err(Waiting::new("InvalidImageName", message));
         }
+
         let started_at = Instant::now();
         // Before the lock: an image that is present does not wait for another pod's pull of its name.
         if let Some(image) = self.usable_without_pull(pod, request).await? {
             return Ok(image);
         }
+
         let _lock = self.locks.lock(with_tag(name)).await;
         // The pull that held the lock may have brought it.
         if let Some(image) = self.usable_without_pull(pod, request).await? {
             return Ok(image);
         }
+
         let key = backoff_key(pod, name);
         if let Some(error) = self.backoff_error(&key, self.context.clock.now()) {
             event(EventType::Normal, "BackOff", format!("Back-off pulling image {name:?}"));
@@ -253,6 +275,7 @@ impl ImageManager {
             let message = format!("Back-off pulling image {name:?}: ErrImagePull: {error}");
             return Err(Waiting::new("ImagePullBackOff", message));
         }
+
         event(EventType::Normal, "Pulling", format!("Pulling image {name:?}"));
         match self.pull(pod, request, sandbox).await {
             Ok((image, took)) => {
@@ -284,12 +307,14 @@ impl ImageManager {
         if request.is_always_pulled() {
             return Ok(None);
         }
+
         let name = request.name;
         let tagged_name = with_tag(name);
         let found = self.runtime.image(&tagged_name).await.map_err(|error| {
             let message = format!("Failed to inspect image {name:?}: {error}");
             Waiting::new("ImageInspectError", message)
         })?;
+
         if let Some(image) = found
             && self.may_use(pod, &tagged_name, &image).await
         {
@@ -298,6 +323,7 @@ impl ImageManager {
             request.record_event(&self.events, pod, EventType::Normal, "Pulled", &note);
             return Ok(Some(image));
         }
+
         if request.policy == Some("Never") {
             let message = format!("Container image {name:?} is not present with pull policy of Never");
             request.record_event(&self.events, pod, EventType::Warning, "ErrImageNeverPull", &message);
@@ -330,6 +356,7 @@ impl ImageManager {
         let pull_records = &self.pull_records;
         let _permit = self.pull_slots.acquire().await?;
         self.pull_rate.acquire().await;
+
         let started_at = Instant::now();
         let candidates = self.credentials(pod, &name).await;
         if candidates.iter().any(|credentials| credentials.holder.is_some()) {
@@ -338,21 +365,22 @@ impl ImageManager {
                 anyhow!("Failed to record image pull intent for container image {:?}: {error}", request.name)
             })?;
         }
-        match self.pull_with_each_credential(pod, request, sandbox, candidates).await {
-            Ok(accepted) => {
-                let image = self.runtime.image(&name).await?;
-                let image = image.context("the runtime does not list the image that it pulled")?;
-                let took = started_at.elapsed();
-                let present = self.runtime.images().await?;
-                let holder = accepted.and_then(|accepted| accepted.holder);
-                pull_records.record_success(&name, &image, holder, &present)?;
-                Ok((image, took))
-            }
+
+        let accepted = match self.pull_with_each_credential(pod, request, sandbox, candidates).await {
+            Ok(accepted) => accepted,
             Err(error) => {
                 pull_records.record_failure(&name)?;
-                Err(error)
+                return Err(error);
             }
-        }
+        };
+        let image =
+            self.runtime.image(&name).await?.context("the runtime does not list the image that it pulled")?;
+        let took = started_at.elapsed();
+
+        let present = self.runtime.images().await?;
+        let holder = accepted.and_then(|accepted| accepted.holder);
+        pull_records.record_success(&name, &image, holder, &present)?;
+        Ok((image, took))
     }
 
     /// Tries each of the credentials, or none if there are none. Returns those that worked.
@@ -367,6 +395,7 @@ impl ImageManager {
         // Runtimes pass the pod's annotations on to snapshotters that pull lazily.
         let annotations = pod.metadata.annotations.clone().unwrap_or_default();
         let image = ImageSpec { image: name.clone(), annotations, ..ImageSpec::default() };
+
         let mut candidates: Vec<_> = all_credentials.into_iter().map(Some).collect();
         if candidates.is_empty() {
             candidates.push(None);
@@ -375,6 +404,7 @@ impl ImageManager {
             let note = format!("Pulling image {:?}: {progress}", request.name);
             request.record_event(&self.events, pod, EventType::Normal, "Pulling", &note);
         };
+
         let mut errors = Vec::new();
         for credentials in candidates {
             let cri_request = PullImageRequest {
@@ -389,6 +419,7 @@ impl ImageManager {
                 Err(error) => errors.push(error.to_string()),
             }
         }
+
         // The first credentials are the pod's own, and their error is the one that its author needs.
         errors.dedup();
         if errors.len() > 1 {
@@ -410,6 +441,7 @@ impl ImageManager {
             if let Ok(response) = tokio::time::timeout(delay, &mut pull).await {
                 return response.map(drop);
             }
+
             delay *= 2;
             match self.runtime.progress(name).await {
                 Ok(Some(progress)) => report(progress),

@@ -72,11 +72,14 @@ impl PullRecords {
     pub fn record_intent(&self, name: &str, present: Option<&Image>) -> io::Result<()> {
         let mut records = self.records.lock();
         // A preloaded image stays open to all while its name is pulled.
-        if let Some(image) = present.filter(|_| records.pulling.is_empty()) {
+        if let Some(image) = present
+            && records.pulling.is_empty()
+        {
             let names = image.repo_tags.iter().map(String::as_str).chain([name]);
             let open = names.map(|name| (repository_of(name), Access::Everybody)).collect_btree();
             records.pulled.entry(image.id.clone()).or_insert(open);
         }
+
         records.pulling.insert(name.to_owned());
         self.write(&records)
     }
@@ -99,15 +102,20 @@ impl PullRecords {
         let mut records = self.records.lock();
         records.pulling.remove(name);
         records.pulled.retain(|id, _| present.iter().any(|image| image.id == *id));
-        let own = repository_of(name);
-        // Its other names were preloaded, unless they are being pulled.
-        let is_new = |other: &String| {
-            *other == own || records.pulling.iter().any(|pulling| repository_of(pulling) == *other)
-        };
-        let others = image.repo_tags.iter().map(|tag| repository_of(tag)).filter(|other| !is_new(other));
-        let others = others.map(|other| (other, Access::Everybody)).collect_btree();
-        let known = records.pulled.entry(image.id.clone()).or_insert(others);
-        match (known.entry(own).or_insert(Access::Holders(BTreeSet::new())), holder) {
+
+        // The image's other names were preloaded, unless they are being pulled.
+        let repository = repository_of(name);
+        let mut preloaded = BTreeMap::new();
+        for tag in &image.repo_tags {
+            let other = repository_of(tag);
+            if other != repository && !records.pulling.iter().any(|pulling| repository_of(pulling) == other) {
+                preloaded.insert(other, Access::Everybody);
+            }
+        }
+
+        let by_repository = records.pulled.entry(image.id.clone()).or_insert(preloaded);
+        let access = by_repository.entry(repository).or_insert(Access::Holders(BTreeSet::new()));
+        match (access, holder) {
             (Access::Holders(known), Some(holder)) => {
                 while known.len() >= MAX_HOLDERS {
                     known.pop_first();
@@ -117,6 +125,7 @@ impl PullRecords {
             (access, None) => *access = Access::Everybody,
             (Access::Everybody, Some(_)) => {}
         }
+
         self.write(&records)
     }
 }

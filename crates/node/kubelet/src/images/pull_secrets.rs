@@ -1,7 +1,6 @@
 //! Registry credentials for a pod's image pulls.
 
 use api_client::events::EventType;
-use cri::messages::AuthConfig;
 use k8s_openapi::api::core::v1::Pod;
 use prost::Message as _;
 use sha2::{Digest, Sha256};
@@ -28,13 +27,18 @@ impl ImageManager {
                 }
             }
         }
-        // Secrets themselves are not kept.
-        let holder = |auth: &AuthConfig| format!("{:x}", Sha256::digest(auth.encode_to_vec()));
-        let from_secrets =
-            secret_auths.into_iter().map(|auth| Credentials { holder: Some(holder(&auth)), auth });
-        let from_providers = self.providers.credentials(&self.context, &self.tokens, pod, &repository).await;
-        let from_node = self.docker_config.credentials(&repository);
-        let from_node = from_node.into_iter().map(|auth| Credentials { holder: None, auth });
-        from_secrets.chain(from_providers).chain(from_node).collect()
+
+        let mut credentials = Vec::new();
+        for auth in secret_auths {
+            // The holder is written to the pull records on disk, so it is only a hash of the secret.
+            let holder = format!("{:x}", Sha256::digest(auth.encode_to_vec()));
+            credentials.push(Credentials { holder: Some(holder), auth });
+        }
+
+        credentials.extend(self.providers.credentials(&self.context, &self.tokens, pod, &repository).await);
+        for auth in self.docker_config.credentials(&repository) {
+            credentials.push(Credentials { holder: None, auth });
+        }
+        credentials
     }
 }

@@ -37,10 +37,12 @@ impl RewrittenPulls {
         Self { rewrites, socket: Layout::under(&config.data_dir).socket, locks: KeyedLock::default() }
     }
 
-    /// CRI has no calls for names.
+    /// Runs `ctr images`, because the CRI has no calls to tag or untag an image.
     async fn ctr_images(&self, arguments: &[&str]) -> Result<(), cri::Error> {
-        let command = Command::new("ctr").args(["--address".as_ref(), self.socket.as_os_str()]);
-        let command = command.args(["--namespace", "k8s.io", "images"]).args(arguments);
+        let command = Command::new("ctr")
+            .args(["--address".as_ref(), self.socket.as_os_str()])
+            .args(["--namespace", "k8s.io", "images"])
+            .args(arguments);
         let output = LinuxRunner.run(&command).await;
         output.map(drop).map_err(|error| pull_error(format!("failed to rename the pulled image: {error}")))
     }
@@ -55,7 +57,7 @@ fn tag_or_digest(name: &str) -> &str {
     &name[name.find('@').or_else(|| name.rfind(':')).unwrap_or(name.len())..]
 }
 
-fn names_in<'a>(image: &'a Image, wanted: &'a str) -> impl Iterator<Item = &'a str> {
+fn names_in_repository<'a>(image: &'a Image, wanted: &'a str) -> impl Iterator<Item = &'a str> {
     let names = image.repo_tags.iter().chain(&image.repo_digests).map(String::as_str);
     names.filter(move |name| repository_of(name) == wanted)
 }
@@ -72,12 +74,14 @@ impl ImageManager {
         let Some(on_mirror) = rewrites.repository_on_mirror(&repository_of(name)) else {
             return self.pull_with_progress(name, request, report).await;
         };
+
         let Err(error) = self.pull_and_rename(name, &on_mirror, request.clone(), report).await else {
             return Ok(());
         };
         if rewrites.mirrors_only {
             return Err(error);
         }
+
         tracing::info!(%error, name, "failed to pull an image under its rewritten name; trying its own");
         let outcome = self.pull_with_progress(name, request, report).await;
         outcome.map_err(|second| pull_error(format!("{second}; under its rewritten name: {error}")))
@@ -94,29 +98,32 @@ impl ImageManager {
         let rewritten = format!("{on_mirror}{}", tag_or_digest(name));
         request.image.get_or_insert_default().image.clone_from(&rewritten);
         self.pull_with_progress(&rewritten, request, report).await?;
-        let pulled = self.runtime.image(&rewritten).await?;
-        let pulled = pulled.ok_or_else(|| pull_error(format!("the runtime does not list {rewritten}")))?;
+        let Some(pulled) = self.runtime.image(&rewritten).await? else {
+            return Err(pull_error(format!("the runtime does not list {rewritten}")));
+        };
+
         let own = repository_of(name);
         let mut removal = vec!["remove"];
-        for alias in names_in(&pulled, on_mirror) {
-            self.rewritten
-                .ctr_images(&["tag", "--force", alias, &format!("{own}{}", tag_or_digest(alias))])
-                .await?;
+        for alias in names_in_repository(&pulled, on_mirror) {
+            let own_name = format!("{own}{}", tag_or_digest(alias));
+            self.rewritten.ctr_images(&["tag", "--force", alias, &own_name]).await?;
             removal.push(alias);
         }
         self.rewritten.ctr_images(&removal).await?;
+
         let renamed = async {
             let mut backoff = RENAME_BACKOFF;
             loop {
                 let image = self.runtime.image(name).await?.filter(|image| image.id == pulled.id);
-                if image.is_some_and(|image| names_in(&image, on_mirror).next().is_none()) {
+                if image.is_some_and(|image| names_in_repository(&image, on_mirror).next().is_none()) {
                     return Ok(());
                 }
                 backoff.wait().await;
             }
         };
-        let renamed = tokio::time::timeout(RENAME_TIMEOUT, renamed).await;
-        renamed
-            .unwrap_or_else(|_| Err(pull_error(format!("the runtime does not list {rewritten} as {name}"))))
+        match tokio::time::timeout(RENAME_TIMEOUT, renamed).await {
+            Ok(result) => result,
+            Err(_) => Err(pull_error(format!("the runtime does not list {rewritten} as {name}"))),
+        }
     }
 }

@@ -83,6 +83,7 @@ impl Kubelet {
                 context.entropy.clone(),
             )
         });
+
         Self {
             tracer,
             aligner: None,
@@ -118,6 +119,7 @@ impl Kubelet {
             objects.clone(),
             tokens.clone(),
         )?);
+
         let projector = Arc::new(Projector {
             context: context.clone(),
             node_name: config.node_name.clone(),
@@ -127,6 +129,7 @@ impl Kubelet {
             certificates: PodCertificateManager::default(),
         });
         let volumes = Arc::new(self.volume_manager(&node, &images, &projector));
+
         let cgroups = Arc::new(CgroupManager {
             cgroups,
             known: Mutex::default(),
@@ -138,6 +141,7 @@ impl Kubelet {
             pids: config.pod_pids_limit,
             cpus: self.cpus.clone(),
         });
+
         let workers = self.workers.clone();
         let wake = move |uid: &str| workers.raise(uid, Signal::Allocation);
         Ok(WorkerDeps {
@@ -218,6 +222,7 @@ impl Kubelet {
             Arc::new(RuntimeClassManager { client: context.client.clone(), handlers: Mutex::default() });
         let api = Api::all(context.client.clone());
         let services = Informer::start(&context.tasks, context.shutdown.clone(), api, Selection::default());
+
         RuntimeManager {
             cni: CniDirectories::of(&self.config),
             isolation: IsolationResolver {

@@ -31,7 +31,7 @@ use crate::managed_runtime::manager::RuntimeSupervisor;
 use crate::managed_runtime::{ManagedRuntime, choice, runtime_socket};
 use crate::node::{self, NodeStatusManager};
 use crate::node_info::NodeInfo;
-use crate::paths::POD_RESOURCES_DIR;
+use crate::paths::{POD_RESOURCES_DIR, Paths};
 use crate::pleg::{self, PlegOutput, RuntimeHealth};
 use crate::plugin_watcher::PluginWatcher;
 use crate::pod_workers::{self, NodeConditions, SyncLoop};
@@ -89,29 +89,30 @@ pub fn check_host(config: &Config) -> anyhow::Result<()> {
 pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     check_host(&config).map_err(Error::Host)?;
     host_setup::configure_process(&config);
+
     config.resolve_data_dir().map_err(Error::file(&config.data_dir))?;
     let paths = config.paths();
-    let directories = [(paths.pods_dir(), 0o750), (paths.logs_dir(), 0o750), (paths.images_dir(), 0o755)];
-    // The path may also be that of one manifest.
-    let manifests = config.static_pod_path.clone().filter(|path| !path.is_present());
-    for (directory, mode) in directories.into_iter().chain(manifests.map(|path| (path, 0o755))) {
-        host::files::create_dir_if_missing(&directory, mode).map_err(Error::file(&directory))?;
-    }
-    let bound = match config.server.as_ref().filter(|_| config.endpoints.server) {
-        Some((address, tls)) => Some(server::bind(*address, tls, &config.tls).await?),
-        None => None,
+    create_directories(&config, &paths)?;
+
+    let bound = match &config.server {
+        Some((address, tls)) if config.endpoints.server => {
+            Some(server::bind(*address, tls, &config.tls).await?)
+        }
+        _ => None,
     };
+
     choice::remember(&config).await?;
     crate::volumes::move_claim_records(&paths);
     if config.standard_paths {
         standard_paths::install(&config);
     }
+
     let managed = ManagedRuntime::configure(&config)?;
     let socket = runtime_socket(&config);
     let shutdown = context.shutdown.clone();
-    let runtime = cri::Client::new(&socket).with_request_timeout(config.timing.runtime_request);
-    let runtime = Arc::new(runtime);
+    let runtime = Arc::new(cri::Client::new(&socket).with_request_timeout(config.timing.runtime_request));
     let mounts = Arc::new(LinuxMounts);
+
     let cpus = CpuManager::load(&config).map_err(|error| Error::Host(error.into()))?;
     let mut kubelet = Kubelet::new(context, config, runtime, mounts, WorkerRegistry::default());
     kubelet.cpus = Arc::new(cpus);
@@ -128,6 +129,22 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     outcome.unwrap_or(Ok(()))
 }
 
+fn create_directories(config: &Config, paths: &Paths) -> Result<(), Error> {
+    let mut directories =
+        vec![(paths.pods_dir(), 0o750), (paths.logs_dir(), 0o750), (paths.images_dir(), 0o755)];
+    // `staticPodPath` may also name a single manifest.
+    if let Some(manifests) = &config.static_pod_path
+        && !manifests.is_present()
+    {
+        directories.push((manifests.clone(), 0o755));
+    }
+
+    for (directory, mode) in directories {
+        host::files::create_dir_if_missing(&directory, mode).map_err(Error::file(&directory))?;
+    }
+    Ok(())
+}
+
 fn node_addresses(config: &Config) -> Vec<IpAddr> {
     match config.node_ips.as_slice() {
         [] => vec![host::system::primary_address()],
@@ -140,6 +157,7 @@ impl Kubelet {
         let Self { context, config, runtime, workers, .. } = &self;
         crate::metrics::create_series();
         let addresses = node_addresses(config);
+
         let (pod_cidrs, pod_cidr_updates) =
             watch::channel(network::configured_pod_cidrs(config.pod_cidr.as_deref()));
         let own_node = node::informer(context, &config.node_name);
@@ -148,14 +166,17 @@ impl Kubelet {
         }
         self.start_local_path_volumes(&own_node);
         let pods = pod_workers::informer(context, &config.node_name);
+
         let mut imported = match managed {
             Some(managed) => self.start_managed_runtime(managed, pod_cidr_updates),
             None => self.start_external_runtime(pod_cidr_updates),
         };
+
         let (health, healthy) = watch::channel(RuntimeHealth::Down("no response yet".to_owned()));
         let output = PlegOutput { health, workers: workers.clone() };
         self.spawn(pleg::run(context.clone(), runtime.clone(), output));
         self.spawn(crate::clock_steps::run(context.clock.clone(), workers.clone()));
+
         let hierarchy = crate::host_setup::detect_cgroups().map_err(Error::file("/proc/self/mountinfo"))?;
         let machine = crate::cpu_set::machine_with_online_cpus().map_err(Error::file("/proc"))?;
         let sources = crate::stats::UsageSources {
@@ -165,9 +186,11 @@ impl Kubelet {
             csi: self.csi.clone(),
         };
         let stats = Arc::new(Stats::new(context.clone(), config, pods.clone(), workers.clone(), sources));
+
         let pressure = self.start_eviction(&stats, &pods, &machine);
         let shutting_down = self.start_shutdown_manager();
         self.start_plugins(&own_node);
+
         let (status_computed_at, last_status_time) = watch::channel(tokio::time::Instant::now());
         let manager = NodeStatusManager {
             context: context.clone(),
@@ -188,18 +211,22 @@ impl Kubelet {
         };
         self.spawn(manager.run());
         self.start_server(bound, &pods, stats, last_status_time);
+
         // The sender is dropped only at shutdown.
         if imported.wait_for(|done| *done).await.is_err() {
             return Ok(());
         }
         let runtime_name = self.wait_for_runtime(healthy).await;
+
         self.start_log_rotation();
         self.start_cpu_manager();
         self.devices.restore(runtime.as_ref()).await;
+
         let node = self.node_info(&addresses, runtime_name, &machine, &hierarchy)?;
         let cgroups = Groups::new(hierarchy.clone(), self.groups.driver());
         node::enforce_allocatable(config, &machine, &self.groups, &cgroups, &hierarchy, &self.events).await;
         self.start_self_test(&node.cluster, &cgroups).await;
+
         let deps = self.worker_deps(node, Some(cgroups)).map_err(Error::file(config.pull_records_file()))?;
         let conditions = NodeConditions { pressure, shutting_down };
         SyncLoop::new(context, config, deps, pods, own_node, workers.clone(), conditions).run().await;
@@ -284,6 +311,7 @@ impl Kubelet {
                 }
             });
         }
+
         let manager = RuntimeSupervisor {
             runtime,
             events: self.events.clone(),
@@ -326,8 +354,10 @@ impl Kubelet {
         self.spawn(crate::csi::registration::reconcile_csi_node(self.csi.clone(), own_node.clone()));
         self.csi.resume_unstaging();
         self.spawn(standard_paths::marker::run(self.config.data_dir.clone()));
+
         self.dra.start();
         self.devices.serve();
+
         let service = pod_resources::service(pod_resources::Sources {
             cpus: self.cpus.clone(),
             devices: self.devices.clone(),
@@ -335,6 +365,7 @@ impl Kubelet {
             workers: self.workers.clone(),
         });
         devices::serve(&self.context, &self.config.data_dir.join(POD_RESOURCES_DIR), service);
+
         let watcher = PluginWatcher {
             context: self.context.clone(),
             paths: self.config.paths(),
@@ -343,6 +374,7 @@ impl Kubelet {
             dra: self.dra.clone(),
         };
         self.spawn(Arc::new(watcher).run());
+
         crate::cloud_disks::start(&self.context, &self.config, self.csi.clone(), self.mounts.clone());
     }
 
@@ -360,6 +392,7 @@ impl Kubelet {
         let images =
             Arc::new(ImageGcManager::new(&self.config, runtime, imported, events.clone(), clock.clone()));
         self.spawn(images.clone().run());
+
         let (conditions, pressure) = watch::channel(Conditions::default());
         let manager = eviction::EvictionManager {
             settings: self.config.pressure.clone(),
@@ -387,6 +420,7 @@ impl Kubelet {
     ) -> Result<NodeInfo, Error> {
         let config = &self.config;
         let disk = host::system::disk(&config.data_dir).map_err(Error::file(&config.data_dir))?;
+
         Ok(NodeInfo {
             facts: NodeFacts {
                 addresses: addresses.iter().map(ToString::to_string).collect(),

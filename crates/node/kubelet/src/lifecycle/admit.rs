@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::{Pod, Sysctl};
 use super::NodeFacts;
 use crate::pod::spec;
 
-/// Namespaced sysctls that cannot affect other pods.
+/// Namespaced sysctls that cannot affect other pods; upstream's `SafeSysctlAllowlist`.
 const SAFE_SYSCTLS: [&str; 14] = [
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",
@@ -33,18 +33,18 @@ pub(super) fn sysctl_rejection(pod: &Pod, node: &NodeFacts) -> Option<String> {
 }
 
 fn why_forbidden(pod: &Pod, node: &NodeFacts, sysctl: &Sysctl) -> Option<String> {
-    // Both notations are understood.
+    // A name may have slashes in place of dots.
     let name = sysctl.name.replace('/', ".");
     let allowed = |pattern: &String| match pattern.strip_suffix('*') {
         Some(prefix) => name.starts_with(prefix),
         None => *pattern == name,
     };
-    let on_host = |shared: Option<bool>| shared.unwrap_or(false);
+
     if !SAFE_SYSCTLS.contains(&name.as_str()) && !node.unsafe_sysctls.iter().any(allowed) {
         Some(format!("{name:?} not allowlisted"))
-    } else if name.starts_with("net.") && on_host(spec(pod).host_network) {
+    } else if name.starts_with("net.") && spec(pod).host_network == Some(true) {
         Some(format!("{name:?} not allowed with host net enabled"))
-    } else if !name.starts_with("net.") && on_host(spec(pod).host_ipc) {
+    } else if !name.starts_with("net.") && spec(pod).host_ipc == Some(true) {
         Some(format!("{name:?} not allowed with host ipc enabled"))
     } else {
         None

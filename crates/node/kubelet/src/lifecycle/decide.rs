@@ -289,7 +289,7 @@ fn sync_pod(inputs: &Inputs<'_>, decision: &mut Decision) {
         return stop_for_restart(inputs, &interruption, decision);
     }
 
-    if sync_init_containers(inputs, active, decision) {
+    if sync_init_containers(inputs, active, decision) == InitProgress::Complete {
         for container in &spec(inputs.pod).containers {
             sync_container(inputs, active, container, restarts, decision);
         }
@@ -404,8 +404,15 @@ fn sync_ephemeral_containers(inputs: &Inputs<'_>, active: &Sandbox, decision: &m
     }
 }
 
-/// Advances the init containers (upstream's `computeInitContainerActions`). Returns whether the regular ones may run.
-fn sync_init_containers(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) -> bool {
+#[derive(PartialEq, Eq)]
+enum InitProgress {
+    /// The regular containers must wait.
+    Incomplete,
+    Complete,
+}
+
+/// Advances the init containers, as upstream's `computeInitContainerActions` does.
+fn sync_init_containers(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) -> InitProgress {
     let round = current_round(inputs);
     let is_current = |instance: &RuntimeContainer| instance.sandbox == active.id && instance.round == round;
     let regular_began = spec(inputs.pod)
@@ -424,7 +431,7 @@ fn sync_init_containers(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut De
         if is_sidecar(container) {
             sync_container(inputs, active, container, should_restart_init, decision);
             if !regular_began && !current.is_some_and(|instance| has_started(inputs, container, instance)) {
-                return false;
+                return InitProgress::Incomplete;
             }
             continue;
         }
@@ -432,15 +439,14 @@ fn sync_init_containers(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut De
         if regular_began || Some(position) < furthest {
             continue;
         }
-        match current {
-            Some(instance) if instance.state == State::Exited && instance.exit_code == 0 => {}
-            _ => {
-                sync_container(inputs, active, container, should_restart_init, decision);
-                return false;
-            }
+        let has_succeeded =
+            current.is_some_and(|instance| instance.state == State::Exited && instance.exit_code == 0);
+        if !has_succeeded {
+            sync_container(inputs, active, container, should_restart_init, decision);
+            return InitProgress::Incomplete;
         }
     }
-    true
+    InitProgress::Complete
 }
 
 fn has_started(inputs: &Inputs<'_>, container: &ContainerSpec, instance: &RuntimeContainer) -> bool {
@@ -527,8 +533,9 @@ fn start_container(
     let restart_backoff = crash_backoff(inputs, container, exited);
     let finished = exited.and_then(|instance| backoff_start(inputs, restart_backoff, instance));
     let crash_until = finished.and_then(|finished| restart_backoff.until(finished));
-    let until = crash_until.into_iter().chain(record.retry_at).max();
-    if let Some(until) = until.filter(|until| *until > inputs.now) {
+    if let Some(until) = crash_until.max(record.retry_at)
+        && until > inputs.now
+    {
         return decision.wake_at(until);
     }
     if !inputs.worker_state.volumes_ready {

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod}
 pub(super) const UNKNOWN_EXIT_CODE: i32 = 137;
 
 /// A container's status as the API has it.
-pub(super) fn reported_status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
+pub(crate) fn reported_status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
     let status = pod.status.as_ref()?;
     let lists =
         [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses];
@@ -23,6 +23,7 @@ pub(super) fn last_termination(pod: &Pod, name: &str) -> Option<ContainerStateTe
             "The container could not be located when the pod was deleted.  The container used to be Running";
         return Some(unknown_termination(message));
     }
+
     state.terminated.clone().or_else(|| reported.last_state.as_ref()?.terminated.clone())
 }
 

@@ -21,9 +21,12 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 use small_code::{CollectBTree, StableSort};
 
+use crate::pod::{is_deleted, is_terminal};
+
 pub(crate) use admit::{REJECTED, SYSCTL_FORBIDDEN};
 pub use backoff::Backoff;
 pub use decide::{decide, has_finished};
+pub(crate) use lost::reported_status;
 pub use status::pod_status;
 pub(crate) use status::{delay_terminal_phase, go_duration};
 pub(crate) use transitions::keep_terminated_states;
@@ -282,6 +285,14 @@ pub struct Inputs<'a> {
 }
 
 impl Inputs<'_> {
+    /// Whether the pod is deleted, has a terminal phase, or is being stopped. No container restarts then.
+    fn is_terminating(&self) -> bool {
+        self.gone
+            || is_deleted(self.pod)
+            || is_terminal(self.pod)
+            || self.worker_state.terminating_since.is_some()
+    }
+
     /// Whether a container runs, or the runtime may be starting one.
     pub fn may_have_running_containers(&self) -> bool {
         self.runtime.has_running_containers()

@@ -7,7 +7,6 @@ use api_machinery::quantity::Quantity;
 use host::cgroup::Limits;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, ResourceRequirements};
 use serde::Serialize;
-use small_code::CollectBTree;
 
 use super::{Action, Inputs, Operation, RuntimeContainer, RuntimePod, State, WorkerState};
 use crate::pod::{all_containers, init_containers, spec};
@@ -20,11 +19,14 @@ const POD_LEVEL: &str = "";
 
 /// The resources in the pod's spec.
 pub fn desired_resources(pod: &Pod) -> Grants {
-    let all = init_containers(pod).iter().chain(&spec(pod).containers);
-    let to_entry =
-        |container: &ContainerSpec| (container.name.clone(), container.resources.clone().unwrap_or_default());
-    let pod_level = spec(pod).resources.clone().map(|resources| (POD_LEVEL.to_owned(), resources));
-    all.map(to_entry).chain(pod_level).collect_btree()
+    let mut grants = Grants::new();
+    for container in all_containers(pod) {
+        grants.insert(container.name.clone(), container.resources.clone().unwrap_or_default());
+    }
+    if let Some(resources) = &spec(pod).resources {
+        grants.insert(POD_LEVEL.to_owned(), resources.clone());
+    }
+    grants
 }
 
 /// The grants of an earlier kubelet: what existing containers were created with, or resized to according to their
@@ -32,14 +34,16 @@ pub fn desired_resources(pod: &Pod) -> Grants {
 pub fn restore_grants(pod: &Pod, runtime: &RuntimePod, worker_state: &WorkerState) -> Grants {
     let mut grants = desired_resources(pod);
     for (name, resources) in &mut grants {
-        if let Some(actual) =
-            runtime.newest_instance(name).and_then(|instance| actual_resources(worker_state, instance))
+        if let Some(instance) = runtime.newest_instance(name)
+            && let Some(actual) = actual_resources(worker_state, instance)
         {
             resources.clone_from(actual);
         }
     }
-    let reported = pod.status.as_ref().and_then(|status| status.resources.clone());
-    if let Some((pod_level, reported)) = grants.get_mut(POD_LEVEL).zip(reported) {
+
+    if let Some(pod_level) = grants.get_mut(POD_LEVEL)
+        && let Some(reported) = pod.status.as_ref().and_then(|status| status.resources.clone())
+    {
         *pod_level = reported;
     }
     grants
@@ -54,6 +58,7 @@ pub fn with_granted_resources(pod: &Pod, grants: &Grants) -> Pod {
             container.resources = Some(resources.clone());
         }
     }
+
     if let Some(resources) = grants.get(POD_LEVEL) {
         spec.resources = Some(resources.clone());
     }
@@ -129,6 +134,7 @@ pub(super) fn required_resize(
     let actual = actual_resources(inputs.worker_state, instance)?;
     let unset = ResourceRequirements::default();
     let changed = changed_resources(actual, container.resources.as_ref().unwrap_or(&unset));
+
     let policies = container.resize_policy.as_deref().unwrap_or_default();
     let requires_restart = |name: &&str| {
         policies
@@ -228,21 +234,21 @@ struct Entry<'a> {
     resources: ResourceRequirements,
 }
 
+impl<'a> Entry<'a> {
+    fn of(container: &'a ContainerSpec) -> Self {
+        Self { name: &container.name, resources: container.resources.clone().unwrap_or_default() }
+    }
+}
+
 /// The message of a resize event: what happened, and the pod's requested resources.
-pub fn resize_event_message<'a>(pod: &'a Pod, stage: &str, error: &'a str) -> String {
-    let entries = |containers: &'a [ContainerSpec]| -> Vec<Entry<'a>> {
-        let to_entry = |container: &'a ContainerSpec| Entry {
-            name: &container.name,
-            resources: container.resources.clone().unwrap_or_default(),
-        };
-        containers.iter().map(to_entry).collect()
-    };
+pub fn resize_event_message(pod: &Pod, stage: &str, error: &str) -> String {
     let summary = Summary {
-        init_containers: entries(init_containers(pod)),
-        containers: entries(&spec(pod).containers),
+        init_containers: init_containers(pod).iter().map(Entry::of).collect(),
+        containers: spec(pod).containers.iter().map(Entry::of).collect(),
         generation: pod.metadata.generation.unwrap_or(0),
         error,
     };
+
     match serde_json::to_string(&summary) {
         Ok(summary) => format!("Pod resize {stage}: {summary}"),
         Err(_) => format!("Pod resize {stage}"),

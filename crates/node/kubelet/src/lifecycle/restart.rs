@@ -26,6 +26,11 @@ impl RestartPolicy {
     pub(super) fn of_pod(pod: &Pod) -> Self {
         Self::parse(spec(pod).restart_policy.as_deref()).unwrap_or(Self::Always)
     }
+
+    /// A container's own policy overrides its pod's.
+    fn of_container(pod: &Pod, container: &Container) -> Self {
+        Self::parse(container.restart_policy.as_deref()).unwrap_or_else(|| Self::of_pod(pod))
+    }
 }
 
 /// The action of the container's first rule that matches an exit code.
@@ -41,13 +46,13 @@ pub(super) fn matching_action(container: &Container, exit_code: i32) -> Option<&
     None
 }
 
+/// Whether a container runs again after this exit. Rules come before policies, as in upstream's `ContainerShouldRestart`.
 pub(super) fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool {
     if matching_action(container, exit_code) == Some("Restart") {
         return true;
     }
-    match RestartPolicy::parse(container.restart_policy.as_deref())
-        .unwrap_or_else(|| RestartPolicy::of_pod(pod))
-    {
+
+    match RestartPolicy::of_container(pod, container) {
         RestartPolicy::Always => true,
         RestartPolicy::OnFailure => exit_code != 0,
         RestartPolicy::Never => false,
@@ -56,8 +61,7 @@ pub(super) fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool
 
 /// Whether a container that failed its probes is restarted.
 pub(super) fn restarts_after_kill(pod: &Pod, container: &Container) -> bool {
-    let own = RestartPolicy::parse(container.restart_policy.as_deref());
-    own.unwrap_or_else(|| RestartPolicy::of_pod(pod)) != RestartPolicy::Never
+    RestartPolicy::of_container(pod, container) != RestartPolicy::Never
 }
 
 /// Whether an init container that exited with `exit_code` is restarted. Only a sidecar is after it succeeded.

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::restart::{matching_action, restarts};
 use super::{Inputs, RuntimeContainer, State};
-use crate::pod::{all_containers, is_deleted, is_sidecar, is_terminal, spec};
+use crate::pod::{all_containers, is_sidecar, spec};
 
 const ACTION: &str = "RestartAllContainers";
 /// As upstream, there is no backoff. This keeps a container that exits at once from occupying the node.
@@ -34,11 +34,12 @@ pub fn current_round(inputs: &Inputs<'_>) -> u32 {
 pub fn awaits_restart(inputs: &Inputs<'_>, name: &str) -> bool {
     let round = current_round(inputs);
     if round == 0
-        || is_terminating(inputs)
+        || inputs.is_terminating()
         || !all_containers(inputs.pod).any(|container| container.name == name)
     {
         return false;
     }
+
     let last_run = inputs.runtime.instances_of(name).find(|instance| instance.state != State::Created);
     last_run.is_some_and(|instance| instance.round < round)
 }
@@ -53,7 +54,7 @@ pub(super) struct Interruption<'a> {
 /// `None` if containers may start.
 pub(super) fn interruption<'a>(inputs: &Inputs<'a>) -> Option<Interruption<'a>> {
     let round = current_round(inputs);
-    if round == 0 || is_terminating(inputs) {
+    if round == 0 || inputs.is_terminating() {
         return None;
     }
 
@@ -63,14 +64,11 @@ pub(super) fn interruption<'a>(inputs: &Inputs<'a>) -> Option<Interruption<'a>> 
     // An exit in the future means that the clock was set back.
     let exited_at = triggering_exit(inputs).and_then(|exit| exit.finished_at).filter(|at| *at <= inputs.now);
     let pause_until = exited_at.map(|at| at + PAUSE).filter(|until| *until > inputs.now);
-    (!running.is_empty() || pause_until.is_some()).then_some(Interruption { running, pause_until })
-}
 
-fn is_terminating(inputs: &Inputs<'_>) -> bool {
-    inputs.gone
-        || is_deleted(inputs.pod)
-        || is_terminal(inputs.pod)
-        || inputs.worker_state.terminating_since.is_some()
+    if running.is_empty() && pause_until.is_none() {
+        return None;
+    }
+    Some(Interruption { running, pause_until })
 }
 
 /// Ephemeral containers take no part.

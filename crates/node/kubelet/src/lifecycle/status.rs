@@ -72,10 +72,12 @@ pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
     let ips = pod_ips(inputs, &old);
     let Statuses { init, mut regular, ephemeral } = statuses;
     regular.stable_sort_by(|one, other| one.name.cmp(&other.name));
+
     let pod_level = spec(inputs.pod).resources.as_ref();
     // `resources` is what is in effect, and `allocatedResources` what was granted.
     let is_resizing = old.resources.is_some() && is_resize_in_progress(inputs);
     let resources = if is_resizing { old.resources.clone() } else { pod_level.cloned() };
+
     PodStatus {
         conditions: Some(conditions),
         container_statuses: Some(regular),
@@ -137,11 +139,10 @@ fn pod_ips(inputs: &Inputs<'_>, old: &PodStatus) -> Vec<String> {
         return inputs.node.addresses.clone();
     }
 
-    let current = inputs
-        .runtime
-        .ready_sandbox()
-        .map(|sandbox| crate::network::order_pod_ips(&sandbox.ips, &inputs.node.addresses))
-        .unwrap_or_default();
+    let current = match inputs.runtime.ready_sandbox() {
+        Some(sandbox) => crate::network::order_pod_ips(&sandbox.ips, &inputs.node.addresses),
+        None => Vec::new(),
+    };
 
     let terminating =
         inputs.worker_state.terminating_since.is_some() || is_deleted(inputs.pod) || is_terminal(inputs.pod);
@@ -189,8 +190,8 @@ fn container_statuses(inputs: &Inputs<'_>) -> Statuses {
     let statuses_of = |containers: &[ContainerSpec], kind: ContainerKind| {
         containers.iter().map(|container| container_status(inputs, container, kind)).collect()
     };
-    let ephemeral = ephemeral_containers(inputs.pod).iter();
-    let ephemeral = ephemeral
+    let ephemeral = ephemeral_containers(inputs.pod)
+        .iter()
         .map(|ephemeral| container_status(inputs, &as_container(ephemeral), ContainerKind::Ephemeral));
     Statuses {
         init: statuses_of(init_containers(inputs.pod), ContainerKind::Init),
@@ -344,6 +345,7 @@ fn missing_container_status(
             None => creating_state(inputs.pod),
         }
     };
+
     ContainerStatus {
         name: container.name.clone(),
         image: container.image.clone().unwrap_or_default(),
@@ -388,11 +390,7 @@ fn restart_waiting_state(
     newest: &RuntimeContainer,
     kind: ContainerKind,
 ) -> Option<ContainerState> {
-    if is_deleted(inputs.pod)
-        || is_terminal(inputs.pod)
-        || inputs.gone
-        || inputs.worker_state.terminating_since.is_some()
-    {
+    if inputs.is_terminating() {
         return None;
     }
 
@@ -438,9 +436,12 @@ fn unknown_state() -> ContainerState {
 }
 
 fn waiting_state(reason: &str, message: &str) -> ContainerState {
-    let message = (!message.is_empty()).then(|| message.to_owned());
-    let waiting = ContainerStateWaiting { reason: Some(reason.to_owned()), message };
+    let waiting = ContainerStateWaiting { reason: Some(reason.to_owned()), message: omit_if_empty(message) };
     ContainerState { waiting: Some(waiting), ..ContainerState::default() }
+}
+
+fn omit_if_empty(text: &str) -> Option<String> {
+    if text.is_empty() { None } else { Some(text.to_owned()) }
 }
 
 fn runtime_state(inputs: &Inputs<'_>, instance: &RuntimeContainer) -> ContainerState {
@@ -460,14 +461,13 @@ fn runtime_state(inputs: &Inputs<'_>, instance: &RuntimeContainer) -> ContainerS
             // Each container gets an equal share of the limit, as in upstream's `normalizeStatus`.
             let containers =
                 crate::pod::all_containers(inputs.pod).count() + ephemeral_containers(inputs.pod).len();
-            let message = &instance.message
-                [..instance.message.floor_char_boundary(MAX_MESSAGES_BYTES / containers.max(1))];
+            let message_length = instance.message.floor_char_boundary(MAX_MESSAGES_BYTES / containers.max(1));
 
             let terminated = ContainerStateTerminated {
                 container_id: Some(api_container_id(inputs, &instance.id)),
                 exit_code: if lost { UNKNOWN_EXIT_CODE } else { instance.exit_code },
                 reason: Some(reason.to_owned()),
-                message: (!message.is_empty()).then(|| message.to_owned()),
+                message: omit_if_empty(&instance.message[..message_length]),
                 started_at: time(instance.started_at),
                 finished_at: time(instance.finished_at),
                 signal: None,
@@ -505,8 +505,8 @@ pub(super) fn phase_of(inputs: &Inputs<'_>) -> &'static str {
 /// The phase that follows from the containers alone, as in upstream's `getPhase`.
 fn phase_from_statuses(inputs: &Inputs<'_>, statuses: &Statuses) -> &'static str {
     let pod = inputs.pod;
-    if let Some(verdict) = init_phase(inputs, statuses) {
-        return verdict;
+    if let Some(phase) = init_phase(inputs, statuses) {
+        return phase;
     }
 
     let mut running = 0;
@@ -625,33 +625,35 @@ fn pod_conditions(
     old: &[PodCondition],
 ) -> Vec<PodCondition> {
     let containers = containers_ready_condition(inputs, statuses, phase);
-    let verdicts = [
+    let always_present = [
         sandbox_condition(inputs),
         initialized_condition(inputs, statuses, phase),
         ready_condition(inputs, &containers, old),
         containers,
         ConditionState::met("PodScheduled"),
     ];
-    let verdicts = verdicts.into_iter().chain(resize_conditions(&inputs.worker_state.resizing));
-    let verdicts = verdicts.chain(restarting_condition(inputs, phase));
+    let states = always_present
+        .into_iter()
+        .chain(resize_conditions(&inputs.worker_state.resizing))
+        .chain(restarting_condition(inputs, phase));
+    let mut all: Vec<_> = states.map(|state| to_pod_condition(inputs, state, old)).collect();
 
-    let mut all: Vec<_> = verdicts.map(|verdict| to_pod_condition(inputs, verdict, old)).collect();
-    all.extend(
-        old.iter().filter(|condition| !KUBELET_CONDITIONS.contains(&condition.type_.as_str())).cloned(),
-    );
+    let foreign = old.iter().filter(|condition| !KUBELET_CONDITIONS.contains(&condition.type_.as_str()));
+    all.extend(foreign.cloned());
     all
 }
 
-fn to_pod_condition(inputs: &Inputs<'_>, verdict: ConditionState<'_>, old: &[PodCondition]) -> PodCondition {
-    let status = if verdict.is_true { "True" } else { "False" };
-    let before = old.iter().find(|condition| condition.type_ == verdict.kind);
+fn to_pod_condition(inputs: &Inputs<'_>, state: ConditionState<'_>, old: &[PodCondition]) -> PodCondition {
+    let status = if state.is_true { "True" } else { "False" };
+    let before = old.iter().find(|condition| condition.type_ == state.kind);
     let unchanged = before.filter(|before| before.status == status);
     let since = unchanged.and_then(|before| before.last_transition_time.clone());
+
     PodCondition {
-        type_: verdict.kind.to_owned(),
+        type_: state.kind.to_owned(),
         status: status.to_owned(),
-        reason: (!verdict.reason.is_empty()).then(|| verdict.reason.to_owned()),
-        message: (!verdict.message.is_empty()).then_some(verdict.message),
+        reason: omit_if_empty(state.reason),
+        message: (!state.message.is_empty()).then_some(state.message),
         last_probe_time: None,
         last_transition_time: since.or_else(|| Some(Time(whole_second(inputs.now)))),
         observed_generation: inputs.pod.metadata.generation,
@@ -659,21 +661,19 @@ fn to_pod_condition(inputs: &Inputs<'_>, verdict: ConditionState<'_>, old: &[Pod
 }
 
 /// `PodResizePending` and `PodResizeInProgress`, which are present only while true.
-fn resize_conditions(resizing: &ResizeState) -> impl Iterator<Item = ConditionState<'_>> {
-    let true_condition = |kind, reason, message: &str| ConditionState {
-        kind,
-        is_true: true,
-        reason,
-        message: message.to_owned(),
-    };
-    let pending = resizing.pending.as_ref();
-    let pending =
-        pending.map(|pending| true_condition("PodResizePending", &pending.reason, &pending.message));
-    let progress = resizing.in_progress.then(|| match &resizing.error {
-        Some(error) => true_condition("PodResizeInProgress", "Error", error),
-        None => true_condition("PodResizeInProgress", "", ""),
-    });
-    pending.into_iter().chain(progress)
+fn resize_conditions(resizing: &ResizeState) -> Vec<ConditionState<'_>> {
+    let mut conditions = Vec::new();
+    if let Some(Waiting { reason, message }) = &resizing.pending {
+        let message = message.clone();
+        conditions.push(ConditionState { kind: "PodResizePending", is_true: true, reason, message });
+    }
+
+    if resizing.in_progress {
+        let reason = if resizing.error.is_some() { "Error" } else { "" };
+        let message = resizing.error.clone().unwrap_or_default();
+        conditions.push(ConditionState { kind: "PodResizeInProgress", is_true: true, reason, message });
+    }
+    conditions
 }
 
 /// Only a pod with a rule to restart all containers has this condition.
@@ -706,16 +706,18 @@ fn initialized_condition(inputs: &Inputs<'_>, statuses: &Statuses, phase: &str) 
         return ConditionState { kind, is_true: true, reason: "PodCompleted", message: String::new() };
     }
 
-    let has_regular_begun = statuses.has_regular_begun();
-    let incomplete: Vec<_> = init_containers(inputs.pod)
-        .iter()
-        .zip(&statuses.init)
-        .filter(|(container, status)| {
-            let is_complete = if is_sidecar(container) { status.started == Some(true) } else { status.ready };
-            !has_regular_begun && !is_complete
-        })
-        .map(|(container, _)| container.name.as_str())
-        .collect();
+    if statuses.has_regular_begun() {
+        return ConditionState::met(kind);
+    }
+
+    let mut incomplete = Vec::new();
+    for (container, status) in init_containers(inputs.pod).iter().zip(&statuses.init) {
+        let is_complete = if is_sidecar(container) { status.started == Some(true) } else { status.ready };
+        if !is_complete {
+            incomplete.push(container.name.as_str());
+        }
+    }
+
     if incomplete.is_empty() {
         return ConditionState::met(kind);
     }
@@ -735,8 +737,8 @@ fn containers_ready_condition(
         _ => {}
     }
 
-    let sidecars = init_containers(inputs.pod).iter().zip(&statuses.init);
-    let sidecars = sidecars.filter(|(container, _)| is_sidecar(container)).map(|(_, status)| status);
+    let init = init_containers(inputs.pod).iter().zip(&statuses.init);
+    let sidecars = init.filter(|(container, _)| is_sidecar(container)).map(|(_, status)| status);
     let unready: Vec<_> = sidecars
         .chain(&statuses.regular)
         .filter(|status| !status.ready)
@@ -752,6 +754,7 @@ fn containers_ready_condition(
     )
 }
 
+/// `Ready` is `ContainersReady` plus the readiness gates; see upstream's `GeneratePodReadyCondition`.
 fn ready_condition<'a>(
     inputs: &Inputs<'_>,
     containers: &ConditionState<'a>,

@@ -30,6 +30,7 @@ const RETRY: Backoff = Backoff::from_millis(500, 10_000);
 pub(crate) async fn run(context: Context, own_node: Informer<Node>, name: String, paths: Paths) {
     let (node_changed, mut changed) = watch::channel(());
     own_node.on_change(move |_: Change<'_, Node>| node_changed.send_replace(()));
+
     let key = ObjectKey::new("", name);
     let mut backoff = RETRY;
     loop {
@@ -73,6 +74,7 @@ fn record_storage_dir(paths: &Paths) -> io::Result<()> {
     if earlier.contains(&paths.storage_dir()) {
         return Ok(());
     }
+
     let links = paths.storage_links();
     offload::fs::create_dir_all(&links)?;
     let number = offload::fs::read_dir(&links)?.count();
@@ -89,9 +91,11 @@ pub(crate) fn was_probably_used(volume: &PersistentVolume, pod: &Pod) -> bool {
 
 /// Creates the directory `path` of a PersistentVolume, if it is a local-path volume and has none yet.
 pub(crate) fn create_directory(paths: &Paths, volume: &PersistentVolume, path: &Path) -> io::Result<()> {
-    let Some((parent, name)) = path.parent().zip(path.file_name()).filter(|_| !path.is_present()) else {
+    if path.is_present() {
         return Ok(());
-    };
+    }
+    let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Ok(()) };
+
     if !paths.all_storage_dirs().iter().any(|storage| storage == parent) {
         let volume_name = volume.metadata.name.as_deref().unwrap_or_default();
         if !local_path::is_local_path(volume)
@@ -105,6 +109,7 @@ pub(crate) fn create_directory(paths: &Paths, volume: &PersistentVolume, path: &
             offload::fs::symlink(path, paths.node_path_links().join(name))?;
         }
     }
+
     // Any container user may write. The parent directory keeps other users of the host out.
     host::files::create_dir_if_missing(parent, 0o700)?;
     host::files::create_dir(path, 0o777)

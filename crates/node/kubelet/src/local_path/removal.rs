@@ -145,6 +145,7 @@ pub(super) fn remove_volume_directory(directory: &Path, volume: &str) -> io::Res
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries?,
     };
+
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name();

@@ -33,15 +33,13 @@ impl RuntimeChoice {
     /// Reads the record. Versions of Skiff that wrote none ran only containerd.
     pub fn read(data_dir: &Path) -> Result<Self, DaemonError> {
         let path = data_dir.join(FILE);
-        let recorded = files::read_versioned(&path, FORMAT).map_err(DaemonError::file(&path))?;
-        Ok(recorded.unwrap_or_else(|| {
-            let has_containerd_data = Layout::under(data_dir).directory.is_present();
-            Self {
-                format: FORMAT,
-                runtime: has_containerd_data.then_some(RuntimeKind::Containerd),
-                endpoint: None,
-            }
-        }))
+        if let Some(recorded) = files::read_versioned(&path, FORMAT).map_err(DaemonError::file(&path))? {
+            return Ok(recorded);
+        }
+
+        let has_containerd_data = Layout::under(data_dir).directory.is_present();
+        let runtime = has_containerd_data.then_some(RuntimeKind::Containerd);
+        Ok(Self { format: FORMAT, runtime, endpoint: None })
     }
 
     /// The node's CRI socket; `None` if no node has run in this data directory.
@@ -87,6 +85,7 @@ pub fn check_change(config: &Config) -> anyhow::Result<()> {
     let data_dir = std::path::absolute(&config.configured_data_dir)?;
     let Some(previous) = remembered_runtime(&data_dir)? else { return Ok(()) };
     let daemon = daemon_of(previous, &data_dir);
+
     let is_unchanged = match config.managed_runtime() {
         Some(kind) => kind == previous,
         // Nodes have always been free to leave containerd for an external runtime.
@@ -95,6 +94,7 @@ pub fn check_change(config: &Config) -> anyhow::Result<()> {
     if is_unchanged {
         return Ok(());
     }
+
     let name = daemon.name;
     if has_running_pods(previous, &data_dir)
         .with_context(|| format!("cannot tell whether {name} has containers"))?
@@ -120,6 +120,7 @@ fn has_running_pods(kind: RuntimeKind, data_dir: &Path) -> io::Result<bool> {
             return Ok(true);
         }
     }
+
     Ok(host::process::all()?.iter().any(|process| is_pod_process(kind, data_dir, process)))
 }
 
@@ -132,7 +133,10 @@ pub(crate) async fn remember(config: &Config) -> Result<(), DaemonError> {
         runtime: config.managed_runtime().or(previous.runtime),
         endpoint: config.runtime_endpoint.clone(),
     };
-    if let Some(replaced) = previous.runtime.filter(|kind| current.runtime == Some(kind.other())) {
+
+    if let Some(replaced) = previous.runtime
+        && current.runtime == Some(replaced.other())
+    {
         let daemon = daemon_of(replaced, data_dir);
         if let Some(running) = daemon.find_running().await? {
             daemon.stop(running).await?;
@@ -148,6 +152,7 @@ pub(crate) async fn remember(config: &Config) -> Result<(), DaemonError> {
             daemon.name
         );
     }
+
     // A kubelet must also start on a full disk.
     if current == previous {
         return Ok(());

@@ -34,6 +34,7 @@ impl RuntimeSupervisor {
     pub async fn run(self, shutdown: CancellationToken) {
         self.write_cni_config();
         let running = self.start().await;
+
         let clean_up_leaks = async {
             if let ManagedRuntime::Containerd(containerd) = &self.runtime {
                 containerd.clean_up_leaks().await;
@@ -57,6 +58,7 @@ impl RuntimeSupervisor {
                 containerd.image_loader()
             }
         };
+
         // Beside the runtime's data, so that both are removed together.
         let record = Some(daemon.directory.join(RECORD_FILE));
         let archives = ArchiveImporter::new(loader, self.paths.images_dir(), record, self.events.clone());

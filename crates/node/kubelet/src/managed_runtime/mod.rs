@@ -40,8 +40,10 @@ pub fn daemon_of(kind: RuntimeKind, data_dir: &Path) -> RuntimeDaemon {
 
 /// The CRI socket that a kubelet uses.
 pub fn runtime_socket(config: &Config) -> PathBuf {
-    let own = || daemon_of(config.runtime_kind, &config.configured_data_dir).socket;
-    config.runtime_endpoint.clone().unwrap_or_else(own)
+    match &config.runtime_endpoint {
+        Some(external) => external.clone(),
+        None => daemon_of(config.runtime_kind, &config.configured_data_dir).socket,
+    }
 }
 
 /// Whether this is a process that a runtime keeps for a pod: a shim of containerd, or a monitor of the built-in runtime.
@@ -49,6 +51,7 @@ pub fn is_pod_process(kind: RuntimeKind, data_dir: &Path, process: &Identity) ->
     let daemon = daemon_of(kind, data_dir);
     let arguments = process.arguments();
     let Some(program) = arguments.first() else { return false };
+
     match kind {
         RuntimeKind::Builtin => {
             let resolved = daemon.directory.real_path().ok();
@@ -56,9 +59,25 @@ pub fn is_pod_process(kind: RuntimeKind, data_dir: &Path, process: &Identity) ->
         }
         RuntimeKind::Containerd => {
             program.contains("containerd-shim")
-                && arguments.iter().any(|word| Path::new(word) == daemon.socket)
+                && arguments.iter().any(|argument| Path::new(argument) == daemon.socket)
         }
     }
+}
+
+fn configure_containerd(config: &Config) -> Result<Containerd, DaemonError> {
+    let plugins = match cni::links_directory(config) {
+        Some(links) => {
+            // Stopping a pod needs the plugins too.
+            CniDirectories::of(config).update_links().map_err(DaemonError::file(&links))?;
+            links
+        }
+        None => config.cni_plugins.clone(),
+    };
+
+    let containerd = Containerd::new(&config.configured_data_dir, config.containerd.clone(), plugins)?
+        .with_additions(config.containerd_additions.clone())
+        .with_cgroup_driver(config.cgroup_driver);
+    Ok(if config.external_cni { containerd.with_external_cni() } else { containerd })
 }
 
 impl ManagedRuntime {
@@ -67,23 +86,7 @@ impl ManagedRuntime {
         match config.managed_runtime() {
             None => Ok(None),
             Some(RuntimeKind::Builtin) => Ok(Some(Self::Builtin(BuiltinRuntime::new(config)?))),
-            Some(RuntimeKind::Containerd) => {
-                let program = config.containerd.clone();
-                let plugins = match cni::links_directory(config) {
-                    Some(links) => {
-                        // Stopping a pod needs the plugins too.
-                        CniDirectories::of(config).update_links().map_err(DaemonError::file(&links))?;
-                        links
-                    }
-                    None => config.cni_plugins.clone(),
-                };
-                let containerd = Containerd::new(&config.configured_data_dir, program, plugins)?
-                    .with_additions(config.containerd_additions.clone())
-                    .with_cgroup_driver(config.cgroup_driver);
-                let containerd =
-                    if config.external_cni { containerd.with_external_cni() } else { containerd };
-                Ok(Some(Self::Containerd(containerd)))
-            }
+            Some(RuntimeKind::Containerd) => Ok(Some(Self::Containerd(configure_containerd(config)?))),
         }
     }
 
@@ -152,6 +155,7 @@ impl ManagedRuntime {
                     warn!(%error, pid = running.pid, "failed to watch the process of {name}");
                 },
             }
+
             warn!(pid = running.pid, "{name} exited; restarting it");
             running = loop {
                 tokio::select! {

@@ -23,6 +23,7 @@ pub(crate) async fn enforce_allocatable(
         tracing::warn!("{note}");
         events.node_event(EventType::Warning, "FailedNodeAllocatableEnforcement", note);
     };
+
     for (group, reserved) in &config.enforcement.reserved_cgroups {
         // As upstream, the name of a slice may be given without its suffix.
         let group = if group.contains(".slice") { group.clone() } else { names.driver().cgroup_path(group) };
@@ -30,6 +31,7 @@ pub(crate) async fn enforce_allocatable(
             report_failure(&group, error);
         }
     }
+
     let group = names.kubepods();
     if config.reserved == Reserved::default() || !config.enforcement.limits_pods() {
         // An earlier configuration may have left limits.
@@ -41,11 +43,14 @@ pub(crate) async fn enforce_allocatable(
         }
         return;
     }
+
     let apply = async {
         let (_, max_pids) = host::system::pid_usage()?;
-        let pids = i64::try_from(max_pids.saturating_sub(config.reserved.pids)).ok();
-        let pids = pids.filter(|_| config.reserved.pids > 0);
-        groups.apply(&group, &Limits { pids, ..allocatable_limits(&config.reserved, machine) }).await
+        let mut limits = allocatable_limits(&config.reserved, machine);
+        if config.reserved.pids > 0 {
+            limits.pids = i64::try_from(max_pids.saturating_sub(config.reserved.pids)).ok();
+        }
+        groups.apply(&group, &limits).await
     };
     match apply.await {
         Ok(()) => events.node_event(

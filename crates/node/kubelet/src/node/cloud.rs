@@ -39,12 +39,16 @@ pub(super) fn addresses(config: &Config, own: &[IpAddr], old: &NodeStatus) -> Op
     if config.external_cloud && old.addresses.as_ref().is_some_and(|addresses| !addresses.is_empty()) {
         return None;
     }
+
     let own = if config.external_cloud { config.node_ips.as_slice() } else { own };
-    let internal = own.iter().map(|address| ("InternalIP", address.to_string()));
-    let host_name = std::iter::once(("Hostname", config.node_name.clone()));
-    let external = config.external_ips.iter().map(|address| ("ExternalIP", address.to_string()));
-    let named = internal.chain(external).chain(host_name);
-    Some(named.map(|(kind, address)| NodeAddress { type_: kind.to_owned(), address }).collect())
+    let mut addresses = Vec::new();
+    for (kind, ips) in [("InternalIP", own), ("ExternalIP", &config.external_ips)] {
+        for ip in ips {
+            addresses.push(NodeAddress { type_: kind.to_owned(), address: ip.to_string() });
+        }
+    }
+    addresses.push(NodeAddress { type_: "Hostname".to_owned(), address: config.node_name.clone() });
+    Some(addresses)
 }
 
 #[cfg(test)]

@@ -29,12 +29,14 @@ pub(super) async fn renew(
     let mut backoff = RETRY;
     loop {
         let Ok(Some(uid)) = uid.wait_for(Option::is_some).await.map(|uid| uid.clone()) else { return };
+
         let begun = Instant::now();
         if let Err(error) = with_request_timeout(renew_or_create(&context, &node, &uid, seconds)).await {
             tracing::warn!(%error, "failed to renew the node Lease; retrying");
             backoff.wait().await;
         } else {
             backoff.reset();
+            // Upstream's `nodeLeaseRenewIntervalFraction` is also a quarter.
             tokio::time::sleep_until(begun + duration / 4).await;
         }
     }
@@ -43,6 +45,7 @@ pub(super) async fn renew(
 async fn renew_or_create(context: &Context, node: &str, uid: &str, seconds: i32) -> kube::Result<()> {
     let api = Api::<Lease>::namespaced(context.client.clone(), NAMESPACE);
     let now = context.clock.now();
+
     let spec = json!({
         "holderIdentity": node, "leaseDurationSeconds": seconds, "renewTime": rfc3339_micro(now),
     });
@@ -51,6 +54,7 @@ async fn renew_or_create(context: &Context, node: &str, uid: &str, seconds: i32)
         Err(kube::Error::Api(status)) if status.code == 404 => {}
         other => return other.map(drop),
     }
+
     let owner = OwnerReference {
         api_version: "v1".to_owned(),
         kind: "Node".to_owned(),

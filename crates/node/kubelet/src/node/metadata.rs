@@ -11,6 +11,7 @@ use crate::config::Config;
 /// The patch of the Node's metadata, if one is needed.
 pub(super) fn patch(config: &Config, machine: &Machine, stored: &ObjectMeta) -> Option<Value> {
     let mut patch = json!({});
+
     // Pods select on these, so they are restored if they are removed, and set on a Node that someone else created.
     for (key, value) in [("kubernetes.io/os", "linux"), ("kubernetes.io/arch", machine.architecture.as_str())]
     {
@@ -19,11 +20,13 @@ pub(super) fn patch(config: &Config, machine: &Machine, stored: &ObjectMeta) -> 
             patch["labels"][key] = json!(value);
         }
     }
+
     // The cloud controller manager reports only these addresses, so they must follow `--node-ip`.
     let provided = cloud::annotations(config).and_then(|mut all| all.remove(PROVIDED_IP_ANNOTATION));
     if config.external_cloud && annotation(stored, PROVIDED_IP_ANNOTATION) != provided.as_deref() {
         patch["annotations"][PROVIDED_IP_ANNOTATION] = json!(provided);
     }
+
     (patch != json!({})).then_some(patch)
 }
 

@@ -47,7 +47,7 @@ const FAST_UPDATE_BACKOFF: Backoff = Backoff::from_millis(100, 1000);
 const RETRY: Backoff = Backoff::from_millis(100, 7_000);
 /// How long a node stays Ready after a kubelet restart without a response from the runtime.
 const RUNTIME_STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// A stock controller manager attaches volumes only to nodes with this annotation.
+/// Upstream's controller manager attaches volumes only to nodes with this annotation.
 const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
 /// A restore of Skiff's store advances the resourceVersion by at least this, as upstream advises for a restore of etcd.
@@ -106,16 +106,22 @@ fn revision_of(node: &Node) -> u64 {
     node.metadata.resource_version.as_deref().and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
+fn boot_id(status: &NodeStatus) -> &str {
+    status.node_info.as_ref().map_or("", |info| &info.boot_id)
+}
+
 impl NodeStatusManager {
     pub async fn run(mut self) {
         let mut images = Vec::new();
         let timing = self.config.timing;
         let mut pod_cidrs = self.pod_cidrs.subscribe();
+
         let node = self.register(&mut images).await;
         self.events.node_event(EventType::Normal, "Starting", "Starting kubelet.");
         let node_uid = watch::Sender::new(node.metadata.uid.clone());
         self.start_lease_renewal(node_uid.subscribe());
         self.wait_for_runtime_if_ready(&node).await;
+
         let mut known = node;
         let mut was_unschedulable = false;
         let mut status_changes = self.watch_status_changes();
@@ -127,8 +133,9 @@ impl NodeStatusManager {
             if let Some(cached) = self.cached_node_if_fresh() {
                 known = cached;
             }
-            node_uid.send_replace(known.metadata.uid.clone().filter(|_| !self.is_deleted(&known)));
+            node_uid.send_replace(if self.is_deleted(&known) { None } else { known.metadata.uid.clone() });
             self.record_cordon(&known, &mut was_unschedulable);
+
             let desired = self.desired_status(&known, &facts);
             let metadata = metadata::patch(&self.config, &facts.machine, &known.metadata);
             let due = self.is_deleted(&known)
@@ -149,8 +156,8 @@ impl NodeStatusManager {
                     Err(error) => tracing::warn!(%error, "failed to update the node status"),
                 }
             }
-            let settled = status::is_ready(&desired) || facts.runtime.is_err();
-            let is_steady = settled && reported_at.is_some();
+
+            let is_steady = reported_at.is_some() && (status::is_ready(&desired) || facts.runtime.is_err());
             let interval = if is_steady { timing.node_status_update } else { backoff.next_delay() };
             tokio::select! {
                 changed = self.health.changed() => if changed.is_err() {
@@ -204,11 +211,13 @@ impl NodeStatusManager {
         let problem = self.events.problem_reporter(&self.context, problem::NODE_DELETED);
         let mut status_changes = self.watch_status_changes();
         let mut is_reported = false;
+
         loop {
             self.status_computed_at.send_replace(tokio::time::Instant::now());
             if self.own_node.revision() >= revision_of(deleted) + RESTORE_REVISION_JUMP {
                 return self.register(images).await;
             }
+
             match self.own_node.get(&ObjectKey::new("", name)) {
                 Some(node) if node.metadata.uid != deleted.metadata.uid => return (*node).clone(),
                 None if !is_reported => {
@@ -220,6 +229,7 @@ impl NodeStatusManager {
                 }
                 _ => {}
             }
+
             tokio::select! {
                 Ok(()) = status_changes.changed() => {}
                 () = tokio::time::sleep(self.config.timing.node_status_update) => {}
@@ -258,6 +268,7 @@ impl NodeStatusManager {
     async fn observe_node(&self, images: &mut Vec<Image>) -> NodeObservation {
         self.status_computed_at.send_replace(tokio::time::Instant::now());
         let runtime = self.query_runtime(images).await;
+
         let log = |what: &str, error: std::io::Error| tracing::warn!(%error, "failed to read {what}");
         let machine = crate::cpu_set::machine_with_online_cpus().unwrap_or_else(|error| {
             log("machine information", error);
@@ -267,12 +278,15 @@ impl NodeStatusManager {
             log("the size of the data directory's file system", error);
             Disk::default()
         });
+
         let pressure = self.pressure.borrow().clone();
         let devices = self.devices.borrow().clone();
         let shutting_down = *self.shutting_down.borrow();
         let without_attachments = self.volumes.borrow().clone();
-        let volumes = csi::volumes_in_use(&self.config.paths(), &without_attachments);
-        let volumes = volumes.map_err(|error| log("the CSI volumes in use", error)).ok();
+        let volumes = csi::volumes_in_use(&self.config.paths(), &without_attachments)
+            .map_err(|error| log("the CSI volumes in use", error))
+            .ok();
+
         let imported = self.imported.as_ref().is_none_or(|imported| *imported.borrow());
         let status = runtime.as_ref().ok().map(|(_, status)| status);
         // containerd stops old pods with the current CNI configuration, so its plugins cannot wait for the next new pod.
@@ -280,9 +294,11 @@ impl NodeStatusManager {
             tracing::warn!(%error, "failed to link the CNI plugins");
         }
         let unmet = prerequisites::unmet(&self.config, status, images, imported);
+
         let swap_bytes = host::tunables::swap()
             .map_err(|error| log("the size of swap", error))
             .map_or(0, |(_, bytes)| bytes);
+
         NodeObservation {
             machine,
             disk,
@@ -305,8 +321,10 @@ impl NodeStatusManager {
         if let RuntimeHealth::Down(detail) = &*self.health.borrow() {
             bail!("{detail}");
         }
+
         let version = self.runtime.version().await?;
         let status = self.runtime.status(self.imported.is_some()).await?;
+
         // A runtime that is slow to list many images still runs pods.
         match self.runtime.images().await {
             Ok(listed) => *images = listed,
@@ -395,6 +413,7 @@ impl NodeStatusManager {
         if let Some(metadata) = metadata {
             patch["metadata"] = metadata;
         }
+
         let patch = Patch::Strategic(patch);
         let parameters = PatchParams::default();
         let call = api.patch_status(&self.config.node_name, &parameters, &patch);
@@ -415,18 +434,17 @@ impl NodeStatusManager {
 
     fn record_transitions(&self, before: &Node, now: &Node) {
         let name = &self.config.node_name;
-        let status = |node: &Node| node.status.clone().unwrap_or_default();
-        let boot_id = |node: &Node| status(node).node_info.map(|info| info.boot_id).unwrap_or_default();
-        if !boot_id(before).is_empty() && boot_id(before) != boot_id(now) {
-            let note = format!("Node {name} has been rebooted, boot id: {}", boot_id(now));
+        let before = before.status.clone().unwrap_or_default();
+        let now = now.status.clone().unwrap_or_default();
+
+        if !boot_id(&before).is_empty() && boot_id(&before) != boot_id(&now) {
+            let note = format!("Node {name} has been rebooted, boot id: {}", boot_id(&now));
             self.events.node_event(EventType::Warning, "Rebooted", note);
         }
-        for reason in status::transition_reasons(&status(before), &status(now)) {
-            self.events.node_event(
-                EventType::Normal,
-                &reason,
-                format!("Node {name} status is now: {reason}"),
-            );
+
+        for reason in status::transition_reasons(&before, &now) {
+            let note = format!("Node {name} status is now: {reason}");
+            self.events.node_event(EventType::Normal, &reason, note);
         }
     }
 }

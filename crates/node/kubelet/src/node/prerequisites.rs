@@ -26,8 +26,9 @@ pub(super) fn unmet(
     let mut programs = config.required_programs.clone();
     let mut problems =
         Vec::from_iter(config.network_problem.as_ref().and_then(|problem| problem.borrow().clone()));
-    // An external runtime may see other files than the kubelet does.
+
     match status {
+        // An external runtime may see other files than the kubelet does.
         _ if config.runtime_endpoint.is_some() => {}
         _ if config.runs_builtin_runtime() => {
             programs.extend(config.builtin.oci_runtime.iter().map(PathBuf::from));
@@ -36,17 +37,7 @@ pub(super) fn unmet(
         None => programs.push(config.containerd.clone()),
         Some(status) => {
             programs.extend(runtime_programs(&status_info(status, "config"), &config.containerd));
-            // Until another pod network has installed itself, the runtime's condition says that it is missing.
-            let mut conditions = status.status.iter().flat_map(|status| &status.conditions);
-            if !config.external_cni || conditions.any(|one| one.r#type == "NetworkReady" && one.status) {
-                let mut cni = status_info(status, "cniconfig");
-                // containerd has a directory of symlinks, but users install plugins in these.
-                if links_directory(config).is_some() && cni.is_object() {
-                    cni["PluginDirs"] =
-                        serde_json::json!([config.cni_plugins.to_string_lossy(), STANDARD_PLUGINS_DIR]);
-                }
-                problems.extend(missing_plugins(&cni, is_executable));
-            }
+            problems.extend(cni_problem(config, status));
             if !imported && !images.iter().any(|image| image.repo_tags.iter().any(|tag| tag == PAUSE_IMAGE)) {
                 problems.push("the sandbox image has not been imported yet".to_owned());
                 programs.push("ctr".into());
@@ -54,8 +45,24 @@ pub(super) fn unmet(
             problems.extend(read_only_cgroups());
         }
     }
+
     let missing = programs.iter().filter(|program| find_program(program).is_none());
     missing.map(|program| format!("{} is not installed", program.display())).chain(problems).collect()
+}
+
+fn cni_problem(config: &Config, status: &StatusResponse) -> Option<String> {
+    // Until another pod network has installed itself, the runtime's condition says that it is missing.
+    let mut conditions = status.status.iter().flat_map(|status| &status.conditions);
+    if config.external_cni && !conditions.any(|one| one.r#type == "NetworkReady" && one.status) {
+        return None;
+    }
+
+    let mut cni = status_info(status, "cniconfig");
+    // containerd has a directory of symlinks, but users install plugins in these.
+    if links_directory(config).is_some() && cni.is_object() {
+        cni["PluginDirs"] = serde_json::json!([config.cni_plugins.to_string_lossy(), STANDARD_PLUGINS_DIR]);
+    }
+    missing_plugins(&cni, is_executable)
 }
 
 /// An entry of the status; null if this containerd does not report it.
@@ -70,6 +77,7 @@ fn runtime_programs(config: &Value, containerd: &Path) -> Vec<PathBuf> {
     if handler["runtimeType"] != "io.containerd.runc.v2" {
         return Vec::new();
     }
+
     let path = |value: &Value| value.as_str().filter(|text| !text.is_empty()).map(PathBuf::from);
     vec![
         path(&handler["runtimePath"]).unwrap_or_else(|| runc_shim(containerd)),
@@ -83,13 +91,15 @@ fn missing_plugins(cni: &Value, exists: impl Fn(&Path) -> bool) -> Option<String
     let plugins =
         cni.array_field("Networks").iter().flat_map(|network| network["Config"].array_field("Plugins"));
     let names = plugins.flat_map(|plugin| [&plugin["Network"]["type"], &plugin["Network"]["ipam"]["type"]]);
+
     let is_missing = |name: &&str| {
         !name.is_empty() && !directories.iter().any(|directory| exists(&Path::new(directory).join(name)))
     };
     let missing: Vec<&str> = names.filter_map(Value::as_str).filter(is_missing).collect();
-    (!missing.is_empty() && !directories.is_empty()).then(|| {
-        format!("CNI plugins are not installed in {}: {}", directories.join(" or "), missing.join(", "))
-    })
+    if missing.is_empty() || directories.is_empty() {
+        return None;
+    }
+    Some(format!("CNI plugins are not installed in {}: {}", directories.join(" or "), missing.join(", ")))
 }
 
 fn read_only_cgroups() -> Option<String> {
@@ -97,9 +107,11 @@ fn read_only_cgroups() -> Option<String> {
         Hierarchy::V1(mounts) => mounts.into_values().next()?,
         Hierarchy::V2(root) => root,
     };
-    let error = host::access::check_writable(&root).err()?;
-    (error.kind() == std::io::ErrorKind::ReadOnlyFilesystem)
-        .then(|| format!("{} is read-only", root.display()))
+
+    match host::access::check_writable(&root).err()?.kind() {
+        std::io::ErrorKind::ReadOnlyFilesystem => Some(format!("{} is read-only", root.display())),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

@@ -28,28 +28,27 @@ const MAX_IMAGE_NAMES: usize = 5;
 
 /// Allocatable resources: capacity less reservations and hard eviction thresholds.
 pub(crate) fn allocatable_resources(config: &Config, machine: &Machine, disk_total: u64) -> NodeResources {
-    let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let reserved = &config.reserved;
-    let pressure = &config.pressure;
-    let allocatable = |signal, capacity, reserved: u64| {
-        capacity
-            - pressure.hard_threshold_reservation(signal, capacity).saturating_add(reserved).min(capacity)
+    let allocatable = |signal, capacity: u64, reserved: u64| {
+        let threshold = config.pressure.hard_threshold_reservation(signal, capacity);
+        capacity.saturating_sub(threshold).saturating_sub(reserved)
     };
+    let storage = allocatable(Signal::NodeFsAvailable, disk_total, reserved.ephemeral_storage);
+
+    // Huge pages are a resource of their own, so upstream's `MachineInfo` takes them out of the allocatable memory.
     let huge_pages = machine.huge_pages.values().sum();
+    let memory =
+        allocatable(Signal::MemoryAvailable, machine.memory, reserved.memory).saturating_sub(huge_pages);
+
+    let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     NodeResources {
         huge_page_sizes: machine.huge_pages.keys().sum(),
         cpu_millis: signed((machine.cpus as u64 * 1000).saturating_sub(reserved.cpu_millis)),
         cpu_quota_disabled: !config.cpu_cfs_quota,
         cfs_period: config.cfs_period,
-        memory: signed(
-            allocatable(Signal::MemoryAvailable, machine.memory, reserved.memory).saturating_sub(huge_pages),
-        ),
+        memory: signed(memory),
         memory_capacity: signed(machine.memory),
-        ephemeral_storage: signed(allocatable(
-            Signal::NodeFsAvailable,
-            disk_total,
-            reserved.ephemeral_storage,
-        )),
+        ephemeral_storage: signed(storage),
         ..NodeResources::default()
     }
 }
@@ -76,6 +75,7 @@ pub(super) fn node_status(
     now: Timestamp,
 ) -> NodeStatus {
     let (mut capacity, mut allocatable) = capacity_and_allocatable(config, facts);
+
     // Extended resources that a client added to the capacity are allocatable.
     let advertised = old.capacity.iter().flatten().filter(|(name, _)| is_extended(name));
     allocatable.extend(advertised.map(|(name, amount)| (name.clone(), amount.clone())));
@@ -89,6 +89,7 @@ pub(super) fn node_status(
         capacity.insert(name.clone(), amount.clone());
         allocatable.insert(name, amount);
     }
+
     let (runtime_handlers, features) = match &facts.runtime {
         Ok((_, status)) => runtime_features(status),
         Err(_) => (old.runtime_handlers.clone(), old.features.clone()),
@@ -105,7 +106,7 @@ pub(super) fn node_status(
             kubelet_endpoint: Some(DaemonEndpoint { port: i32::from(port) }),
         }),
         images: Some(largest_images(facts, config.max_status_images)),
-        volumes_in_use: volumes(facts, old),
+        volumes_in_use: volumes_in_use(facts, old),
         node_info: Some(node_info(config, facts, old)),
         ..NodeStatus::default()
     }
@@ -127,14 +128,15 @@ fn runtime_features(status: &StatusResponse) -> (Option<Vec<NodeRuntimeHandler>>
     let mut handlers: Vec<_> = handlers.collect();
     // containerd lists them in random order.
     handlers.stable_sort_by(|a, b| a.name.cmp(&b.name));
+
     let features = status.features.map(|features| NodeFeatures {
         supplemental_groups_policy: Some(features.supplemental_groups_policy),
     });
     ((!handlers.is_empty()).then_some(handlers), features)
 }
 
-/// `volumesInUse`. Entries of other volume plugins are preserved.
-fn volumes(facts: &NodeObservation, old: &NodeStatus) -> Option<Vec<String>> {
+/// Entries of other volume plugins than CSI are preserved.
+fn volumes_in_use(facts: &NodeObservation, old: &NodeStatus) -> Option<Vec<String>> {
     let Some(csi_volumes) = &facts.volumes else { return old.volumes_in_use.clone() };
     let old = old.volumes_in_use.as_ref();
     let others = old.into_iter().flatten().filter(|volume| !volume.starts_with("kubernetes.io/csi/"));
@@ -147,16 +149,22 @@ type Amounts = BTreeMap<String, Quantity>;
 fn capacity_and_allocatable(config: &Config, facts: &NodeObservation) -> (Amounts, Amounts) {
     let kibi = |bytes: u64| format!("{}Ki", bytes / 1024);
     let disk = facts.disk.total;
-    let pods = config.max_pods.to_string();
-    let amounts = |cpu: String, memory: String, disk: String| {
-        let list = [("cpu", cpu), ("memory", memory), ("ephemeral-storage", disk), ("pods", pods.clone())];
-        list.into_iter().map(|(name, amount)| (name.to_owned(), Quantity(amount))).collect_btree::<Amounts>()
-    };
+    let capacity = basic_amounts(
+        facts.machine.cpus.to_string(),
+        kibi(facts.machine.memory),
+        kibi(disk),
+        config.max_pods,
+    );
+
     let usable = allocatable_resources(config, &facts.machine, disk);
-    let capacity = amounts(facts.machine.cpus.to_string(), kibi(facts.machine.memory), kibi(disk));
     let cpu = api_machinery::quantity::Quantity::from_millis(usable.cpu_millis).to_string();
     let memory = kibi(u64::try_from(usable.memory).unwrap_or(0));
-    (capacity, amounts(cpu, memory, usable.ephemeral_storage.to_string()))
+    (capacity, basic_amounts(cpu, memory, usable.ephemeral_storage.to_string(), config.max_pods))
+}
+
+fn basic_amounts(cpu: String, memory: String, storage: String, pods: u32) -> Amounts {
+    let list = [("cpu", cpu), ("memory", memory), ("ephemeral-storage", storage), ("pods", pods.to_string())];
+    list.into_iter().map(|(name, amount)| (name.to_owned(), Quantity(amount))).collect_btree()
 }
 
 fn node_info(config: &Config, facts: &NodeObservation, old: &NodeStatus) -> NodeSystemInfo {
@@ -168,6 +176,7 @@ fn node_info(config: &Config, facts: &NodeObservation, old: &NodeStatus) -> Node
             .filter(|known| !known.is_empty())
             .unwrap_or_else(|| format!("{}://Unknown", config.runtime_kind.cri_name())),
     };
+
     NodeSystemInfo {
         architecture: machine.architecture.clone(),
         boot_id: machine.boot_id.clone(),
@@ -193,6 +202,7 @@ fn largest_images(facts: &NodeObservation, max: usize) -> Vec<ContainerImage> {
     // The largest first, as upstream. The ID breaks ties, so that an unchanged list causes no write.
     images.stable_sort_by(|a, b| (b.size, &a.id).cmp(&(a.size, &b.id)));
     images.truncate(max);
+
     let listed = images.into_iter().map(|image| ContainerImage {
         names: Some(
             image.repo_digests.iter().chain(&image.repo_tags).take(MAX_IMAGE_NAMES).cloned().collect(),
@@ -271,24 +281,24 @@ fn ready_verdict(facts: &NodeObservation, was_ready: bool) -> Verdict {
 
 /// Why the runtime is not ready, from its conditions.
 fn runtime_not_ready_message(status: &RuntimeStatus) -> Option<String> {
-    let failed = |kind: &str| {
-        let found = status.conditions.iter().find(|condition| condition.r#type == kind);
-        match found {
-            Some(found) if found.status => None,
-            Some(found) => Some(format!("{kind}=false reason:{} message:{}", found.reason, found.message)),
-            None => Some(format!("missing {kind} condition")),
-        }
-    };
-    let runtime = failed("RuntimeReady").map(|detail| format!("container runtime not ready: {detail}"));
-    runtime.or_else(|| {
-        failed("NetworkReady").map(|detail| format!("container runtime network not ready: {detail}"))
-    })
+    for (kind, subject) in
+        [("RuntimeReady", "container runtime"), ("NetworkReady", "container runtime network")]
+    {
+        let detail = match status.conditions.iter().find(|condition| condition.r#type == kind) {
+            Some(found) if found.status => continue,
+            Some(found) => format!("{kind}=false reason:{} message:{}", found.reason, found.message),
+            None => format!("missing {kind} condition"),
+        };
+        return Some(format!("{subject} not ready: {detail}"));
+    }
+    None
 }
 
 fn to_node_condition(verdict: Verdict, old: &[NodeCondition], now: Timestamp) -> NodeCondition {
     let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
     let status = if verdict.is_true { "True" } else { "False" };
     let before = old.iter().find(|condition| condition.type_ == verdict.kind && condition.status == status);
+
     NodeCondition {
         type_: verdict.kind.to_owned(),
         status: status.to_owned(),
@@ -302,23 +312,26 @@ fn to_node_condition(verdict: Verdict, old: &[NodeCondition], now: Timestamp) ->
 }
 
 pub(super) fn is_ready(status: &NodeStatus) -> bool {
-    let mut conditions = status.conditions.iter().flatten();
-    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+    is_condition_true(status, "Ready")
+}
+
+fn is_condition_true(status: &NodeStatus, kind: &str) -> bool {
+    status.conditions.iter().flatten().any(|condition| condition.type_ == kind && condition.status == "True")
 }
 
 /// The event reasons for the conditions that changed between two statuses.
 pub(super) fn transition_reasons(before: &NodeStatus, after: &NodeStatus) -> Vec<String> {
-    let is_true = |status: &NodeStatus, kind: &str| {
-        let mut conditions = status.conditions.iter().flatten();
-        conditions.any(|condition| condition.type_ == kind && condition.status == "True")
-    };
-    let changed = after
-        .conditions
-        .iter()
-        .flatten()
-        .filter(|condition| is_true(before, &condition.type_) != is_true(after, &condition.type_));
-    let reasons = changed.filter_map(|condition| condition.reason.as_deref()?.strip_prefix("Kubelet"));
-    reasons.map(|reason| format!("Node{reason}")).collect()
+    let mut reasons = Vec::new();
+    for NodeCondition { type_, reason, .. } in after.conditions.iter().flatten() {
+        // The condition's `KubeletHasDiskPressure` is the event's `NodeHasDiskPressure`.
+        if is_condition_true(before, type_) != is_condition_true(after, type_)
+            && let Some(reason) = reason
+            && let Some(suffix) = reason.strip_prefix("Kubelet")
+        {
+            reasons.push(format!("Node{suffix}"));
+        }
+    }
+    reasons
 }
 
 /// Whether the stored status differs from the wanted one, ignoring heartbeat times.
@@ -348,22 +361,25 @@ fn amounts_differ(stored: Option<&Amounts>, desired: Option<&Amounts>) -> bool {
     names.any(|name| millis(stored, name) != millis(desired, name))
 }
 
-/// The API server stores no empty list and no size of zero, and fills in a port of zero.
+/// The API server stores no empty list of names and no size of zero.
+fn comparable_images(status: &NodeStatus) -> Vec<(Vec<String>, i64)> {
+    let images = status.images.iter().flatten();
+    images.map(|image| (image.names.clone().unwrap_or_default(), image.size_bytes.unwrap_or(0))).collect()
+}
+
+/// The API server fills in a port of zero.
+fn comparable_port(status: &NodeStatus) -> i32 {
+    let endpoint = status.daemon_endpoints.as_ref().and_then(|all| all.kubelet_endpoint.as_ref());
+    endpoint.map_or(0, |endpoint| endpoint.port)
+}
+
+/// The default handler's empty name may be stored as no name.
+fn comparable_handlers(status: &NodeStatus) -> Vec<(String, Option<NodeRuntimeHandlerFeatures>)> {
+    let handlers = status.runtime_handlers.clone().into_iter().flatten();
+    handlers.map(|handler| (handler.name.unwrap_or_default(), handler.features)).collect()
+}
+
 fn other_fields_differ(stored: &NodeStatus, desired: &NodeStatus) -> bool {
-    let images = |status: &NodeStatus| -> Vec<_> {
-        let images = status.images.iter().flatten();
-        images.map(|image| (image.names.clone().unwrap_or_default(), image.size_bytes.unwrap_or(0))).collect()
-    };
-    let port = |status: &NodeStatus| {
-        let endpoint = status.daemon_endpoints.as_ref().and_then(|all| all.kubelet_endpoint.as_ref());
-        endpoint.map_or(0, |endpoint| endpoint.port)
-    };
-    // The default handler's empty name may be stored as no name.
-    let handlers = |status: &NodeStatus| -> Vec<_> {
-        let handlers = status.runtime_handlers.clone().into_iter().flatten();
-        handlers.map(|handler| (handler.name.unwrap_or_default(), handler.features)).collect()
-    };
-    let volumes = |status: &NodeStatus| status.volumes_in_use.clone().unwrap_or_default();
     // Without desired addresses, the cloud provider sets them.
     let stored_addresses = stored.addresses.as_deref().unwrap_or_default();
     let addresses_differ =
@@ -374,10 +390,10 @@ fn other_fields_differ(stored: &NodeStatus, desired: &NodeStatus) -> bool {
         || stored.features != desired.features
         // An API server that lacks the field drops it, which must not cause a write in every round.
         || (stored.declared_features.is_some() && stored.declared_features != desired.declared_features)
-        || images(stored) != images(desired)
-        || port(stored) != port(desired)
-        || handlers(stored) != handlers(desired)
-        || volumes(stored) != volumes(desired)
+        || comparable_images(stored) != comparable_images(desired)
+        || comparable_port(stored) != comparable_port(desired)
+        || comparable_handlers(stored) != comparable_handlers(desired)
+        || stored.volumes_in_use.iter().flatten().ne(desired.volumes_in_use.iter().flatten())
 }
 
 /// Extended resources that are still allocatable although a client removed them from the capacity, and sizes of huge pages
@@ -388,13 +404,14 @@ pub(super) fn withdrawn_resources<'a>(stored: &'a NodeStatus, desired: &NodeStat
     names.filter(|name| (is_extended(name) || name.starts_with("hugepages-")) && !is_wanted(name)).collect()
 }
 
-/// The strategic merge patch that brings the status about, other writers' conditions aside.
+/// The strategic merge patch that writes this status. It keeps the conditions of other writers.
 pub(super) fn patch(desired: &NodeStatus) -> Value {
     let mut status = api_client::api::to_json_value(desired).unwrap_or_default();
     // Addresses are merged by their kind, of which there may be two: replace the list.
     if let Some(addresses) = status.get_mut("addresses").and_then(Value::as_array_mut) {
         addresses.push(json!({"$patch": "replace"}));
     }
+
     // Null removes what an earlier runtime supported.
     status["runtimeHandlers"] = json!(desired.runtime_handlers);
     status["features"] = json!(desired.features);

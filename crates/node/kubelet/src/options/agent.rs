@@ -18,18 +18,20 @@ pub struct KubeletArgs {
 impl KubeletArgs {
     /// Applies the arguments over the agent's own settings.
     pub fn apply(&self, config: &mut crate::Config) -> Result<()> {
-        let mut apply = || -> Result<()> {
-            let (flags, warnings) =
-                PROGRAM.parse_args::<SharedFlags>(&self.kubelet_arg).map_err(anyhow::Error::msg)?;
-            for warning in &warnings {
-                tracing::warn!("--kubelet-arg: {warning}");
-            }
-            api_client::options::extend_log_filter(&PROGRAM.log_directives(&self.kubelet_arg));
-            let file = flags.configuration()?;
-            file.apply_to_agent(config)?;
-            flags.apply(&file, config)
-        };
-        apply().context("--kubelet-arg")
+        self.parse_and_apply(config).context("--kubelet-arg")
+    }
+
+    fn parse_and_apply(&self, config: &mut crate::Config) -> Result<()> {
+        let (flags, warnings) =
+            PROGRAM.parse_args::<SharedFlags>(&self.kubelet_arg).map_err(anyhow::Error::msg)?;
+        for warning in &warnings {
+            tracing::warn!("--kubelet-arg: {warning}");
+        }
+        api_client::options::extend_log_filter(&PROGRAM.log_directives(&self.kubelet_arg));
+
+        let file = flags.configuration()?;
+        file.apply_to_agent(config)?;
+        flags.apply(&file, config)
     }
 }
 
@@ -40,7 +42,9 @@ impl KubeletConfiguration {
             field.as_ref().is_some_and(|value| value != own)
         }
         const CERTIFICATES: &str = "the agent obtains its certificates from the server, and renews them";
+
         let endpoint = self.container_runtime_endpoint.as_deref().map(parse_socket).transpose()?;
+        // Each field, whether it conflicts, and the remedy.
         let owned = [
             ("address", self.address.is_some_and(|ip| config.node_ips.first() != Some(&ip)), "use --node-ip"),
             ("port", differs(&self.port, &10250), "the agent's kubelet listens on port 10250"),

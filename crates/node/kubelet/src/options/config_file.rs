@@ -1,4 +1,4 @@
-//! The honoured fields of upstream's KubeletConfiguration. The table in `field_support` classes all the others.
+//! The honoured fields of upstream's KubeletConfiguration. The table in `field_support` classifies all the others.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use api_client::options::{ConfigFile, Logging, read_text};
-use api_machinery::duration::parse_setting;
 use host::cgroup::Driver;
 use k8s_openapi::api::core::v1::Taint;
 use serde::Deserialize;
 
-use super::values::{Bounded, CgroupName, Interval, override_with, parse_size, parse_socket};
+use super::values::{
+    Bounded, CgroupName, Interval, override_with, parse_optional_duration, parse_size, parse_socket,
+};
 use crate::config::SwapBehavior;
 use crate::config::shutdown::{PriorityGracePeriod, ShutdownFields, ShutdownSettings};
 use crate::config::topology_manager::{Policy, Scope};
@@ -229,13 +230,16 @@ impl KubeletConfiguration {
         for text in [&mut self.cgroup_root, &mut self.pod_cidr, &mut self.provider_id] {
             text.take_if(|text| text.is_empty());
         }
+
         if self.pod_logs_dir.as_ref().is_some_and(|path| !path.is_absolute()) {
             bail!("podLogsDir: must be an absolute path");
         }
+
         // Upstream cannot tell these zero values from unset fields, and applies its defaults.
         self.port.take_if(|port| *port == 0);
         self.max_pods.take_if(|count| *count == 0);
         self.container_runtime_endpoint.take_if(|endpoint| endpoint.is_empty());
+
         if self.container_log_max_files.is_some_and(|count| count < 2) {
             bail!("containerLogMaxFiles: must be greater than 1");
         }
@@ -260,18 +264,20 @@ impl KubeletConfiguration {
 
     /// The graceful node shutdown settings.
     pub fn shutdown(&self) -> Result<ShutdownSettings> {
-        let time = |field: &str, given: &Option<String>| {
-            let time = given.as_deref().map(parse_setting).transpose();
-            time.map(Option::unwrap_or_default).map_err(|message| anyhow!("{field}: {message}"))
-        };
+        let grace = parse_optional_duration("shutdownGracePeriod", &self.shutdown_grace_period)?;
+        let critical = parse_optional_duration(
+            "shutdownGracePeriodCriticalPods",
+            &self.shutdown_grace_period_critical_pods,
+        )?;
         let periods = self.shutdown_grace_period_by_pod_priority.iter();
         let by_priority = periods.map(|period| PriorityGracePeriod {
             priority: period.priority,
             grace: Duration::from_secs(period.shutdown_grace_period_seconds.into()),
         });
+
         let configured = ShutdownFields {
-            grace: time("shutdownGracePeriod", &self.shutdown_grace_period)?,
-            critical: time("shutdownGracePeriodCriticalPods", &self.shutdown_grace_period_critical_pods)?,
+            grace: grace.unwrap_or_default(),
+            critical: critical.unwrap_or_default(),
             by_priority: by_priority.collect(),
         };
         Ok(ShutdownSettings::new(&configured)?)
@@ -285,6 +291,7 @@ impl KubeletConfiguration {
         if let Some(path) = self.resolv_conf.as_ref().filter(|path| !path.as_os_str().is_empty()) {
             read_text("resolvConf", path)?;
         }
+
         override_with(&mut config.resolv_conf, &self.resolv_conf);
         override_with(&mut config.endpoints.server, &self.enable_server);
         override_with(&mut config.endpoints.debugging, &self.enable_debugging_handlers);
@@ -299,6 +306,7 @@ impl KubeletConfiguration {
         override_with(&mut config.container_log_max_files, &self.container_log_max_files.map(usize::from));
         override_with(&mut config.allowed_unsafe_sysctls, &self.allowed_unsafe_sysctls);
         override_with(&mut config.taints, &self.register_with_taints);
+
         config.static_pod_path.clone_from(&self.static_pod_path);
         config.pod_logs_dir = Some(self.pod_logs_dir.clone().unwrap_or_else(|| POD_LOGS.into()));
         config.pod_cidr.clone_from(&self.pod_cidr);

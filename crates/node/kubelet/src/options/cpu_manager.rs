@@ -21,6 +21,7 @@ pub(super) fn apply(
         "static" => Some(StaticPolicyOptions::parse(options).context("cpuManagerPolicyOptions")?),
         other => bail!("cpuManagerPolicy: unknown policy {other:?}: must be none or static"),
     };
+
     // Otherwise exclusive CPUs could leave none for the system and the other pods.
     if settings.static_policy.is_some() && config.reserved.cpu_millis == 0 {
         bail!(

@@ -37,13 +37,9 @@ impl ConfigFile for CredentialProviderConfig {
 impl CredentialFlags {
     /// The plugins, in the order of their configuration.
     pub fn providers(&self) -> Result<Vec<Provider>> {
-        let Some((config, directory)) = self
-            .image_credential_provider_config
-            .as_ref()
-            .zip(self.image_credential_provider_bin_dir.as_ref())
-        else {
-            return Ok(Vec::new());
-        };
+        let Some(config) = &self.image_credential_provider_config else { return Ok(Vec::new()) };
+        let Some(directory) = &self.image_credential_provider_bin_dir else { return Ok(Vec::new()) };
+
         let mut providers = Vec::new();
         for file in config_files(config)? {
             let text = read_yaml(FLAG, &file)?;
@@ -51,6 +47,7 @@ impl CredentialFlags {
                 .with_context(|| format!("{FLAG}: {}", file.display()))?;
             providers.extend(configured.providers);
         }
+
         Provider::load_all(&providers, directory)
             .map_err(|message| anyhow!("{FLAG}: {}: {message}", config.display()))
     }
@@ -61,6 +58,7 @@ fn config_files(path: &Path) -> Result<Vec<PathBuf>> {
     if !path.is_directory() {
         return Ok(vec![path.to_owned()]);
     }
+
     let entries =
         offload::fs::read_dir(path).with_context(|| format!("{FLAG}: cannot read {}", path.display()))?;
     let mut found = Vec::new();

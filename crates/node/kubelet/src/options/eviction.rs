@@ -10,6 +10,7 @@ use clap::Args;
 use small_code::CollectBTree;
 
 use super::config_file::KubeletConfiguration;
+use super::values::{parse_duration_field, parse_optional_duration};
 use crate::config::eviction::{EvictionFields, EvictionSettings};
 use crate::config::image_gc::ImageSettings;
 
@@ -62,13 +63,10 @@ impl EvictionFlags {
     pub fn apply(&self, file: &KubeletConfiguration, config: &mut crate::Config) -> Result<()> {
         config.pressure = self.eviction_settings(file)?;
         config.images = self.image_gc_settings(file)?;
+
         let kube = flag_or_file(&self.kube_reserved, &file.kube_reserved);
-        super::reservations::apply(
-            file,
-            &kube,
-            &flag_or_file(&self.system_reserved, &file.system_reserved),
-            config,
-        )
+        let system = flag_or_file(&self.system_reserved, &file.system_reserved);
+        super::reservations::apply(file, &kube, &system, config)
     }
 
     fn eviction_settings(&self, file: &KubeletConfiguration) -> Result<EvictionSettings> {
@@ -77,6 +75,7 @@ impl EvictionFlags {
         {
             soft_grace.insert(signal, parse_duration_field("evictionSoftGracePeriod", &text)?);
         }
+
         let hard = self.eviction_hard.as_ref().map(|pairs| pairs.iter().cloned().collect_btree());
         let mut settings = EvictionSettings::new(&EvictionFields {
             hard: hard.or_else(|| file.eviction_hard.clone()),
@@ -90,6 +89,7 @@ impl EvictionFlags {
                 .as_ref()
                 .is_some_and(|levels| levels.iter().all(|level| level.trim() != "pods")),
         })?;
+
         for signal in settings.thresholds.iter().map(|threshold| threshold.signal.name()) {
             if signal.starts_with("containerfs.") {
                 tracing::warn!(
@@ -97,15 +97,17 @@ impl EvictionFlags {
                 );
             }
         }
-        let transition = file.eviction_pressure_transition_period.as_deref();
-        let transition = transition
-            .map(|text| parse_duration_field("evictionPressureTransitionPeriod", text))
-            .transpose()?;
+
         // Zero selects the default in the file only.
-        let transition = transition.filter(|period| !period.is_zero());
-        if let Some(transition) = self.eviction_pressure_transition_period.or(transition) {
+        let file_transition = parse_optional_duration(
+            "evictionPressureTransitionPeriod",
+            &file.eviction_pressure_transition_period,
+        )?
+        .filter(|period| !period.is_zero());
+        if let Some(transition) = self.eviction_pressure_transition_period.or(file_transition) {
             settings.transition = transition;
         }
+
         let max_grace_seconds = self.eviction_max_pod_grace_period.or(file.eviction_max_pod_grace_period);
         settings.max_pod_grace = Duration::from_secs(u64::from(max_grace_seconds.unwrap_or(0)));
         Ok(settings)
@@ -124,18 +126,17 @@ impl EvictionFlags {
         if low >= high {
             bail!("imageGCLowThresholdPercent: {low} must be less than imageGCHighThresholdPercent {high}");
         }
-        let age = |field, text: &Option<String>| {
-            text.as_deref().map(|text| parse_duration_field(field, text)).transpose()
-        };
-        let file_minimum_age =
-            age("imageMinimumGCAge", &file.image_minimum_gc_age)?.filter(|age| !age.is_zero());
-        let maximum_age =
-            age("imageMaximumGCAge", &file.image_maximum_gc_age)?.unwrap_or(defaults.maximum_age);
+
+        let file_minimum_age = parse_optional_duration("imageMinimumGCAge", &file.image_minimum_gc_age)?
+            .filter(|age| !age.is_zero());
+        let maximum_age = parse_optional_duration("imageMaximumGCAge", &file.image_maximum_gc_age)?
+            .unwrap_or(defaults.maximum_age);
         let minimum_age =
             self.minimum_image_ttl_duration.or(file_minimum_age).unwrap_or(defaults.minimum_age);
         if !maximum_age.is_zero() && maximum_age <= minimum_age {
             bail!("imageMaximumGCAge: must be greater than imageMinimumGCAge");
         }
+
         let sandbox = self.pod_infra_container_image.clone();
         Ok(ImageSettings { high, low, minimum_age, maximum_age, sandbox })
     }
@@ -145,11 +146,10 @@ pub(super) fn flag_or_file(
     flag: &Option<Vec<Pair>>,
     file: &BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
-    flag.as_ref().map_or_else(|| file.clone(), |pairs| pairs.iter().cloned().collect_btree())
-}
-
-fn parse_duration_field(field: &str, text: &str) -> Result<Duration> {
-    parse_setting(text).map_err(|message| anyhow::anyhow!("{field}: {message}"))
+    match flag {
+        Some(pairs) => pairs.iter().cloned().collect_btree(),
+        None => file.clone(),
+    }
 }
 
 /// `signal<amount`

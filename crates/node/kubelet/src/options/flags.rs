@@ -118,6 +118,7 @@ impl KubeletFlags {
         // As upstream, pods use the node's resolver if no cluster DNS is set.
         config.cluster_dns = Vec::new();
         file.apply(&mut config)?;
+
         config.node_ips = self.node_ips();
         if let Some(endpoint) = &self.container_runtime_endpoint {
             config.runtime_endpoint = Some(parse_socket(endpoint)?);
@@ -127,6 +128,7 @@ impl KubeletFlags {
         override_with(&mut config.cgroup_root, &self.cgroup_root);
         config.pod_cidr = self.pod_cidr.clone().or(config.pod_cidr).filter(|cidr| !cidr.is_empty());
         config.pod_mtu = self.network_plugin_mtu;
+
         self.shared.apply(file, &mut config)?;
         self.cloud.apply(&mut config);
         config.provider_id = config.provider_id.or_else(|| file.provider_id.clone());
@@ -144,9 +146,10 @@ impl KubeletFlags {
     ) -> Result<Option<(SocketAddr, crate::config::ServerTls)>> {
         let certificate = self.tls_cert_file.as_ref().or(file.tls_cert_file.as_ref());
         let key = self.tls_private_key_file.as_ref().or(file.tls_private_key_file.as_ref());
-        let client_ca = self.client_ca_file.as_ref().or(file.authentication.x509.client_ca_file.as_ref());
-        let client_ca_file = client_ca.cloned();
-        let client_ca = client_ca.map(|path| read("--client-ca-file", path)).transpose()?;
+        let client_ca_file =
+            self.client_ca_file.as_ref().or(file.authentication.x509.client_ca_file.as_ref());
+        let client_ca = client_ca_file.map(|path| read("--client-ca-file", path)).transpose()?;
+
         let (identity, client_ca) = match (serving, certificate, key, client_ca) {
             (Some(identity), None, None, Some(client_ca)) => (identity, client_ca),
             (None, None, None, None) => {
@@ -172,10 +175,11 @@ impl KubeletFlags {
                 )
             }
         };
+
         let tls = crate::config::ServerTls {
             identity,
             client_ca,
-            client_ca_file,
+            client_ca_file: client_ca_file.cloned(),
             clients: vec![pki::KUBELET_CLIENT.to_owned()],
         };
         let address = self.address.or(file.address).unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
@@ -184,14 +188,18 @@ impl KubeletFlags {
 
     /// `--node-ip`, in which `0.0.0.0` and `::` stand for the host's address of that family.
     fn node_ips(&self) -> Vec<IpAddr> {
-        let resolve = |address: &IpAddr| {
+        let mut addresses = Vec::new();
+        for address in &self.node_ip {
             if !address.is_unspecified() {
-                return Some(*address);
+                addresses.push(*address);
+                continue;
             }
-            let primary = host::links::primary_address(host::ip_family::IpFamily::of(*address));
-            primary.inspect_err(|error| tracing::warn!(%error, "failed to list the host's addresses")).ok()?
-        };
-        self.node_ip.iter().filter_map(resolve).collect()
+            match host::links::primary_address(host::ip_family::IpFamily::of(*address)) {
+                Ok(primary) => addresses.extend(primary),
+                Err(error) => tracing::warn!(%error, "failed to list the host's addresses"),
+            }
+        }
+        addresses
     }
 
     /// The node's addresses.

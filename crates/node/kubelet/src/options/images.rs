@@ -76,6 +76,7 @@ impl RegistryFlags {
                 self.private_registry.display()
             );
         }
+
         for warning in additions.verify(&crate::Config::new("", data_dir).containerd).await? {
             tracing::warn!("{warning}");
         }

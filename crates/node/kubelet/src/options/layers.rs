@@ -22,25 +22,34 @@ pub(super) fn load(
     directory: Option<&Path>,
     flags: Vec<Override>,
 ) -> Result<KubeletConfiguration> {
-    let base = file.map(|path| read_layer("--config", path)).transpose()?;
-    let (mut configuration, mut merged) =
-        base.unwrap_or_else(|| (KubeletConfiguration::default(), json!({})));
+    let (mut configuration, mut merged) = match file {
+        Some(path) => read_layer("--config", path)?,
+        None => (KubeletConfiguration::default(), json!({})),
+    };
     let has_default_thresholds = merged["evictionHard"].is_null();
-    let drop_ins = directory.map(drop_ins).transpose()?.unwrap_or_default();
+
+    let drop_ins = match directory {
+        Some(directory) => list_drop_ins(directory)?,
+        None => Vec::new(),
+    };
     for path in &drop_ins {
-        merged = merge::apply(&merged, &read_layer("--config-dir", path)?.1);
+        let (_, document) = read_layer("--config-dir", path)?;
+        merged = merge::apply(&merged, &document);
     }
+
     let is_layered = !drop_ins.is_empty() || !flags.is_empty();
     for Override { flag, document } in flags {
         check_flag(&document).context(flag)?;
         merged = merge::apply(&merged, &document);
     }
+
     // A file alone keeps its unquoted scalars as they are written, such as a taint's value `yes`.
     if is_layered {
         // Read as YAML, so that a number is accepted where a quantity is expected.
         configuration = yaml::from_str(&merged.to_string())?;
     }
     configuration.extends_default_thresholds = has_default_thresholds;
+
     configuration.validated().with_context(|| {
         let files = file.into_iter().chain(drop_ins.iter().map(PathBuf::as_path));
         let sources: Vec<_> =
@@ -69,7 +78,7 @@ fn read_layer(flag: &str, path: &Path) -> Result<(KubeletConfiguration, Value)> 
 }
 
 /// The `.conf` files below a directory, in lexical order.
-fn drop_ins(directory: &Path) -> Result<Vec<PathBuf>> {
+fn list_drop_ins(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     let mut pending = vec![directory.to_owned()];
     let mut entries = 0;
@@ -81,6 +90,7 @@ fn drop_ins(directory: &Path) -> Result<Vec<PathBuf>> {
             if entries > MAX_ENTRIES {
                 bail!("--config-dir: {} has more than {MAX_ENTRIES} entries", directory.display());
             }
+
             if entry.file_type().with_context(unreadable)?.is_dir() {
                 pending.push(entry.path());
             } else if entry.path().extension().is_some_and(|extension| extension == "conf") {
@@ -93,6 +103,7 @@ fn drop_ins(directory: &Path) -> Result<Vec<PathBuf>> {
             }
         }
     }
+
     files.stable_sort();
     Ok(files)
 }

@@ -22,6 +22,7 @@ pub(super) fn apply(
     let mut system = parse_reserved("systemReserved", system)?;
     let kube_cgroup = &file.kube_reserved_cgroup.0;
     let system_cgroup = &file.system_reserved_cgroup.0;
+
     if !file.reserved_system_cpus.is_empty() {
         if !kube_cgroup.is_empty() || !system_cgroup.is_empty() {
             bail!("reservedSystemCPUs: cannot be used with kubeReservedCgroup or systemReservedCgroup");
@@ -31,19 +32,22 @@ pub(super) fn apply(
         system.cpu_millis = cpus.len() as u64 * 1000;
         config.cpu_manager.reserved_cpus = cpus;
     }
+
     config.reserved = Reserved {
         cpu_millis: kube.cpu_millis + system.cpu_millis,
         memory: kube.memory + system.memory,
         ephemeral_storage: kube.ephemeral_storage + system.ephemeral_storage,
         pids: kube.pids + system.pids,
     };
+
     let Some(levels) = &file.enforce_node_allocatable else { return Ok(()) };
     config.enforcement.levels = levels.iter().map(|level| level.trim().to_owned()).collect_btree();
     for level in &config.enforcement.levels {
         let owner = level.strip_suffix("-compressible").unwrap_or(level);
+        let is_compressible = owner != level;
         let (field, cgroup, mut reserved) = match owner {
-            "pods" if owner == level => continue,
-            "none" if owner == level && levels.len() == 1 => continue,
+            "pods" if !is_compressible => continue,
+            "none" if !is_compressible && levels.len() == 1 => continue,
             "kube-reserved" => ("kubeReservedCgroup", kube_cgroup, kube),
             "system-reserved" => ("systemReservedCgroup", system_cgroup, system),
             _ => bail!(
@@ -54,7 +58,9 @@ pub(super) fn apply(
         if cgroup.is_empty() {
             bail!("enforceNodeAllocatable: {level} requires {field}");
         }
-        if owner != level {
+
+        // CPU is the only compressible resource.
+        if is_compressible {
             reserved = Reserved { cpu_millis: reserved.cpu_millis, ..Reserved::default() };
         }
         config.enforcement.reserved_cgroups.push((cgroup.clone(), reserved));

@@ -43,6 +43,7 @@ impl RuntimeFlags {
             "--container-runtime chooses a runtime that Skiff runs, and --container-runtime-endpoint an external one; \
              set only one of them"
         );
+
         config.runtime_kind = self.choose(config)?;
         if !config.runs_builtin_runtime() {
             ensure!(
@@ -56,11 +57,13 @@ impl RuntimeFlags {
                  and pass --container-runtime containerd"
             );
         }
+
         for (index, handler) in self.runtime_handler.iter().enumerate() {
             let is_repeated =
                 self.runtime_handler[..index].iter().any(|earlier| earlier.name == handler.name);
             ensure!(!is_repeated, "--runtime-handler: {} is defined twice", handler.name);
         }
+
         config.builtin.oci_runtime = self.oci_runtime.clone();
         config.builtin.handlers = self.runtime_handler.clone();
         Ok(())

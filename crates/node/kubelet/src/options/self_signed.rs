@@ -22,6 +22,7 @@ pub fn load_or_create(directory: &Path, node: &str, addresses: &[IpAddr]) -> Res
             }
         }
     }
+
     let (certificate_pem, key_pem) = generate(node, addresses)?;
     pki::write_private(&key, key_pem.as_bytes())?;
     pki::write_private(&certificate, certificate_pem.as_bytes())?;
@@ -35,6 +36,7 @@ fn generate(node: &str, addresses: &[IpAddr]) -> Result<(String, String)> {
     params.distinguished_name.push(DnType::CommonName, node);
     params.subject_alt_names.extend(addresses.iter().copied().map(SanType::IpAddress));
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+
     let key = KeyPair::generate().context("cannot generate a private key")?;
     let certificate =
         params.self_signed(&key).context("cannot generate a self-signed serving certificate")?;

@@ -77,6 +77,7 @@ impl SharedFlags {
     pub fn apply(&self, file: &KubeletConfiguration, config: &mut crate::Config) -> Result<()> {
         config.local_listeners.healthz =
             LocalListeners::healthz_address(file.healthz_bind_address, file.healthz_port);
+
         override_with(&mut config.max_pods, &self.max_pods);
         if file.pods_per_core > 0 {
             let cpus = crate::cpu_set::machine_with_online_cpus()
@@ -85,17 +86,20 @@ impl SharedFlags {
             let limit = file.pods_per_core.saturating_mul(u32::try_from(cpus).unwrap_or(u32::MAX));
             config.max_pods = config.max_pods.min(limit);
         }
+
         override_with(&mut config.container_log_max_size, &self.container_log_max_size);
         override_with(&mut config.container_log_max_files, &self.container_log_max_files.map(usize::from));
         override_with(&mut config.allowed_unsafe_sysctls, &self.allowed_unsafe_sysctls);
         override_with(&mut config.taints, &self.register_with_taints);
         config.static_pod_path = self.pod_manifest_path.clone().or(config.static_pod_path.take());
         config.labels.extend(self.node_labels.iter().cloned());
+
         if let Some(endpoint) = non_empty(&file.image_service_endpoint)
             && Some(parse_socket(&endpoint).context("imageServiceEndpoint")?) != config.runtime_endpoint
         {
             bail!("imageServiceEndpoint: not supported unless it equals containerRuntimeEndpoint");
         }
+
         self.eviction.apply(file, config)?;
         let topology_options =
             flag_or_file(&self.topology_manager_policy_options, &file.topology_manager_policy_options);
@@ -111,6 +115,7 @@ fn parse_label(text: &str) -> Result<(String, String)> {
         text.split_once('=').ok_or_else(|| anyhow!("{text:?} is not of the form key=value"))?;
     let key = key.trim();
     let value = value.trim();
+
     let problems = [names::is_qualified_name(key), names::is_valid_label_value(value)].concat();
     if !problems.is_empty() {
         bail!(problems.join("; "));
@@ -120,16 +125,12 @@ fn parse_label(text: &str) -> Result<(String, String)> {
 
 /// `key=value:Effect` or `key:Effect`
 fn parse_taint(text: &str) -> Result<Taint> {
-    let bad = || anyhow!("{text:?} is not of the form key=value:NoSchedule");
-    let (what, effect) = text.rsplit_once(':').ok_or_else(bad)?;
-    let (key, value) = what.split_once('=').map_or((what, None), |(key, value)| (key, Some(value)));
+    let malformed = || anyhow!("{text:?} is not of the form key=value:NoSchedule");
+    let (key_and_value, effect) = text.rsplit_once(':').ok_or_else(malformed)?;
+    let (key, value) = key_and_value.split_once('=').unwrap_or((key_and_value, ""));
     if key.is_empty() || !["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(&effect) {
-        return Err(bad());
+        return Err(malformed());
     }
-    Ok(Taint {
-        key: key.to_owned(),
-        value: value.filter(|value| !value.is_empty()).map(str::to_owned),
-        effect: effect.to_owned(),
-        time_added: None,
-    })
+
+    Ok(Taint { key: key.to_owned(), value: non_empty(value), effect: effect.to_owned(), time_added: None })
 }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use api_machinery::duration::parse_setting;
 use api_machinery::quantity::Quantity;
 use serde::Deserialize;
 
@@ -31,7 +32,7 @@ impl TryFrom<String> for Interval {
         if text.is_empty() {
             return Ok(Self(None));
         }
-        let interval = api_machinery::duration::parse_setting(&text).map_err(anyhow::Error::msg)?;
+        let interval = parse_setting(&text).map_err(anyhow::Error::msg)?;
         Ok(Self((!interval.is_zero()).then_some(interval)))
     }
 }
@@ -69,12 +70,19 @@ impl TryFrom<String> for CgroupName {
     }
 }
 
+pub(super) fn parse_duration_field(field: &str, text: &str) -> Result<Duration> {
+    parse_setting(text).map_err(|message| anyhow!("{field}: {message}"))
+}
+
+pub(super) fn parse_optional_duration(field: &str, text: &Option<String>) -> Result<Option<Duration>> {
+    text.as_deref().map(|text| parse_duration_field(field, text)).transpose()
+}
+
 pub(super) fn parse_size(text: &str) -> Result<u64> {
-    let bytes = Quantity::parse(text).map(Quantity::units)?;
-    u64::try_from(bytes)
-        .ok()
-        .filter(|bytes| *bytes > 0)
-        .ok_or_else(|| anyhow!("{text:?} is not a positive size"))
+    match u64::try_from(Quantity::parse(text)?.units()) {
+        Ok(bytes @ 1..) => Ok(bytes),
+        _ => bail!("{text:?} is not a positive size"),
+    }
 }
 
 /// A socket as upstream writes it, `unix:///run/x.sock`, or just its path.

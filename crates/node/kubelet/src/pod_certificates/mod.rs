@@ -65,9 +65,12 @@ impl PodCertificateManager {
         let key = (uid(pod).to_owned(), projection_json);
         let now = context.clock.now();
         let Entry { issued, pending } = self.entries.lock().get(&key).cloned().unwrap_or_default();
-        if let Some(issued) = issued.as_ref().filter(|issued| issued.renew_at > now) {
+        if let Some(issued) = &issued
+            && issued.renew_at > now
+        {
             return Ok(issued.clone());
         }
+
         let requester = Requester { context, node, pod, projection };
         let fresh = match requester.get_or_create_request(pending).await {
             Ok((pending, request)) => {
@@ -76,18 +79,17 @@ impl PodCertificateManager {
             }
             Err(error) => Err(error),
         };
+
         match fresh {
             Ok(fresh) => {
                 self.entries.lock().insert(key, Entry { issued: Some(fresh.clone()), pending: None });
                 Ok(fresh)
             }
-            Err(error) => match issued.filter(|issued| issued.expires > now) {
-                Some(issued) => {
-                    tracing::warn!(%error, signer = projection.signer_name, "failed to renew a pod certificate; using the old one");
-                    Ok(IssuedCertificate { renew_at: now + RENEW_RETRY_INTERVAL, ..issued })
-                }
-                None => Err(error),
-            },
+            Err(error) => {
+                let Some(issued) = issued.filter(|issued| issued.expires > now) else { return Err(error) };
+                tracing::warn!(%error, signer = projection.signer_name, "failed to renew a pod certificate; using the old one");
+                Ok(IssuedCertificate { renew_at: now + RENEW_RETRY_INTERVAL, ..issued })
+            }
         }
     }
 
@@ -135,6 +137,7 @@ impl Requester<'_> {
         let accounts = Api::<ServiceAccount>::namespaced(context.client.clone(), namespace(pod));
         let account = accounts.get(account).await?.metadata;
         let node = Api::<Node>::all(context.client.clone()).get(node).await?.metadata;
+
         let owner = OwnerReference {
             api_version: "v1".to_owned(),
             kind: "Pod".to_owned(),
@@ -171,23 +174,26 @@ impl Requester<'_> {
         request: PodCertificateRequest,
     ) -> anyhow::Result<IssuedCertificate> {
         let signer = &self.projection.signer_name;
-        let signed = tokio::time::timeout(REQUEST_TIMEOUT, self.watch_until_decided(request)).await;
-        let not_issued_yet =
-            |_| anyhow!("signer {signer:?} has not issued PodCertificateRequest {:?} yet", pending.name);
-        let request = signed.map_err(not_issued_yet)??;
-        if let Some(decision) = signer_decision(&request).filter(|decision| decision.type_ != "Issued") {
-            let Condition { type_, reason, message, .. } = decision;
+        let request = match tokio::time::timeout(REQUEST_TIMEOUT, self.watch_until_decided(request)).await {
+            Ok(decided) => decided?,
+            Err(_) => bail!("signer {signer:?} has not issued PodCertificateRequest {:?} yet", pending.name),
+        };
+        if let Some(Condition { type_, reason, message, .. }) = signer_decision(&request)
+            && type_ != "Issued"
+        {
             bail!(
                 "signer {signer:?} marked PodCertificateRequest {:?} as {type_}: {reason}: {message}",
                 pending.name
             );
         }
+
         let status = request.status.unwrap_or_default();
         let blocks = pem::parse_many(status.certificate_chain.unwrap_or_default())?;
         // Drop any text between the certificates.
         let blocks: Vec<_> =
             blocks.into_iter().map(|block| Pem::new("CERTIFICATE", block.into_contents())).collect();
         let chain = pem::encode_many_config(&blocks, EncodeConfig::new().set_line_ending(LineEnding::LF));
+
         let (Some(renew_at), Some(expires)) = (status.begin_refresh_at, status.not_after) else {
             bail!("PodCertificateRequest {:?} has no validity period in its status", pending.name);
         };
@@ -201,10 +207,12 @@ impl Requester<'_> {
         if signer_decision(&request).is_some() {
             return Ok(request);
         }
+
         // A node may watch only its own requests.
         let parameters = selector::watch_params(&selector::on_node(self.node));
         let resource_version = request.metadata.resource_version.clone().unwrap_or_default();
         let mut events = self.api().watch(&parameters, &resource_version).await?;
+
         while let Some(event) = events.try_next().await? {
             if let WatchEvent::Modified(updated) = event
                 && updated.metadata.name == request.metadata.name

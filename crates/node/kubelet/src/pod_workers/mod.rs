@@ -10,6 +10,7 @@ mod tests;
 mod timings;
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -196,7 +197,7 @@ impl PodWorker {
             }
 
             let wake = wake.into_iter().chain(self.observe_at).chain(self.status_writer.retry_at()).min();
-            if !self.wait_for_wakeup(wake).await {
+            if self.wait_for_wakeup(wake).await.is_break() {
                 return;
             }
         }
@@ -408,8 +409,8 @@ impl PodWorker {
         self.reported_backoffs = backing_off;
     }
 
-    /// Returns false when the kubelet shuts down.
-    async fn wait_for_wakeup(&mut self, wake: Option<Timestamp>) -> bool {
+    /// Breaks when the kubelet shuts down.
+    async fn wait_for_wakeup(&mut self, wake: Option<Timestamp>) -> ControlFlow<()> {
         let now = self.now();
         let remaining =
             wake.map(|wake| Duration::try_from(wake.duration_since(now)).unwrap_or(Duration::ZERO));
@@ -423,7 +424,7 @@ impl PodWorker {
 
         tokio::select! {
             changed = self.updates.changed() => if changed.is_err() {
-                return false;
+                return ControlFlow::Break(());
             },
             () = self.signals.raised() => {}
             done = self.operations.next() => self.handle_outcome(done),
@@ -434,7 +435,7 @@ impl PodWorker {
                 self.is_runtime_stale = true;
             },
         }
-        true
+        ControlFlow::Continue(())
     }
 
     /// Applies the updates and signals since the last decision.

@@ -130,9 +130,10 @@ fn start_request(
 ) -> StartRequest {
     let id_of = |name: &str| runtime.newest_instance(name).map(|container| container.id.clone());
     let ephemeral = ephemeral_containers(pod).iter().find(|ephemeral| ephemeral.name == name);
-    let target = ephemeral.and_then(|ephemeral| ephemeral.target_container_name.clone());
-    let target =
-        target.filter(|name| !name.is_empty()).map(|name| TargetContainer { id: id_of(&name), name });
+    let target = match ephemeral.and_then(|ephemeral| ephemeral.target_container_name.clone()) {
+        Some(name) if !name.is_empty() => Some(TargetContainer { id: id_of(&name), name }),
+        _ => None,
+    };
 
     let sandbox_attempt = runtime.ready_sandbox().map_or(0, |active| active.attempt);
     StartRequest {
@@ -183,15 +184,13 @@ impl PodWorker {
                     self.worker_state.containers.entry(name.clone()).or_default().replaced_id =
                         Some(id.clone());
                 }
+
+                let inputs = self.inputs(&pod, runtime, now);
                 let is_already_stopping = self.is_stopping(&name, &id);
-                let skips_hook = awaits_restart(&self.inputs(&pod, runtime, now), &name);
-                let limits =
-                    if replace { limits_before_restart(&self.inputs(&pod, runtime, now)) } else { None };
-                self.start_kill(
-                    KillRequest { name, id, grace, message, is_already_stopping, skips_hook },
-                    ips,
-                    limits,
-                );
+                let skips_hook = awaits_restart(&inputs, &name);
+                let limits = if replace { limits_before_restart(&inputs) } else { None };
+                let kill = KillRequest { name, id, grace, message, is_already_stopping, skips_hook };
+                self.start_kill(kill, ips, limits);
             }
             Action::PreStop { name, id, grace } => {
                 kill_deadline = Some(now + grace);

@@ -40,17 +40,9 @@ impl PodWorker {
         let desired = desired_resources(&self.pod);
         let mut grants = match self.grants.take() {
             Some(grants) => grants,
-            None => {
-                let grants = restore_grants(&self.pod, runtime, &self.worker_state);
-                let restored = with_granted_resources(&self.pod, &grants);
-                self.deps.allocations.record(uid(&self.pod), pod_requests(&restored));
-                // Only a change of these limits updates the containers that inherit them.
-                if spec(&restored).resources.is_some() && runtime.has_running_containers() {
-                    self.worker_state.limits = Some(pod_limits(&restored));
-                }
-                grants
-            }
+            None => self.restore_allocation(runtime),
         };
+
         if grants_are_equal(&grants, &desired) {
             if self.worker_state.resizing.pending.take().is_some() {
                 self.deps.allocations.cancel_resize(uid(&self.pod));
@@ -58,12 +50,26 @@ impl PodWorker {
         } else if !terminating {
             self.request_resize(&mut grants, &desired);
         }
+
         self.granted_pod = if grants_are_equal(&grants, &desired) {
             self.pod.clone()
         } else {
             Arc::new(with_granted_resources(&self.pod, &grants))
         };
         self.grants = Some(grants);
+    }
+
+    /// Records what an earlier kubelet granted the pod, or else its spec's resources, and returns that.
+    fn restore_allocation(&mut self, runtime: &RuntimePod) -> Grants {
+        let grants = restore_grants(&self.pod, runtime, &self.worker_state);
+        let restored = with_granted_resources(&self.pod, &grants);
+        self.deps.allocations.record(uid(&self.pod), pod_requests(&restored));
+
+        // Only a change of these limits updates the containers that inherit them.
+        if spec(&restored).resources.is_some() && runtime.has_running_containers() {
+            self.worker_state.limits = Some(pod_limits(&restored));
+        }
+        grants
     }
 
     fn request_resize(&mut self, grants: &mut Grants, desired: &Grants) {
@@ -79,22 +85,31 @@ impl PodWorker {
             }
             None => self.deps.allocations.request_resize(uid(&self.pod), pending_resize),
         };
-        let (reason, message) = match outcome {
+
+        match outcome {
             ResizeOutcome::Granted => {
                 grants.clone_from(desired);
-                self.worker_state.resizing = ResizeState { in_progress: true, ..ResizeState::default() };
-                // Downward API volumes show requests and limits.
-                self.refresh_volumes_at = Some(self.now());
-                // Retry a failed resize at once.
-                self.worker_state.retry_at.remove(&crate::lifecycle::Operation::Resize);
-                let note = resize_event_message(&self.pod, "started", "");
-                return self.deps.events.pod_event(&self.pod, EventType::Normal, "ResizeStarted", note);
+                self.start_resize();
             }
-            ResizeOutcome::TooEarly => return,
-            ResizeOutcome::Deferred(message) => ("Deferred", message),
-            ResizeOutcome::Infeasible(message) => ("Infeasible", message),
-        };
-        let pending = Waiting { reason: reason.to_owned(), message };
+            ResizeOutcome::TooEarly => {}
+            ResizeOutcome::Deferred(message) => self.record_pending_resize("Deferred", message),
+            ResizeOutcome::Infeasible(message) => self.record_pending_resize("Infeasible", message),
+        }
+    }
+
+    fn start_resize(&mut self) {
+        self.worker_state.resizing = ResizeState { in_progress: true, ..ResizeState::default() };
+        // Downward API volumes show requests and limits.
+        self.refresh_volumes_at = Some(self.now());
+        // Retry a failed resize at once.
+        self.worker_state.retry_at.remove(&crate::lifecycle::Operation::Resize);
+
+        let note = resize_event_message(&self.pod, "started", "");
+        self.deps.events.pod_event(&self.pod, EventType::Normal, "ResizeStarted", note);
+    }
+
+    fn record_pending_resize(&mut self, reason: &str, message: String) {
+        let pending = Waiting::new(reason, message);
         if self.worker_state.resizing.pending.as_ref() != Some(&pending) {
             let note = resize_event_message(&self.pod, reason, &pending.message);
             let event_reason = format!("Resize{reason}");

@@ -29,11 +29,13 @@ impl PodTimings {
             self.is_starting = !self.has_started;
             return;
         }
+
         self.has_started = true;
         if std::mem::take(&mut self.is_starting) && matches!(phase, Some("Running" | "Succeeded")) {
             POD_START_DURATION.with([]).observe_duration(self.admitted.elapsed());
-            let age = pod.metadata.creation_timestamp.as_ref().map(|created| now.duration_since(created.0));
-            if let Some(age) = age.and_then(|age| Duration::try_from(age).ok()) {
+            if let Some(created) = &pod.metadata.creation_timestamp
+                && let Ok(age) = Duration::try_from(now.duration_since(created.0))
+            {
                 POD_START_TOTAL_DURATION.with([]).observe_duration(age);
             }
         }

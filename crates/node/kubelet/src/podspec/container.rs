@@ -50,21 +50,23 @@ pub fn container_config(
     cluster: &ClusterFacts,
     node: &NodeResources,
 ) -> Result<ContainerConfig, ConfigError> {
-    let lookup =
-        |name: &str| parts.env.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone());
     let mut context = security_context(pod, container);
     if cluster.seccomp_default && !has_seccomp_profile(pod, container) {
         let profile_type = ProfileType::RuntimeDefault.into();
         context.seccomp = Some(SecurityProfile { profile_type, localhost_ref: String::new() });
     }
+
     // With a shared process namespace the target makes no difference.
-    let options = context.namespace_options.as_mut();
-    if let Some((options, target)) =
-        options.filter(|found| found.pid() == NamespaceMode::Container).zip(parts.target)
+    if let Some(target) = parts.target
+        && let Some(options) = &mut context.namespace_options
+        && options.pid() == NamespaceMode::Container
     {
         options.set_pid(NamespaceMode::Target);
         options.target_id = target;
     }
+
+    let lookup =
+        |name: &str| parts.env.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone());
     let envs = parts.env.iter().map(|(key, value)| KeyValue { key: key.clone(), value: value.clone() });
     Ok(ContainerConfig {
         metadata: Some(ContainerMetadata { name: container.name.clone(), attempt: parts.restart_count }),
@@ -114,28 +116,29 @@ pub fn container_labels(pod: &Pod, container: &Container) -> StringMap {
 pub fn container_annotations(pod: &Pod, container: &Container, restart_count: u32) -> StringMap {
     let grace = spec(pod).termination_grace_period_seconds;
     let hook = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.pre_stop.as_ref());
-    let json = |value: Result<String, serde_json::Error>| value.ok();
     let ports = container.ports.as_ref().filter(|ports| !ports.is_empty());
     let sidecar_index =
         init_containers(pod).iter().position(|init| is_sidecar(init) && init.name == container.name);
+
     let pairs = [
         ("io.kubernetes.container.hash", Some(container_hash(container))),
-        (RESOURCES_ANNOTATION, json(serde_json::to_string(&container.resources.clone().unwrap_or_default()))),
-        (
-            POD_RESOURCES_ANNOTATION,
-            spec(pod).resources.as_ref().and_then(|resources| json(serde_json::to_string(resources))),
-        ),
+        (RESOURCES_ANNOTATION, to_json(&container.resources.clone().unwrap_or_default())),
+        (POD_RESOURCES_ANNOTATION, spec(pod).resources.as_ref().and_then(to_json)),
         (stop_signal::ANNOTATION, stop_signal::name(container).map(str::to_owned)),
         ("io.kubernetes.container.restartCount", Some(restart_count.to_string())),
         ("io.kubernetes.container.terminationMessagePath", container.termination_message_path.clone()),
         ("io.kubernetes.container.terminationMessagePolicy", container.termination_message_policy.clone()),
         (GRACE_PERIOD_ANNOTATION, grace.map(|seconds| seconds.to_string())),
-        (PRE_STOP_ANNOTATION, hook.and_then(|hook| json(serde_json::to_string(hook)))),
+        (PRE_STOP_ANNOTATION, hook.and_then(to_json)),
         (SIDECAR_ANNOTATION, sidecar_index.map(|index| index.to_string())),
         (CRITICAL_ANNOTATION, is_critical(pod).then(|| "true".to_owned())),
-        (PORTS_ANNOTATION, ports.and_then(|ports| json(serde_json::to_string(ports)))),
+        (PORTS_ANNOTATION, ports.and_then(to_json)),
     ];
     pairs.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect_btree()
+}
+
+fn to_json(value: &impl serde::Serialize) -> Option<String> {
+    serde_json::to_string(value).ok()
 }
 
 /// Reconstructs as much of a container's spec as stopping it needs.

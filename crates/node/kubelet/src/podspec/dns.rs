@@ -2,12 +2,12 @@
 
 use cri::messages::DnsConfig;
 use host::resolv_conf::{MAX_NAME_SERVERS, ResolvConf, set_option};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, PodDNSConfig};
 
 use super::ClusterFacts;
 use crate::pod::{namespace, spec};
 
-/// Upstream's limits on the search list.
+/// The limits of upstream's `formDNSSearchFitsLimits`.
 const MAX_SEARCHES: usize = 32;
 const MAX_SEARCH_LIST_CHARS: usize = 2048;
 const MAX_DOMAIN_CHARS: usize = 253;
@@ -85,31 +85,46 @@ fn merged_dns_config(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsC
             options: node.options.clone(),
         },
     };
+
     if let Some(dns_config) = &pod_spec.dns_config {
-        add_new(&mut config.servers, dns_config.nameservers.iter().flatten());
-        add_new(&mut config.searches, dns_config.searches.iter().flatten());
-        for option in dns_config.options.iter().flatten() {
-            let name = option.name.as_deref().unwrap_or_default();
-            match option.value.as_ref().filter(|value| !value.is_empty()) {
-                Some(value) => set_option(&mut config.options, &format!("{name}:{value}")),
-                None => set_option(&mut config.options, name),
-            }
-        }
+        merge_pod_dns_config(&mut config, dns_config);
     }
-    if config.servers.is_empty() && node.is_host_only && !host_network {
-        // The cluster DNS runs in the host's network namespace, and so can forward to the host's own server.
-        config.servers.clone_from(if cluster.dns_servers.is_empty() {
-            &node.servers
-        } else {
-            &cluster.dns_servers
-        });
-    } else if config.servers.is_empty() && node.is_host_only && !cluster.dns_servers.is_empty() {
-        // A file without servers means the host's own, or that DHCP has not written it yet. A pod's copy never changes, but
-        // the cluster DNS reads the node's file for every query.
-        config.servers.push("127.0.0.1".to_owned());
-        add_new(&mut config.servers, &cluster.dns_servers);
+
+    if config.servers.is_empty() && node.is_host_only {
+        config.servers = fallback_servers(cluster, node, host_network);
     }
     config
+}
+
+/// Servers and search domains are appended, and options replace those of the same name; see upstream's `appendDNSConfig`.
+fn merge_pod_dns_config(config: &mut DnsConfig, dns_config: &PodDNSConfig) {
+    append_unique(&mut config.servers, dns_config.nameservers.iter().flatten());
+    append_unique(&mut config.searches, dns_config.searches.iter().flatten());
+
+    for option in dns_config.options.iter().flatten() {
+        let name = option.name.as_deref().unwrap_or_default();
+        match option.value.as_ref().filter(|value| !value.is_empty()) {
+            Some(value) => set_option(&mut config.options, &format!("{name}:{value}")),
+            None => set_option(&mut config.options, name),
+        }
+    }
+}
+
+/// The servers for a pod that inherits none, because the node resolves names only on the host itself.
+fn fallback_servers(cluster: &ClusterFacts, node: &Resolver, host_network: bool) -> Vec<String> {
+    if cluster.dns_servers.is_empty() {
+        return if host_network { Vec::new() } else { node.servers.clone() };
+    }
+    if !host_network {
+        // The cluster DNS runs in the host's network namespace, and so can forward to the host's own server.
+        return cluster.dns_servers.clone();
+    }
+
+    // A file without servers means the host's own, or that DHCP has not written it yet. A pod's copy never changes, but
+    // the cluster DNS reads the node's file for every query.
+    let mut servers = vec!["127.0.0.1".to_owned()];
+    append_unique(&mut servers, &cluster.dns_servers);
+    servers
 }
 
 fn apply_limits(config: &mut DnsConfig) -> Vec<String> {
@@ -118,6 +133,7 @@ fn apply_limits(config: &mut DnsConfig) -> Vec<String> {
         config.servers.truncate(MAX_NAME_SERVERS);
         warnings.push(format!("Nameserver limits were exceeded; using only: {}", config.servers.join(" ")));
     }
+
     let count = config.searches.len();
     config.searches.retain(|domain| domain.len() <= MAX_DOMAIN_CHARS);
     config.searches.truncate(MAX_SEARCHES);
@@ -132,16 +148,15 @@ fn apply_limits(config: &mut DnsConfig) -> Vec<String> {
 
 fn cluster_first_config(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsConfig {
     let domain = &cluster.domain;
-    let mut searches =
-        vec![format!("{}.svc.{domain}", namespace(pod)), format!("svc.{domain}"), domain.clone()];
-    if domain.is_empty() {
-        searches.clear();
+    let mut searches = Vec::new();
+    if !domain.is_empty() {
+        searches = vec![format!("{}.svc.{domain}", namespace(pod)), format!("svc.{domain}"), domain.clone()];
     }
-    add_new(&mut searches, &node.searches);
+    append_unique(&mut searches, &node.searches);
     DnsConfig { servers: cluster.dns_servers.clone(), searches, options: vec!["ndots:5".to_owned()] }
 }
 
-fn add_new<'a>(list: &mut Vec<String>, more: impl IntoIterator<Item = &'a String>) {
+fn append_unique<'a>(list: &mut Vec<String>, more: impl IntoIterator<Item = &'a String>) {
     for item in more {
         if !list.contains(item) {
             list.push(item.clone());

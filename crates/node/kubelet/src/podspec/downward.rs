@@ -26,6 +26,7 @@ pub fn field_ref_value(source: &Downward<'_>, path: &str) -> Result<String, Conf
         let map = if map == "metadata.labels" { &pod.metadata.labels } else { &pod.metadata.annotations };
         return Ok(map.as_ref().and_then(|map| map.get(key)).cloned().unwrap_or_default());
     }
+
     Ok(match path {
         "metadata.name" => name(pod).to_owned(),
         "metadata.namespace" => namespace(pod).to_owned(),
@@ -78,7 +79,7 @@ fn go_quote(text: &str) -> String {
     quoted
 }
 
-/// The value of a `resourceFieldRef`; `default_container` is the default container.
+/// The value of a `resourceFieldRef`. `default_container` applies if the selector names none.
 /// Errors: the container or the resource does not exist.
 pub fn resource_field(
     source: &Downward<'_>,
@@ -87,26 +88,28 @@ pub fn resource_field(
 ) -> Result<String, ConfigError> {
     let container_name =
         selector.container_name.as_deref().filter(|name| !name.is_empty()).unwrap_or(default_container);
-    let container = all_containers(source.pod).find(|container| container.name == container_name);
-    let container =
-        container.ok_or_else(|| ConfigError::new(format!("container {container_name} not found")))?;
+    let Some(container) = all_containers(source.pod).find(|container| container.name == container_name)
+    else {
+        return Err(ConfigError::new(format!("container {container_name} not found")));
+    };
+
     let unsupported = || ConfigError::new(format!("unsupported container resource : {}", selector.resource));
     let (list, resource) = selector.resource.split_once('.').ok_or_else(unsupported)?;
     let resources = container.resources.clone().unwrap_or_default();
     let amount = match list {
         "limits" => quantity(resources.limits.as_ref(), resource)
             .or_else(|| quantity(spec(source.pod).resources.as_ref()?.limits.as_ref(), resource))
-            .or_else(|| node_allocatable(source.node, resource)),
-        "requests" => {
-            quantity(resources.requests.as_ref(), resource).or_else(|| Some(Quantity::from_millis(0)))
-        }
-        _ => None,
+            .or_else(|| node_allocatable(source.node, resource))
+            .ok_or_else(unsupported)?,
+        "requests" => quantity(resources.requests.as_ref(), resource).unwrap_or(Quantity::ZERO),
+        _ => return Err(unsupported()),
     };
-    let amount = amount.ok_or_else(unsupported)?;
-    let divisor = selector.divisor.as_ref().and_then(|divisor| Quantity::parse(&divisor.0).ok());
-    let divisor = divisor.map_or(0, Quantity::nanos);
-    let divisor = if divisor == 0 { Quantity::from_millis(1000).nanos() } else { divisor };
-    // Rounded up: a limit of 100m CPU is one CPU.
+
+    let divisor = match selector.divisor.as_ref().map(|divisor| Quantity::parse(&divisor.0)) {
+        Some(Ok(divisor)) if divisor.nanos() != 0 => divisor.nanos(),
+        _ => Quantity::from_millis(1000).nanos(),
+    };
+    // Rounded up, as in upstream's `ExtractContainerResourceValue`: a limit of 100m CPU is one CPU.
     Ok(((amount.nanos() + divisor - 1) / divisor).to_string())
 }
 

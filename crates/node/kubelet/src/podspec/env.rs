@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{
-    ConfigMap, Container, EnvVar, EnvVarSource, FileKeySelector, Secret, Service,
+    ConfigMap, ConfigMapKeySelector, Container, EnvFromSource, EnvVar, EnvVarSource, FileKeySelector, Secret,
+    SecretKeySelector, Service,
 };
 
 use super::downward::{Downward, field_ref_value, resource_field};
 use super::{ConfigError, SizeBudget, expand};
 use crate::pod::{namespace, spec};
 
+/// The text of each file, by its volume and path.
 pub type EnvFiles = BTreeMap<(String, String), String>;
 
 #[derive(Debug, Clone, Copy)]
@@ -23,7 +25,7 @@ pub struct EnvSources<'a> {
     pub files: &'a EnvFiles,
 }
 
-/// All variables, in order.
+/// All variables, in order. As in upstream's `makeEnvironmentVariables`, `env` overrides `envFrom`, and both override Services.
 /// Errors: a config map, secret or key is missing and not optional.
 pub fn environment(
     sources: &EnvSources<'_>,
@@ -33,6 +35,7 @@ pub fn environment(
     let mut budget = SizeBudget::default();
     let mut known = BTreeMap::new();
     let mut ordered: Vec<(String, String)> = Vec::new();
+
     // A binary value of `envFrom` is an error only if nothing overrides it.
     let mut unusable = BTreeMap::new();
     for source in container.env_from.iter().flatten() {
@@ -55,6 +58,7 @@ pub fn environment(
             set_variable(&mut ordered, name, value);
         }
     }
+
     for variable in container.env.iter().flatten() {
         let Some(value) = value_of(sources, container, variable, &known, &services)? else { continue };
         budget.charge(value.len())?;
@@ -62,12 +66,12 @@ pub fn environment(
         known.insert(variable.name.clone(), value.clone());
         set_variable(&mut ordered, variable.name.clone(), value);
     }
+
     if let Some((_, error)) = unusable.pop_first() {
         return Err(error);
     }
 
-    let unset: Vec<_> = services.into_iter().filter(|(name, _)| !known.contains_key(name)).collect();
-    ordered.extend(unset);
+    ordered.extend(services.into_iter().filter(|(name, _)| !known.contains_key(name)));
     Ok(ordered)
 }
 
@@ -90,6 +94,7 @@ fn value_of(
         let lookup = |name: &str| known.get(name).or_else(|| services.get(name)).cloned();
         return expand(value, &mut SizeBudget::default(), lookup).map(Some);
     }
+
     match &variable.value_from {
         Some(source) => resolve_value_from(sources, container, source),
         None => Ok(Some(String::new())),
@@ -101,41 +106,55 @@ fn resolve_value_from(
     container: &Container,
     source: &EnvVarSource,
 ) -> Result<Option<String>, ConfigError> {
-    let pod = sources.downward.pod;
-    let pod_namespace = namespace(pod);
     if let Some(reference) = &source.field_ref {
-        return field_ref_value(&sources.downward, &reference.field_path).map(Some);
+        field_ref_value(&sources.downward, &reference.field_path).map(Some)
+    } else if let Some(reference) = &source.resource_field_ref {
+        resource_field(&sources.downward, &container.name, reference).map(Some)
+    } else if let Some(reference) = &source.config_map_key_ref {
+        config_map_key(sources, reference)
+    } else if let Some(reference) = &source.secret_key_ref {
+        secret_key(sources, reference)
+    } else if let Some(reference) = &source.file_key_ref {
+        file_key(sources.files, reference)
+    } else {
+        Ok(None)
     }
-    if let Some(reference) = &source.resource_field_ref {
-        return resource_field(&sources.downward, &container.name, reference).map(Some);
+}
+
+fn config_map_key(
+    sources: &EnvSources<'_>,
+    reference: &ConfigMapKeySelector,
+) -> Result<Option<String>, ConfigError> {
+    let ConfigMapKeySelector { key, name, optional } = reference;
+    let optional = optional.unwrap_or(false);
+    let Some(config_map) = sources.config_maps.get(name) else {
+        return none_if_optional(optional, || format!("configmap {name:?} not found"));
+    };
+
+    match config_map.data.as_ref().and_then(|data| data.get(key)) {
+        Some(value) => Ok(Some(value.clone())),
+        None => none_if_optional(optional, || {
+            format!("couldn't find key {key} in ConfigMap {}/{name}", namespace(sources.downward.pod))
+        }),
     }
-    if let Some(reference) = &source.config_map_key_ref {
-        let optional = reference.optional.unwrap_or(false);
-        let Some(object) = sources.config_maps.get(&reference.name) else {
-            return none_if_optional(optional, || format!("configmap {:?} not found", reference.name));
-        };
-        let value = object.data.as_ref().and_then(|data| data.get(&reference.key)).cloned();
-        return match value {
-            Some(value) => Ok(Some(value)),
-            None => none_if_optional(optional, || {
-                format!("couldn't find key {} in ConfigMap {pod_namespace}/{}", reference.key, reference.name)
-            }),
-        };
+}
+
+fn secret_key(
+    sources: &EnvSources<'_>,
+    reference: &SecretKeySelector,
+) -> Result<Option<String>, ConfigError> {
+    let SecretKeySelector { key, name, optional } = reference;
+    let optional = optional.unwrap_or(false);
+    let Some(secret) = sources.secrets.get(name) else {
+        return none_if_optional(optional, || format!("secret {name:?} not found"));
+    };
+
+    match secret.data.as_ref().and_then(|data| data.get(key)) {
+        Some(value) => secret_text(name, key, &value.0).map(Some),
+        None => none_if_optional(optional, || {
+            format!("couldn't find key {key} in Secret {}/{name}", namespace(sources.downward.pod))
+        }),
     }
-    if let Some(reference) = &source.secret_key_ref {
-        let optional = reference.optional.unwrap_or(false);
-        let Some(object) = sources.secrets.get(&reference.name) else {
-            return none_if_optional(optional, || format!("secret {:?} not found", reference.name));
-        };
-        let value = object.data.as_ref().and_then(|data| data.get(&reference.key));
-        return match value {
-            Some(value) => secret_text(&reference.name, &reference.key, &value.0).map(Some),
-            None => none_if_optional(optional, || {
-                format!("couldn't find key {} in Secret {pod_namespace}/{}", reference.key, reference.name)
-            }),
-        };
-    }
-    source.file_key_ref.as_ref().map_or(Ok(None), |reference| file_key(sources.files, reference))
 }
 
 /// The CRI carries variables as UTF-8, and the kernel ends one at a NUL byte. As with upstream, a container does not start
@@ -158,6 +177,7 @@ fn file_key(files: &EnvFiles, reference: &FileKeySelector) -> Result<Option<Stri
             format!("env file {path:?} not found in volume {volume_name:?}")
         });
     };
+
     match super::env_file::lookup(text, key) {
         Ok(Some(value)) => Ok(Some(value.to_owned())),
         Ok(None) => none_if_optional(optional, || {
@@ -173,24 +193,27 @@ fn none_if_optional<T>(optional: bool, message: impl FnOnce() -> String) -> Resu
 
 fn resolve_env_from(
     sources: &EnvSources<'_>,
-    source: &k8s_openapi::api::core::v1::EnvFromSource,
+    source: &EnvFromSource,
 ) -> Result<BTreeMap<String, Result<String, ConfigError>>, ConfigError> {
     let mut variables = BTreeMap::new();
     if let Some(reference) = &source.config_map_ref {
         match sources.config_maps.get(&reference.name) {
-            Some(map) => variables
-                .extend(map.data.iter().flatten().map(|(key, value)| (key.clone(), Ok(value.clone())))),
+            Some(map) => {
+                for (key, value) in map.data.iter().flatten() {
+                    variables.insert(key.clone(), Ok(value.clone()));
+                }
+            }
             None if reference.optional.unwrap_or(false) => {}
             None => return Err(ConfigError::new(format!("configmap {:?} not found", reference.name))),
         }
     }
+
     if let Some(reference) = &source.secret_ref {
         match sources.secrets.get(&reference.name) {
             Some(secret) => {
-                let data = secret.data.iter().flatten();
-                variables.extend(
-                    data.map(|(key, value)| (key.clone(), secret_text(&reference.name, key, &value.0))),
-                );
+                for (key, value) in secret.data.iter().flatten() {
+                    variables.insert(key.clone(), secret_text(&reference.name, key, &value.0));
+                }
             }
             None if reference.optional.unwrap_or(false) => {}
             None => return Err(ConfigError::new(format!("secret {:?} not found", reference.name))),
@@ -201,21 +224,22 @@ fn resolve_env_from(
 
 pub fn service_variables(sources: &EnvSources<'_>) -> BTreeMap<String, String> {
     let pod = sources.downward.pod;
-    let enables_service_links = spec(pod).enable_service_links.unwrap_or(true);
     let mut variables = BTreeMap::new();
-    let is_in_pod_namespace =
-        |service: &&Arc<Service>| service.metadata.namespace.as_deref() == Some(namespace(pod));
-    let is_api_server = |service: &&Arc<Service>| {
-        service.metadata.namespace.as_deref() == Some("default")
-            && service.metadata.name.as_deref() == Some("kubernetes")
-    };
-    // The pod's own namespace comes last, so that it wins.
-    for service in sources.services.iter().filter(is_api_server) {
-        add_service(service, &mut variables);
-    }
-    if enables_service_links {
-        for service in sources.services.iter().filter(is_in_pod_namespace) {
+    // Upstream's `getServiceEnvVarMap` adds the API server's Service even without `enableServiceLinks`.
+    for service in sources.services {
+        let metadata = &service.metadata;
+        if metadata.namespace.as_deref() == Some("default") && metadata.name.as_deref() == Some("kubernetes")
+        {
             add_service(service, &mut variables);
+        }
+    }
+
+    // The pod's own namespace comes last, so that it wins.
+    if spec(pod).enable_service_links.unwrap_or(true) {
+        for service in sources.services {
+            if service.metadata.namespace.as_deref() == Some(namespace(pod)) {
+                add_service(service, &mut variables);
+            }
         }
     }
     variables
@@ -224,24 +248,28 @@ pub fn service_variables(sources: &EnvSources<'_>) -> BTreeMap<String, String> {
 fn add_service(service: &Service, variables: &mut BTreeMap<String, String>) {
     let Some(service_spec) = &service.spec else { return };
     let address = service_spec.cluster_ip.as_deref().unwrap_or_default();
+    if address.is_empty() || address == "None" {
+        return;
+    }
     let ports = service_spec.ports.as_deref().unwrap_or_default();
-    let Some(first) = ports.first().filter(|_| !address.is_empty() && address != "None") else { return };
+    let Some(first) = ports.first() else { return };
+
     let name = variable_name(service.metadata.name.as_deref().unwrap_or_default());
     let url_host = if address.contains(':') { format!("[{address}]") } else { address.to_owned() };
-    let protocol = |port: &k8s_openapi::api::core::v1::ServicePort| {
-        port.protocol.clone().unwrap_or_else(|| "TCP".to_owned())
-    };
     let mut add = |name: String, value: String| variables.insert(name, value);
     add(format!("{name}_SERVICE_HOST"), address.to_owned());
     add(format!("{name}_SERVICE_PORT"), first.port.to_string());
-    // The rest imitates the variables of Docker links, as upstream does.
-    let url = format!("{}://{url_host}:{}", protocol(first).to_lowercase(), first.port);
+
+    // The rest imitates the variables of Docker links, as upstream's `makeLinkVariables` does.
+    let first_protocol = first.protocol.as_deref().unwrap_or("TCP");
+    let url = format!("{}://{url_host}:{}", first_protocol.to_lowercase(), first.port);
     add(format!("{name}_PORT"), url);
     for port in ports {
         if let Some(port_name) = port.name.as_deref().filter(|name| !name.is_empty()) {
             add(format!("{name}_SERVICE_PORT_{}", variable_name(port_name)), port.port.to_string());
         }
-        let protocol = protocol(port);
+
+        let protocol = port.protocol.as_deref().unwrap_or("TCP");
         let prefix = format!("{name}_PORT_{}_{protocol}", port.port);
         add(prefix.clone(), format!("{}://{url_host}:{}", protocol.to_lowercase(), port.port));
         add(format!("{prefix}_PROTO"), protocol.to_lowercase());

@@ -49,6 +49,7 @@ fn parse_assignment(text: &str) -> Result<Assignment<'_>, &'static str> {
     if name.ends_with(BLANKS) {
         return Err("whitespace before '=' is not allowed");
     }
+
     let rest = &text[name.len() + 1..];
     if let Some(quoted) = rest.strip_prefix('\'') {
         let (value, after) = quoted.split_once('\'').ok_or("unclosed single quote")?;
@@ -57,6 +58,7 @@ fn parse_assignment(text: &str) -> Result<Assignment<'_>, &'static str> {
             Some(_) => Err("unexpected content after closing quote"),
         };
     }
+
     // Kubernetes 1.34 had no quotes. Such values are accepted where a shell reads them the same way.
     let value = if raw.starts_with(BLANKS) { "" } else { raw.trim_end() };
     if !value.chars().all(|letter| letter.is_alphanumeric() || "_-+=.,:/@%".contains(letter)) {

@@ -46,6 +46,7 @@ pub fn expand(
     while let Some(at) = rest.find('$') {
         result.push_str(&rest[..at]);
         let tail = &rest[at + 1..];
+
         if let Some(after) = tail.strip_prefix('$') {
             result.push('$');
             rest = after;
@@ -67,6 +68,7 @@ pub fn expand(
             rest = tail;
         }
     }
+
     result.push_str(rest);
     Ok(result)
 }

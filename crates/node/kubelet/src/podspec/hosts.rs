@@ -16,7 +16,7 @@ const LOCAL: &str = "127.0.0.1\tlocalhost\n\
     fe00::1\tip6-allnodes\n\
     fe00::2\tip6-allrouters\n";
 
-/// The file's text. `node` is the node's own file, for pods on the node's network.
+/// The text that upstream's `ensureHostsFile` writes. `node` is the node's own file, for pods on the node's network.
 pub fn hosts_file(pod: &Pod, pod_ips: &[String], domain: &str, node: &str) -> String {
     let mut text = String::new();
     if spec(pod).host_network.unwrap_or(false) {
@@ -25,6 +25,7 @@ pub fn hosts_file(pod: &Pod, pod_ips: &[String], domain: &str, node: &str) -> St
     } else {
         text.push_str(OWN_HEADER);
         text.push_str(LOCAL);
+
         let host = hostname(pod);
         let fqdn = fqdn(pod, domain);
         for ip in pod_ips {
@@ -35,6 +36,7 @@ pub fn hosts_file(pod: &Pod, pod_ips: &[String], domain: &str, node: &str) -> St
             text.push_str(&line);
         }
     }
+
     let aliases = spec(pod).host_aliases.as_deref().unwrap_or_default();
     if !aliases.is_empty() {
         text.push_str("\n# Entries added by HostAliases.\n");

@@ -29,12 +29,17 @@ pub(super) fn container_limits(pod: &Pod, container: &Container, page_sizes: u64
     let mut all: BTreeMap<_, _> = sizes.map(|size| (size, 0)).collect_btree();
     all.extend(limits_by_page_size(spec(pod).resources.as_ref()));
     all.extend(limits_by_page_size(container.resources.as_ref()));
-    let cgroup_name = |size: u64| match size.trailing_zeros() {
+
+    all.into_iter().map(|(size, limit)| HugepageLimit { page_size: cgroup_size_name(size), limit }).collect()
+}
+
+/// A page size as the files of the hugetlb controller spell it.
+fn cgroup_size_name(size: u64) -> String {
+    match size.trailing_zeros() {
         30.. => format!("{}GB", size >> 30),
         20.. => format!("{}MB", size >> 20),
         _ => format!("{}KB", size >> 10),
-    };
-    all.into_iter().map(|(size, limit)| HugepageLimit { page_size: cgroup_name(size), limit }).collect()
+    }
 }
 
 /// The page size and capacity of an emptyDir whose medium is `HugePages` or `HugePages-<size>`.
@@ -47,10 +52,12 @@ pub(crate) fn volume_size(pod: &Pod, medium: &str) -> anyhow::Result<(u64, u64)>
         *total = total.saturating_add(limit);
     }
     totals.extend(limits_by_page_size(spec(pod).resources.as_ref()));
+
     if let Some(named) = medium.strip_prefix("HugePages-") {
         let named = parse_bytes(named).ok_or_else(|| anyhow!("invalid page size in medium {medium:?}"))?;
         totals.retain(|size, _| *size == named);
     }
+
     if totals.len() > 1 {
         bail!("medium: {medium} can't be used if container requests multiple huge page sizes");
     }

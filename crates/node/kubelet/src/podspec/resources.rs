@@ -62,59 +62,73 @@ fn container_request(container: &Container, name: &str) -> Option<Quantity> {
     quantity(requests, name).or_else(|| container_limit(container, name))
 }
 
+fn pod_level_limit(pod: &Pod, name: &str) -> Option<Quantity> {
+    quantity(spec(pod).resources.as_ref()?.limits.as_ref(), name)
+}
+
+fn pod_level_request(pod: &Pod, name: &str) -> Option<Quantity> {
+    quantity(spec(pod).resources.as_ref()?.requests.as_ref(), name)
+}
+
+/// Converts a quantity to a resource's unit: millicores or bytes.
+type ToAmount = fn(Quantity) -> i64;
+
+fn peak_limit(pod: &Pod, name: &str, amount: ToAmount) -> i64 {
+    peak_sum(pod, |container| container_limit(container, name).map_or(0, amount))
+}
+
+fn peak_cpu_request(pod: &Pod) -> i64 {
+    peak_sum(pod, |container| container_request(container, "cpu").map_or(0, Quantity::millis))
+}
+
+fn overhead(pod: &Pod, name: &str, amount: ToAmount) -> i64 {
+    quantity(spec(pod).overhead.as_ref(), name).map_or(0, amount)
+}
+
 pub fn qos_class(pod: &Pod) -> &'static str {
     pod_rules::qos::class(pod).name()
 }
 
-/// The limits of the pod's cgroup: the pod-level limits, or else the peak sum of its containers' limits if all have
-/// one, plus the overhead. Init containers run one at a time, and sidecars alongside everything after them.
+/// The limits of the pod's cgroup, including its overhead. See upstream's `ResourceConfigForPod`.
 pub fn pod_limits(pod: &Pod) -> Limits {
-    let pod_level = spec(pod).resources.as_ref();
-    let non_zero = |list: Option<&BTreeMap<String, ApiQuantity>>, name: &str| {
-        quantity(list, name).filter(|quantity| !quantity.is_zero())
+    let cpu_request = match pod_level_request(pod, "cpu") {
+        Some(request) if !request.is_zero() => request.millis(),
+        _ => peak_cpu_request(pod),
     };
-    let overhead = |name: &str, amount: fn(Quantity) -> i64| {
-        quantity(spec(pod).overhead.as_ref(), name).map_or(0, amount)
-    };
-    let all_have_limit =
-        |name: &str| all_containers(pod).all(|container| container_limit(container, name).is_some());
-    let cgroup_limit = |name: &str, amount: fn(Quantity) -> i64| {
-        let total = match non_zero(pod_level.and_then(|pod_level| pod_level.limits.as_ref()), name) {
-            Some(pod_limit) => amount(pod_limit),
-            None => {
-                let peak = peak_sum(pod, |container| container_limit(container, name).map_or(0, amount));
-                if peak <= 0 || !all_have_limit(name) {
-                    return None;
-                }
-                peak
-            }
-        };
-        Some(total.saturating_add(overhead(name, amount)))
-    };
-    let cpu_request =
-        non_zero(pod_level.and_then(|pod_level| pod_level.requests.as_ref()), "cpu").map(Quantity::millis);
-    let cpu_request = cpu_request.unwrap_or_else(|| {
-        peak_sum(pod, |container| container_request(container, "cpu").map_or(0, Quantity::millis))
-    });
+    let cpu_overhead = overhead(pod, "cpu", Quantity::millis);
+
     Limits {
-        cpu_shares: u64::try_from(millis_to_shares(
-            cpu_request.saturating_add(overhead("cpu", Quantity::millis)),
-        ))
-        .ok(),
-        cpu_quota: cgroup_limit("cpu", Quantity::millis).map(millis_to_quota),
+        cpu_shares: Some(cpu_shares(cpu_request.saturating_add(cpu_overhead))),
+        cpu_quota: cgroup_limit(pod, "cpu", Quantity::millis).map(millis_to_quota),
         cpu_period: CFS_PERIOD,
-        memory: cgroup_limit("memory", Quantity::units),
+        memory: cgroup_limit(pod, "memory", Quantity::units),
         pids: None,
     }
 }
 
-/// The pod's total limit of a resource that at least one container has a limit for.
-pub fn total_limit(pod: &Pod, name: &str) -> Option<i64> {
-    let peak = peak_sum(pod, |container| container_limit(container, name).map_or(0, Quantity::units));
-    Some(peak).filter(|peak| *peak > 0)
+/// The pod-level limit, or else the peak sum of the containers' limits. One unlimited container leaves the pod unlimited.
+fn cgroup_limit(pod: &Pod, name: &str, amount: ToAmount) -> Option<i64> {
+    let overhead = overhead(pod, name, amount);
+    if let Some(limit) = pod_level_limit(pod, name)
+        && !limit.is_zero()
+    {
+        return Some(amount(limit).saturating_add(overhead));
+    }
+
+    let peak = peak_limit(pod, name, amount);
+    if peak <= 0 || all_containers(pod).any(|container| container_limit(container, name).is_none()) {
+        return None;
+    }
+    Some(peak.saturating_add(overhead))
 }
 
-/// The most that the pod's containers need at any one time.
+/// The pod's total limit of a resource that at least one container has a limit for.
+pub fn total_limit(pod: &Pod, name: &str) -> Option<i64> {
+    Some(peak_limit(pod, name, Quantity::units)).filter(|peak| *peak > 0)
+}
+
+/// The most that the pod's containers need at any one time. Init containers run one at a time, and sidecars alongside
+/// everything after them.
 pub fn peak_sum(pod: &Pod, amount: impl Fn(&Container) -> i64) -> i64 {
     let mut sidecars = 0_i64;
     let mut peak = 0_i64;
@@ -125,6 +139,7 @@ pub fn peak_sum(pod: &Pod, amount: impl Fn(&Container) -> i64) -> i64 {
             sidecars = sidecars.saturating_add(own);
         }
     }
+
     let regular =
         spec(pod).containers.iter().fold(sidecars, |sum, container| sum.saturating_add(amount(container)));
     peak.max(regular)
@@ -137,11 +152,11 @@ pub fn container_resources(
     node: &NodeResources,
     scope: OomScope,
 ) -> LinuxContainerResources {
-    let pod_level = spec(pod).resources.as_ref().and_then(|resources| resources.limits.as_ref());
-    let limit = |name: &str| container_limit(container, name).or_else(|| quantity(pod_level, name));
+    let limit = |name: &str| container_limit(container, name).or_else(|| pod_level_limit(pod, name));
     let cpu = limit("cpu").map_or(0, Quantity::millis);
     // As upstream, a container without a request is weighted by its limit, even if that is the pod's.
     let requested = container_request(container, "cpu").map_or(cpu, Quantity::millis);
+
     let mut unified = BTreeMap::new();
     if scope == OomScope::Container {
         unified.insert("memory.oom.group".to_owned(), "1".to_owned());
@@ -154,6 +169,7 @@ pub fn container_resources(
         hugepage_limits: super::huge_pages::container_limits(pod, container, node.huge_page_sizes),
         ..cpu_limit(cpu, node)
     };
+
     let memory_request = container_request(container, "memory").map_or(0, Quantity::units);
     node.swap.apply(pod, memory_request, node.memory_capacity, &mut resources);
     resources
@@ -162,19 +178,15 @@ pub fn container_resources(
 /// The pod's summed requests and limits without its overhead, for its sandbox. Unlike in its cgroup, a limit counts even if
 /// only some containers have one.
 pub fn sandbox_resources(pod: &Pod, node: &NodeResources) -> LinuxContainerResources {
-    let pod_level = spec(pod).resources.as_ref();
-    let total = |name: &str, amount: fn(Quantity) -> i64| {
-        let own = quantity(pod_level.and_then(|resources| resources.limits.as_ref()), name);
-        own.map_or_else(
-            || peak_sum(pod, |container| container_limit(container, name).map_or(0, amount)),
-            amount,
-        )
+    let total = |name: &str, amount: ToAmount| match pod_level_limit(pod, name) {
+        Some(limit) => amount(limit),
+        None => peak_limit(pod, name, amount),
     };
-    let cpu_request = quantity(pod_level.and_then(|resources| resources.requests.as_ref()), "cpu")
-        .map_or_else(
-            || peak_sum(pod, |container| container_request(container, "cpu").map_or(0, Quantity::millis)),
-            Quantity::millis,
-        );
+    let cpu_request = match pod_level_request(pod, "cpu") {
+        Some(request) => request.millis(),
+        None => peak_cpu_request(pod),
+    };
+
     LinuxContainerResources {
         memory_limit_in_bytes: total("memory", Quantity::units),
         cpu_shares: millis_to_shares(cpu_request),
@@ -184,10 +196,13 @@ pub fn sandbox_resources(pod: &Pod, node: &NodeResources) -> LinuxContainerResou
 
 /// The RuntimeClass's overhead, as both request and limit.
 pub fn overhead_resources(pod: &Pod, node: &NodeResources) -> LinuxContainerResources {
-    let Some(overhead) = &spec(pod).overhead else { return LinuxContainerResources::default() };
-    let cpu = quantity(Some(overhead), "cpu").map_or(0, Quantity::millis);
+    if spec(pod).overhead.is_none() {
+        return LinuxContainerResources::default();
+    }
+
+    let cpu = overhead(pod, "cpu", Quantity::millis);
     LinuxContainerResources {
-        memory_limit_in_bytes: quantity(Some(overhead), "memory").map_or(0, Quantity::units),
+        memory_limit_in_bytes: overhead(pod, "memory", Quantity::units),
         cpu_shares: millis_to_shares(cpu),
         ..cpu_limit(cpu, node)
     }
@@ -233,12 +248,13 @@ fn millis_to_quota(millis: i64) -> i64 {
     scale_quota(millis, 1000, CFS_PERIOD)
 }
 
-/// The smaller a Burstable container's memory request, the higher its OOM score.
+/// The smaller a Burstable container's memory request, the higher its OOM score. See upstream's `GetContainerOOMScoreAdjust`.
 fn oom_score(pod: &Pod, container: &Container, node: &NodeResources) -> i64 {
     // A cluster-critical pod can run elsewhere, so it gets no protection.
     if is_critical(pod) && spec(pod).priority_class_name.as_deref() == Some("system-node-critical") {
         return GUARANTEED_OOM_SCORE;
     }
+
     match qos_class(pod) {
         "Guaranteed" => GUARANTEED_OOM_SCORE,
         "BestEffort" => 1000,
@@ -259,10 +275,10 @@ fn protected_memory(pod: &Pod, container: &Container) -> i64 {
     if is_sidecar(container) && init_containers(pod).iter().any(|init| init.name == container.name) {
         own = own.max(spec(pod).containers.iter().map(requested).min().unwrap_or(0));
     }
+
     // What only the pod requests is shared evenly.
-    let pod_level = spec(pod).resources.as_ref().and_then(|resources| resources.requests.as_ref());
     let unassigned =
-        quantity(pod_level, "memory").map_or(0, |total| (total.units() - peak_sum(pod, requested)).max(0));
+        pod_level_request(pod, "memory").map_or(0, |total| (total.units() - peak_sum(pod, requested)).max(0));
     let containers = i64::try_from(all_containers(pod).count()).unwrap_or(i64::MAX);
     own.saturating_add(unassigned / containers.max(1))
 }

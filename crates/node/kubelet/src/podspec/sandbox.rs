@@ -22,6 +22,8 @@ pub(super) fn hostname(pod: &Pod) -> String {
         .or(pod_spec.hostname.as_deref())
         .filter(|name| !name.is_empty());
     let text = requested.unwrap_or_else(|| name(pod));
+
+    // A DNS label must not end in these characters, so upstream's `truncatePodHostnameIfNeeded` trims them too.
     let truncated: String = text.chars().take(MAX_HOSTNAME).collect();
     truncated.trim_end_matches(['-', '.']).to_owned()
 }
@@ -29,14 +31,20 @@ pub(super) fn hostname(pod: &Pod) -> String {
 /// The pod's fully qualified name, if it has a subdomain. `hostnameOverride` replaces the whole name.
 pub(super) fn fqdn(pod: &Pod, cluster_domain: &str) -> Option<String> {
     let subdomain = spec(pod).subdomain.as_deref().filter(|subdomain| !subdomain.is_empty())?;
-    let is_overridden = spec(pod).hostname_override.is_some();
-    (!is_overridden).then(|| format!("{}.{subdomain}.{}.svc.{cluster_domain}", hostname(pod), namespace(pod)))
+    if spec(pod).hostname_override.is_some() {
+        return None;
+    }
+    Some(format!("{}.{subdomain}.{}.svc.{cluster_domain}", hostname(pod), namespace(pod)))
 }
 
 /// The kernel's host name: the FQDN with `setHostnameAsFQDN`, if the pod has one.
 fn kernel_hostname(pod: &Pod, cluster: &ClusterFacts) -> String {
-    let uses_fqdn = spec(pod).set_hostname_as_fqdn.unwrap_or(false);
-    fqdn(pod, &cluster.domain).filter(|_| uses_fqdn).unwrap_or_else(|| hostname(pod))
+    if spec(pod).set_hostname_as_fqdn == Some(true)
+        && let Some(fqdn) = fqdn(pod, &cluster.domain)
+    {
+        return fqdn;
+    }
+    hostname(pod)
 }
 
 /// Refuses a host name that the kernel would, for which runtimes report only "invalid argument".
@@ -62,10 +70,12 @@ pub fn sandbox_config(
     let uid = uid(pod).to_owned();
     let pod_spec = spec(pod);
     let host_network = pod_spec.host_network.unwrap_or(false);
+
     let mut labels: StringMap = pod.metadata.labels.clone().unwrap_or_default();
     labels.insert("io.kubernetes.pod.name".to_owned(), name(pod).to_owned());
     labels.insert("io.kubernetes.pod.namespace".to_owned(), namespace(pod).to_owned());
     labels.insert("io.kubernetes.pod.uid".to_owned(), uid.clone());
+
     PodSandboxConfig {
         metadata: Some(PodSandboxMetadata {
             name: name(pod).to_owned(),
@@ -83,20 +93,23 @@ pub fn sandbox_config(
     }
 }
 
+/// A privileged container needs a privileged sandbox. That includes ephemeral containers.
+fn has_privileged_container(pod: &Pod) -> bool {
+    let declared = all_containers(pod).map(|container| &container.security_context);
+    let ephemeral = ephemeral_containers(pod).iter().map(|container| &container.security_context);
+    declared.chain(ephemeral).flatten().any(|context| context.privileged == Some(true))
+}
+
 fn linux_sandbox_config(pod: &Pod, cluster: &ClusterFacts) -> LinuxPodSandboxConfig {
     let context = spec(pod).security_context.clone().unwrap_or_default();
-    // A privileged container needs a privileged sandbox. That includes ephemeral containers.
-    let ephemeral = ephemeral_containers(pod).iter().map(|container| &container.security_context);
-    let mut contexts =
-        all_containers(pod).map(|container| &container.security_context).chain(ephemeral).flatten();
-    let privileged = contexts.any(|context| context.privileged.unwrap_or(false));
     let sysctls =
         context.sysctls.iter().flatten().map(|sysctl| (sysctl_name(&sysctl.name), sysctl.value.clone()));
+
     LinuxPodSandboxConfig {
         cgroup_parent: cluster.groups.pod_cgroup(pod),
         security_context: Some(LinuxSandboxSecurityContext {
             namespace_options: Some(namespaces(pod)),
-            privileged,
+            privileged: has_privileged_container(pod),
             // The pause program needs no call that the default profile forbids.
             seccomp: Some(SecurityProfile {
                 profile_type: ProfileType::RuntimeDefault.into(),
@@ -126,18 +139,19 @@ fn sysctl_name(name: &str) -> String {
 /// As upstream, the runtime also learns of ports that it need not map: those without a host port, and those of a pod on the
 /// host's network.
 fn port_mappings(pod: &Pod) -> Vec<PortMapping> {
-    let ports = all_containers(pod).flat_map(|container| container.ports.iter().flatten());
-    ports
-        .map(|port| PortMapping {
-            protocol: match port.protocol.as_deref() {
-                Some("UDP") => Protocol::Udp,
-                Some("SCTP") => Protocol::Sctp,
-                _ => Protocol::Tcp,
-            }
-            .into(),
+    let mut mappings = Vec::new();
+    for port in all_containers(pod).flat_map(|container| container.ports.iter().flatten()) {
+        let protocol = match port.protocol.as_deref() {
+            Some("UDP") => Protocol::Udp,
+            Some("SCTP") => Protocol::Sctp,
+            _ => Protocol::Tcp,
+        };
+        mappings.push(PortMapping {
+            protocol: protocol.into(),
             container_port: port.container_port,
             host_port: port.host_port.unwrap_or(0),
             host_ip: port.host_ip.clone().unwrap_or_default(),
-        })
-        .collect()
+        });
+    }
+    mappings
 }

@@ -48,6 +48,7 @@ pub(super) fn namespaces(pod: &Pod) -> NamespaceOption {
     } else {
         NamespaceMode::Container
     };
+
     NamespaceOption {
         network: network.into(),
         pid: pid.into(),
@@ -71,7 +72,7 @@ pub(super) fn supplemental_groups_policy(pod: &Pod) -> SupplementalGroupsPolicy 
     }
 }
 
-/// Enforces `runAsNonRoot`. `image_user` is the image's user: a number, a name, or empty.
+/// Enforces `runAsNonRoot`, as upstream's `verifyRunAsNonRoot` does. `image_user` is a number, a name, or empty.
 /// Errors: the container would run as root, or that cannot be ruled out.
 pub fn verify_run_as_non_root(
     pod: &Pod,
@@ -84,6 +85,7 @@ pub fn verify_run_as_non_root(
     if !of_container.run_as_non_root.or(context.run_as_non_root).unwrap_or(false) {
         return Ok(());
     }
+
     let refuse = |message: String| Err(ConfigError::new(message));
     let location = format!("(pod: {:?}, container: {})", full_name(pod), container.name);
     match (of_container.run_as_user.or(context.run_as_user), image_uid) {
@@ -109,6 +111,7 @@ pub fn security_context(pod: &Pod, container: &Container) -> LinuxContainerSecur
     let number = |value: Option<i64>| value.map(|value| Int64Value { value });
     let paths = |paths: &[&str]| paths.iter().map(|path| (*path).to_owned()).collect::<Vec<_>>();
     let apparmor = app_armor_profile(pod, container);
+
     LinuxContainerSecurityContext {
         capabilities: Some(capabilities(&of_container)),
         privileged,
@@ -149,16 +152,16 @@ pub(super) fn has_seccomp_profile(pod: &Pod, container: &Container) -> bool {
 
 /// Unset is unconfined, as upstream's kubelet has it by default.
 fn to_seccomp_profile(profile: Option<&SeccompProfile>) -> SecurityProfile {
-    let kind = match profile.map(|profile| profile.type_.as_str()) {
-        Some("RuntimeDefault") => ProfileType::RuntimeDefault,
-        Some("Localhost") => ProfileType::Localhost,
-        _ => ProfileType::Unconfined,
-    };
-    let local = profile.filter(|_| kind == ProfileType::Localhost);
-    SecurityProfile {
-        profile_type: kind.into(),
-        localhost_ref: local.and_then(|profile| profile.localhost_profile.clone()).unwrap_or_default(),
+    let Some(profile) = profile else { return security_profile(ProfileType::Unconfined, None) };
+    match profile.type_.as_str() {
+        "RuntimeDefault" => security_profile(ProfileType::RuntimeDefault, None),
+        "Localhost" => security_profile(ProfileType::Localhost, profile.localhost_profile.as_deref()),
+        _ => security_profile(ProfileType::Unconfined, None),
     }
+}
+
+fn security_profile(kind: ProfileType, localhost_ref: Option<&str>) -> SecurityProfile {
+    SecurityProfile { profile_type: kind.into(), localhost_ref: localhost_ref.unwrap_or_default().to_owned() }
 }
 
 /// The SELinux label of a container, or with `None` of the sandbox. Empty options request no label.
@@ -166,6 +169,7 @@ pub(crate) fn selinux_options(pod: &Pod, container: Option<&Container>) -> Optio
     let of_container =
         container.and_then(|container| container.security_context.as_ref()?.se_linux_options.clone());
     let options = of_container.or_else(|| pod_context(pod).se_linux_options)?;
+
     let label = SeLinuxOption {
         user: options.user.unwrap_or_default(),
         role: options.role.unwrap_or_default(),
@@ -177,20 +181,27 @@ pub(crate) fn selinux_options(pod: &Pod, container: Option<&Container>) -> Optio
 
 /// The container's field, else its annotation, else the pod's field.
 pub(crate) fn app_armor_profile(pod: &Pod, container: &Container) -> Option<SecurityProfile> {
-    let annotated = || {
-        let key = format!("{APP_ARMOR_ANNOTATION}{}", container.name);
-        let (kind, name) = match pod.metadata.annotations.as_ref()?.get(&key)?.as_str() {
-            "" => return None,
-            "runtime/default" => ("RuntimeDefault", None),
-            "unconfined" => ("Unconfined", None),
-            // A malformed value fails closed: the runtime finds no such profile.
-            other => ("Localhost", Some(other.strip_prefix("localhost/").unwrap_or(other).to_owned())),
-        };
-        Some(AppArmorProfile { type_: kind.to_owned(), localhost_profile: name })
+    if let Some(context) = &container.security_context
+        && let Some(profile) = &context.app_armor_profile
+    {
+        return Some(to_app_armor_profile(profile));
+    }
+    if let Some(profile) = annotated_app_armor_profile(pod, container) {
+        return Some(profile);
+    }
+    pod_context(pod).app_armor_profile.as_ref().map(to_app_armor_profile)
+}
+
+fn annotated_app_armor_profile(pod: &Pod, container: &Container) -> Option<SecurityProfile> {
+    let key = format!("{APP_ARMOR_ANNOTATION}{}", container.name);
+    let (kind, name) = match pod.metadata.annotations.as_ref()?.get(&key)?.as_str() {
+        "" => return None,
+        "runtime/default" => (ProfileType::RuntimeDefault, None),
+        "unconfined" => (ProfileType::Unconfined, None),
+        // A malformed value fails closed: the runtime finds no such profile.
+        other => (ProfileType::Localhost, Some(other.strip_prefix("localhost/").unwrap_or(other))),
     };
-    let of_container =
-        container.security_context.as_ref().and_then(|context| context.app_armor_profile.clone());
-    of_container.or_else(annotated).or_else(|| pod_context(pod).app_armor_profile).as_ref().map(app_armor)
+    Some(security_profile(kind, name))
 }
 
 /// A profile as the annotation writes it.
@@ -203,12 +214,10 @@ fn app_armor_text(profile: &SecurityProfile) -> String {
 }
 
 /// If unset, the runtime's default applies.
-fn app_armor(profile: &AppArmorProfile) -> SecurityProfile {
-    let kind = match profile.type_.as_str() {
-        "Localhost" => ProfileType::Localhost,
-        "Unconfined" => ProfileType::Unconfined,
-        _ => ProfileType::RuntimeDefault,
-    };
-    let local = profile.localhost_profile.clone().filter(|_| kind == ProfileType::Localhost);
-    SecurityProfile { profile_type: kind.into(), localhost_ref: local.unwrap_or_default() }
+fn to_app_armor_profile(profile: &AppArmorProfile) -> SecurityProfile {
+    match profile.type_.as_str() {
+        "Localhost" => security_profile(ProfileType::Localhost, profile.localhost_profile.as_deref()),
+        "Unconfined" => security_profile(ProfileType::Unconfined, None),
+        _ => security_profile(ProfileType::RuntimeDefault, None),
+    }
 }

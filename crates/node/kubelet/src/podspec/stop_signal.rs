@@ -32,7 +32,9 @@ fn parse(name: &str) -> Option<StopSignal> {
         _ => ("RTMAX".to_owned(), number),
     });
     let all = STANDARD.into_iter().map(|(name, number)| (name.to_owned(), number)).chain(real_time);
-    all.zip(1..).find_map(|((known, number), cri)| (known == name).then_some(StopSignal { number, cri }))
+
+    let ((_, number), cri) = all.zip(1..).find(|((known, _), _)| known == name)?;
+    Some(StopSignal { number, cri })
 }
 
 pub(crate) fn name(container: &Container) -> Option<&str> {

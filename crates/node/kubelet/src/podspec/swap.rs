@@ -34,6 +34,8 @@ impl SwapLimit {
             }
             Self::Share(total) => total,
         };
+
+        // The rules of upstream's `GetContainerSwapBehavior`.
         let may_swap = !is_critical(pod)
             && pod_rules::qos::class(pod).name() == "Burstable"
             && request != resources.memory_limit_in_bytes;

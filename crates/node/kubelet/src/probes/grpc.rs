@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use bytes::{BufMut, Bytes, BytesMut};
-use http::Request;
+use http::{Request, Response};
 use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
 use prost::Message as _;
 use tokio::net::TcpStream;
 
@@ -43,6 +44,7 @@ pub(super) async fn check_health(host: &str, port: u16, service: &str, timeout: 
         })?;
         send_request(stream, &address, service).await
     };
+
     match tokio::time::timeout(timeout, requesting).await {
         Ok(Ok("SERVING")) => Outcome::Success,
         Ok(Ok(state)) => Outcome::Failure(format!("service unhealthy (responded with {state:?})")),
@@ -53,38 +55,50 @@ pub(super) async fn check_health(host: &str, port: u16, service: &str, timeout: 
     }
 }
 
+fn rpc_failure(cause: &dyn std::fmt::Display) -> anyhow::Error {
+    anyhow!("error: health rpc probe failed: {cause}")
+}
+
 async fn send_request(stream: TcpStream, address: &str, service: &str) -> anyhow::Result<&'static str> {
-    let failed = |cause: &dyn std::fmt::Display| anyhow!("error: health rpc probe failed: {cause}");
     let (mut sender, driver) =
-        super::http::http2_handshake(Box::new(stream)).await.map_err(|error| failed(&error))?;
+        super::http::http2_handshake(Box::new(stream)).await.map_err(|error| rpc_failure(&error))?;
+
     let request = Request::post(format!("http://{address}{METHOD}"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .header("user-agent", "kube-probe/1.37")
         .body(Full::new(encode_request(service)))
-        .map_err(|error| failed(&error))?;
+        .map_err(|error| rpc_failure(&error))?;
+
     let response = async {
-        let response = sender.send_request(request).await.map_err(|error| failed(&error))?;
-        let (parts, body) = response.into_parts();
-        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|error| failed(&error))?;
-        // A server that rejects the call at once sends its status in the headers.
-        let trailers = body.trailers().cloned().unwrap_or_default();
-        let metadata = |name: &str| {
-            let value = trailers.get(name).or_else(|| parts.headers.get(name));
-            value.and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned()
-        };
-        match metadata("grpc-status").as_str() {
-            "0" => decode_status(&body.to_bytes()).ok_or_else(|| failed(&"malformed response")),
-            UNIMPLEMENTED => Err(anyhow!(
-                "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {}",
-                metadata("grpc-message")
-            )),
-            code => Err(failed(&format!("code {code}: {}", metadata("grpc-message")))),
-        }
+        let response = sender.send_request(request).await.map_err(|error| rpc_failure(&error))?;
+        read_serving_status(response).await
     };
+
     tokio::select! {
         response = response => response,
         never = driver => match never {},
+    }
+}
+
+async fn read_serving_status(response: Response<Incoming>) -> anyhow::Result<&'static str> {
+    let (parts, body) = response.into_parts();
+    let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|error| rpc_failure(&error))?;
+
+    // A server that rejects the call at once sends its status in the headers.
+    let trailers = body.trailers().cloned().unwrap_or_default();
+    let metadata = |name: &str| {
+        let value = trailers.get(name).or_else(|| parts.headers.get(name));
+        value.and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned()
+    };
+
+    match metadata("grpc-status").as_str() {
+        "0" => decode_status(&body.to_bytes()).ok_or_else(|| rpc_failure(&"malformed response")),
+        UNIMPLEMENTED => Err(anyhow!(
+            "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {}",
+            metadata("grpc-message")
+        )),
+        code => Err(rpc_failure(&format!("code {code}: {}", metadata("grpc-message")))),
     }
 }
 

@@ -91,15 +91,18 @@ impl HttpTarget {
         let mut headers: Vec<_> = headers.map(|header| (header.name.clone(), header.value.clone())).collect();
         // The request has no body, whatever the spec says about one.
         headers.retain(|(name, _)| !["content-length", "transfer-encoding"].contains(&&*name.to_lowercase()));
+
         let agent = format!("{agent}/1.37");
         for (name, value) in [("User-Agent", agent.as_str()), ("Accept", "*/*"), ("Connection", "close")] {
             if !headers.iter().any(|(known, _)| known.eq_ignore_ascii_case(name)) {
                 headers.push((name.to_owned(), value.to_owned()));
             }
         }
+
         // An empty value removes one of these headers.
         let is_removable = |name: &str| ["accept", "user-agent", "host"].contains(&&*name.to_lowercase());
         headers.retain(|(name, value)| !value.is_empty() || !is_removable(name));
+
         Self {
             tls: get.scheme.as_deref().is_some_and(|scheme| scheme.eq_ignore_ascii_case("https")),
             host: get.host.clone().filter(|host| !host.is_empty()).unwrap_or_else(|| pod_ip.to_owned()),
@@ -123,13 +126,16 @@ impl HttpTarget {
         if location.starts_with("//") {
             location = format!("{}:{location}", self.scheme());
         }
-        if !location.split(['/', '?']).next().is_some_and(|first| first.ends_with(':')) {
+        let has_scheme = location.split(['/', '?']).next().is_some_and(|first| first.ends_with(':'));
+        if !has_scheme {
             return Ok(Some(Self { path: resolve_reference(&self.path, &location), ..self.clone() }));
         }
+
         let uri: Uri = location.parse().map_err(|cause| HttpError::InvalidLocation { location, cause })?;
         if uri.host().map(|host| host.trim_matches(['[', ']'])) != Some(self.host.as_str()) {
             return Ok(None);
         }
+
         let (tls, default_port) = match uri.scheme_str().unwrap_or_default() {
             "http" => (false, 80),
             "https" => (true, 443),
@@ -143,33 +149,41 @@ impl HttpTarget {
     }
 }
 
-/// The path and query for a spec's `path`, which upstream parses as a URL.
+/// The path and query for a spec's `path`, which upstream's `formatURL` parses as a URL.
 fn request_target(path: &str) -> String {
     let (before_query, query) = path.split_at(path.find(['?', '#']).unwrap_or(path.len()));
-    let is_escape = |rest: &str| {
-        rest.get(..2).is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))
-    };
-    if !before_query.split('%').skip(1).all(is_escape) {
+    if !has_valid_escapes(before_query) {
         // It is no URL, so all of it is the path.
-        return with_leading_slash(&escape_reference(
-            &path.replace('%', "%25").replace('?', "%3F").replace('#', "%23"),
-        ));
+        let literal = path.replace('%', "%25").replace('?', "%3F").replace('#', "%23");
+        return with_leading_slash(&escape_reference(&literal));
     }
+
     // A scheme and a host are replaced, so `http://localhost/healthz` works.
+    let mut target = without_scheme_and_host(before_query).to_owned();
+    // Strict servers such as Tomcat refuse these characters in a path.
+    for character in ['{', '}', '|', '^', '\\'] {
+        target = target.replace(character, &format!("%{:02X}", u32::from(character)));
+    }
+    with_leading_slash(&escape_reference(&(target + query)))
+}
+
+/// Whether two hexadecimal digits follow each `%`.
+fn has_valid_escapes(text: &str) -> bool {
+    text.split('%')
+        .skip(1)
+        .all(|rest| rest.get(..2).is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit())))
+}
+
+fn without_scheme_and_host(url: &str) -> &str {
     let is_scheme = |text: &str| {
         text.strip_suffix(':').is_some_and(|name| name.bytes().all(|byte| byte.is_ascii_alphabetic()))
     };
-    let path = match before_query.split_once("//") {
+    match url.split_once("//") {
         Some((scheme, rest)) if is_scheme(scheme) || (scheme.is_empty() && !rest.starts_with('/')) => {
             rest.find('/').map_or("", |slash| &rest[slash..])
         }
-        _ => before_query,
-    };
-    // Strict servers such as Tomcat refuse these characters in a path.
-    let path = ['{', '}', '|', '^', '\\'].into_iter().fold(path.to_owned(), |path, character| {
-        path.replace(character, &format!("%{:02X}", u32::from(character)))
-    });
-    with_leading_slash(&escape_reference(&(path + query)))
+        _ => url,
+    }
 }
 
 /// Drops the fragment, and percent-encodes what cannot be in a request line.
@@ -195,6 +209,7 @@ fn resolve_reference(base: &str, reference: &str) -> String {
         _ if path.starts_with('/') => path.to_owned(),
         _ => format!("{}/{path}", base.rsplit_once('/').map_or("", |(directory, _)| directory)),
     };
+
     let mut segments = Vec::new();
     for segment in merged.split('/').skip(1) {
         match segment {
@@ -209,7 +224,7 @@ fn resolve_reference(base: &str, reference: &str) -> String {
     format!("/{}{query}", segments.join("/"))
 }
 
-/// Probes once. 200 to 399 is success; a redirect that was not followed also gives a warning.
+/// Probes once. As in upstream's `DoHTTPProbe`, 200 to 399 is success; a redirect that was not followed also gives a warning.
 pub(crate) async fn probe_http(target: &HttpTarget, timeout: Duration) -> Outcome {
     match get(target, timeout).await {
         // As upstream, this is no verdict: a slow page must not get a container killed.
@@ -241,9 +256,11 @@ pub(crate) async fn send_hook_request(
         Err(error) if target.tls && matches!(error.cause, HttpError::NotTls) => error,
         Err(error) => return Err(error),
     };
+
     let mut plain = HttpTarget { tls: false, ..target.clone() };
     plain.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
     get(&plain, timeout.saturating_sub(began.elapsed())).await.map_err(|_| error)?;
+
     let address = join_host_port(&target.host, target.port);
     Ok(Some(format!(
         "request to HTTPS lifecycle hook {address} got HTTP response, retry with HTTP succeeded"
@@ -264,11 +281,14 @@ async fn follow_redirects(target: &mut HttpTarget, timeout: Duration) -> Result<
         let (response, driver) =
             tokio::time::timeout(remaining(), send(target)).await.map_err(|_| HttpError::Timeout)??;
         let response = read_response(response, driver, remaining()).await;
-        let location =
-            response.location.as_deref().filter(|_| matches!(response.status, 301..=303 | 307 | 308));
-        match location.map(|location| target.redirected(location)).transpose()?.flatten() {
-            Some(next) => *target = next,
-            None => return Ok(response),
+
+        if matches!(response.status, 301..=303 | 307 | 308)
+            && let Some(location) = &response.location
+            && let Some(next) = target.redirected(location)?
+        {
+            *target = next;
+        } else {
+            return Ok(response);
         }
     }
     Err(HttpError::TooManyRedirects)
@@ -280,36 +300,42 @@ async fn send(target: &HttpTarget) -> Result<(http::Response<Incoming>, Driver),
     if !target.tls {
         return send_http1(Box::new(stream), target).await;
     }
+
     let name = ServerName::try_from(target.host.clone())?;
     let mut config = super::tls::unauthenticated_config()?;
     // Some servers, such as those that also serve gRPC, speak only HTTP/2 or refuse a client without ALPN.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let connector = TlsConnector::from(Arc::new(config));
-    let stream = connector.connect(name, stream).await.map_err(|error| {
-        match error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) {
-            Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
-                HttpError::NotTls
-            }
-            _ => HttpError::TlsHandshake(error),
-        }
-    })?;
-    if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
+    let stream = connector.connect(name, stream).await.map_err(handshake_error)?;
+
+    let (_, session) = stream.get_ref();
+    if session.alpn_protocol() == Some(b"h2") {
         send_http2(Box::new(stream), target).await
     } else {
         send_http1(Box::new(stream), target).await
     }
 }
 
+fn handshake_error(error: std::io::Error) -> HttpError {
+    match error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) {
+        Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => HttpError::NotTls,
+        _ => HttpError::TlsHandshake(error),
+    }
+}
+
 impl HttpTarget {
     /// A request with the spec's headers other than `Host`, whose value is returned beside it.
     fn request(&self) -> (http::request::Builder, String) {
-        let (hosts, others): (Vec<_>, Vec<_>) =
-            self.headers.iter().partition(|(name, _)| name.eq_ignore_ascii_case("host"));
-        let request =
-            others.into_iter().fold(Request::builder(), |request, (name, value)| request.header(name, value));
-        let host =
-            hosts.first().map_or_else(|| join_host_port(&self.host, self.port), |(_, host)| host.clone());
-        (request, host)
+        let mut request = Request::builder();
+        let mut host = None;
+        for (name, value) in &self.headers {
+            if !name.eq_ignore_ascii_case("host") {
+                request = request.header(name, value);
+            } else if host.is_none() {
+                host = Some(value.clone());
+            }
+        }
+        (request, host.unwrap_or_else(|| join_host_port(&self.host, self.port)))
     }
 }
 
@@ -327,6 +353,7 @@ async fn send_http1(
         .allow_obsolete_multiline_headers_in_responses(true);
     let ClientConnection { mut sender, driver } =
         http_connection::handshake(Box::new(WriteFirst::new(stream)), builder).await?;
+
     let (request, host) = target.request();
     let request = request.uri(&target.path).header("Host", host).body(Empty::<Bytes>::new());
     let response = sender.send_request(request?);
@@ -376,6 +403,7 @@ async fn read_response(response: http::Response<Incoming>, driver: Driver, timeo
     let status = response.status().as_u16();
     let location = response.headers().get(http::header::LOCATION).filter(|value| !value.is_empty());
     let location = location.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+
     let mut frames = response.into_body();
     let mut body = Vec::new();
     let read_body = async {
@@ -390,6 +418,7 @@ async fn read_response(response: http::Response<Incoming>, driver: Driver, timeo
             }
         }
     };
+
     let is_body_late = tokio::select! {
         read = tokio::time::timeout(timeout, read_body) => read.is_err(),
         never = driver => match never {},

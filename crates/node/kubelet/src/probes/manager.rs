@@ -7,7 +7,7 @@ use std::time::Duration;
 use api_client::events::EventType;
 use api_machinery::entropy::Entropy;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, Probe as ProbeSpec};
+use k8s_openapi::api::core::v1::{Container as ContainerSpec, ContainerStatus, Pod, Probe as ProbeSpec};
 use offload::Mutex;
 use small_code::SpawnBoxedInSet;
 use tokio::task::{AbortHandle, JoinSet};
@@ -85,14 +85,15 @@ impl PodProbers {
     ) {
         // A `JoinSet` keeps finished tasks until they are joined.
         while self.tasks.try_join_next().is_some() {}
+
         let mut desired_probes = BTreeMap::new();
         let sidecars = spec(pod).init_containers.iter().flatten().filter(|container| is_sidecar(container));
         for container in sidecars.chain(&spec(pod).containers) {
-            let running =
-                runtime.newest_instance(&container.name).filter(|instance| instance.state == State::Running);
-            let Some(instance) = running.filter(|_| !worker_state.is_starting(&container.name)) else {
+            let Some(instance) = runtime.newest_instance(&container.name) else { continue };
+            if instance.state != State::Running || worker_state.is_starting(&container.name) {
                 continue;
-            };
+            }
+
             let started = results_for_instance(worker_state, pod, container, instance).started;
             for (kind, probe) in probes_to_run(container, started, terminating) {
                 let key = ProberKey {
@@ -103,6 +104,7 @@ impl PodProbers {
                 desired_probes.insert(key, DesiredProbe { container, probe, instance });
             }
         }
+
         self.running.retain(|key, handle| {
             let keep = desired_probes.contains_key(key);
             if !keep {
@@ -110,6 +112,7 @@ impl PodProbers {
             }
             keep
         });
+
         let ip = pod_ips.first().map_or("", String::as_str);
         for (key, desired) in desired_probes {
             if !self.running.contains_key(&key) {
@@ -131,7 +134,7 @@ impl PodProbers {
         let DesiredProbe { container, probe, instance } = desired;
         let started_at = instance.started_at.unwrap_or(now);
         // A probe reads the ports, or the variables of its command.
-        let env = probe.exec.as_ref().and_then(|_| container.env.clone());
+        let env = if probe.exec.is_some() { container.env.clone() } else { None };
         let prober = Prober {
             kind: key.kind,
             container: Box::new(ContainerSpec {
@@ -147,6 +150,7 @@ impl PodProbers {
             counts: self.manager.counts.clone(),
             labels,
         };
+
         let pending = self.pending.clone();
         let signals = self.signals.clone();
         let prober_key = key.clone();
@@ -158,6 +162,7 @@ impl PodProbers {
             update.outcome = outcome.or(update.outcome.take());
             signals.raise(Signal::Probes);
         };
+
         let handle = self.tasks.spawn_boxed(async move { prober.run(runtime.as_ref(), report).await });
         self.running.insert(key, handle);
     }
@@ -170,26 +175,16 @@ impl PodProbers {
     pub fn apply_results(&mut self, worker_state: &mut WorkerState, pod: &Pod) {
         let updates = std::mem::take(&mut *self.pending.lock());
         for (ProberKey { container_name: name, kind, container_id }, update) in updates {
-            let Some(results) =
-                worker_state.containers.get_mut(&name).and_then(|record| record.probe_results.as_mut())
-            else {
-                continue;
-            };
+            let Some(record) = worker_state.containers.get_mut(&name) else { continue };
+            let Some(results) = &mut record.probe_results else { continue };
             if results.id != container_id {
                 continue;
             }
-            let event = match update.outcome {
-                Some(Outcome::Failure(message)) => Some(("Unhealthy", format!("failed: {message}"))),
-                Some(Outcome::Warning(message)) => Some(("ProbeWarning", format!("warning: {message}"))),
-                Some(Outcome::Unknown(error)) => {
-                    Some(("Unhealthy", format!("errored and resulted in unknown state: {error}")))
-                }
-                Some(Outcome::Success) | None => None,
-            };
-            if let Some((reason, note)) = event {
-                let note = format!("{} probe {note}", probe_type(kind));
-                self.manager.events.container_event(pod, &name, EventType::Warning, reason, note);
+
+            if let Some(outcome) = update.outcome {
+                self.record_event(pod, &name, kind, outcome);
             }
+
             match (kind, update.verdict) {
                 (_, None) | (ProbeKind::Liveness, Some(Verdict::Success)) => {}
                 (ProbeKind::Startup, Some(Verdict::Success)) => results.started = true,
@@ -199,6 +194,19 @@ impl PodProbers {
                 }
             }
         }
+    }
+
+    fn record_event(&self, pod: &Pod, container: &str, kind: ProbeKind, outcome: Outcome) {
+        let probe = probe_type(kind);
+        let (reason, note) = match outcome {
+            Outcome::Success => return,
+            Outcome::Failure(message) => ("Unhealthy", format!("{probe} probe failed: {message}")),
+            Outcome::Warning(message) => ("ProbeWarning", format!("{probe} probe warning: {message}")),
+            Outcome::Unknown(error) => {
+                ("Unhealthy", format!("{probe} probe errored and resulted in unknown state: {error}"))
+            }
+        };
+        self.manager.events.container_event(pod, container, EventType::Warning, reason, note);
     }
 }
 
@@ -220,12 +228,7 @@ fn results_for_instance<'a>(
 ) -> &'a ProbeResults {
     let record = worker_state.containers.entry(container.name.clone()).or_default();
     if record.probe_results.as_ref().is_none_or(|results| results.id != instance.id) {
-        let status = pod.status.as_ref();
-        let regular = status.and_then(|status| status.container_statuses.as_ref());
-        let init = status.and_then(|status| status.init_container_statuses.as_ref());
-        let mut all = regular.into_iter().chain(init).flatten();
-        let is_this_instance = |id: &str| id.rsplit('/').next() == Some(instance.id.as_str());
-        let reported = all.find(|reported| reported.container_id.as_deref().is_some_and(is_this_instance));
+        let reported = reported_status_of(pod, instance);
         record.probe_results = Some(ProbeResults {
             id: instance.id.clone(),
             started: container.startup_probe.is_none()
@@ -235,6 +238,15 @@ fn results_for_instance<'a>(
         });
     }
     record.probe_results.as_ref().expect("it was just set")
+}
+
+fn reported_status_of<'a>(pod: &'a Pod, instance: &RuntimeContainer) -> Option<&'a ContainerStatus> {
+    let status = pod.status.as_ref()?;
+    let mut all = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+
+    // The API's IDs have the form `RUNTIME://ID`.
+    let is_this_instance = |id: &str| id.rsplit('/').next() == Some(instance.id.as_str());
+    all.find(|reported| reported.container_id.as_deref().is_some_and(is_this_instance))
 }
 
 /// The probes to run: only the startup probe until it succeeds, and only the readiness probe while the pod terminates.

@@ -44,6 +44,7 @@ impl ProbeCounts {
             Outcome::Failure(_) => 1,
             Outcome::Unknown(_) => 2,
         };
+
         let mut counts = self.0.lock();
         match counts.get_mut(subject) {
             Some(known) => known[at] += 1,
@@ -59,6 +60,7 @@ impl ProbeCounts {
         let help =
             "[BETA] Cumulative number of a liveness, readiness or startup probe for a container by result.";
         let family = page.family("prober_probe_total", Kind::Counter, help);
+
         for (subject, counts) in &*self.0.lock() {
             for (result, count) in RESULTS.into_iter().zip(counts).filter(|(_, count)| **count > 0) {
                 let labels = [

@@ -53,8 +53,9 @@ pub(crate) async fn run_probe(
 ) -> Outcome {
     let seconds = u64::try_from(spec.timeout_seconds.unwrap_or(1).max(1)).unwrap_or(1);
     let timeout = Duration::from_secs(seconds);
+
     if let Some(exec) = &spec.exec {
-        // As upstream, only variables with a literal value are expanded.
+        // As in upstream's `ExpandContainerCommandOnlyStatic`, only variables with a literal value are expanded.
         let lookup = |name: &str| {
             let variable = container.env.iter().flatten().rfind(|variable| variable.name == name)?;
             Some(variable.value.clone().unwrap_or_default())
@@ -64,12 +65,14 @@ pub(crate) async fn run_probe(
             Err(error) => Outcome::Unknown(error.0),
         };
     }
+
     if let Some(get) = &spec.http_get {
         return match port_number(container, &get.port) {
             Ok(port) => probe_http(&HttpTarget::of(get, &target.pod_ip, port, "kube-probe"), timeout).await,
             Err(error) => Outcome::Unknown(error.to_string()),
         };
     }
+
     if let Some(socket) = &spec.tcp_socket {
         let host = socket.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(&target.pod_ip);
         return match port_number(container, &socket.port) {
@@ -77,6 +80,7 @@ pub(crate) async fn run_probe(
             Err(error) => Outcome::Unknown(error.to_string()),
         };
     }
+
     if let Some(action) = &spec.grpc {
         let service = action.service.as_deref().unwrap_or_default();
         return match port_number(container, &IntOrString::Int(action.port)) {
@@ -84,20 +88,21 @@ pub(crate) async fn run_probe(
             Err(error) => Outcome::Unknown(error.to_string()),
         };
     }
+
     Outcome::Failure("missing probe handler".to_owned())
 }
 
 async fn probe_exec(runtime: &dyn Runtime, target: &Target, cmd: Vec<String>, seconds: u64) -> Outcome {
     let timeout = i64::try_from(seconds).unwrap_or(1);
     let request = ExecSyncRequest { container_id: target.container_id.clone(), cmd: cmd.clone(), timeout };
+
     match runtime.exec(request).await {
         Ok(response) if response.exit_code == 0 => Outcome::Success,
         Ok(response) => {
             let mut output = response.stdout.to_vec();
             output.extend_from_slice(&response.stderr);
-            Outcome::Failure(
-                String::from_utf8_lossy(&output[..output.len().min(MAX_OUTPUT_BYTES)]).into_owned(),
-            )
+            output.truncate(MAX_OUTPUT_BYTES);
+            Outcome::Failure(String::from_utf8_lossy(&output).into_owned())
         }
         Err(cri::Error::Deadline(_)) => {
             Outcome::Failure(format!("command timed out: \"{}\" timed out after {seconds}s", cmd.join(" ")))
@@ -142,8 +147,9 @@ pub(crate) fn port_number(container: &Container, port: &IntOrString) -> anyhow::
             }
         }
     };
-    u16::try_from(number)
-        .ok()
-        .filter(|port| *port > 0)
-        .ok_or_else(|| anyhow!("invalid port number: {number}"))
+
+    match u16::try_from(number) {
+        Ok(port @ 1..) => Ok(port),
+        _ => Err(anyhow!("invalid port number: {number}")),
+    }
 }

@@ -12,6 +12,7 @@ use crate::runtime::Runtime;
 /// Periodic network probes wait for the next multiple of this, so that one wake-up of the process serves many. Commands
 /// stay spread out, because they compete for CPU time.
 const TICK: Duration = Duration::from_millis(500);
+/// Upstream's `maxProbeRetries`.
 const MAX_ATTEMPTS: u32 = 3;
 /// The first readiness probe comes before most programs listen, so it is repeated after these delays. Upstream likewise
 /// probes a container that is not ready at each sync of its pod.
@@ -55,6 +56,7 @@ impl ThresholdCounter {
             self.last = Some(verdict);
             self.consecutive = 1;
         }
+
         let threshold = if success { self.success_threshold } else { self.failure_threshold };
         (self.consecutive >= threshold).then_some(verdict)
     }
@@ -99,19 +101,22 @@ impl Prober {
         };
         let period = seconds(self.spec.period_seconds, 10).max(Duration::from_secs(1));
         let delay = seconds(self.spec.initial_delay_seconds, 0).saturating_sub(self.age);
-        let mut counter = ThresholdCounter::new(&self.spec);
-        let mut reported = None;
         // A new container is probed at once; the probes of one that ran before this kubelet are spread over the period.
         let spread = if self.age > period { period.mul_f64(self.jitter) } else { Duration::ZERO };
         let mut next = Instant::now() + delay + spread;
+
         let is_early = self.kind == ProbeKind::Readiness
             && self.spec.initial_delay_seconds.unwrap_or(0) == 0
             && self.age < period;
         let mut retries = if is_early { &EARLY_RETRIES[..] } else { &[] }.iter();
+
+        let mut counter = ThresholdCounter::new(&self.spec);
+        let mut reported = None;
         loop {
             sleep_until(next).await;
             // Boxed, so that a waiting prober does not hold the buffers of HTTP, TLS and gRPC clients.
             let outcome = Box::pin(self.probe_with_retries(runtime)).await;
+
             if matches!(outcome, Outcome::Success | Outcome::Warning(_)) {
                 retries = [].iter();
             }
@@ -120,12 +125,14 @@ impl Prober {
                 None if self.spec.exec.is_some() => (next + period).max(Instant::now()),
                 None => next_tick(self.epoch, (next + period).max(Instant::now())),
             };
+
             self.counts.add(&self.labels, &outcome);
             let verdict = match outcome {
                 Outcome::Success | Outcome::Warning(_) => counter.record_result(true),
                 Outcome::Failure(_) => counter.record_result(false),
                 Outcome::Unknown(_) => None,
             };
+
             let outcome = Some(outcome).filter(|outcome| *outcome != Outcome::Success);
             let new_verdict = verdict.filter(|verdict| reported != Some(*verdict));
             if new_verdict.is_some() {
@@ -134,12 +141,11 @@ impl Prober {
             if new_verdict.is_some() || outcome.is_some() {
                 report(self.kind, new_verdict, outcome);
             }
-            let done = match (self.kind, verdict) {
-                // A started container stays started; one that is to be killed needs no more probing.
-                (ProbeKind::Startup, Some(_)) | (ProbeKind::Liveness, Some(Verdict::Failure)) => true,
-                _ => false,
-            };
-            if done {
+
+            // A started container stays started; one that is to be killed needs no more probing.
+            if let (ProbeKind::Startup, Some(_)) | (ProbeKind::Liveness, Some(Verdict::Failure)) =
+                (self.kind, verdict)
+            {
                 return;
             }
         }

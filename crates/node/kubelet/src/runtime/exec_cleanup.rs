@@ -21,13 +21,16 @@ const CHECK_MAX: Duration = Duration::from_secs(30);
 pub(crate) async fn release_exited_processes(client: &cri::Client, container: &str) -> Result<(), Error> {
     let filters = vec!["topic==\"/tasks/exit\",namespace==k8s.io".to_owned()];
     let mut events = client.subscribe_containerd(SubscribeRequest { filters }).await?;
+
     let mut ended = FuturesUnordered::new();
     loop {
         tokio::select! {
             event = events.next() => {
                 let Some(event) = event? else { return Ok(()) };
-                let is_command = |exit: &TaskExit| exit.container_id == container && exit.id != container;
-                ended.extend(event.exit().filter(is_command).map(|exit| remove_when_drained(client, exit)));
+                // The container's own process has the container's ID.
+                if let Some(exit) = event.exit() && exit.container_id == container && exit.id != container {
+                    ended.push(remove_when_drained(client, exit));
+                }
             }
             Some(removed) = ended.next() => match removed {
                 Err(error) if !error.is_not_found() => return Err(error),
@@ -48,6 +51,7 @@ async fn remove_when_drained(client: &cri::Client, exit: TaskExit) -> Result<(),
         if process.stdin.is_empty() {
             return Ok(());
         }
+
         let mut outputs = [process.stdout, process.stderr].into_iter().filter(|pipe| !pipe.is_empty());
         if !outputs.any(|pipe| host::files::pipe_has_reader(Path::new(&pipe))) {
             return client.remove_process(request).await.map(drop);

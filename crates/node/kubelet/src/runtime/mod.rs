@@ -194,12 +194,15 @@ impl Runtime for cri::Client {
     }
 
     async fn signal_container(&self, id: &str, signal: u32, timeout: Duration) -> Result<(), Error> {
-        ignore_not_found(
-            self.kill_task(KillTaskRequest { container_id: id.to_owned(), signal }).await.map(drop),
-        )?;
+        let kill = KillTaskRequest { container_id: id.to_owned(), signal };
+        ignore_not_found(self.kill_task(kill).await.map(drop))?;
+
         let request = ProcessRequest { container_id: id.to_owned(), exec_id: String::new() };
-        let exited = tokio::time::timeout(timeout, self.wait_task(request, timeout)).await;
-        exited.map_or(Ok(()), |result| ignore_not_found(result.map(drop)))
+        match tokio::time::timeout(timeout, self.wait_task(request, timeout)).await {
+            Ok(exited) => ignore_not_found(exited.map(drop)),
+            // The caller kills a container that is still running.
+            Err(_) => Ok(()),
+        }
     }
 
     async fn remove_container(&self, id: &str) -> Result<(), Error> {
@@ -304,6 +307,7 @@ impl Runtime for cri::Client {
         stop: CancellationToken,
     ) -> Result<mpsc::Receiver<RuntimeEvent>, Error> {
         let (sender, receiver) = mpsc::channel(EVENT_BUFFER);
+
         // containerd's own stream is preferred. It reports only exits, and 1.7 gives each CRI event to just one
         // subscriber, which may be the stream of an earlier kubelet.
         let filters = vec!["topic==\"/tasks/exit\",namespace==k8s.io".to_owned()];
@@ -377,6 +381,7 @@ pub async fn observe_pod(runtime: &dyn Runtime, uid: &str) -> Result<RuntimePod,
             Err(error) => return Err(error),
         }
     }
+
     for listed in runtime.containers(Some(uid)).await? {
         match runtime.container(&listed.id, false).await {
             Ok(response) => {
@@ -388,6 +393,7 @@ pub async fn observe_pod(runtime: &dyn Runtime, uid: &str) -> Result<RuntimePod,
             Err(error) => return Err(error),
         }
     }
+
     pod.sort();
     Ok(pod)
 }
@@ -396,6 +402,7 @@ fn to_sandbox(status: &PodSandboxStatus) -> Sandbox {
     let network = status.network.clone().unwrap_or_default();
     let additional_ips = network.additional_ips.into_iter().map(|ip| ip.ip);
     let options = status.linux.as_ref().and_then(|linux| linux.namespaces.as_ref()?.options.as_ref());
+
     Sandbox {
         id: status.id.clone(),
         ready: status.state() == PodSandboxState::SandboxReady,
@@ -414,6 +421,7 @@ fn to_container(status: &ContainerStatus, sandbox: &str, message: String) -> Run
     let attempt = status.metadata.as_ref().map_or(0, |metadata| metadata.attempt);
     let resources = |key: &str| serde_json::from_str(status.annotations.get(key)?).ok();
     let recursive = status.mounts.iter().filter(|mount| mount.recursive_read_only);
+
     RuntimeContainer {
         id: status.id.clone(),
         name: status.labels.get(CONTAINER_NAME).cloned().unwrap_or_default(),

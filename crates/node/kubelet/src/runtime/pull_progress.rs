@@ -50,15 +50,18 @@ impl Manifest {
     }
 
     fn progress(&self, stored: &[ContentInfo], ingests: &[Ingest]) -> Progress {
-        let downloaded = self.layers.iter().map(|layer| {
-            if stored.iter().any(|info| info.digest == layer.digest) {
-                return layer.size;
-            }
-            let ingest = ingests.iter().find(|ingest| is_ingest_of(ingest, layer));
-            ingest.and_then(|ingest| u64::try_from(ingest.offset).ok()).unwrap_or(0).min(layer.size)
-        });
+        let downloaded = self.layers.iter().map(|layer| downloaded_bytes(layer, stored, ingests));
         Progress { downloaded: downloaded.sum(), total: self.layers.iter().map(|layer| layer.size).sum() }
     }
+}
+
+fn downloaded_bytes(layer: &Layer, stored: &[ContentInfo], ingests: &[Ingest]) -> u64 {
+    if stored.iter().any(|info| info.digest == layer.digest) {
+        return layer.size;
+    }
+
+    let Some(ingest) = ingests.iter().find(|ingest| is_ingest_of(ingest, layer)) else { return 0 };
+    u64::try_from(ingest.offset).unwrap_or(0).min(layer.size)
 }
 
 fn is_ingest_of(ingest: &Ingest, layer: &Layer) -> bool {
@@ -67,8 +70,11 @@ fn is_ingest_of(ingest: &Ingest, layer: &Layer) -> bool {
 
 /// A registry's name without its port, as containerd records it.
 fn registry_host(registry: &str) -> &str {
-    let port = registry.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
-    port.map_or(registry, |(host, _)| host).trim_matches(['[', ']'])
+    let host = match registry.rsplit_once(':') {
+        Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
+        _ => registry,
+    };
+    host.trim_matches(['[', ']'])
 }
 
 /// The progress of an image's pull; `None` if it is unknown or no layer is being fetched.
@@ -93,6 +99,7 @@ async fn query_containerd(client: &cri::Client, repository: &str) -> Result<Opti
     if ingests.is_empty() {
         return Ok(None);
     }
+
     let source = format!("{SOURCE_LABEL_PREFIX}{}", registry_host(registry));
     let found = client.list_content(vec![format!("labels.\"{source}\"")]).await?;
     let is_from_repository = |info: &ContentInfo| {
@@ -102,6 +109,7 @@ async fn query_containerd(client: &cri::Client, repository: &str) -> Result<Opti
         if !info.labels.contains_key(CONFIG_LABEL) || !is_from_repository(&info) {
             continue;
         }
+
         let manifest = client.read_content(info.digest).await?;
         let Ok(manifest) = serde_json::from_slice::<Manifest>(&manifest) else { continue };
         if manifest.is_under_way(&ingests) {

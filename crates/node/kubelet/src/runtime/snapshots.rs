@@ -21,6 +21,7 @@ pub(crate) async fn view(
     key: &str,
 ) -> Result<Option<Vec<PathBuf>>, Error> {
     let Some(snapshotter) = snapshotter_of(client).await? else { return Ok(None) };
+
     let existing = SnapshotMountsRequest { snapshotter: snapshotter.clone(), key: key.to_owned() };
     let response = match client.snapshot_mounts(existing).await {
         Err(error) if error.is_not_found() => {
@@ -45,6 +46,7 @@ pub(crate) async fn collect_garbage(client: &cri::Client) -> Result<(), Error> {
     if snapshotter_of(client).await?.is_none() {
         return Ok(());
     }
+
     let id = "kubelet-garbage-collection".to_owned();
     // An interrupted kubelet may have left the lease. After any other failure, the deletion fails too.
     if let Err(error) = client.create_lease(CreateLeaseRequest { id: id.clone() }).await {
@@ -59,26 +61,30 @@ async fn snapshotter_of(client: &cri::Client) -> Result<Option<String>, Error> {
 
 /// The snapshotter of containerd's CRI plugin. `None` if the runtime is not containerd.
 pub(crate) fn snapshotter(filesystems: ImageFsInfoResponse) -> Option<String> {
-    let directory = filesystems.image_filesystems.into_iter().next().and_then(|found| found.fs_id);
-    let directory = PathBuf::from(directory.unwrap_or_default().mountpoint);
-    let name = directory.file_name().and_then(|name| name.to_str()?.strip_prefix(SNAPSHOTTER_PREFIX));
-    name.map(str::to_owned)
+    let directory = filesystems.image_filesystems.into_iter().next()?.fs_id?.mountpoint;
+    let name = Path::new(&directory).file_name()?.to_str()?;
+    name.strip_prefix(SNAPSHOTTER_PREFIX).map(str::to_owned)
 }
 
 /// The name of the snapshot that has all of an image's layers.
 async fn chain_id(client: &cri::Client, image: &str) -> Result<String, Error> {
     let spec = ImageSpec { image: image.to_owned(), ..ImageSpec::default() };
     let response = client.image_status(ImageStatusRequest { image: Some(spec), verbose: true }).await?;
-    let info =
-        response.info.get("info").and_then(|text| serde_json::from_str::<serde_json::Value>(text).ok());
-    let chain = info.and_then(|info| Some(info.get("chainID")?.as_str()?.to_owned()));
-    chain.ok_or_else(|| Error::NotFound(format!("layers of image {image}")))
+
+    if let Some(text) = response.info.get("info")
+        && let Ok(info) = serde_json::from_str::<serde_json::Value>(text)
+        && let Some(chain) = info["chainID"].as_str()
+    {
+        return Ok(chain.to_owned());
+    }
+    Err(Error::NotFound(format!("layers of image {image}")))
 }
 
 fn layer_directories(mounts: &[SnapshotMount]) -> Result<Vec<PathBuf>, Error> {
     let [mount] = mounts else {
         return Err(Error::Unimplemented(format!("an image snapshot with {} mounts", mounts.len())));
     };
+
     let lower = mount.options.iter().find_map(|option| option.strip_prefix("lowerdir="));
     match (mount.r#type.as_str(), lower) {
         ("bind", _) => Ok(vec![PathBuf::from(&mount.source)]),

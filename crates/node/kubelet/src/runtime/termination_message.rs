@@ -16,41 +16,46 @@ const LOG_LINES: usize = 80;
 const LOG_WINDOW: usize = 128 << 10;
 
 /// The runtime's message, followed by the termination file or, if the policy allows it, by the end of the log.
+/// See upstream's `getTerminationMessage`.
 pub(crate) fn read(status: &ContainerStatus) -> String {
     if status.state() != ContainerState::ContainerExited {
         return String::new();
     }
+
     let path = status.annotations.get(PATH_ANNOTATION).map(String::as_str).unwrap_or_default();
     let mount = status.mounts.iter().find(|mount| !path.is_empty() && mount.container_path == path);
     let mut message =
         mount.map(|mount| read_tail(Path::new(&mount.host_path), FILE_BYTES)).unwrap_or_default();
+
     let policy = status.annotations.get(POLICY_ANNOTATION).map(String::as_str);
     if message.is_empty() && policy == Some("FallbackToLogsOnError") && status.exit_code != 0 {
         let log = crate::log_reader::strip_prefixes(&read_tail(Path::new(&status.log_path), LOG_WINDOW));
         let length: usize = log.split_inclusive('\n').rev().take(LOG_LINES).map(str::len).sum();
         message = log[log.ceil_char_boundary(log.len() - length.min(LOG_BYTES))..].to_owned();
     }
+
     let separator = if status.message.is_empty() || message.is_empty() { "" } else { ": " };
     format!("{}{separator}{message}", status.message)
 }
 
 /// The last `limit` bytes of a file; nothing when it cannot be read.
 fn read_tail(path: &Path, limit: usize) -> String {
-    let read = || -> std::io::Result<Vec<u8>> {
-        // A pod can mount a `subPath` at its termination message path. A FIFO there would block this thread, and a device
-        // would be read with the kubelet's rights. The mount keeps the file from being replaced after the check.
-        if !path.is_regular_file() {
-            return Ok(Vec::new());
-        }
+    String::from_utf8_lossy(&read_tail_bytes(path, limit).unwrap_or_default()).into_owned()
+}
 
-        let mut file = offload::fs::File::open(path)?;
-        let length = file.metadata()?.len();
-        file.seek(SeekFrom::Start(length.saturating_sub(limit as u64)))?;
-        let mut bytes = Vec::new();
-        file.take(limit as u64).read_to_end(&mut bytes)?;
-        Ok(bytes)
-    };
-    String::from_utf8_lossy(&read().unwrap_or_default()).into_owned()
+fn read_tail_bytes(path: &Path, limit: usize) -> std::io::Result<Vec<u8>> {
+    // A pod can mount a `subPath` at its termination message path. A FIFO there would block this thread, and a device
+    // would be read with the kubelet's rights. The mount keeps the file from being replaced after the check.
+    if !path.is_regular_file() {
+        return Ok(Vec::new());
+    }
+
+    let mut file = offload::fs::File::open(path)?;
+    let length = file.metadata()?.len();
+    file.seek(SeekFrom::Start(length.saturating_sub(limit as u64)))?;
+    let mut bytes = Vec::new();
+    file.take(limit as u64).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 #[cfg(test)]

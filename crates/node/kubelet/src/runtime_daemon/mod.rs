@@ -75,6 +75,7 @@ pub(crate) fn socket_path(data_dir: &Path, directory: &Path, name: &str) -> Path
     if near.as_os_str().len() <= MAX_SOCKET_PATH {
         return near;
     }
+
     let hash = crc32fast::hash(data_dir.as_os_str().as_encoded_bytes());
     PathBuf::from(format!("/run/skiff/{hash:08x}/{name}"))
 }
@@ -121,6 +122,7 @@ impl RuntimeDaemon {
                 Err(DaemonError::SocketInUse(peer.arguments().join(" ")))
             };
         }
+
         let recorded = Identity::read(&self.pid_file);
         Ok(recorded.filter(|identity| identity.is_alive() && self.is_ours(identity)))
     }
@@ -141,6 +143,7 @@ impl RuntimeDaemon {
             self.stop(running).await?;
             return Ok(None);
         }
+
         info!(pid = running.pid, "adopted {}", self.name);
         self.write_pid_file(running);
         self.wait_ready(running).await?;
@@ -158,6 +161,7 @@ impl RuntimeDaemon {
             command = command.env(name, value);
         }
         let identity = command.spawn()?;
+
         self.write_pid_file(identity);
         info!(pid = identity.pid, socket = %self.socket.display(), "started {}", self.name);
         self.wait_ready(identity).await?;
@@ -171,6 +175,7 @@ impl RuntimeDaemon {
         if let Ok(result) = tokio::time::timeout(STOP_TIMEOUT, running.exited()).await {
             return result.map_err(fail);
         }
+
         running.kill().map_err(fail)?;
         running.exited().await.map_err(fail)
     }
@@ -183,6 +188,7 @@ impl RuntimeDaemon {
                 Ok(()) => return Ok(()),
                 Err(error) => error.to_string(),
             };
+
             let gone = !process.is_alive();
             if gone || Instant::now() >= deadline {
                 let reason = if gone { "it ended".to_owned() } else { reason };

@@ -18,6 +18,12 @@ const INGRESS: &str = "kubernetes.io/ingress-bandwidth";
 const EGRESS: &str = "kubernetes.io/egress-bandwidth";
 const POD_INTERFACE: &str = "eth0";
 
+struct VethPair {
+    host_interface: String,
+    /// The path of the network namespace that has the pod's end.
+    namespace: String,
+}
+
 impl RuntimeManager {
     /// Limits the bandwidth of a sandbox, or tells the user why not. Idempotent: it runs before every container start.
     pub(super) async fn limit_bandwidth(&self, pod: &Pod, sandbox: &str) {
@@ -36,6 +42,7 @@ impl RuntimeManager {
         if is_host_network(pod) {
             bail!("the pod uses the host's network");
         }
+
         if self.managed_runtime.is_none() {
             // The runtime passes the annotations to the administrator's CNI plugins.
             let info = self.runtime.status(true).await?.info;
@@ -43,22 +50,20 @@ impl RuntimeManager {
             ensure!(has_plugin, "the runtime reports no CNI bandwidth plugin");
             return Ok(());
         }
+
         let info = self.runtime.sandbox_info(sandbox).await?;
         let info = info.get("info").context("the runtime reports no details of the sandbox")?;
-        let (host_interface, namespace) = match self.managed_runtime {
+        let VethPair { host_interface, namespace } = match self.managed_runtime {
             Some(RuntimeKind::Builtin) => veth_pair_of_process(info).await?,
-            _ => veth_pair(info).context("the pod has no veth pair")?,
+            _ => veth_pair_of_cni_result(info).context("the pod has no veth pair")?,
         };
+
         if let Some(rate) = ingress {
             install_token_bucket(Command::new("tc"), &host_interface, rate).await?;
         }
         if let Some(rate) = egress {
-            install_token_bucket(
-                Command::new("nsenter").args([format!("--net={namespace}").as_str(), "tc"]),
-                POD_INTERFACE,
-                rate,
-            )
-            .await?;
+            let tc_in_pod = Command::new("nsenter").args([format!("--net={namespace}").as_str(), "tc"]);
+            install_token_bucket(tc_in_pod, POD_INTERFACE, rate).await?;
         }
         Ok(())
     }
@@ -73,26 +78,29 @@ fn annotated_rate(pod: &Pod, key: &str) -> anyhow::Result<Option<i64>> {
     }
 }
 
-/// The host's end of the pair and the path of the pod's network namespace, from containerd's details of a sandbox.
-fn veth_pair(info: &str) -> Option<(String, String)> {
+/// Reads containerd's details of a sandbox.
+fn veth_pair_of_cni_result(info: &str) -> Option<VethPair> {
     let info: Value = serde_json::from_str(info).ok()?;
     let interfaces = info.pointer("/cniResult/Interfaces")?.as_object()?;
-    let host = interfaces.keys().find(|name| name.starts_with("veth"))?;
-    Some((host.clone(), interfaces.get(POD_INTERFACE)?["Sandbox"].as_str()?.to_owned()))
+    let host_interface = interfaces.keys().find(|name| name.starts_with("veth"))?.clone();
+    let namespace = interfaces.get(POD_INTERFACE)?["Sandbox"].as_str()?.to_owned();
+    Some(VethPair { host_interface, namespace })
 }
 
-/// The same from the sandbox's process. `ip` comes in one package with `tc`.
-async fn veth_pair_of_process(info: &str) -> anyhow::Result<(String, String)> {
+/// Finds the pair through the sandbox's process. `ip` comes in one package with `tc`.
+async fn veth_pair_of_process(info: &str) -> anyhow::Result<VethPair> {
     let info: Value = serde_json::from_str(info)?;
     let pid = info["pid"].as_u64().context("the sandbox has no process")?;
     let namespace = format!("/proc/{pid}/ns/net");
+
     let arguments = [&format!("--net={namespace}"), "ip", "-json", "link", "show", POD_INTERFACE];
     let pod_links: Value = serde_json::from_slice(&host::process::run("nsenter", &arguments).await?.stdout)?;
     let host_links = host::process::run("ip", &["-json", "link", "show", "type", "veth"]).await?;
     let host_links: Vec<Value> = serde_json::from_slice(&host_links.stdout)?;
+
     let peer = host_links.iter().find(|link| link["ifindex"] == pod_links[0]["link_index"]);
     let name = peer.and_then(|link| link["ifname"].as_str()).context("the pod has no veth pair")?;
-    Ok((name.to_owned(), namespace))
+    Ok(VethPair { host_interface: name.to_owned(), namespace })
 }
 
 async fn install_token_bucket(tc: Command, interface: &str, rate: i64) -> anyhow::Result<()> {

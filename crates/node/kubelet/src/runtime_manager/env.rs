@@ -76,12 +76,14 @@ impl EnvResolver {
                 },
             }
         }
+
         // A static pod does not wait for Services: it may be the API server.
         if !is_mirror(pod) && tokio::time::timeout(CACHE_SYNC_TIMEOUT, self.services.synced()).await.is_err()
         {
             return Err(EnvError::Unread("services".to_owned()));
         }
         let services: Vec<Arc<Service>> = self.services.list();
+
         let downward = self.node.downward(pod, pod_ips);
         let files =
             volumes::env_files(&self.paths.pod_dir(uid(pod)), pod, container).map_err(EnvError::Config)?;
@@ -99,12 +101,14 @@ impl EnvResolver {
     async fn previous_env(&self, id: &str) -> Option<Vec<(String, String)>> {
         let response = self.runtime.container(id, true).await.ok()?;
         let info: serde_json::Value = serde_json::from_str(response.info.get("info")?).ok()?;
-        let envs = info.get("config")?.get("envs")?.as_array()?;
-        let pair = |entry: &serde_json::Value| {
-            let key = entry.get("key")?.as_str()?.to_owned();
-            Some((key, entry.get("value").and_then(|value| value.as_str()).unwrap_or_default().to_owned()))
-        };
-        envs.iter().map(pair).collect()
+
+        let mut variables = Vec::new();
+        for entry in info["config"]["envs"].as_array()? {
+            let name = entry["key"].as_str()?;
+            let value = entry["value"].as_str().unwrap_or_default();
+            variables.push((name.to_owned(), value.to_owned()));
+        }
+        Some(variables)
     }
 }
 

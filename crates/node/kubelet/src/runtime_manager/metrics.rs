@@ -62,6 +62,7 @@ impl UserNamespaceCounts {
         let help = "[ALPHA] Cumulative number of pods with user namespaces started.";
         let family = page.family("kubelet_started_user_namespaced_pods_total", Kind::Counter, help);
         family.add(&[], self.started.load(Ordering::Relaxed) as f64, None);
+
         let help = "[ALPHA] Cumulative number of errors when starting pods with user namespaces.";
         let family = page.family("kubelet_started_user_namespaced_pods_errors_total", Kind::Counter, help);
         family.add(&[], self.errors.load(Ordering::Relaxed) as f64, None);

@@ -156,8 +156,9 @@ impl RuntimeManager {
 
     /// Adds the groups that the pod's PersistentVolumes grant.
     fn add_volume_groups(&self, pod: &Pod, groups: &mut Vec<i64>) -> Result<(), ConfigError> {
-        let granted = self.volumes.supplemental_groups(pod);
-        let granted = granted
+        let granted = self
+            .volumes
+            .supplemental_groups(pod)
             .map_err(|error| ConfigError::new(format!("failed to read the groups of volumes: {error}")))?;
         for group in granted {
             if !groups.contains(&group) {
@@ -188,6 +189,7 @@ impl RuntimeManager {
                 let log = Path::new(&dead.log_path);
                 log_rotation::remove(log).map_err(|error| file_error(log, error))?;
             }
+
             let message_file =
                 termination_file(&self.paths.pod_dir(uid(pod)), &dead.name, dead.restart_count);
             files::remove_file(&message_file).map_err(|error| file_error(&message_file, error))?;

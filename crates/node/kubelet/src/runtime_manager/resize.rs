@@ -50,6 +50,7 @@ impl RuntimeManager {
             let mut cri_resources =
                 container_resources(pod, &container, &self.node.resources, self.node.cluster.oom_scope());
             self.cpus.lift_quota(crate::pod::uid(pod), &name, &mut cri_resources);
+
             let memory_limit = u64::try_from(cri_resources.memory_limit_in_bytes).unwrap_or(0);
             let used = if memory_limit == 0 { 0 } else { self.runtime.memory_in_use(&id).await? };
             if used > memory_limit {
@@ -58,6 +59,7 @@ impl RuntimeManager {
                     "attempting to set container {name:?} memory limit ({memory_limit}) below current usage ({used})"
                 );
             }
+
             used_by_pod = used_by_pod.saturating_add(used);
             let resources = container.resources.clone().unwrap_or_default();
             updates.push((ResizedContainer { name, id, resources }, cri_resources));
@@ -74,6 +76,7 @@ impl RuntimeManager {
         updates.stable_sort_by_key(|(_, cri_resources)| {
             (cri_resources.memory_limit_in_bytes, cri_resources.cpu_quota)
         });
+
         self.cgroups.apply(pod, limits_during_resize(&resize.before, &after)).await?;
         let mut containers = Vec::new();
         for (container, cri_resources) in updates {

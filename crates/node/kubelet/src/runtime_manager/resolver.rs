@@ -18,6 +18,7 @@ pub(super) fn load(path: &Path) -> io::Result<Resolver> {
     if path.as_os_str().is_empty() {
         return Ok(Resolver::default());
     }
+
     let file = match ResolvConf::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound && path == Path::new(DEFAULT_PATH) => {
             ResolvConf::default()
@@ -25,14 +26,15 @@ pub(super) fn load(path: &Path) -> io::Result<Resolver> {
         read => read?,
     };
     // Most hosts have neither file.
-    Ok(behind_stub(file, |path| ResolvConf::read(Path::new(path)).ok()))
+    Ok(resolver_behind_stub(file, |path| ResolvConf::read(Path::new(path)).ok()))
 }
 
-fn behind_stub(file: ResolvConf, read: impl Fn(&str) -> Option<ResolvConf>) -> Resolver {
+fn resolver_behind_stub(file: ResolvConf, read: impl Fn(&str) -> Option<ResolvConf>) -> Resolver {
     let is_systemd =
         |server: &NameServer| [[127, 0, 0, 53], [127, 0, 0, 54]].map(IpAddr::from).contains(&server.address);
     let upstreams =
         if file.name_servers.iter().any(is_systemd) { SYSTEMD_UPSTREAMS } else { NETWORK_MANAGER_UPSTREAMS };
+
     let mut resolver = Resolver::new(file);
     if resolver.is_host_only
         && let Some(upstreams) = read(upstreams).map(Resolver::new)
@@ -52,7 +54,7 @@ mod tests {
         let reachable = |text: &str| {
             let read =
                 |path: &str| (path == SYSTEMD_UPSTREAMS).then(|| ResolvConf::parse("nameserver 192.0.2.1"));
-            behind_stub(ResolvConf::parse(text), read).reachable_servers.join(" ")
+            resolver_behind_stub(ResolvConf::parse(text), read).reachable_servers.join(" ")
         };
         assert_eq!(reachable("nameserver 127.0.0.53"), "192.0.2.1");
         assert_eq!(reachable("nameserver 127.0.0.53\nnameserver 192.0.2.9"), "192.0.2.9");

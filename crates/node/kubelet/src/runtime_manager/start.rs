@@ -211,6 +211,7 @@ impl RuntimeManager {
         // The hook's output may hold secrets, so it appears only in the container's status.
         let note = "PostStartHook failed";
         self.events.container_event(pod, &container.name, EventType::Warning, "FailedPostStartHook", note);
+
         let kill_request = KillRequest {
             name: container.name.clone(),
             id: id.to_owned(),
@@ -252,15 +253,21 @@ fn check_user(pod: &Pod, container: &Container, image: &Image) -> Result<(), Con
 /// `runAsGroup` without a user.
 fn apply_image_user(config: &mut ContainerConfig, image: &Image) {
     let context = config.linux.get_or_insert_default().security_context.get_or_insert_default();
-    if context.run_as_user.is_none() {
-        context.run_as_user = image.uid.or(image.username.is_empty().then_some(Int64Value { value: 0 }));
-        context.run_as_username.clone_from(&image.username);
+    if context.run_as_user.is_some() {
+        return;
     }
+
+    context.run_as_user = match image.uid {
+        // An image that names no user runs as root.
+        None if image.username.is_empty() => Some(Int64Value { value: 0 }),
+        uid => uid,
+    };
+    context.run_as_username.clone_from(&image.username);
 }
 
 fn mask_machine_paths(config: &mut ContainerConfig) -> Result<(), ConfigError> {
     let context = config.linux.get_or_insert_default().security_context.get_or_insert_default();
-    // `procMount: Unmasked`
+    // The list is empty with `procMount: Unmasked`.
     if context.masked_paths.is_empty() {
         return Ok(());
     }

@@ -76,6 +76,7 @@ impl Authorizer {
         if certificate_user.is_some() && self.trusted.contains(&name) {
             return Ok(());
         }
+
         let verb = api_verb(method);
         let subresources = subresources(path);
         for subresource in subresources {
@@ -91,6 +92,7 @@ impl Authorizer {
                 }
             }
         }
+
         let message = format!(
             "Forbidden (user={name}, verb={verb}, resource=nodes, subresource(s)=[{}])",
             subresources.join(" ")
@@ -105,14 +107,14 @@ impl Authorizer {
         if !scheme.eq_ignore_ascii_case("bearer") || token.trim().is_empty() {
             return Err(unauthorized());
         }
+
         let key = format!("{:x}", Sha256::digest(token.trim()));
         if let Some(cached) = self.token_reviews.get(&key) {
             return cached.ok_or_else(unauthorized);
         }
-        let review =
-            tokio::time::timeout(REVIEW_TIMEOUT, reviews::authenticate_token(&self.client, token.trim()))
-                .await;
-        let user = match review {
+
+        let review = reviews::authenticate_token(&self.client, token.trim());
+        let user = match tokio::time::timeout(REVIEW_TIMEOUT, review).await {
             Ok(Ok(user)) => user,
             Ok(Err(error)) => {
                 tracing::warn!(%error, "TokenReview failed");
@@ -120,11 +122,9 @@ impl Authorizer {
             }
             Err(_) => return Err(unauthorized()),
         };
-        self.token_reviews.put(
-            key,
-            user.clone(),
-            if user.is_some() { AUTHENTICATED_TTL } else { DENIED_TTL },
-        );
+
+        let ttl = if user.is_some() { AUTHENTICATED_TTL } else { DENIED_TTL };
+        self.token_reviews.put(key, user.clone(), ttl);
         user.ok_or_else(unauthorized)
     }
 
@@ -134,6 +134,7 @@ impl Authorizer {
         if let Some(cached) = self.access_reviews.get(&key) {
             return Ok(cached);
         }
+
         let attributes = RequestAttributes::Resource(Box::new(ResourceAttributes {
             verb: Some(verb.to_owned()),
             version: Some("v1".to_owned()),
@@ -146,6 +147,7 @@ impl Authorizer {
             tokio::time::timeout(REVIEW_TIMEOUT, reviews::is_authorized(&self.client, user, attributes))
                 .await;
         let allowed = review.map_err(|_| crate::api::RequestError::TimedOut)??;
+
         self.access_reviews.put(key, allowed, if allowed { ALLOWED_TTL } else { DENIED_TTL });
         Ok(allowed)
     }
@@ -161,7 +163,7 @@ fn api_verb(method: &Method) -> &'static str {
     }
 }
 
-/// The Node subresources, any one of which authorizes this path.
+/// The Node subresources, any one of which authorizes this path. See upstream's `GetRequestAttributes`.
 fn subresources(path: &[&str]) -> &'static [&'static str] {
     match path.first().copied().unwrap_or_default() {
         "stats" => &["stats"],

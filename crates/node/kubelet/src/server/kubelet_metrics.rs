@@ -16,9 +16,11 @@ pub(super) async fn page(server: &ServerState) -> String {
     page.family("kubelet_node_config_error", Kind::Gauge, help).add(&[], 0.0, None);
     let help = "[ALPHA] The node's name. The count is always 1.";
     page.family("kubelet_node_name", Kind::Gauge, help).add(&[("node", server.stats.node())], 1.0, None);
+
     write_running_counts(server, &mut page);
     server.evictions.write(&mut page);
     server.user_namespaced.write(&mut page);
+
     let mut pods = server.pods.list().into_iter();
     // Measuring disk usage is expensive, so skip it unless a pod has a PVC or CSI volume.
     if pods.any(|pod| spec(&pod).volumes.iter().flatten().any(is_external)) {
@@ -35,6 +37,7 @@ fn write_running_counts(server: &ServerState, page: &mut Page) {
     let pods = runtime_pods.iter().filter(|pod| pod.ready_sandbox().is_some()).count();
     let help = "[BETA] Number of pods that have a running pod sandbox";
     page.family("kubelet_running_pods", Kind::Gauge, help).add(&[], pods as f64, None);
+
     let help = "[BETA] Number of containers currently running";
     let family = page.family("kubelet_running_containers", Kind::Gauge, help);
     for (label, state) in [

@@ -58,7 +58,7 @@ impl LogQuery {
             }
         }
 
-        refuse(errors, StatusCode::BAD_REQUEST)?;
+        reject_if_invalid(errors, StatusCode::BAD_REQUEST)?;
         Ok((query != Self::default()).then_some(query))
     }
 
@@ -108,7 +108,7 @@ impl LogQuery {
         }
 
         self.options.validate(&mut errors);
-        refuse(errors, StatusCode::NOT_ACCEPTABLE)
+        reject_if_invalid(errors, StatusCode::NOT_ACCEPTABLE)
     }
 
     /// As upstream, a log that cannot be read is explained in the text, beside those that can.
@@ -175,11 +175,21 @@ impl JournalOptions {
     fn to_command(&self, units: &[&str]) -> Command {
         let mut arguments = ["--utc", "--no-pager", "--output=short-precise"].map(str::to_owned).to_vec();
         arguments.extend(units.iter().map(|unit| format!("--unit={unit}")));
-        arguments.extend(self.since.map(|time| format!("--since=@{}", time.as_second())));
-        arguments.extend(self.until.map(|time| format!("--until=@{}", time.as_second())));
-        arguments.extend(self.tail_lines.map(|lines| format!("--lines={lines}")));
-        arguments.extend(self.boot.map(|boot| format!("--boot={boot}")));
-        arguments.extend(self.pattern.as_ref().map(|pattern| format!("--grep={pattern}")));
+        if let Some(time) = self.since {
+            arguments.push(format!("--since=@{}", time.as_second()));
+        }
+        if let Some(time) = self.until {
+            arguments.push(format!("--until=@{}", time.as_second()));
+        }
+        if let Some(lines) = self.tail_lines {
+            arguments.push(format!("--lines={lines}"));
+        }
+        if let Some(boot) = self.boot {
+            arguments.push(format!("--boot={boot}"));
+        }
+        if let Some(pattern) = &self.pattern {
+            arguments.push(format!("--grep={pattern}"));
+        }
 
         let mut command = Command::new("journalctl").args(arguments).timeout(JOURNAL_TIMEOUT);
         command.output_limit = MAX_LOG_BYTES;
@@ -203,7 +213,7 @@ fn parse_number(field: &FieldPath<'_>, text: &str, errors: &mut Errors) -> Optio
     number
 }
 
-fn refuse(errors: Errors, status: StatusCode) -> Result<(), ErrorResponse> {
+fn reject_if_invalid(errors: Errors, status: StatusCode) -> Result<(), ErrorResponse> {
     if errors.is_empty() { Ok(()) } else { Err((status, aggregate(&errors.into_vec()))) }
 }
 

@@ -28,7 +28,7 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use http_connection::{Body, Handler};
 use hyper::body::{Frame, Incoming};
 use k8s_openapi::api::authentication::v1::UserInfo;
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use offload::PathExt;
 use small_code::SpawnBoxed;
 use tokio::net::TcpStream;
@@ -44,6 +44,7 @@ use self::access::Authorizer;
 use self::pages::Page;
 use crate::config::{EnabledEndpoints, ServerTls};
 use crate::eviction::EvictionCounts;
+use crate::lifecycle::reported_status;
 use crate::log_reader::{self, LogOptions, LogSource};
 use crate::pod::{find_container, is_mirror, is_terminal};
 use crate::probes::ProbeCounts;
@@ -147,6 +148,7 @@ fn reloading_acceptor(tls: ServerTls, options: TlsOptions) -> anyhow::Result<Rel
     let Some(path) = tls.client_ca_file.clone().filter(|path| path.is_regular_file()) else {
         return build_acceptor(&tls, &options).map(Reloading::fixed);
     };
+
     Reloading::from_files([path.clone()], move || {
         let client_ca = offload::fs::read(&path).map_err(|error| anyhow!("{}: {error}", path.display()))?;
         build_acceptor(&ServerTls { client_ca, ..tls.clone() }, &options)
@@ -169,10 +171,8 @@ pub(crate) async fn serve(listener: Listener, acceptor: Reloading<Acceptor>, ser
     loop {
         let (stream, _, slot) = limit.accept(&listener).await;
         let serving = serve_connection(stream, acceptor.clone(), server.clone(), slot.handle());
-        server
-            .context
-            .tasks
-            .spawn_isolated(server.context.shutdown.clone().run_until_cancelled_owned(slot.run(serving)));
+        let Context { tasks, shutdown, .. } = &server.context;
+        tasks.spawn_isolated(shutdown.clone().run_until_cancelled_owned(slot.run(serving)));
     }
 }
 
@@ -187,7 +187,9 @@ async fn serve_connection(
         Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
         Err(_) => return tracing::debug!("TLS handshake timed out"),
     };
-    let chain = ClientChain::new(stream.get_ref().1.peer_certificates());
+
+    let (_, session) = stream.get_ref();
+    let chain = ClientChain::new(session.peer_certificates());
     let handler: Handler = Box::new(move |request| {
         let server = server.clone();
         let client = acceptor.get().clients.authenticate(
@@ -206,6 +208,7 @@ fn text_response(status: StatusCode, message: impl Into<String>) -> Response<Bod
     if status != StatusCode::OK {
         message.push('\n');
     }
+
     let body = Full::new(Bytes::from(message)).map_err(|never| match never {}).boxed_unsync();
     let mut response = Response::new(body);
     *response.status_mut() = status;
@@ -221,9 +224,10 @@ async fn handle_request(
     connection: &ConnectionHandle,
     request: Request<Incoming>,
 ) -> Response<Body> {
-    let path = request.uri().path().trim_matches('/');
-    let path: Vec<_> = path.split('/').map(log_reader::percent_decode).collect();
-    let path: Vec<_> = path.iter().map(String::as_str).collect();
+    let segments = request.uri().path().trim_matches('/').split('/');
+    let decoded: Vec<_> = segments.map(log_reader::percent_decode).collect();
+    let path: Vec<_> = decoded.iter().map(String::as_str).collect();
+
     if let Err((status, message)) =
         server.access.check(client, request.headers(), request.method(), &path).await
     {
@@ -259,6 +263,7 @@ async fn route_request(server: &ServerState, path: &[&str], request: Request<Inc
     if let Some(target) = streams::StreamTarget::of(path) {
         return streams::serve(server, target, request).await;
     }
+
     let query = request.uri().query().unwrap_or_default();
     let Some(page) = Page::of(path) else {
         return text_response(StatusCode::NOT_FOUND, "404 page not found");
@@ -266,6 +271,7 @@ async fn route_request(server: &ServerState, path: &[&str], request: Request<Inc
     if request.method() != Method::GET {
         return text_response(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed");
     }
+
     let response = pages::serve(server, &page, query).await;
     response.unwrap_or_else(|(status, message)| text_response(status, message))
 }
@@ -281,8 +287,10 @@ fn serve_container_log(
 ) -> Result<Response<Body>, ErrorResponse> {
     let bad_request = |error: anyhow::Error| (StatusCode::BAD_REQUEST, error.to_string());
     let options = LogOptions::parse(query, server.context.clock.now()).map_err(bad_request)?;
-    let pod = server.find_pod(namespace, pod_name);
-    let pod = pod.ok_or_else(|| (StatusCode::NOT_FOUND, format!("pod {pod_name:?} does not exist")))?;
+
+    let Some(pod) = server.find_pod(namespace, pod_name) else {
+        return Err((StatusCode::NOT_FOUND, format!("pod {pod_name:?} does not exist")));
+    };
     if find_container(&pod, container).is_none() {
         return Err((
             StatusCode::NOT_FOUND,
@@ -290,6 +298,7 @@ fn serve_container_log(
         ));
     }
     let (path, log_source) = find_log(server, &pod, container, options.previous).map_err(bad_request)?;
+
     let (sender, receiver) = mpsc::channel::<io::Result<Bytes>>(4);
     let shutdown = server.context.shutdown.clone();
     server.context.tasks.spawn_isolated(async move {
@@ -302,6 +311,7 @@ fn serve_container_log(
             }
         }
     });
+
     let frames = stream::unfold(receiver, |mut receiver| async move {
         let part = receiver.recv().await?;
         Some((part.map(Frame::data), receiver))
@@ -317,52 +327,49 @@ fn find_log(
     container: &str,
     previous: bool,
 ) -> anyhow::Result<(PathBuf, LogSource)> {
-    let name = pod.metadata.name.as_deref().unwrap_or_default();
-    let not_started = || {
-        // The containers of a finished pod may have been removed, or never created.
-        if is_terminal(pod) {
-            return anyhow!("container {container:?} in pod {name:?} is terminated");
-        }
-        let reason = waiting_reason(pod, container).unwrap_or_else(|| "ContainerCreating".to_owned());
-        let message = match reason.as_str() {
-            "ErrImagePull" => "image can't be pulled",
-            "ImagePullBackOff" => "trying and failing to pull image",
-            other => other,
-        };
-        anyhow!("container {container:?} in pod {name:?} is waiting to start: {message}")
-    };
-    let observed = server.workers.observed(pod).ok_or_else(not_started)?;
+    let name = crate::pod::name(pod);
+    let observed = server.workers.observed(pod).ok_or_else(|| no_instance_error(pod, container))?;
     let runtime_pod = observed.borrow().clone();
-    // For a container that is waiting to restart, the exited instance is the previous one.
-    let last_id = last_terminated_id(pod, container);
-    let last_terminated =
-        last_id.and_then(|id| runtime_pod.containers.iter().find(|instance| id.ends_with(&instance.id)));
-    let previous_instance = || last_terminated.or_else(|| runtime_pod.instances_of(container).nth(1));
-    let requested = if previous { previous_instance() } else { runtime_pod.newest_instance(container) };
-    let instance = match requested {
-        Some(instance) => instance,
-        None if previous => {
-            bail!("previous terminated container {container:?} in pod {name:?} not found");
+
+    let instance = if previous {
+        // For a container that is waiting to restart, the exited instance is the previous one.
+        let last_terminated = last_terminated_id(pod, container)
+            .and_then(|id| runtime_pod.containers.iter().find(|instance| id.ends_with(&instance.id)));
+        match last_terminated.or_else(|| runtime_pod.instances_of(container).nth(1)) {
+            Some(instance) => instance,
+            None => bail!("previous terminated container {container:?} in pod {name:?} not found"),
         }
-        None => return Err(not_started()),
+    } else {
+        runtime_pod.newest_instance(container).ok_or_else(|| no_instance_error(pod, container))?
     };
+
     if instance.log_path.is_empty() {
         bail!("failed to get log path for container {container:?} in pod {name:?}");
     }
     Ok((PathBuf::from(&instance.log_path), LogSource { id: instance.id.clone(), observed }))
 }
 
-fn container_status<'a>(pod: &'a Pod, container: &str) -> Option<&'a ContainerStatus> {
-    let status = pod.status.as_ref()?;
-    let lists =
-        [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses];
-    lists.into_iter().flatten().flatten().find(|found| found.name == container)
+/// Why a container has no log, with the messages of upstream's `validateContainerLogStatus`.
+fn no_instance_error(pod: &Pod, container: &str) -> anyhow::Error {
+    let name = crate::pod::name(pod);
+    // The containers of a finished pod may have been removed, or never created.
+    if is_terminal(pod) {
+        return anyhow!("container {container:?} in pod {name:?} is terminated");
+    }
+
+    let reason = waiting_reason(pod, container);
+    let message = match reason.as_deref().unwrap_or("ContainerCreating") {
+        "ErrImagePull" => "image can't be pulled",
+        "ImagePullBackOff" => "trying and failing to pull image",
+        other => other,
+    };
+    anyhow!("container {container:?} in pod {name:?} is waiting to start: {message}")
 }
 
 fn waiting_reason(pod: &Pod, container: &str) -> Option<String> {
-    container_status(pod, container)?.state.as_ref()?.waiting.as_ref()?.reason.clone()
+    reported_status(pod, container)?.state.as_ref()?.waiting.as_ref()?.reason.clone()
 }
 
 fn last_terminated_id(pod: &Pod, container: &str) -> Option<String> {
-    container_status(pod, container)?.last_state.as_ref()?.terminated.as_ref()?.container_id.clone()
+    reported_status(pod, container)?.last_state.as_ref()?.terminated.as_ref()?.container_id.clone()
 }

@@ -47,6 +47,8 @@ impl<'a> Page<'a> {
         if let ["containerLogs", namespace, pod, container] = *path {
             return Some(Page::ContainerLogs { namespace, pod, container });
         }
+
+        // A trailing slash is ignored.
         let path = match path {
             [first @ .., ""] if !first.is_empty() => first,
             other => other,
@@ -135,14 +137,20 @@ pub(super) fn run_health_checks(
     for name in &checks {
         Component::Kubelet.record_health_check("healthz", name, passes(name));
     }
+
     let all_pass = checks.iter().all(|name| passes(name));
     if all_pass && !verbose {
         return text_response(StatusCode::OK, "ok");
     }
-    let lines = checks.iter().map(|name| {
-        if passes(name) { format!("[+]{name} ok\n") } else { format!("[-]{name} failed: reason withheld\n") }
-    });
-    let lines: String = lines.collect();
+
+    let mut lines = String::new();
+    for name in checks {
+        if passes(name) {
+            lines += &format!("[+]{name} ok\n");
+        } else {
+            lines += &format!("[-]{name} failed: reason withheld\n");
+        }
+    }
     if all_pass {
         text_response(StatusCode::OK, format!("{lines}healthz check passed\n"))
     } else {
@@ -168,6 +176,7 @@ fn pod_list<T>(items: Vec<T>) -> PodList<T> {
 async fn running_pods(server: &ServerState) -> Result<Response<Body>, ErrorResponse> {
     let containers = server.runtime.containers(None).await;
     let containers = containers.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+
     let mut pods = std::collections::BTreeMap::<String, Value>::new();
     for container in containers.iter().filter(|found| found.state() == ContainerState::ContainerRunning) {
         let label = |name: &str| container.labels.get(name).cloned().unwrap_or_default();
@@ -183,6 +192,7 @@ async fn running_pods(server: &ServerState) -> Result<Response<Body>, ErrorRespo
             list.push(json!({"name": label(CONTAINER_NAME), "image": image, "resources": {}}));
         }
     }
+
     json_response(&pod_list(pods.into_values().collect::<Vec<_>>()))
 }
 
@@ -238,6 +248,7 @@ async fn node_log(root: &Path, path: &Path) -> Result<Response<Body>, ErrorRespo
         _ => (StatusCode::FORBIDDEN, "403 Forbidden".to_owned()),
     };
     let file = host::files::read_beneath(root, path).map_err(refuse)?;
+
     if file.metadata().map_err(refuse)?.is_dir() {
         let names = host::files::list_names(&file).map_err(refuse)?;
         let lines: String =
@@ -247,6 +258,7 @@ async fn node_log(root: &Path, path: &Path) -> Result<Response<Body>, ErrorRespo
             format!("<!doctype html>\n<pre>\n{lines}</pre>\n"),
         ));
     }
+
     let chunks = ReaderStream::new(tokio::fs::File::from_std(file.into_std())).map_ok(Frame::data);
     let mut response = text_response(StatusCode::OK, "");
     *response.body_mut() = BodyExt::boxed_unsync(StreamBody::new(chunks));

@@ -43,6 +43,10 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The limit on the runtime's error body that is passed on.
 const MAX_ERROR_BYTES: usize = 10 << 10;
 
+fn internal_error(message: String) -> ErrorResponse {
+    (StatusCode::INTERNAL_SERVER_ERROR, message)
+}
+
 pub(crate) fn limiter() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(MAX_STREAMS))
 }
@@ -72,6 +76,7 @@ impl<'a> StreamTarget<'a> {
             "portForward" => (StreamKind::PortForward, false),
             _ => return None,
         };
+
         let (pod_path, container) = match rest.split_last() {
             Some((container, pod_path)) if has_container => (pod_path, *container),
             _ => (rest, ""),
@@ -81,6 +86,7 @@ impl<'a> StreamTarget<'a> {
             [namespace, pod, uid] => (namespace, pod, Some(uid)),
             _ => return None,
         };
+
         Some(StreamTarget { kind, namespace, pod, uid, container })
     }
 }
@@ -108,9 +114,9 @@ impl Options {
                 "command" => options.command.push(value),
                 "port" | "ports" => {
                     for port in value.split(',') {
-                        let number = port.parse::<u16>().ok().filter(|port| *port > 0);
-                        let number = number
-                            .ok_or_else(|| (StatusCode::BAD_REQUEST, format!("invalid port {port:?}")))?;
+                        let Ok(number @ 1..) = port.parse::<u16>() else {
+                            return Err((StatusCode::BAD_REQUEST, format!("invalid port {port:?}")));
+                        };
                         options.ports.push(i32::from(number));
                     }
                 }
@@ -139,6 +145,7 @@ pub(super) async fn serve(
     if !matches!(*request.method(), Method::GET | Method::POST) {
         return text_response(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed");
     }
+
     let client = request.extensions_mut().remove::<OnUpgrade>();
     match start_session(server, target, request, client).await {
         Ok(response) => response,
@@ -157,27 +164,35 @@ async fn start_session(
     request: Request<Incoming>,
     client: Option<OnUpgrade>,
 ) -> Result<Response<Body>, ErrorResponse> {
-    let internal_error = |message: String| (StatusCode::INTERNAL_SERVER_ERROR, message);
     let requested = stream_request(server, target, request.uri().query().unwrap_or_default())?;
-    let client = client.filter(|_| request.headers().contains_key(UPGRADE));
-    let client = client.ok_or((StatusCode::BAD_REQUEST, "Upgrade request required".to_owned()))?;
-    let permit = server.streams.clone().try_acquire_owned();
-    let permit = permit.map_err(|_| (StatusCode::TOO_MANY_REQUESTS, "too many streams".to_owned()))?;
+    let client = match client {
+        Some(client) if request.headers().contains_key(UPGRADE) => client,
+        _ => return Err((StatusCode::BAD_REQUEST, "Upgrade request required".to_owned())),
+    };
+    let Ok(permit) = server.streams.clone().try_acquire_owned() else {
+        return Err((StatusCode::TOO_MANY_REQUESTS, "too many streams".to_owned()));
+    };
+
     let stdin_container = match &requested {
         StreamRequest::Exec(command) if command.stdin => Some(command.container_id.clone()),
         _ => None,
     };
+
     let url =
         server.runtime.open_stream(requested).await.map_err(|error| internal_error(error.to_string()))?;
     let url = streaming_url(&url).map_err(|error| {
         internal_error(format!("invalid streaming URL {url:?} from the container runtime: {error}"))
     })?;
-    let dialled = tokio::time::timeout(DIAL_TIMEOUT, dial(&url, request)).await;
-    let dialled = dialled.map_err(|_| {
-        internal_error("timed out connecting to the container runtime's streaming server".to_owned())
-    })?;
-    let (response, runtime) =
-        dialled.map_err(|error| internal_error(format!("error dialing backend: {error}")))?;
+
+    let (response, runtime) = match tokio::time::timeout(DIAL_TIMEOUT, dial(&url, request)).await {
+        Ok(Ok(dialled)) => dialled,
+        Ok(Err(error)) => return Err(internal_error(format!("error dialing backend: {error}"))),
+        Err(_) => {
+            let message = "timed out connecting to the container runtime's streaming server";
+            return Err(internal_error(message.to_owned()));
+        }
+    };
+
     if let Some(runtime) = runtime {
         let exec_cleanup = release_exec_processes(server.runtime.clone(), stdin_container);
         let idle_timeout = server.stream_idle_timeout;
@@ -201,32 +216,35 @@ fn stream_request(
     query: &str,
 ) -> Result<StreamRequest, ErrorResponse> {
     let pod_not_found = || (StatusCode::NOT_FOUND, "pod does not exist".to_owned());
-    let internal_error = |message: String| (StatusCode::INTERNAL_SERVER_ERROR, message);
     let pod = server.find_pod(target.namespace, target.pod).ok_or_else(pod_not_found)?;
     if target.uid.is_some_and(|requested| requested != uid(&pod)) {
         return Err(pod_not_found());
     }
+
     let options = Options::parse(query)?;
     let runtime_pod = server.workers.observed(&pod).map(|runtime_pod| runtime_pod.borrow().clone());
+
     if target.kind == StreamKind::PortForward {
-        let sandbox = runtime_pod
-            .as_ref()
-            .and_then(|runtime_pod| runtime_pod.ready_sandbox())
-            .map(|sandbox| sandbox.id.clone());
-        let missing = || internal_error(format!("failed to find sandboxID for pod {}", full_name(&pod)));
-        let pod_sandbox_id = sandbox.ok_or_else(missing)?;
+        let Some(sandbox) = runtime_pod.as_ref().and_then(|runtime_pod| runtime_pod.ready_sandbox()) else {
+            return Err(internal_error(format!("failed to find sandboxID for pod {}", full_name(&pod))));
+        };
+        let pod_sandbox_id = sandbox.id.clone();
         return Ok(StreamRequest::PortForward(PortForwardRequest { pod_sandbox_id, port: options.ports }));
     }
-    let running = runtime_pod.as_ref().and_then(|runtime_pod| runtime_pod.newest_instance(target.container));
-    let running = running.filter(|container| container.state == State::Running);
-    let missing = || internal_error(format!("container not found ({:?})", target.container));
-    let container_id = running.ok_or_else(missing)?.id.clone();
+
+    let newest = runtime_pod.as_ref().and_then(|runtime_pod| runtime_pod.newest_instance(target.container));
+    let container_id = match newest {
+        Some(container) if container.state == State::Running => container.id.clone(),
+        _ => return Err(internal_error(format!("container not found ({:?})", target.container))),
+    };
+
     if target.kind == StreamKind::Attach {
         // The process has a terminal or not, whatever the client thinks.
         let tty = has_tty(&pod, target.container);
         let Options { stdin, stdout, stderr, tty, .. } = options.with_tty(tty)?;
         return Ok(StreamRequest::Attach(AttachRequest { container_id, stdin, tty, stdout, stderr }));
     }
+
     let tty = options.tty;
     let Options { stdin, stdout, stderr, tty, command, .. } = options.with_tty(tty)?;
     Ok(StreamRequest::Exec(ExecRequest { container_id, cmd: command, tty, stdin, stdout, stderr }))
@@ -244,9 +262,13 @@ fn streaming_url(text: &str) -> anyhow::Result<Uri> {
         "https:" => "https",
         _ => bail!("the scheme must be http or https"),
     };
-    let port = ["[::]:", "0.0.0.0:", ":"].into_iter().find_map(|any| rest.strip_prefix(any));
-    let (host, rest) = port.map_or(("", rest), |port| ("127.0.0.1:", port));
-    Ok(format!("{scheme}://{host}{rest}").parse()?)
+
+    for any_address in ["[::]:", "0.0.0.0:", ":"] {
+        if let Some(port_and_path) = rest.strip_prefix(any_address) {
+            return Ok(format!("{scheme}://127.0.0.1:{port_and_path}").parse()?);
+        }
+    }
+    Ok(format!("{scheme}://{rest}").parse()?)
 }
 
 /// As upstream, the certificate is not verified: runtimes sign their own, and the address came from the CRI socket.
@@ -261,6 +283,7 @@ async fn connect(
     if !tls {
         return Ok(Box::new(stream));
     }
+
     let config = api_client::connect::any_certificate()?;
     let name = ServerName::try_from(host.to_owned())?;
     Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
@@ -275,6 +298,7 @@ async fn dial(
     let stream = connect(authority, url.scheme_str() == Some("https")).await?;
     let ClientConnection { mut sender, driver } =
         http_connection::handshake(stream, http1::Builder::new()).await?;
+
     // It completes once the response has arrived, and must not be polled again.
     let mut connection = pin!(driver.fuse());
     let mut response = pin!(sender.send_request(forwarded_request(url, authority, request)?));
@@ -282,15 +306,16 @@ async fn dial(
         response = response.as_mut() => response?,
         ended = connection.as_mut() => { ended?; response.await? }
     };
+
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        let upgrade = hyper::upgrade::on(&mut response);
-        let mut upgrade = pin!(upgrade);
+        let mut upgrade = pin!(hyper::upgrade::on(&mut response));
         let upgraded = tokio::select! {
             upgraded = upgrade.as_mut() => upgraded?,
             ended = connection.as_mut() => { ended?; upgrade.await? }
         };
         return Ok((upgrade_response(response.headers().clone()), Some(upgraded)));
     }
+
     let (parts, body) = response.into_parts();
     let mut reading = pin!(Limited::new(body, MAX_ERROR_BYTES).collect());
     let body = tokio::select! {
@@ -309,6 +334,7 @@ fn forwarded_request(
     let (parts, _) = request.into_parts();
     let path = url.path_and_query().map_or("/", |path| path.as_str());
     let mut forwarded = Request::builder().method(parts.method).uri(path).body(Empty::new())?;
+
     *forwarded.headers_mut() = parts.headers;
     let headers = forwarded.headers_mut();
     for name in [AUTHORIZATION, CONTENT_LENGTH] {

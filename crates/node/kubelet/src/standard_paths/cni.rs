@@ -60,15 +60,16 @@ impl CniDirectories {
 
     /// Prepares for a pod with this hostPath volume. The error says why the pod may not find there what it expects.
     pub fn prepare_host_path(&self, path: &Path) -> Result<()> {
-        let names =
-            |directory: &str| Path::new(directory).ancestors().take(2).any(|standard| standard == path);
-        if names(STANDARD_PLUGINS_DIR) {
+        if is_same_or_parent(path, STANDARD_PLUGINS_DIR) {
             self.install_plugins().map_err(|error| {
                 anyhow!("Failed to copy the node's CNI plugins to {STANDARD_PLUGINS_DIR}: {error}")
             })?;
         }
 
-        let Some(own) = self.config.as_ref().filter(|_| names(STANDARD_CONFIG_DIR)) else { return Ok(()) };
+        if !is_same_or_parent(path, STANDARD_CONFIG_DIR) {
+            return Ok(());
+        }
+        let Some(own) = &self.config else { return Ok(()) };
         ensure!(
             self.has_standard_config(),
             "This node reads its CNI configuration from {}, because {STANDARD_CONFIG_DIR} was not free at its start. Mount that \
@@ -93,9 +94,11 @@ impl CniDirectories {
             }
         }
 
-        let Some(wrapper) = self.wrapper.as_ref().filter(|_| self.has_standard_config()) else {
+        let Some(wrapper) = &self.wrapper else { return Ok(()) };
+        if !self.has_standard_config() {
             return Ok(());
-        };
+        }
+
         for plugin in POD_NETWORK_PLUGINS.map(|name| directory.join(name)) {
             if is_replaceable(&plugin)? {
                 host::files::create_dir_if_missing(directory, 0o755)?;
@@ -108,6 +111,11 @@ impl CniDirectories {
     fn has_standard_config(&self) -> bool {
         self.config.as_ref().is_some_and(|own| is_same_file(own, Path::new(STANDARD_CONFIG_DIR)))
     }
+}
+
+fn is_same_or_parent(path: &Path, directory: &str) -> bool {
+    let directory = Path::new(directory);
+    path == directory || Some(path) == directory.parent()
 }
 
 fn render_wrapper(config: &Config) -> String {

@@ -158,6 +158,7 @@ fn mount_at(data_dir: &Path, directory: &Path, at: &Path) -> Result<()> {
     if is_deleted(at) {
         remove_mirror(at)?;
     }
+
     create_mount_point(data_dir, at, 0o755)?;
     host::mount::make_shared(directory)?;
     Ok(mirror(directory, at)?)

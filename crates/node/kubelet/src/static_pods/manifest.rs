@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 
 use crate::config::Config;
 use crate::object_cache::{has_trust_bundles, referenced_objects};
-use crate::pod::{MIRROR_ANNOTATION, spec, uid};
+use crate::pod::{MIRROR_ANNOTATION, all_containers, spec, uid};
 
 const HASH_ANNOTATION: &str = "kubernetes.io/config.hash";
 const SEEN_ANNOTATION: &str = "kubernetes.io/config.seen";
@@ -55,11 +55,16 @@ pub(crate) fn list(path: &Path) -> std::io::Result<Vec<(PathBuf, offload::fs::Me
         files = crate::files::list(path)?;
         files.retain(|file| !file.file_name().unwrap_or_default().as_encoded_bytes().starts_with(b"."));
     }
-    let with_metadata = |file: PathBuf| {
-        let metadata = offload::fs::metadata(&file).ok().filter(offload::fs::Metadata::is_file)?;
-        Some((file, metadata))
-    };
-    Ok(files.into_iter().filter_map(with_metadata).collect())
+
+    let mut manifests = Vec::new();
+    for file in files {
+        if let Ok(metadata) = offload::fs::metadata(&file)
+            && metadata.is_file()
+        {
+            manifests.push((file, metadata));
+        }
+    }
+    Ok(manifests)
 }
 
 /// Reads the manifests. An invalid file keeps the pod that it defined before, so a partial write or a typo stops
@@ -77,13 +82,16 @@ pub(crate) fn read(
             0..=MAX_MANIFEST_BYTES => offload::fs::read(&file).map_err(ManifestError::Read),
             length => Err(ManifestError::TooLarge(length)),
         };
+
         match read.and_then(|bytes| parse(&bytes, config, now)) {
             Ok(pod) => {
                 pods.insert(name, pod);
             }
             Err(error) => {
                 tracing::warn!(file = %file.display(), %error, "invalid static pod manifest");
-                pods.extend(before.get(&name).cloned().map(|pod| (name, pod)));
+                if let Some(pod) = before.get(&name) {
+                    pods.insert(name, pod.clone());
+                }
             }
         }
     }
@@ -107,14 +115,15 @@ pub(crate) fn by_name(files: &BTreeMap<String, Pod>) -> DesiredPods {
     desired
 }
 
-fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, ManifestError> {
-    let node = &config.node_name;
+/// The pod as the manifest has it, without defaults.
+fn decode_manifest(bytes: &[u8], config: &Config) -> Result<Pod, ManifestError> {
     let mut text =
         decode::yaml::text(bytes).map_err(|error| ManifestError::Syntax(error.to_string()))?.into_owned();
     // Earlier releases ended a block scalar with a newline even at the end of a file without one. The hash must not change.
     if !text.ends_with('\n') {
         text.push('\n');
     }
+
     let Decoded { value, findings } =
         decode::yaml(text.as_bytes(), None).map_err(|error| ManifestError::Syntax(error.to_string()))?;
     for finding in findings {
@@ -123,23 +132,33 @@ fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, ManifestE
     if value["kind"] != "Pod" || value["apiVersion"] != "v1" {
         return Err(ManifestError::NotAPod);
     }
+
     // The normal form has another hash, so it is used only for manifests that do not decode as they are.
-    let written = match decode_pod(&value) {
-        Ok(pod) => pod,
-        Err(_) => decode_pod(&(config.normalize_pod)(&value.to_string()).map_err(ManifestError::Invalid)?)?,
-    };
-    let mut value = api_client::api::to_json_value(&written)?;
+    match decode_pod(&value) {
+        Ok(pod) => Ok(pod),
+        Err(_) => decode_pod(&(config.normalize_pod)(&value.to_string()).map_err(ManifestError::Invalid)?),
+    }
+}
+
+fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, ManifestError> {
+    let node = &config.node_name;
+    let mut value = api_client::api::to_json_value(&decode_manifest(bytes, config)?)?;
+
     // The hash is the pod's identity. It is taken before defaulting, so that an upgrade with new defaults restarts nothing.
     let digest = Sha256::digest(format!("{node}\n{value}"));
+    let hash: String = digest.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
+
     (config.default_pod)(&mut value);
     let mut pod = decode_pod(&value)?;
-    let hash: String = digest.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
+
+    // Several nodes may have the same manifest, so upstream's `generatePodName` appends the node's name too.
     let name = pod.metadata.name.take().unwrap_or_default();
     pod.metadata.name = Some(format!("{name}-{node}"));
     pod.metadata.namespace =
         pod.metadata.namespace.filter(|namespace| !namespace.is_empty()).or(Some("default".to_owned()));
     pod.metadata.uid = None;
     pod.status = None;
+
     let annotations = pod.metadata.annotations.get_or_insert_default();
     for (key, value) in [
         (HASH_ANNOTATION, hash.clone()),
@@ -149,6 +168,7 @@ fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, ManifestE
     ] {
         annotations.insert(key.to_owned(), value);
     }
+
     bind_to_node(&mut pod, node);
     validate_static_pod(&pod)?;
     (config.validate_pod)(api_client::api::to_json_value(&pod)?).map_err(ManifestError::Invalid)?;
@@ -158,7 +178,7 @@ fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, ManifestE
 fn bind_to_node(pod: &mut Pod, node: &str) {
     let spec = pod.spec.get_or_insert_default();
     spec.node_name = Some(node.to_owned());
-    // Static pods tolerate every NoExecute taint.
+    // As in upstream's `applyDefaults`, static pods tolerate every NoExecute taint.
     spec.tolerations.get_or_insert_default().push(Toleration {
         effect: Some("NoExecute".to_owned()),
         operator: Some("Exists".to_owned()),
@@ -170,18 +190,20 @@ fn validate_static_pod(pod: &Pod) -> Result<(), ManifestError> {
     let key = ObjectKey::of(pod);
     let mut problems = names::is_dns1123_subdomain(&key.name);
     problems.extend(names::is_dns1123_label(&key.namespace));
-    let containers = || spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers);
-    problems.extend(containers().flat_map(|container| names::is_dns1123_label(&container.name)));
+
+    problems.extend(all_containers(pod).flat_map(|container| names::is_dns1123_label(&container.name)));
     let lacks_image = |container: &Container| container.image.as_deref().unwrap_or_default().is_empty();
-    if spec(pod).containers.is_empty() || containers().any(lacks_image) {
+    if spec(pod).containers.is_empty() || all_containers(pod).any(lacks_image) {
         problems.push("spec.containers is required, and each container needs an image".to_owned());
     }
+
     let account = spec(pod).service_account_name.as_deref().or(spec(pod).service_account.as_deref());
     let references_objects =
         !referenced_objects(pod).is_empty() || has_trust_bundles(pod) || has_claims_or_tokens(pod);
     if references_objects || account.is_some_and(|name| !name.is_empty()) {
         problems.push("static pods may not reference other objects of the API".to_owned());
     }
+
     debug_assert!(!uid(pod).is_empty(), "it was just given one");
     if problems.is_empty() { Ok(()) } else { Err(ManifestError::Invalid(problems.join("; "))) }
 }

@@ -42,6 +42,7 @@ pub(crate) fn watch_manifests(context: &Context, config: &Config) -> watch::Rece
     let Some(directory) = config.static_pod_path.clone() else { return watch::channel(DesiredPods::new()).1 };
     let files = read_manifests(&context.clock, config, &directory, &BTreeMap::new()).unwrap_or_default();
     let (sender, receiver) = watch::channel(manifest::by_name(&files));
+
     let reading = reread_on_change(context.clock.clone(), config.clone(), directory, files, sender);
     context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(reading));
     receiver
@@ -73,8 +74,12 @@ async fn reread_on_change(
     let mut was_notified = true;
     while !sender.is_closed() {
         // Created anew each time, because the directory may have been replaced. A single file is replaced in its parent.
-        let directory = path.parent().filter(|_| !path.is_directory()).unwrap_or(&path);
+        let directory = match path.parent() {
+            Some(parent) if !path.is_directory() => parent,
+            _ => &path,
+        };
         let watch = Watch::of_directory(directory);
+
         let versions = file_versions(&path);
         if (was_notified || versions != read_versions)
             && let Some(current_files) = read_manifests(&clock, &config, &path, &files)
@@ -90,6 +95,7 @@ async fn reread_on_change(
                 !same
             });
         }
+
         // The watch misses new links, and changes to the files that links lead to.
         let notified = async {
             if let Err(error) = async { watch?.changed().await }.await {
@@ -160,6 +166,7 @@ pub(crate) fn plan(desired: &DesiredPods, running: &Pods, api_pods: Option<&Pods
             steps.push(Step::Start(Arc::new(pod.clone())));
         }
     }
+
     let Some(api_pods) = api_pods else { return steps };
     for (key, pod) in running {
         match api_pods.get(key) {
@@ -174,6 +181,7 @@ pub(crate) fn plan(desired: &DesiredPods, running: &Pods, api_pods: Option<&Pods
             _ => {}
         }
     }
+
     let orphaned = api_pods.iter().filter(|(key, pod)| is_mirror(pod) && !running.contains_key(key));
     steps.extend(orphaned.map(|(_, mirror)| Step::DeleteMirror(mirror.clone())));
 
@@ -222,6 +230,7 @@ impl MirrorPodWriter {
         if is_backing_off || !self.in_flight.insert(key.clone()) {
             return;
         }
+
         let client = self.client.clone();
         let node_name = self.node_name.clone();
         self.tasks.spawn_boxed(async move {
@@ -247,6 +256,7 @@ impl MirrorPodWriter {
                 None => std::future::pending().await,
             }
         };
+
         tokio::select! {
             Some(done) = self.tasks.join_next(), if !self.tasks.is_empty() => match done {
                 Ok((key, response)) => self.handle_write_result(key, response),
@@ -261,23 +271,16 @@ impl MirrorPodWriter {
 
     fn handle_write_result(&mut self, key: ObjectKey, response: Result<(), RequestError>) {
         self.in_flight.remove(&key);
-        match response {
-            Ok(()) => {
-                self.backoffs.insert(
-                    key,
-                    WriteBackoff { consecutive_failures: 0, until: Instant::now() + REWRITE_DELAY },
-                );
-            }
+
+        let (consecutive_failures, delay) = match response {
+            Ok(()) => (0, REWRITE_DELAY),
             Err(error) => {
                 tracing::warn!(pod = %key, error = error.to_string(), "failed to write the mirror pod; retrying");
                 let failures = self.backoffs.get(&key).map_or(0, |backoff| backoff.consecutive_failures);
-                let delay = WRITE_BACKOFF.delay(failures);
-                self.backoffs.insert(
-                    key,
-                    WriteBackoff { consecutive_failures: failures + 1, until: Instant::now() + delay },
-                );
+                (failures + 1, WRITE_BACKOFF.delay(failures))
             }
-        }
+        };
+        self.backoffs.insert(key, WriteBackoff { consecutive_failures, until: Instant::now() + delay });
     }
 }
 
@@ -291,6 +294,7 @@ async fn create_mirror_pod(client: &Client, node_name: &str, pod: &Pod) -> kube:
         controller: Some(true),
         block_owner_deletion: None,
     };
+
     let metadata = ObjectMeta {
         name: pod.metadata.name.clone(),
         namespace: pod.metadata.namespace.clone(),
@@ -300,6 +304,7 @@ async fn create_mirror_pod(client: &Client, node_name: &str, pod: &Pod) -> kube:
         ..ObjectMeta::default()
     };
     let mirror = Pod { metadata, spec: pod.spec.clone(), status: None };
+
     let api = Api::<Pod>::namespaced(client.clone(), namespace(pod));
     match api.create(&PostParams::default(), &mirror).await {
         // The informer lags behind our last write.

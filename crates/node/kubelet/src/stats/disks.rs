@@ -74,21 +74,17 @@ impl Stats {
         let data_dir = self.data_dir.clone();
         let at = self.context.clock.now();
         let mut external = self.external.measure(&self.csi, &pods_dir, &pods).await;
+
         let work = move || {
-            let mut found = BTreeMap::new();
+            let mut by_pod = BTreeMap::new();
             for pod in pods {
                 let layers = layers.remove(uid(&pod)).unwrap_or_default();
                 let mut disks = measure_pod(&pods_dir, &logs_dir, &pod, layers);
                 disks.volumes.extend(external.remove(uid(&pod)).unwrap_or_default());
-                found.insert(uid(&pod).to_owned(), disks);
+                by_pod.insert(uid(&pod).to_owned(), disks);
             }
-            io::Result::Ok(Disks {
-                at,
-                node: host::system::disk(&data_dir)?,
-                images,
-                containers,
-                pods: found,
-            })
+            let node = host::system::disk(&data_dir)?;
+            io::Result::Ok(Disks { at, node, images, containers, pods: by_pod })
         };
         Ok(small_code::spawn_blocking(work).await??)
     }
@@ -131,37 +127,42 @@ pub(crate) async fn writable_layer_usage(
         tracing::debug!(%error, "failed to get container disk usage from the container runtime");
         Vec::new()
     });
-    let mut found: BTreeMap<String, Layers> = BTreeMap::new();
+
+    let mut by_pod: BTreeMap<String, Layers> = BTreeMap::new();
     for stats in stats {
         let Some((attributes, layer)) = stats.attributes.zip(stats.writable_layer) else { continue };
         let label = |name: &str| attributes.labels.get(name).cloned().unwrap_or_default();
-        let pod = found.entry(label(crate::runtime::POD_UID)).or_default();
+        let pod = by_pod.entry(label(crate::runtime::POD_UID)).or_default();
         let known = pod.entry(label(crate::runtime::CONTAINER_NAME)).or_default();
         // A restarted container has two instances, in no order. The small one must not hide the large one.
         if to_disk_usage(&layer).bytes >= known.bytes {
             *known = to_disk_usage(&layer);
         }
     }
-    found
+    by_pod
 }
 
 /// Measures a pod's ephemeral storage. A path that cannot be read is logged and left out.
 pub(crate) fn measure_pod(pods_dir: &Path, logs_dir: &Path, pod: &Pod, layers: Layers) -> PodDisks {
     let directory = pods_dir.join(uid(pod));
-    let mut found = PodDisks { layers, ..PodDisks::default() };
+    let mut disks = PodDisks { layers, ..PodDisks::default() };
     let volumes = spec(pod).volumes.iter().flatten();
-    found.volumes.extend(volumes.filter_map(|volume| measure_volume(&directory, volume)));
+    disks.volumes.extend(volumes.filter_map(|volume| measure_volume(&directory, volume)));
+
     for entry in read_or_log(&directory, list_directory).unwrap_or_default() {
         let name = entry.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if !name.starts_with("volume") {
-            found.own = found.own + read_or_log(&entry, measure_path).unwrap_or_default();
+            disks.own = disks.own + read_or_log(&entry, measure_path).unwrap_or_default();
         }
     }
+
     for entry in read_or_log(&logs_dir.join(log_directory_name(pod)), list_directory).unwrap_or_default() {
         let container = entry.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        found.logs.extend(read_or_log(&entry, measure_path).map(|used| (container, used)));
+        if let Some(used) = read_or_log(&entry, measure_path) {
+            disks.logs.insert(container, used);
+        }
     }
-    found
+    disks
 }
 
 /// Measures a volume that the kubelet itself creates in the pod directory.
@@ -170,6 +171,7 @@ fn measure_volume(directory: &Path, volume: &Volume) -> Option<VolumeUse> {
     if volume.image.is_some() || volume.host_path.is_some() || is_external(volume) {
         return None;
     }
+
     let path = volume_path(directory, volume);
     let medium = volume.empty_dir.as_ref().and_then(|source| source.medium.as_deref()).unwrap_or_default();
     let on_disk = volume.empty_dir.is_some() || volume.config_map.is_some() || volume.downward_api.is_some();
@@ -191,12 +193,14 @@ pub(crate) fn is_external(volume: &Volume) -> bool {
 
 /// Reads one path's statistics. Missing paths are normal while a pod starts or terminates.
 pub(super) fn read_or_log<T>(path: &Path, read: impl FnOnce(&Path) -> io::Result<T>) -> Option<T> {
-    let log = |error: &io::Error| {
-        if error.kind() != io::ErrorKind::NotFound {
+    match read(path) {
+        Ok(statistics) => Some(statistics),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => {
             tracing::warn!(%error, path = %path.display(), "failed to measure disk usage");
+            None
         }
-    };
-    read(path).inspect_err(log).ok()
+    }
 }
 
 fn measure_path(path: &Path) -> io::Result<DiskUsage> {

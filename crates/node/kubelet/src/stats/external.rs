@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use host::disk_usage::{DiskUsage, taken};
 use host::system::Disk;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, Volume};
 use offload::PathExt;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
@@ -36,6 +36,12 @@ struct Measurement {
     latest: Usage,
 }
 
+struct MountedVolume<'a> {
+    pod: &'a Pod,
+    volume: &'a Volume,
+    path: PathBuf,
+}
+
 impl ExternalVolumes {
     /// The usage of these pods' volumes, by pod UID. A CSI driver that reports usage is preferred to the file system.
     pub async fn measure(
@@ -46,35 +52,33 @@ impl ExternalVolumes {
     ) -> BTreeMap<String, Vec<VolumeUse>> {
         let mut volumes = Vec::new();
         for pod in pods {
-            let external = spec(pod).volumes.iter().flatten().filter(|volume| is_external(volume));
-            volumes
-                .extend(external.map(|volume| (pod, volume, volume_path(&pods_dir.join(uid(pod)), volume))));
+            for volume in spec(pod).volumes.iter().flatten().filter(|volume| is_external(volume)) {
+                let path = volume_path(&pods_dir.join(uid(pod)), volume);
+                volumes.push(MountedVolume { pod, volume, path });
+            }
         }
+
         let mut measurements = self.0.lock().await;
-        measurements.retain(|known, _| volumes.iter().any(|(_, _, path)| path == known));
-        for (_, _, path) in &volumes {
-            let path = path.clone();
+        measurements.retain(|known, _| volumes.iter().any(|volume| volume.path == *known));
+        for volume in &volumes {
+            let path = volume.path.clone();
             let measurement = measurements.entry(path.clone()).or_default();
             if measurement.running.is_none() {
                 measurement.running = csi.request_usage(&path);
             }
             measurement.start(move || read_or_log(&path, measure_usage));
         }
+
         let deadline = Instant::now() + MEASURE_TIMEOUT;
         let mut by_pod: BTreeMap<String, Vec<VolumeUse>> = BTreeMap::new();
-        for (pod, volume, path) in volumes {
+        for MountedVolume { pod, volume, path } in volumes {
             let Some((disk, used)) = measurements.entry(path).or_default().result(deadline).await else {
                 continue;
             };
             let name = volume.name.clone();
             let claim = claim_name(pod, volume);
-            by_pod.entry(uid(pod).to_owned()).or_default().push(VolumeUse {
-                name,
-                claim,
-                is_local: false,
-                used,
-                disk,
-            });
+            let usage = VolumeUse { name, claim, is_local: false, used, disk };
+            by_pod.entry(uid(pod).to_owned()).or_default().push(usage);
         }
         by_pod
     }
@@ -106,6 +110,7 @@ fn measure_usage(path: &Path) -> io::Result<(Disk, DiskUsage)> {
         let total = offload::fs::File::open(&path)?.seek(io::SeekFrom::End(0))?;
         return Ok((Disk { total, ..Disk::default() }, DiskUsage::default()));
     }
+
     let disk = host::system::disk(&path)?;
     let used = if !metadata.is_dir() {
         DiskUsage { bytes: metadata.len(), inodes: 1 }

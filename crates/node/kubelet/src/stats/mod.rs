@@ -131,6 +131,7 @@ impl Stats {
             .await
             .remove(uid(pod))
             .unwrap_or_default();
+
         let pods_dir = self.pods_dir.clone();
         let logs_dir = self.logs_dir.clone();
         let pod = pod.clone();
@@ -158,9 +159,10 @@ impl Stats {
                 first
             }
         };
-        let found = SamplePair { before, now: Arc::new(self.sample().await?) };
-        *samples = Some(found.clone());
-        Ok(found)
+
+        let pair = SamplePair { before, now: Arc::new(self.sample().await?) };
+        *samples = Some(pair.clone());
+        Ok(pair)
     }
 
     pub async fn disks(&self) -> Result<Arc<Disks>, StatsError> {
@@ -170,8 +172,9 @@ impl Stats {
         {
             return Ok(known.clone());
         }
-        let found = Arc::new(self.measure_disks().await?);
-        *disks = Some((tokio::time::Instant::now(), found.clone()));
-        Ok(found)
+
+        let measured = Arc::new(self.measure_disks().await?);
+        *disks = Some((tokio::time::Instant::now(), measured.clone()));
+        Ok(measured)
     }
 }

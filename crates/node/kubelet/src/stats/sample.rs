@@ -72,6 +72,7 @@ impl Stats {
         let groups = self.groups.clone();
         let work = move || sample(&hierarchy, &groups, subjects, at);
         let (mut sample, is_cgroup_missing) = small_code::spawn_blocking(work).await??;
+
         sample.daemons = sample_daemons(&self.runtime_socket, sample.began).await;
         if is_cgroup_missing {
             self.fill_from_runtime(&mut sample).await;
@@ -81,12 +82,16 @@ impl Stats {
 
     /// Pods with a sandbox that runs.
     fn running_pods(&self) -> Vec<RunningPod> {
-        let subject = |pod: Arc<Pod>| {
-            let seen = self.workers.observed(&pod)?.borrow().clone();
-            let group = self.groups.pod_cgroup(&pod);
-            seen.ready_sandbox().is_some().then_some(RunningPod { pod, seen, group })
-        };
-        self.pods.list().into_iter().filter_map(subject).collect()
+        let mut running = Vec::new();
+        for pod in self.pods.list() {
+            let Some(observed) = self.workers.observed(&pod) else { continue };
+            let seen = observed.borrow().clone();
+            if seen.ready_sandbox().is_some() {
+                let group = self.groups.pod_cgroup(&pod);
+                running.push(RunningPod { pod, seen, group });
+            }
+        }
+        running
     }
 
     /// Runtimes may name container cgroups differently, so query the runtime for those that were not found.
@@ -97,24 +102,26 @@ impl Stats {
                 return tracing::debug!(%error, "failed to get container statistics from the container runtime");
             }
         };
+
         for container in sample.pods.iter_mut().flat_map(|pod| &mut pod.containers) {
-            let of = |stats: &&cri::messages::ContainerStats| {
+            let is_of_container = |stats: &&cri::messages::ContainerStats| {
                 stats.attributes.as_ref().is_some_and(|attributes| attributes.id == container.id)
             };
             if container.usage == Usage::default()
-                && let Some(found) = stats.iter().find(of)
+                && let Some(found) = stats.iter().find(is_of_container)
             {
-                container.usage = from_runtime(found);
+                container.usage = usage_from_runtime(found);
             }
         }
     }
 }
 
-fn from_runtime(stats: &cri::messages::ContainerStats) -> Usage {
+fn usage_from_runtime(stats: &cri::messages::ContainerStats) -> Usage {
     let cpu = stats.cpu.unwrap_or_default().usage_core_nano_seconds.unwrap_or_default().value;
     let memory = stats.memory.unwrap_or_default();
     let working_set = memory.working_set_bytes.unwrap_or_default().value;
     let usage = memory.usage_bytes.map_or(working_set, |bytes| bytes.value);
+
     Usage {
         cpu: Cpu { total: cpu, ..Cpu::default() },
         memory: Memory {
@@ -144,6 +151,7 @@ fn sample(
             }
         }
     }
+
     let began = Timestamp::from_second(host::system::boot_time()?).map_err(io::Error::other)?;
     let sample = Sample {
         at,
@@ -215,22 +223,32 @@ fn pod_network_stats(
         return Ok(Vec::new());
     }
     let Some(sandbox) = subject.seen.ready_sandbox() else { return Ok(Vec::new()) };
+
     let running = subject.seen.containers.iter().filter(|container| container.state == State::Running);
     // The sandbox's process lives longest, but CRI-O's sandboxes usually have none.
     let ids = std::iter::once(&sandbox.id).chain(running.map(|container| &container.id));
-    let process = first_process(hierarchy, ids.map(|id| groups.container(&subject.group, id)))?;
-    match process.map(|process| host::network::link_stats(Some(process))) {
-        Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Some(traffic) => traffic,
-        None => Ok(Vec::new()),
+    let cgroups = ids.map(|id| groups.container(&subject.group, id));
+    let Some(process) = first_process(hierarchy, cgroups)? else { return Ok(Vec::new()) };
+
+    match host::network::link_stats(Some(process)) {
+        // The process has exited meanwhile.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        traffic => traffic,
     }
 }
 
 /// A process in the first of these container cgroups that has one.
 fn first_process(hierarchy: &Hierarchy, groups: impl Iterator<Item = String>) -> io::Result<Option<u32>> {
-    // With systemd, crun puts a container's processes into a cgroup below its scope.
-    let groups = groups.flat_map(|group| [group.clone(), format!("{group}/container")]);
-    groups.map(|group| hierarchy.first_process(&group)).find_map(Result::transpose).transpose()
+    for group in groups {
+        if let Some(process) = hierarchy.first_process(&group)? {
+            return Ok(Some(process));
+        }
+        // With systemd, crun puts a container's processes into a cgroup below its scope.
+        if let Some(process) = hierarchy.first_process(&format!("{group}/container"))? {
+            return Ok(Some(process));
+        }
+    }
+    Ok(None)
 }
 
 #[cfg(test)]

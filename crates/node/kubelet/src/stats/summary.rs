@@ -14,7 +14,7 @@ use super::daemons::DaemonSample;
 use super::{ContainerSample, Disks, Filesystem, PodDisks, PodSample, Sample, SamplePair};
 
 /// Name prefixes of virtual interfaces, which are not reported.
-pub(super) const VIRTUAL_INTERFACE_PREFIXES: [&str; 6] = ["lo", "veth", "docker", "nerdctl", "cni", "skiff"];
+const VIRTUAL_INTERFACE_PREFIXES: [&str; 6] = ["lo", "veth", "docker", "nerdctl", "cni", "skiff"];
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Summary {
@@ -225,6 +225,7 @@ pub(crate) fn summary(node: &str, samples: &SamplePair, disks: Option<&Disks>) -
     let SamplePair { before, now } = samples;
     let elapsed = now.taken.duration_since(before.taken);
     let span = Span { before, now, elapsed, only_cpu_and_memory: disks.is_none() };
+
     let pods = now.pods.iter().map(|pod| {
         let earlier = before.pods.iter().find(|earlier| earlier.uid == pod.uid);
         let known = disks.and_then(|disks| Some((disks, disks.pods.get(&pod.uid)?)));
@@ -233,6 +234,7 @@ pub(crate) fn summary(node: &str, samples: &SamplePair, disks: Option<&Disks>) -
     Summary { node: node_stats(node, &span, disks), pods: pods.collect() }
 }
 
+/// The time between two samples, over which rates are computed.
 struct Span<'a> {
     before: &'a Sample,
     now: &'a Sample,
@@ -244,12 +246,15 @@ impl Span<'_> {
     /// CPU usage in nanocores. A container that started after the earlier sample counts from zero.
     fn cpu(&self, earlier: Option<&Usage>, now: &Usage, started: Option<Timestamp>) -> CpuStats {
         let total = now.cpu.total;
-        let rate = match earlier {
-            Some(earlier) => nano_cores(total.checked_sub(earlier.cpu.total), self.elapsed),
-            None => started.filter(|started| *started >= self.before.at).and_then(|started| {
-                nano_cores(Some(total), Duration::try_from(self.now.at.duration_since(started)).ok()?)
-            }),
+        let rate = match (earlier, started) {
+            (Some(earlier), _) => nano_cores(total.checked_sub(earlier.cpu.total), self.elapsed),
+            (None, Some(started)) if started >= self.before.at => {
+                let age = Duration::try_from(self.now.at.duration_since(started)).unwrap_or(Duration::ZERO);
+                nano_cores(Some(total), age)
+            }
+            (None, _) => None,
         };
+
         CpuStats {
             time: Time(self.now.at),
             usage_nano_cores: rate,
@@ -309,7 +314,9 @@ fn node_stats(name: &str, span: &Span<'_>, disks: Option<&Disks>) -> NodeStats {
     };
     let mut system_containers = vec![pods];
     system_containers.extend(now.daemons.iter().map(|daemon| daemon_stats(span, daemon)));
+
     let (swap, free) = now.memory.swap;
+    let (used_pids, max_pids) = now.processes;
     NodeStats {
         node_name: name.to_owned(),
         system_containers,
@@ -317,19 +324,21 @@ fn node_stats(name: &str, span: &Span<'_>, disks: Option<&Disks>) -> NodeStats {
         cpu: span.cpu(Some(&span.before.machine), &now.machine, None),
         memory: machine_memory_stats(&now.memory, now.machine.memory_pressure, time()),
         io: span.io(&now.machine),
-        network: disks.and_then(|_| network_stats(&now.network, time())),
+        network: if span.only_cpu_and_memory { None } else { network_stats(&now.network, time()) },
         fs: disks.map(|disks| whole_disk_stats(disks.at, &disks.node)),
-        runtime: disks.and_then(|disks| {
-            let images = disks.images.as_ref()?;
-            let containers = disks.containers.as_ref().unwrap_or(images);
-            Some(RuntimeStats {
-                image_fs: runtime_fs_stats(disks.at, images),
-                container_fs: runtime_fs_stats(disks.at, containers),
-            })
-        }),
-        rlimit: RlimitStats { time: time(), maxpid: now.processes.1, curproc: now.processes.0 },
+        runtime: disks.and_then(runtime_stats),
+        rlimit: RlimitStats { time: time(), maxpid: max_pids, curproc: used_pids },
         swap: span.swap(swap.saturating_sub(free), Some(free)),
     }
+}
+
+fn runtime_stats(disks: &Disks) -> Option<RuntimeStats> {
+    let images = disks.images.as_ref()?;
+    let containers = disks.containers.as_ref().unwrap_or(images);
+    Some(RuntimeStats {
+        image_fs: runtime_fs_stats(disks.at, images),
+        container_fs: runtime_fs_stats(disks.at, containers),
+    })
 }
 
 fn daemon_stats(span: &Span<'_>, daemon: &DaemonSample) -> ContainerStats {
@@ -377,6 +386,7 @@ fn pod_stats(
             fs: fs_stats(disks.at, &volume.disk, volume.used),
         })
     });
+
     PodStats {
         pod_ref: PodReference {
             name: pod.name.clone(),
@@ -402,13 +412,14 @@ fn container_stats(
     earlier: Option<&ContainerSample>,
     known: Option<(&Disks, &PodDisks)>,
 ) -> ContainerStats {
-    let rootfs = known.and_then(|(disks, own)| {
-        let layer = own.layers.get(&container.name)?;
-        let disk = disks.containers.or(disks.images).map_or(disks.node, |found| found.disk);
-        Some(fs_stats(disks.at, &disk, *layer))
-    });
-    let logs =
-        known.and_then(|(disks, own)| Some(fs_stats(disks.at, &disks.node, *own.logs.get(&container.name)?)));
+    let mut rootfs = None;
+    let mut logs = None;
+    if let Some((disks, own)) = known {
+        let layer_disk = disks.containers.or(disks.images).map_or(disks.node, |filesystem| filesystem.disk);
+        rootfs = own.layers.get(&container.name).map(|used| fs_stats(disks.at, &layer_disk, *used));
+        logs = own.logs.get(&container.name).map(|used| fs_stats(disks.at, &disks.node, *used));
+    }
+
     ContainerStats {
         name: container.name.clone(),
         start_time: container.started.map(Time),
@@ -423,10 +434,9 @@ fn container_stats(
 
 /// The external interfaces, the default one first.
 fn network_stats(links: &[LinkStats], time: Time) -> Option<NetworkStats> {
-    let outer = links
+    let interfaces: Vec<_> = links
         .iter()
-        .filter(|link| !VIRTUAL_INTERFACE_PREFIXES.iter().any(|inner| link.link.starts_with(inner)));
-    let interfaces: Vec<_> = outer
+        .filter(|link| !is_virtual_interface(&link.link))
         .map(|link| InterfaceStats {
             name: link.link.clone(),
             rx_bytes: link.received.bytes,
@@ -435,8 +445,13 @@ fn network_stats(links: &[LinkStats], time: Time) -> Option<NetworkStats> {
             tx_errors: link.sent.errors,
         })
         .collect();
-    let usual = interfaces.iter().find(|link| link.name == "eth0").or(interfaces.first())?.clone();
-    Some(NetworkStats { time, first: usual, interfaces })
+
+    let default = interfaces.iter().find(|link| link.name == "eth0").or(interfaces.first())?.clone();
+    Some(NetworkStats { time, first: default, interfaces })
+}
+
+pub(super) fn is_virtual_interface(name: &str) -> bool {
+    VIRTUAL_INTERFACE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 fn whole_disk_stats(at: Timestamp, disk: &Disk) -> FsStats {

@@ -59,6 +59,7 @@ impl ClaimRecord {
         if Self::read(pod_dir, volume)?.as_ref() == Some(self) {
             return Ok(());
         }
+
         host::files::create_dir(&pod_dir.join(CLAIMS_DIR), 0o755)?;
         host::files::write_atomic(&record_file(pod_dir, volume), &serde_json::to_vec(self)?, 0o600)
     }
@@ -66,11 +67,16 @@ impl ClaimRecord {
 
 /// Moves the links and records of pods that an earlier release started. A volume without them is set up again.
 pub(crate) fn move_claim_records(paths: &Paths) {
-    let moved = files::list(&paths.pods_dir())
-        .and_then(|pod_dirs| pod_dirs.iter().try_for_each(|pod_dir| move_records_of(pod_dir)));
-    if let Err(error) = moved {
+    if let Err(error) = move_records_of_all_pods(paths) {
         tracing::warn!(%error, "failed to move the records of pods' PersistentVolumes");
     }
+}
+
+fn move_records_of_all_pods(paths: &Paths) -> io::Result<()> {
+    for pod_dir in files::list(&paths.pods_dir())? {
+        move_records_of(&pod_dir)?;
+    }
+    Ok(())
 }
 
 fn move_records_of(pod_dir: &Path) -> io::Result<()> {
@@ -78,6 +84,7 @@ fn move_records_of(pod_dir: &Path) -> io::Result<()> {
     if !earlier.is_directory() {
         return Ok(());
     }
+
     // After a rollback there are both, and those of the earlier release are the current ones.
     host::remove::remove_tree(&pod_dir.join(CLAIMS_DIR))?;
     offload::fs::rename(earlier, pod_dir.join(CLAIMS_DIR))

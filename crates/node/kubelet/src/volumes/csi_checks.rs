@@ -45,22 +45,23 @@ impl VolumeManager {
             }
             return Ok(());
         }
-        let Some(name) =
-            pvc::claim_name(pod, volume).filter(|_| republish || self.csi.supports_node_expansion(driver))
-        else {
+
+        let Some(name) = pvc::claim_name(pod, volume) else { return Ok(()) };
+        if !republish && !self.csi.supports_node_expansion(driver) {
             return Ok(());
-        };
+        }
         let claim = self.read_claim(pod, &name).await?;
         if !republish && !csi::may_need_expansion(&claim) {
             return Ok(());
         }
+
         let persistent = self.bound_volume(&claim).await?;
-        let csi_volume = csi::persistent_source(&persistent, &claim, &volume.name, pvc::is_read_only(volume));
-        let Some(csi_volume) =
-            csi_volume.filter(|csi_volume| self.csi.is_published_at(pod, csi_volume, target))
-        else {
-            bail!("PVC {name} is no longer bound to the volume that is mounted");
+        let read_only = pvc::is_read_only(volume);
+        let csi_volume = match csi::persistent_source(&persistent, &claim, &volume.name, read_only) {
+            Some(csi_volume) if self.csi.is_published_at(pod, &csi_volume, target) => csi_volume,
+            _ => bail!("PVC {name} is no longer bound to the volume that is mounted"),
         };
+
         self.csi.expand(pod, &csi_volume, &claim, target).await;
         if republish {
             self.republish(pod, volume, &csi_volume).await;

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use anyhow::{Context as _, bail};
+use anyhow::bail;
 use api_machinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
 use offload::PathExt;
@@ -34,6 +34,7 @@ impl VolumeManager {
         let (medium, default_mode) = match source.medium.as_deref().unwrap_or_default() {
             "" => (Medium::Disk, 0o777),
             "Memory" => {
+                // The smallest of these applies, as in upstream's `calculateEmptyDirMemorySize`.
                 let limits = [limit, pod_limits(pod).memory, Some(self.node.resources.memory)];
                 (Medium::Memory { size: limits.into_iter().flatten().filter_map(positive).min() }, 0o1777)
             }
@@ -44,8 +45,13 @@ impl VolumeManager {
             }
             other => bail!("unknown storage medium {other:?}"),
         };
-        let mode = source.mode.map_or(Some(default_mode), |mode| u32::try_from(mode).ok());
-        let mode = mode.filter(|mode| *mode <= 0o1777).context("mode must be between 0 and 01777")?;
+
+        let mode = match source.mode.map(u32::try_from) {
+            None => default_mode,
+            Some(Ok(mode @ ..=0o1777)) => mode,
+            Some(_) => bail!("mode must be between 0 and 01777"),
+        };
+
         if self.create_directory(path, medium)? {
             volume_ownership::set_root(pod, path, mode)?;
         }
@@ -56,6 +62,7 @@ impl VolumeManager {
     pub(super) fn create_directory(&self, path: &Path, medium: Medium) -> io::Result<bool> {
         let missing = !path.is_directory();
         host::files::create_dir_if_missing(path, 0o777)?;
+
         match medium {
             Medium::Disk => return Ok(missing),
             // A new directory is no mount point, and the mount table of a full node is long.

@@ -22,10 +22,12 @@ pub(crate) fn env_files(pod_dir: &Path, pod: &Pod, container: &Container) -> Res
         if files.contains_key(&key) {
             continue;
         }
+
         let mut volumes = spec(pod).volumes.iter().flatten().filter(|volume| volume.empty_dir.is_some());
         let volume = volumes.find(|volume| volume.name == *volume_name).ok_or_else(|| {
             ConfigError::new(format!("cannot find the volume {volume_name:?} referenced by FileKeyRef"))
         })?;
+
         match read_env_file(&super::volume_path(pod_dir, volume), Path::new(path), budget) {
             Ok(text) => {
                 budget -= text.len();
@@ -44,9 +46,10 @@ fn read_env_file(volume: &Path, path: &Path, limit: usize) -> io::Result<String>
     if bytes.len() > limit {
         return Err(io::Error::other("a container's env files may not exceed 1 MiB"));
     }
+
     // The runtime's own error about a NUL byte would quote the value.
-    String::from_utf8(bytes)
-        .ok()
-        .filter(|text| !text.contains('\0'))
-        .ok_or_else(|| io::Error::other("not UTF-8 text"))
+    match String::from_utf8(bytes) {
+        Ok(text) if !text.contains('\0') => Ok(text),
+        _ => Err(io::Error::other("not UTF-8 text")),
+    }
 }

@@ -32,6 +32,7 @@ pub(super) fn create_or_check(path: &Path, path_type: &str) -> Result<(), HostPa
         }
         _ => {}
     }
+
     let found = offload::fs::metadata(path).map(|metadata| metadata.file_type());
     let (expected, matches) = match path_type {
         "DirectoryOrCreate" | "Directory" => ("a directory", found.is_ok_and(|found| found.is_dir())),

@@ -16,6 +16,13 @@ use crate::pod::{spec, uid};
 /// Images that the runtime is to mount itself, by the volume's name.
 pub(crate) type RuntimeImageMounts = BTreeMap<String, ImageSpec>;
 
+/// Who mounts an image volume.
+#[derive(PartialEq, Eq)]
+enum MountedBy {
+    Kubelet,
+    Runtime,
+}
+
 impl VolumeManager {
     /// Pulls and mounts the image volumes of a container.
     pub async fn set_up_image_volumes(
@@ -26,21 +33,21 @@ impl VolumeManager {
     ) -> Result<RuntimeImageMounts, Waiting> {
         let mut by_runtime = RuntimeImageMounts::new();
         for volume in spec(pod).volumes.iter().flatten() {
-            let mut mounts = container.volume_mounts.iter().flatten();
-            let Some(source) =
-                volume.image.as_ref().filter(|_| mounts.any(|mount| mount.name == volume.name))
-            else {
+            let Some(source) = &volume.image else { continue };
+            if !container.volume_mounts.iter().flatten().any(|mount| mount.name == volume.name) {
                 continue;
-            };
+            }
+
             let mount_point = volume_dir(&self.paths.pod_dir(uid(pod)), volume);
             let _lock = self.image_mounts.lock(mount_point.clone()).await;
             if self.mounts.under(&mount_point).map_err(mount_error)?.contains(&mount_point) {
                 continue;
             }
+
             let name = source.reference.as_deref().unwrap_or_default();
             let request = ImageRequest { name, policy: source.pull_policy.as_deref(), container: None };
             let image = self.images.ensure_image(pod, &request, sandbox).await?;
-            if !self.mount_image(pod, volume, &image, &mount_point).await? {
+            if self.mount_image(pod, volume, &image, &mount_point).await? == MountedBy::Runtime {
                 let image = ImageSpec { image: image.id, ..ImageSpec::default() };
                 by_runtime.insert(volume.name.clone(), image);
             }
@@ -48,24 +55,23 @@ impl VolumeManager {
         Ok(by_runtime)
     }
 
-    /// Mounts an image; false when only the runtime can.
+    /// Mounts an image, unless only the runtime can.
     async fn mount_image(
         &self,
         pod: &Pod,
         volume: &Volume,
         image: &Image,
         mount_point: &Path,
-    ) -> Result<bool, Waiting> {
+    ) -> Result<MountedBy, Waiting> {
         // Teardown finds views by their directories, so the directory must exist first.
         host::files::create_dir(mount_point, 0o755).map_err(mount_error)?;
-        let layers = self
-            .runtime
-            .view_image(&image.id, &view_key(uid(pod), &volume.name))
-            .await
-            .map_err(mount_error)?;
-        let Some(layers) = layers else { return Ok(false) };
+
+        let key = view_key(uid(pod), &volume.name);
+        let Some(layers) = self.runtime.view_image(&image.id, &key).await.map_err(mount_error)? else {
+            return Ok(MountedBy::Runtime);
+        };
         self.mounts.layers(&layers, mount_point).map_err(mount_error)?;
-        Ok(true)
+        Ok(MountedBy::Kubelet)
     }
 
     /// Removes the snapshot views of a pod's image volumes, which must be unmounted.

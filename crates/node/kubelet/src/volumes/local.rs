@@ -51,6 +51,7 @@ impl VolumeManager {
             }
             _ => VolumeError::set_up(name, format!("path {:?}: {error}", source.path)),
         })?;
+
         let options = nfs::mount_options(&bound.persistent);
         let mut target = mount_point(&self.paths.pod_dir(uid(pod)), bound.mount_name(pod));
         if metadata.file_type().is_block_device() {
@@ -65,6 +66,7 @@ impl VolumeManager {
                 .await
                 .map_err(|error| VolumeError::set_up(name, error))?;
         }
+
         let owned = self.apply_fs_group_if_first(pod, bound, path, &target).await;
         owned.map_err(|error| VolumeError::set_up(name, error))?;
         self.expand_local_volume(pod, bound, &target).await;
@@ -83,15 +85,18 @@ impl VolumeManager {
         if self.is_mount_point(target)? {
             return Ok(());
         }
+
         host::files::create_dir(target, 0o750)?;
         let device = PathBuf::from(&source.path);
         let fs_type = source.fs_type.clone().unwrap_or_default();
         let target = target.to_owned();
+
         // A pod that only reads never formats the device. Any other file system is mounted writable, since it cannot be
         // mounted both ways; the pod's containers get it read-only.
         if pvc::is_read_only(bound.volume) && !filesystems::has_signature(&LinuxRunner, &device).await? {
             options.push("ro".to_owned());
         }
+
         // In a task, so that deleting the pod kills no `mkfs` or `fsck`.
         let mount = self.context.tasks.spawn(async move {
             let size = device_size(&device)?;
@@ -114,6 +119,7 @@ impl VolumeManager {
             host::files::create_dir(target, 0o750)?;
             self.mounts.bind(directory, target)?;
         }
+
         // A bind mount takes options only on remount. No container gets the mount before that has succeeded.
         let options = format!("remount,bind,{}", options.join(","));
         LinuxRunner.run(&tool_command("mount", &["-o", &options], target)).await?;
@@ -136,6 +142,7 @@ impl VolumeManager {
             }
             return Ok(());
         }
+
         let actual_gid = target.stat()?.gid();
         if actual_gid != requested_gid {
             let note = format!(
@@ -159,26 +166,26 @@ impl VolumeManager {
 
     /// The periodic check of a volume that is set up at `target`. A failure never keeps containers from starting.
     pub(super) async fn check_local_volume(&self, pod: &Pod, volume: &Volume, target: &Path) {
-        let Some(claim_name) = pvc::claim_name(pod, volume) else { return };
-        let failed = |error: anyhow::Error| {
+        if let Err(error) = self.expand_if_requested(pod, volume, target).await {
             tracing::warn!(
                 error = error.to_string(),
                 pod = full_name(pod),
                 volume = volume.name,
                 "failed to check a local volume"
             );
-        };
-        let claim = match self.read_claim(pod, &claim_name).await {
-            Ok(claim) if csi::may_need_expansion(&claim) => claim,
-            Ok(_) => return,
-            Err(error) => return failed(error),
-        };
-        match self.bound_volume(&claim).await {
-            Ok(persistent) => {
-                self.expand_local_volume(pod, &BoundVolume { volume, claim, persistent }, target).await
-            }
-            Err(error) => failed(error),
         }
+    }
+
+    async fn expand_if_requested(&self, pod: &Pod, volume: &Volume, target: &Path) -> anyhow::Result<()> {
+        let Some(claim_name) = pvc::claim_name(pod, volume) else { return Ok(()) };
+        let claim = self.read_claim(pod, &claim_name).await?;
+        if !csi::may_need_expansion(&claim) {
+            return Ok(());
+        }
+
+        let persistent = self.bound_volume(&claim).await?;
+        self.expand_local_volume(pod, &BoundVolume { volume, claim, persistent }, target).await;
+        Ok(())
     }
 
     /// Completes an expansion, after an administrator has grown the storage and raised the PersistentVolume's capacity.
@@ -195,6 +202,7 @@ async fn grow_file_system(bound: &BoundVolume<'_>, target: &Path) -> anyhow::Res
     if bound.is_block() || path.is_directory() {
         return Ok(());
     }
+
     ensure!(!pvc::is_read_only(bound.volume), "requested read-only file system");
     let size = device_size(&path)?;
     filesystems::grow(&LinuxRunner, &path, size, target).await

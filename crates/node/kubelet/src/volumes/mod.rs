@@ -128,10 +128,12 @@ pub(crate) fn volume_path(pod_dir: &Path, volume: &Volume) -> PathBuf {
     if volume.nfs.is_some() {
         return nfs::mount_point(pod_dir, &volume.name);
     }
+
     let directory = volume_dir(pod_dir, volume);
     if volume.csi.is_some() {
         return directory.join("mount");
     }
+
     if pvc::uses_pvc(volume)
         && let Some((_, target)) = pvc::read_link(pod_dir, volume)
     {
@@ -184,13 +186,16 @@ impl VolumeManager {
     /// Sets up or refreshes the volumes that the pod's containers use. Returns when the next refresh is due.
     pub async fn prepare(&self, pod: &Pod, pod_ips: &[String]) -> Result<Option<Timestamp>, VolumeError> {
         let _set_up = self.set_ups.lock(uid(pod).to_owned()).await;
-        let mut refresh: Option<Timestamp> = None;
-        let mut first_error = None;
-        let mut to_check = Vec::new();
+
         // All at once, as upstream: one slow driver or server must not add to the wait for the others.
         let set_ups: Vec<_> =
             used_volumes(pod).map(|volume| self.set_up_volume(pod, pod_ips, volume)).collect();
-        for SetUpResult { volume, was_mounted, prepared } in futures::future::join_all(set_ups).await {
+        let results = futures::future::join_all(set_ups).await;
+
+        let mut refresh: Option<Timestamp> = None;
+        let mut first_error = None;
+        let mut to_check = Vec::new();
+        for SetUpResult { volume, was_mounted, prepared } in results {
             if prepared.is_ok() && (volume.csi.is_some() || pvc::uses_pvc(volume)) {
                 let target = volume_path(&self.paths.pod_dir(uid(pod)), volume);
                 let driver = self.csi.driver_at(&target);
@@ -198,22 +203,26 @@ impl VolumeManager {
                     to_check.push(MountedVolume { volume, driver, target, was_mounted });
                 }
             }
+
             // A deleted ConfigMap must not stop the other volumes, such as the token's, from being refreshed.
             match prepared {
-                Ok(due) => refresh = refresh.into_iter().chain(due).min(),
+                Ok(due) => refresh = earliest(refresh, due),
                 Err(error @ VolumeError::AttachLimit { .. }) => first_error = Some(error),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
+
         // Last, and not in the first pass after a kubelet restart: containers must not wait for a slow driver.
         for MountedVolume { volume, driver, target, was_mounted } in to_check {
-            match driver {
-                _ if !was_mounted => {}
-                Some(driver) => self.check_csi_volume(pod, volume, &driver, &target).await,
-                None => self.check_local_volume(pod, volume, &target).await,
+            if was_mounted {
+                match driver {
+                    Some(driver) => self.check_csi_volume(pod, volume, &driver, &target).await,
+                    None => self.check_local_volume(pod, volume, &target).await,
+                }
             }
-            refresh = refresh.into_iter().chain([self.context.clock.now() + csi::CHECK_INTERVAL]).min();
+            refresh = earliest(refresh, Some(self.context.clock.now() + csi::CHECK_INTERVAL));
         }
+
         first_error.map_or(Ok(refresh), Err)
     }
 
@@ -221,18 +230,21 @@ impl VolumeManager {
         let was_mounted = self.states.is_mounted(uid(pod), &volume.name);
         let started = Instant::now();
         let mut plugin = metrics_plugin_name(volume);
+
         let prepared = if pvc::uses_pvc(volume) {
             self.prepare_claim(pod, volume, &mut plugin).await.map(|()| None)
         } else {
-            let prepared = self.prepare_one(pod, pod_ips, volume).await;
+            let prepared = self.prepare_inline_volume(pod, pod_ips, volume).await;
             prepared.map_err(|reason| VolumeError::SetUp { volume: volume.name.clone(), reason })
         };
+
         if prepared.is_ok() && !was_mounted {
             self.add_upstream_name(pod, volume).await;
         }
         if let Some(plugin) = plugin {
             self.states.record_set_up(uid(pod), &volume.name, &plugin, started, prepared.is_ok());
         }
+
         SetUpResult { volume, was_mounted, prepared }
     }
 
@@ -243,7 +255,8 @@ impl VolumeManager {
         }
     }
 
-    /// An installer of a CNI plugin would otherwise wait, or do nothing, without an error.
+    /// Warns if a hostPath is a CNI directory that cannot be used. An installer of a CNI plugin would otherwise wait, or do
+    /// nothing, without an error.
     async fn prepare_cni_path(&self, pod: &Pod, path: &Path) -> std::io::Result<()> {
         let cni = self.cni.clone();
         let path = path.to_owned();
@@ -264,7 +277,8 @@ impl VolumeManager {
             || (self.is_mount_point(path)? && !self.csi.is_incomplete_at(path)))
     }
 
-    async fn prepare_one(
+    /// Sets up or refreshes a volume that is not a PVC. Returns when it must be refreshed.
+    async fn prepare_inline_volume(
         &self,
         pod: &Pod,
         pod_ips: &[String],
@@ -280,26 +294,32 @@ impl VolumeManager {
             }
             return Ok(None);
         }
+
         // An image volume is pulled when the first container that mounts it is created.
         if volume.image.is_some() {
             return Ok(None);
         }
+
         if let Some(source) = csi::inline_source(pod, volume) {
             if !self.is_mounted(pod, volume, &path)? {
                 self.csi.publish(pod, &source).await?;
             }
             return Ok(None);
         }
+
         if let Some(source) = &volume.nfs {
             self.mount_nfs(source, &[], false, &path).await?;
             return Ok(None);
         }
+
         if let Some(source) = &volume.empty_dir {
             self.set_up_empty_dir(pod, source, &path)?;
             return Ok(None);
         }
-        let gathered = self.projector.collect_files(pod, pod_ips, volume).await?;
-        let Some(projected) = gathered else { return Err(unsupported_type_error(volume)) };
+
+        let Some(projected) = self.projector.collect_files(pod, pod_ips, volume).await? else {
+            return Err(unsupported_type_error(volume));
+        };
         self.write_files(pod, volume, &path, projected.files)?;
         Ok(projected.refresh_at)
     }
@@ -314,13 +334,17 @@ impl VolumeManager {
                 file.mode |= 0o440;
             }
         }
+
         let is_secret = volume.secret.is_some() || volume.projected.is_some();
-        self.create_directory(path, if is_secret { Medium::Memory { size: None } } else { Medium::Disk })?;
-        volume_ownership::set_root(pod, path, if volume.config_map.is_some() { 0o777 } else { 0o1777 })?;
+        let medium = if is_secret { Medium::Memory { size: None } } else { Medium::Disk };
+        let root_mode = if volume.config_map.is_some() { 0o777 } else { 0o1777 };
+        self.create_directory(path, medium)?;
+        volume_ownership::set_root(pod, path, root_mode)?;
         for mount_point in nested_mounts::mount_points(pod, &volume.name, &files) {
             host::files::create_dir_if_missing(&path.join(mount_point), 0o755)?;
         }
-        // Upstream's name, by which programs that watch the volume leave the directory out.
+
+        // Named as by upstream's `AtomicWriter`, because programs that watch the volume skip the directory by its name.
         let time = self.context.clock.now().strftime("%Y_%m_%d_%H_%M_%S");
         let generation = format!("{time}.{}", self.context.entropy.u64() >> 32);
         host::files::project(path, &files, &generation).map(drop)
@@ -338,11 +362,13 @@ impl VolumeManager {
         let directory = self.paths.pod_dir(uid);
         let _no_set_up_in_progress = self.set_ups.lock(uid.to_owned()).await;
         let _no_mount_in_progress = self.device_mounts.lock(uid.to_owned()).await;
+
         // A subPath keeps its volume's file system mounted, so it goes before the driver unstages the volume.
         self.unmount_under(directory.join("volume-subpaths")).await?;
         self.csi.unpublish_all(uid).await?;
         self.unmount_under(directory.clone()).await?;
         self.release_images(uid).await?;
+
         for part in ["volumes", "volumeDevices", "volume-subpaths", CLAIMS_DIR] {
             host::remove::remove_tree(&directory.join(part))?;
         }
@@ -353,6 +379,7 @@ impl VolumeManager {
         if !directory.is_present() {
             return Ok(());
         }
+
         let mounts = self.mounts.clone();
         run_blocking(move || host::mount::unmount_under(mounts.as_ref(), &directory)).await
     }
@@ -370,6 +397,11 @@ impl VolumeManager {
 /// timeout, so that each operation of a pod holds at most one thread.
 async fn run_blocking(work: impl FnOnce() -> std::io::Result<()> + Send + 'static) -> std::io::Result<()> {
     small_code::spawn_blocking(work).await?
+}
+
+/// The earlier of two refresh times, where `None` means never.
+fn earliest(first: Option<Timestamp>, second: Option<Timestamp>) -> Option<Timestamp> {
+    first.into_iter().chain(second).min()
 }
 
 fn unsupported_type_error(volume: &Volume) -> anyhow::Error {

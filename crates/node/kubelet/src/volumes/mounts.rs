@@ -27,29 +27,38 @@ pub(crate) struct MountParts<'a> {
 impl VolumeManager {
     /// The devices of a container's `volumeDevices`.
     pub fn container_devices(&self, pod: &Pod, container: &Container) -> Result<Vec<Device>, ConfigError> {
-        let device = |device: &VolumeDevice| {
-            let VolumeDevice { name, device_path } = device;
-            if !device_path.starts_with('/') {
-                return Err(ConfigError::new(format!(
-                    "error DevicePath `{device_path}` must be an absolute path"
-                )));
-            }
-            let volume = spec(pod).volumes.iter().flatten().find(|volume| volume.name == *name);
-            // Not every runtime follows links, such as those in /dev/disk.
-            let path = pvc::device_link(&self.paths.pod_dir(uid(pod)), name).real_path();
-            let (Some(volume), Ok(path)) = (volume, path) else {
-                return Err(ConfigError::new(format!(
-                    "cannot find volume {name:?} to pass into container {:?} in volumeDevices",
-                    container.name
-                )));
-            };
-            Ok(Device {
-                container_path: device_path.clone(),
-                host_path: path.to_string_lossy().into_owned(),
-                permissions: if pvc::is_read_only(volume) { "r" } else { "rwm" }.to_owned(),
-            })
+        let devices = container.volume_devices.iter().flatten();
+        devices.map(|device| self.block_device(pod, container, device)).collect()
+    }
+
+    fn block_device(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        device: &VolumeDevice,
+    ) -> Result<Device, ConfigError> {
+        let VolumeDevice { name, device_path } = device;
+        if !device_path.starts_with('/') {
+            return Err(ConfigError::new(format!(
+                "error DevicePath `{device_path}` must be an absolute path"
+            )));
+        }
+
+        let volume = find_volume(pod, name);
+        // Not every runtime follows links, such as those in /dev/disk.
+        let path = pvc::device_link(&self.paths.pod_dir(uid(pod)), name).real_path();
+        let (Some(volume), Ok(path)) = (volume, path) else {
+            return Err(ConfigError::new(format!(
+                "cannot find volume {name:?} to pass into container {:?} in volumeDevices",
+                container.name
+            )));
         };
-        container.volume_devices.iter().flatten().map(device).collect()
+
+        Ok(Device {
+            container_path: device_path.clone(),
+            host_path: path.to_string_lossy().into_owned(),
+            permissions: if pvc::is_read_only(volume) { "r" } else { "rwm" }.to_owned(),
+        })
     }
 
     pub async fn container_mounts(
@@ -62,27 +71,26 @@ impl VolumeManager {
         for (position, volume_mount) in container.volume_mounts.iter().flatten().enumerate() {
             mounts.push(self.volume_mount(pod, container, parts, position, volume_mount).await?);
         }
-        let has = |mounts: &[Mount], path: &str| mounts.iter().any(|mount| mount.container_path == path);
-        if !has(&mounts, HOSTS) {
-            mounts.push(managed_file_mount(parts, HOSTS, &self.write_hosts_file(pod, parts.pod_ips)?));
+
+        if !mounts.iter().any(|mount| mount.container_path == HOSTS) {
+            let file = self.write_hosts_file(pod, parts.pod_ips)?;
+            mounts.push(managed_file_mount(parts, HOSTS, &file));
         }
+
         if let Some(path) = container.termination_message_path.as_deref().filter(|path| !path.is_empty()) {
             let file = termination_file(&self.paths.pod_dir(uid(pod)), &container.name, parts.attempt);
-            let file_error = |error: std::io::Error| ConfigError::new(format!("{}: {error}", file.display()));
-            if let Some(parent) = file.parent() {
-                host::files::create_dir(parent, 0o750).map_err(file_error)?;
-            }
-            // Whatever user the container runs as may write to it.
-            offload::fs::write(&file, b"").map_err(file_error)?;
-            host::files::set_mode(&file, 0o666).map_err(file_error)?;
+            create_termination_file(&file)
+                .map_err(|error| ConfigError::new(format!("{}: {error}", file.display())))?;
             mounts.push(managed_file_mount(parts, path, &file));
         }
+
         Ok(mounts)
     }
 
     fn write_hosts_file(&self, pod: &Pod, pod_ips: &[String]) -> Result<PathBuf, ConfigError> {
-        let node = if is_host_network(pod) { read_node_hosts()? } else { String::new() };
-        let text = hosts_file(pod, pod_ips, &self.node.cluster.domain, &node);
+        let node_hosts = if is_host_network(pod) { read_node_hosts()? } else { String::new() };
+        let text = hosts_file(pod, pod_ips, &self.node.cluster.domain, &node_hosts);
+
         let path = self.paths.pod_dir(uid(pod)).join("etc-hosts");
         // Written in place: containers that have it mounted hold on to the file, not to its name.
         offload::fs::write(&path, text)
@@ -99,28 +107,33 @@ impl VolumeManager {
         position: usize,
         volume_mount: &VolumeMount,
     ) -> Result<Mount, ConfigError> {
-        let volume = spec(pod).volumes.iter().flatten().find(|volume| volume.name == volume_mount.name);
-        let volume = volume
+        let volume = find_volume(pod, &volume_mount.name)
             .ok_or_else(|| ConfigError::new(format!("volume {:?} is not defined", volume_mount.name)))?;
         let pod_dir = self.paths.pod_dir(uid(pod));
         if pvc::device_link(&pod_dir, &volume.name).is_link() {
             return Err(ConfigError::new(pvc::mounted_block_volume(&volume.name)));
         }
+
         let mut path = self.path_of(pod, volume);
-        // The runtime would hang on it, without a word to the user.
-        if volume.host_path.is_some() || volume.nfs.is_some() || volume.csi.is_some() || pvc::uses_pvc(volume)
-        {
+        // The runtime would hang on a path that does not respond, and the user would see no error.
+        let may_hang = volume.host_path.is_some()
+            || volume.nfs.is_some()
+            || volume.csi.is_some()
+            || pvc::uses_pvc(volume);
+        if may_hang {
             self.path_prober.check_responds(&path).await.map_err(ConfigError::caused_by)?;
         }
         self.check_local_path(pod, volume)?;
         // The container gets the directory that is at a local volume's path now, and so must a backup.
         self.add_upstream_name(pod, volume).await;
+
         if volume_mount.bind_mount_options.as_ref().is_some_and(|options| !options.is_empty()) {
             return Err(ConfigError::new(format!(
                 "volume {:?} requested bindMountOptions, which are not supported",
                 volume_mount.name
             )));
         }
+
         let recursive_read_only = is_recursive_read_only(volume_mount, parts.isolation)?;
         let selinux_relabel = parts.isolation.relabel && self.may_relabel(&pod_dir, volume, &path)?;
         let inner_path = sub_path(volume_mount, parts.env)?;
@@ -134,10 +147,12 @@ impl VolumeManager {
                 ..Mount::default()
             });
         }
+
         if let Some(inner_path) = inner_path {
             let mount_point = pod_dir.join("volume-subpaths").join(&volume_mount.name).join(&container.name);
             path = self.bind_sub_path(path, &inner_path, mount_point.join(position.to_string())).await?;
         }
+
         let propagation = self.propagation(volume_mount, &path)?;
         // An overlay mount cannot be idmapped.
         let id_mappings =
@@ -163,6 +178,7 @@ impl VolumeManager {
             Some("Bidirectional") => MountPropagation::PropagationBidirectional,
             _ => return Ok(MountPropagation::PropagationPrivate),
         };
+
         let agent_dir = self.paths.agent_dir();
         if path.starts_with(&agent_dir) {
             host::mount::make_shared(&agent_dir).map_err(|error| {
@@ -185,6 +201,7 @@ impl VolumeManager {
         let mounts = self.mounts.clone();
         let relative = without_trailing_slash(inner_path);
         let at = mount_point.clone();
+
         let bound =
             run_blocking(move || host::mount::bind_beneath(mounts.as_ref(), &volume, &relative, &at)).await;
         bound.map_err(|error| {
@@ -205,11 +222,16 @@ impl VolumeManager {
             let is_in_storage_dir = path.parent() == Some(self.paths.storage_dir().as_path());
             return Ok(is_in_storage_dir || self.paths.is_node_path_volume(path));
         }
+
         let table = host::mount::table().map_err(ConfigError::caused_by)?;
-        let mount = table.into_iter().rfind(|mount| mount.at == path);
-        let has = |option: &str| mount.iter().flat_map(|mount| &mount.options).any(|found| found == option);
-        Ok(has("seclabel") && has("rw") && !pvc::is_read_only(volume))
+        let Some(mount) = table.into_iter().rfind(|mount| mount.at == path) else { return Ok(false) };
+        let has_option = |option: &str| mount.options.iter().any(|found| found == option);
+        Ok(has_option("seclabel") && has_option("rw") && !pvc::is_read_only(volume))
     }
+}
+
+fn find_volume<'a>(pod: &'a Pod, name: &str) -> Option<&'a Volume> {
+    spec(pod).volumes.iter().flatten().find(|volume| volume.name == name)
 }
 
 /// The node's hosts file. A comment in another encoding than UTF-8 must not hide its entries.
@@ -242,6 +264,16 @@ pub(crate) fn termination_file(pod_dir: &Path, container: &str, attempt: u32) ->
     pod_dir.join("containers").join(container).join(format!("{attempt}"))
 }
 
+fn create_termination_file(file: &Path) -> std::io::Result<()> {
+    if let Some(parent) = file.parent() {
+        host::files::create_dir(parent, 0o750)?;
+    }
+
+    offload::fs::write(file, b"")?;
+    // Whatever user the container runs as may write to it.
+    host::files::set_mode(file, 0o666)
+}
+
 fn managed_file_mount(parts: &MountParts<'_>, container_path: &str, host_path: &Path) -> Mount {
     Mount {
         container_path: container_path.to_owned(),
@@ -258,6 +290,7 @@ fn sub_path(volume_mount: &VolumeMount, env: &[(String, String)]) -> Result<Opti
     let Some(expression) = volume_mount.sub_path_expr.as_deref().filter(|text| !text.is_empty()) else {
         return Ok(volume_mount.sub_path.clone().filter(|path| !path.is_empty()));
     };
+
     let missing = std::cell::RefCell::new(Vec::new());
     let path = expand(expression, &mut SizeBudget::default(), |name| {
         let found = env.iter().find(|(known, value)| known == name && !value.is_empty());
@@ -266,6 +299,7 @@ fn sub_path(volume_mount: &VolumeMount, env: &[(String, String)]) -> Result<Opti
         }
         found.map(|(_, value)| value.clone())
     })?;
+
     match missing.into_inner().as_slice() {
         [] => Ok(Some(path)),
         names => Err(ConfigError::new(format!("missing value for {}", names.join(", ")))),

@@ -15,12 +15,14 @@ use crate::pod::{all_containers, ephemeral_containers};
 pub(super) fn mount_points(pod: &Pod, volume: &str, files: &Files) -> BTreeSet<PathBuf> {
     let of_containers = all_containers(pod).map(|container| &container.volume_mounts);
     let of_ephemeral_containers = ephemeral_containers(pod).iter().map(|container| &container.volume_mounts);
+
     let mut directories = BTreeSet::new();
     for mounts in of_containers.chain(of_ephemeral_containers).flatten() {
         for outer in mounts.iter().filter(|mount| mount.name == volume) {
             directories.extend(directly_below(outer, mounts));
         }
     }
+
     // A projected file or directory is a mount point already, and a directory of its name would hide it.
     directories.retain(|directory| !files.keys().any(|file| Path::new(file).starts_with(directory)));
     directories
@@ -35,6 +37,7 @@ fn directly_below(outer: &VolumeMount, mounts: &[VolumeMount]) -> Vec<PathBuf> {
         .filter_map(|mount| Some(path_of(mount).strip_prefix(&root).ok()?.to_owned()))
         .filter(|relative| !relative.as_os_str().is_empty())
         .collect();
+
     let is_in_another = |path: &PathBuf| below.iter().any(|other| other != path && path.starts_with(other));
     below.iter().filter(|path| !is_in_another(path)).cloned().collect()
 }

@@ -44,11 +44,13 @@ fn mount_command(
     if server.starts_with('-') || server.contains(|letter: char| letter.is_whitespace() || letter == ',') {
         bail!("nfs server {server:?} is not a host name or an IP address");
     }
+
     let export = if server.parse::<Ipv6Addr>().is_ok() {
         format!("[{server}]:{path}")
     } else {
         format!("{server}:{path}")
     };
+
     let mut options: Vec<&str> =
         options.iter().map(String::as_str).filter(|option| !option.is_empty()).collect();
     // The last option wins. With `bg`, the program would report success and mount later.
@@ -56,8 +58,12 @@ fn mount_command(
     if read_only || source.read_only == Some(true) {
         options.push("ro");
     }
-    let command = Command::new("mount.nfs").args([export]).args([at]).args(["-o", &options.join(",")]);
-    let mut command = command.timeout(MOUNT_TIMEOUT);
+
+    let mut command = Command::new("mount.nfs")
+        .args([export])
+        .args([at])
+        .args(["-o", &options.join(",")])
+        .timeout(MOUNT_TIMEOUT);
     let inherited = std::env::var("PATH").unwrap_or_else(|_| "/usr/bin:/bin".to_owned());
     command.env.insert("PATH".into(), format!("{HELPER_DIRS}:{inherited}").into());
     Ok(command)
@@ -75,6 +81,7 @@ impl VolumeManager {
         if self.is_mount_point(at)? {
             return Ok(());
         }
+
         let command = mount_command(source, options, read_only, at)?;
         host::files::create_dir_if_missing(at, 0o750)?;
         match LinuxRunner.run(&command).await {

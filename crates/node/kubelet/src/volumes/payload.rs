@@ -36,7 +36,9 @@ impl FileAccess {
     /// Tokens, certificates and trust bundles are private whenever it is known who reads them.
     pub fn of_credential(self, pod: &Pod, user: Option<i64>) -> Self {
         let user = user.or(self.user).or_else(|| fs_user(pod));
-        self.with((user.is_some() || fs_group(pod).is_some()).then_some(0o600), user)
+        let is_reader_known = user.is_some() || fs_group(pod).is_some();
+        let mode = if is_reader_known { 0o600 } else { self.mode };
+        Self { mode, user }
     }
 }
 
@@ -44,17 +46,19 @@ fn projected_file(
     bytes: Vec<u8>,
     FileAccess { mode, user }: FileAccess,
 ) -> Result<ProjectedFile, ConfigError> {
-    let valid = |user: i64| {
-        let id = i32::try_from(user).and_then(u32::try_from);
-        id.map_err(|_| ConfigError::new(format!("user {user} must be between 0 and {}", i32::MAX)))
-    };
     Ok(ProjectedFile {
         bytes,
         mode: u32::try_from(mode).unwrap_or(0o644) & 0o777,
-        user: user.map(valid).transpose()?,
+        user: user.map(checked_user_id).transpose()?,
     })
 }
 
+fn checked_user_id(user: i64) -> Result<u32, ConfigError> {
+    let id = i32::try_from(user).and_then(u32::try_from);
+    id.map_err(|_| ConfigError::new(format!("user {user} must be between 0 and {}", i32::MAX)))
+}
+
+/// The files for the source's `items`, or one for every key if it lists none.
 fn select_items(
     data: &BTreeMap<String, Vec<u8>>,
     options: &SourceOptions<'_>,
@@ -65,6 +69,7 @@ fn select_items(
             data.iter().map(|(key, bytes)| Ok((key.clone(), projected_file(bytes.clone(), options.access)?)));
         return all.try_collect_btree();
     };
+
     let mut files = Files::new();
     for item in items {
         match data.get(&item.key) {
@@ -87,6 +92,7 @@ pub(crate) fn config_map(map: &ConfigMap, options: &SourceOptions<'_>) -> Result
     for (key, bytes) in map.binary_data.iter().flatten() {
         data.insert(key.clone(), bytes.0.clone());
     }
+
     select_items(&data, options, "configmap references non-existent config key")
 }
 
@@ -110,8 +116,9 @@ pub(crate) fn downward(
         } else {
             String::new()
         };
-        files
-            .insert(item.path.clone(), projected_file(text.into_bytes(), access.with(item.mode, item.user))?);
+
+        let file = projected_file(text.into_bytes(), access.with(item.mode, item.user))?;
+        files.insert(item.path.clone(), file);
     }
     Ok(files)
 }

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::payload::{self, FileAccess, Files, SourceOptions};
-use super::trust_bundles;
+use super::{earliest, trust_bundles};
 use crate::node_info::NodeInfo;
 use crate::object_cache::{Cached, ObjectCache};
 use crate::pod::namespace;
@@ -52,6 +52,7 @@ impl Projector {
         volume: &Volume,
     ) -> Result<Option<ProjectedFiles>, ConfigError> {
         let reader = SourceReader { projector: self, pod, pod_ips };
+
         if let Some(source) = &volume.config_map {
             let options = SourceOptions {
                 items: source.items.as_deref(),
@@ -60,6 +61,7 @@ impl Projector {
             };
             return Ok(Some(reader.config_map(&source.name, &options).await?.into()));
         }
+
         if let Some(source) = &volume.secret {
             let options = SourceOptions {
                 items: source.items.as_deref(),
@@ -69,11 +71,13 @@ impl Projector {
             let name = source.secret_name.as_deref().unwrap_or_default();
             return Ok(Some(reader.secret(name, &options).await?.into()));
         }
+
         if let Some(source) = &volume.downward_api {
             let access = FileAccess::DEFAULT.with(source.default_mode, source.default_user);
             let items = source.items.as_deref().unwrap_or_default();
             return Ok(Some(payload::downward(&reader.downward(), items, access)?.into()));
         }
+
         match &volume.projected {
             Some(source) => reader.projected(source).await.map(Some),
             None => Ok(None),
@@ -116,12 +120,13 @@ impl SourceReader<'_> {
 
     async fn projected(&self, volume: &ProjectedVolumeSource) -> Result<ProjectedFiles, ConfigError> {
         let access = FileAccess::DEFAULT.with(volume.default_mode, volume.default_user);
+
         let mut files = Files::new();
         let mut refresh_at: Option<Timestamp> = None;
         for source in volume.sources.iter().flatten() {
             let projected = self.projection(source, access).await?;
             files.extend(projected.files);
-            refresh_at = refresh_at.into_iter().chain(projected.refresh_at).min();
+            refresh_at = earliest(refresh_at, projected.refresh_at);
         }
         Ok(ProjectedFiles { files, refresh_at })
     }
@@ -132,8 +137,11 @@ impl SourceReader<'_> {
         access: FileAccess,
     ) -> Result<ProjectedFiles, ConfigError> {
         let Projector { certificates, context, node_name, .. } = self.projector;
-        let issued = certificates.get(context, node_name, self.pod, projection).await;
-        let issued = issued.map_err(ConfigError::caused_by)?;
+        let issued = certificates
+            .get(context, node_name, self.pod, projection)
+            .await
+            .map_err(ConfigError::caused_by)?;
+
         let access = access.of_credential(self.pod, projection.user);
         let bundle = format!("{}{}", issued.key, issued.chain);
         let contents = [
@@ -141,6 +149,7 @@ impl SourceReader<'_> {
             (&projection.key_path, issued.key),
             (&projection.certificate_chain_path, issued.chain),
         ];
+
         let mut files = Files::new();
         for (path, text) in contents {
             if let Some(path) = path.as_deref().filter(|path| !path.is_empty()) {
@@ -160,33 +169,39 @@ impl SourceReader<'_> {
             let options = SourceOptions { items: projection.items.as_deref(), access, optional };
             return Ok(self.config_map(&projection.name, &options).await?.into());
         }
+
         if let Some(projection) = &source.secret {
             let optional = projection.optional.unwrap_or(false);
             let options = SourceOptions { items: projection.items.as_deref(), access, optional };
             return Ok(self.secret(&projection.name, &options).await?.into());
         }
+
         if let Some(projection) = &source.downward_api {
             let items = projection.items.as_deref().unwrap_or_default();
             return Ok(payload::downward(&self.downward(), items, access)?.into());
         }
+
         if let Some(projection) = &source.service_account_token {
             let audience = projection.audience.as_deref().unwrap_or_default();
             let token_spec =
                 TokenSpec { audience, lifetime: projection.expiration_seconds, ..TokenSpec::default() };
-            let token = self.projector.tokens.get(&self.projector.context, self.pod, token_spec).await;
-            let token = token.map_err(ConfigError::caused_by)?;
+            let Projector { tokens, context, .. } = self.projector;
+            let token = tokens.get(context, self.pod, token_spec).await.map_err(ConfigError::caused_by)?;
+
             let access = access.of_credential(self.pod, projection.user);
             let files = payload::credential_file(&projection.path, token.text, access)?;
             return Ok(ProjectedFiles { files, refresh_at: Some(token.renew_at) });
         }
+
         if let Some(projection) = &source.cluster_trust_bundle {
-            let bundles = self.projector.objects.trust_bundles(projection).await;
-            let bundles =
-                bundles.ok_or_else(|| ConfigError::new("ClusterTrustBundle informer has not yet synced"))?;
+            let Some(bundles) = self.projector.objects.trust_bundles(projection).await else {
+                return Err(ConfigError::new("ClusterTrustBundle informer has not yet synced"));
+            };
             let anchors = trust_bundles::anchors(projection, &bundles)?;
             let access = access.of_credential(self.pod, projection.user);
             return Ok(payload::credential_file(&projection.path, anchors, access)?.into());
         }
+
         match &source.pod_certificate {
             Some(projection) => self.certificate(projection, access).await,
             None => Err(ConfigError::new("this projected volume source is not supported")),

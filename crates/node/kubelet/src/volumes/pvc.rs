@@ -73,7 +73,8 @@ impl BoundVolume<'_> {
         self.persistent.metadata.name.as_deref().unwrap_or_default()
     }
 
-    /// The name of its mount point: as upstream that of the PersistentVolume, unless another volume of the pod may use that.
+    /// The name of its mount point. As upstream, that is the PersistentVolume's name, unless another volume of the pod could
+    /// get the same one.
     pub fn mount_name(&self, pod: &Pod) -> &str {
         let claim = claim_name(pod, self.volume);
         let mut others = crate::pod::used_volumes(pod).filter(|other| other.name != self.volume.name);
@@ -85,7 +86,7 @@ impl BoundVolume<'_> {
         self.persistent.spec.as_ref().is_some_and(|spec| spec.volume_mode.as_deref() == Some("Block"))
     }
 
-    fn is_for_one_pod(&self) -> bool {
+    fn is_read_write_once_pod(&self) -> bool {
         let mut modes = self.persistent.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
         modes.any(|mode| mode == "ReadWriteOncePod")
     }
@@ -99,7 +100,7 @@ fn plugin_name(driver: Option<&str>, is_nfs: bool) -> String {
     }
 }
 
-/// Upstream's message if a container uses a volume in the other mode.
+/// Fails with upstream's message if a container uses the volume in the other mode.
 fn check_volume_mode(pod: &Pod, volume: &str, block: bool) -> anyhow::Result<()> {
     for container in all_containers(pod) {
         if block && container.volume_mounts.iter().flatten().any(|mount| mount.name == volume) {
@@ -127,36 +128,27 @@ impl VolumeManager {
     ) -> Result<(), VolumeError> {
         let Some(claim_name) = claim_name(pod, volume) else { return Ok(()) };
         let pod_dir = self.paths.pod_dir(uid(pod));
+
         if let Some((link, target)) = read_link(&pod_dir, volume) {
-            // The link outlives a reboot. Mounts do not, and the disk of a host path may be missing.
-            let is_intact = if is_own_mount(&self.paths, &target) {
-                self.is_mounted(pod, volume, &target)
-                    .map_err(|reason| VolumeError::set_up(&volume.name, reason))?
-            } else if self.states.is_mounted(uid(pod), &volume.name) {
-                true
-            } else {
-                self.path_prober
-                    .check_responds(&target)
-                    .await
-                    .map_err(|error| VolumeError::set_up(&volume.name, error))?;
-                target.is_present()
-            };
-            if is_intact {
+            if self.is_link_intact(pod, volume, &target).await? {
                 let is_nfs = target.starts_with(nfs::mount_point(&pod_dir, ""));
                 *plugin = Some(plugin_name(self.csi.driver_at(&target).as_deref(), is_nfs));
                 return Ok(());
             }
             offload::fs::remove_file(link).map_err(|error| VolumeError::set_up(&volume.name, error))?;
         }
+
         let unprocessed = |reason| VolumeError::Unprocessed { volume: volume.name.clone(), reason };
         let (claim, persistent) = self.usable_claim(pod, volume, &claim_name).await.map_err(|reason| {
             unprocessed(anyhow!("error processing PVC {}/{claim_name}: {reason}", namespace(pod)))
         })?;
         let bound = BoundVolume { volume, claim, persistent };
         check_volume_mode(pod, &volume.name, bound.is_block()).map_err(unprocessed)?;
+
         let spec = bound.persistent.spec.as_ref();
         let driver = spec.and_then(|spec| spec.csi.as_ref()).map(|source| source.driver.as_str());
         *plugin = Some(plugin_name(driver, spec.is_some_and(|spec| spec.nfs.is_some())));
+
         self.check_node_affinity(&bound).await?;
         let local_path = spec.and_then(|spec| spec.local.as_ref()).map(|source| &source.path);
         let host_path = spec.and_then(|spec| spec.host_path.as_ref()).map(|source| &source.path);
@@ -171,10 +163,30 @@ impl VolumeManager {
         self.record_claim(pod, &bound)?;
         // Only for a local volume does the set-up depend on that of other pods.
         let _lock = local_path.is_some().then_some(lock);
+
         let target = self.set_up_claim(pod, &bound).await?;
         let link_path =
             if bound.is_block() { device_link(&pod_dir, &volume.name) } else { volume_dir(&pod_dir, volume) };
         create_link(&target, &link_path).map_err(|error| VolumeError::set_up(bound.name(), error))
+    }
+
+    /// Whether the target of a volume's link can still be used. The link outlives a reboot. Mounts do not, and the disk of a
+    /// host path may be missing.
+    async fn is_link_intact(&self, pod: &Pod, volume: &Volume, target: &Path) -> Result<bool, VolumeError> {
+        if is_own_mount(&self.paths, target) {
+            return self
+                .is_mounted(pod, volume, target)
+                .map_err(|error| VolumeError::set_up(&volume.name, error));
+        }
+        if self.states.is_mounted(uid(pod), &volume.name) {
+            return Ok(true);
+        }
+
+        self.path_prober
+            .check_responds(target)
+            .await
+            .map_err(|error| VolumeError::set_up(&volume.name, error))?;
+        Ok(target.is_present())
     }
 
     /// A pod with `nodeName` never meets the scheduler, and the volume's path on another node holds other data.
@@ -182,11 +194,13 @@ impl VolumeManager {
         if bound.persistent.spec.as_ref().is_none_or(|spec| spec.node_affinity.is_none()) {
             return Ok(());
         }
+
         let failed = |reason| VolumeError::NodeAffinity { volume: bound.name().to_owned(), reason };
         let nodes = Api::<Node>::all(self.context.client.clone());
         let node = with_request_timeout(nodes.get(&self.projector.node_name))
             .await
             .map_err(|error| failed(error.into()))?;
+
         if volumes::matches_node_affinity(&node, &bound.persistent) {
             return Ok(());
         }
@@ -196,10 +210,13 @@ impl VolumeManager {
     /// Records that the pod has the volume, unless that is ReadWriteOncePod and another pod has it.
     fn record_claim(&self, pod: &Pod, bound: &BoundVolume<'_>) -> Result<(), VolumeError> {
         let failed = |error: std::io::Error| VolumeError::set_up(bound.name(), error);
-        if bound.is_for_one_pod() && self.is_claimed_by_another_pod(pod, bound.name()).map_err(failed)? {
+        if bound.is_read_write_once_pod()
+            && self.is_claimed_by_another_pod(pod, bound.name()).map_err(failed)?
+        {
             let reason = "volume uses the ReadWriteOncePod access mode and is already in use by another pod";
             return Err(VolumeError::set_up(bound.name(), reason));
         }
+
         ClaimRecord::of(&bound.persistent)
             .write(&self.paths.pod_dir(uid(pod)), &bound.volume.name)
             .map_err(failed)
@@ -209,6 +226,7 @@ impl VolumeManager {
     async fn set_up_claim(&self, pod: &Pod, bound: &BoundVolume<'_>) -> Result<PathBuf, VolumeError> {
         let failed = |reason| VolumeError::SetUp { volume: bound.name().to_owned(), reason };
         let read_only = is_read_only(bound.volume);
+
         if let Some(csi_volume) =
             csi::persistent_source(&bound.persistent, &bound.claim, &bound.volume.name, read_only)
         {
@@ -222,9 +240,11 @@ impl VolumeManager {
             self.csi.expand(pod, &csi_volume, &bound.claim, &target).await;
             return Ok(target);
         }
+
         if bound.is_block() {
             return local_device(&bound.persistent).map_err(failed);
         }
+
         let spec = bound.persistent.spec.clone().unwrap_or_default();
         let options = nfs::mount_options(&bound.persistent);
         if let Some(source) = &spec.nfs {
@@ -278,6 +298,7 @@ impl VolumeManager {
         if claim.metadata.deletion_timestamp.is_some() {
             bail!("PVC is being deleted");
         }
+
         let persistent = self.bound_volume(&claim).await?;
         Ok((claim, persistent))
     }
@@ -287,13 +308,16 @@ impl VolumeManager {
         claim: &PersistentVolumeClaim,
     ) -> anyhow::Result<PersistentVolume> {
         // The phase is not checked: it only follows the binding of both sides.
-        let Some(name) = volumes::volume_name(claim).filter(|_| volumes::is_bound(claim)) else {
-            bail!("PVC is not bound");
+        let name = match volumes::volume_name(claim) {
+            Some(name) if volumes::is_bound(claim) => name,
+            _ => bail!("PVC is not bound"),
         };
-        let persistent =
-            with_request_timeout(Api::<PersistentVolume>::all(self.context.client.clone()).get(name)).await;
-        let persistent =
-            persistent.map_err(|error| anyhow!("failed to fetch PV {name} from API server: {error}"))?;
+
+        let api = Api::<PersistentVolume>::all(self.context.client.clone());
+        let persistent = with_request_timeout(api.get(name))
+            .await
+            .map_err(|error| anyhow!("failed to fetch PV {name} from API server: {error}"))?;
+
         if !volumes::is_prebound_to(&persistent, claim) {
             bail!("PV {name} is bound to another claim");
         }
@@ -330,6 +354,7 @@ impl VolumeManager {
             tracing::warn!(pod = crate::pod::full_name(pod), "{note}");
             self.events.pod_event(pod, EventType::Warning, "VolumeDataMissing", note);
         }
+
         local_path::create_directory(&self.paths, volume, path)
             .map_err(|error| anyhow!("failed to create the volume's directory {}: {error}", path.display()))
     }
@@ -339,13 +364,18 @@ impl VolumeManager {
         if options.is_empty() {
             return Ok(());
         }
+
         let note = format!(
             "mountOptions {options:?} of PersistentVolume {volume} are supported only for CSI, NFS and local volumes"
         );
-        let mut each = options.iter().flat_map(|option| option.split(','));
-        if each.any(|option| matches!(option, "ro" | "noexec" | "nosuid" | "nodev" | "nosymfollow")) {
+        let restricts_access = options
+            .iter()
+            .flat_map(|option| option.split(','))
+            .any(|option| matches!(option, "ro" | "noexec" | "nosuid" | "nodev" | "nosymfollow"));
+        if restricts_access {
             bail!(note);
         }
+
         self.events.pod_event(pod, EventType::Warning, "UnsupportedMountOption", note);
         Ok(())
     }
@@ -356,6 +386,7 @@ fn local_device(volume: &PersistentVolume) -> anyhow::Result<PathBuf> {
     let Some(source) = volume.spec.as_ref().and_then(|spec| spec.local.as_ref()) else {
         bail!("volumeMode Block is supported only for csi and local PersistentVolumes");
     };
+
     match offload::fs::metadata(&source.path) {
         Ok(metadata) if metadata.file_type().is_block_device() => Ok(PathBuf::from(&source.path)),
         Ok(_) => Err(anyhow!("path {:?} is not a block device", source.path)),

@@ -29,12 +29,13 @@ impl VolumeStates {
         succeeded: bool,
     ) {
         let mut pods = self.0.lock();
-        let state =
-            pods.entry(uid.to_owned()).or_default().entry(volume.to_owned()).or_insert_with(|| VolumeState {
-                plugin: plugin.to_owned(),
-                _desired: VOLUMES.with([plugin, "desired_state_of_world"]).track(),
-                mounted: None,
-            });
+        let volumes = pods.entry(uid.to_owned()).or_default();
+        let state = volumes.entry(volume.to_owned()).or_insert_with(|| VolumeState {
+            plugin: plugin.to_owned(),
+            _desired: VOLUMES.with([plugin, "desired_state_of_world"]).track(),
+            mounted: None,
+        });
+
         let actual = VOLUMES.with([plugin, "actual_state_of_world"]);
         if state.mounted.is_none() || !succeeded {
             record_operation("volume_mount", plugin, started, succeeded);
@@ -53,11 +54,11 @@ impl VolumeStates {
     /// Records an attempt to unmount all volumes of a pod.
     pub(super) fn record_teardown(&self, uid: &str, started: Instant, succeeded: bool) {
         let mut pods = self.0.lock();
-        for state in
-            pods.get(uid).into_iter().flat_map(BTreeMap::values).filter(|state| state.mounted.is_some())
-        {
+        let Some(volumes) = pods.get(uid) else { return };
+        for state in volumes.values().filter(|state| state.mounted.is_some()) {
             record_operation("volume_unmount", &state.plugin, started, succeeded);
         }
+
         if succeeded {
             pods.remove(uid);
         }

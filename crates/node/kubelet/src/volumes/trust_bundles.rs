@@ -22,16 +22,17 @@ pub(super) fn anchors(
             None => "combination of signerName and labelSelector matched zero ClusterTrustBundles".to_owned(),
         }));
     }
+
     let mut certificates = BTreeSet::new();
     for bundle in selected {
         let blocks = pem::parse_many(&bundle.spec.trust_bundle)
             .map_err(|error| ConfigError::new(format!("while normalizing trust anchors: {error}")))?;
         certificates.extend(blocks.into_iter().map(pem::Pem::into_contents));
     }
-    let lines = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-    let blocks: Vec<_> =
-        certificates.into_iter().map(|anchor| pem::Pem::new("CERTIFICATE", anchor)).collect();
-    Ok(blocks.iter().map(|block| pem::encode_config(block, lines)).collect())
+
+    let encoding = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+    let blocks = certificates.into_iter().map(|anchor| pem::Pem::new("CERTIFICATE", anchor));
+    Ok(blocks.map(|block| pem::encode_config(&block, encoding)).collect())
 }
 
 fn select_bundles<'a>(
@@ -46,6 +47,7 @@ fn select_bundles<'a>(
         let message = "ClusterTrustBundle projection requires either name or signerName to be set";
         return Err(ConfigError::new(message));
     }
+
     let selector = pod_rules::labels::compile(projection.label_selector.as_ref())
         .map_err(|error| ConfigError::new(format!("while parsing label selector: {error}")))?;
     let is_selected = |bundle: &&ClusterTrustBundle| {

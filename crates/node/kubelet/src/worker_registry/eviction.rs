@@ -29,14 +29,16 @@ impl Eviction {
     /// The pod with phase Failed and this reason, from which `lifecycle` derives its termination.
     pub fn apply_to(&self, pod: &Pod, now: Timestamp) -> Pod {
         let mut pod = pod.clone();
+
         let grace = i64::try_from(self.grace.as_secs()).unwrap_or(i64::MAX);
         let spec = pod.spec.get_or_insert_default();
-        let own = spec.termination_grace_period_seconds.unwrap_or(30);
-        spec.termination_grace_period_seconds = Some(own.min(grace));
+        let pod_grace = spec.termination_grace_period_seconds.unwrap_or(30);
+        spec.termination_grace_period_seconds = Some(pod_grace.min(grace));
         // A pod that is being deleted with a long grace period must not hold up an eviction.
         if let Some(seconds) = &mut pod.metadata.deletion_grace_period_seconds {
             *seconds = grace.min(*seconds);
         }
+
         let status = pod.status.get_or_insert_default();
         if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
             return pod;
@@ -44,6 +46,7 @@ impl Eviction {
         status.phase = Some("Failed".to_owned());
         status.reason = Some(self.reason.clone());
         status.message = Some(self.message.clone());
+
         if self.disruption_target {
             const KIND: &str = "DisruptionTarget";
             let conditions = status.conditions.get_or_insert_default();

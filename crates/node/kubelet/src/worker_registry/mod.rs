@@ -66,11 +66,12 @@ impl WorkerRegistry {
 
     /// The IDs and log files of all running containers.
     pub fn running_container_logs(&self) -> Vec<(String, PathBuf)> {
-        let runtime_pods = self.all_observed();
-        let containers = runtime_pods.iter().flat_map(|pod| &pod.containers);
-        let running = containers
-            .filter(|container| container.state == State::Running && !container.log_path.is_empty());
-        running.map(|container| (container.id.clone(), PathBuf::from(&container.log_path))).collect()
+        self.all_observed()
+            .iter()
+            .flat_map(|pod| &pod.containers)
+            .filter(|container| container.state == State::Running && !container.log_path.is_empty())
+            .map(|container| (container.id.clone(), PathBuf::from(&container.log_path)))
+            .collect()
     }
 
     pub fn running_containers(&self) -> Vec<RunningContainer> {
@@ -100,9 +101,11 @@ impl WorkerRegistry {
     /// Evicts a pod. Returns false if there is no such pod, or it is already being evicted.
     pub fn evict(&self, uid: &str, eviction: Eviction) -> bool {
         let workers = self.lock();
-        let Some(handle) = workers.get(uid).filter(|handle| handle.eviction.borrow().is_none()) else {
+        let Some(handle) = workers.get(uid) else { return false };
+        if handle.eviction.borrow().is_some() {
             return false;
-        };
+        }
+
         handle.eviction.send_replace(Some(eviction));
         handle.signals.raise(Signal::Evicted);
         true
@@ -117,6 +120,7 @@ impl WorkerRegistry {
                 removing.push(handle.observed.clone());
             }
         }
+
         let removals = removing.into_iter().map(|mut observed| async move {
             let removed = observed.wait_for(|runtime_pod| runtime_pod.containers.is_empty());
             tokio::time::timeout(timeout, removed).await.is_ok()

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use super::processes::OpenFiles;
 use crate::archive::PAUSE_IMAGE;
 use crate::podspec::PodCgroupNames;
-use crate::stats::summary::VIRTUAL_INTERFACE_PREFIXES;
+use crate::stats::summary::is_virtual_interface;
 use crate::stats::{PodSample, Sample};
 
 const ROOT: &str = "/";
@@ -128,6 +128,5 @@ fn machine_usage(sample: &Sample) -> Usage {
 }
 
 fn node_links(sample: &Sample) -> Vec<&LinkStats> {
-    let is_virtual = |name: &str| VIRTUAL_INTERFACE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-    sample.network.iter().filter(|link| !is_virtual(&link.link)).collect()
+    sample.network.iter().filter(|link| !is_virtual_interface(&link.link)).collect()
 }

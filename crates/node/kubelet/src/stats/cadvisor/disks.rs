@@ -113,12 +113,11 @@ fn write_cgroup_io(page: &mut Page, cgroups: &[Cgroup<'_>], devices: &[Device], 
     for cgroup in cgroups.iter().filter(|cgroup| cgroup.usage.is_some()) {
         let count_before = series.len();
         for device in devices {
-            let io = if cgroup.is_root() {
-                Some(device.io())
-            } else {
-                cgroup.block_io.get(&device.number).copied()
-            };
-            series.extend(io.map(|io| (cgroup, device, io)));
+            if cgroup.is_root() {
+                series.push((cgroup, device, device.io()));
+            } else if let Some(io) = cgroup.block_io.get(&device.number) {
+                series.push((cgroup, device, *io));
+            }
         }
         // A cgroup without I/O gets zeros, so that its series exist.
         if series.len() == count_before {
@@ -168,7 +167,9 @@ fn write_capacity(page: &mut Page, at: Timestamp) {
     let mut disks = Vec::new();
     for (device, mount_point) in local_file_systems(&mounts) {
         let mount_point = mount_point.replace(r"\040", " ");
-        disks.extend(read_or_log(Path::new(&mount_point), host::system::disk).map(|disk| (device, disk)));
+        if let Some(disk) = read_or_log(Path::new(&mount_point), host::system::disk) {
+            disks.push((device, disk));
+        }
     }
 
     let root = Cgroup::root();

@@ -38,20 +38,20 @@ impl Batching {
     /// How long the key's write must still wait; `None` if it is due. The wait starts with the first call, so further
     /// changes do not prolong it. The caller requeues the key.
     pub(crate) fn remaining_delay(&self, key: &ObjectKey, urgent: bool) -> Option<Duration> {
-        let mut all = self.due.lock();
+        let mut waiting = self.due.lock();
         let now = Instant::now();
-        match all.get(key).copied() {
-            Some(due) if !urgent && due > now => Some(due - now),
-            None if !urgent => {
-                let delay = multiply(DELAY_PER_OBJECT, all.len()).clamp(MIN_DELAY, self.max_delay);
-                all.insert(key.clone(), now + delay);
-                Some(delay)
-            }
-            _ => {
-                all.remove(key);
-                None
-            }
+        let due = waiting.get(key).copied();
+        if urgent || due.is_some_and(|due| due <= now) {
+            waiting.remove(key);
+            return None;
         }
+        if let Some(due) = due {
+            return Some(due - now);
+        }
+
+        let delay = multiply(DELAY_PER_OBJECT, waiting.len()).clamp(MIN_DELAY, self.max_delay);
+        waiting.insert(key.clone(), now + delay);
+        Some(delay)
     }
 
     /// Forgets a key that has nothing to write.

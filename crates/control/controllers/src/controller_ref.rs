@@ -54,7 +54,7 @@ pub(crate) enum Ownership {
 }
 
 /// Classifies an object for an owner. A terminating owner neither adopts nor releases, and a terminating object is not
-/// adopted.
+/// adopted (upstream's `ClaimObject`).
 pub(crate) fn ownership(owner: &ObjectMeta, selector: &LabelSelector, object: &ObjectMeta) -> Ownership {
     let selected = labels::matches(selector, object.labels.as_ref());
     let owner_is_terminating = owner.deletion_timestamp.is_some();
@@ -82,16 +82,16 @@ pub(crate) fn group_by_ownership<'a, K: kube::Resource + 'a>(
     selector: &LabelSelector,
     objects: impl IntoIterator<Item = &'a Arc<K>>,
 ) -> OwnershipGroups<K> {
-    let mut claims = OwnershipGroups { owned: Vec::new(), adopt: Vec::new(), release: Vec::new() };
+    let mut groups = OwnershipGroups { owned: Vec::new(), adopt: Vec::new(), release: Vec::new() };
     for object in objects {
         match ownership(owner, selector, object.meta()) {
-            Ownership::Owned => claims.owned.push(object.clone()),
-            Ownership::Orphan => claims.adopt.push(object.clone()),
-            Ownership::Released => claims.release.push(object.clone()),
+            Ownership::Owned => groups.owned.push(object.clone()),
+            Ownership::Orphan => groups.adopt.push(object.clone()),
+            Ownership::Released => groups.release.push(object.clone()),
             Ownership::Foreign => {}
         }
     }
-    claims
+    groups
 }
 
 /// Why adoption failed.
@@ -111,14 +111,14 @@ pub(crate) async fn adopt_and_release<O, K>(
     owners: &Api<O>,
     owner: &O,
     objects: &Api<K>,
-    claims: OwnershipGroups<K>,
+    groups: OwnershipGroups<K>,
     record_write: impl Fn(&K),
 ) -> Result<Vec<Arc<K>>, AdoptionError>
 where
     O: Object + kube::Resource<DynamicType = ()>,
     K: Object,
 {
-    adopt_and_release_with(owners, owner, objects, claims, None, record_write).await
+    adopt_and_release_with(owners, owner, objects, groups, None, record_write).await
 }
 
 /// As [`adopt_and_release`], also adding a finalizer on adoption and removing it on release.
@@ -126,7 +126,7 @@ pub(crate) async fn adopt_and_release_with<O, K>(
     owners: &Api<O>,
     owner: &O,
     objects: &Api<K>,
-    claims: OwnershipGroups<K>,
+    groups: OwnershipGroups<K>,
     finalizer: Option<&str>,
     record_write: impl Fn(&K),
 ) -> Result<Vec<Arc<K>>, AdoptionError>
@@ -134,19 +134,21 @@ where
     O: Object + kube::Resource<DynamicType = ()>,
     K: Object,
 {
-    let mut owned = claims.owned;
-    if !claims.adopt.is_empty() {
+    let mut owned = groups.owned;
+    if !groups.adopt.is_empty() {
         confirm_can_adopt(owners, owner.meta()).await?;
     }
+
     let reference = owner_reference(owner);
     // One object that cannot be written holds up its owner, but not the adoption or release of the others.
     let mut failure = None;
-    for object in claims.adopt {
+    for object in groups.adopt {
         let uid = &object.meta().uid;
         let mut body = json!({"metadata": {"uid": uid, "ownerReferences": [&reference]}});
         if let Some(finalizer) = finalizer {
             body["metadata"]["finalizers"] = json!([finalizer]);
         }
+
         match patch(objects, object.meta(), body).await {
             Ok(adopted) => {
                 record_write(&adopted);
@@ -157,13 +159,15 @@ where
             Err(error) => failure = Some(error),
         }
     }
-    for object in claims.release {
+
+    for object in groups.release {
         let uid = &object.meta().uid;
         let references = json!([{"$patch": "delete", "uid": reference.uid}]);
         let mut body = json!({"metadata": {"uid": uid, "ownerReferences": references}});
         if let Some(finalizer) = finalizer {
             body["metadata"]["$deleteFromPrimitiveList/finalizers"] = json!([finalizer]);
         }
+
         match patch(objects, object.meta(), body).await {
             Ok(released) => record_write(&released),
             // Deleted (404) or replaced (409, 422): the watch will show it.
@@ -171,9 +175,15 @@ where
             Err(error) => failure = Some(error),
         }
     }
-    failure.map_or(Ok(owned), |error| Err(error.into()))
+
+    match failure {
+        Some(error) => Err(error.into()),
+        None => Ok(owned),
+    }
 }
 
+/// The garbage collector would delete what a deleted owner adopts, so the cache is not trusted here (upstream's
+/// `RecheckDeletionTimestamp`).
 async fn confirm_can_adopt<K>(owners: &Api<K>, owner: &ObjectMeta) -> Result<(), AdoptionError>
 where
     K: Object,

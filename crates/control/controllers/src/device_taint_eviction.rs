@@ -61,10 +61,12 @@ fn run(context: &Context, pods: Informer<PartialPod>, claims: Informer<ResourceC
         Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
     let rules: Informer<DeviceTaintRule> =
         Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
+
     let claim_queue = WorkQueue::new();
     let rule_queue = WorkQueue::new();
     wiring::enqueue_on_change(&claim_queue, &claims);
     wiring::enqueue_on_change(&rule_queue, &rules);
+
     let queue = claim_queue.clone();
     pods.on_change(move |change: Change<'_, PartialPod>| {
         let pod = change.latest();
@@ -72,6 +74,7 @@ fn run(context: &Context, pods: Informer<PartialPod>, claims: Informer<ResourceC
             queue.add(ObjectKey::new(ObjectKey::of(&**pod).namespace, name));
         }
     });
+
     let queue = claim_queue.clone();
     let by_pool = claims.index(|claim| {
         let pools = allocation_results(claim).iter().map(|result| pool_key(&result.driver, &result.pool));
@@ -83,6 +86,7 @@ fn run(context: &Context, pods: Informer<PartialPod>, claims: Informer<ResourceC
             queue.add(ObjectKey::of(&**claim));
         }
     });
+
     let queue = claim_queue.clone();
     let all = claims.clone();
     rules.on_change(move |change: Change<'_, DeviceTaintRule>| {
@@ -92,6 +96,7 @@ fn run(context: &Context, pods: Informer<PartialPod>, claims: Informer<ResourceC
             }
         }
     });
+
     let controller = Arc::new(Controller {
         context: context.clone(),
         pods,
@@ -100,6 +105,7 @@ fn run(context: &Context, pods: Informer<PartialPod>, claims: Informer<ResourceC
         rules,
         events: Recorder::new(context, "device-taint-eviction", None),
     });
+
     let caches: [&dyn Cache; 4] = [&controller.pods, &controller.claims, &slices, &controller.rules];
     let workers = Workers { name: "device-taint-eviction", queue: claim_queue, count: WORKERS };
     wiring::run(context, workers, &caches, controller.clone(), wiring::call!(sync_claim));
@@ -127,11 +133,17 @@ impl Controller {
     /// The scheduled pods that use a claim and are not terminating.
     fn pods_using(&self, claim: &ResourceClaim) -> Vec<Arc<PartialPod>> {
         let namespace = ObjectKey::of(claim).namespace;
-        let pods = resource_claims::consumers(claim).iter().filter_map(|consumer| {
-            let pod = self.pods.get(&ObjectKey::new(namespace.as_str(), consumer.name.as_str()));
-            pod.filter(|pod| pod.metadata.uid.as_ref() == Some(&consumer.uid))
-        });
-        pods.filter(|pod| status::is_active(pod) && !status::node_name(pod).is_empty()).collect()
+        let mut pods = Vec::new();
+        for consumer in resource_claims::consumers(claim) {
+            if let Some(pod) = self.pods.get(&ObjectKey::new(&namespace, &consumer.name))
+                && pod.metadata.uid.as_ref() == Some(&consumer.uid)
+                && status::is_active(&pod)
+                && !status::node_name(&pod).is_empty()
+            {
+                pods.push(pod);
+            }
+        }
+        pods
     }
 
     /// When the first of a device's taints evicts.
@@ -144,11 +156,12 @@ impl Controller {
         let newest = slices.iter().map(|slice| slice.spec.pool.generation).max();
         let current = slices.iter().filter(|slice| Some(slice.spec.pool.generation) == newest);
         let devices = current.flat_map(|slice| slice.spec.devices.iter().flatten());
-        let own = devices
+
+        let slice_taints = devices
             .filter(|device| device.name == result.device)
             .flat_map(|device| device.taints.iter().flatten());
-        let added = rules.iter().filter(|rule| rule_selects(rule, result)).map(|rule| &rule.spec.taint);
-        own.chain(added).filter_map(|taint| eviction_time(taint, result)).min()
+        let rule_taints = rules.iter().filter(|rule| rule_selects(rule, result)).map(|rule| &rule.spec.taint);
+        slice_taints.chain(rule_taints).filter_map(|taint| eviction_time(taint, result)).min()
     }
 
     async fn sync_claim(&self, key: &ObjectKey) -> kube::Result<Next> {
@@ -159,12 +172,13 @@ impl Controller {
             .filter_map(|result| self.eviction_deadline(result, &rules))
             .min();
         let Some(deadline) = deadline else { return Ok(Next::Done) };
+
         let now = self.context.clock.now();
         if deadline > now {
-            return Ok(Next::After(
-                deadline.duration_since(now).unsigned_abs().min(Duration::from_secs(3600)),
-            ));
+            let wait = deadline.duration_since(now).unsigned_abs();
+            return Ok(Next::After(wait.min(Duration::from_secs(3600))));
         }
+
         // A pod whose deletion is refused must not keep the others on the device.
         let mut result = Ok(Next::Done);
         for pod in self.pods_using(&claim) {
@@ -182,8 +196,10 @@ impl Controller {
             "observedGeneration": pod.metadata.generation,
         }]}});
         api.patch_status(&key.name, &PatchParams::default(), &Patch::Strategic(body)).await?;
+
         let preconditions = Preconditions { uid: pod.metadata.uid.clone(), resource_version: None };
         api.delete(&key.name, &DeleteParams::default().preconditions(preconditions)).await?;
+
         self.events.event(
             &reference(pod),
             EventType::Normal,
@@ -191,6 +207,19 @@ impl Controller {
             "Marking for deletion",
         );
         Ok(())
+    }
+
+    /// How many pods a rule evicts, or would evict with the effect `NoExecute`.
+    fn count_affected_pods(&self, rule: &DeviceTaintRule) -> usize {
+        let taint = DeviceTaint { effect: NO_EXECUTE.to_owned(), ..rule.spec.taint.clone() };
+        let mut pods = BTreeSet::new();
+        for claim in self.claims.list() {
+            let mut results = allocation_results(&claim).iter();
+            if results.any(|result| rule_selects(rule, result) && eviction_time(&taint, result).is_some()) {
+                pods.extend(self.pods_using(&claim).iter().map(|pod| ObjectKey::of(&**pod)));
+            }
+        }
+        pods.len()
     }
 
     /// Sets the rule's `EvictionInProgress` condition. A rule that does not evict reports once what it would evict.
@@ -203,15 +232,8 @@ impl Controller {
         if !evicts && old.as_ref().is_some_and(|old| old.observed_generation == rule.metadata.generation) {
             return Ok(Next::Done);
         }
-        let taint = DeviceTaint { effect: NO_EXECUTE.to_owned(), ..rule.spec.taint.clone() };
-        let mut claims = self.claims.list();
-        claims.retain(|claim| {
-            allocation_results(claim)
-                .iter()
-                .any(|result| rule_selects(&rule, result) && eviction_time(&taint, result).is_some())
-        });
-        let pods = claims.iter().flat_map(|claim| self.pods_using(claim)).map(|pod| ObjectKey::of(&*pod));
-        let pods = pods.collect_btree::<BTreeSet<_>>().len();
+
+        let pods = self.count_affected_pods(&rule);
         let (status, reason, message) = match (evicts, pods) {
             (false, _) => {
                 ("False", "NoEffect", format!("With the effect NoExecute, {pods} pod(s) would be evicted."))
@@ -219,6 +241,7 @@ impl Controller {
             (true, 0) => ("False", "Completed", "No pod needs to be evicted.".to_owned()),
             (true, _) => ("True", "PodsPendingEviction", format!("{pods} pod(s) need to be evicted.")),
         };
+
         let since =
             old.as_ref().filter(|old| old.status == status).map(|old| old.last_transition_time.clone());
         let new = Condition {
@@ -229,6 +252,7 @@ impl Controller {
             observed_generation: rule.metadata.generation,
             last_transition_time: since.unwrap_or_else(|| Time(self.context.clock.now())),
         };
+
         if old.as_ref() != Some(&new) {
             conditions.push(new);
             let mut rule = DeviceTaintRule::clone(&rule);
@@ -236,6 +260,7 @@ impl Controller {
             let api: Api<DeviceTaintRule> = Api::all(self.context.client.clone());
             finalizers::next_after_write(api.replace_status(&key.name, &PostParams::default(), &rule).await)?;
         }
+
         // A pod with a temporary toleration can be scheduled to a tainted device at any time.
         Ok(if evicts { Next::After(STATUS_INTERVAL) } else { Next::Done })
     }

@@ -44,14 +44,17 @@ pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
     let keys = queue.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
-        if let Some(pod) = change.new.filter(|pod| templates(pod).next().is_some()) {
+        if let Some(pod) = change.new
+            && templates(pod).next().is_some()
+        {
             keys.add(ObjectKey::of(&**pod));
         }
     });
+
     let by_claim = informers.pods.index(|pod| {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        let ephemeral = volumes::pvcs_of(pod).into_iter().filter(|one| one.ephemeral);
-        ephemeral.map(|one| ObjectKey::new(namespace, one.claim).to_string()).collect()
+        let ephemeral = volumes::pvcs_of(pod).into_iter().filter(|used| used.ephemeral);
+        ephemeral.map(|used| ObjectKey::new(namespace, used.claim).to_string()).collect()
     });
     let keys = queue.clone();
     informers.persistent_volume_claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
@@ -61,12 +64,14 @@ pub fn start(context: &Context, informers: &Informers) {
             }
         }
     });
+
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         pods: informers.pods.clone(),
         claims: informers.persistent_volume_claims.clone(),
         events: Recorder::new(context, "ephemeral_volume", None),
     });
+
     let caches: [&dyn Cache; 2] = [&informers.pods, &informers.persistent_volume_claims];
     let workers = Workers { name: "ephemeral-volume", queue, count: WORKERS };
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
@@ -81,7 +86,7 @@ fn templates(pod: &PartialPod) -> impl Iterator<Item = (&str, &PersistentVolumeC
 }
 
 /// The PVC for a volume of a pod.
-fn claim_for(
+fn new_pvc(
     pod: &PartialPod,
     volume: &str,
     template: &PersistentVolumeClaimTemplate,
@@ -104,17 +109,19 @@ impl Controller {
         if status::is_deleting(&pod) {
             return Ok(Next::Done);
         }
-        let mut done = Ok(Next::Done);
+
+        // One volume that fails does not hold up the others.
+        let mut result = Ok(Next::Done);
         for (volume, template) in templates(&pod) {
-            if let Err(error) = self.ensure_pvc(&pod, &claim_for(&pod, volume, template)).await {
+            if let Err(error) = self.ensure_pvc(&pod, &new_pvc(&pod, volume, template)).await {
                 let note = format!("ephemeral volume {volume}: {error}");
                 self.events.event(&reference(&*pod), EventType::Warning, "FailedBinding", note);
                 if let Error::Create { .. } = error {
-                    done = Err(error);
+                    result = Err(error);
                 }
             }
         }
-        done
+        result
     }
 
     async fn ensure_pvc(&self, pod: &PartialPod, wanted: &PersistentVolumeClaim) -> Result<(), Error> {
@@ -122,6 +129,7 @@ impl Controller {
         if let Some(known) = self.claims.get(&key) {
             return volumes::check_ephemeral_owner(pod, &known).map_err(Error::Foreign);
         }
+
         let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
         let create_error = |source| Error::Create { claim: key.name.clone(), source };
         match api.create(&PostParams::default(), wanted).await {
@@ -158,7 +166,7 @@ mod tests {
         };
         let ours = pod("1");
         let claims: Vec<_> =
-            templates(&ours).map(|(volume, template)| claim_for(&ours, volume, template)).collect();
+            templates(&ours).map(|(volume, template)| new_pvc(&ours, volume, template)).collect();
         let [claim] = claims.as_slice() else { panic!("{claims:?}") };
         assert_eq!(ObjectKey::of(claim), ObjectKey::new("n", "p-v"));
         assert_eq!(claim.metadata.labels.as_ref().expect("labels")["a"], "b");

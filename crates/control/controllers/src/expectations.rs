@@ -54,7 +54,7 @@ impl Expectations {
         K: Object + Serialize,
     {
         let created = api.create(&PostParams::default(), object).await;
-        self.note_create(key, created.as_ref().map(|object| &object.meta().resource_version));
+        self.record_create(key, created.as_ref().map(|object| &object.meta().resource_version));
         created
     }
 
@@ -66,11 +66,11 @@ impl Expectations {
         json: Vec<u8>,
     ) -> kube::Result<Written> {
         let created = api.post_encoded(json).await;
-        self.note_create(key, created.as_ref().map(|written| &written.resource_version));
+        self.record_create(key, created.as_ref().map(|written| &written.resource_version));
         created
     }
 
-    fn note_create(&self, key: &ObjectKey, version: Result<&Option<String>, &kube::Error>) {
+    fn record_create(&self, key: &ObjectKey, version: Result<&Option<String>, &kube::Error>) {
         match version {
             Ok(version) => self.written.record_write(key.clone(), version.as_deref()),
             Err(error) if api_errors::outcome_is_unknown(error) => {
@@ -94,6 +94,7 @@ impl Expectations {
         let name = object.meta().name.as_deref().unwrap_or_default();
         let uid = object.meta().uid.clone().unwrap_or_default();
         parameters.preconditions.get_or_insert_default().uid = Some(uid.clone());
+
         match api.delete(name, &parameters).await {
             Ok(_) => {}
             Err(error) if api_errors::is_not_found(&error) => {}
@@ -104,6 +105,7 @@ impl Expectations {
                 return Err(error);
             }
         }
+
         self.expect_deletion(key, uid);
         Ok(())
     }
@@ -147,6 +149,7 @@ impl Expectations {
         K: Object,
     {
         let Some(writes) = self.unknown.lock().get(key).cloned() else { return Ok(()) };
+
         // Neither read names a resourceVersion, so both show all that was written before them.
         for (name, uid) in writes.deleted {
             match crate::live::get(api, &name).await? {
@@ -154,6 +157,7 @@ impl Expectations {
                 Some(_) | None => self.expect_deletion(key, uid),
             }
         }
+
         if writes.created {
             let live = api.list(&ListParams::default().labels(selector)).await?;
             let owned =
@@ -162,6 +166,7 @@ impl Expectations {
                 self.expect_write(key, object);
             }
         }
+
         self.unknown.lock().remove(key);
         Ok(())
     }
@@ -185,14 +190,15 @@ impl Expectations {
     /// it must use objects that were read after `revision`.
     pub(crate) fn are_satisfied(&self, key: &ObjectKey, revision: u64, alive: impl Fn(&str) -> bool) -> bool {
         let mut deleted = self.deleted.lock();
-        let deletions_observed = deleted.get_mut(key).is_none_or(|uids| {
+        if let Some(uids) = deleted.get_mut(key) {
             uids.retain(|uid| alive(uid));
-            uids.is_empty()
-        });
-        if deletions_observed {
-            deleted.remove(key);
+            if uids.is_empty() {
+                deleted.remove(key);
+            }
         }
+        let deletions_observed = !deleted.contains_key(key);
         drop(deleted);
+
         self.written.has_caught_up(key, revision) && deletions_observed
     }
 

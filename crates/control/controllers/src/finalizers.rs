@@ -10,14 +10,14 @@ use crate::api_errors::{is_conflict, is_not_found};
 pub enum Step {
     Nothing,
     Add,
-    /// Unless it is in use.
+    /// Remove it, once the object is no longer in use.
     Remove,
 }
 
 /// The step that an object needs.
 pub fn next_step(metadata: &ObjectMeta, finalizer: &str) -> Step {
-    let held = metadata.finalizers.iter().flatten().any(|one| one == finalizer);
-    match (metadata.deletion_timestamp.is_some(), held) {
+    let has_finalizer = metadata.finalizers.iter().flatten().any(|name| name == finalizer);
+    match (metadata.deletion_timestamp.is_some(), has_finalizer) {
         (true, true) => Step::Remove,
         (false, false) => Step::Add,
         (true, false) | (false, true) => Step::Nothing,
@@ -29,7 +29,7 @@ pub fn apply_step(metadata: &ObjectMeta, finalizer: &str, step: Step) -> ObjectM
     let mut finalizers = metadata.finalizers.clone().unwrap_or_default();
     match step {
         Step::Add => finalizers.push(finalizer.to_owned()),
-        Step::Remove => finalizers.retain(|one| one != finalizer),
+        Step::Remove => finalizers.retain(|name| name != finalizer),
         Step::Nothing => {}
     }
     ObjectMeta { finalizers: Some(finalizers), ..metadata.clone() }

@@ -4,16 +4,19 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 pub(crate) fn label_selector(selector: Option<&LabelSelector>) -> String {
     let Some(selector) = selector else { return "nil".to_owned() };
-    let labels = selector.match_labels.iter().flatten();
-    let labels: String = labels.map(|(key, value)| format!("{key}: {value},")).collect();
-    let expressions = selector.match_expressions.iter().flatten().map(|expression| {
+
+    let pairs = selector.match_labels.iter().flatten();
+    let labels: String = pairs.map(|(key, value)| format!("{key}: {value},")).collect();
+
+    let mut expressions = String::new();
+    for expression in selector.match_expressions.iter().flatten() {
         let values = expression.values.as_deref().unwrap_or_default().join(" ");
-        format!(
+        expressions += &format!(
             "LabelSelectorRequirement{{Key:{},Operator:{},Values:[{values}],}},",
             expression.key, expression.operator
-        )
-    });
-    let expressions: String = expressions.collect();
+        );
+    }
+
     format!(
         "&LabelSelector{{MatchLabels:map[string]string{{{labels}}},MatchExpressions:[]LabelSelectorRequirement{{{expressions}}},}}"
     )

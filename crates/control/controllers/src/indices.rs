@@ -19,8 +19,9 @@ use crate::controller_ref;
 
 /// Pods by the name of their node; those without one are not in it.
 pub(crate) fn by_node(pods: &Informer<PartialPod>) -> Index<PartialPod> {
-    pods.index(|pod| {
-        Some(node_name(pod)).filter(|node| !node.is_empty()).map(str::to_owned).into_iter().collect()
+    pods.index(|pod| match node_name(pod) {
+        "" => Vec::new(),
+        node => vec![node.to_owned()],
     })
 }
 
@@ -35,6 +36,7 @@ pub(crate) fn protected_pvcs(pod: &PartialPod) -> BTreeSet<ObjectKey> {
     if node_name(pod).is_empty() {
         return BTreeSet::new();
     }
+
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     volumes::pvcs_of(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim)).collect_btree()
 }
@@ -48,8 +50,8 @@ impl<K> Clone for ByOwner<K> {
     }
 }
 
-/// No uid has a slash.
-fn orphans_of(namespace: &str) -> String {
+/// The index value of a namespace's orphans. It cannot be mistaken for a UID, which has no slash.
+fn orphan_index_value(namespace: &str) -> String {
     format!("{namespace}/")
 }
 
@@ -58,12 +60,12 @@ impl<K: Object> ByOwner<K> {
     pub(crate) fn add_to(objects: &Informer<K>) -> Self {
         Self(objects.index(|object| {
             let meta = object.meta();
-            match controller_ref::controller_of(meta) {
-                Some(owner) => vec![owner.uid.clone()],
-                None => labels_of(meta)
-                    .chain([orphans_of(meta.namespace.as_deref().unwrap_or_default())])
-                    .collect(),
+            if let Some(owner) = controller_ref::controller_of(meta) {
+                return vec![owner.uid.clone()];
             }
+
+            let namespace = meta.namespace.as_deref().unwrap_or_default();
+            label_index_values(meta).chain([orphan_index_value(namespace)]).collect()
         }))
     }
 
@@ -80,8 +82,9 @@ impl<K: Object> ByOwner<K> {
         let keys = selector.requirements().iter().map(|requirement| requirement.key());
         let required = keys.filter_map(|key| Some(label_index_value(namespace, key, selector.exact(key)?)));
         let rarest = required.min_by_key(|value| self.0.count(value));
+
         let mut all = self.controlled_by(namespace, owner.uid.as_deref().unwrap_or_default());
-        all.extend(self.0.get(&rarest.unwrap_or_else(|| orphans_of(namespace))));
+        all.extend(self.0.get(&rarest.unwrap_or_else(|| orphan_index_value(namespace))));
         all
     }
 }
@@ -99,15 +102,19 @@ fn label_index_value(namespace: &str, key: &str, value: &str) -> String {
     [namespace, "/", key, "=", value].concat()
 }
 
-fn labels_of(meta: &ObjectMeta) -> impl Iterator<Item = String> {
+fn label_index_values(meta: &ObjectMeta) -> impl Iterator<Item = String> {
     let namespace = meta.namespace.as_deref().unwrap_or_default();
     meta.labels.iter().flatten().map(move |(key, value)| label_index_value(namespace, key, value))
+}
+
+fn requirement_index_values(namespace: &str, requirement: &Requirement) -> Vec<String> {
+    requirement.values().iter().map(|value| label_index_value(namespace, requirement.key(), value)).collect()
 }
 
 impl<K: Object> ByLabel<K> {
     /// Adds the index to an informer.
     pub(crate) fn add_to(objects: &Informer<K>) -> Self {
-        Self(objects.index(|object| labels_of(object.meta()).collect()))
+        Self(objects.index(|object| label_index_values(object.meta()).collect()))
     }
 
     /// A superset of the namespace's objects with these labels: those with the rarest of them. `None` without any
@@ -128,18 +135,13 @@ impl<K: Object> ByLabel<K> {
         if selector.is_nothing() {
             return Some(Vec::new());
         }
-        let values = |requirement: &Requirement| -> Vec<String> {
-            requirement
-                .values()
-                .iter()
-                .map(|value| label_index_value(namespace, requirement.key(), value))
-                .collect()
-        };
+
         let named = selector.requirements().iter().filter(|requirement| {
             matches!(requirement.operator(), Operator::Equals | Operator::DoubleEquals | Operator::In)
         });
-        let count = |values: &Vec<String>| values.iter().map(|value| self.0.count(value)).sum::<usize>();
-        let rarest = named.map(values).min_by_key(count)?;
+        let rarest = named
+            .map(|requirement| requirement_index_values(namespace, requirement))
+            .min_by_key(|values| values.iter().map(|value| self.0.count(value)).sum::<usize>())?;
         Some(rarest.iter().flat_map(|value| self.0.get(value)).collect())
     }
 }
@@ -203,6 +205,7 @@ impl<K: Object> BySelector<K> {
         let namespace = selected.namespace.as_deref().unwrap_or_default();
         let own = selected.labels.as_ref();
         let values = labels::lookup_values(namespace, own, &|value| self.index.count(value) > 0);
+
         for object in values.iter().flat_map(|value| self.index.get(value)) {
             if (self.selector_of)(&object).is_some_and(|selector| selector.matches(own)) {
                 found(ObjectKey::of(&*object));
@@ -214,8 +217,10 @@ impl<K: Object> BySelector<K> {
 /// The Service's selector; `None` if its endpoints are not derived from pods.
 pub(crate) fn service_selector(service: &Service) -> Option<&Labels> {
     let spec = service.spec.as_ref()?;
-    let external = spec.type_.as_deref() == Some("ExternalName");
-    spec.selector.as_ref().filter(|selector| !external && !selector.is_empty())
+    if spec.type_.as_deref() == Some("ExternalName") {
+        return None;
+    }
+    spec.selector.as_ref().filter(|selector| !selector.is_empty())
 }
 
 pub(crate) fn by_service_selector(services: &Informer<Service>) -> BySelector<Service> {

@@ -107,15 +107,16 @@ impl Informers {
         let root_ca = Selection::from(selector::named(ROOT_CA));
         let info = Selection::from(selector::named(CLUSTER_INFO));
         let tokens = Selection::from(selector::equal("type", BOOTSTRAP_TOKEN_TYPE));
-        let of_accounts = selector::equal("type", SERVICE_ACCOUNT_TOKEN_TYPE);
-        let account_tokens = Selection::from(of_accounts);
+        let account_tokens = Selection::from(selector::equal("type", SERVICE_ACCOUNT_TOKEN_TYPE));
         let secrets = Api::namespaced(context.client.clone(), BOOTSTRAP_TOKEN_NAMESPACE);
+
         let pods = watch_packed(context);
         let replica_sets = watch_packed(context);
         let replication_controllers = watch_all(context);
         let services = watch_packed(context);
         let jobs = watch_all(context);
         let controller_revisions = watch_all(context);
+
         Self {
             client: context.client.clone(),
             pods_by_node: indices::by_node(&pods),

@@ -51,13 +51,13 @@ pub struct Config {
 impl Config {
     /// The context for the named controller, if it is enabled.
     fn context_for(&self, context: &Context, name: &str) -> Option<Context> {
-        let mut own = context.clone();
         // For joining nodes these two do more than upstream's roles allow: create `cluster-info`, and approve further signers.
         let join_controllers =
             ["bootstrap-signer-controller", "certificatesigningrequest-approving-controller"];
-        if let Some(accounts) =
-            self.accounts.as_ref().filter(|_| self.server.is_none() || !join_controllers.contains(&name))
-        {
+        let needs_shared_client = self.server.is_some() && join_controllers.contains(&name);
+
+        let mut own = context.clone();
+        if !needs_shared_client && let Some(accounts) = &self.accounts {
             own.client = accounts.client(selection::service_account_of(name));
         }
         self.controllers.is_enabled(name).then_some(own)
@@ -68,6 +68,7 @@ impl Config {
 pub async fn run(context: Context, config: Config) {
     let informers = Informers::start(&context);
     let context_if_enabled = |name: &str| config.context_for(&context, name);
+
     type Start = fn(&Context, &Informers);
     let simple: [(&str, Start); 22] = [
         ("replicaset-controller", replica_set::start),
@@ -98,12 +99,14 @@ pub async fn run(context: Context, config: Config) {
             start(&context, &informers);
         }
     }
+
     start_tuned(&context, &informers, &config);
     start_for_all_kinds(&context, &informers, &config);
     start_for_nodes(&context, &informers, &config);
     if config.local_path {
         local_path::start(&context, &informers);
     }
+
     if let Some(context) = context_if_enabled("root-ca-certificate-publisher-controller") {
         root_ca::start(&context, &informers, &config.root_ca);
     }
@@ -111,6 +114,7 @@ pub async fn run(context: Context, config: Config) {
     if config.controllers.is_enabled("serviceaccount-token-controller") {
         service_account_token::start(&context, &informers, &config.root_ca, config.token_signer.clone());
     }
+
     start_certificates(&context, &informers, &config);
     if let Some(context) = context_if_enabled("bootstrap-signer-controller") {
         let server = config.server.as_deref();
@@ -118,6 +122,7 @@ pub async fn run(context: Context, config: Config) {
             server.map(|server| bootstrap_tokens::cluster_info::kubeconfig(server, &config.root_ca));
         bootstrap_tokens::cluster_info::start(&context, &informers, kubeconfig);
     }
+
     context.shutdown.cancelled().await;
 }
 
@@ -128,17 +133,18 @@ fn start_for_nodes(context: &Context, informers: &Informers, config: &Config) {
     {
         node_ipam::start(&context, informers, allocations.clone());
     }
+
     if let Some(context) = config.context_for(context, "node-lifecycle-controller") {
         node_lifecycle::start(&context, informers, &config.node_lifecycle);
     }
-    if config.node_lifecycle.evicts {
-        // It comes with the node lifecycle controller unless it is disabled by name, and also runs without it.
-        if let Some(context) = config
-            .context_for(context, "node-lifecycle-controller")
-            .or_else(|| config.context_for(context, "taint-eviction-controller"))
-        {
-            node_lifecycle::start_taint_eviction(&context, informers);
-        }
+
+    // Taint eviction comes with the node lifecycle controller unless it is disabled by name, and also runs without it.
+    if !config.node_lifecycle.evicts {
+        return;
+    }
+    let of_lifecycle = config.context_for(context, "node-lifecycle-controller");
+    if let Some(context) = of_lifecycle.or_else(|| config.context_for(context, "taint-eviction-controller")) {
+        node_lifecycle::start_taint_eviction(&context, informers);
     }
 }
 
@@ -152,6 +158,7 @@ fn start_tuned(context: &Context, informers: &Informers, config: &Config) {
         ("pod-garbage-collector-controller", pod_gc::start),
         ("persistentvolume-attach-detach-controller", attach_detach::start),
     ];
+
     for (name, start) in all {
         if let Some(context) = config.context_for(context, name) {
             start(&context, informers, &config.tuning);
@@ -166,14 +173,15 @@ fn start_certificates(context: &Context, informers: &Informers, config: &Config)
         let names = [certificates::API_CLIENT, certificates::KUBELET_CLIENT, certificates::KUBELET_SERVING];
         authorities.extend(names.map(|name| (name, authority.clone())));
     }
-    let signer_context = config
-        .context_for(context, "certificatesigningrequest-signing-controller")
-        .filter(|_| !authorities.is_empty());
+
+    let signer_context = config.context_for(context, "certificatesigningrequest-signing-controller");
     if let Some(context) = config.context_for(context, "certificatesigningrequest-approving-controller") {
         let own_signer = signer_context.is_some() && authorities.contains_key(certificates::KUBELET_SERVING);
         certificates::approver::start(&context, informers, config.api_servers.clone(), own_signer);
     }
-    if let Some(context) = signer_context {
+    if let Some(context) = signer_context
+        && !authorities.is_empty()
+    {
         certificates::signer::start(&context, informers, authorities);
     }
 }
@@ -201,6 +209,7 @@ fn start_for_all_kinds(context: &Context, informers: &Informers, config: &Config
             storage_migration::start(context, resources);
         }),
     ];
+
     let wanted: Vec<(Context, Start)> = all
         .into_iter()
         .filter_map(|(name, start)| Some((config.context_for(context, name)?, start)))
@@ -208,6 +217,7 @@ fn start_for_all_kinds(context: &Context, informers: &Informers, config: &Config
     if wanted.is_empty() {
         return;
     }
+
     let resources = Resources::start(context, informers);
     for (context, start) in wanted {
         start(&context, informers, &resources, config);

@@ -73,7 +73,7 @@ impl PodControl {
     }
 
     /// Creates pods in batches of doubling size (slow start), so that a rejected template fails once rather than
-    /// hundreds of times. In a terminating namespace it creates none and succeeds.
+    /// hundreds of times (upstream's `slowStartBatch`). In a terminating namespace it creates none and succeeds.
     async fn create_encoded(
         &self,
         key: &ObjectKey,
@@ -85,12 +85,13 @@ impl PodControl {
         let mut batch_size = 1;
         while !remaining.is_empty() {
             let (batch, later) = remaining.split_at(batch_size.min(remaining.len()));
-            let mut failed = None;
-            let mut namespace_terminating = false;
             let mut creates = Vec::new();
             for body in batch {
                 creates.push(self.writes.create_encoded(key, &api, body.to_vec()));
             }
+
+            let mut failed = None;
+            let mut namespace_terminating = false;
             for created in join_all(creates).await {
                 match created {
                     Ok(pod) => {
@@ -104,10 +105,11 @@ impl PodControl {
                         let message = api_errors::message(&error);
                         let note = format!("Error creating: {message}");
                         self.events.event(owner, EventType::Warning, "FailedCreate", note);
-                        failed = failed.or(Some(message));
+                        failed.get_or_insert(message);
                     }
                 }
             }
+
             if let Some(message) = failed {
                 return Err(Failure { reason: "FailedCreate", message });
             }
@@ -128,8 +130,8 @@ impl PodControl {
         pods: &[Arc<PartialPod>],
     ) -> Result<(), Failure> {
         let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
-        let gracefully = DeleteParams::default;
-        let deletions = pods.iter().map(|pod| self.writes.delete(key, &api, &**pod, gracefully()));
+        let deletions = pods.iter().map(|pod| self.writes.delete(key, &api, &**pod, DeleteParams::default()));
+
         let mut failed = None;
         for (pod, deleted) in pods.iter().zip(join_all(deletions).await) {
             let name = pod.metadata.name.as_deref().unwrap_or_default();
@@ -146,6 +148,10 @@ impl PodControl {
                 }
             }
         }
-        failed.map_or(Ok(()), |message| Err(Failure { reason: "FailedDelete", message }))
+
+        match failed {
+            Some(message) => Err(Failure { reason: "FailedDelete", message }),
+            None => Ok(()),
+        }
     }
 }

@@ -25,6 +25,7 @@ use transport::retry::Backoff;
 
 use crate::any_kind::AnyInformer;
 use crate::informers::Informers;
+use crate::scale::group_of;
 
 /// CRDs arrive in bundles: discovery waits this long after the first change.
 const DEBOUNCE: Duration = Duration::from_millis(500);
@@ -36,9 +37,10 @@ const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
 /// The CRD resource, named as by [`DiscoveredKind::name`].
 const CRDS: &str = "customresourcedefinitions.apiextensions.k8s.io";
-/// The APIService resource. Those of CRDs and built-in kinds have a label.
+/// The APIService resource.
 const API_SERVICES: &str = "apiservices.apiregistration.k8s.io";
-const OWN_SERVER: &str = "kube-aggregator.kubernetes.io/automanaged";
+/// The label on the APIServices of CRDs and built-in kinds.
+const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";
 
 /// High-volume resources that neither own objects nor have owners.
 const NOT_WATCHED: [(&str, &str); 2] = [("", "events"), ("events.k8s.io", "events")];
@@ -77,11 +79,6 @@ impl Discovery {
     }
 }
 
-/// The group in an `apiVersion`.
-fn group_of(api_version: &str) -> &str {
-    api_version.split_once('/').map_or("", |(group, _)| group)
-}
-
 impl DiscoveredKind {
     /// Whether a reference means this kind, in any version. Upstream's REST mapper also accepts the kind in lower case.
     fn is_named(&self, api_version: &str, kind: &str) -> bool {
@@ -115,12 +112,12 @@ impl DiscoveredKind {
 pub async fn discover(client: &kube::Client) -> kube::Result<Discovery> {
     let core = client.list_core_api_versions_aggregated().await?;
     let others = client.list_api_groups_aggregated().await?;
+
     let mut found = Discovery::default();
     for group in core.items.into_iter().chain(others.items) {
         read_group(group, &mut found);
     }
-    let name = |kind: &DiscoveredKind| (kind.api.group.clone(), kind.api.plural.clone());
-    found.kinds.stable_sort_by_key(name);
+    found.kinds.stable_sort_by_key(|kind| (kind.api.group.clone(), kind.api.plural.clone()));
     Ok(found)
 }
 
@@ -135,6 +132,7 @@ fn read_group(group: APIGroupDiscovery, found: &mut Discovery) {
             found.missing.push(api_version);
             continue;
         }
+
         for resource in version.resources {
             let plural = resource.resource.clone().unwrap_or_default();
             let kind = kinds
@@ -232,6 +230,7 @@ impl Resources {
         let shared = Arc::new(informers.high_volume_kinds());
         let discovered = Arc::new(watch::Sender::new(false));
         let resources = Self { context: context.clone(), shared, state: Arc::default(), discovered };
+
         let rediscovery = resources.clone().discover_forever();
         context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(rediscovery));
         resources
@@ -240,16 +239,18 @@ impl Resources {
     async fn discover_forever(self) {
         self.discover_until_done().await;
         self.discovered.send_replace(true);
+
         let (notifier, mut changes) = watch::channel(());
         for source in [CRDS, API_SERVICES].into_iter().filter_map(|name| self.get(name)) {
             let notifier = notifier.clone();
             source.objects.on_change(Box::new(move |change| {
                 let labels = change.latest().metadata().labels.as_ref();
-                if !labels.is_some_and(|labels| labels.contains_key(OWN_SERVER)) {
+                if !labels.is_some_and(|labels| labels.contains_key(AUTOMANAGED_LABEL)) {
                     notifier.send_replace(());
                 }
             }));
         }
+
         loop {
             if tokio::time::timeout(REDISCOVERY_INTERVAL, changes.changed()).await.is_ok() {
                 tokio::time::sleep(DEBOUNCE).await;
@@ -277,6 +278,7 @@ impl Resources {
         // A version whose discovery failed is taken to be unchanged.
         let is_stale = |kind: &DiscoveredKind| found.missing.contains(&kind.api.api_version);
         let mut state = self.state.write();
+
         let mut retired = Vec::new();
         state.kinds.retain(|_, watched| {
             let stays = found.still_serves(&watched.kind) || is_stale(&watched.kind);
@@ -286,6 +288,7 @@ impl Resources {
             }
             stays
         });
+
         let mut started = Vec::new();
         for kind in found.kinds.iter().filter(|kind| kind.is_watchable()) {
             let name: Arc<str> = kind.name().into();
@@ -295,8 +298,10 @@ impl Resources {
                 started.push(watched);
             }
         }
+
         state.served.retain(|kind| is_stale(kind));
         state.served.extend(found.kinds.into_iter().map(Arc::new));
+
         let listeners = state.listeners.clone();
         // Listeners look things up here: they are called without the lock.
         drop(state);
@@ -305,11 +310,11 @@ impl Resources {
                 listener(watched);
             }
         }
+
         for watched in retired {
             let retirement = self.clone().retire(watched);
-            self.context
-                .tasks
-                .spawn_boxed(self.context.shutdown.clone().run_until_cancelled_owned(retirement));
+            let shutdown = self.context.shutdown.clone();
+            self.context.tasks.spawn_boxed(shutdown.run_until_cancelled_owned(retirement));
         }
     }
 
@@ -337,6 +342,7 @@ impl Resources {
                 return;
             }
         };
+
         let listeners = self.state.read().retirement_listeners.clone();
         for listener in listeners {
             listener(&stopped, successor.as_deref());
@@ -351,6 +357,7 @@ impl Resources {
             state.listeners.push(listener.clone());
             state.kinds.values().cloned().collect()
         };
+
         for watched in &known {
             listener(watched);
         }
@@ -391,6 +398,7 @@ impl Resources {
     /// Waits for discovery, and then at most `timeout` for its informers to sync. Returns the kinds that have not.
     pub async fn wait_for_sync(&self, timeout: Duration) -> Vec<Arc<str>> {
         self.wait_for_discovery().await;
+
         let deadline = tokio::time::Instant::now() + timeout;
         let kinds: Vec<Arc<WatchedKind>> = self.state.read().kinds.values().cloned().collect();
         let mut unsynced = Vec::new();

@@ -47,11 +47,11 @@ pub(crate) fn name(revision: &ControllerRevision) -> &str {
 /// The write that makes the newest revision hold the owner's template.
 #[derive(Debug, PartialEq)]
 pub(crate) enum RevisionWrite {
-    /// Nothing: this one does.
+    /// The newest revision holds the template already.
     UpToDate(Arc<ControllerRevision>),
-    /// An older one does, and gets this number: the template was rolled back.
+    /// An older revision holds it, and gets this number: the template was rolled back.
     Renumber { revision: Arc<ControllerRevision>, number: i64 },
-    /// None does: this one is to be created.
+    /// No revision holds it: create this one.
     Create(Box<ControllerRevision>),
 }
 
@@ -87,33 +87,36 @@ pub(crate) fn plan_newest(
     collisions: i32,
     hash_label: &str,
 ) -> RevisionWrite {
-    let equal = |revision: &Arc<ControllerRevision>| {
-        self::template(revision).is_some_and(|known| deployment::same_template(&known, template))
-    };
     let next = revisions.last().map_or(1, |last| last.revision.unwrap_or(0).saturating_add(1));
-    match revisions.iter().rposition(equal) {
-        Some(at) if at + 1 == revisions.len() => RevisionWrite::UpToDate(revisions[at].clone()),
-        Some(at) => RevisionWrite::Renumber { revision: revisions[at].clone(), number: next },
-        None => {
-            let hash = choose_hash(template, pods, collisions);
-            let mut labels =
-                template.metadata.as_ref().and_then(|metadata| metadata.labels.clone()).unwrap_or_default();
-            labels.insert(hash_label.to_owned(), hash.clone());
-            RevisionWrite::Create(Box::new(ControllerRevision {
-                metadata: ObjectMeta {
-                    name: Some(format!("{}-{hash}", owner.name.as_deref().unwrap_or_default())),
-                    namespace: owner.namespace.clone(),
-                    labels: Some(labels),
-                    // `kubectl rollout history` reads `kubernetes.io/change-cause` from here.
-                    annotations: owner.annotations.clone(),
-                    owner_references: Some(vec![reference]),
-                    ..ObjectMeta::default()
-                },
-                revision: Some(next),
-                data: RawExtension(template_patch(template)),
-            }))
+    let matching = revisions.iter().rposition(|revision| {
+        self::template(revision).is_some_and(|known| deployment::same_template(&known, template))
+    });
+    if let Some(index) = matching {
+        let revision = revisions[index].clone();
+        if index + 1 == revisions.len() {
+            return RevisionWrite::UpToDate(revision);
         }
+        return RevisionWrite::Renumber { revision, number: next };
     }
+
+    let hash = choose_hash(template, pods, collisions);
+    let mut labels =
+        template.metadata.as_ref().and_then(|metadata| metadata.labels.clone()).unwrap_or_default();
+    labels.insert(hash_label.to_owned(), hash.clone());
+
+    RevisionWrite::Create(Box::new(ControllerRevision {
+        metadata: ObjectMeta {
+            name: Some(format!("{}-{hash}", owner.name.as_deref().unwrap_or_default())),
+            namespace: owner.namespace.clone(),
+            labels: Some(labels),
+            // `kubectl rollout history` reads `kubernetes.io/change-cause` from here.
+            annotations: owner.annotations.clone(),
+            owner_references: Some(vec![reference]),
+            ..ObjectMeta::default()
+        },
+        revision: Some(next),
+        data: RawExtension(template_patch(template)),
+    }))
 }
 
 #[derive(Debug)]
@@ -178,26 +181,28 @@ impl RevisionStore {
     {
         let api: Api<ControllerRevision> = Api::namespaced(self.client.clone(), &key.namespace);
         let known = self.by_owner.claimable(owner.meta(), selector);
-        let claims = controller_ref::group_by_ownership(owner.meta(), selector, &known);
+        let groups = controller_ref::group_by_ownership(owner.meta(), selector, &known);
         let wrote = |revision: &ControllerRevision| self.writes.expect_write(key, revision);
         let owners = Api::namespaced(self.client.clone(), &key.namespace);
-        let mut all = controller_ref::adopt_and_release(&owners, owner, &api, claims, wrote).await?;
+        let mut all = controller_ref::adopt_and_release(&owners, owner, &api, groups, wrote).await?;
         sort(&mut all);
+
         let reference = controller_ref::owner_reference(owner);
-        let newest =
-            match plan_newest(owner.meta(), reference, template, &all, pods, collisions, self.hash_label) {
-                RevisionWrite::UpToDate(newest) => newest,
-                RevisionWrite::Renumber { revision, number } => {
-                    let changed = ControllerRevision { revision: Some(number), ..(*revision).clone() };
-                    let written = api.replace(name(&revision), &PostParams::default(), &changed).await?;
-                    self.writes.expect_write(key, &written);
-                    let written = Arc::new(written);
-                    all.retain(|one| one.metadata.name != written.metadata.name);
-                    all.push(written.clone());
-                    written
-                }
-                RevisionWrite::Create(revision) => return Ok(self.create(key, &api, &revision, all).await?),
-            };
+        let write = plan_newest(owner.meta(), reference, template, &all, pods, collisions, self.hash_label);
+        let newest = match write {
+            RevisionWrite::UpToDate(newest) => newest,
+            RevisionWrite::Renumber { revision, number } => {
+                let changed = ControllerRevision { revision: Some(number), ..(*revision).clone() };
+                let written = api.replace(name(&revision), &PostParams::default(), &changed).await?;
+                self.writes.expect_write(key, &written);
+
+                let written = Arc::new(written);
+                all.retain(|one| one.metadata.name != written.metadata.name);
+                all.push(written.clone());
+                written
+            }
+            RevisionWrite::Create(revision) => return Ok(self.create(key, &api, &revision, all).await?),
+        };
         Ok(SyncOutcome::History(History { all, newest }))
     }
 
@@ -225,6 +230,7 @@ impl RevisionStore {
             }
             Err(error) => return Err(error),
         };
+
         self.writes.expect_write(key, &stored);
         let newest = Arc::new(stored);
         all.push(newest.clone());
@@ -295,9 +301,9 @@ mod tests {
     #[test]
     fn of_revisions_with_one_number_the_older_comes_first() {
         let mut revisions = [("a", "2026-03-02T00:00:00Z"), ("b", "2026-03-01T00:00:00Z")].map(|(name, created)| {
-let revision = json!({"metadata": {"name": name, "creationTimestamp": created}, "data": {}, "revision": 1});
-Arc::new(serde_json::from_value(revision).expect("a revision"))
-});
+            let revision = json!({"metadata": {"name": name, "creationTimestamp": created}, "data": {}, "revision": 1});
+            Arc::new(serde_json::from_value(revision).expect("a revision"))
+        });
         sort(&mut revisions);
         assert_eq!(name(&revisions[0]), "b");
     }

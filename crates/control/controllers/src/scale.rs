@@ -117,6 +117,7 @@ pub(crate) async fn find_in_version(
             api_version: api_version.to_owned(),
         });
     };
+
     let scale_name = format!("{}/scale", entry.name);
     Ok(DiscoveredResource {
         resource: ServedResource { api_version: api_version.to_owned(), plural: entry.name.clone() },
@@ -136,6 +137,7 @@ pub(crate) async fn find_in_group(
         let versions = served_versions(client, group).await?;
         versions.iter().map(|version| format!("{group}/{version}")).collect()
     };
+
     let mut failure = ScaleError::NoKindInGroup { kind: kind.to_owned(), group: group.to_owned() };
     for api_version in api_versions {
         match find_in_version(client, &api_version, kind).await {

@@ -54,7 +54,7 @@ const KNOWN: [(&str, &str); 41] = [
     ("volumeattributesclass-protection-controller", "vac-protection"),
 ];
 
-/// The service accounts that controllers act as where that is not their own name, as upstream's cluster roles have them.
+/// The controllers whose service account, as upstream's cluster roles name it, differs from their own name.
 const ACCOUNTS: [(&str, &str); 25] = [
     ("bootstrap-signer-controller", "bootstrap-signer"),
     ("certificatesigningrequest-approving-controller", "certificate-controller"),
@@ -87,6 +87,14 @@ pub(crate) fn service_account_of(controller: &str) -> &str {
     ACCOUNTS.iter().find(|(name, _)| *name == controller).map_or(controller, |(_, account)| account)
 }
 
+/// The full name of a controller, from that name or its alias.
+fn canonical_name(name: &str) -> Result<&'static str, UnknownController> {
+    match KNOWN.iter().find(|(full, alias)| name == *full || name == *alias) {
+        Some((full, _)) => Ok(full),
+        None => Err(UnknownController(name.to_owned())),
+    }
+}
+
 /// There is no such controller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not in the list of known controllers")]
@@ -105,18 +113,16 @@ impl Default for Selection {
 impl Selection {
     /// Parses the flag: `*` enables all, `name` one, and `-name` disables one. The first entry for a controller wins.
     pub fn new(entries: &[String]) -> Result<Self, UnknownController> {
-        let canonical = |entry: &String| {
-            let (sign, name) = entry.strip_prefix('-').map_or(("", entry.as_str()), |name| ("-", name));
-            if entry == "*" {
-                return Ok(entry.clone());
+        let mut canonical = Vec::new();
+        for entry in entries {
+            match entry.strip_prefix('-') {
+                Some(name) if ABSENT.split(' ').any(|absent| absent == name) => {}
+                Some(name) => canonical.push(format!("-{}", canonical_name(name)?)),
+                None if entry == "*" => canonical.push(entry.clone()),
+                None => canonical.push(canonical_name(entry)?.to_owned()),
             }
-            let found = KNOWN.iter().find(|(long, short)| [*long, *short].contains(&name));
-            found.map(|(long, _)| format!("{sign}{long}")).ok_or_else(|| UnknownController(name.to_owned()))
-        };
-        let is_absent = |entry: &String| {
-            entry.strip_prefix('-').is_some_and(|name| ABSENT.split(' ').any(|absent| absent == name))
-        };
-        entries.iter().filter(|entry| !is_absent(entry)).map(canonical).collect::<Result<_, _>>().map(Self)
+        }
+        Ok(Self(canonical))
     }
 
     pub(crate) fn evicts_pods(&self) -> bool {
@@ -126,8 +132,10 @@ impl Selection {
 
     /// Whether the controller with this full name runs.
     pub fn is_enabled(&self, name: &str) -> bool {
-        let entry = self.0.iter().find(|entry| entry.strip_prefix('-').unwrap_or(entry) == name);
-        entry.map_or_else(|| self.0.iter().any(|entry| entry == "*"), |entry| !entry.starts_with('-'))
+        match self.0.iter().find(|entry| entry.strip_prefix('-').unwrap_or(entry) == name) {
+            Some(entry) => !entry.starts_with('-'),
+            None => self.0.iter().any(|entry| entry == "*"),
+        }
     }
 }
 

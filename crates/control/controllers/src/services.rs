@@ -24,9 +24,9 @@ pub(crate) const LEADER_ANNOTATION: &str = "control-plane.alpha.kubernetes.io/le
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 fn selects(service: &Service, pod: &PartialPod) -> bool {
-    let labels = pod.metadata.labels.as_ref();
-    let has = |key: &String| labels.and_then(|labels| labels.get(key));
-    selector(service).is_some_and(|selector| selector.iter().all(|(key, value)| has(key) == Some(value)))
+    let Some(selector) = selector(service) else { return false };
+    let Some(labels) = &pod.metadata.labels else { return false };
+    selector.iter().all(|(key, value)| labels.get(key) == Some(value))
 }
 
 /// A superset of the Service's pods.
@@ -54,10 +54,12 @@ pub(crate) fn is_urgent(
     let pods = || candidates.iter().filter(|pod| !status::is_terminal(pod) && selects(service, pod));
     let is_ready = |pod: &PartialPod| status::is_ready(pod) && !status::is_deleting(pod);
     let Some(first) = pods().next() else { return published.is_some() };
+
     let owner = controller_ref::controller_of(&first.metadata);
     if pods().all(|pod| is_ready(pod) && controller_ref::controller_of(&pod.metadata) == owner) {
         return true;
     }
+
     let ready = pods().filter(|pod| publishes_not_ready(service) || is_ready(pod));
     let ready: BTreeSet<&str> = ready.flat_map(|pod| pod_addresses(pod)).collect_btree();
     published.into_iter().flatten().any(|address| !ready.contains(address))
@@ -66,9 +68,16 @@ pub(crate) fn is_urgent(
 /// The pod's addresses, the main one first.
 pub(crate) fn pod_addresses(pod: &PartialPod) -> Vec<&str> {
     let Some(status) = &pod.status else { return Vec::new() };
-    let all: Vec<&str> = status.pod_ips.iter().flatten().map(|address| address.ip.as_str()).collect();
-    let all = if all.is_empty() { status.pod_ip.iter().map(String::as_str).collect() } else { all };
-    all.into_iter().filter(|address| !address.is_empty()).collect()
+
+    let mut addresses: Vec<&str> =
+        status.pod_ips.iter().flatten().map(|address| address.ip.as_str()).collect();
+    if addresses.is_empty()
+        && let Some(address) = &status.pod_ip
+    {
+        addresses.push(address);
+    }
+    addresses.retain(|address| !address.is_empty());
+    addresses
 }
 
 pub(crate) fn family_of(address: &str) -> &'static str {
@@ -78,11 +87,9 @@ pub(crate) fn family_of(address: &str) -> &'static str {
 /// The families in which a Service has endpoints, the main one first.
 pub(crate) fn families(service: &Service) -> Vec<&str> {
     let Some(spec) = &service.spec else { return Vec::new() };
-    let named: Vec<&str> = spec.ip_families.iter().flatten().map(String::as_str).collect();
-    match (named.is_empty(), spec.cluster_ip.as_deref()) {
-        (false, _) => named,
-        (true, Some(address)) if address.contains(':') => vec!["IPv6"],
-        (true, _) => vec!["IPv4"],
+    match &spec.ip_families {
+        Some(named) if !named.is_empty() => named.iter().map(String::as_str).collect(),
+        _ => vec![family_of(spec.cluster_ip.as_deref().unwrap_or_default())],
     }
 }
 
@@ -116,13 +123,14 @@ pub(crate) struct ResolvedPort {
 
 /// The Service's ports that the pod has, sorted.
 pub(crate) fn resolved_ports(service: &Service, pod: &PartialPod) -> Vec<ResolvedPort> {
-    let resolve = |port: &ServicePort| -> Option<ResolvedPort> {
-        let number = target_port(pod, port)?;
+    let mut resolved = Vec::new();
+    for port in ports(service) {
+        let Some(number) = target_port(pod, port) else { continue };
         let name = port.name.clone().unwrap_or_default();
         let protocol = protocol(port.protocol.as_ref()).to_owned();
-        Some(ResolvedPort { name, protocol, number, app_protocol: port.app_protocol.clone() })
-    };
-    let mut resolved: Vec<ResolvedPort> = ports(service).iter().filter_map(resolve).collect();
+        resolved.push(ResolvedPort { name, protocol, number, app_protocol: port.app_protocol.clone() });
+    }
+
     resolved.stable_sort();
     resolved
 }
@@ -136,6 +144,7 @@ pub(crate) fn target_port(pod: &PartialPod, port: &ServicePort) -> Option<i32> {
         Some(IntOrString::Int(number)) => return Some(*number),
         Some(IntOrString::String(name)) => name,
     };
+
     let running = pod.containers().filter(|container| container.role != ContainerRole::Init);
     let offered = running.flat_map(|container| container.ports);
     let wanted = protocol(port.protocol.as_ref());
@@ -148,8 +157,10 @@ pub(crate) fn target_port(pod: &PartialPod, port: &ServicePort) -> Option<i32> {
 /// The pod's hostname, if its subdomain is this Service.
 pub(crate) fn hostname(service: &Service, pod: &PartialPod) -> Option<String> {
     let spec = pod.spec.as_ref()?;
-    let is_in_subdomain = spec.subdomain.is_some() && spec.subdomain == service.metadata.name;
-    spec.hostname.clone().filter(|hostname| is_in_subdomain && !hostname.is_empty())
+    if spec.subdomain.is_none() || spec.subdomain != service.metadata.name {
+        return None;
+    }
+    spec.hostname.clone().filter(|hostname| !hostname.is_empty())
 }
 
 /// An endpoint's `targetRef`.
@@ -171,16 +182,23 @@ pub(crate) fn zone(node: &Node) -> Option<&str> {
 /// Queues a Service when it changes, or when its pods change in a way that affects endpoints.
 pub(crate) fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     wiring::enqueue_on_change(queue, &informers.services);
+
     let keys = queue.clone();
     let services = informers.services_by_selector.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         // A pod without an address is in no endpoints.
-        let [old, new] = [change.old, change.new].map(|pod| pod.filter(|pod| !pod_addresses(pod).is_empty()));
-        let old = match (old, new) {
-            (Some(old), Some(new)) if endpoint_fields(old) == endpoint_fields(new) => return,
-            (Some(old), Some(new)) if old.metadata.labels == new.metadata.labels => None,
-            (old, _) => old,
-        };
+        let mut old = change.old.filter(|pod| !pod_addresses(pod).is_empty());
+        let new = change.new.filter(|pod| !pod_addresses(pod).is_empty());
+        if let (Some(before), Some(after)) = (old, new) {
+            if endpoint_fields(before) == endpoint_fields(after) {
+                return;
+            }
+            // The same Services select both states.
+            if before.metadata.labels == after.metadata.labels {
+                old = None;
+            }
+        }
+
         for pod in [old, new].into_iter().flatten() {
             services.each_selecting(&pod.metadata, |service| keys.add(service));
         }
@@ -195,12 +213,16 @@ pub(crate) fn enqueue_by_node(queue: &WorkQueue<ObjectKey>, informers: &Informer
     let by_node = informers.pods_by_node.clone();
     let by_selector = informers.services_by_selector.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
-        let known = |node: Option<&Arc<Node>>| node.map(|node| zone(node).map(str::to_owned));
         // No Service is reconciled before pods and Services have synced.
-        let early = !pods.has_synced() || !services.has_synced();
-        if early || known(change.old) == known(change.new) {
+        if !pods.has_synced() || !services.has_synced() {
             return;
         }
+        if let (Some(old), Some(new)) = (change.old, change.new)
+            && zone(old) == zone(new)
+        {
+            return;
+        }
+
         let name = change.latest().metadata.name.as_deref().unwrap_or_default();
         for pod in by_node.get(name) {
             by_selector.each_selecting(&pod.metadata, |service| keys.add(service));

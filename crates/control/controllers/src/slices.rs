@@ -39,8 +39,10 @@ pub(crate) type Ports = Vec<SlicePort>;
 /// The Service of a slice that `manager` manages.
 fn service_of<'a>(slice: &'a EndpointSlice, manager: &str) -> Option<&'a str> {
     let labels = slice.metadata.labels.as_ref()?;
-    let is_managed = labels.get(MANAGER_LABEL).is_some_and(|known| known == manager);
-    labels.get(SERVICE_LABEL).filter(|_| is_managed).map(String::as_str)
+    if labels.get(MANAGER_LABEL)? != manager {
+        return None;
+    }
+    labels.get(SERVICE_LABEL).map(String::as_str)
 }
 
 /// Queues the Service of each changed slice that `manager` manages or managed.
@@ -60,31 +62,32 @@ pub(crate) fn register_handlers(
 }
 
 pub(crate) fn comparable_ports(ports: Option<&Vec<EndpointPort>>) -> Ports {
-    let mut ports: Ports = ports
-        .into_iter()
-        .flatten()
-        .map(|port| {
-            let protocol = services::protocol(port.protocol.as_ref()).to_owned();
-            SlicePort {
-                name: port.name.clone().unwrap_or_default(),
-                protocol,
-                number: port.port,
-                app_protocol: port.app_protocol.clone(),
-            }
-        })
-        .collect();
-    ports.stable_sort();
-    ports
+    let mut comparable = Ports::new();
+    for port in ports.into_iter().flatten() {
+        comparable.push(SlicePort {
+            name: port.name.clone().unwrap_or_default(),
+            protocol: services::protocol(port.protocol.as_ref()).to_owned(),
+            number: port.port,
+            app_protocol: port.app_protocol.clone(),
+        });
+    }
+
+    comparable.stable_sort();
+    comparable
 }
 
 pub(crate) fn to_api_ports(ports: &Ports) -> Option<Vec<EndpointPort>> {
-    let port = |port: &SlicePort| EndpointPort {
+    if ports.is_empty() {
+        return None;
+    }
+
+    let converted = ports.iter().map(|port| EndpointPort {
         name: Some(port.name.clone()),
         protocol: Some(port.protocol.clone()),
         port: port.number,
         app_protocol: port.app_protocol.clone(),
-    };
-    (!ports.is_empty()).then(|| ports.iter().map(port).collect())
+    });
+    Some(converted.collect())
 }
 
 /// The EndpointSlices of one manager.
@@ -104,11 +107,11 @@ impl ManagedSlices {
         manager: &'static str,
     ) -> Self {
         let by_service = slices.index(move |slice| {
+            let Some(service) = service_of(slice, manager) else { return Vec::new() };
             let namespace = slice.metadata.namespace.as_deref().unwrap_or_default();
-            Vec::from_iter(
-                service_of(slice, manager).map(|service| ObjectKey::new(namespace, service).to_string()),
-            )
+            vec![ObjectKey::new(namespace, service).to_string()]
         });
+
         Self {
             client: client.clone(),
             slices: slices.clone(),
@@ -132,6 +135,7 @@ impl ManagedSlices {
         let api: Api<EndpointSlice> = Api::namespaced(self.client.clone(), &service.namespace);
         let selector = format!("{SERVICE_LABEL}={},{MANAGER_LABEL}={}", service.name, self.manager);
         self.writes.resolve_unknown_writes(service, &api, &selector, owner).await?;
+
         let cache_revision = self.slices.revision();
         let slices = self.by_service.get(&service.to_string());
         let is_alive = |uid: &str| {

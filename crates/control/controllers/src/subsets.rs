@@ -17,8 +17,37 @@ struct AddressKey<'a> {
 /// The addresses of one port, each with whether it is ready.
 type Readiness<'a> = BTreeMap<AddressKey<'a>, bool>;
 
+/// Ports that have the same addresses.
+struct PortGroup<'a> {
+    readiness: Readiness<'a>,
+    ports: Vec<ResolvedPort>,
+}
+
+impl<'a> PortGroup<'a> {
+    fn accepts(&self, port: Option<&ResolvedPort>, readiness: &Readiness<'a>) -> bool {
+        // Two ports of one name would make the subset invalid.
+        let is_name_taken = port.is_some_and(|port| self.ports.iter().any(|known| known.name == port.name));
+        !is_name_taken && self.readiness == *readiness
+    }
+
+    fn into_subset(self, addresses: &BTreeMap<AddressKey<'a>, &EndpointAddress>) -> EndpointSubset {
+        let mut ready = Vec::new();
+        let mut not_ready = Vec::new();
+        for (key, is_ready) in &self.readiness {
+            let list = if *is_ready { &mut ready } else { &mut not_ready };
+            list.push(addresses[key].clone());
+        }
+
+        EndpointSubset {
+            addresses: non_empty(ready),
+            not_ready_addresses: non_empty(not_ready),
+            ports: non_empty(self.ports.into_iter().map(endpoint_port).collect()),
+        }
+    }
+}
+
 /// The subsets in canonical form, ordered by ports and addresses. An address that is listed as both ready and not ready is
-/// not ready.
+/// not ready, as in upstream's `RepackSubsets`.
 pub(crate) fn repack(subsets: &[EndpointSubset]) -> Vec<EndpointSubset> {
     let mut addresses: BTreeMap<AddressKey<'_>, &EndpointAddress> = BTreeMap::new();
     // `None` stands for a subset without ports, as headless Services have.
@@ -29,6 +58,7 @@ pub(crate) fn repack(subsets: &[EndpointSubset]) -> Vec<EndpointSubset> {
         if ports.is_empty() {
             ports.push(None);
         }
+
         for port in ports {
             for (address, is_ready) in addresses_of(subset) {
                 let target_uid = address.target_ref.as_ref().and_then(|target| target.uid.as_deref());
@@ -38,29 +68,16 @@ pub(crate) fn repack(subsets: &[EndpointSubset]) -> Vec<EndpointSubset> {
             }
         }
     }
-    let mut groups: Vec<(Readiness<'_>, Vec<ResolvedPort>)> = Vec::new();
+
+    let mut groups: Vec<PortGroup<'_>> = Vec::new();
     for (port, readiness) in by_port {
-        // Two ports of one name would make the subset invalid.
-        let has_name = |ports: &[ResolvedPort]| {
-            ports.iter().any(|known| port.as_ref().is_some_and(|port| port.name == known.name))
-        };
-        match groups.iter_mut().find(|(known, ports)| *known == readiness && !has_name(ports)) {
-            Some((_, ports)) => ports.extend(port),
-            None => groups.push((readiness, Vec::from_iter(port))),
+        match groups.iter_mut().find(|group| group.accepts(port.as_ref(), &readiness)) {
+            Some(group) => group.ports.extend(port),
+            None => groups.push(PortGroup { readiness, ports: Vec::from_iter(port) }),
         }
     }
-    let to_subset = |(readiness, ports): (Readiness<'_>, Vec<ResolvedPort>)| {
-        let with_readiness = |wanted: bool| {
-            let keys = readiness.iter().filter(|(_, is_ready)| **is_ready == wanted);
-            non_empty(keys.map(|(key, _)| addresses[key].clone()).collect())
-        };
-        EndpointSubset {
-            addresses: with_readiness(true),
-            not_ready_addresses: with_readiness(false),
-            ports: non_empty(ports.into_iter().map(endpoint_port).collect()),
-        }
-    };
-    groups.into_iter().map(to_subset).collect()
+
+    groups.into_iter().map(|group| group.into_subset(&addresses)).collect()
 }
 
 /// The addresses of a subset, each with whether it is ready. The ready ones come first.

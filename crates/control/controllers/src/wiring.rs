@@ -70,8 +70,10 @@ const QUEUE_NAMES: [(&str, &str); 18] = [
 
 /// The `name` of a controller's workqueue in metrics.
 fn queue_name(controller: &str) -> String {
-    let upstream = QUEUE_NAMES.iter().find(|(own, _)| *own == controller);
-    upstream.map_or_else(|| controller.replace('-', "_"), |(_, name)| (*name).to_owned())
+    match QUEUE_NAMES.iter().find(|(own, _)| *own == controller) {
+        Some((_, upstream)) => (*upstream).to_owned(),
+        None => controller.replace('-', "_"),
+    }
 }
 
 /// A workqueue and the workers that drain it.
@@ -98,6 +100,7 @@ pub(crate) fn run<C, T, F, E>(
 {
     let Workers { name, queue, count } = workers;
     queue.report_as(Component::ControllerManager, &queue_name(name));
+
     let caches_synced = join_all(caches.iter().map(|cache| cache.wait_for_sync()));
     let tasks = context.tasks.clone();
     let shutdown = context.shutdown.clone();
@@ -159,6 +162,7 @@ pub(crate) fn enqueue_owners_if<O, D>(
             }
             (old, _) => old,
         };
+
         for dependent in [old, change.new].into_iter().flatten() {
             let meta = dependent.meta();
             match controller_ref::controller_of(meta) {

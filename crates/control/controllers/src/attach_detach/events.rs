@@ -10,29 +10,27 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use pod_rules::partial::PartialPod;
 use pod_rules::status::node_name;
 
+use super::node_status::is_attached;
 use super::{Controller, attached_volume_key};
 
-/// The event for what the attacher has just reported, if that is new.
-fn outcome_event(
-    old: &VolumeAttachment,
-    new: &VolumeAttachment,
-) -> Option<(EventType, &'static str, String)> {
-    let state = |attachment: &VolumeAttachment| {
-        let status = attachment.status.clone().unwrap_or_default();
-        (status.attached, status.attach_error.and_then(|error| error.message))
-    };
-    let volume = attached_volume_key(new).name;
-    match (state(old), state(new)) {
-        ((false, _), (true, _)) => {
-            let note = format!("AttachVolume.Attach succeeded for volume {volume:?} ");
-            Some((EventType::Normal, "SuccessfulAttachVolume", note))
-        }
-        ((_, before), (false, Some(error))) if before.as_ref() != Some(&error) => {
-            let note = format!("AttachVolume.Attach failed for volume {volume:?} : {error}");
-            Some((EventType::Warning, "FailedAttachVolume", note))
-        }
-        _ => None,
+/// What the attacher has just reported.
+enum AttachOutcome<'a> {
+    Succeeded,
+    Failed(&'a str),
+}
+
+/// `None` if the status has nothing new.
+fn new_outcome<'a>(old: &VolumeAttachment, new: &'a VolumeAttachment) -> Option<AttachOutcome<'a>> {
+    if is_attached(new) {
+        return if is_attached(old) { None } else { Some(AttachOutcome::Succeeded) };
     }
+
+    let error = attach_error(new)?;
+    if attach_error(old) == Some(error) { None } else { Some(AttachOutcome::Failed(error)) }
+}
+
+fn attach_error(attachment: &VolumeAttachment) -> Option<&str> {
+    attachment.status.as_ref()?.attach_error.as_ref()?.message.as_deref()
 }
 
 /// Who has the volume that a pod waits for. The names of pods in other namespaces are not revealed.
@@ -42,6 +40,7 @@ fn describe_users(waiting: &PartialPod, users: &[&PartialPod]) -> String {
     let names: Vec<&str> =
         neighbours.iter().filter_map(|pod| pod.metadata.name.as_deref()).take(10).collect();
     let names = names.join(", ");
+
     match (names.as_str(), others.len()) {
         ("", 0) => {
             "Volume is already exclusively attached to one node and can't be attached to another".to_owned()
@@ -57,15 +56,28 @@ fn describe_users(waiting: &PartialPod, users: &[&PartialPod]) -> String {
 impl Controller {
     pub(super) fn report_outcome(&self, change: &Change<'_, VolumeAttachment>) {
         let Some((old, new)) = change.old.zip(change.new) else { return };
-        let Some((kind, reason, note)) = outcome_event(old, new) else { return };
-        let Some(volume) = self.volumes.get(&attached_volume_key(new)) else { return };
-        for pod in self.users_of_volume(&volume).iter().filter(|pod| node_name(&***pod) == new.spec.node_name)
-        {
+        let Some(outcome) = new_outcome(old, new) else { return };
+        let key = attached_volume_key(new);
+        let Some(volume) = self.volumes.get(&key) else { return };
+
+        let (kind, reason, note) = match outcome {
+            AttachOutcome::Succeeded => {
+                let note = format!("AttachVolume.Attach succeeded for volume {:?} ", key.name);
+                (EventType::Normal, "SuccessfulAttachVolume", note)
+            }
+            AttachOutcome::Failed(error) => {
+                let note = format!("AttachVolume.Attach failed for volume {:?} : {error}", key.name);
+                (EventType::Warning, "FailedAttachVolume", note)
+            }
+        };
+
+        let users = self.users_of_volume(&volume);
+        for pod in users.iter().filter(|pod| node_name(pod) == new.spec.node_name) {
             self.events.event(&reference(&**pod), kind, reason, note.clone());
         }
     }
 
-    /// Tells the pods on other nodes that a volume for one node is attached to one of `holders`.
+    /// Tells the pods on other nodes that a single-node volume is already attached to one of `holders`.
     pub(super) fn report_multi_attach(
         &self,
         volume: &ObjectKey,
@@ -74,6 +86,7 @@ impl Controller {
     ) {
         let (using, waiting): (Vec<&PartialPod>, Vec<&PartialPod>) =
             pods.iter().map(|pod| &**pod).partition(|pod| holders.contains(node_name(*pod)));
+
         for pod in waiting {
             let detail = describe_users(pod, &using);
             let note = format!("Multi-Attach error for volume {:?} {detail}", volume.name);

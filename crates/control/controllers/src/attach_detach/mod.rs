@@ -53,7 +53,7 @@ struct Controller {
     client: kube::Client,
     clock: Clock,
     nodes: Informer<Node>,
-    /// Those that still have attachments.
+    /// The deleted nodes that still have attachments.
     deleted_nodes: Arc<DeletedNodes>,
     claims: Informer<PersistentVolumeClaim>,
     volumes: Informer<PersistentVolume>,
@@ -83,10 +83,9 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         deleted_nodes: Arc::default(),
         claims: informers.persistent_volume_claims.clone(),
         volumes: informers.persistent_volumes.clone(),
-        volumes_by_handle: informers.persistent_volumes.index(|volume| {
-            Vec::from_iter(
-                csi_source(volume).map(|(driver, handle)| attachments::unique_volume_name(driver, handle)),
-            )
+        volumes_by_handle: informers.persistent_volumes.index(|volume| match csi_source(volume) {
+            Some((driver, handle)) => vec![attachments::unique_volume_name(driver, handle)],
+            None => Vec::new(),
         }),
         pods_by_claim: informers.pods_by_claim.clone(),
         drivers: informers.csi_drivers.clone(),
@@ -101,6 +100,7 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         writes: Freshness::default(),
     });
     register_handlers(&queue, informers, &controller);
+
     let caches: [&dyn Cache; 6] = [
         &informers.nodes,
         &informers.pods,
@@ -112,6 +112,7 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
     let workers =
         Workers { name: "attach-detach-nodes", queue: controller.node_queue.clone(), count: WORKERS };
     wiring::run(context, workers, &caches, controller.clone(), wiring::call!(reconcile_node));
+
     let workers = Workers { name: "attach-detach", queue, count: WORKERS };
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
@@ -121,44 +122,47 @@ fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers, contro
     let by_handle = controller.volumes_by_handle.clone();
     informers.persistent_volumes.on_change(move |change: Change<'_, PersistentVolume>| {
         keys.add(ObjectKey::of(&**change.latest()));
+
         // A deleted PV may have been reconciled for others with its handle.
-        if let Some((driver, handle)) = csi_source(change.latest()).filter(|_| change.new.is_none()) {
+        if change.new.is_none()
+            && let Some((driver, handle)) = csi_source(change.latest())
+        {
             for alias in &by_handle.get(&attachments::unique_volume_name(driver, handle)) {
                 keys.add(ObjectKey::of(&**alias));
             }
         }
     });
+
     let keys = queue.clone();
     informers.persistent_volume_claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
-        if let Some(volume) = bound_to(change.latest()) {
+        if let Some(volume) = bound_volume_key(change.latest()) {
             keys.add(volume);
         }
     });
+
     let keys = queue.clone();
     let claims = informers.persistent_volume_claims.clone();
-    let enqueue_volumes_of = move |pod: &PartialPod| {
-        for volume in needed_claims(pod).iter().filter_map(|claim| bound_to(&*claims.get(claim)?)) {
-            keys.add(volume);
-        }
-    };
-    let enqueue = enqueue_volumes_of.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         let needs = |pod: &Arc<PartialPod>| (status::node_name(pod).to_owned(), needed_claims(pod));
         if change.old.map(needs) != change.new.map(needs) {
             for pod in [change.old, change.new].into_iter().flatten() {
-                enqueue(pod);
+                enqueue_pod_volumes(&keys, &claims, pod);
             }
         }
     });
+
+    let keys = queue.clone();
+    let claims = informers.persistent_volume_claims.clone();
     let pods_by_node = informers.pods_by_node.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         if change.old.is_none() {
             let pods = pods_by_node.get(change.latest().metadata.name.as_deref().unwrap_or_default());
             for pod in pods.iter() {
-                enqueue_volumes_of(pod);
+                enqueue_pod_volumes(&keys, &claims, pod);
             }
         }
     });
+
     let keys = queue.clone();
     let volumes = informers.persistent_volumes.clone();
     informers.csi_drivers.on_change(move |_| {
@@ -166,7 +170,22 @@ fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers, contro
             keys.add(ObjectKey::of(&**volume));
         }
     });
+
     enqueue_by_attachment(queue, informers, controller);
+}
+
+fn enqueue_pod_volumes(
+    queue: &WorkQueue<ObjectKey>,
+    claims: &Informer<PersistentVolumeClaim>,
+    pod: &PartialPod,
+) {
+    for key in &needed_claims(pod) {
+        if let Some(claim) = claims.get(key)
+            && let Some(volume) = bound_volume_key(&claim)
+        {
+            queue.add(volume);
+        }
+    }
 }
 
 /// Queues the volume and the node of an attachment when it changes, or what its node reports.
@@ -185,31 +204,46 @@ fn enqueue_by_attachment(queue: &WorkQueue<ObjectKey>, informers: &Informers, co
         }
         keys.add(attached_volume_key(attachment));
     });
+
     let keys = queue.clone();
     let node_keys = controller.node_queue.clone();
     let by_node = controller.attachments_by_node.clone();
     let deleted_nodes = controller.deleted_nodes.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
-        let reported_by = |node: &Arc<Node>| {
-            (attachments::in_use(node).to_vec(), volumes_attached(node).to_vec(), NodeHealth::of(node))
-        };
-        if change.old.map(reported_by) != change.new.map(reported_by) {
-            let key = ObjectKey::of(&**change.latest());
-            let attachments = by_node.get(&key.name);
-            if change.new.is_some() {
-                deleted_nodes.forget(&key.name);
-            } else if !attachments.is_empty() {
-                deleted_nodes.remember(&key.name, change.latest());
-            }
-            for attachment in attachments.iter() {
-                keys.add(attached_volume_key(attachment));
-            }
-            node_keys.add(key);
+        if let (Some(old), Some(new)) = (change.old, change.new)
+            && has_same_volumes_and_health(old, new)
+        {
+            return;
         }
+
+        let key = ObjectKey::of(&**change.latest());
+        let attachments = by_node.get(&key.name);
+        if change.new.is_some() {
+            deleted_nodes.forget(&key.name);
+        } else if !attachments.is_empty() {
+            deleted_nodes.remember(&key.name, change.latest());
+        }
+
+        for attachment in attachments.iter() {
+            keys.add(attached_volume_key(attachment));
+        }
+        node_keys.add(key);
     });
 }
 
-fn bound_to(claim: &PersistentVolumeClaim) -> Option<ObjectKey> {
+fn has_same_volumes_and_health(old: &Node, new: &Node) -> bool {
+    attachments::in_use(old) == attachments::in_use(new)
+        && volumes_attached(old) == volumes_attached(new)
+        && NodeHealth::of(old) == NodeHealth::of(new)
+}
+
+/// Only `ReadWriteMany` and `ReadOnlyMany` volumes may be on several nodes at once (upstream's `IsMultiAttachAllowed`).
+fn allows_multi_attach(volume: &PersistentVolume) -> bool {
+    let mut modes = volume.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
+    modes.any(|mode| mode.ends_with("Many"))
+}
+
+fn bound_volume_key(claim: &PersistentVolumeClaim) -> Option<ObjectKey> {
     volumes::volume_name(claim).map(|name| ObjectKey::new("", name))
 }
 
@@ -243,47 +277,51 @@ impl Controller {
         if !self.writes.has_caught_up(key, self.attachments.revision()) {
             return Ok(Next::Done);
         }
+
         let Some(volume) = self.volumes.get(key) else { return self.detach_orphans(key).await };
         let Some((driver, handle)) = csi_source(&volume) else { return Ok(Next::Done) };
+
         // PVs with one handle are one disk, and share its attachments. The first of them is reconciled for all.
         let unique_name = attachments::unique_volume_name(driver, handle);
         let aliases = self.volumes_by_handle.get(&unique_name);
-        if let Some(first) = aliases.first().map(|first| ObjectKey::of(&**first)).filter(|first| first != key)
+        if let Some(first) = aliases.first().map(|first| ObjectKey::of(&**first))
+            && first != *key
         {
             self.volume_queue.add(first);
             return Ok(Next::Done);
         }
+
         let alias_names = aliases.iter().filter_map(|alias| alias.metadata.name.as_deref());
         let mut existing: Vec<_> =
             alias_names.flat_map(|name| self.attachments_by_volume.get(name)).collect();
         existing.retain(|attachment| attachment.spec.attacher == driver);
+
         // An unreadable node may have the volume mounted, and an unreadable CSIDriver may want no attachments.
-        if existing
+        let has_unreadable_node = existing
             .iter()
-            .any(|attachment| self.nodes.is_unreadable(&ObjectKey::new("", &attachment.spec.node_name)))
-            || self.drivers.is_unreadable(&ObjectKey::new("", driver))
-        {
+            .any(|attachment| self.nodes.is_unreadable(&ObjectKey::new("", &attachment.spec.node_name)));
+        if has_unreadable_node || self.drivers.is_unreadable(&ObjectKey::new("", driver)) {
             return Ok(Next::After(UNREADABLE_RECHECK));
         }
+
         let pods = if self.requires_attachment(driver) { self.pods_using(&unique_name) } else { Vec::new() };
         let nodes = self.needing_nodes(&pods, &existing);
         let (held, mut next) = self.nodes_blocking_detach(&existing, &unique_name, &nodes);
-        let modes = volume.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
-        let allows_multi_attach = modes.into_iter().any(|mode| mode.ends_with("Many"));
-        let wanted = attachments::plan_changes(&nodes, &existing, &held, allows_multi_attach);
-        if !allows_multi_attach && !existing.is_empty() {
-            self.report_multi_attach(
-                key,
-                &pods,
-                &existing.iter().map(|attachment| attachment.spec.node_name.as_str()).collect_btree(),
-            );
+        let is_shareable = allows_multi_attach(&volume);
+        let wanted = attachments::plan_changes(&nodes, &existing, &held, is_shareable);
+
+        if !is_shareable && !existing.is_empty() {
+            let holders = existing.iter().map(|attachment| attachment.spec.node_name.as_str());
+            self.report_multi_attach(key, &pods, &holders.collect_btree());
         }
+
         let is_unwanted = |attachment: &&Arc<VolumeAttachment>| {
             attachment.metadata.name.as_ref().is_some_and(|name| wanted.delete.contains(name))
         };
         for attachment in existing.iter().filter(is_unwanted) {
             next = next.or_sooner(self.detach(attachment, &unique_name).await?);
         }
+
         for node in wanted.create {
             let name = attachments::name(driver, handle, &node);
             // The attacher takes its parameters from the PV, so it gets one that the node's pods use.
@@ -304,13 +342,14 @@ impl Controller {
     ) -> BTreeSet<String> {
         let mut nodes: BTreeSet<String> =
             pods.iter().map(|pod| status::node_name(pod).to_owned()).collect_btree();
-        // Nothing is attached to a node that does not exist: a volume for one node would be withheld from all others.
+        // Nothing is attached to a node that does not exist: a single-node volume would be withheld from all others.
         nodes.retain(|node| {
             self.nodes.get(&ObjectKey::new("", node)).is_some()
                 || existing.iter().any(|attachment| attachment.spec.node_name == *node)
         });
+
         for attachment in existing {
-            self.track_need(attachment, &nodes);
+            self.update_force_detach_timer(attachment, &nodes);
         }
         nodes
     }
@@ -334,6 +373,7 @@ impl Controller {
         if node.is_some_and(|node| is_listed(&node, volume) || self.is_mounted(&node, attachment, volume)) {
             return Ok(Next::After(STALE_NODE_RECHECK));
         }
+
         self.delete_attachment(attachment).await?;
         Ok(Next::Done)
     }
@@ -357,10 +397,8 @@ impl Controller {
 
     async fn delete_attachment(&self, attachment: &VolumeAttachment) -> kube::Result<()> {
         let api: Api<VolumeAttachment> = Api::all(self.client.clone());
-        match api
-            .delete(attachment.metadata.name.as_deref().unwrap_or_default(), &DeleteParams::default())
-            .await
-        {
+        let name = attachment.metadata.name.as_deref().unwrap_or_default();
+        match api.delete(name, &DeleteParams::default()).await {
             Err(error) if !is_not_found(&error) => Err(error),
             Ok(()) | Err(_) => Ok(()),
         }
@@ -388,13 +426,14 @@ impl Controller {
         let Some(claim) = self.claims.get(&key).filter(|claim| plan::are_bound(claim, volume)) else {
             return Vec::new();
         };
+
         let mut pods = self.pods_by_claim.get(&key.to_string());
         pods.retain(|pod| plan::needs_claim(pod, &claim));
         pods
     }
 
     /// Starts or cancels an attachment's force-detach timeout.
-    fn track_need(&self, attachment: &VolumeAttachment, needing_nodes: &BTreeSet<String>) {
+    fn update_force_detach_timer(&self, attachment: &VolumeAttachment, needing_nodes: &BTreeSet<String>) {
         let name = attachment.metadata.name.clone().unwrap_or_default();
         if needing_nodes.contains(&attachment.spec.node_name) {
             self.unneeded_since.lock().remove(&name);
@@ -407,7 +446,8 @@ impl Controller {
     fn force_detach_at(&self, node: &Node, attachment: &VolumeAttachment) -> Option<Timestamp> {
         let name = attachment.metadata.name.as_deref().unwrap_or_default();
         let unneeded_since = self.unneeded_since.lock().get(name).copied();
-        NodeHealth::of(node).force_detach_at(unneeded_since.filter(|_| self.force_detach))
+        let timeout_start = if self.force_detach { unneeded_since } else { None };
+        NodeHealth::of(node).force_detach_at(timeout_start)
     }
 
     /// Whether a node reports an attachment's volume in use, and is still waited for.
@@ -427,6 +467,7 @@ impl Controller {
         let mut held = BTreeSet::new();
         let mut next = Next::Done;
         let now = self.clock.now();
+
         for attachment in existing {
             let key = ObjectKey::new("", &attachment.spec.node_name);
             let Some(node) = self.last_known_node(&key.name) else { continue };
@@ -435,9 +476,12 @@ impl Controller {
             if mounted || listed {
                 held.insert(key.name.clone());
             }
-            if listed != (is_usable(attachment) && (mounted || needing_nodes.contains(&key.name))) {
+
+            let should_be_listed = is_usable(attachment) && (mounted || needing_nodes.contains(&key.name));
+            if listed != should_be_listed {
                 self.node_queue.add(key);
             }
+
             if mounted && let Some(deadline) = self.force_detach_at(&node, attachment) {
                 next = next.or_sooner(Next::After(deadline.duration_since(now).unsigned_abs()));
             }

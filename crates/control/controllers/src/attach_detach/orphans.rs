@@ -30,7 +30,7 @@ impl Controller {
     /// `key` is that of a PersistentVolume that is not in the cache.
     pub(super) async fn detach_orphans(&self, key: &ObjectKey) -> kube::Result<Next> {
         let mut orphans = self.attachments_by_volume.get(&key.name);
-        orphans.retain(|one| is_generated(one) && one.metadata.deletion_timestamp.is_none());
+        orphans.retain(|orphan| is_generated(orphan) && orphan.metadata.deletion_timestamp.is_none());
         // The empty key has the attachments of inline volumes.
         if orphans.is_empty() || key.name.is_empty() {
             return Ok(Next::Done);
@@ -38,9 +38,10 @@ impl Controller {
         if self.volumes.is_unreadable(key) {
             return Ok(Next::After(UNREADABLE_RECHECK));
         }
+
         let mut next = Next::Done;
         for attachment in &orphans {
-            self.track_need(attachment, &BTreeSet::new());
+            self.update_force_detach_timer(attachment, &BTreeSet::new());
             let name = attachment.spec.node_name.as_str();
             let node = self.read_node(name).await?;
             if node.is_some_and(|node| self.is_in_use_on(&node, attachment)) {

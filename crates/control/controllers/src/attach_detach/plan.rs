@@ -20,6 +20,7 @@ pub(super) fn needed_claims(pod: &PartialPod) -> BTreeSet<ObjectKey> {
     if status::node_name(pod).is_empty() || has_stopped(pod) {
         return BTreeSet::new();
     }
+
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     volumes::pvcs_of(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim)).collect_btree()
 }
@@ -27,14 +28,17 @@ pub(super) fn needed_claims(pod: &PartialPod) -> BTreeSet<ObjectKey> {
 /// Whether a pod is terminal, or is being deleted with no container running. A finalizer or a dead node may keep such a pod
 /// for long, while its replacement waits for the volume.
 fn has_stopped(pod: &PartialPod) -> bool {
+    if status::is_terminal(pod) {
+        return true;
+    }
+    if !status::is_deleting(pod) {
+        return false;
+    }
+
     let lists =
         pod.status.iter().flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
     let mut states = lists.flatten().flatten().map(|container| container.state.as_ref());
-    status::is_terminal(pod)
-        || (status::is_deleting(pod)
-            && states.all(|state| {
-                state.is_some_and(|state| state.terminated.is_some() || state.waiting.is_some())
-            }))
+    states.all(|state| state.is_some_and(|state| state.terminated.is_some() || state.waiting.is_some()))
 }
 
 /// Whether a pod needs this PVC. An ephemeral volume never gets a PVC of its name that belongs to someone else.
@@ -65,6 +69,7 @@ impl NodeHealth {
     pub(super) fn of(node: &Node) -> Self {
         let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
         let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+
         if taints.any(|taint| taint.key == OUT_OF_SERVICE) {
             Self::OutOfService
         } else if conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True") {

@@ -10,7 +10,7 @@ use kube::api::{DeleteParams, Preconditions};
 
 use super::{NAMESPACE, expiration};
 use crate::Informers;
-use crate::api_errors::{is_conflict, is_not_found};
+use crate::finalizers::next_after_write;
 use crate::wiring::{self, Cache, Workers};
 
 #[derive(Clone)]
@@ -28,6 +28,7 @@ pub fn start(context: &Context, informers: &Informers) {
             keys.add(ObjectKey::of(&**change.latest()).name);
         }
     });
+
     let cleaner = Cleaner { context: context.clone(), tokens: informers.bootstrap_tokens.clone() };
     let caches: [&dyn Cache; 1] = [&informers.bootstrap_tokens];
     let workers = Workers { name: "token-cleaner", queue, count: 1 };
@@ -42,16 +43,13 @@ impl Cleaner {
         if left > SignedDuration::ZERO {
             return Ok(Next::After(left.unsigned_abs()));
         }
+
         let preconditions = Preconditions {
             uid: token.metadata.uid.clone(),
             // Its expiry may have been extended.
             resource_version: token.metadata.resource_version.clone(),
         };
         let api: Api<Secret> = Api::namespaced(self.context.client.clone(), NAMESPACE);
-        match api.delete(name, &DeleteParams::default().preconditions(preconditions)).await {
-            Ok(_) => Ok(Next::Done),
-            Err(error) if is_conflict(&error) || is_not_found(&error) => Ok(Next::Done),
-            Err(error) => Err(error),
-        }
+        next_after_write(api.delete(name, &DeleteParams::default().preconditions(preconditions)).await)
     }
 }

@@ -18,7 +18,6 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
-use small_code::CollectBTree;
 
 use super::{expiration, secret_value};
 use crate::Informers;
@@ -65,12 +64,14 @@ pub fn start(context: &Context, informers: &Informers, kubeconfig: Option<String
     informers.bootstrap_tokens.on_change(move |_| keys.add(CLUSTER_INFO.to_owned()));
     let keys = queue.clone();
     informers.cluster_info.on_change(move |_| keys.add(CLUSTER_INFO.to_owned()));
+
     let publisher = Publisher {
         context: context.clone(),
         published: informers.cluster_info.clone(),
         tokens: informers.bootstrap_tokens.clone(),
         kubeconfig: kubeconfig.map(Into::into),
     };
+
     let caches: [&dyn Cache; 2] = [&informers.cluster_info, &informers.bootstrap_tokens];
     let workers = Workers { name: "bootstrap-signer", queue, count: 1 };
     wiring::run(
@@ -82,7 +83,7 @@ pub fn start(context: &Context, informers: &Informers, kubeconfig: Option<String
     );
 }
 
-/// The detached signature of a text by a token: header and signature, nothing between.
+/// A token's detached JWS of `content`: the header and the signature, with the payload left out.
 pub fn signature(content: &str, id: &str, secret: &str) -> String {
     let header = URL_SAFE_NO_PAD.encode(format!("{{\"alg\":\"HS256\",\"kid\":\"{id}\"}}"));
     let signed = format!("{header}.{}", URL_SAFE_NO_PAD.encode(content));
@@ -98,31 +99,32 @@ pub(super) fn plan(
     tokens: &[Arc<Secret>],
     now: Timestamp,
 ) -> (BTreeMap<String, String>, Option<Timestamp>) {
-    let mut wanted: BTreeMap<String, String> = known
-        .iter()
-        .filter(|(key, _)| !key.starts_with(SIGNATURE))
-        .map(|(k, v)| (k.clone(), v.clone()))
-        .collect_btree();
+    let mut wanted = known.clone();
+    wanted.retain(|key, _| !key.starts_with(SIGNATURE));
     if let Some(kubeconfig) = kubeconfig {
         wanted.insert(KUBECONFIG.to_owned(), kubeconfig.to_owned());
     }
     let Some(content) = wanted.get(KUBECONFIG).cloned() else { return (wanted, None) };
-    let mut next = None;
+
+    let mut next_expiry = None;
     for token in tokens {
         let id = secret_value(token, "token-id");
         let secret = secret_value(token, "token-secret");
-        let named = token.metadata.name.as_deref() == Some(format!("bootstrap-token-{id}").as_str());
-        if !named || secret.is_empty() || secret_value(token, "usage-bootstrap-signing") != "true" {
+        let name_matches_id = token.metadata.name == Some(format!("bootstrap-token-{id}"));
+        let may_sign = secret_value(token, "usage-bootstrap-signing") == "true";
+        if !name_matches_id || secret.is_empty() || !may_sign {
             continue;
         }
-        match expiration(token) {
-            Some(end) if end <= now => continue,
-            Some(end) => next = Some(next.map_or(end, |known: Timestamp| known.min(end))),
-            None => {}
+
+        if let Some(expiry) = expiration(token) {
+            if expiry <= now {
+                continue;
+            }
+            next_expiry = Some(expiry.min(next_expiry.unwrap_or(expiry)));
         }
         wanted.insert(format!("{SIGNATURE}{id}"), signature(&content, id, secret));
     }
-    (wanted, next)
+    (wanted, next_expiry)
 }
 
 impl Publisher {
@@ -130,8 +132,9 @@ impl Publisher {
         let known = self.published.get(&ObjectKey::new(NAMESPACE, CLUSTER_INFO));
         let data = known.as_ref().and_then(|known| known.data.clone()).unwrap_or_default();
         let now = self.context.clock.now();
-        let (wanted, next) = plan(&data, self.kubeconfig.as_deref(), &self.tokens.list(), now);
-        let next = next.map_or(Next::Done, |end| Next::After(end.duration_since(now).unsigned_abs()));
+        let (wanted, next_expiry) = plan(&data, self.kubeconfig.as_deref(), &self.tokens.list(), now);
+        let next = next_expiry.map_or(Next::Done, |at| Next::After(at.duration_since(now).unsigned_abs()));
+
         let api: Api<ConfigMap> = Api::namespaced(self.context.client.clone(), NAMESPACE);
         let written = match known {
             None if wanted.is_empty() => return Ok(next),
@@ -149,6 +152,7 @@ impl Publisher {
                 api.replace(CLUSTER_INFO, &PostParams::default(), &map).await
             }
         };
+
         match written {
             Ok(_) => Ok(next),
             // The unobserved change requeues the key.

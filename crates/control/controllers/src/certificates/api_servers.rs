@@ -48,27 +48,35 @@ impl ApiServerNames {
     pub async fn collect(&mut self, endpoints: Option<&Endpoints>) -> BTreeSet<String> {
         let sockets = endpoints.map(socket_addresses).unwrap_or_default();
         self.known.names.extend(sockets.iter().map(|socket| socket.ip().to_string()));
-        if let Some(ca) = &self.known.ca {
-            self.probed.retain(|_, at| at.elapsed() < PROBE_INTERVAL);
-            let mut urls: BTreeSet<String> =
-                sockets.iter().take(MAX_PROBES).map(|socket| format!("https://{socket}")).collect_btree();
-            urls.extend(self.known.url.clone());
-            urls.retain(|url| !self.probed.contains_key(url));
-            let probes: Vec<_> = urls.iter().map(|url| certified_names(url, ca)).collect();
-            let results = futures::future::join_all(probes).await;
-            for (url, result) in urls.into_iter().zip(results) {
-                match result {
-                    Ok(names) => self.known.names.extend(names),
-                    Err(error) => tracing::warn!(
+        self.probe_certificates(&sockets).await;
+        self.known.names.iter().map(|name| normalize(name)).collect_btree()
+    }
+
+    /// Adds the names in the certificates of the servers that have not been probed recently.
+    async fn probe_certificates(&mut self, sockets: &[SocketAddr]) {
+        let Some(ca) = &self.known.ca else { return };
+
+        self.probed.retain(|_, at| at.elapsed() < PROBE_INTERVAL);
+        let mut urls: BTreeSet<String> =
+            sockets.iter().take(MAX_PROBES).map(|socket| format!("https://{socket}")).collect_btree();
+        urls.extend(self.known.url.clone());
+        urls.retain(|url| !self.probed.contains_key(url));
+
+        let probes: Vec<_> = urls.iter().map(|url| certified_names(url, ca)).collect();
+        let results = futures::future::join_all(probes).await;
+        for (url, result) in urls.into_iter().zip(results) {
+            match result {
+                Ok(names) => self.known.names.extend(names),
+                Err(error) => {
+                    tracing::warn!(
                         url,
                         error = error.to_string(),
                         "failed to read an API server's certificate"
-                    ),
+                    )
                 }
-                self.probed.insert(url, Instant::now());
             }
+            self.probed.insert(url, Instant::now());
         }
-        self.known.names.iter().map(|name| normalize(name)).collect_btree()
     }
 }
 
@@ -88,6 +96,7 @@ async fn certified_names(url: &str, ca: &[u8]) -> anyhow::Result<Vec<String>> {
     let (_, connection) = stream.get_ref();
     let chain = connection.peer_certificates().unwrap_or_default();
     let leaf = chain.first().context("no certificate")?;
+
     let (_, parsed) = x509_parser::parse_x509_certificate(leaf)?;
     let extension = parsed.subject_alternative_name()?;
     let mut found = ParsedCsr::default();

@@ -5,7 +5,7 @@
 //! Reads CSRs and Nodes, and writes `/approval`. Triggered by either. Other CSRs are left for manual approval. One that
 //! could impersonate the API server, a Service or another node (`names`) stays pending with a warning event.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use api_client::controller::Next;
@@ -29,11 +29,11 @@ use super::{
     API_CLIENT, AUTO_APPROVED, KUBELET_CLIENT, KUBELET_SERVING, NODE_NETWORK, condition, with_condition,
 };
 use crate::Informers;
-use crate::api_errors::{is_conflict, is_not_found};
+use crate::finalizers::next_after_write;
 use crate::wiring::{self, Cache, Workers};
 
 const WORKERS: usize = 2;
-/// How often a requester is reviewed again who lacked the permission: its role binding may be created after the CSR.
+/// How often a requester without the permission is reviewed again: its role binding may be created after the CSR.
 const REVIEW_RETRY_INTERVAL: std::time::Duration = std::time::Duration::from_secs(15);
 
 #[derive(Clone)]
@@ -61,6 +61,7 @@ pub fn start(context: &Context, informers: &Informers, api_servers: ApiServers, 
             keys.add(ObjectKey::of(&**change.latest()).name);
         }
     });
+
     let keys = queue.clone();
     let requests = informers.certificate_requests.clone();
     informers.nodes.on_change(move |change| {
@@ -75,6 +76,7 @@ pub fn start(context: &Context, informers: &Informers, api_servers: ApiServers, 
             }
         }
     });
+
     let approver = Approver {
         client: context.client.clone(),
         requests: informers.certificate_requests.clone(),
@@ -88,6 +90,7 @@ pub fn start(context: &Context, informers: &Informers, api_servers: ApiServers, 
         own_signer,
         events: Recorder::new(context, "certificate-controller", None),
     };
+
     let caches: [&dyn Cache; 5] = [
         &informers.certificate_requests,
         &informers.nodes,
@@ -146,37 +149,77 @@ pub(super) fn decide(
     if csr.has_several_common_names {
         return Verdict::Conflict("the subject has several common names".to_owned());
     }
+
+    match signer {
+        KUBELET_CLIENT => decide_kubelet_client(request, csr, node, in_use),
+        API_CLIENT => decide_node_network(request, csr),
+        _ => decide_kubelet_serving(request, csr, node, in_use),
+    }
+}
+
+/// A renewal needs the permission `selfnodeclient`, and a first certificate `nodeclient` (upstream's `recognizers`).
+fn decide_kubelet_client(
+    request: &CertificateSigningRequest,
+    csr: &ParsedCsr,
+    node: Option<&Node>,
+    in_use: &NamesInUse,
+) -> Verdict {
+    let any_node = AccessReview { subresource: "nodeclient", approval_message: CLIENT };
+    if requester(request) == csr.common_name {
+        let own_node = AccessReview { subresource: "selfnodeclient", approval_message: SELF_CLIENT };
+        return Verdict::Authorize(vec![own_node, any_node]);
+    }
+
+    // A bootstrap token must not obtain the identity of a node that is running.
     let name = csr.node_name().unwrap_or_default();
-    let user = request.spec.username.as_deref().unwrap_or_default();
-    let is_self_request = user == csr.common_name;
-    if signer == KUBELET_CLIENT {
-        let local =
-            request.spec.extra.as_ref().is_some_and(|extra| extra.contains_key(LOCAL_CONNECTION_EXTRA));
-        let mut reviews = Vec::new();
-        if is_self_request {
-            reviews.push(AccessReview { subresource: "selfnodeclient", approval_message: SELF_CLIENT });
-        } else if in_use.is_server_node(name) && !local {
-            return Verdict::Conflict(format!("{name:?} is the name of the API server's machine"));
-        } else if node.is_some_and(|node| !is_unreachable(node)) {
-            return Verdict::Conflict(format!("node {name:?} exists and is not known to be down"));
-        }
-        reviews.push(AccessReview { subresource: "nodeclient", approval_message: CLIENT });
-        return Verdict::Authorize(reviews);
+    let is_local =
+        request.spec.extra.as_ref().is_some_and(|extra| extra.contains_key(LOCAL_CONNECTION_EXTRA));
+    if in_use.is_server_node(name) && !is_local {
+        return Verdict::Conflict(format!("{name:?} is the name of the API server's machine"));
     }
-    let in_nodes_group = request.spec.groups.iter().flatten().any(|group| group == NODES);
-    if signer == API_CLIENT {
-        let node = user.strip_prefix(request::NODE_USER).filter(|node| !node.is_empty() && in_nodes_group);
-        let own = node.is_some_and(|node| csr.common_name == format!("{NODE_NETWORK}:{node}"));
-        let plain = csr.organizations == [NODE_NETWORK] && csr.alternatives.is_none();
-        return if own && plain { Verdict::Approve(NETWORK) } else { Verdict::Leave };
+    if node.is_some_and(|node| !is_unreachable(node)) {
+        return Verdict::Conflict(format!("node {name:?} exists and is not known to be down"));
     }
-    let Some(node) = node.filter(|_| is_self_request && in_nodes_group) else { return Verdict::Leave };
-    if let Some(conflict) = in_use.conflict(name, csr) {
+
+    Verdict::Authorize(vec![any_node])
+}
+
+fn decide_node_network(request: &CertificateSigningRequest, csr: &ParsedCsr) -> Verdict {
+    let node = requester(request).strip_prefix(request::NODE_USER).unwrap_or_default();
+    if node.is_empty() || !is_from_nodes_group(request) {
+        return Verdict::Leave;
+    }
+
+    let has_own_name = csr.common_name == format!("{NODE_NETWORK}:{node}");
+    let has_nothing_else = csr.organizations == [NODE_NETWORK] && csr.alternatives.is_none();
+    if has_own_name && has_nothing_else { Verdict::Approve(NETWORK) } else { Verdict::Leave }
+}
+
+fn decide_kubelet_serving(
+    request: &CertificateSigningRequest,
+    csr: &ParsedCsr,
+    node: Option<&Node>,
+    in_use: &NamesInUse,
+) -> Verdict {
+    let Some(node) = node else { return Verdict::Leave };
+    if requester(request) != csr.common_name || !is_from_nodes_group(request) {
+        return Verdict::Leave;
+    }
+    if let Some(conflict) = in_use.conflict(csr.node_name().unwrap_or_default(), csr) {
         return Verdict::Conflict(conflict);
     }
-    let listed = csr.dns_names.iter().all(|name| is_listed(node, name))
+
+    let all_listed = csr.dns_names.iter().all(|name| is_listed(node, name))
         && csr.addresses.iter().all(|address| address.is_loopback() || is_listed(node, &address.to_string()));
-    if listed { Verdict::Approve(SERVING) } else { Verdict::Leave }
+    if all_listed { Verdict::Approve(SERVING) } else { Verdict::Leave }
+}
+
+fn requester(request: &CertificateSigningRequest) -> &str {
+    request.spec.username.as_deref().unwrap_or_default()
+}
+
+fn is_from_nodes_group(request: &CertificateSigningRequest) -> bool {
+    request.spec.groups.iter().flatten().any(|group| group == NODES)
 }
 
 impl Approver {
@@ -185,16 +228,16 @@ impl Approver {
         if signer == API_CLIENT {
             return NamesInUse { server_node, ..NamesInUse::default() };
         }
+
         let endpoints = self.endpoints.get(&ObjectKey::new("default", "kubernetes"));
         let api_servers = self.api_servers.lock().await.collect(endpoints.as_deref()).await;
+        let peer_servers =
+            if server_node.is_some() { &api_servers - &self.own_names } else { BTreeSet::new() };
+
         let service_cidrs = self.service_cidrs.list();
         let ranges = service_cidrs.iter().filter_map(|range| range.spec.as_ref()?.cidrs.as_ref()).flatten();
         NamesInUse {
-            peer_servers: if server_node.is_some() {
-                &api_servers - &self.own_names
-            } else {
-                BTreeSet::new()
-            },
+            peer_servers,
             api_servers,
             server_node,
             nodes: self.nodes.list(),
@@ -214,6 +257,7 @@ impl Approver {
                 return Ok(Next::Done);
             }
         };
+
         let node = csr.node_name().and_then(|node| self.nodes.get(&ObjectKey::new("", node)));
         // Read after the requester's Node, so that of two nodes racing for an address the later sees the earlier.
         let in_use = self.names_in_use(&request.spec.signer_name, &csr).await;
@@ -225,36 +269,38 @@ impl Approver {
             }
             Verdict::Leave => return Ok(Next::Done),
             Verdict::Approve(message) => message,
-            Verdict::Authorize(reviews) => {
-                let mut message = None;
-                for AccessReview { subresource, approval_message } in reviews {
-                    if self.may_create(&request, subresource).await? {
-                        message = Some(approval_message);
-                        break;
-                    }
-                }
-                let Some(message) = message else { return Ok(Next::After(REVIEW_RETRY_INTERVAL)) };
-                message
-            }
+            Verdict::Authorize(reviews) => match self.first_allowed(&request, reviews).await? {
+                Some(review) => review.approval_message,
+                None => return Ok(Next::After(REVIEW_RETRY_INTERVAL)),
+            },
         };
+
         let changed = with_condition(&request, "Approved", AUTO_APPROVED, message.to_owned());
         let api: Api<CertificateSigningRequest> = Api::all(self.client.clone());
-        match api.replace_subresource("approval", name, &PostParams::default(), &changed).await {
-            Ok(_) => Ok(Next::Done),
-            Err(error) if is_conflict(&error) || is_not_found(&error) => Ok(Next::Done),
-            Err(error) => Err(error),
+        next_after_write(api.replace_subresource("approval", name, &PostParams::default(), &changed).await)
+    }
+
+    async fn first_allowed(
+        &self,
+        request: &CertificateSigningRequest,
+        reviews: Vec<AccessReview>,
+    ) -> kube::Result<Option<AccessReview>> {
+        for review in reviews {
+            if self.may_create(request, review.subresource).await? {
+                return Ok(Some(review));
+            }
         }
+        Ok(None)
     }
 
     async fn may_create(&self, request: &CertificateSigningRequest, subresource: &str) -> kube::Result<bool> {
         let spec = &request.spec;
-        let extra: Option<BTreeMap<String, Vec<String>>> = spec.extra.clone();
         let review = SubjectAccessReview {
             spec: SubjectAccessReviewSpec {
                 user: spec.username.clone(),
                 uid: spec.uid.clone(),
                 groups: spec.groups.clone(),
-                extra,
+                extra: spec.extra.clone(),
                 resource_attributes: Some(ResourceAttributes {
                     group: Some("certificates.k8s.io".to_owned()),
                     resource: Some("certificatesigningrequests".to_owned()),
@@ -267,6 +313,7 @@ impl Approver {
             },
             ..SubjectAccessReview::default()
         };
+
         let api: Api<SubjectAccessReview> = Api::all(self.client.clone());
         let response = api.create(&PostParams::default(), &review).await?;
         Ok(response.status.is_some_and(|status| status.allowed))

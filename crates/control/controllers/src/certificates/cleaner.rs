@@ -7,16 +7,14 @@ use api_client::informer::Informer;
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::certificates::v1::{
-    CertificateSigningRequest, CertificateSigningRequestCondition, PodCertificateRequest,
-};
+use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, PodCertificateRequest};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Client;
 use kube::api::{DeleteParams, Preconditions};
 
 use super::{condition, is_issued};
 use crate::Informers;
-use crate::api_errors::{is_conflict, is_not_found};
+use crate::finalizers::next_after_write;
 use crate::wiring::{self, Cache, Workers};
 
 /// The lifetime of a CSR after its decision.
@@ -64,26 +62,25 @@ fn creation_time(metadata: &ObjectMeta) -> Timestamp {
 
 pub(super) fn expires_at(request: &CertificateSigningRequest) -> Timestamp {
     let created = creation_time(&request.metadata);
-    let since = |condition: &CertificateSigningRequestCondition| {
-        let time = condition.last_update_time.as_ref().or(condition.last_transition_time.as_ref());
-        time.map_or(created, |time| time.0)
-    };
     let decision = ["Denied", "Failed", "Approved"].iter().find_map(|kind| condition(request, kind));
     let Some(decision) = decision else { return created + PENDING_TTL };
-    let decided = since(decision);
-    // An external signer may take its time.
+
+    let decision_time = decision.last_update_time.as_ref().or(decision.last_transition_time.as_ref());
+    let decided = decision_time.map_or(created, |time| time.0);
+    // An external signer may take its time (upstream's `isApprovedUnissuedPastDeadline`).
     if decision.type_ == "Approved" && !is_issued(request) {
         return decided + PENDING_TTL;
     }
-    let expires = request.status.as_ref().and_then(|status| status.certificate.as_ref()).and_then(|pem| {
-        let block = pem::parse(&pem.0).ok()?;
-        let (_, parsed) = x509_parser::parse_x509_certificate(block.contents()).ok()?;
-        Some(pki::certificate_time(parsed.validity().not_after))
-    });
-    match expires {
-        Some(expires) if is_issued(request) => expires.min(decided + DECIDED_TTL),
-        _ => decided + DECIDED_TTL,
-    }
+
+    let deadline = decided + DECIDED_TTL;
+    certificate_expiry(request).map_or(deadline, |expiry| expiry.min(deadline))
+}
+
+fn certificate_expiry(request: &CertificateSigningRequest) -> Option<Timestamp> {
+    let pem = request.status.as_ref()?.certificate.as_ref()?;
+    let block = pem::parse(&pem.0).ok()?;
+    let (_, parsed) = x509_parser::parse_x509_certificate(block.contents()).ok()?;
+    Some(pki::certificate_time(parsed.validity().not_after))
 }
 
 impl<K: Object<DynamicType = ()>> Cleaner<K> {
@@ -97,6 +94,7 @@ impl<K: Object<DynamicType = ()>> Cleaner<K> {
                 keys.add(ObjectKey::of(&**change.latest()));
             }
         });
+
         let caches: [&dyn Cache; 1] = [&requests];
         let workers = Workers { name, queue, count: 1 };
         wiring::run(&context, workers, &caches, self, wiring::call!(reconcile));
@@ -108,15 +106,12 @@ impl<K: Object<DynamicType = ()>> Cleaner<K> {
         if left > SignedDuration::ZERO {
             return Ok(Next::After(left.unsigned_abs()));
         }
+
         let preconditions = Preconditions {
             uid: found.meta().uid.clone(),
             resource_version: found.meta().resource_version.clone(),
         };
         let parameters = DeleteParams::default().preconditions(preconditions);
-        match (self.api)(self.context.client.clone(), key).delete(&key.name, &parameters).await {
-            Ok(_) => Ok(Next::Done),
-            Err(error) if is_conflict(&error) || is_not_found(&error) => Ok(Next::Done),
-            Err(error) => Err(error),
-        }
+        next_after_write((self.api)(self.context.client.clone(), key).delete(&key.name, &parameters).await)
     }
 }

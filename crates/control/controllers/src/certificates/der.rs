@@ -1,5 +1,5 @@
-//! Just enough DER to write a certificate. Subject, key and alternative names are taken over as they were sent, byte for
-//! byte, which is why no certificate library writes this.
+//! Just enough DER to write a certificate. No certificate library is used, because the subject, the key and the
+//! alternative names must be copied from the request byte for byte.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -18,6 +18,7 @@ pub fn element(tag: u8, contents: &[u8]) -> Vec<u8> {
             out.extend(bytes);
         }
     }
+
     out.extend(contents);
     out
 }
@@ -48,15 +49,15 @@ pub fn flags(byte: u8) -> Vec<u8> {
     element(0x03, &[unused, byte])
 }
 
-/// A point in time, as certificates write it.
+/// RFC 5280 requires `UTCTime` up to the year 2049, and `GeneralizedTime` afterwards.
 pub fn time(time: Timestamp) -> Vec<u8> {
     let zoned = time.to_zoned(TimeZone::UTC);
-    let late = zoned.year() >= 2050;
-    let (tag, year) = if late {
+    let (tag, year) = if zoned.year() >= 2050 {
         (0x18, format!("{:04}", zoned.year()))
     } else {
         (0x17, format!("{:02}", zoned.year() % 100))
     };
+
     let rest = zoned.strftime("%m%d%H%M%SZ");
     element(tag, format!("{year}{rest}").as_bytes())
 }

@@ -33,8 +33,10 @@ pub(super) struct NamesInUse {
 /// One spelling for all that TLS clients treat as the same host.
 pub(super) fn normalize(host: &str) -> String {
     let host = host.trim_matches(['[', ']']).trim_end_matches('.');
-    host.parse::<IpAddr>()
-        .map_or_else(|_| host.to_ascii_lowercase(), |address| address.to_canonical().to_string())
+    match host.parse::<IpAddr>() {
+        Ok(address) => address.to_canonical().to_string(),
+        Err(_) => host.to_ascii_lowercase(),
+    }
 }
 
 /// Whether a host is the node's name or among its status addresses.
@@ -58,19 +60,24 @@ impl NamesInUse {
 
     /// Why a serving certificate must not be approved automatically, if so.
     pub fn conflict(&self, node: &str, csr: &ParsedCsr) -> Option<String> {
+        for name in &csr.dns_names {
+            if let Some(reason) = self.name_conflict(node, name) {
+                return Some(format!("{name:?} {reason}"));
+            }
+        }
+
         // Older agents request exactly their name, their address and 127.0.0.1, and must still be able to renew.
         let older_agent =
             self.signer_omits_loopback && csr.dns_names.iter().eq([node]) && csr.addresses.len() == 2;
-        let mut addresses =
-            csr.addresses.iter().filter(|address| !(older_agent && **address == Ipv4Addr::LOCALHOST));
-        let name = csr
-            .dns_names
-            .iter()
-            .find_map(|name| Some(format!("{name:?} {}", self.name_conflict(node, name)?)));
-        name.or_else(|| {
-            addresses
-                .find_map(|address| Some(format!("{address} {}", self.address_conflict(node, *address)?)))
-        })
+        for &address in &csr.addresses {
+            if older_agent && address == Ipv4Addr::LOCALHOST {
+                continue;
+            }
+            if let Some(reason) = self.address_conflict(node, address) {
+                return Some(format!("{address} {reason}"));
+            }
+        }
+        None
     }
 
     fn name_conflict(&self, node: &str, name: &str) -> Option<&'static str> {
@@ -80,18 +87,21 @@ impl NamesInUse {
         if name != node && !name.starts_with(&format!("{node}.")) {
             return Some("is not the node's name, with or without a domain");
         }
+
         if name == node && self.is_server_node(node) {
             return None;
         }
         if let Ok(address) = name.parse() {
             return self.address_conflict(node, address);
         }
+
         let labels: Vec<&str> = name.split('.').collect();
         let well_known =
             matches!(labels[..], ["kubernetes"] | ["kubernetes", "default", ..] | [.., "localhost"]);
         if well_known || self.api_servers.contains(name) {
             return Some("is a name of the API server");
         }
+
         let is_short_name = |service: &Arc<Service>| {
             let parts = [service.metadata.name.as_deref(), service.metadata.namespace.as_deref()];
             labels.iter().copied().map(Some).eq(parts)
@@ -99,9 +109,12 @@ impl NamesInUse {
         if labels.iter().skip(2).any(|label| *label == "svc") || self.services.iter().any(is_short_name) {
             return Some("is a Service name");
         }
+
         // No node can take away another's name by listing it.
-        (name != node && self.other_nodes(node).any(|other| is_listed(other, name)))
-            .then_some("belongs to another node")
+        if name != node && self.other_nodes(node).any(|other| is_listed(other, name)) {
+            return Some("belongs to another node");
+        }
+        None
     }
 
     fn address_conflict(&self, node: &str, address: IpAddr) -> Option<&'static str> {
@@ -110,23 +123,28 @@ impl NamesInUse {
         if address.is_loopback() || address.is_unspecified() || self.api_servers.contains(&text) {
             return Some("is an address of the API server");
         }
+
         let mut of_services = self.services.iter().flat_map(|service| service_addresses(service));
         if self.service_ranges.iter().any(|range| range.contains(address))
             || of_services.any(|other| other == address)
         {
             return Some("is a Service address");
         }
-        let owns = |other: &Arc<Node>| {
-            let ranges = other.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
-            let mut ranges = ranges.filter_map(|range| range.parse::<Range>().ok());
-            is_listed(other, &text) || ranges.any(|range| range.contains(address))
-        };
-        self.other_nodes(node).any(owns).then_some("belongs to another node")
+
+        if self.other_nodes(node).any(|other| is_listed(other, &text) || pod_cidrs_contain(other, address)) {
+            return Some("belongs to another node");
+        }
+        None
     }
 
     fn other_nodes(&self, node: &str) -> impl Iterator<Item = &Arc<Node>> {
         self.nodes.iter().filter(move |other| other.metadata.name.as_deref() != Some(node))
     }
+}
+
+fn pod_cidrs_contain(node: &Node, address: IpAddr) -> bool {
+    let cidrs = node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
+    cidrs.filter_map(|cidr| cidr.parse::<Range>().ok()).any(|range| range.contains(address))
 }
 
 /// The short name and the addresses of a Service, for an index.

@@ -86,8 +86,10 @@ pub fn parse(pem_bytes: &[u8]) -> Result<ParsedCsr, ParseError> {
     if block.tag() != "CERTIFICATE REQUEST" {
         return Err(ParseError::BlockType);
     }
+
     let (_, request) = X509CertificationRequest::from_der(block.contents())?;
     trust::verify_request_signature(&request).map_err(ParseError::Signature)?;
+
     let info = &request.certification_request_info;
     let subject = Subject::read(&info.subject)?;
     let mut csr = ParsedCsr {
@@ -98,6 +100,7 @@ pub fn parse(pem_bytes: &[u8]) -> Result<ParsedCsr, ParseError> {
         has_several_common_names: info.subject.iter_common_name().count() > 1,
         ..ParsedCsr::default()
     };
+
     for attribute in info.iter_attributes() {
         let ParsedCriAttribute::ExtensionRequest(extensions) = attribute.parsed_attribute() else { continue };
         for extension in &extensions.extensions {
@@ -116,6 +119,7 @@ impl ParsedCsr {
     /// Encodes the alternative names again from the parsed ones, without loopback addresses.
     pub fn omit_loopback(&mut self) {
         self.addresses.retain(|address| !address.to_canonical().is_loopback());
+
         // The tags are those of `dNSName` and `iPAddress` in RFC 5280's `GeneralName`.
         let names = self.dns_names.iter().map(|name| der::element(0x82, name.as_bytes()));
         let addresses = self.addresses.iter().map(|address| match address {
@@ -128,15 +132,11 @@ impl ParsedCsr {
 
     /// Records an alternative name.
     pub fn add_alternative_name(&mut self, name: &GeneralName<'_>) {
-        let address = |bytes: &[u8]| match bytes.len() {
-            4 => <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from),
-            _ => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
-        };
         match name {
             GeneralName::DNSName(name) => {
                 self.dns_names.insert((*name).to_owned());
             }
-            GeneralName::IPAddress(bytes) => match address(bytes) {
+            GeneralName::IPAddress(bytes) => match address_from_octets(bytes) {
                 Some(address) => {
                     self.addresses.insert(address);
                 }
@@ -164,42 +164,61 @@ impl ParsedCsr {
     /// Validates the request against a signer's rules and these usages.
     pub fn validate_for_signer(&self, signer: &str, usages: &[String]) -> Result<(), RuleViolation> {
         match signer {
-            KUBELET_CLIENT => {
-                self.check_node_subject()?;
-                if !self.dns_names.is_empty() {
-                    return Err(RuleViolation::AlternativeNames("DNS"));
-                }
-                if !self.addresses.is_empty() {
-                    return Err(RuleViolation::AlternativeNames("IP"));
-                }
-                if self.has_other_names {
-                    return Err(RuleViolation::AlternativeNames("Email and URI"));
-                }
-                check_kubelet_usages(usages, ["client auth", "digital signature", KEY_ENCIPHERMENT])
-            }
-            KUBELET_SERVING => {
-                self.check_node_subject()?;
-                if self.dns_names.is_empty() && self.addresses.is_empty() {
-                    return Err(RuleViolation::NoAlternativeName);
-                }
-                if self.has_other_names {
-                    return Err(RuleViolation::AlternativeNames("Email and URI"));
-                }
-                check_kubelet_usages(usages, ["digital signature", KEY_ENCIPHERMENT, "server auth"])
-            }
-            API_CLIENT => {
-                let allowed = ["client auth", "digital signature", KEY_ENCIPHERMENT];
-                if let Some(usage) = usages.iter().find(|usage| !allowed.contains(&usage.as_str())) {
-                    return Err(RuleViolation::ClientUsage(usage.clone()));
-                }
-                if !usages.iter().any(|usage| usage == "client auth") {
-                    return Err(RuleViolation::NoClientAuth);
-                }
-                Ok(())
-            }
+            KUBELET_CLIENT => self.validate_kubelet_client(usages),
+            KUBELET_SERVING => self.validate_kubelet_serving(usages),
+            API_CLIENT => check_client_usages(usages),
             _ => Err(RuleViolation::UnknownSigner(signer.to_owned())),
         }
     }
+
+    /// The rules of upstream's `ValidateKubeletClientCSR`: the certificate names a node, and no host.
+    fn validate_kubelet_client(&self, usages: &[String]) -> Result<(), RuleViolation> {
+        self.check_node_subject()?;
+
+        if !self.dns_names.is_empty() {
+            return Err(RuleViolation::AlternativeNames("DNS"));
+        }
+        if !self.addresses.is_empty() {
+            return Err(RuleViolation::AlternativeNames("IP"));
+        }
+        if self.has_other_names {
+            return Err(RuleViolation::AlternativeNames("Email and URI"));
+        }
+
+        check_kubelet_usages(usages, ["client auth", "digital signature", KEY_ENCIPHERMENT])
+    }
+
+    /// The rules of upstream's `ValidateKubeletServingCSR`: the certificate names a node, and at least one host.
+    fn validate_kubelet_serving(&self, usages: &[String]) -> Result<(), RuleViolation> {
+        self.check_node_subject()?;
+
+        if self.dns_names.is_empty() && self.addresses.is_empty() {
+            return Err(RuleViolation::NoAlternativeName);
+        }
+        if self.has_other_names {
+            return Err(RuleViolation::AlternativeNames("Email and URI"));
+        }
+
+        check_kubelet_usages(usages, ["digital signature", KEY_ENCIPHERMENT, "server auth"])
+    }
+}
+
+fn address_from_octets(bytes: &[u8]) -> Option<IpAddr> {
+    match bytes.len() {
+        4 => <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from),
+        _ => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
+    }
+}
+
+fn check_client_usages(usages: &[String]) -> Result<(), RuleViolation> {
+    let allowed = ["client auth", "digital signature", KEY_ENCIPHERMENT];
+    if let Some(usage) = usages.iter().find(|usage| !allowed.contains(&usage.as_str())) {
+        return Err(RuleViolation::ClientUsage(usage.clone()));
+    }
+    if !usages.iter().any(|usage| usage == "client auth") {
+        return Err(RuleViolation::NoClientAuth);
+    }
+    Ok(())
 }
 
 /// A kubelet's usages must be exactly these. Key encipherment is optional, since only RSA keys have it.

@@ -24,7 +24,7 @@ use super::{
     API_CLIENT, AUTO_APPROVED, KUBELET_CLIENT, KUBELET_SERVING, condition, der, is_issued, with_condition,
 };
 use crate::Informers;
-use crate::api_errors::{is_conflict, is_not_found};
+use crate::finalizers::next_after_write;
 use crate::wiring::{self, Cache, Workers};
 
 /// The CA of each signer. The CSRs of other signers are left to external ones.
@@ -102,19 +102,23 @@ impl Authority {
         let block = pem::parse(certificate).map_err(|error| bad(error.to_string()))?;
         let (_, parsed) =
             x509_parser::parse_x509_certificate(block.contents()).map_err(|error| bad(error.to_string()))?;
+
         let key = rcgen::KeyPair::from_pem(key).map_err(|error| AuthorityError::Key(error.to_string()))?;
         if parsed.public_key().subject_public_key.data.as_ref() != rcgen::PublicKeyData::der_bytes(&key) {
             return Err(AuthorityError::Key("it does not match the CA certificate".to_owned()));
         }
-        let algorithm = ALGORITHMS.iter().find(|(known, _)| *known == rcgen::PublicKeyData::algorithm(&key));
-        let algorithm = algorithm.ok_or_else(|| AuthorityError::Key("unsupported key type".to_owned()))?;
+        let key_type = rcgen::PublicKeyData::algorithm(&key);
+        let Some(&(_, algorithm)) = ALGORITHMS.iter().find(|(known, _)| *known == key_type) else {
+            return Err(AuthorityError::Key("unsupported key type".to_owned()));
+        };
+
         let key_identifier =
             parsed.extensions().iter().find_map(|extension| match extension.parsed_extension() {
                 ParsedExtension::SubjectKeyIdentifier(identifier) => Some(identifier.0.to_vec()),
                 _ => None,
             });
         Ok(Authority {
-            algorithm: algorithm.1,
+            algorithm,
             name: parsed.subject().as_raw().to_vec(),
             key_identifier,
             not_after: pki::certificate_time(parsed.validity().not_after),
@@ -153,10 +157,12 @@ impl Authority {
         if not_after <= now {
             anyhow::bail!("the CA certificate has expired");
         }
+
         let mut serial = [0; 16];
         self.entropy.fill(&mut serial);
         // Positive, and of full length.
         serial[0] = serial[0] & 0x7f | 0x40;
+
         // RFC 5280's `TBSCertificate`: version 3, serial, algorithm, issuer, validity, subject, key and extensions.
         let body = der::sequence(&[
             &der::explicit(0, &der::integer(&[2])),
@@ -168,6 +174,7 @@ impl Authority {
             &csr.public_key,
             &der::explicit(3, &der::element(0x30, &self.extensions(csr, usages))),
         ]);
+
         let signature = self.key.sign(&body)?;
         let certificate = der::sequence(&[&body, self.algorithm, &der::bits(&signature)]);
         let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
@@ -178,14 +185,19 @@ impl Authority {
         let has = |usage: &str| usages.iter().any(|known| known == usage);
         let mut key_usage = 0;
         for (usage, flag) in [("digital signature", 0x80), ("key encipherment", 0x20)] {
-            key_usage |= if has(usage) { flag } else { 0 };
+            if has(usage) {
+                key_usage |= flag;
+            }
         }
+
+        // The identifiers of these purposes are 1.3.6.1.5.5.7.3.N.
         let mut extended = Vec::new();
         for (usage, last) in [("server auth", 1), ("client auth", 2)] {
             if has(usage) {
                 extended.extend(der::element(0x06, &[0x2b, 6, 1, 5, 5, 7, 3, last]));
             }
         }
+
         let mut all = Vec::new();
         if key_usage != 0 {
             all.extend(der::extension(KEY_USAGE, true, &der::flags(key_usage)));
@@ -220,6 +232,7 @@ pub fn start(context: &Context, informers: &Informers, authorities: Authorities)
             keys.add(ObjectKey::of(&**change.latest()).name);
         }
     });
+
     let signer =
         Signer { context: context.clone(), requests: informers.certificate_requests.clone(), authorities };
     let caches: [&dyn Cache; 1] = [&informers.certificate_requests];
@@ -250,38 +263,46 @@ impl Signer {
         let Some(authority) = self.authorities.get(request.spec.signer_name.as_str()) else {
             return Ok(Next::Done);
         };
+
         let usages = request::usages(&request);
         let changed = match parse_and_validate(&request, &usages) {
+            Ok(csr) => match self.issue(&request, csr, &usages, &authority.get()) {
+                Ok(issued) => issued,
+                Err(error) => {
+                    tracing::error!(
+                        request = name,
+                        error = error.to_string(),
+                        "failed to sign an approved CSR"
+                    );
+                    return Ok(Next::After(Duration::from_secs(60)));
+                }
+            },
             Err(error) => with_condition(&request, "Failed", "SignerValidationFailure", error.to_string()),
-            Ok(mut csr) => {
-                let reason = condition(&request, "Approved").and_then(|approved| approved.reason.as_deref());
-                if request.spec.signer_name == KUBELET_SERVING && reason == Some(AUTO_APPROVED) {
-                    csr.omit_loopback();
-                }
-                let now = self.context.clock.now();
-                match authority.get().sign(&csr, &usages, request.spec.expiration_seconds, now) {
-                    Ok(certificate) => {
-                        let mut changed = (*request).clone();
-                        changed.status.get_or_insert_default().certificate =
-                            Some(ByteString(certificate.into_bytes()));
-                        changed
-                    }
-                    Err(error) => {
-                        tracing::error!(
-                            request = name,
-                            error = error.to_string(),
-                            "failed to sign an approved CSR"
-                        );
-                        return Ok(Next::After(Duration::from_secs(60)));
-                    }
-                }
-            }
         };
+
         let api: Api<CertificateSigningRequest> = Api::all(self.context.client.clone());
-        match api.replace_status(name, &PostParams::default(), &changed).await {
-            Ok(_) => Ok(Next::Done),
-            Err(error) if is_conflict(&error) || is_not_found(&error) => Ok(Next::Done),
-            Err(error) => Err(error),
+        next_after_write(api.replace_status(name, &PostParams::default(), &changed).await)
+    }
+
+    /// The request with a new certificate in its status.
+    fn issue(
+        &self,
+        request: &CertificateSigningRequest,
+        mut csr: ParsedCsr,
+        usages: &[String],
+        authority: &Authority,
+    ) -> anyhow::Result<CertificateSigningRequest> {
+        // With a loopback address, a node's certificate would pass for that of the API server.
+        let reason = condition(request, "Approved").and_then(|approved| approved.reason.as_deref());
+        if request.spec.signer_name == KUBELET_SERVING && reason == Some(AUTO_APPROVED) {
+            csr.omit_loopback();
         }
+
+        let now = self.context.clock.now();
+        let certificate = authority.sign(&csr, usages, request.spec.expiration_seconds, now)?;
+
+        let mut issued = request.clone();
+        issued.status.get_or_insert_default().certificate = Some(ByteString(certificate.into_bytes()));
+        Ok(issued)
     }
 }

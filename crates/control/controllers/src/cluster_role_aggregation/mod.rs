@@ -43,11 +43,13 @@ pub fn start(context: &Context, informers: &Informers) {
             keys.add(ObjectKey::of(&*role));
         }
     });
+
     let controller = Arc::new(Controller {
         roles: informers.cluster_roles.clone(),
         api: Api::all(context.client.clone()),
         written: Freshness::default(),
     });
+
     let caches: [&dyn Cache; 1] = [&informers.cluster_roles];
     let workers = Workers { name: "clusterrole-aggregation", queue, count: WORKERS };
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
@@ -63,6 +65,7 @@ impl Controller {
         if !self.written.has_caught_up(key, self.roles.revision()) {
             return Ok(Next::Done);
         }
+
         let Some(rules) = plan::aggregated_rules(&role, self.roles.list()) else { return Ok(Next::Done) };
         let apply = Patch::Apply(json!({
             "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole",

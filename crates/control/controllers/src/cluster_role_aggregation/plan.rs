@@ -12,21 +12,25 @@ pub(crate) fn aggregated_rules(
     let selectors =
         aggregated.aggregation_rule.as_ref()?.cluster_role_selectors.as_deref().unwrap_or_default();
     let mut roles: Vec<_> = roles.into_iter().collect();
+    roles.retain(|role| role.as_ref().metadata.name != aggregated.metadata.name);
     roles.stable_sort_by(|a, b| a.as_ref().metadata.name.cmp(&b.as_ref().metadata.name));
+
     let mut wanted: Vec<PolicyRule> = Vec::new();
-    let others =
-        || roles.iter().map(AsRef::as_ref).filter(|role| role.metadata.name != aggregated.metadata.name);
     for selector in selectors {
-        let selected = others().filter(|role| labels::selects(Some(selector), role.metadata.labels.as_ref()));
+        let selected = roles
+            .iter()
+            .map(AsRef::as_ref)
+            .filter(|role| labels::selects(Some(selector), role.metadata.labels.as_ref()));
         for rule in selected.flat_map(|role| role.rules.iter().flatten()).map(without_empty_lists) {
             if !wanted.contains(&rule) {
                 wanted.push(rule);
             }
         }
     }
-    let known = aggregated.rules.as_deref().unwrap_or_default();
-    let same = known.len() == wanted.len() && wanted.iter().all(|rule| known.contains(rule));
-    (!same).then_some(wanted)
+
+    let current = aggregated.rules.as_deref().unwrap_or_default();
+    let is_up_to_date = current.len() == wanted.len() && wanted.iter().all(|rule| current.contains(rule));
+    if is_up_to_date { None } else { Some(wanted) }
 }
 
 /// A rule as the API server stores it. An earlier release kept empty lists.

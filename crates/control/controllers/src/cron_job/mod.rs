@@ -20,6 +20,7 @@ use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
 use api_machinery::clock::Clock;
 use instrumentation::{CONTROLLER_MANAGER, Histogram, exponential_buckets};
+use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use kube::api::{DeleteParams, PropagationPolicy};
 
@@ -57,18 +58,20 @@ struct Controller {
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
     CREATION_SKEW.with([]);
+
     let queue = WorkQueue::new();
     enqueue_cron_jobs(queue.clone(), &informers.cron_jobs, context.clock.clone());
     let keys = queue.clone();
     informers.jobs.on_change(move |change: Change<'_, Job>| {
         for job in [change.old, change.new].into_iter().flatten() {
-            if let Some(owner) =
-                controller_ref::controller_of(&job.metadata).filter(|owner| owner.kind == KIND)
+            if let Some(owner) = controller_ref::controller_of(&job.metadata)
+                && owner.kind == KIND
             {
                 keys.add(ObjectKey::new(job.metadata.namespace.clone().unwrap_or_default(), &owner.name));
             }
         }
     });
+
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
@@ -80,12 +83,14 @@ pub fn start(context: &Context, informers: &Informers) {
         queue: queue.clone(),
         events: Recorder::new(context, "cronjob-controller", None),
     });
+
     let caches: [&dyn Cache; 2] = [&informers.cron_jobs, &informers.jobs];
     let workers = Workers { name: "cronjob", queue, count: WORKERS };
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
-/// A changed schedule waits for its next time. Reconciled at once, it would run for a time that it never had to.
+/// A changed schedule waits for its next time, as in upstream's `updateCronJob`. If it were reconciled at once, a time
+/// from before the change would count as missed.
 fn enqueue_cron_jobs(queue: WorkQueue<ObjectKey>, cron_jobs: &Informer<CronJob>, clock: Clock) {
     cron_jobs.on_change(move |change: Change<'_, CronJob>| {
         let cron = change.latest();
@@ -93,11 +98,15 @@ fn enqueue_cron_jobs(queue: WorkQueue<ObjectKey>, cron_jobs: &Informer<CronJob>,
             old.metadata.uid == cron.metadata.uid
                 && (old.spec.schedule != cron.spec.schedule || old.spec.time_zone != cron.spec.time_zone)
         });
-        let now = clock.now();
-        let next = is_rescheduled.then(|| schedule::times(cron, now).ok()?.next).flatten();
-        let delay = next.and_then(|next| Duration::try_from(next.duration_since(now)).ok());
+
+        let delay = if is_rescheduled { time_until_next_run(cron, clock.now()) } else { None };
         queue.add_after(ObjectKey::of(&**cron), delay.unwrap_or_default());
     });
+}
+
+fn time_until_next_run(cron: &CronJob, now: Timestamp) -> Option<Duration> {
+    let next = schedule::times(cron, now).ok()?.next?;
+    Duration::try_from(next.duration_since(now)).ok()
 }
 
 impl Controller {
@@ -107,25 +116,29 @@ impl Controller {
             self.cron_writes.forget(key);
             return Ok(Next::Done);
         };
+
         let api: Api<Job> = Api::namespaced(self.client.clone(), &key.namespace);
         let uid = cron.metadata.uid.as_deref().unwrap_or_default();
         self.job_writes.resolve_unknown_writes(key, &api, "", uid).await?;
+
         let cache_revision = self.jobs.revision();
         let jobs = self.jobs_of(key, &cron);
         let is_alive = |uid: &str| {
-            let staying = jobs.iter().filter(|job| job.metadata.deletion_timestamp.is_none());
-            staying.into_iter().any(|job| job.metadata.uid.as_deref() == Some(uid))
+            let mut staying = jobs.iter().filter(|job| job.metadata.deletion_timestamp.is_none());
+            staying.any(|job| job.metadata.uid.as_deref() == Some(uid))
         };
         if !self.job_writes.are_satisfied(key, cache_revision, is_alive)
             || !self.cron_writes.are_writes_observed(key, self.cron_jobs.revision())
         {
             return Ok(AWAIT_CACHE);
         }
+
         let now = self.clock.now();
         let plan = plan::plan(&cron, &jobs, now);
         for event in plan.events {
             self.events.event(&reference(&*cron), event.kind, event.reason, event.message);
         }
+
         // A failure of one of these three steps must not hold back the others.
         let mut pruned = Ok(());
         for job in &plan.prune {
@@ -136,13 +149,17 @@ impl Controller {
             Some(run) => self.start_run(key, &cron, &api, run, &mut status).await,
             None => Ok(()),
         };
+
         let wait = plan.requeue_at.and_then(|at| Duration::try_from(at.duration_since(now)).ok());
         if let Some(wait) = wait {
             // The backoff of an error may be longer than the schedule's period.
             self.queue.add_after(key.clone(), wait);
         }
+
         let next = self.write_status(key, &cron, status).await?;
-        started.and(pruned).map(|()| next)
+        started?;
+        pruned?;
+        Ok(next)
     }
 
     /// The Jobs that a CronJob controls, and its active ones that have lost their owner reference.
@@ -150,10 +167,15 @@ impl Controller {
         let uid = cron.metadata.uid.as_deref().unwrap_or_default();
         let mut jobs = self.jobs_by_owner.controlled_by(&key.namespace, uid);
         for entry in cron.status.iter().flat_map(|status| status.active.iter().flatten()) {
-            if jobs.iter().all(|job| job.metadata.uid != entry.uid) {
-                let job =
-                    self.jobs.get(&ObjectKey::new(&key.namespace, entry.name.clone().unwrap_or_default()));
-                jobs.extend(job.filter(|job| job.metadata.uid == entry.uid));
+            if jobs.iter().any(|job| job.metadata.uid == entry.uid) {
+                continue;
+            }
+
+            let job_key = ObjectKey::new(&key.namespace, entry.name.clone().unwrap_or_default());
+            if let Some(job) = self.jobs.get(&job_key)
+                && job.metadata.uid == entry.uid
+            {
+                jobs.push(job);
             }
         }
         jobs
@@ -172,6 +194,7 @@ impl Controller {
             self.delete_job(key, cron, api, job).await?;
             plan::remove_active(status, job.metadata.uid.as_ref());
         }
+
         let name = run.job.metadata.name.as_deref().unwrap_or_default();
         match self.job_writes.create(key, api, &run.job).await {
             Ok(created) => {
@@ -211,6 +234,7 @@ impl Controller {
             propagation_policy: Some(PropagationPolicy::Background),
             ..DeleteParams::default()
         };
+
         match self.job_writes.delete(key, api, job, background).await {
             Ok(()) => {
                 let note = format!("Deleted job {name}");
@@ -234,6 +258,7 @@ impl Controller {
         if cron.status.clone().unwrap_or_default() == status {
             return Ok(Next::Done);
         }
+
         let changed = CronJob { status: Some(status), ..cron.clone() };
         let api: Api<CronJob> = Api::namespaced(self.client.clone(), &key.namespace);
         let is_written = self.cron_writes.write_status(key, &api, &changed).await?;

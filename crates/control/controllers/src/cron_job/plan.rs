@@ -59,12 +59,14 @@ pub(crate) fn plan(cron: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
     let mut plan = Plan { status: cron.status.clone().unwrap_or_default(), ..Plan::default() };
     follow_active_jobs(jobs, &mut plan);
     plan.prune = beyond_history_limits(cron, jobs);
+
     if cron.metadata.deletion_timestamp.is_none()
         && let Err(error) = schedule_run(cron, jobs, now, &mut plan)
     {
         plan.add_event(EventType::Warning, error.reason(), error.to_string());
     }
-    // The Job of the due time is no surprise: an earlier reconcile created it, but did not write the status.
+
+    // The Job of the due time is not unexpected: an earlier reconcile created it, but did not write the status.
     let due_name = plan.run.as_ref().map(|run| job_name(cron, run.scheduled));
     for unfinished in jobs.iter().filter(|job| job::finished(job).is_none()) {
         if !is_active(&plan.status, unfinished) && unfinished.metadata.name != due_name {
@@ -102,9 +104,9 @@ pub(crate) fn remove_active(status: &mut CronJobStatus, uid: Option<&String>) {
 fn follow_active_jobs(jobs: &[Arc<Job>], plan: &mut Plan) {
     for entry in plan.status.active.clone().unwrap_or_default() {
         let name = entry.name.as_deref().unwrap_or_default();
-        match jobs.iter().find(|job| job.metadata.uid == entry.uid).map(|job| job::finished(job)) {
-            Some(None) => continue,
-            Some(Some(condition)) => {
+        match jobs.iter().find(|job| job.metadata.uid == entry.uid) {
+            Some(active) => {
+                let Some(condition) = job::finished(active) else { continue };
                 let message = format!("Saw completed job: {name}, condition: {}", condition.type_);
                 plan.add_event(EventType::Normal, "SawCompletedJob", message);
             }
@@ -114,6 +116,7 @@ fn follow_active_jobs(jobs: &[Arc<Job>], plan: &mut Plan) {
         }
         remove_active(&mut plan.status, entry.uid.as_ref());
     }
+
     let complete = jobs.iter().filter(|job| has_finished_as(job, "Complete"));
     let completions = complete.filter_map(|job| job.status.as_ref()?.completion_time.clone());
     plan.status.last_successful_time =
@@ -126,24 +129,33 @@ fn has_finished_as(job: &Job, condition_type: &str) -> bool {
 
 /// The oldest finished Jobs beyond the history limits.
 fn beyond_history_limits(cron: &CronJob, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
+    let mut surplus = oldest_finished(cron, jobs, "Complete", cron.spec.successful_jobs_history_limit);
+    surplus.extend(oldest_finished(cron, jobs, "Failed", cron.spec.failed_jobs_history_limit));
+    surplus.retain(|job| job.metadata.deletion_timestamp.is_none());
+    surplus
+}
+
+/// The Jobs that finished with this condition, except the newest `limit`.
+fn oldest_finished(
+    cron: &CronJob,
+    jobs: &[Arc<Job>],
+    condition_type: &str,
+    limit: Option<i32>,
+) -> Vec<Arc<Job>> {
+    let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else { return Vec::new() };
+
     let uid = cron.metadata.uid.as_deref().unwrap_or_default();
-    let surplus = |condition_type: &str, limit: Option<i32>| {
-        let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else { return Vec::new() };
-        let controlled = jobs.iter().filter(|job| controller_ref::is_controlled_by(&job.metadata, uid));
-        let mut finished: Vec<_> =
-            controlled.filter(|job| has_finished_as(job, condition_type)).cloned().collect();
-        // A Job that never started counts as the newest.
-        finished.stable_sort_by_cached_key(|job| {
-            let started = job.status.as_ref().and_then(|status| status.start_time.as_ref());
-            (started.map_or(Timestamp::MAX, |time| time.0), name(job).to_owned())
-        });
-        finished.truncate(finished.len().saturating_sub(limit));
-        finished
-    };
-    let mut both = surplus("Complete", cron.spec.successful_jobs_history_limit);
-    both.extend(surplus("Failed", cron.spec.failed_jobs_history_limit));
-    both.retain(|job| job.metadata.deletion_timestamp.is_none());
-    both
+    let controlled = jobs.iter().filter(|job| controller_ref::is_controlled_by(&job.metadata, uid));
+    let mut finished: Vec<_> =
+        controlled.filter(|job| has_finished_as(job, condition_type)).cloned().collect();
+
+    // A Job that never started counts as the newest, as in upstream's `byJobStartTime`.
+    finished.stable_sort_by_cached_key(|job| {
+        let started = job.status.as_ref().and_then(|status| status.start_time.as_ref());
+        (started.map_or(Timestamp::MAX, |time| time.0), name(job).to_owned())
+    });
+    finished.truncate(finished.len().saturating_sub(limit));
+    finished
 }
 
 fn schedule_run(
@@ -157,6 +169,7 @@ fn schedule_run(
     if spec.suspend == Some(true) {
         return Ok(());
     }
+
     if spec.schedule.contains("TZ") {
         let message = format!(
             "CRON_TZ or TZ used in schedule {:?} is not officially supported, see \
@@ -165,6 +178,7 @@ fn schedule_run(
         );
         plan.add_event(EventType::Warning, "UnsupportedSchedule", message);
     }
+
     let times = schedule::times(cron, now)?;
     plan.requeue_at = times.next;
     if times.missed_too_many {
@@ -172,6 +186,7 @@ fn schedule_run(
             "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
         plan.add_event(EventType::Warning, "TooManyMissedTimes", message);
     }
+
     let Some(scheduled) = times.due else { return Ok(()) };
     let active: Vec<_> = jobs.iter().filter(|job| is_active(&plan.status, job)).cloned().collect();
     // An `@every` schedule can be due several times in the minute that names a Job.
@@ -179,6 +194,7 @@ fn schedule_run(
     if active.iter().any(|job| name(job) == due_name) {
         return Ok(());
     }
+
     let replace = match spec.concurrency_policy.as_deref() {
         Some("Forbid") if !active.is_empty() => {
             let message =
@@ -201,10 +217,12 @@ fn job_name(cron: &CronJob, scheduled: Timestamp) -> String {
 fn new_job(cron: &CronJob, spec: &CronJobSpec, scheduled: Timestamp, zone: TimeZone) -> Job {
     let template = spec.job_template.clone();
     let from = template.metadata.unwrap_or_default();
+
     let local = scheduled.to_zoned(zone);
     let format = if local.offset().is_zero() { "%Y-%m-%dT%H:%M:%SZ" } else { "%Y-%m-%dT%H:%M:%S%:z" };
     let mut annotations = from.annotations.unwrap_or_default();
     annotations.insert(SCHEDULED.to_owned(), local.strftime(format).to_string());
+
     Job {
         metadata: ObjectMeta {
             name: Some(job_name(cron, scheduled)),

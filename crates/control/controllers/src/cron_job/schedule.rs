@@ -59,6 +59,7 @@ fn parse(spec: &CronJobSpec) -> Result<(Schedule, TimeZone), ScheduleError> {
 
 pub(crate) fn times(cron: &CronJob, now: Timestamp) -> Result<ScheduleTimes, ScheduleError> {
     let (schedule, zone) = parse(&cron.spec)?;
+
     let created = cron.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
     let last = cron.status.as_ref().and_then(|status| status.last_schedule_time.as_ref());
     let mut since = last.map_or(created, |last| last.0);
@@ -66,6 +67,7 @@ pub(crate) fn times(cron: &CronJob, now: Timestamp) -> Result<ScheduleTimes, Sch
         let earliest = now.saturating_sub(SignedDuration::from_secs(deadline)).unwrap_or(Timestamp::MIN);
         since = since.max(earliest);
     }
+
     let first = schedule.next(&since.to_zoned(zone));
     let mut next = Some(first.ok_or_else(|| ScheduleError::NeverDue(cron.spec.schedule.clone()))?);
     let mut due = None;
@@ -78,6 +80,7 @@ pub(crate) fn times(cron: &CronJob, now: Timestamp) -> Result<ScheduleTimes, Sch
         next = schedule.next(&time);
         due = Some(time.timestamp());
     }
+
     Ok(ScheduleTimes { due, next: next.map(|time| time.timestamp()), missed_too_many: missed > MAX_MISSED })
 }
 
@@ -91,6 +94,7 @@ fn skip_towards(now: Timestamp, schedule: &Schedule, from: Zoned) -> Zoned {
         let probe = Timestamp::from_second(start + periods * period).ok()?;
         schedule.next(&probe.to_zoned(from.time_zone().clone())).filter(|due| due.timestamp() <= now)
     };
+
     let mut low = 0;
     let mut high = (now.as_second() - start) / period + 1;
     while high - low > 1 {

@@ -145,10 +145,10 @@ impl Controller {
             return Ok(AWAIT_CACHE);
         }
 
-        let claims = controller_ref::group_by_ownership(&set.metadata, &selector, &pods);
+        let groups = controller_ref::group_by_ownership(&set.metadata, &selector, &pods);
         let wrote = |pod: &PartialPod| self.control.writes.expect_write(key, pod);
         let sets = Api::namespaced(self.client.clone(), &key.namespace);
-        let mut owned = controller_ref::adopt_and_release(&sets, &*set, &api, claims, wrote).await?;
+        let mut owned = controller_ref::adopt_and_release(&sets, &*set, &api, groups, wrote).await?;
         // Pods on an unreadable node are left alone: the plan would delete them as pods of a deleted node.
         owned.retain(|pod| !self.nodes.is_unreadable(&ObjectKey::new("", pod::node_of(pod))));
 

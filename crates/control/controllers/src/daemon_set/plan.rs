@@ -217,7 +217,7 @@ impl<'a> Snapshot<'a> {
             }
         }
 
-        // They go without a successor, as far as more pods are available than wanted.
+        // Pods that cannot be replaced are deleted only while more pods are available than wanted.
         let wanted = self.desired_count();
         irreplaceable.truncate(available.saturating_sub(wanted));
         plan.delete.extend(irreplaceable);
@@ -331,7 +331,7 @@ fn resolve_rounding_up(value: &IntOrString, total: usize) -> usize {
     }
 }
 
-/// Whether a status changes only the counts of a set that is still on its way.
+/// Whether the status write may be delayed: only counts change, and some pods are still unavailable.
 pub(crate) fn can_wait(set: &DaemonSet, new: &DaemonSetStatus) -> bool {
     let Some(old) = &set.status else { return false };
     old != new && old.observed_generation == new.observed_generation && new.number_unavailable.is_some()

@@ -45,16 +45,21 @@ impl NodeConstraints {
             ..PodSpec::default()
         };
         add_daemon_tolerations(&mut tolerant);
-        let of = |spec| Pod { spec: Some(spec), ..Pod::default() };
-        Self { requested: of(spec), tolerant: of(tolerant) }
+
+        Self {
+            requested: Pod { spec: Some(spec), ..Pod::default() },
+            tolerant: Pod { spec: Some(tolerant), ..Pod::default() },
+        }
     }
 
+    /// A `NoSchedule` taint only keeps new pods away, while `NoExecute` also evicts (upstream's `NodeShouldRunDaemonPod`).
     pub(crate) fn eligibility(&self, node: &Node) -> Eligibility {
         let named = status::node_name(&self.requested);
         let elsewhere = !named.is_empty() && node.metadata.name.as_deref() != Some(named);
         if elsewhere || !affinity::matches_required(&self.requested, node) {
             return Eligibility::Unwanted;
         }
+
         let found = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
         if taints::untolerated(&self.tolerant, found, &[taints::NO_EXECUTE]).is_some() {
             return Eligibility::Unwanted;
@@ -72,6 +77,7 @@ pub(crate) fn node_of(pod: &PartialPod) -> &str {
     if !assigned.is_empty() {
         return assigned;
     }
+
     match affinity::named_nodes(pod).as_deref() {
         Some([only]) => only,
         Some(_) | None => "",
@@ -101,9 +107,11 @@ pub(crate) fn new_pod(set: &DaemonSet, node: &str, hash: &str) -> Pod {
     if let Some(generation) = template_generation(set) {
         labels.insert(GENERATION_LABEL.to_owned(), generation.clone());
     }
+
     let mut spec = template.spec.unwrap_or_default();
-    only_on(&mut spec, node);
+    require_node(&mut spec, node);
     add_daemon_tolerations(&mut spec);
+
     Pod {
         metadata: ObjectMeta {
             generate_name: Some(format!("{}-", set.metadata.name.as_deref().unwrap_or_default())),
@@ -120,52 +128,55 @@ pub(crate) fn new_pod(set: &DaemonSet, node: &str, hash: &str) -> Pod {
 }
 
 /// The template's node affinity has been checked already: the pod requires its node by name instead.
-fn only_on(spec: &mut PodSpec, node: &str) {
+fn require_node(spec: &mut PodSpec, node: &str) {
     let field = NodeSelectorRequirement {
         key: "metadata.name".to_owned(),
         operator: "In".to_owned(),
         values: Some(vec![node.to_owned()]),
     };
     let term = NodeSelectorTerm { match_fields: Some(vec![field]), match_expressions: None };
+
     let affinity = spec.affinity.get_or_insert_with(Affinity::default);
     let nodes = affinity.node_affinity.get_or_insert_with(NodeAffinity::default);
     nodes.required_during_scheduling_ignored_during_execution =
         Some(NodeSelector { node_selector_terms: vec![term] });
 }
 
-/// Adds the tolerations that every DaemonSet pod gets.
+/// A daemon must also run on a node that is unhealthy or cordoned (upstream's `AddOrUpdateDaemonPodTolerations`).
 fn add_daemon_tolerations(spec: &mut PodSpec) {
-    let always = [
-        ("not-ready", taints::NO_EXECUTE),
-        ("unreachable", taints::NO_EXECUTE),
-        ("disk-pressure", taints::NO_SCHEDULE),
-        ("memory-pressure", taints::NO_SCHEDULE),
-        ("pid-pressure", taints::NO_SCHEDULE),
-        ("unschedulable", taints::NO_SCHEDULE),
-    ];
-    let network = [("network-unavailable", taints::NO_SCHEDULE)];
-    let network = network.into_iter().filter(|_| spec.host_network == Some(true));
-    let own = spec.tolerations.get_or_insert_with(Vec::new);
-    for (key, effect) in always.into_iter().chain(network) {
-        let toleration = Toleration {
-            key: Some(format!("node.kubernetes.io/{key}")),
-            operator: Some("Exists".to_owned()),
-            effect: Some(effect.to_owned()),
-            ..Toleration::default()
-        };
-        // The template's own toleration of this taint loses its time limit, and keeps its place.
-        let mut is_listed = false;
-        for known in own.iter_mut() {
-            if known.key == toleration.key
-                && known.effect == toleration.effect
-                && known.operator == toleration.operator
-            {
-                known.clone_from(&toleration);
-                is_listed = true;
-            }
+    let tolerations = spec.tolerations.get_or_insert_default();
+    for key in ["not-ready", "unreachable"] {
+        tolerate_node_taint(tolerations, key, taints::NO_EXECUTE);
+    }
+    for key in ["disk-pressure", "memory-pressure", "pid-pressure", "unschedulable"] {
+        tolerate_node_taint(tolerations, key, taints::NO_SCHEDULE);
+    }
+
+    if spec.host_network == Some(true) {
+        tolerate_node_taint(tolerations, "network-unavailable", taints::NO_SCHEDULE);
+    }
+}
+
+fn tolerate_node_taint(tolerations: &mut Vec<Toleration>, key: &str, effect: &str) {
+    let toleration = Toleration {
+        key: Some(format!("node.kubernetes.io/{key}")),
+        operator: Some("Exists".to_owned()),
+        effect: Some(effect.to_owned()),
+        ..Toleration::default()
+    };
+
+    // The template's own toleration of this taint loses its time limit, and keeps its place.
+    let mut is_listed = false;
+    for known in tolerations.iter_mut() {
+        if known.key == toleration.key
+            && known.effect == toleration.effect
+            && known.operator == toleration.operator
+        {
+            known.clone_from(&toleration);
+            is_listed = true;
         }
-        if !is_listed {
-            own.push(toleration);
-        }
+    }
+    if !is_listed {
+        tolerations.push(toleration);
     }
 }

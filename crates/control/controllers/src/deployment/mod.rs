@@ -179,9 +179,9 @@ impl Controller {
             return Ok(AWAIT_CACHE);
         }
 
-        let claims = controller_ref::group_by_ownership(&deployment.metadata, &selector, &sets);
+        let groups = controller_ref::group_by_ownership(&deployment.metadata, &selector, &sets);
         let wrote = |set: &ReplicaSet| self.set_writes.expect_write(key, set);
-        let sets = controller_ref::adopt_and_release(&owners, &*deployment, &api, claims, wrote).await?;
+        let sets = controller_ref::adopt_and_release(&owners, &*deployment, &api, groups, wrote).await?;
 
         if let Some(rollback) = rollback::requested(&deployment, &sets) {
             self.deployment_writes.expect_written(key, &owners.put(&key.name, &rollback.deployment).await?);

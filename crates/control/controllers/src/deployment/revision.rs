@@ -57,12 +57,15 @@ pub(crate) fn annotate_newest(set: &mut ReplicaSet, deployment: &Deployment, new
             annotations.insert(name.clone(), value.clone());
         }
     }
+
+    // A rollback reuses an old set under a new revision (upstream's `SetNewReplicaSetAnnotations`).
     if before <= newest_other {
         annotations.insert(REVISION.to_owned(), (newest_other + 1).to_string());
         if before > 0 {
             append_to_history(annotations, before);
         }
     }
+
     if annotations.is_empty() {
         set.metadata.annotations = None;
     }
@@ -74,6 +77,7 @@ fn append_to_history(annotations: &mut Annotations, revision: i64) {
         Some(history) => format!("{history},{revision}"),
         None => revision.to_string(),
     };
+
     while history.len() > HISTORY_LENGTH {
         match history.split_once(',') {
             Some((_, rest)) => history = rest.to_owned(),

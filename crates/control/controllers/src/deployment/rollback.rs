@@ -9,7 +9,7 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use super::revision::{self, NOT_COPIED, ROLLBACK_TO};
 use super::template;
 
-/// The answer to a request for a rollback.
+/// The outcome of a rollback request.
 pub(crate) struct Rollback {
     /// The Deployment to write: without the request, and with the old template if there is one.
     pub deployment: Deployment,

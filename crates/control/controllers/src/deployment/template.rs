@@ -55,28 +55,23 @@ fn drop_empty_values(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             fields.values_mut().for_each(drop_empty_values);
-            fields.retain(|name, field| match field {
-                Value::Null => false,
-                Value::Array(items) => !items.is_empty(),
-                // An empty map equals none, but an empty object (`emptyDir: {}`) is significant.
-                Value::Object(fields) => {
-                    let map = matches!(
-                        name.as_str(),
-                        "labels"
-                            | "annotations"
-                            | "nodeSelector"
-                            | "limits"
-                            | "requests"
-                            | "matchLabels"
-                            | "metadata"
-                    );
-                    !(map && fields.is_empty())
-                }
-                _ => true,
-            });
+            fields.retain(|name, field| !is_empty_field(name, field));
         }
         Value::Array(items) => items.iter_mut().for_each(drop_empty_values),
         _ => {}
+    }
+}
+
+fn is_empty_field(name: &str, field: &Value) -> bool {
+    // An empty map equals none, but an empty object (`emptyDir: {}`) is significant.
+    const MAPS: [&str; 7] =
+        ["labels", "annotations", "nodeSelector", "limits", "requests", "matchLabels", "metadata"];
+
+    match field {
+        Value::Null => true,
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.is_empty() && MAPS.contains(&name),
+        _ => false,
     }
 }
 
@@ -97,23 +92,25 @@ pub(crate) fn are_equivalent(one: &PodTemplateSpec, two: &PodTemplateSpec) -> bo
 /// The set with the Deployment's template. An earlier release may have created several that differ in zero values only:
 /// the one that was rolled out last has the pods. Of those with the same revision it is the oldest.
 pub(crate) fn find_new(deployment: &Deployment, sets: &[Arc<ReplicaSet>]) -> Option<usize> {
-    let wanted = &deployment.spec.template;
-    let normal = LazyCell::new(|| normal_form(wanted));
-    let equal = |template: &PodTemplateSpec| {
-        equal_ignoring_hash(template, wanted) || normal_form(template) == *normal
-    };
     let mut order: Vec<usize> = (0..sets.len()).collect();
     order.stable_sort_by_key(|index| {
         (Reverse(revision::of(&sets[*index].metadata)), creation_order(&sets[*index]))
     });
-    // Another notation of a quantity is no new generation, and starts no rollout.
-    let equivalent = |template: &PodTemplateSpec| {
-        normalize::is_equivalent(&normal_form(template), &normal, Some(POD_TEMPLATES.schema.view()))
-    };
     let find = |matches: &dyn Fn(&PodTemplateSpec) -> bool| {
         order.iter().copied().find(|index| sets[*index].spec.template.as_ref().is_some_and(matches))
     };
-    find(&equal).or_else(|| find(&equivalent))
+
+    let wanted = &deployment.spec.template;
+    let normal = LazyCell::new(|| normal_form(wanted));
+    let exact = find(&|template| equal_ignoring_hash(template, wanted) || normal_form(template) == *normal);
+    if exact.is_some() {
+        return exact;
+    }
+
+    // Writing a quantity in another notation does not advance the generation, so it must not start a rollout.
+    find(&|template| {
+        normalize::is_equivalent(&normal_form(template), &normal, Some(POD_TEMPLATES.schema.view()))
+    })
 }
 
 /// Sorts older sets first.
@@ -155,12 +152,14 @@ pub(crate) fn new_set(deployment: &Deployment) -> ReplicaSet {
     let collisions = deployment.status.as_ref().and_then(|status| status.collision_count);
     let spec = &deployment.spec;
     let hash = hash(&spec.template, collisions);
+
     let mut template = spec.template.clone();
     let labels = template.metadata.get_or_insert_default().labels.get_or_insert_default();
     labels.insert(HASH_LABEL.to_owned(), hash.clone());
     let labels = labels.clone();
     let mut selector = spec.selector.clone();
     selector.match_labels.get_or_insert_default().insert(HASH_LABEL.to_owned(), hash.clone());
+
     let name = deployment.metadata.name.as_deref().unwrap_or_default();
     let prefix = name.get(..MAX_PREFIX_LENGTH).unwrap_or(name);
     ReplicaSet {

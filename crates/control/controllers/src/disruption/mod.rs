@@ -66,6 +66,7 @@ pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
     let events = Recorder::new(context, "controllermanager", None);
     enqueue_budgets(&queue, informers, &events);
+
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
@@ -78,6 +79,7 @@ pub fn start(context: &Context, informers: &Informers) {
         queue: queue.clone(),
         events,
     });
+
     let caches: [&dyn Cache; 6] = [
         &informers.pod_disruption_budgets,
         &informers.pods,
@@ -97,6 +99,7 @@ fn enqueue_budgets(queue: &WorkQueue<ObjectKey>, informers: &Informers, events: 
         budget.spec.as_ref()?.selector.as_ref().map(Selector::Full)
     });
     enqueue_by_pod(queue.clone(), &informers.pods, budgets.clone(), events.clone());
+
     enqueue_by_size(queue, informers, &budgets, &informers.deployments, |set| set.spec.replicas);
     enqueue_by_size(queue, informers, &budgets, &informers.stateful_sets, |set| set.spec.replicas);
     enqueue_by_size(queue, informers, &budgets, &informers.replication_controllers, |set| {
@@ -105,7 +108,7 @@ fn enqueue_budgets(queue: &WorkQueue<ObjectKey>, informers: &Informers, events: 
     enqueue_by_size(queue, informers, &budgets, &informers.replica_sets, |set| {
         let owner = controller_ref::controller_of(&set.metadata);
         let has_deployment = owner.is_some_and(owners::is_deployment);
-        set.spec.replicas.filter(|_| !has_deployment)
+        if has_deployment { None } else { set.spec.replicas }
     });
 }
 
@@ -125,15 +128,19 @@ fn enqueue_by_pod(
                 return;
             }
         }
+
         let pod = change.latest();
         let names = RefCell::new(BTreeSet::new());
         budgets.each_selecting(&pod.metadata, |budget| {
             names.borrow_mut().insert(budget.name.clone());
             queue.add(budget);
         });
-        // Such a pod cannot be evicted at all.
+
+        // The eviction API refuses a pod with several PDBs.
         let names = names.into_inner();
-        if let Some(first) = names.first().filter(|_| names.len() > 1) {
+        if names.len() > 1
+            && let Some(first) = names.first()
+        {
             let ObjectKey { namespace, name } = ObjectKey::of(&**pod);
             let note = format!(
                 "Pod {namespace:?}/{name:?} matches multiple PodDisruptionBudgets.  Chose {first:?} arbitrarily."
@@ -156,6 +163,7 @@ fn enqueue_by_size<K: Object>(
     let pods = informers.pods.clone();
     let pods_by_owner = informers.pods_by_owner.clone();
     let sets_by_owner = informers.replica_sets_by_owner.clone();
+
     owners.on_change(move |change: Change<'_, K>| {
         let same = change.old.zip(change.new).is_some_and(|(old, new)| {
             size(old) == size(new) && controller_ref::same_for_ownership(old.meta(), new.meta())
@@ -164,10 +172,11 @@ fn enqueue_by_size<K: Object>(
         if same || !pods.has_synced() {
             return;
         }
+
         let namespace = change.latest().meta().namespace.as_deref().unwrap_or_default();
-        for uid in
-            [change.old, change.new].into_iter().flatten().filter_map(|owner| owner.meta().uid.as_deref())
-        {
+        for owner in [change.old, change.new].into_iter().flatten() {
+            let Some(uid) = owner.meta().uid.as_deref() else { continue };
+            // A Deployment owns its pods through ReplicaSets.
             let sets = sets_by_owner.controlled_by(namespace, uid);
             let uids = sets.iter().filter_map(|set| set.metadata.uid.as_deref()).chain([uid]);
             let mut owned: Vec<_> =
@@ -191,6 +200,7 @@ impl Controller {
         if !self.writes.are_writes_observed(key, cache_revision) {
             return Ok(AWAIT_CACHE);
         }
+
         let now = self.clock.now();
         let (plan, selected, poll) = match self.select_pods(key, &budget).await {
             Ok(Selection { pods, poll }) => (plan::plan(&budget, &pods, now), pods.len(), poll),
@@ -199,11 +209,13 @@ impl Controller {
             }
         };
         batching::pace(&self.queue, key, selected);
+
         let changed = plan::status_differs(budget.status.as_ref(), &plan.status);
         let urgent = !changed || plan::is_urgent(budget.status.as_ref(), &plan.status, selected);
         if let Some(wait) = self.statuses.remaining_delay(key, urgent) {
             return Ok(Next::After(wait));
         }
+
         self.record_events(&budget, selected, &plan);
         let wait = plan.recheck.and_then(|recheck| Duration::try_from(recheck.duration_since(now)).ok());
         if changed {
@@ -232,6 +244,7 @@ impl Controller {
             if !plan::depends_on_scale(budget) || scales_by_uid.contains_key(owner.uid.as_str()) {
                 continue;
             }
+
             let scale = match self.owners.scale_from_cache(&key.namespace, owner) {
                 Some(scale) => scale,
                 None => {
@@ -246,6 +259,7 @@ impl Controller {
                 break;
             }
         }
+
         let with_scale = |pod: &Arc<PartialPod>| {
             let owner = controller_ref::controller_of(&pod.metadata);
             let scale = owner.and_then(|owner| scales_by_uid.get(owner.uid.as_str()));
@@ -257,13 +271,11 @@ impl Controller {
     fn record_events(&self, budget: &PodDisruptionBudget, selected: usize, plan: &Plan) {
         let involved_object = reference(budget);
         if let Some(SyncFailure::Selector(error)) = &plan.failure {
-            return self.events.event(
-                &involved_object,
-                EventType::Warning,
-                "NoPods",
-                format!("Failed to get pods: {error}"),
-            );
+            let note = format!("Failed to get pods: {error}");
+            self.events.event(&involved_object, EventType::Warning, "NoPods", note);
+            return;
         }
+
         if selected == 0 {
             self.events.event(&involved_object, EventType::Normal, "NoPods", "No matching pods found");
         }
@@ -277,6 +289,7 @@ impl Controller {
             );
             self.events.event(&involved_object, EventType::Warning, "UnmanagedPods", note);
         }
+
         if let Some(failure) = &plan.failure {
             let note = format!("Failed to calculate the number of expected pods: {failure}");
             self.events.event(&involved_object, EventType::Warning, "CalculateExpectedPodCountFailed", note);

@@ -60,13 +60,16 @@ impl Owners {
     /// The scale of a pod's controller, if that is a built-in workload and in the cache.
     pub(super) fn scale_from_cache(&self, namespace: &str, owner: &OwnerReference) -> Option<OwnerScale> {
         if is_apps_kind(owner, "ReplicaSet") {
-            // Only a Deployment speaks for its ReplicaSets. Below any other controller, each counts for itself.
+            // A Deployment's scale replaces those of its ReplicaSets (upstream's `getPodDeployment`). Under any other
+            // controller, each ReplicaSet counts for itself.
             let own = cached_scale(&self.replica_sets, namespace, owner, |set| set.spec.replicas)?;
-            return self.deployment_above(namespace, &owner.name).or(Some(own));
+            return self.scale_of_owning_deployment(namespace, &owner.name).or(Some(own));
         }
+
         if is_apps_kind(owner, "StatefulSet") {
             return cached_scale(&self.stateful_sets, namespace, owner, |set| set.spec.replicas);
         }
+
         if owner.kind == "ReplicationController" && owner.api_version == "v1" {
             let controllers = &self.replication_controllers;
             return cached_scale(controllers, namespace, owner, |set| set.spec.as_ref()?.replicas);
@@ -74,7 +77,7 @@ impl Owners {
         None
     }
 
-    fn deployment_above(&self, namespace: &str, replica_set: &str) -> Option<OwnerScale> {
+    fn scale_of_owning_deployment(&self, namespace: &str, replica_set: &str) -> Option<OwnerScale> {
         let set = self.replica_sets.get(&ObjectKey::new(namespace, replica_set))?;
         let owner = controller_ref::controller_of(&set.metadata)?;
         if !is_deployment(owner) {
@@ -104,6 +107,7 @@ impl Owners {
         if !found.has_scale {
             return Ok(OwnerScale::Unreadable(SyncFailure::NoScale(found.resource.qualified_name())));
         }
+
         let target = ScaleTarget::new(&self.client, &found.resource, namespace, &owner.name)?;
         let scale = match target.get().await {
             Err(error) if api_errors::is_not_found(&error) => return Ok(OwnerScale::Missing),
@@ -112,6 +116,7 @@ impl Owners {
         if scale.metadata.uid.as_ref() != Some(&owner.uid) {
             return Ok(OwnerScale::Missing);
         }
+
         let replicas = scale.spec.and_then(|spec| spec.replicas).unwrap_or(0);
         Ok(OwnerScale::Known { uid: owner.uid.clone(), replicas })
     }

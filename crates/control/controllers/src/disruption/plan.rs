@@ -80,14 +80,18 @@ pub(crate) fn plan(budget: &PodDisruptionBudget, pods: &[SelectedPod], now: Time
         Ok(counts) => counts,
         Err(failure) => return fail_safe(budget, failure, now),
     };
+
     let Evictions { pending, recheck, not_deleted } = unobserved_evictions(budget, pods, now);
-    let healthy = pods.iter().map(|selected| &selected.pod).filter(|pod| {
+    let healthy_pods = pods.iter().map(|selected| &selected.pod).filter(|pod| {
         let name = pod.metadata.name.as_deref().unwrap_or_default();
         !status::is_deleting(pod) && !pending.contains_key(name) && status::is_ready(pod)
     });
-    let healthy = saturating_count(healthy.count());
+    let healthy = saturating_count(healthy_pods.count());
+
+    // A PDB that expects no pods yet must be safe when its first pods appear (upstream's `updatePdbStatus`).
     let spare = healthy.saturating_sub(counts.desired_healthy);
     let allowed = if counts.expected <= 0 { 0 } else { spare.max(0) };
+
     let condition = Condition {
         type_: ALLOWED.to_owned(),
         status: if allowed > 0 { "True" } else { "False" }.to_owned(),
@@ -105,6 +109,7 @@ pub(crate) fn plan(budget: &PodDisruptionBudget, pods: &[SelectedPod], now: Time
         observed_generation: budget.metadata.generation,
         conditions: Some(conditions_with(budget, condition)),
     };
+
     let has_unmanaged = pods.iter().any(|selected| selected.owner_scale == OwnerScale::Unmanaged);
     Plan { status, recheck, unmanaged: has_unmanaged && depends_on_scale(budget), not_deleted, failure: None }
 }
@@ -121,6 +126,7 @@ pub(crate) fn fail_safe(budget: &PodDisruptionBudget, failure: SyncFailure, now:
         observed_generation: status.observed_generation,
         last_transition_time: Time(now),
     };
+
     status.disruptions_allowed = Some(0);
     status.conditions = Some(conditions_with(budget, condition));
     Plan { status, recheck: None, unmanaged: false, not_deleted: Vec::new(), failure: Some(failure) }
@@ -202,6 +208,7 @@ fn unobserved_evictions(budget: &PodDisruptionBudget, pods: &[SelectedPod], now:
     for pod in pods.iter().map(|selected| &selected.pod).filter(|pod| !status::is_deleting(pod)) {
         let name = pod.metadata.name.as_deref().unwrap_or_default();
         let Some(time) = reported.and_then(|reported| reported.get(name)) else { continue };
+
         let until = time.0.saturating_add(DELETION_TIMEOUT).unwrap_or(Timestamp::MAX);
         if until <= now {
             evictions.not_deleted.push(pod.clone());
@@ -239,29 +246,32 @@ pub(crate) fn is_urgent(
     new: &PodDisruptionBudgetStatus,
     selected: usize,
 ) -> bool {
-    let allowed = |status: &PodDisruptionBudgetStatus| status.disruptions_allowed.unwrap_or(0);
-    // The eviction API lets pods that are not ready go while this holds.
-    let is_met = |status: &PodDisruptionBudgetStatus| {
-        let desired = status.desired_healthy.unwrap_or(0);
-        desired > 0 && status.current_healthy.unwrap_or(0) >= desired
-    };
-    // It also refuses all evictions until an edit is observed.
-    let is_edited = |old: &PodDisruptionBudgetStatus| {
-        old.observed_generation > Some(0) && old.observed_generation != new.observed_generation
-    };
     let all = Some(saturating_count(selected));
-    old.is_some_and(|old| allowed(new) < allowed(old) || is_edited(old) || (is_met(old) && !is_met(new)))
-        || (selected > 0 && new.current_healthy == all && new.expected_pods == all)
+    if selected > 0 && new.current_healthy == all && new.expected_pods == all {
+        return true;
+    }
+    let Some(old) = old else { return false };
+
+    let allows_fewer = new.disruptions_allowed.unwrap_or(0) < old.disruptions_allowed.unwrap_or(0);
+    // The eviction API refuses all evictions until an edit is observed.
+    let is_edited = old.observed_generation > Some(0) && old.observed_generation != new.observed_generation;
+    allows_fewer || is_edited || (has_enough_healthy_pods(old) && !has_enough_healthy_pods(new))
+}
+
+/// While this holds, the eviction API allows the eviction of pods that are not ready.
+fn has_enough_healthy_pods(status: &PodDisruptionBudgetStatus) -> bool {
+    let desired = status.desired_healthy.unwrap_or(0);
+    desired > 0 && status.current_healthy.unwrap_or(0) >= desired
 }
 
 pub(crate) fn status_differs(
     old: Option<&PodDisruptionBudgetStatus>,
     new: &PodDisruptionBudgetStatus,
 ) -> bool {
+    let Some(old) = old else { return true };
+
     let pods = |status: &PodDisruptionBudgetStatus| status.disrupted_pods.clone().unwrap_or_default();
-    old.is_none_or(|old| {
-        pods(old) != pods(new)
-            || PodDisruptionBudgetStatus { disrupted_pods: None, ..old.clone() }
-                != PodDisruptionBudgetStatus { disrupted_pods: None, ..new.clone() }
-    })
+    pods(old) != pods(new)
+        || PodDisruptionBudgetStatus { disrupted_pods: None, ..old.clone() }
+            != PodDisruptionBudgetStatus { disrupted_pods: None, ..new.clone() }
 }

@@ -33,15 +33,19 @@ pub(super) fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
     let keys = queue.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
-        if let Some(pod) = change.new.filter(|pod| stale_at(pod).is_some()) {
+        if let Some(pod) = change.new
+            && stale_at(pod).is_some()
+        {
             keys.add(ObjectKey::of(&**pod));
         }
     });
+
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
         pods: informers.pods.clone(),
     });
+
     let caches: [&dyn Cache; 1] = [&informers.pods];
     let workers = Workers { name: "stale-pod-disruption", queue, count: 1 };
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
@@ -54,6 +58,7 @@ pub(super) fn stale_at(pod: &PartialPod) -> Option<Timestamp> {
     if !status::is_active(pod) || condition.reason.as_deref() == Some("TerminationByKubelet") {
         return None;
     }
+
     let since = condition.last_transition_time.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
     since.checked_add(STALE_AFTER).ok()
 }
@@ -66,6 +71,7 @@ impl Controller {
         if stale_at > now {
             return Ok(Next::After(Duration::try_from(stale_at.duration_since(now)).unwrap_or_default()));
         }
+
         let condition = json!({
             "type": CONDITION, "status": "False", "reason": null, "message": null,
             "lastTransitionTime": rfc3339(now), "observedGeneration": pod.metadata.generation,
@@ -75,6 +81,7 @@ impl Controller {
             "metadata": {"resourceVersion": pod.metadata.resource_version},
             "status": {"conditions": [condition]},
         }));
+
         let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
         finalizers::next_after_write(api.patch_status(&key.name, &PatchParams::default(), &patch).await)
     }

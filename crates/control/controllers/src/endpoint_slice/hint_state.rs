@@ -25,21 +25,24 @@ impl HintState {
     /// Also queues the Services with topology aware routing whenever the zones' shares change.
     pub(super) fn new(queue: &WorkQueue<ObjectKey>, informers: &Informers) -> Self {
         let zone_shares: Arc<Mutex<Option<Arc<ZoneShares>>>> = Arc::default();
+        // The index has a single key, under which it lists the Services that use hints.
         let enabled = informers
             .services
-            .index(|service| Vec::from_iter(topology::is_enabled(service).then(String::new)));
+            .index(|service| if topology::is_enabled(service) { vec![String::new()] } else { Vec::new() });
+
         let keys = queue.clone();
         let shares = zone_shares.clone();
         informers.nodes.on_change(move |change| {
             let old = change.old.and_then(|node| NodeCapacity::of(node));
             let new = change.new.and_then(|node| NodeCapacity::of(node));
-            // Without computed shares, no Service depends on them that is not queued already.
+            // If the shares are not computed, every Service that depends on them is queued already.
             if old != new && shares.lock().take().is_some() {
                 for service in &enabled.get("") {
                     keys.add(ObjectKey::of(&**service));
                 }
             }
         });
+
         Self { nodes: informers.nodes.clone(), zone_shares, hinted_services: Mutex::default() }
     }
 
@@ -48,6 +51,7 @@ impl HintState {
         if !topology::is_enabled(service) {
             return None;
         }
+
         let mut shares = self.zone_shares.lock();
         Some(shares.get_or_insert_with(|| Arc::new(ZoneShares::of(&self.nodes.list()))).clone())
     }
@@ -64,6 +68,7 @@ impl HintState {
         let record = |kind, reason, message: &str, family: &str| {
             events.event(&reference(service), kind, reason, format!("{message}, addressType: {family}"));
         };
+
         if had_hints && outcomes.is_empty() {
             let family = services::families(service).first().copied().unwrap_or_default();
             record(
@@ -73,6 +78,7 @@ impl HintState {
                 family,
             );
         }
+
         for HintOutcome { family, result } in outcomes {
             match result {
                 Ok(()) if had_hints => {}
@@ -87,6 +93,7 @@ impl HintState {
                 }
             }
         }
+
         if outcomes.iter().any(|outcome| outcome.result.is_ok()) {
             self.hinted_services.lock().insert(key);
         }

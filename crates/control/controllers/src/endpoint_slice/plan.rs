@@ -214,6 +214,13 @@ impl Draft {
     }
 }
 
+/// An existing slice that stays, with its new contents.
+struct KeptSlice {
+    before: Arc<EndpointSlice>,
+    ports: Ports,
+    endpoints: Vec<Endpoint>,
+}
+
 impl FamilyPlanner<'_> {
     fn plan(&self, groups: BTreeMap<Ports, Endpoints>, slices: &[Arc<EndpointSlice>]) -> Plan {
         let mut by_ports: BTreeMap<Ports, Vec<Arc<EndpointSlice>>> = BTreeMap::new();
@@ -232,7 +239,11 @@ impl FamilyPlanner<'_> {
                 if draft.endpoints.is_empty() {
                     spare.push(draft.before);
                 } else {
-                    keep.push((draft.before, ports.clone(), draft.endpoints));
+                    keep.push(KeptSlice {
+                        before: draft.before,
+                        ports: ports.clone(),
+                        endpoints: draft.endpoints,
+                    });
                 }
             }
         }
@@ -251,13 +262,13 @@ impl FamilyPlanner<'_> {
         let mut plan = Plan::default();
         for (ports, endpoints) in missing {
             match spare.next() {
-                Some(slice) => keep.push((slice, ports, endpoints)),
+                Some(before) => keep.push(KeptSlice { before, ports, endpoints }),
                 None => plan.create.push(self.slice(ObjectMeta::default(), &ports, endpoints)),
             }
         }
         plan.delete = spare.collect();
 
-        for (before, ports, endpoints) in keep {
+        for KeptSlice { before, ports, endpoints } in keep {
             let wanted = self.slice(before.metadata.clone(), &ports, endpoints);
             if !is_up_to_date(&before, &wanted) {
                 plan.update.push(wanted);

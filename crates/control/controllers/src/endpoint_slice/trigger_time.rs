@@ -20,6 +20,12 @@ fn readiness(endpoint: &Endpoint) -> Option<(&str, bool)> {
     Some((endpoint.target_ref.as_ref()?.uid.as_deref()?, serving == Some(true)))
 }
 
+/// The UID of a pod, and when its readiness last changed.
+fn ready_transition(pod: &PartialPod) -> Option<(&str, Timestamp)> {
+    let ready = status::condition(pod, "Ready")?;
+    Some((pod.metadata.uid.as_deref()?, ready.last_transition_time.as_ref()?.0))
+}
+
 /// Sets the annotation to the earliest change of readiness that a slice newly shows, or to the creation of the Service if that
 /// is later. A write for another reason has no annotation.
 pub(super) fn annotate(
@@ -31,28 +37,25 @@ pub(super) fn annotate(
     if plan.create.is_empty() && plan.update.is_empty() {
         return;
     }
+
     let created = service.metadata.creation_timestamp.as_ref().map(|time| time.0);
-    let known: BTreeMap<&str, bool> = before
-        .iter()
-        .flat_map(|slice| slice.endpoints.iter().flatten())
-        .filter_map(readiness)
-        .collect_btree();
-    let transitions: BTreeMap<&str, Timestamp> = pods
-        .iter()
-        .filter_map(|pod| {
-            let ready = status::condition(&**pod, "Ready")?;
-            Some((pod.metadata.uid.as_deref()?, ready.last_transition_time.as_ref()?.0))
-        })
-        .collect_btree();
+    let old_endpoints = before.iter().flat_map(|slice| slice.endpoints.iter().flatten());
+    let was_ready: BTreeMap<&str, bool> = old_endpoints.filter_map(readiness).collect_btree();
+    let transitions: BTreeMap<&str, Timestamp> =
+        pods.iter().filter_map(|pod| ready_transition(pod)).collect_btree();
+
     for slice in plan.create.iter_mut().chain(&mut plan.update) {
-        // A pod that is added before it is ready changes no rule.
-        let changed = slice.endpoints.iter().flatten().filter_map(readiness);
-        let changed = changed.filter(|(uid, ready)| known.get(uid).unwrap_or(&false) != ready);
+        // A pod that is added before it is ready changes none of the proxy's rules.
+        let current = slice.endpoints.iter().flatten().filter_map(readiness);
+        let changed = current.filter(|(uid, ready)| was_ready.get(uid).unwrap_or(&false) != ready);
         let earliest = changed.filter_map(|(uid, _)| transitions.get(uid).copied()).min();
         let time = if earliest.is_some() || before.is_empty() { earliest.max(created) } else { None };
+
         let mut annotations = slice.metadata.annotations.take().unwrap_or_default();
         annotations.remove(ANNOTATION);
-        annotations.extend(time.map(|time| (ANNOTATION.to_owned(), time.to_string())));
+        if let Some(time) = time {
+            annotations.insert(ANNOTATION.to_owned(), time.to_string());
+        }
         slice.metadata.annotations = Some(annotations).filter(|annotations| !annotations.is_empty());
     }
 }

@@ -46,6 +46,7 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
     wiring::enqueue_on_change(&queue, &informers.endpoints);
     wiring::enqueue_on_change(&queue, &informers.services);
     slices::register_handlers(&queue, &informers.endpoint_slices, MANAGER);
+
     let controller = Arc::new(Controller {
         endpoints: informers.endpoints.clone(),
         services: informers.services.clone(),
@@ -53,6 +54,7 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         max_addresses: tuning.mirrored_addresses,
         events: Recorder::new(context, "endpoint-slice-mirroring-controller", None),
     });
+
     let caches: [&dyn Cache; 3] = [&informers.endpoints, &informers.services, &informers.endpoint_slices];
     let workers = Workers { name: "endpointslice-mirroring", queue, count: WORKERS };
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
@@ -63,11 +65,13 @@ impl Controller {
         if self.endpoints.is_unreadable(key) || self.services.is_unreadable(key) {
             return Ok(Next::After(UNREADABLE_RECHECK));
         }
+
         let endpoints = self.endpoints.get(key);
         let owner = endpoints.as_ref().and_then(|endpoints| endpoints.metadata.uid.clone());
         let Some(slices) = self.slices.slices_of(key, &owner.unwrap_or_default()).await? else {
             return Ok(AWAIT_CACHE);
         };
+
         let service = self.services.get(key);
         let Some(endpoints) = endpoints.filter(|endpoints| plan::is_mirrored(endpoints, service.as_deref()))
         else {
@@ -77,6 +81,7 @@ impl Controller {
             }
             return Ok(Next::Done);
         };
+
         let limit = self.max_addresses;
         let (plan, skipped) = plan::plan(&endpoints, &slices, limit);
         if skipped > 0 {
@@ -85,6 +90,7 @@ impl Controller {
             );
             self.events.event(&reference(&*endpoints), EventType::Warning, "TooManyAddressesToMirror", note);
         }
+
         match self.slices.apply(key, plan).await {
             Err(error) if !api_errors::is_namespace_terminating(&error) => Err(error),
             Ok(()) | Err(_) => Ok(Next::Done),

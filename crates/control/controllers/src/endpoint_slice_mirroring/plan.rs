@@ -40,36 +40,41 @@ pub(crate) fn is_mirrored(endpoints: &Endpoints, service: Option<&Service>) -> b
 
 /// The plan that deletes all slices.
 pub(crate) fn delete_all(slices: &[Arc<EndpointSlice>]) -> Plan {
-    Plan { delete: slices.iter().filter(|slice| stays(slice)).cloned().collect(), ..Plan::default() }
+    Plan { delete: slices.iter().filter(|slice| is_live(slice)).cloned().collect(), ..Plan::default() }
 }
 
-fn stays(slice: &EndpointSlice) -> bool {
+fn is_live(slice: &EndpointSlice) -> bool {
     slice.metadata.deletion_timestamp.is_none()
 }
 
-/// Compares the slices with the Endpoints; and how many addresses are left out because a subset has more than `max_addresses`.
+/// Compares the slices with the Endpoints. Also returns how many addresses are left out, because a subset has more than
+/// `max_addresses`.
 pub(crate) fn plan(
     endpoints: &Endpoints,
     slices: &[Arc<EndpointSlice>],
     max_addresses: usize,
 ) -> (Plan, usize) {
     let (groups, skipped) = desired_endpoints(endpoints, max_addresses);
-    let mut spare: Vec<Arc<EndpointSlice>> = slices.iter().filter(|slice| stays(slice)).cloned().collect();
-    let mut take = |fits: &dyn Fn(&EndpointSlice) -> bool| {
-        let index = spare.iter().position(|slice| fits(slice))?;
-        Some(spare.remove(index))
-    };
-    let mut placed = Vec::new();
-    for (group, wanted) in groups {
-        let own = |slice: &EndpointSlice| {
+    let mut spare: Vec<Arc<EndpointSlice>> = slices.iter().filter(|slice| is_live(slice)).cloned().collect();
+
+    // First each group takes the slice that already has its ports, so that no other group reuses that slice.
+    let mut matching = Vec::new();
+    for group in groups.keys() {
+        let index = spare.iter().position(|slice| {
             slice.address_type == group.family && comparable_ports(slice.ports.as_ref()) == group.ports
-        };
-        placed.push((take(&own), group, wanted));
+        });
+        matching.push(index.map(|index| spare.remove(index)));
     }
+
     let mut plan = Plan::default();
-    for (before, group, wanted) in placed {
+    for ((group, wanted), mut before) in groups.into_iter().zip(matching) {
         // Reuse a slice rather than deleting one and creating another.
-        let before = before.or_else(|| take(&|slice: &EndpointSlice| slice.address_type == group.family));
+        if before.is_none()
+            && let Some(index) = spare.iter().position(|slice| slice.address_type == group.family)
+        {
+            before = Some(spare.remove(index));
+        }
+
         let slice = desired_slice(endpoints, before.as_deref(), &group, wanted);
         match before {
             // In foreground deletion the garbage collector would never be done with the slices.
@@ -79,6 +84,7 @@ pub(crate) fn plan(
             Some(_) => {}
         }
     }
+
     plan.delete = spare;
     (plan, skipped)
 }
@@ -97,30 +103,29 @@ fn desired_endpoints(endpoints: &Endpoints, max_addresses: usize) -> (BTreeMap<G
 }
 
 fn ports(subset: &EndpointSubset) -> Ports {
-    let mut ports: Ports = subset
-        .ports
-        .iter()
-        .flatten()
-        .map(|port| {
-            let protocol = services::protocol(port.protocol.as_ref()).to_owned();
-            SlicePort {
-                name: port.name.clone().unwrap_or_default(),
-                protocol,
-                number: Some(port.port),
-                app_protocol: port.app_protocol.clone(),
-            }
-        })
-        .collect();
+    let mut ports = Ports::new();
+    for port in subset.ports.iter().flatten() {
+        ports.push(SlicePort {
+            name: port.name.clone().unwrap_or_default(),
+            protocol: services::protocol(port.protocol.as_ref()).to_owned(),
+            number: Some(port.port),
+            app_protocol: port.app_protocol.clone(),
+        });
+    }
+
     ports.stable_sort();
     ports
 }
 
 fn endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
+    // Endpoints accept any spelling of an IPv6 address; consumers of slices expect the canonical one.
+    let ip = match address.ip.parse::<IpAddr>() {
+        Ok(ip) => ip.to_string(),
+        Err(_) => address.ip.clone(),
+    };
+
     Endpoint {
-        // Endpoints accept any spelling of an IPv6 address; consumers of slices expect the canonical one.
-        addresses: vec![
-            address.ip.parse::<IpAddr>().map_or_else(|_| address.ip.clone(), |ip| ip.to_string()),
-        ],
+        addresses: vec![ip],
         conditions: Some(EndpointConditions { ready: Some(ready), ..EndpointConditions::default() }),
         hostname: address.hostname.clone().filter(|hostname| !hostname.is_empty()),
         node_name: address.node_name.clone(),
@@ -136,22 +141,25 @@ fn desired_slice(
     endpoints: Vec<Endpoint>,
 ) -> EndpointSlice {
     let name = source.metadata.name.clone().unwrap_or_default();
-    let mut metadata = before.map_or_else(
-        || ObjectMeta {
+    let mut metadata = match before {
+        Some(before) => before.metadata.clone(),
+        None => ObjectMeta {
             generate_name: Some(format!("{name}-")),
             namespace: source.metadata.namespace.clone(),
             ..ObjectMeta::default()
         },
-        |before| before.metadata.clone(),
-    );
+    };
+
     let mut labels = source.metadata.labels.clone().unwrap_or_default();
     labels.insert(SERVICE_LABEL.to_owned(), name);
     labels.insert(MANAGER_LABEL.to_owned(), MANAGER.to_owned());
+    metadata.labels = Some(labels);
+
     let mut annotations = source.metadata.annotations.clone().unwrap_or_default();
     annotations.retain(|key, _| !NOT_COPIED.contains(&key.as_str()));
-    metadata.labels = Some(labels);
     metadata.annotations = (!annotations.is_empty()).then_some(annotations);
     metadata.owner_references = Some(vec![controller_ref::owner_reference(source)]);
+
     EndpointSlice {
         address_type: group.family.to_owned(),
         endpoints: Some(endpoints),

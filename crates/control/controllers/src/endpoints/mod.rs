@@ -45,6 +45,7 @@ pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
     services::register_handlers(&queue, informers);
     enqueue_by_endpoints(&queue, &informers.endpoints);
+
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         services: informers.services.clone(),
@@ -55,6 +56,7 @@ pub fn start(context: &Context, informers: &Informers) {
         queue: queue.clone(),
         events: Recorder::new(context, "endpoint-controller", None),
     });
+
     let caches: [&dyn Cache; 3] = [&informers.services, &informers.pods, &informers.endpoints];
     let workers = Workers { name: "endpoints", queue, count: WORKERS };
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
@@ -65,8 +67,10 @@ pub fn start(context: &Context, informers: &Informers) {
 fn enqueue_by_endpoints(queue: &WorkQueue<ObjectKey>, informer: &Informer<Endpoints>) {
     let keys = queue.clone();
     let cache = informer.clone();
+    // A new handler is called for the cached objects before `on_change` returns.
     let is_registered = Arc::new(AtomicBool::new(false));
     let has_replayed = is_registered.clone();
+
     informer.on_change(move |change: Change<'_, Endpoints>| {
         let metadata = &change.latest().metadata;
         let manager = metadata.labels.as_ref().and_then(|labels| labels.get(plan::MANAGER_LABEL));
@@ -94,7 +98,7 @@ impl Controller {
         let Some(service) = self.services.get(key) else {
             self.writes.forget(key);
             self.updates.forget(key);
-            return self.remove(&api, key).await;
+            return self.delete_endpoints(&api, key).await;
         };
         if services::selector(&service).is_none() {
             self.updates.forget(key);
@@ -103,6 +107,7 @@ impl Controller {
         if !self.writes.are_writes_observed(key, self.endpoints.revision()) {
             return Ok(AWAIT_CACHE);
         }
+
         let before = self.endpoints.get(key);
         let candidates = services::candidate_pods(&service, &self.pods);
         batching::pace(&self.queue, key, candidates.len());
@@ -110,6 +115,7 @@ impl Controller {
         if let Some(wait) = self.updates.remaining_delay(key, urgent) {
             return Ok(Next::After(wait));
         }
+
         let pods = services::pods_of(&service, &candidates);
         let Some(wanted) = plan::plan(&service, &pods, before.as_deref()) else { return Ok(Next::Done) };
         let written = match before {
@@ -119,20 +125,16 @@ impl Controller {
         match written {
             Ok(written) => self.writes.expect_written(key, &written),
             Err(error) if api_errors::is_namespace_terminating(&error) => {}
+            // A conflict only means that the cache was behind, which is no cause for a warning.
+            Err(error) if api_errors::is_conflict(&error) => return Err(error),
             Err(error) => {
-                if !api_errors::is_conflict(&error) {
-                    let why = api_errors::message(&error);
-                    let (reason, note) = match before {
-                        Some(_) => {
-                            ("FailedToUpdateEndpoint", format!("Failed to update endpoint {key}: {why}"))
-                        }
-                        None => (
-                            "FailedToCreateEndpoint",
-                            format!("Failed to create endpoint for service {key}: {why}"),
-                        ),
-                    };
-                    self.events.event(&reference(&wanted), EventType::Warning, reason, note);
-                }
+                let cause = api_errors::message(&error);
+                let (reason, action) = match before {
+                    Some(_) => ("FailedToUpdateEndpoint", "update endpoint"),
+                    None => ("FailedToCreateEndpoint", "create endpoint for service"),
+                };
+                let note = format!("Failed to {action} {key}: {cause}");
+                self.events.event(&reference(&wanted), EventType::Warning, reason, note);
                 return Err(error);
             }
         }
@@ -140,10 +142,11 @@ impl Controller {
     }
 
     /// Deletes the Endpoints of a deleted Service, even if this controller did not create them.
-    async fn remove(&self, api: &Api<Endpoints>, key: &ObjectKey) -> kube::Result<Next> {
+    async fn delete_endpoints(&self, api: &Api<Endpoints>, key: &ObjectKey) -> kube::Result<Next> {
         let Some(endpoints) = self.endpoints.get(key) else { return Ok(Next::Done) };
-        let only = Preconditions { uid: endpoints.metadata.uid.clone(), resource_version: None };
-        match api.delete(&key.name, &DeleteParams::default().preconditions(only)).await {
+
+        let same_object = Preconditions { uid: endpoints.metadata.uid.clone(), resource_version: None };
+        match api.delete(&key.name, &DeleteParams::default().preconditions(same_object)).await {
             Err(error) if !api_errors::is_not_found(&error) => Err(error),
             Ok(_) | Err(_) => Ok(Next::Done),
         }

@@ -10,6 +10,7 @@ use pod_rules::status;
 
 use crate::{services, subsets};
 
+/// The most addresses in one object (upstream's `maxCapacity`).
 pub(crate) const CAPACITY: usize = 1000;
 /// The annotation of a truncated object.
 pub(crate) const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
@@ -30,29 +31,33 @@ pub(crate) fn plan(
     if is_over_capacity {
         truncate(&mut subsets);
     }
-    let mut metadata = before.map_or_else(
-        || ObjectMeta {
+
+    let mut metadata = match before {
+        Some(before) => before.metadata.clone(),
+        None => ObjectMeta {
             name: service.metadata.name.clone(),
             namespace: service.metadata.namespace.clone(),
             ..ObjectMeta::default()
         },
-        |before| before.metadata.clone(),
-    );
+    };
     metadata.labels = Some(labels(service));
+
     let mut annotations = metadata.annotations.take().unwrap_or_default();
     annotations.remove(OVER_CAPACITY);
     if is_over_capacity {
         annotations.insert(OVER_CAPACITY.to_owned(), "truncated".to_owned());
     }
     metadata.annotations = (!annotations.is_empty()).then_some(annotations);
+
     let wanted = Endpoints { metadata, subsets: (!subsets.is_empty()).then_some(subsets) };
-    let same = before.is_some_and(|before| {
-        let annotations = |endpoints: &Endpoints| endpoints.metadata.annotations.clone().unwrap_or_default();
-        before.metadata.labels == wanted.metadata.labels
-            && annotations(before) == annotations(&wanted)
-            && before.subsets.as_deref().unwrap_or_default() == wanted.subsets.as_deref().unwrap_or_default()
-    });
-    (!same).then_some(wanted)
+    if before.is_some_and(|before| is_up_to_date(before, &wanted)) { None } else { Some(wanted) }
+}
+
+fn is_up_to_date(before: &Endpoints, wanted: &Endpoints) -> bool {
+    let annotations = |endpoints: &Endpoints| endpoints.metadata.annotations.clone().unwrap_or_default();
+    before.metadata.labels == wanted.metadata.labels
+        && annotations(before) == annotations(wanted)
+        && before.subsets.as_deref().unwrap_or_default() == wanted.subsets.as_deref().unwrap_or_default()
 }
 
 fn labels(service: &Service) -> BTreeMap<String, String> {
@@ -65,12 +70,13 @@ fn labels(service: &Service) -> BTreeMap<String, String> {
     labels
 }
 
-/// A pod's address with the ports that it offers. A pod that is being deleted counts only if readiness does not.
+/// A pod's address with the ports that it offers. A terminating pod is included only with `publishNotReadyAddresses`.
 fn subset_of_pod(service: &Service, pod: &PartialPod) -> Option<EndpointSubset> {
     let include_unready = services::publishes_not_ready(service);
     if status::is_deleting(pod) && !include_unready {
         return None;
     }
+
     let family = services::families(service).first().copied().unwrap_or("IPv4");
     let ip =
         services::pod_addresses(pod).into_iter().find(|address| services::family_of(address) == family)?;
@@ -79,6 +85,7 @@ fn subset_of_pod(service: &Service, pod: &PartialPod) -> Option<EndpointSubset> 
     if ports.is_empty() && !(services::ports(service).is_empty() && services::is_headless(service)) {
         return None;
     }
+
     let address = EndpointAddress {
         ip: ip.to_owned(),
         hostname: services::hostname(service, pod),

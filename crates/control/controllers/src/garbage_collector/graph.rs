@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::core::ObjectMeta;
 use small_code::CollectBTree;
 
@@ -13,7 +14,7 @@ use crate::resources::Item;
 #[derive(Debug, Default)]
 pub struct Graph {
     dependents: BTreeMap<String, BTreeSet<Item>>,
-    /// Those of the owners whose deletion was observed.
+    /// The UIDs in `dependents` whose deletion was observed.
     deleted: BTreeSet<String>,
 }
 
@@ -26,6 +27,10 @@ pub struct Affected {
     pub dependents: Vec<Item>,
     /// Its owners, which may be waiting for its deletion or orphaning.
     pub owners: bool,
+}
+
+fn uid(object: &ObjectMeta) -> &str {
+    object.uid.as_deref().unwrap_or_default()
 }
 
 impl Graph {
@@ -43,53 +48,57 @@ impl Graph {
     pub fn record_change(
         &mut self,
         item: &Item,
-        old: Option<&ObjectMeta>,
+        mut old: Option<&ObjectMeta>,
         new: Option<&ObjectMeta>,
     ) -> Affected {
         if old.map(owners) != new.map(owners) {
-            // An owner that stays is not unlinked, which would forget that it was seen deleted.
-            let staying: BTreeSet<&str> =
-                new.into_iter().flat_map(owners).map(|owner| &*owner.uid).collect_btree();
-            for owner in old.into_iter().flat_map(owners).filter(|owner| !staying.contains(&*owner.uid)) {
-                self.unlink(&owner.uid, item);
-            }
-            for owner in new.into_iter().flat_map(owners) {
-                self.dependents.entry(owner.uid.clone()).or_default().insert(item.clone());
-            }
+            self.relink(item, old.map(owners).unwrap_or_default(), new.map(owners).unwrap_or_default());
         }
-        let uid = |meta: &ObjectMeta| meta.uid.clone().unwrap_or_default();
+
+        // Another object under the old name also means that the old one was deleted.
         let mut affected = Affected::default();
-        // Another object under the old name: the old one is gone.
-        let old = match (old, new) {
-            (Some(before), Some(after)) if uid(before) == uid(after) => old,
-            (Some(before), _) => {
-                affected.owners = !owners(before).is_empty();
-                affected.dependents = self.dependents(&uid(before));
-                if !affected.dependents.is_empty() {
-                    self.deleted.insert(uid(before));
-                }
-                None
-            }
-            (None, _) => None,
-        };
-        let Some(new) = new else { return affected };
-        let deleting = |meta: &ObjectMeta| meta.deletion_timestamp.is_some();
-        match old {
-            None => {
-                affected.itself = !owners(new).is_empty() || (deleting(new) && propagation(new).is_some())
-            }
-            Some(old) => {
-                let changed = owners(old) != owners(new)
-                    || deleting(old) != deleting(new)
-                    || propagation(old) != propagation(new);
-                affected.itself = changed;
-                affected.owners = changed && !owners(old).is_empty();
-            }
+        if let Some(deleted) = old
+            && new.map(uid) != Some(uid(deleted))
+        {
+            affected = self.record_deletion(deleted);
+            old = None;
         }
+        let Some(new) = new else { return affected };
+
+        let is_deleting = new.deletion_timestamp.is_some();
+        if let Some(old) = old {
+            affected.itself = owners(old) != owners(new)
+                || old.deletion_timestamp.is_some() != is_deleting
+                || propagation(old) != propagation(new);
+            affected.owners = affected.itself && !owners(old).is_empty();
+        } else {
+            affected.itself = !owners(new).is_empty() || (is_deleting && propagation(new).is_some());
+        }
+
         if is_waiting(new) && !old.is_some_and(is_waiting) {
-            affected.dependents.extend(self.dependents(&uid(new)));
+            affected.dependents.extend(self.dependents(uid(new)));
         }
         affected
+    }
+
+    fn record_deletion(&mut self, object: &ObjectMeta) -> Affected {
+        let dependents = self.dependents(uid(object));
+        if !dependents.is_empty() {
+            self.deleted.insert(uid(object).to_owned());
+        }
+        Affected { itself: false, dependents, owners: !owners(object).is_empty() }
+    }
+
+    fn relink(&mut self, item: &Item, old_owners: &[OwnerReference], new_owners: &[OwnerReference]) {
+        // An owner that stays is not unlinked, which would forget that it was seen deleted.
+        let staying: BTreeSet<&str> = new_owners.iter().map(|owner| &*owner.uid).collect_btree();
+        for owner in old_owners.iter().filter(|owner| !staying.contains(&*owner.uid)) {
+            self.unlink(&owner.uid, item);
+        }
+
+        for owner in new_owners {
+            self.dependents.entry(owner.uid.clone()).or_default().insert(item.clone());
+        }
     }
 
     /// Drops an object whose kind is no longer served. It may still exist, so its dependents are not affected.

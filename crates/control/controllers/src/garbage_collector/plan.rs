@@ -48,9 +48,9 @@ pub enum Action {
     Nothing,
     /// Queue the blocking dependents that are not being deleted yet.
     EnqueueDependents,
-    /// Take the object's reference out of all dependents, then take away its finalizer.
+    /// Remove the object's reference from all dependents, then remove its finalizer.
     OrphanDependents,
-    /// Take away a finalizer: what it stood for is done.
+    /// Remove a finalizer whose work is done.
     RemoveFinalizer(&'static str),
     /// Leave only these owner references.
     KeepOwners(Vec<OwnerReference>),

@@ -54,6 +54,8 @@ pub(crate) struct Bounds {
 }
 
 impl History {
+    /// Counts the current size as the first recommendation, so that a restart does not scale down at once (upstream's
+    /// `recordInitialRecommendation`).
     pub(crate) fn begin(&mut self, current: i32, now: Timestamp) {
         if self.recommended.is_empty() {
             record_entry(&mut self.recommended, now, current);
@@ -61,9 +63,11 @@ impl History {
     }
 
     pub(crate) fn record_resize(&mut self, from: i32, to: i32, now: Timestamp) {
-        let (entries, change) =
-            if to > from { (&mut self.added, to - from) } else { (&mut self.removed, from - to) };
-        record_entry(entries, now, change);
+        if to > from {
+            record_entry(&mut self.added, now, to - from);
+        } else {
+            record_entry(&mut self.removed, now, from - to);
+        }
     }
 
     /// Stabilizes a recommendation: the highest of the window when scaling down and, if configured, the lowest when
@@ -76,14 +80,15 @@ impl History {
         default_down_window: i64,
         now: Timestamp,
     ) -> LimitedReplicas {
-        let seconds = |rules: Option<&HPAScalingRules>, default: i64| {
-            rules.and_then(|rules| rules.stabilization_window_seconds).map_or(default, i64::from)
-        };
-        let down = seconds(rules.and_then(|rules| rules.scale_down.as_ref()), default_down_window);
-        let up = seconds(rules.and_then(|rules| rules.scale_up.as_ref()), 0);
-        let highest = entries_within(&self.recommended, down, now).fold(wanted, i32::max);
-        let lowest = entries_within(&self.recommended, up, now).fold(wanted, i32::min);
+        let down_window = rules.and_then(|rules| rules.scale_down.as_ref()?.stabilization_window_seconds);
+        let up_window = rules.and_then(|rules| rules.scale_up.as_ref()?.stabilization_window_seconds);
+        let down_seconds = down_window.map_or(default_down_window, i64::from);
+        let up_seconds = up_window.map_or(0, i64::from);
+
+        let highest = entries_within(&self.recommended, down_seconds, now).fold(wanted, i32::max);
+        let lowest = entries_within(&self.recommended, up_seconds, now).fold(wanted, i32::min);
         record_entry(&mut self.recommended, now, wanted);
+
         let replicas = if rules.is_some() { current.clamp(lowest, highest) } else { highest };
         if replicas == wanted {
             return limited(replicas, "ReadyForNewScale", "recommended size matches current size");
@@ -106,18 +111,17 @@ impl History {
         bounds: Bounds,
         now: Timestamp,
     ) -> LimitedReplicas {
-        let (lowest, highest) = match rules {
-            // Without `behavior`, upstream lets a target grow to twice its size or to four replicas in one step.
-            None => (i32::MIN, current.saturating_mul(2).max(4)),
-            Some(rules) => {
-                let down = |rules| self.scale_down_limit(rules, current, now).min(current);
-                let up = |rules| self.scale_up_limit(rules, current, now).max(current);
-                (
-                    rules.scale_down.as_ref().map_or(i32::MIN, down),
-                    rules.scale_up.as_ref().map_or(i32::MAX, up),
-                )
-            }
+        let lowest = match rules.and_then(|rules| rules.scale_down.as_ref()) {
+            Some(down) => self.scale_down_limit(down, current, now).min(current),
+            None => i32::MIN,
         };
+        let highest = match rules.and_then(|rules| rules.scale_up.as_ref()) {
+            Some(up) => self.scale_up_limit(up, current, now).max(current),
+            None if rules.is_some() => i32::MAX,
+            // Without `behavior`, one step may double the size or reach four replicas (upstream's `calculateScaleUpLimit`).
+            None => current.saturating_mul(2).max(4),
+        };
+
         let grows = rules.is_none() || wanted > current;
         let shrinks = rules.is_none() || wanted < current;
         if shrinks && wanted < bounds.min_replicas.max(lowest) {
@@ -134,6 +138,7 @@ impl History {
                 limited(bounds.max_replicas, "TooManyReplicas", TOO_MANY)
             };
         }
+
         limited(wanted, "DesiredWithinRange", "the desired count is within the acceptable range")
     }
 
@@ -151,6 +156,7 @@ impl History {
                 _ => (f64::from(before) * (1.0 + f64::from(policy.value) / 100.0)).ceil() as i32,
             }
         });
+
         match rules.select_policy.as_deref() {
             Some("Disabled") => current,
             Some("Min") => proposals.min().unwrap_or(current),
@@ -166,6 +172,8 @@ impl History {
                 _ => (f64::from(before) * (1.0 - f64::from(policy.value) / 100.0)) as i32,
             }
         });
+
+        // `Min` selects the smallest change, which leaves the most replicas.
         match rules.select_policy.as_deref() {
             Some("Disabled") => current,
             Some("Min") => proposals.max().unwrap_or(current),

@@ -40,13 +40,14 @@ impl Failure {
 
 /// Evaluates one metric.
 pub(crate) fn propose(
-    view: &ScalingInputs<'_>,
+    inputs: &ScalingInputs<'_>,
     spec: &MetricSpec,
     measured: &Result<Measurement>,
     tolerances: Tolerances,
 ) -> Result<Proposal, Failure> {
-    let evaluation = Evaluation { view, measured, tolerances };
+    let evaluation = Evaluation { inputs, measured, tolerances };
     let kind = spec.type_.clone();
+
     if let Some(source) = &spec.resource {
         let name = source.name.as_str();
         let estimate =
@@ -54,11 +55,11 @@ pub(crate) fn propose(
                 let context = format!("failed to get {name} resource metric value");
                 Failure::new("FailedGetResourceMetric", &context, &error)
             })?;
-        return Ok(estimate.with_status(|current| {
-            let status = ResourceMetricStatus { current, name: name.to_owned() };
-            MetricStatus { type_: kind, resource: Some(status), ..MetricStatus::default() }
-        }));
+        let status = ResourceMetricStatus { current: estimate.current, name: name.to_owned() };
+        let status = MetricStatus { type_: kind, resource: Some(status), ..MetricStatus::default() };
+        return Ok(Proposal { replicas: estimate.replicas, name: estimate.name, status });
     }
+
     if let Some(source) = &spec.container_resource {
         let name = source.name.as_str();
         let container = source.container.as_str();
@@ -68,22 +69,25 @@ pub(crate) fn propose(
                 let context = format!("failed to get {container} container metric value");
                 Failure::new("FailedGetContainerResourceMetric", &context, &error)
             })?;
-        return Ok(estimate.with_status(|current| {
-            let name = name.to_owned();
-            let container = container.to_owned();
-            let status = ContainerResourceMetricStatus { container, current, name };
-            MetricStatus { type_: kind, container_resource: Some(status), ..MetricStatus::default() }
-        }));
+        let status = ContainerResourceMetricStatus {
+            container: container.to_owned(),
+            current: estimate.current,
+            name: name.to_owned(),
+        };
+        let status =
+            MetricStatus { type_: kind, container_resource: Some(status), ..MetricStatus::default() };
+        return Ok(Proposal { replicas: estimate.replicas, name: estimate.name, status });
     }
+
     if let Some(source) = &spec.pods {
         let estimate = evaluation.evaluate_pods(&source.metric.name, &source.target).map_err(|error| {
             Failure::new("FailedGetPodsMetric", "failed to get pods metric value", &error)
         })?;
-        return Ok(estimate.with_status(|current| {
-            let status = PodsMetricStatus { current, metric: source.metric.clone() };
-            MetricStatus { type_: kind, pods: Some(status), ..MetricStatus::default() }
-        }));
+        let status = PodsMetricStatus { current: estimate.current, metric: source.metric.clone() };
+        let status = MetricStatus { type_: kind, pods: Some(status), ..MetricStatus::default() };
+        return Ok(Proposal { replicas: estimate.replicas, name: estimate.name, status });
     }
+
     if let Some(source) = &spec.object {
         return evaluation.evaluate_object(source, kind);
     }
@@ -103,20 +107,14 @@ struct PartialProposal {
     current: MetricValueStatus,
 }
 
-impl PartialProposal {
-    fn with_status(self, status: impl FnOnce(MetricValueStatus) -> MetricStatus) -> Proposal {
-        Proposal { replicas: self.replicas, name: self.name, status: status(self.current) }
-    }
-}
-
 struct Evaluation<'a> {
-    view: &'a ScalingInputs<'a>,
+    inputs: &'a ScalingInputs<'a>,
     measured: &'a Result<Measurement>,
     tolerances: Tolerances,
 }
 
 impl Evaluation<'_> {
-    /// The metric's value. A read error is copied, because the view only lends it.
+    /// The metric's value. A read error is copied, because it is only borrowed.
     fn value(&self) -> Result<&Measurement> {
         self.measured.as_ref().map_err(|error| anyhow!("{error:#}"))
     }
@@ -136,7 +134,7 @@ impl Evaluation<'_> {
     }
 
     fn group_pods(&self, resource: &str) -> Result<GroupedPods> {
-        let ScalingInputs { pods, settings, now, .. } = self.view;
+        let ScalingInputs { pods, settings, now, .. } = self.inputs;
         Ok(GroupedPods::of(pods, self.readings()?, resource, settings, *now)?)
     }
 
@@ -147,11 +145,12 @@ impl Evaluation<'_> {
         container: &str,
         kind: &str,
     ) -> Result<PartialProposal> {
-        let current = self.view.spec_replicas();
+        let current = self.inputs.spec_replicas();
         let counted = self.group_pods(resource).map_err(|error| match self.measured {
             Ok(_) => error,
             Err(_) => error.context(format!("unable to get metrics for resource {resource}")),
         });
+
         if let Some(target_value) = parse_millis(target.average_value.as_ref()) {
             let estimate = counted.and_then(|pods| {
                 Ok(pods.replicas(current, &PodTarget::Usage(target_value), self.tolerances)?)
@@ -161,14 +160,16 @@ impl Evaluation<'_> {
             let current = MetricValueStatus { average_value, ..MetricValueStatus::default() };
             return Ok(PartialProposal { replicas, name: format!("{resource} resource"), current });
         }
+
         let percent = target.average_utilization.context(
             "invalid resource metric source: neither an average utilization target nor an average value (usage) target was set",
         )?;
         let estimate = counted.and_then(|counted| {
-            let requests = replicas::requests(self.view.pods, container, resource)?;
+            let requests = replicas::requests(self.inputs.pods, container, resource)?;
             Ok(counted.replicas(current, &PodTarget::Utilization { percent, requests }, self.tolerances)?)
         });
         let (replicas, used) = estimate.with_context(|| format!("failed to get {resource} utilization"))?;
+
         let current = MetricValueStatus {
             average_utilization: used.percent,
             average_value: Some(quantity_from_millis(resource, used.average)),
@@ -186,8 +187,11 @@ impl Evaluation<'_> {
             Ok(_) => error,
             Err(_) => error.context(format!("unable to get metric {metric}")),
         })?;
+
         let target_value = PodTarget::Usage(parse_millis(target.average_value.as_ref()).unwrap_or_default());
-        let (replicas, used) = counted.replicas(self.view.spec_replicas(), &target_value, self.tolerances)?;
+        let (replicas, used) =
+            counted.replicas(self.inputs.spec_replicas(), &target_value, self.tolerances)?;
+
         let average_value = Some(quantity_from_millis("", used.average));
         let current = MetricValueStatus { average_value, ..MetricValueStatus::default() };
         Ok(PartialProposal { replicas, name: format!("pods metric {metric}"), current })
@@ -202,49 +206,49 @@ impl Evaluation<'_> {
     ) -> Result<(i32, MetricValueStatus)> {
         if is_average {
             let target_value = parse_millis(target.average_value.as_ref()).unwrap_or_default();
-            let (replicas, share) =
-                replicas::for_share(self.view.status_replicas(), total, target_value, self.tolerances);
+            let (replicas, share) = replicas::for_average_value_target(
+                self.inputs.status_replicas(),
+                total,
+                target_value,
+                self.tolerances,
+            );
             let average_value = Some(quantity_from_millis("", share));
             return Ok((replicas, MetricValueStatus { average_value, ..MetricValueStatus::default() }));
         }
+
         let target_value = parse_millis(target.value.as_ref()).unwrap_or_default();
-        let replicas = replicas::for_total(
-            self.view.spec_replicas(),
+        let replicas = replicas::for_value_target(
+            self.inputs.spec_replicas(),
             total,
             target_value,
-            self.view.pods,
+            self.inputs.pods,
             self.tolerances,
         )?;
-        Ok((
-            replicas,
-            MetricValueStatus {
-                value: Some(quantity_from_millis("", total)),
-                ..MetricValueStatus::default()
-            },
-        ))
+        let value = Some(quantity_from_millis("", total));
+        Ok((replicas, MetricValueStatus { value, ..MetricValueStatus::default() }))
+    }
+
+    fn object_total(&self, source: &ObjectMetricSource, is_average: bool) -> Result<i64> {
+        let ObjectMetricSource { described_object: object, metric, target } = source;
+        let has_target = is_average || (target.type_ == "Value" && target.value.is_some());
+        if !has_target {
+            bail!("invalid object metric source: neither a value target nor an average value target was set");
+        }
+
+        // The odd order of the message's parts is that of upstream's `GetObjectMetricReplicas`.
+        let namespace = self.inputs.namespace();
+        let name = &object.name;
+        self.total().map_err(|error| {
+            anyhow!("unable to get metric {}: {} on {namespace} {name}/{error:#}", metric.name, object.kind)
+        })
     }
 
     fn evaluate_object(&self, source: &ObjectMetricSource, kind: String) -> Result<Proposal, Failure> {
         let ObjectMetricSource { described_object: object, metric, target } = source;
         let is_average = target.type_ == "AverageValue" && target.average_value.is_some();
-        let estimate = if is_average || (target.type_ == "Value" && target.value.is_some()) {
-            self.total()
-                .map_err(|error| {
-                    // The order of the words is upstream's.
-                    let namespace = self.view.namespace();
-                    let name = &object.name;
-                    anyhow!(
-                        "unable to get metric {}: {} on {namespace} {name}/{error:#}",
-                        metric.name,
-                        object.kind
-                    )
-                })
-                .and_then(|total| self.evaluate_value_target(target, is_average, total))
-        } else {
-            Err(anyhow!(
-                "invalid object metric source: neither a value target nor an average value target was set"
-            ))
-        };
+
+        let total = self.object_total(source, is_average);
+        let estimate = total.and_then(|total| self.evaluate_value_target(target, is_average, total));
         let (replicas, current) = estimate.map_err(|error| {
             let context = if is_average {
                 format!("failed to get object metric value: failed to get {} object metric", metric.name)
@@ -253,6 +257,7 @@ impl Evaluation<'_> {
             };
             Failure::new("FailedGetObjectMetric", &context, &error)
         })?;
+
         // Upstream's events call an object metric with an average target an external one.
         let name = if is_average {
             format!(
@@ -263,6 +268,7 @@ impl Evaluation<'_> {
         } else {
             format!("{} metric {}", object.kind, metric.name)
         };
+
         let status = ObjectMetricStatus { current, described_object: object.clone(), metric: metric.clone() };
         let status = MetricStatus { type_: kind, object: Some(status), ..MetricStatus::default() };
         Ok(Proposal { replicas, name, status })
@@ -273,17 +279,17 @@ impl Evaluation<'_> {
         let MetricIdentifier { name, selector } = metric;
         let selector = go_format::label_selector(selector.as_ref());
         let is_average = target.average_value.is_some();
-        let estimate = if is_average || target.value.is_some() {
+
+        let total = if is_average || target.value.is_some() {
+            let namespace = self.inputs.namespace();
             self.total()
-                .with_context(|| {
-                    format!("unable to get external metric {}/{name}/{selector}", self.view.namespace())
-                })
-                .and_then(|total| self.evaluate_value_target(target, is_average, total))
+                .with_context(|| format!("unable to get external metric {namespace}/{name}/{selector}"))
         } else {
             Err(anyhow!(
                 "invalid external metric source: neither a value target nor an average value target was set"
             ))
         };
+        let estimate = total.and_then(|total| self.evaluate_value_target(target, is_average, total));
         let (replicas, current) = estimate.map_err(|error| {
             let inner = if is_average {
                 format!("failed to get {name} external metric")
@@ -293,6 +299,7 @@ impl Evaluation<'_> {
             let context = format!("failed to get {name} external metric value: {inner}");
             Failure::new("FailedGetExternalMetric", &context, &error)
         })?;
+
         let status = ExternalMetricStatus { current, metric: metric.clone() };
         let status = MetricStatus { type_: kind, external: Some(status), ..MetricStatus::default() };
         Ok(Proposal { replicas, name: format!("external metric {name}({selector})"), status })
@@ -303,9 +310,12 @@ fn parse_millis(text: Option<&ApiQuantity>) -> Option<i64> {
     Quantity::parse(&text?.0).ok().map(Quantity::millis)
 }
 
-/// Thousandths as the API writes them; memory in powers of two, as metrics have it.
+/// A quantity from thousandths. Memory gets a binary suffix, as in the metrics API.
 fn quantity_from_millis(resource: &str, millis: i64) -> ApiQuantity {
-    let binary = (resource == "memory" && millis % 1000 == 0)
-        .then(|| Quantity::from_units(millis / 1000, Notation::BinarySi));
-    ApiQuantity(binary.unwrap_or_else(|| Quantity::from_millis(millis)).to_string())
+    let quantity = if resource == "memory" && millis % 1000 == 0 {
+        Quantity::from_units(millis / 1000, Notation::BinarySi)
+    } else {
+        Quantity::from_millis(millis)
+    };
+    ApiQuantity(quantity.to_string())
 }

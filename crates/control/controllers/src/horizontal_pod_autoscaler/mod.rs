@@ -102,6 +102,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources, se
             keys.add(ObjectKey::of(&**change.latest()));
         }
     });
+
     let worker_count = settings.workers;
     let controller = Arc::new(Controller {
         clock: context.clock.clone(),
@@ -114,7 +115,8 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources, se
         writes: Expectations::default(),
         events: Recorder::new(context, "horizontal-pod-autoscaler", None),
     });
-    // Not the informers of all kinds: one that cannot be listed would stop all autoscaling.
+
+    // It does not wait for the informers of all kinds: one that cannot be listed would stop all autoscaling.
     let caches: [&dyn Cache; 2] = [&informers.autoscalers, &informers.pods];
     let workers = Workers { name: "horizontalpodautoscaler", queue, count: worker_count };
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
@@ -131,15 +133,18 @@ impl Controller {
         if !self.writes.are_writes_observed(key, self.autoscalers.revision()) {
             return Ok(next);
         }
+
         let mut pass = Reconciliation::new(&autoscaler, self.clock.now());
         match self.read_target(&autoscaler).await {
             Ok((target, scale)) => self.autoscale(key, &autoscaler, &target, scale, &mut pass).await,
-            Err(error) => pass.no_scale(&error.to_string()),
+            Err(error) => pass.record_scale_error(&error.to_string()),
         }
+
         let involved_object = reference(&*autoscaler);
         for event in pass.events {
             self.events.event(&involved_object, event.kind, event.reason, event.message);
         }
+
         if autoscaler.status.as_ref() != Some(&pass.status) {
             let api: Api<HorizontalPodAutoscaler> =
                 Api::namespaced(self.metrics.client.clone(), &key.namespace);
@@ -164,6 +169,7 @@ impl Controller {
         let reference = &autoscaler.spec.scale_target_ref;
         let api_version = reference.api_version.as_deref().unwrap_or_default();
         let resource = self.metrics.find_resource(api_version, &reference.kind).await?;
+
         let namespace = autoscaler.metadata.namespace.as_deref().unwrap_or_default();
         let target = ScaleTarget::new(&self.metrics.client, &resource, namespace, &reference.name)?;
         let scale = target.get().await?;
@@ -179,17 +185,22 @@ impl Controller {
         pass: &mut Reconciliation<'_>,
     ) {
         let selector = plan::measured_pods(autoscaler, &scale);
-        let pods = selector.as_ref().map_or_else(Vec::new, |selector| self.pods_of(&key.namespace, selector));
+        let pods = match &selector {
+            Some(selector) => self.pods_of(&key.namespace, selector),
+            None => Vec::new(),
+        };
         let overlapping = self.overlapping_hpas(key, selector.as_ref(), &pods);
-        let measured = match selector.filter(|_| overlapping.len() < 2) {
-            Some(selector) => {
+
+        // Pods that several HPAs select are not scaled (upstream's `validateAndParseSelector`), so no metrics are needed.
+        let measured = match selector {
+            Some(selector) if overlapping.len() < 2 => {
                 let metrics = autoscaler.spec.metrics.as_deref().unwrap_or_default();
                 let read = |metric| self.metrics.read(&key.namespace, metric, &selector);
                 join_all(metrics.iter().map(read)).await
             }
-            None => Vec::new(),
+            _ => Vec::new(),
         };
-        let view = ScalingInputs {
+        let inputs = ScalingInputs {
             autoscaler,
             scale: &scale,
             pods: &pods,
@@ -198,9 +209,10 @@ impl Controller {
             settings: &self.settings,
             now: self.clock.now(),
         };
+
         // The workqueue gives this key to no other worker meanwhile.
         let mut history = self.states.lock().entry(key.clone()).or_default().history.clone();
-        if let Some(resize) = pass.decide(&view, &mut history) {
+        if let Some(resize) = pass.decide(&inputs, &mut history) {
             let result = target.resize(scale.clone(), resize.to).await;
             pass.record_resize(&resize, result, &mut history);
         }
@@ -225,13 +237,22 @@ impl Controller {
         if let Some(selector) = selector {
             states.entry(key.clone()).or_default().selector = Some(selector.clone());
         }
+
         let mut distinct: Vec<Option<&Labels>> =
             pods.iter().map(|pod| pod.metadata.labels.as_ref()).collect();
         distinct.dedup();
-        let selects = |selector: &LabelSelector| distinct.iter().any(|own| labels::matches(selector, *own));
-        let of_namespace = states.range(ObjectKey::new(&key.namespace, "")..);
-        let of_namespace = of_namespace.take_while(|(other, _)| other.namespace == key.namespace);
-        let overlapping = of_namespace.filter(|(_, state)| state.selector.as_ref().is_some_and(selects));
-        overlapping.map(|(other, _)| other.clone()).collect()
+
+        let mut overlapping = Vec::new();
+        for (other, state) in states.range(ObjectKey::new(&key.namespace, "")..) {
+            if other.namespace != key.namespace {
+                break;
+            }
+            if let Some(selector) = &state.selector
+                && distinct.iter().any(|pod_labels| labels::matches(selector, *pod_labels))
+            {
+                overlapping.push(other.clone());
+            }
+        }
+        overlapping
     }
 }

@@ -1,5 +1,7 @@
 //! One HPA reconcile: the new size and the status, with upstream's conditions, events and messages. Pure.
 
+use std::cmp::Ordering;
+
 use api_client::events::EventType;
 use api_machinery::quantity::Quantity;
 use api_machinery::selector::{LabelSelector, SelectorError};
@@ -68,8 +70,8 @@ fn metrics(autoscaler: &HorizontalPodAutoscaler) -> &[MetricSpec] {
     autoscaler.spec.metrics.as_deref().unwrap_or_default()
 }
 
-/// Whether the HPA has a metric that exists without pods.
-fn knows_without_pods(autoscaler: &HorizontalPodAutoscaler) -> bool {
+/// Only these metrics exist without pods, so only they can scale a target up from zero.
+fn has_object_or_external_metric(autoscaler: &HorizontalPodAutoscaler) -> bool {
     metrics(autoscaler).iter().any(|metric| metric.object.is_some() || metric.external.is_some())
 }
 
@@ -81,11 +83,13 @@ fn scaled_to_zero(autoscaler: &HorizontalPodAutoscaler) -> bool {
 fn classify_replicas(autoscaler: &HorizontalPodAutoscaler, scale: &Scale) -> ReplicaCase {
     let current = replicas_of(scale);
     let bounds = bounds(autoscaler);
+
     if current == 0 {
-        let may_scale_from_zero =
-            scaled_to_zero(autoscaler) && (bounds.min_replicas != 0 || knows_without_pods(autoscaler));
+        let may_scale_from_zero = scaled_to_zero(autoscaler)
+            && (bounds.min_replicas != 0 || has_object_or_external_metric(autoscaler));
         return if may_scale_from_zero { ReplicaCase::Measured } else { ReplicaCase::Disabled };
     }
+
     if current > bounds.max_replicas {
         return ReplicaCase::OutOfBounds { nearest_bound: bounds.max_replicas, message: ABOVE };
     }
@@ -98,7 +102,10 @@ fn classify_replicas(autoscaler: &HorizontalPodAutoscaler, scale: &Scale) -> Rep
 
 /// The selector of the pods to measure; `None` if metrics are not needed or the selector is invalid.
 pub(crate) fn measured_pods(autoscaler: &HorizontalPodAutoscaler, scale: &Scale) -> Option<LabelSelector> {
-    selector(scale).ok().filter(|_| classify_replicas(autoscaler, scale) == ReplicaCase::Measured)
+    if classify_replicas(autoscaler, scale) != ReplicaCase::Measured {
+        return None;
+    }
+    selector(scale).ok()
 }
 
 /// Why the target's pods cannot be selected. The messages are those of events.
@@ -138,20 +145,21 @@ impl<'a> Reconciliation<'a> {
     }
 
     /// Records that the target's scale could not be read.
-    pub(crate) fn no_scale(&mut self, message: &str) {
+    pub(crate) fn record_scale_error(&mut self, message: &str) {
         self.warn("FailedGetScale", message.to_owned());
         let message = format!("the HPA controller was unable to get the target's current scale: {message}");
         self.set_condition("AbleToScale", false, "FailedGetScale", &message);
     }
 
     /// Computes a new replica count, or the reason why there is none.
-    pub(crate) fn decide(&mut self, view: &ScalingInputs<'_>, history: &mut History) -> Option<Resize> {
-        let from = view.spec_replicas();
+    pub(crate) fn decide(&mut self, inputs: &ScalingInputs<'_>, history: &mut History) -> Option<Resize> {
+        let from = inputs.spec_replicas();
         let bounds = bounds(self.autoscaler);
         let message = "the HPA controller was able to get the target's current scale";
         self.set_condition("AbleToScale", true, "SucceededGetScale", message);
         history.begin(from, self.now);
-        let case = classify_replicas(self.autoscaler, view.scale);
+
+        let case = classify_replicas(self.autoscaler, inputs.scale);
         let (to, message) = match case {
             ReplicaCase::Disabled => {
                 let message = "scaling is disabled since the replica count of the target is zero";
@@ -160,23 +168,25 @@ impl<'a> Reconciliation<'a> {
             }
             ReplicaCase::OutOfBounds { nearest_bound, message } => (nearest_bound, message.to_owned()),
             ReplicaCase::Measured => {
-                let (wanted, metric) = self.largest_proposal(view)?;
-                let limited = self.apply_limits(view, history, wanted, bounds);
+                let (wanted, metric) = self.largest_proposal(inputs)?;
+                let limited = self.apply_limits(inputs, history, wanted, bounds);
                 let needs_minimum = from == 0 && limited < bounds.min_replicas;
-                let message = match wanted {
-                    _ if wanted > from => format!("{metric} above target"),
-                    _ if wanted < from => "All metrics below target".to_owned(),
-                    _ if needs_minimum => BELOW.to_owned(),
-                    _ => String::new(),
+                let message = match wanted.cmp(&from) {
+                    Ordering::Greater => format!("{metric} above target"),
+                    Ordering::Less => "All metrics below target".to_owned(),
+                    Ordering::Equal if needs_minimum => BELOW.to_owned(),
+                    Ordering::Equal => String::new(),
                 };
                 (if needs_minimum { bounds.min_replicas } else { limited }, message)
             }
         };
+
         self.status.current_replicas = Some(from).filter(|replicas| *replicas != 0);
         if case != ReplicaCase::Measured {
             self.status.current_metrics = None;
         }
         self.status.observed_generation = self.autoscaler.metadata.generation;
+
         if to == from {
             self.status.desired_replicas = from;
             return None;
@@ -185,34 +195,24 @@ impl<'a> Reconciliation<'a> {
     }
 
     /// The largest proposed size, and its metric's name.
-    fn largest_proposal(&mut self, view: &ScalingInputs<'_>) -> Option<(i32, String)> {
-        if let Err(error) = self.validate_selector(view) {
-            let message = error.to_string();
-            self.warn(error.event_reason(), message.clone());
-            let (reason, condition_message) = match error {
-                UnusableSelector::Missing => {
-                    ("InvalidSelector", "the HPA target's scale is missing a selector")
-                }
-                _ => (error.event_reason(), message.as_str()),
-            };
-            self.set_condition("ScalingActive", false, reason, condition_message);
-            self.gives_up(view, Vec::new(), message);
+    fn largest_proposal(&mut self, inputs: &ScalingInputs<'_>) -> Option<(i32, String)> {
+        if let Err(error) = self.validate_selector(inputs) {
+            self.record_unusable_selector(inputs, &error);
             return None;
         }
-        let tolerances = tolerances(self.autoscaler, view.settings);
+
+        let tolerances = tolerances(self.autoscaler, inputs.settings);
         let mut best = None::<(i32, String)>;
         let mut first_failure = None;
         let mut failed = 0;
         let mut statuses = Vec::new();
         let specs = metrics(self.autoscaler);
-        for (spec, measured) in specs.iter().zip(view.measured) {
-            match metric::propose(view, spec, measured, tolerances) {
+        for (spec, measured) in specs.iter().zip(inputs.measured) {
+            match metric::propose(inputs, spec, measured, tolerances) {
                 Ok(proposal) => {
                     statuses.push(proposal.status);
-                    if best
-                        .as_ref()
-                        .is_none_or(|(replicas, _)| *replicas == 0 || proposal.replicas > *replicas)
-                    {
+                    let largest = best.as_ref().map_or(0, |(replicas, _)| *replicas);
+                    if largest == 0 || proposal.replicas > largest {
                         best = Some((proposal.replicas, proposal.name));
                     }
                 }
@@ -224,8 +224,10 @@ impl<'a> Reconciliation<'a> {
                 }
             }
         }
-        // While a metric is unavailable, the others may scale up but not down.
-        let known = best.filter(|(replicas, _)| failed == 0 || *replicas >= view.spec_replicas());
+
+        // An unavailable metric might need the current size, so the others may scale up but not down (upstream's
+        // `computeReplicasForMetrics`).
+        let known = best.filter(|(replicas, _)| failed == 0 || *replicas >= inputs.spec_replicas());
         match (known, first_failure) {
             (Some((replicas, name)), _) => {
                 let message =
@@ -242,7 +244,7 @@ impl<'a> Reconciliation<'a> {
                 let event = format!(
                     "invalid metrics ({failed} invalid out of {all}), first error is: {detailed_message}"
                 );
-                self.gives_up(view, statuses, event);
+                self.record_metrics_failure(inputs, statuses, event);
                 None
             }
             (None, None) => None,
@@ -250,45 +252,61 @@ impl<'a> Reconciliation<'a> {
     }
 
     /// Whether the selector is valid and overlaps with no other HPA's.
-    fn validate_selector(&self, view: &ScalingInputs<'_>) -> Result<(), UnusableSelector> {
-        selector(view.scale)?;
-        if view.overlapping.len() < 2 {
+    fn validate_selector(&self, inputs: &ScalingInputs<'_>) -> Result<(), UnusableSelector> {
+        selector(inputs.scale)?;
+        if inputs.overlapping.len() < 2 {
             return Ok(());
         }
-        let text = view.scale.status.as_ref().and_then(|status| status.selector.as_deref());
+
+        let text = inputs.scale.status.as_ref().and_then(|status| status.selector.as_deref());
         Err(UnusableSelector::Ambiguous {
             selector: text.unwrap_or_default().to_owned(),
-            autoscalers: view.overlapping.iter().take(2).map(ToString::to_string).collect(),
+            autoscalers: inputs.overlapping.iter().take(2).map(ToString::to_string).collect(),
         })
     }
 
-    fn gives_up(&mut self, view: &ScalingInputs<'_>, statuses: Vec<MetricStatus>, event: String) {
+    fn record_unusable_selector(&mut self, inputs: &ScalingInputs<'_>, error: &UnusableSelector) {
+        let message = error.to_string();
+        self.warn(error.event_reason(), message.clone());
+
+        let (reason, condition_message) = match error {
+            UnusableSelector::Missing => ("InvalidSelector", "the HPA target's scale is missing a selector"),
+            _ => (error.event_reason(), message.as_str()),
+        };
+        self.set_condition("ScalingActive", false, reason, condition_message);
+        self.record_metrics_failure(inputs, Vec::new(), message);
+    }
+
+    fn record_metrics_failure(
+        &mut self,
+        inputs: &ScalingInputs<'_>,
+        statuses: Vec<MetricStatus>,
+        event: String,
+    ) {
         self.warn("FailedComputeMetricsReplicas", event);
-        self.status.current_replicas = Some(view.spec_replicas()).filter(|replicas| *replicas != 0);
+        self.status.current_replicas = Some(inputs.spec_replicas()).filter(|replicas| *replicas != 0);
         self.status.current_metrics = (!statuses.is_empty()).then_some(statuses);
         self.status.observed_generation = self.autoscaler.metadata.generation;
     }
 
     fn apply_limits(
         &mut self,
-        view: &ScalingInputs<'_>,
+        inputs: &ScalingInputs<'_>,
         history: &mut History,
         wanted: i32,
         bounds: Bounds,
     ) -> i32 {
-        let from = view.spec_replicas();
+        let from = inputs.spec_replicas();
         let now = self.now;
         let rules = self.autoscaler.spec.behavior.as_ref();
-        let window = view.settings.downscale_stabilization.as_secs();
+
+        let window = inputs.settings.downscale_stabilization.as_secs();
         let stable = history.stabilize(rules, from, wanted, window, now);
         self.set_condition("AbleToScale", true, stable.reason, stable.message);
+
         let limited = history.limit(rules, from, stable.replicas, bounds, now);
-        self.set_condition(
-            "ScalingLimited",
-            limited.replicas != stable.replicas,
-            limited.reason,
-            limited.message,
-        );
+        let is_limited = limited.replicas != stable.replicas;
+        self.set_condition("ScalingLimited", is_limited, limited.reason, limited.message);
         limited.replicas
     }
 
@@ -301,6 +319,7 @@ impl<'a> Reconciliation<'a> {
             let message = format!("the HPA controller was unable to update the target scale: {error}");
             return self.set_condition("AbleToScale", false, "FailedUpdateScale", &message);
         }
+
         let done = format!("the HPA controller was able to update the target scale to {to}");
         self.set_condition("AbleToScale", true, "SucceededRescale", &done);
         self.events.push(Event {
@@ -309,17 +328,15 @@ impl<'a> Reconciliation<'a> {
             message: format!("New size: {to}; reason: {message}"),
         });
         history.record_resize(*from, *to, self.now);
-        if *to == 0 && knows_without_pods(self.autoscaler) {
-            self.set_condition(
-                "ScaledToZero",
-                true,
-                "ScaledToZero",
-                "the HPA controller scaled the workload to zero",
-            );
+
+        if *to == 0 && has_object_or_external_metric(self.autoscaler) {
+            let message = "the HPA controller scaled the workload to zero";
+            self.set_condition("ScaledToZero", true, "ScaledToZero", message);
         } else {
             let message = "the HPA controller did not scale the workload to zero";
             self.set_condition("ScaledToZero", false, "NotScaledToZero", message);
         }
+
         self.status.desired_replicas = *to;
         self.status.last_scale_time = Some(Time(self.now));
     }
@@ -335,6 +352,7 @@ impl<'a> Reconciliation<'a> {
                 .push(HorizontalPodAutoscalerCondition { type_: kind.to_owned(), ..Default::default() });
             conditions.len() - 1
         });
+
         let condition = &mut conditions[index];
         let status = if holds { "True" } else { "False" };
         if condition.status != status {
@@ -347,13 +365,13 @@ impl<'a> Reconciliation<'a> {
 }
 
 fn tolerances(autoscaler: &HorizontalPodAutoscaler, settings: &Settings) -> Tolerances {
-    let of = |rules: Option<&HPAScalingRules>| {
-        let own = rules.and_then(|rules| Quantity::parse(&rules.tolerance.as_ref()?.0).ok());
-        own.map_or(settings.tolerance, |own| own.nanos() as f64 / 1e9)
-    };
-    let rules = autoscaler.spec.behavior.as_ref();
-    Tolerances {
-        down: of(rules.and_then(|rules| rules.scale_down.as_ref())),
-        up: of(rules.and_then(|rules| rules.scale_up.as_ref())),
-    }
+    let behavior = autoscaler.spec.behavior.as_ref();
+    let down = behavior.and_then(|behavior| tolerance_of(behavior.scale_down.as_ref()?));
+    let up = behavior.and_then(|behavior| tolerance_of(behavior.scale_up.as_ref()?));
+    Tolerances { down: down.unwrap_or(settings.tolerance), up: up.unwrap_or(settings.tolerance) }
+}
+
+fn tolerance_of(rules: &HPAScalingRules) -> Option<f64> {
+    let tolerance = Quantity::parse(&rules.tolerance.as_ref()?.0).ok()?;
+    Some(tolerance.nanos() as f64 / 1e9)
 }

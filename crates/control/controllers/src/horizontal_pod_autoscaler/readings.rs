@@ -90,6 +90,7 @@ fn resource_readings(pods: Vec<PodMetrics>, resource: &str, container: &str) -> 
         let used: Option<Vec<&Value>> =
             measured.map(|metrics| metrics.usage.as_ref()?.get(resource)).collect();
         let Some(used) = used.filter(|used| !used.is_empty()) else { continue };
+
         let value = used.into_iter().map(quantity_millis).sum::<Result<i64>>()?;
         let window =
             duration::parse_nanoseconds(&pod.window).map_or(DEFAULT_WINDOW, SignedDuration::from_nanos);
@@ -109,6 +110,7 @@ impl MetricsClient {
         let Some(watched) = self.resources.of_kind(api_version, kind) else {
             return scale::find_in_group(&self.client, scale::group_of(api_version), kind).await;
         };
+
         let api = &watched.kind.api;
         Ok(ServedResource { api_version: api.api_version.clone(), plural: api.plural.clone() })
     }
@@ -124,16 +126,14 @@ impl MetricsClient {
             return self.read_resource(namespace, pods, &source.name, "").await.map(Measurement::Pods);
         }
         if let Some(source) = &spec.container_resource {
-            return self
-                .read_resource(namespace, pods, &source.name, &source.container)
-                .await
-                .map(Measurement::Pods);
+            let readings = self.read_resource(namespace, pods, &source.name, &source.container);
+            return readings.await.map(Measurement::Pods);
         }
         if let Some(source) = &spec.pods {
-            return self.of_pods(namespace, pods, &source.metric).await.map(Measurement::Pods);
+            return self.read_pods_metric(namespace, pods, &source.metric).await.map(Measurement::Pods);
         }
         if let Some(source) = &spec.object {
-            let total = self.of_object(namespace, &source.described_object, &source.metric);
+            let total = self.read_object_metric(namespace, &source.described_object, &source.metric);
             return total.await.map(Measurement::Total);
         }
         match &spec.external {
@@ -157,6 +157,7 @@ impl MetricsClient {
         let selector = escape(&pods.to_string()).into_owned();
         let path =
             format!("/apis/metrics.k8s.io/v1beta1/namespaces/{namespace}/pods?labelSelector={selector}");
+
         let items: Vec<PodMetrics> =
             self.list(path).await.context("unable to fetch metrics from resource metrics API")?;
         if items.is_empty() {
@@ -177,6 +178,7 @@ impl MetricsClient {
         let version = CUSTOM_VERSIONS.into_iter().find(|known| served.iter().any(|version| version == known));
         let version = version
             .with_context(|| format!("{CUSTOM_FETCH_FAILED}: no custom metrics API ({CUSTOM}) registered"))?;
+
         let separator = if path.contains('?') { '&' } else { '?' };
         let selector = match &metric.selector {
             Some(selector) => {
@@ -185,11 +187,12 @@ impl MetricsClient {
             }
             None => String::new(),
         };
+
         let path = format!("/apis/{CUSTOM}/{version}/namespaces/{namespace}/{path}{selector}");
         self.list(path).await.context(CUSTOM_FETCH_FAILED)
     }
 
-    async fn of_pods(
+    async fn read_pods_metric(
         &self,
         namespace: &str,
         pods: &LabelSelector,
@@ -200,6 +203,7 @@ impl MetricsClient {
         if values.is_empty() {
             bail!("no metrics returned from custom metrics API");
         }
+
         let mut readings = Readings::new();
         for value in values {
             let window = value.window_seconds.map_or(DEFAULT_WINDOW, SignedDuration::from_secs);
@@ -210,7 +214,7 @@ impl MetricsClient {
         Ok(readings)
     }
 
-    async fn of_object(
+    async fn read_object_metric(
         &self,
         namespace: &str,
         object: &CrossVersionObjectReference,
@@ -219,13 +223,14 @@ impl MetricsClient {
         let api_version = object.api_version.as_deref().unwrap_or_default();
         let name = segment(&metric.name)?;
         let path = if object.kind == "Namespace" && !api_version.contains('/') {
-            // Always the autoscaler's own.
+            // An HPA may only read the metrics of its own namespace, so the object's name is ignored.
             format!("metrics/{name}")
         } else {
             let resource = self.find_resource(api_version, &object.kind).await;
             let resource = resource.map_err(|error| anyhow!("{CUSTOM_FETCH_FAILED}: {error}"))?;
             format!("{}/{}/{name}", segment(&resource.qualified_name())?, segment(&object.name)?)
         };
+
         match self.read_custom(namespace, &path, metric).await?.as_slice() {
             [value] => quantity_millis(&value.value),
             values => Err(anyhow!(
@@ -245,6 +250,7 @@ impl MetricsClient {
         let path = format!(
             "/apis/external.metrics.k8s.io/v1beta1/namespaces/{namespace}/{name}?labelSelector={selector}"
         );
+
         let items: Vec<MetricValue> =
             self.list(path).await.context("unable to fetch metrics from external metrics API")?;
         if items.is_empty() {

@@ -87,11 +87,11 @@ impl PodTarget {
                 Ok(CurrentUsage { ratio: average as f64 / *target as f64, percent: None, average })
             }
             Self::Utilization { percent: target, requests } => {
-                let known = values.iter().filter_map(|(pod, value)| Some((*value, *requests.get(pod)?)));
                 let mut used = 0_i128;
                 let mut requested = 0_i128;
                 let mut count = 0_i128;
-                for (value, request) in known {
+                for (pod, &value) in values {
+                    let Some(&request) = requests.get(pod) else { continue };
                     used += i128::from(value);
                     requested += i128::from(request);
                     count += 1;
@@ -99,6 +99,7 @@ impl PodTarget {
                 if requested == 0 {
                     return Err(CalculationError::NoMatchingMetrics);
                 }
+
                 let percent = i32::try_from(used * 100 / requested).unwrap_or(i32::MAX);
                 let ratio = f64::from(percent) / f64::from(*target);
                 Ok(CurrentUsage { ratio, percent: Some(percent), average: saturate_to_i64(used / count) })
@@ -147,20 +148,26 @@ impl GroupedPods {
         if pods.is_empty() {
             return Err(CalculationError::NoPods);
         }
+
         let mut values: BTreeMap<String, i64> =
             readings.iter().map(|(pod, reading)| (pod.clone(), reading.value)).collect_btree();
         let mut ready = 0;
         let mut unready = Vec::new();
         let mut missing = Vec::new();
+
         for pod in pods {
             let name = pod.metadata.name.clone().unwrap_or_default();
             if status::is_deleting(pod) || status::phase(pod) == "Failed" {
                 values.remove(&name);
                 continue;
             }
-            let reading = readings.get(&name);
-            match reading {
-                _ if status::phase(pod) == "Pending" => unready.push(name),
+
+            if status::phase(pod) == "Pending" {
+                unready.push(name);
+                continue;
+            }
+
+            match readings.get(&name) {
                 None => missing.push(name),
                 Some(reading) if resource == "cpu" && is_starting(pod, reading, settings, now) => {
                     unready.push(name);
@@ -168,6 +175,7 @@ impl GroupedPods {
                 Some(_) => ready += 1,
             }
         }
+
         values.retain(|pod, _| !unready.contains(pod));
         if values.is_empty() {
             return Err(CalculationError::NoMetrics);
@@ -185,9 +193,13 @@ impl GroupedPods {
         let usage = target.compare(&self.values)?;
         let growing = usage.ratio > 1.0;
         if self.missing.is_empty() && (!growing || self.unready.is_empty()) {
-            let same = tolerances.tolerate(usage.ratio);
-            return Ok((if same { current } else { ceil_replicas(usage.ratio * self.ready as f64) }, usage));
+            if tolerances.tolerate(usage.ratio) {
+                return Ok((current, usage));
+            }
+            return Ok((ceil_replicas(usage.ratio * self.ready as f64), usage));
         }
+
+        // Unknown usage is assumed to be whatever dampens the change, as in upstream's `GetResourceReplicas`.
         for pod in self.missing {
             if usage.ratio < 1.0 {
                 self.values.insert(pod.clone(), target.fallback_usage(&pod));
@@ -198,6 +210,7 @@ impl GroupedPods {
         if growing {
             self.values.extend(self.unready.into_iter().map(|pod| (pod, 0)));
         }
+
         let ratio = target.compare(&self.values)?.ratio;
         let replicas = ceil_replicas(ratio * self.values.len() as f64);
         // Pods without metrics may reduce a change but never reverse it.
@@ -214,16 +227,18 @@ fn is_starting(pod: &PartialPod, reading: &Reading, settings: &Settings, now: Ti
     let (Some(ready), Some(started)) = (status::condition(pod, "Ready"), started) else { return true };
     let is_unready = ready.status == "False";
     let changed = ready.last_transition_time.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
+
     let after = |time: Timestamp, wait: SignedDuration| time.saturating_add(wait).unwrap_or(Timestamp::MAX);
     if after(started.0, settings.cpu_initialization) > now {
         return is_unready || reading.at < after(changed, reading.window);
     }
-    // It has never been ready.
+
+    // After the initialization period, only a pod that has never been ready is left out (upstream's `groupPods`).
     is_unready && after(started.0, settings.initial_readiness) > changed
 }
 
 /// The replicas for a `Value` target.
-pub(crate) fn for_total(
+pub(crate) fn for_value_target(
     current: i32,
     total: i64,
     target: i64,
@@ -240,15 +255,22 @@ pub(crate) fn for_total(
     if pods.is_empty() {
         return Err(CalculationError::NoPodsForValueTarget);
     }
+
     let ready = pods.iter().filter(|pod| status::phase(pod) == "Running" && status::is_ready(pod)).count();
     Ok(ceil_replicas(ratio * ready as f64))
 }
 
 /// The replicas for an `AverageValue` target, and the current average.
-pub(crate) fn for_share(current: i32, total: i64, target: i64, tolerances: Tolerances) -> (i32, i64) {
+pub(crate) fn for_average_value_target(
+    current: i32,
+    total: i64,
+    target: i64,
+    tolerances: Tolerances,
+) -> (i32, i64) {
     if current == 0 {
         return (ceil_replicas(total as f64 / target as f64), total);
     }
+
     let ratio = total as f64 / (target as f64 * f64::from(current));
     let replicas =
         if tolerances.tolerate(ratio) { current } else { ceil_replicas(total as f64 / target as f64) };
@@ -271,40 +293,52 @@ pub(crate) fn requests(
 fn pod_request(pod: &PartialPod, container: &str, resource: &str) -> Result<i64, CalculationError> {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let Some(spec) = &pod.spec else { return Ok(0) };
-    let containers = || pod.containers().filter(|container| container.role != ContainerRole::Init);
-    let request_of = |candidate: ContainerView<'_>| request_millis(candidate.requests, resource);
+
     if !container.is_empty() {
-        let candidate = containers().find(|candidate| candidate.name == container);
-        let candidate = candidate.ok_or_else(|| CalculationError::ContainerNotFound {
-            container: container.to_owned(),
-            pod: name.to_owned(),
-        })?;
-        return request_of(candidate).ok_or_else(|| missing_request(resource, container, name));
-    }
-    let pod_level_requests = spec.resources.as_ref().and_then(|all| all.requests.as_ref());
-    if pod_level_requests.is_some_and(|requests| requests.keys().any(|resource| is_pod_level(resource))) {
-        let parts: Vec<i64> = containers().filter_map(request_of).collect();
-        let sum = (!parts.is_empty()).then(|| parts.iter().sum());
-        let overhead = request_millis(spec.overhead.as_ref(), resource).unwrap_or(0);
-        return request_millis(pod_level_requests, resource)
-            .or(sum)
-            .map(|request| request.saturating_add(overhead))
-            .ok_or_else(|| CalculationError::MissingPodLevelRequest {
-                resource: resource.to_owned(),
+        let Some(named) = measured_containers(pod).find(|candidate| candidate.name == container) else {
+            return Err(CalculationError::ContainerNotFound {
+                container: container.to_owned(),
                 pod: name.to_owned(),
             });
+        };
+        return container_request(&named, resource, name);
     }
-    containers()
-        .map(|candidate| request_of(candidate).ok_or_else(|| missing_request(resource, candidate.name, name)))
-        .sum()
+
+    let pod_level_requests = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+    if !pod_level_requests.is_some_and(|requests| requests.keys().any(|resource| is_pod_level(resource))) {
+        return measured_containers(pod).map(|container| container_request(&container, resource, name)).sum();
+    }
+
+    // With pod-level requests, a container need not have its own (upstream's `calculatePodLevelRequests`).
+    let of_containers =
+        measured_containers(pod).filter_map(|container| request_millis(container.requests, resource));
+    let container_total = of_containers.reduce(|total, request| total + request);
+    let Some(request) = request_millis(pod_level_requests, resource).or(container_total) else {
+        return Err(CalculationError::MissingPodLevelRequest {
+            resource: resource.to_owned(),
+            pod: name.to_owned(),
+        });
+    };
+
+    let overhead = request_millis(spec.overhead.as_ref(), resource).unwrap_or(0);
+    Ok(request.saturating_add(overhead))
 }
 
-fn missing_request(resource: &str, container: &str, pod: &str) -> CalculationError {
-    CalculationError::MissingRequest {
+/// The regular containers and the sidecars.
+fn measured_containers(pod: &PartialPod) -> impl Iterator<Item = ContainerView<'_>> {
+    pod.containers().filter(|container| container.role != ContainerRole::Init)
+}
+
+fn container_request(
+    container: &ContainerView<'_>,
+    resource: &str,
+    pod: &str,
+) -> Result<i64, CalculationError> {
+    request_millis(container.requests, resource).ok_or_else(|| CalculationError::MissingRequest {
         resource: resource.to_owned(),
-        container: container.to_owned(),
+        container: container.name.to_owned(),
         pod: pod.to_owned(),
-    }
+    })
 }
 
 fn request_millis(requests: Option<&ResourceList>, resource: &str) -> Option<i64> {

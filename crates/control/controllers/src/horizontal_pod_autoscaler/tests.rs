@@ -180,7 +180,7 @@ fn pass(
         .collect();
     let scale = scale(size);
     let settings = Settings::default();
-    let view = ScalingInputs {
+    let inputs = ScalingInputs {
         autoscaler: &before,
         scale: &scale,
         pods: &pods,
@@ -190,7 +190,7 @@ fn pass(
         now,
     };
     let mut pass = Reconciliation::new(&before, now);
-    let resize = pass.decide(&view, history);
+    let resize = pass.decide(&inputs, history);
     if let Some(resize) = &resize {
         pass.record_resize(resize, Ok(()), history);
     }
@@ -353,7 +353,7 @@ fn pods_have_one_autoscaler() {
     let scale = scale(3);
     let settings = Settings::default();
     let overlapping = ["a", "web"].map(|name| ObjectKey::new("n", name));
-    let view = ScalingInputs {
+    let inputs = ScalingInputs {
         autoscaler: &autoscaler,
         scale: &scale,
         pods: &[],
@@ -363,7 +363,7 @@ fn pods_have_one_autoscaler() {
         now: at(0),
     };
     let mut pass = Reconciliation::new(&autoscaler, at(0));
-    assert_eq!(pass.decide(&view, &mut History::default()), None);
+    assert_eq!(pass.decide(&inputs, &mut History::default()), None);
     let why = "pods by selector app=web are controlled by more than one HPA (e.g. [n/a n/web])";
     assert_eq!((pass.events[0].reason, pass.events[0].message.as_str()), ("AmbiguousSelector", why));
 }

@@ -30,17 +30,20 @@ impl FailureBackoff {
     pub(crate) fn observe(&mut self, finished: &[Arc<PartialPod>]) {
         let new = finished.iter().filter(|pod| !self.observed.contains(pod::uid(pod)));
         let (succeeded, failed): (Vec<_>, Vec<_>) = new.partition(|pod| status::phase(*pod) == "Succeeded");
+
         let last_success = succeeded.iter().map(|pod| pod::finished_at(pod)).max();
         if last_success.is_some() {
             self.failures = 0;
             self.last_failure = None;
         }
+
         for failed_at in failed.iter().map(|pod| pod::finished_at(pod)) {
             if Some(failed_at) > last_success {
                 self.failures = self.failures.saturating_add(1);
                 self.last_failure = self.last_failure.max(Some(failed_at));
             }
         }
+
         self.observed = finished.iter().map(|pod| pod::uid(pod).to_owned()).collect_btree();
     }
 

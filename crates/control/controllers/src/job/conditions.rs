@@ -59,7 +59,7 @@ pub(crate) fn has_too_many_successes(job: &Job) -> bool {
     completions.is_some() && succeeded > completions
 }
 
-/// Sets a condition. A false one is not added if it is absent.
+/// Sets a condition. A false one is not added if it is absent, as in upstream's `ensureJobConditionStatus`.
 pub(crate) fn set(
     conditions: &mut Vec<JobCondition>,
     kind: &str,
@@ -76,11 +76,14 @@ pub(crate) fn set(
         last_probe_time: Some(Time(now)),
         last_transition_time: Some(Time(now)),
     };
-    match conditions.iter_mut().find(|known| known.type_ == kind) {
-        Some(known)
-            if known.status == new.status && known.reason == new.reason && known.message == new.message => {}
-        Some(known) => *known = new,
-        None if status == "True" => conditions.push(new),
-        None => {}
+
+    let Some(known) = conditions.iter_mut().find(|known| known.type_ == kind) else {
+        if status == "True" {
+            conditions.push(new);
+        }
+        return;
+    };
+    if known.status != new.status || known.reason != new.reason || known.message != new.message {
+        *known = new;
     }
 }

@@ -13,6 +13,7 @@ pub(crate) struct Indexes {
 impl Indexes {
     fn insert(&mut self, interval: RangeInclusive<i32>) {
         let (mut first, mut last) = interval.into_inner();
+        // Absorb every interval that overlaps or touches the new one.
         while let Some((&start, &end)) = self.intervals.range(..=last.saturating_add(1)).next_back()
             && end.saturating_add(1) >= first
         {
@@ -20,6 +21,7 @@ impl Indexes {
             first = first.min(start);
             last = last.max(end);
         }
+
         self.intervals.insert(first, last);
     }
 

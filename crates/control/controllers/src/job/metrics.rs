@@ -72,13 +72,16 @@ pub(super) fn record_sync(job: &Job, action: &str, succeeded: bool, elapsed: Dur
 pub(super) fn record_status(before: &Job, after: &Job) {
     let mode = completion_mode(after);
     let empty = JobStatus::default();
-    let [old, new] = [before, after].map(|job| job.status.as_ref().unwrap_or(&empty));
+    let old = before.status.as_ref().unwrap_or(&empty);
+    let new = after.status.as_ref().unwrap_or(&empty);
+
     for (result, old, new) in
         [("succeeded", old.succeeded, new.succeeded), ("failed", old.failed, new.failed)]
     {
         let added = new.unwrap_or(0).saturating_sub(old.unwrap_or(0));
         PODS_FINISHED.with([mode, result]).add(u64::try_from(added).unwrap_or(0));
     }
+
     let known = old.conditions.as_deref().unwrap_or_default();
     for condition in new.conditions.iter().flatten().filter(|condition| !known.contains(condition)) {
         let result = match (condition.type_.as_str(), condition.status.as_str()) {

@@ -52,7 +52,7 @@ use plan::Plan;
 pub(crate) use conditions::finished;
 
 const WORKERS: usize = 4;
-/// As upstream. No event tells a Job that its quota has room again, or that a webhook is back.
+/// As upstream. No event tells a Job that its quota has capacity again, or that a webhook is back.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 const COMPONENT: &str = "job-controller";
 /// The `managedBy` value of this controller.
@@ -186,12 +186,12 @@ impl Controller {
             return Ok(AWAIT_CACHE);
         }
 
-        let claims = controller_ref::group_by_ownership(&job.metadata, &selector, &pods);
+        let groups = controller_ref::group_by_ownership(&job.metadata, &selector, &pods);
         let wrote = |pod: &PartialPod| self.control.writes.expect_write(key, pod);
         let jobs: Api<Job> = Api::namespaced(self.client.clone(), &key.namespace);
         let finalizer = Some(pod::FINALIZER);
         let owned =
-            controller_ref::adopt_and_release_with(&jobs, job, &api, claims, finalizer, wrote).await?;
+            controller_ref::adopt_and_release_with(&jobs, job, &api, groups, finalizer, wrote).await?;
 
         let now = self.clock.now();
         let plan = self.plan_with_backoff(key, job, spec, &owned, now);

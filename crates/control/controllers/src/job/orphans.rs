@@ -26,10 +26,13 @@ pub(super) fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::with_max_backoff(super::MAX_BACKOFF);
     let keys = queue.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
-        if let Some(orphan) = change.new.filter(|pod| is_tracked_orphan(pod)) {
+        if let Some(orphan) = change.new
+            && is_tracked_orphan(orphan)
+        {
             keys.add(ObjectKey::of(&**orphan));
         }
     });
+
     let controller = Arc::new(Controller { client: context.client.clone(), pods: informers.pods.clone() });
     let caches: [&dyn Cache; 1] = [&informers.pods];
     let workers = Workers { name: "job-orphan-pod", queue, count: WORKERS };
@@ -45,6 +48,7 @@ impl Controller {
         let Some(orphan) = self.pods.get(key).filter(|pod| is_tracked_orphan(pod)) else {
             return Ok(Next::Done);
         };
+
         // The resourceVersion keeps the finalizer on a pod that a Job has just adopted.
         let patch = Patch::Strategic(json!({"metadata": {
             "resourceVersion": orphan.metadata.resource_version,

@@ -66,24 +66,26 @@ pub(crate) fn restarts(pod: &PartialPod) -> i32 {
     containers(pod).map(|container| container.restart_count).sum()
 }
 
-/// When a pod finished, as well as that is known. Each source is the same whenever it is read, unlike the current time.
+/// The best known time at which a pod finished (upstream's `getFinishedTime`). Unlike the current time, each source is the
+/// same whenever it is read.
 pub(crate) fn finished_at(pod: &PartialPod) -> Timestamp {
-    let meta = &pod.metadata;
-    let became_unready = || {
-        let ready = status::condition(pod, "Ready").filter(|ready| ready.status == "False")?;
-        Some(ready.last_transition_time.as_ref()?.0)
-    };
-    // `deletionTimestamp` is the end of the grace period.
-    let was_deleted = || {
-        let grace = SignedDuration::from_secs(meta.deletion_grace_period_seconds.unwrap_or(0));
-        meta.deletion_timestamp.as_ref()?.0.checked_sub(grace).ok()
-    };
-    let was_created = || meta.creation_timestamp.as_ref().map(|time| time.0);
+    let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
     last_container_exit(pod)
-        .or_else(became_unready)
-        .or_else(was_deleted)
-        .or_else(was_created)
+        .or_else(|| unready_since(pod))
+        .or_else(|| deletion_requested_at(&pod.metadata))
+        .or(created)
         .unwrap_or_default()
+}
+
+fn unready_since(pod: &PartialPod) -> Option<Timestamp> {
+    let ready = status::condition(pod, "Ready").filter(|ready| ready.status == "False")?;
+    Some(ready.last_transition_time.as_ref()?.0)
+}
+
+fn deletion_requested_at(meta: &ObjectMeta) -> Option<Timestamp> {
+    // `deletionTimestamp` is the end of the grace period.
+    let grace = SignedDuration::from_secs(meta.deletion_grace_period_seconds.unwrap_or(0));
+    meta.deletion_timestamp.as_ref()?.0.checked_sub(grace).ok()
 }
 
 /// `None` while a container or sidecar has not terminated.
@@ -135,11 +137,13 @@ pub(crate) fn new_pod(job: &Job, NewPod { index, failures }: NewPod) -> Pod {
     let template = spec.map(|spec| spec.template.clone()).unwrap_or_default();
     let from = template.metadata.unwrap_or_default();
     let name = job.metadata.name.as_deref().unwrap_or_default();
+
     let mut finalizers = from.finalizers.unwrap_or_default();
     // A template that was copied from a Job's pod has it already.
     if !finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
         finalizers.push(FINALIZER.to_owned());
     }
+
     let mut pod = Pod {
         metadata: ObjectMeta {
             generate_name: Some(format!("{name}-")),
@@ -154,16 +158,18 @@ pub(crate) fn new_pod(job: &Job, NewPod { index, failures }: NewPod) -> Pod {
         status: None,
     };
     if let Some(index) = index {
-        make_indexed(&mut pod, name, index, failures);
+        assign_index(&mut pod, name, index, failures);
     }
     pod
 }
 
-fn make_indexed(pod: &mut Pod, job: &str, index: i32, failures: Option<Failures>) {
-    let end = format!("-{index}-");
+fn assign_index(pod: &mut Pod, job: &str, index: i32, failures: Option<Failures>) {
+    // A long name is cut before the index, so that the index stays visible (upstream's `podGenerateNameWithIndex`).
+    let suffix = format!("-{index}-");
     let mut prefix = job.to_owned();
-    prefix.truncate(MAX_PREFIX_LEN - end.len());
-    pod.metadata.generate_name = Some(prefix + &end);
+    prefix.truncate(MAX_PREFIX_LEN - suffix.len());
+    pod.metadata.generate_name = Some(prefix + &suffix);
+
     let annotations = pod.metadata.annotations.get_or_insert_default();
     annotations.insert(INDEX.to_owned(), index.to_string());
     if let Some(failures) = failures {
@@ -173,19 +179,21 @@ fn make_indexed(pod: &mut Pod, job: &str, index: i32, failures: Option<Failures>
         }
     }
     pod.metadata.labels.get_or_insert_default().insert(INDEX.to_owned(), index.to_string());
+
     let Some(spec) = pod.spec.as_mut() else { return };
     spec.hostname = Some(format!("{job}-{index}"));
     for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
-        set_completion_index(container);
+        add_index_env_var(container);
     }
 }
 
-fn set_completion_index(container: &mut Container) {
+fn add_index_env_var(container: &mut Container) {
     const NAME: &str = "JOB_COMPLETION_INDEX";
     let env = container.env.get_or_insert_default();
     if env.iter().any(|known| known.name == NAME) {
         return;
     }
+
     let field = ObjectFieldSelector { api_version: None, field_path: format!("metadata.labels['{INDEX}']") };
     env.push(EnvVar {
         name: NAME.to_owned(),

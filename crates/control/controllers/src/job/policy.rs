@@ -25,7 +25,7 @@ pub(crate) fn evaluate(job: &Job, failed: &PartialPod) -> Verdict {
     for (number, rule) in policy.into_iter().flat_map(|policy| &policy.rules).enumerate() {
         let codes = rule.on_exit_codes.as_ref().and_then(|codes| match_exit_code(failed, codes));
         let conditions = rule.on_pod_conditions.as_deref().unwrap_or_default();
-        let Some(what) = codes.or_else(|| has_condition(failed, conditions)) else { continue };
+        let Some(what) = codes.or_else(|| match_condition(failed, conditions)) else { continue };
 
         return match rule.action.as_str() {
             "Ignore" => Verdict::Ignore,
@@ -61,7 +61,7 @@ fn match_exit_code(pod: &PartialPod, rule: &PodFailurePolicyOnExitCodesRequireme
     None
 }
 
-fn has_condition(pod: &PartialPod, patterns: &[PodFailurePolicyOnPodConditionsPattern]) -> Option<String> {
+fn match_condition(pod: &PartialPod, patterns: &[PodFailurePolicyOnPodConditionsPattern]) -> Option<String> {
     let found = pod.conditions()?.iter().find(|condition| {
         patterns.iter().any(|pattern| {
             pattern.type_ == condition.type_

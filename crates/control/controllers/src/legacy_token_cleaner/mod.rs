@@ -45,6 +45,7 @@ struct Cleaner {
 pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
     let queue = WorkQueue::new();
     wiring::enqueue_on_change(&queue, &informers.account_tokens);
+
     let cleaner = Arc::new(Cleaner {
         client: context.client.clone(),
         pod_reader: informers.client.clone(),
@@ -53,6 +54,7 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         accounts: informers.service_accounts.clone(),
         period: tuning.legacy_token_clean_up,
     });
+
     let caches: [&dyn Cache; 2] = [&informers.account_tokens, &informers.service_accounts];
     let workers = Workers { name: "legacy-token-cleaner", queue, count: WORKERS };
     wiring::run(context, workers, &caches, cleaner, wiring::call!(reconcile));
@@ -63,6 +65,7 @@ impl Cleaner {
         let Some(secret) = self.secrets.get(key).filter(|secret| plan::holds_legacy_token(secret)) else {
             return Ok(Next::Done);
         };
+
         let account_name = crate::service_account_token::account_name(&secret).unwrap_or_default();
         let account = self.accounts.get(&ObjectKey::new(&key.namespace, account_name));
         let now = self.clock.now();
@@ -71,6 +74,7 @@ impl Cleaner {
         if !self.was_tracking_at(cutoff).await? || self.is_used_by_a_pod(key).await? {
             return Ok(CHECK_AGAIN);
         }
+
         // The resourceVersion spares a token that has just been used.
         let resource_version = secret.metadata.resource_version.clone();
         let api: Api<Secret> = Api::namespaced(self.client.clone(), &key.namespace);

@@ -21,30 +21,37 @@ pub(super) enum Action {
 
 /// Only the use of legacy tokens is recorded. One that is bound to its Secret would always look unused.
 pub(super) fn holds_legacy_token(secret: &Secret) -> bool {
-    let claims = || -> Option<Value> {
-        let token = secret.data.as_ref()?.get("token")?;
-        let payload = token.0.split(|byte| *byte == b'.').nth(1)?;
-        serde_json::from_slice(&URL_SAFE_NO_PAD.decode(payload).ok()?).ok()
-    };
-    claims().is_some_and(|claims| claims["iss"] == LEGACY_ISSUER)
+    token_claims(secret).is_some_and(|claims| claims["iss"] == LEGACY_ISSUER)
+}
+
+fn token_claims(secret: &Secret) -> Option<Value> {
+    let token = secret.data.as_ref()?.get("token")?;
+    let payload = token.0.split(|byte| *byte == b'.').nth(1)?;
+    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(payload).ok()?).ok()
 }
 
 /// What is due for a token, unless a pod uses it. `cutoff` is one clean-up period ago.
 pub(super) fn plan(secret: &Secret, account: Option<&ServiceAccount>, cutoff: Timestamp) -> Option<Action> {
     let metadata = &secret.metadata;
+    let account = account?;
+
+    // An account lists the tokens that were generated for it. One that a user requested is never cleaned up.
+    let is_listed = account.secrets.iter().flatten().any(|reference| reference.name == metadata.name);
+    if !is_listed || !belongs_to(secret, account) || metadata.deletion_timestamp.is_some() {
+        return None;
+    }
+
     let label = |name: &str| metadata.labels.as_ref()?.get(name);
     let is_old = metadata.creation_timestamp.as_ref().is_some_and(|created| created.0 < cutoff);
     let is_unused = label(LAST_USED).is_none_or(|day| end_of_day(day).is_some_and(|used| used <= cutoff));
-    // An account lists the tokens that were generated for it. One that a user asked for is never cleaned up.
-    let is_generated = account.filter(|account| belongs_to(secret, account)).is_some_and(|account| {
-        account.secrets.iter().flatten().any(|reference| reference.name == metadata.name)
-    });
-    if !is_old || !is_unused || !is_generated || metadata.deletion_timestamp.is_some() {
+    if !is_old || !is_unused {
         return None;
     }
+
     match label(INVALID_SINCE).and_then(|day| end_of_day(day)) {
         None => Some(Action::Invalidate),
-        Some(invalidated) => (invalidated <= cutoff).then_some(Action::Delete),
+        Some(invalidated) if invalidated <= cutoff => Some(Action::Delete),
+        Some(_) => None,
     }
 }
 
@@ -57,16 +64,20 @@ pub(super) fn end_of_day(day: &str) -> Option<Timestamp> {
 /// Whether a part of a pod's spec refers to a Secret. Every field that can has "secret" in its name, and holds the Secret's
 /// name, a reference, or a list of references.
 pub(super) fn refers_to_secret(part: &Value, secret: &str) -> bool {
-    let is_reference = |value: &Value| *value == secret || value["name"] == secret;
-    let holds_reference = |value: &Value| {
-        is_reference(value) || value.as_array().is_some_and(|list| list.iter().any(is_reference))
-    };
     match part {
         Value::Object(fields) => fields.iter().any(|(field, value)| {
             let is_about_secrets = field.starts_with("secret") || field.contains("Secret");
-            (is_about_secrets && holds_reference(value)) || refers_to_secret(value, secret)
+            (is_about_secrets && holds_reference(value, secret)) || refers_to_secret(value, secret)
         }),
         Value::Array(items) => items.iter().any(|item| refers_to_secret(item, secret)),
         _ => false,
+    }
+}
+
+fn holds_reference(field: &Value, secret: &str) -> bool {
+    let is_reference = |value: &Value| *value == secret || value["name"] == secret;
+    match field {
+        Value::Array(items) => items.iter().any(is_reference),
+        _ => is_reference(field),
     }
 }

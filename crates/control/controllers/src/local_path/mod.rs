@@ -71,6 +71,7 @@ struct Provisioner {
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
     register_handlers(&queue, informers);
+
     let provisioner = Arc::new(Provisioner {
         client: context.client.clone(),
         claims: informers.persistent_volume_claims.clone(),
@@ -82,6 +83,7 @@ pub fn start(context: &Context, informers: &Informers) {
             .index(|node| removals(node).map(|(volume, _)| volume.to_owned()).collect()),
         events: Recorder::new(context, PROVISIONER, None),
     });
+
     let caches: [&dyn Cache; 4] = [
         &informers.persistent_volume_claims,
         &informers.persistent_volumes,
@@ -104,6 +106,7 @@ fn register_handlers(queue: &WorkQueue<Key>, informers: &Informers) {
             keys.add(Key::Claim(ObjectKey::of(&**claim)));
         }
     });
+
     let keys = queue.clone();
     informers.persistent_volumes.on_change(move |change: Change<'_, PersistentVolume>| {
         let volume = change.latest();
@@ -115,22 +118,24 @@ fn register_handlers(queue: &WorkQueue<Key>, informers: &Informers) {
             keys.add(Key::Claim(claim));
         }
     });
+
     let reclaimed_by_node = informers
         .persistent_volumes
         .index(|volume: &PersistentVolume| reclaiming_node(volume).map(str::to_owned).into_iter().collect());
     let pending_by_node = informers.persistent_volume_claims.index(|claim: &PersistentVolumeClaim| {
-        let node = annotation(&claim.metadata, volumes::SELECTED_NODE);
-        node.filter(|_| !volumes::is_bound(claim)).map(str::to_owned).into_iter().collect()
+        match annotation(&claim.metadata, volumes::SELECTED_NODE) {
+            Some(node) if !volumes::is_bound(claim) => vec![node.to_owned()],
+            _ => Vec::new(),
+        }
     });
     let keys = queue.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
-        let concerns = |node: &Arc<Node>| {
-            let removals: Vec<String> = removals(node).map(|(volume, _)| volume.to_owned()).collect();
-            (directory(node).map(str::to_owned), removals, removals_done(node))
-        };
-        if change.old.map(concerns) == change.new.map(concerns) {
+        if let (Some(old), Some(new)) = (change.old, change.new)
+            && has_same_directory_and_removals(old, new)
+        {
             return;
         }
+
         let node = change.latest();
         let name = node.metadata.name.as_deref().unwrap_or_default();
         for claim in &pending_by_node.get(name) {
@@ -143,6 +148,14 @@ fn register_handlers(queue: &WorkQueue<Key>, informers: &Informers) {
             keys.add(Key::Volume(ObjectKey::new("", volume)));
         }
     });
+}
+
+fn has_same_directory_and_removals(old: &Node, new: &Node) -> bool {
+    let old_volumes = removals(old).map(|(volume, _)| volume);
+    let new_volumes = removals(new).map(|(volume, _)| volume);
+    directory(old) == directory(new)
+        && old_volumes.eq(new_volumes)
+        && removals_done(old) == removals_done(new)
 }
 
 fn removals_done(node: &Node) -> usize {
@@ -160,10 +173,12 @@ impl Provisioner {
         let volume =
             volumes::volume_name(&claim).and_then(|name| self.volumes.get(&ObjectKey::new("", name)));
         let node = self.node(annotation(&claim.metadata, volumes::SELECTED_NODE));
+
         let claims: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
         let volumes_api: Api<PersistentVolume> = Api::all(self.client.clone());
         let parameters = PostParams::default();
         let report = |kind, reason, note: String| self.events.event(&reference(&*claim), kind, reason, note);
+
         match plan::claim_step(&claim, class.as_deref(), volume.as_deref(), node.as_deref()) {
             ClaimStep::Nothing => {}
             ClaimStep::Provision(volume) => {
@@ -174,6 +189,7 @@ impl Provisioner {
                     Err(error) => return Err(error),
                     Ok(_) => {}
                 }
+
                 if let Some(note) = class.as_deref().and_then(plan::ignored_parameters) {
                     report(EventType::Warning, "IgnoredParameters", note);
                 }
@@ -182,11 +198,8 @@ impl Provisioner {
                 {
                     report(EventType::Warning, "HostPathVolume", note);
                 }
-                report(
-                    EventType::Normal,
-                    "ProvisioningSucceeded",
-                    format!("Successfully provisioned volume {name}"),
-                );
+                let note = format!("Successfully provisioned volume {name}");
+                report(EventType::Normal, "ProvisioningSucceeded", note);
             }
             ClaimStep::Refuse(why) => {
                 let class = volumes::class_of_claim(&claim);
@@ -194,18 +207,18 @@ impl Provisioner {
                 report(EventType::Warning, "ProvisioningFailed", note);
             }
             ClaimStep::ClearSelectedNode(node) => {
-                // The cache may be older than the scheduler's. The node wakes the claim when it is seen.
+                // The cache may be older than the scheduler's. The node requeues the PVC when it reaches the cache.
                 if Api::<Node>::all(self.client.clone()).get_opt(&node).await?.is_some() {
                     return Ok(Next::Done);
                 }
+
                 let mut changed = (*claim).clone();
                 changed.metadata.annotations.get_or_insert_default().remove(volumes::SELECTED_NODE);
                 claims.replace(&key.name, &parameters, &changed).await?;
             }
             ClaimStep::ExpandVolume(larger) => {
-                volumes_api
-                    .replace(larger.metadata.name.as_deref().unwrap_or_default(), &parameters, &larger)
-                    .await?;
+                let name = larger.metadata.name.as_deref().unwrap_or_default();
+                volumes_api.replace(name, &parameters, &larger).await?;
             }
             ClaimStep::RecordExpansion(grown) => {
                 claims.replace_status(&key.name, &parameters, &grown).await?;
@@ -224,6 +237,7 @@ impl Provisioner {
         if reclaiming_node(&volume).is_some_and(|node| self.nodes.is_unreadable(&ObjectKey::new("", node))) {
             return Ok(Next::After(api_client::informer::UNREADABLE_RECHECK));
         }
+
         let node = self.node(reclaiming_node(&volume));
         let api: Api<PersistentVolume> = Api::all(self.client.clone());
         let result = match plan::volume_step(&volume, node.as_deref()) {
@@ -242,13 +256,14 @@ impl Provisioner {
                 api.replace(&key.name, &PostParams::default(), &changed).await.map(drop)
             }
         };
+
         match result {
             Err(error) if !is_not_found(&error) => Err(error),
             Ok(()) | Err(_) => Ok(Next::Done),
         }
     }
 
-    /// Clears the removal annotations that no PV stands behind: those of deleted PVs, and those that somebody else wrote,
+    /// Clears the removal annotations that no PV accounts for: those of deleted PVs, and those that somebody else wrote,
     /// which would count against the node's limit of pending removals.
     async fn clear_unfounded_removals(&self, node: &Node) -> kube::Result<()> {
         let name = node.metadata.name.as_deref().unwrap_or_default();

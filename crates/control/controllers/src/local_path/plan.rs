@@ -3,8 +3,9 @@
 use api_client::api::Decode;
 use api_client::events::reference;
 use api_machinery::quantity::Quantity;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec};
 use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use pod_rules::local_path::{self, NODE, PROVISIONER, Removal, directory_name};
 use pod_rules::volumes::{self, annotation};
 use serde_json::json;
@@ -71,6 +72,7 @@ pub(super) fn claim_step(
     if volumes::is_bound(claim) {
         return volume.map_or(ClaimStep::Nothing, |volume| expansion_step(claim, volume));
     }
+
     let Some(class) = class.filter(|class| class.provisioner == PROVISIONER) else {
         return ClaimStep::Nothing;
     };
@@ -78,21 +80,11 @@ pub(super) fn claim_step(
     if !requested || volumes::volume_name(claim).is_some() {
         return ClaimStep::Nothing;
     }
-    let spec = claim.spec.clone().unwrap_or_default();
-    if spec.selector.is_some() {
-        return ClaimStep::Refuse("claim.Spec.Selector is not supported");
+
+    if let Some(message) = claim.spec.as_ref().and_then(unsupported_feature) {
+        return ClaimStep::Refuse(message);
     }
-    if spec.data_source.is_some() || spec.data_source_ref.is_some() {
-        return ClaimStep::Refuse("dataSource is not supported: the volume would be empty");
-    }
-    if spec.volume_mode.as_deref() == Some("Block") {
-        return ClaimStep::Refuse("volumeMode Block is not supported: volumes are directories");
-    }
-    if spec.access_modes.iter().flatten().any(|mode| !mode.starts_with("ReadWriteOnce")) {
-        return ClaimStep::Refuse(
-            "NodePath only supports ReadWriteOnce and ReadWriteOncePod (1.22+) access modes",
-        );
-    }
+
     let node_path = class.parameters.as_ref().and_then(|parameters| parameters.get(NODE_PATH));
     let node_path = node_path.filter(|path| !path.is_empty()).map(|path| path.trim_end_matches('/'));
     if node_path.is_some_and(|path| !is_valid_node_path(path)) {
@@ -120,6 +112,21 @@ pub(super) fn claim_step(
     ClaimStep::Provision(Box::new(volume))
 }
 
+/// Why a directory cannot be the volume that a PVC requests, if so.
+fn unsupported_feature(spec: &PersistentVolumeClaimSpec) -> Option<&'static str> {
+    if spec.selector.is_some() {
+        Some("claim.Spec.Selector is not supported")
+    } else if spec.data_source.is_some() || spec.data_source_ref.is_some() {
+        Some("dataSource is not supported: the volume would be empty")
+    } else if spec.volume_mode.as_deref() == Some("Block") {
+        Some("volumeMode Block is not supported: volumes are directories")
+    } else if spec.access_modes.iter().flatten().any(|mode| !mode.starts_with("ReadWriteOnce")) {
+        Some("NodePath only supports ReadWriteOnce and ReadWriteOncePod (1.22+) access modes")
+    } else {
+        None
+    }
+}
+
 /// The type that the PVC or else its class asks for, or `None` if that is not a known one.
 fn requested_type(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<VolumeType> {
     let name = annotation(&claim.metadata, VOLUME_TYPE).or(annotation(&class.metadata, DEFAULT_VOLUME_TYPE));
@@ -139,6 +146,7 @@ pub(super) fn host_path_fallback(
     if requested_type(claim, class) != Some(VolumeType::Local) || local_path::supports_local_volumes(node) {
         return None;
     }
+
     Some(format!(
         "node {} runs an older Skiff, so the volume has the type hostPath, whose files backup tools such as Velero skip; \
          upgrade the node to get local volumes",
@@ -158,13 +166,15 @@ fn is_valid_node_path(path: &str) -> bool {
 pub(super) fn ignored_parameters(class: &StorageClass) -> Option<String> {
     let names = class.parameters.iter().flat_map(|parameters| parameters.keys());
     let ignored: Vec<&String> = names.filter(|name| *name != NODE_PATH).collect();
+    if ignored.is_empty() {
+        return None;
+    }
+
     let class = class.metadata.name.as_deref().unwrap_or_default();
-    (!ignored.is_empty()).then(|| {
-        format!(
-            "only {NODE_PATH} is supported, and directories are always named VOLUME_NAMESPACE_PVC; these parameters of \
-             StorageClass {class:?} have no effect: {ignored:?}"
-        )
-    })
+    Some(format!(
+        "only {NODE_PATH} is supported, and directories are always named VOLUME_NAMESPACE_PVC; these parameters of \
+         StorageClass {class:?} have no effect: {ignored:?}"
+    ))
 }
 
 pub(super) fn volume_name(claim: &PersistentVolumeClaim) -> String {
@@ -183,6 +193,7 @@ fn new_volume(
     let namespace = text(&claim.metadata.namespace);
     let claim_name = text(&claim.metadata.name);
     let path = format!("{directory}/{}", directory_name(&name, &namespace, &claim_name));
+
     let node_name = text(&node.metadata.name);
     let hostname =
         node.metadata.labels.as_ref().and_then(|labels| labels.get(HOSTNAME)).unwrap_or(&node_name);
@@ -219,35 +230,41 @@ fn expansion_step(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> C
     if !local_path::is_local_path(volume) || !volumes::is_prebound_to(volume, claim) {
         return ClaimStep::Nothing;
     }
-    let storage = |amounts: Option<&pod_rules::resources::ResourceList>| amounts?.get("storage").cloned();
-    let size = |text: &Option<k8s_openapi::apimachinery::pkg::api::resource::Quantity>| {
-        Quantity::parse(&text.as_ref()?.0).ok()
-    };
-    let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
-    let wanted = storage(requests);
-    let capacity = storage(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()));
-    let reported = storage(claim.status.as_ref().and_then(|status| status.capacity.as_ref()));
-    if let Some(wanted) = wanted.clone().filter(|_| size(&wanted) > size(&capacity)) {
+
+    let requested =
+        claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref()?.get("storage"));
+    let capacity = volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()?.get("storage"));
+    if let Some(requested) = requested
+        && parse_size(requested) > capacity.and_then(parse_size)
+    {
         let mut larger = volume.clone();
         let spec = larger.spec.get_or_insert_default();
-        spec.capacity.get_or_insert_default().insert("storage".to_owned(), wanted);
+        spec.capacity.get_or_insert_default().insert("storage".to_owned(), requested.clone());
         return ClaimStep::ExpandVolume(Box::new(larger));
     }
-    match capacity.clone().filter(|_| reported.is_some() && size(&capacity) > size(&reported)) {
-        Some(capacity) => {
-            let mut grown = claim.clone();
-            let status = grown.status.get_or_insert_default();
-            status.capacity.get_or_insert_default().insert("storage".to_owned(), capacity);
-            ClaimStep::RecordExpansion(Box::new(grown))
-        }
-        None => ClaimStep::Nothing,
+
+    let reported = claim.status.as_ref().and_then(|status| status.capacity.as_ref()?.get("storage"));
+    if let (Some(capacity), Some(reported)) = (capacity, reported)
+        && parse_size(capacity) > parse_size(reported)
+    {
+        let mut grown = claim.clone();
+        let status = grown.status.get_or_insert_default();
+        status.capacity.get_or_insert_default().insert("storage".to_owned(), capacity.clone());
+        return ClaimStep::RecordExpansion(Box::new(grown));
     }
+
+    ClaimStep::Nothing
+}
+
+fn parse_size(size: &ApiQuantity) -> Option<Quantity> {
+    Quantity::parse(&size.0).ok()
 }
 
 /// The next step for a PV. `node` is its node, if that still exists.
 pub(super) fn volume_step(volume: &PersistentVolume, node: Option<&Node>) -> VolumeStep {
     let Some(node_name) = local_path::reclaiming_node(volume) else { return VolumeStep::Nothing };
     let name = volume.metadata.name.as_deref().unwrap_or_default();
+
     // The directory is kept if the reclaim policy says so, and is lost with its node.
     if let Some(node) = node
         && local_path::awaits_removal_from(volume, node_name)
@@ -260,6 +277,7 @@ pub(super) fn volume_step(volume: &PersistentVolume, node: Option<&Node>) -> Vol
             None => return VolumeStep::RequestRemoval(node_name.to_owned()),
         }
     }
+
     if volume.metadata.deletion_timestamp.is_none() {
         VolumeStep::Delete
     } else if volume.metadata.finalizers.iter().flatten().any(|one| one == FINALIZER) {

@@ -60,10 +60,11 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
     let queue: WorkQueue<String> = WorkQueue::with_max_backoff(MAX_BACKOFF);
     let keys = queue.clone();
     informers.namespaces.on_change(move |change| {
-        if change.new.is_none_or(|namespace| plan::is_ours(namespace)) {
+        if change.new.is_none_or(|namespace| plan::awaits_content_deletion(namespace)) {
             keys.add(ObjectKey::of(&**change.latest()).name);
         }
     });
+
     let keys = queue.clone();
     let namespaces = informers.namespaces.clone();
     resources.on_kind(move |watched| {
@@ -71,13 +72,18 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
         let namespaces = namespaces.clone();
         watched.objects.on_change(Box::new(move |change| {
             let namespace = change.latest().metadata().namespace.as_deref().unwrap_or("");
-            let is_ours =
-                || namespaces.get(&ObjectKey::new("", namespace)).is_some_and(|found| plan::is_ours(&found));
-            if change.new.is_none() && !namespace.is_empty() && is_ours() {
+            if change.new.is_some() || namespace.is_empty() {
+                return;
+            }
+            if namespaces
+                .get(&ObjectKey::new("", namespace))
+                .is_some_and(|found| plan::awaits_content_deletion(&found))
+            {
                 keys.add_after(namespace.to_owned(), DEBOUNCE);
             }
         }));
     });
+
     let controller = Controller {
         context: context.clone(),
         namespaces: informers.namespaces.clone(),
@@ -91,16 +97,18 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
 impl Controller {
     async fn reconcile(&self, name: &str) -> kube::Result<Next> {
         let cached = self.namespaces.get(&ObjectKey::new("", name));
-        let Some(cached) = cached.filter(|cached| plan::is_ours(cached)) else {
+        let Some(cached) = cached.filter(|cached| plan::awaits_content_deletion(cached)) else {
             self.seen.lock().remove(name);
             return Ok(Next::Done);
         };
+
         let api: Api<Namespace> = Api::all(self.context.client.clone());
-        // Live: content must never be deleted because an older namespace had this name.
+        // Read live: content must never be deleted because an older namespace had this name.
         let Some(mut namespace) = api.get_opt(name).await? else { return Ok(Next::Done) };
-        if namespace.metadata.uid != cached.metadata.uid || !plan::is_ours(&namespace) {
+        if namespace.metadata.uid != cached.metadata.uid || !plan::awaits_content_deletion(&namespace) {
             return Ok(Next::Done);
         }
+
         let earliest_finalization = self.first_seen(name, &namespace.metadata.uid) + MIN_TERMINATION_DELAY;
         let content = self.delete_content(name).await;
         if let Some(conditions) = plan::conditions(&namespace, &content, self.context.clock.now()) {
@@ -108,6 +116,7 @@ impl Controller {
                 Some(NamespaceStatus { phase: Some("Terminating".to_owned()), conditions: Some(conditions) });
             namespace = api.replace_status(name, &PostParams::default(), &namespace).await?;
         }
+
         if !content.is_empty() {
             return Ok(Next::After(RECHECK_INTERVAL));
         }
@@ -115,15 +124,9 @@ impl Controller {
         if now < earliest_finalization {
             return Ok(Next::After(earliest_finalization - now));
         }
-        match api
-            .replace_subresource(
-                "finalize",
-                name,
-                &PostParams::default(),
-                &plan::without_finalizer(&namespace),
-            )
-            .await
-        {
+
+        let finalized = plan::without_finalizer(&namespace);
+        match api.replace_subresource("finalize", name, &PostParams::default(), &finalized).await {
             Ok(_) => Ok(Next::Done),
             Err(error) if is_not_found(&error) => Ok(Next::Done),
             Err(error) => Err(error),
@@ -132,14 +135,15 @@ impl Controller {
 
     fn first_seen(&self, name: &str, uid: &Option<String>) -> Instant {
         let mut seen = self.seen.lock();
-        match seen.get(name) {
-            Some(deletion) if deletion.uid == *uid => deletion.at,
-            _ => {
-                let now = Instant::now();
-                seen.insert(name.to_owned(), SeenDeletion { uid: uid.clone(), at: now });
-                now
-            }
+        if let Some(deletion) = seen.get(name)
+            && deletion.uid == *uid
+        {
+            return deletion.at;
         }
+
+        let now = Instant::now();
+        seen.insert(name.to_owned(), SeenDeletion { uid: uid.clone(), at: now });
+        now
     }
 
     /// Deletes a namespace's content and reports what remains. A kind that fails does not keep the others from being deleted.
@@ -153,6 +157,7 @@ impl Controller {
             }
         };
         content.discovery_failure = plan::describe_stale_discovery(&found.missing);
+
         let kinds = found.kinds.iter().filter(|kind| kind.namespaced && kind.supports(&["delete"]));
         let (first, others): (Vec<&DiscoveredKind>, Vec<&DiscoveredKind>) =
             kinds.partition(|kind| kind.name() == plan::DELETED_FIRST);
@@ -160,14 +165,14 @@ impl Controller {
             for kind in kinds {
                 match self.delete_kind(namespace, kind).await {
                     Ok(remaining) => {
-                        content.record_remaining(
-                            &format!("{}.{}", kind.api.plural, kind.api.group),
-                            remaining.iter(),
-                        );
+                        let resource = format!("{}.{}", kind.api.plural, kind.api.group);
+                        content.record_remaining(&resource, remaining.iter());
                     }
                     Err(error) => content.failures.push(message(&error)),
                 }
             }
+
+            // Nothing else is deleted while pods remain, as in upstream's `deleteAllContent`.
             if !content.remaining.is_empty() {
                 break;
             }
@@ -185,6 +190,7 @@ impl Controller {
         if !objects.iter().any(plan::needs_deletion) {
             return Ok(objects);
         }
+
         delete_all(&api, kind, &objects).await?;
         live::list_metadata(&api).await
     }
@@ -194,6 +200,7 @@ impl Controller {
         if !kind.supports(&["list"]) {
             return Ok(None);
         }
+
         match live::list_metadata(api).await {
             Ok(objects) => Ok(Some(objects)),
             Err(error) if is_method_not_allowed(&error) => Ok(None),
@@ -216,6 +223,7 @@ async fn delete_all(api: &MetadataApi, kind: &DiscoveredKind, listed: &[ObjectMe
             result => return result,
         }
     }
+
     for object in listed {
         let preconditions = Preconditions { uid: object.uid.clone(), resource_version: None };
         let parameters = DeleteParams::background().preconditions(preconditions);

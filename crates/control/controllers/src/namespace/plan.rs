@@ -52,6 +52,7 @@ pub fn describe_stale_discovery(api_versions: &[String]) -> Option<String> {
     if api_versions.is_empty() {
         return None;
     }
+
     let mut causes: Vec<String> = api_versions
         .iter()
         .map(|version| format!("{version}: stale GroupVersion discovery: {version}"))
@@ -72,8 +73,8 @@ pub fn needs_deletion(object: &ObjectMeta) -> bool {
         || finalizers.any(|name| name == "foregroundDeletion" || name == "orphan")
 }
 
-/// Whether this controller has work with a namespace.
-pub fn is_ours(namespace: &Namespace) -> bool {
+/// Whether a namespace is terminating and still has this controller's finalizer.
+pub fn awaits_content_deletion(namespace: &Namespace) -> bool {
     namespace.metadata.deletion_timestamp.is_some()
         && finalizers(namespace).iter().any(|name| name == FINALIZER)
 }
@@ -116,12 +117,14 @@ pub fn conditions(
 ) -> Option<Vec<NamespaceCondition>> {
     let status = namespace.status.clone().unwrap_or_default();
     let before = status.conditions.unwrap_or_default();
+
     let mut after = before.clone();
-    for (kind, ConditionState { status, reason, message }) in condition_texts(content) {
+    for (kind, ConditionState { status, reason, message }) in condition_states(content) {
         let known = after.iter_mut().find(|condition| condition.type_ == kind);
-        let same_status = known.as_ref().is_some_and(|known| known.status == status);
-        let since =
-            known.as_ref().filter(|_| same_status).and_then(|known| known.last_transition_time.clone());
+        let since = match &known {
+            Some(known) if known.status == status => known.last_transition_time.clone(),
+            _ => None,
+        };
         let condition = NamespaceCondition {
             type_: kind.to_owned(),
             status: status.to_owned(),
@@ -129,24 +132,29 @@ pub fn conditions(
             message: Some(message),
             last_transition_time: Some(since.unwrap_or(Time(now))),
         };
+
         match known {
             Some(known) => *known = condition,
             None => after.push(condition),
         }
     }
-    (after != before || status.phase.as_deref() != Some("Terminating")).then_some(after)
+
+    let is_up_to_date = after == before && status.phase.as_deref() == Some("Terminating");
+    if is_up_to_date { None } else { Some(after) }
 }
 
-fn condition_texts(content: &Content) -> [(&'static str, ConditionState); 5] {
-    let listed = |counts: &BTreeMap<String, usize>, word: &str| {
-        let parts: Vec<String> =
-            counts.iter().map(|(name, count)| format!("{name} {word} {count} resource instances")).collect();
-        parts.join(", ")
-    };
+fn describe_counts(counts: &BTreeMap<String, usize>, word: &str) -> String {
+    let parts: Vec<String> =
+        counts.iter().map(|(name, count)| format!("{name} {word} {count} resource instances")).collect();
+    parts.join(", ")
+}
+
+fn condition_states(content: &Content) -> [(&'static str, ConditionState); 5] {
     let discovery = match &content.discovery_failure {
         None => ConditionState::clear("ResourcesDiscovered", "All resources successfully discovered"),
         Some(failure) => ConditionState::obstructed("DiscoveryFailed", failure.clone()),
     };
+
     let deletion = match content.failures.as_slice() {
         [] => {
             let text = "All content successfully deleted, may be waiting on finalization";
@@ -163,19 +171,22 @@ fn condition_texts(content: &Content) -> [(&'static str, ConditionState); 5] {
             )
         }
     };
+
     let remaining = if content.remaining.is_empty() {
         ConditionState::clear("ContentRemoved", "All content successfully removed")
     } else {
-        let all = listed(&content.remaining, "has");
+        let all = describe_counts(&content.remaining, "has");
         ConditionState::obstructed("SomeResourcesRemain", format!("Some resources are remaining: {all}"))
     };
+
     let finalizers = if content.finalizers.is_empty() {
         ConditionState::clear("ContentHasNoFinalizers", "All content-preserving finalizers finished")
     } else {
-        let all = listed(&content.finalizers, "in");
+        let all = describe_counts(&content.finalizers, "in");
         let text = format!("Some content in the namespace has finalizers remaining: {all}");
         ConditionState::obstructed("SomeFinalizersRemain", text)
     };
+
     // Group versions of our own discovery are always well formed.
     let parsing = ConditionState::clear("ParsedGroupVersions", "All legacy kube types successfully parsed");
     [

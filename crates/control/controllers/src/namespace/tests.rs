@@ -30,7 +30,7 @@ fn only_a_terminating_namespace_with_the_finalizer_is_processed() {
         (json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}), false),
     ];
     for (value, expected) in cases {
-        assert_eq!(plan::is_ours(&namespace(value.clone())), expected, "{value}");
+        assert_eq!(plan::awaits_content_deletion(&namespace(value.clone())), expected, "{value}");
     }
     let both = namespace(json!({"metadata": {"name": "a"}, "spec": {"finalizers": ["kubernetes", "x/y"]}}));
     assert_eq!(plan::finalizers(&plan::without_finalizer(&both)), ["x/y"], "those of others stay");

@@ -51,14 +51,18 @@ pub fn start(context: &Context, informers: &Informers, allocations: Allocations)
     let allocator = Allocator {
         client: context.client.clone(),
         nodes: informers.nodes.clone(),
-        waiting: informers.nodes.index(|node| Vec::from_iter(pod_cidrs(node).is_empty().then(String::new))),
+        waiting: informers
+            .nodes
+            .index(|node| if pod_cidrs(node).is_empty() { vec![String::new()] } else { Vec::new() }),
         recorder: Recorder::new(context, "cidrAllocator", None),
         allocations: Arc::new(Mutex::new(allocations)),
     };
+
     let queue: WorkQueue<String> = WorkQueue::new();
     let keys = queue.clone();
     let follower = allocator.clone();
     informers.nodes.on_change(move |change| follower.node_changed(&change, &keys));
+
     let caches: [&dyn Cache; 1] = [&informers.nodes];
     let workers = Workers { name: "node-ipam", queue, count: WORKERS };
     wiring::run(context, workers, &caches, allocator, wiring::call!(reconcile));
@@ -88,11 +92,12 @@ impl Allocator {
     async fn reconcile(&self, name: &str) -> kube::Result<Next> {
         let Some(node) = self.nodes.get(&ObjectKey::new("", name)) else { return Ok(Next::Done) };
         let has_range = node.spec.as_ref().is_some_and(|spec| spec.pod_cidr.is_some());
-        if let Some(other) = self.nodes.unreadable().first().filter(|_| !has_range) {
+        if !has_range && let Some(other) = self.nodes.unreadable().first() {
             let note = format!("node {other} is unreadable and may hold any pod CIDR; restore or delete it");
             self.warn(&node, "CIDRAssignmentFailed", note);
             return Ok(Next::After(UNREADABLE_RECHECK));
         }
+
         let decision = self.allocations.lock().decide(name, &node);
         match decision {
             Decision::Settled => Ok(Next::Done),
@@ -118,6 +123,7 @@ impl Allocator {
             "metadata": {"uid": node.metadata.uid, "resourceVersion": node.metadata.resource_version},
             "spec": {"podCIDR": texts.first(), "podCIDRs": texts},
         });
+
         let nodes: Api<Node> = Api::all(self.client.clone());
         match nodes.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await {
             Ok(_) => Ok(Next::Done),
@@ -133,7 +139,7 @@ impl Allocator {
 
     fn warn(&self, node: &Node, reason: &str, note: String) {
         let name = node.metadata.name.clone();
-        // As kubelets do: an event of a node carries its name where the uid belongs.
+        // As in the kubelet's events, a node's name stands in for its UID.
         let object =
             ObjectReference { kind: Some("Node".to_owned()), uid: name.clone(), name, ..Default::default() };
         self.recorder.event(&object, EventType::Warning, reason, note);

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Node;
 struct Pool {
     whole: Range,
     prefix: u8,
-    /// The number of nodes that hold each used part. More than one only if another client wrote overlapping CIDRs.
+    /// The number of nodes that hold each used subnet. More than one only if another client wrote overlapping CIDRs.
     taken: BTreeMap<u128, u32>,
     /// The search starts after the last allocation, so that a released CIDR is not reused at once.
     next: u128,
@@ -18,28 +18,37 @@ struct Pool {
 
 impl Pool {
     fn allocate(&mut self) -> Option<Range> {
-        let parts = self.whole.subnet_count(self.prefix);
-        let free = |from: u128, to: u128| (from..to).find(|part| !self.taken.contains_key(part));
-        let part = free(self.next, parts).or_else(|| free(0, self.next.min(parts)))?;
-        self.taken.insert(part, 1);
-        self.next = part + 1;
-        self.whole.nth_subnet(self.prefix, part)
+        let count = self.whole.subnet_count(self.prefix);
+        let mut candidates = (self.next..count).chain(0..self.next.min(count));
+        let subnet = candidates.find(|subnet| !self.taken.contains_key(subnet))?;
+
+        self.taken.insert(subnet, 1);
+        self.next = subnet + 1;
+        self.whole.nth_subnet(self.prefix, subnet)
     }
 
-    /// Whether a node's range lies in parts of this pool that no other node holds.
+    /// Whether a node's range lies in subnets of this pool that no other node holds.
     fn has_one_holder(&self, range: &Range) -> bool {
         let Some((first, last)) = self.whole.overlapping_subnets(self.prefix, range) else { return false };
         self.whole.covers(range) && self.taken.range(first..=last).all(|(_, holders)| *holders == 1)
     }
 
-    fn set_allocated(&mut self, range: &Range, taken: bool) {
+    /// Whatever part of the range lies outside the pool is ignored.
+    fn add_holder(&mut self, range: &Range) {
         let Some((first, last)) = self.whole.overlapping_subnets(self.prefix, range) else { return };
-        // A range that a node cannot have is looked at no further than the pool's own end.
-        for part in first..=last {
-            let holders = self.taken.entry(part).or_insert(0);
-            *holders = if taken { holders.saturating_add(1) } else { holders.saturating_sub(1) };
+        for subnet in first..=last {
+            let holders = self.taken.entry(subnet).or_insert(0);
+            *holders = holders.saturating_add(1);
+        }
+    }
+
+    fn remove_holder(&mut self, range: &Range) {
+        let Some((first, last)) = self.whole.overlapping_subnets(self.prefix, range) else { return };
+        for subnet in first..=last {
+            let Some(holders) = self.taken.get_mut(&subnet) else { continue };
+            *holders = holders.saturating_sub(1);
             if *holders == 0 {
-                self.taken.remove(&part);
+                self.taken.remove(&subnet);
             }
         }
     }
@@ -69,7 +78,7 @@ pub enum RangesError {
     },
 }
 
-/// As upstream: at most this many bits between a cluster's range and a node's.
+/// At most this many bits between a cluster's mask and a node's (upstream's `clusterSubnetMaxDiff`).
 const MAX_MASK_DIFFERENCE: u8 = 16;
 
 /// The prefix length of a node's pod CIDR, by address family.
@@ -109,6 +118,7 @@ impl Allocations {
             if let Some(other) = pools.iter().find(|pool| pool.whole.is_v4() == whole.is_v4()) {
                 return Err(RangesError::SameFamily(other.whole, *whole));
             }
+
             let prefix = if whole.is_v4() { prefixes.ipv4 } else { prefixes.ipv6 };
             if whole.subnet_count(prefix) == 0 {
                 return Err(RangesError::TooSmall { whole: *whole, prefix });
@@ -116,6 +126,7 @@ impl Allocations {
             if prefix - whole.prefix() > MAX_MASK_DIFFERENCE {
                 return Err(RangesError::TooLarge { whole: *whole, prefix });
             }
+
             pools.push(Pool { whole: *whole, prefix, taken: BTreeMap::new(), next: 0 });
         }
         Ok(Self { pools, held: BTreeMap::new() })
@@ -126,7 +137,7 @@ impl Allocations {
         let ranges = pod_cidrs(node);
         if !ranges.is_empty() && self.held.get(name) != Some(&ranges) {
             self.release(name);
-            self.set_allocated(&ranges, true);
+            self.occupy(&ranges);
             self.held.insert(name.to_owned(), ranges);
         }
     }
@@ -134,11 +145,11 @@ impl Allocations {
     /// Releases the CIDRs of a deleted node.
     pub fn release(&mut self, name: &str) {
         if let Some(ranges) = self.held.remove(name) {
-            self.set_allocated(&ranges, false);
+            self.free(&ranges);
         }
     }
 
-    /// Decides for a node. What was decided and perhaps not written is decided again.
+    /// Decides for a node. An earlier assignment that may not have been written is returned again.
     pub fn decide(&mut self, name: &str, node: &Node) -> Decision {
         let assigned = pod_cidrs(node);
         if !assigned.is_empty() {
@@ -151,14 +162,17 @@ impl Allocations {
         if let Some(held) = self.held.get(name) {
             return Decision::Assign(held.clone());
         }
+
+        // A dual-stack node gets a CIDR of each family, or none.
         let mut allocated = Vec::new();
         for pool in &mut self.pools {
             allocated.extend(pool.allocate());
         }
         if allocated.len() < self.pools.len() {
-            self.set_allocated(&allocated, false);
+            self.free(&allocated);
             return Decision::Exhausted;
         }
+
         self.held.insert(name.to_owned(), allocated.clone());
         Decision::Assign(allocated)
     }
@@ -168,21 +182,30 @@ impl Allocations {
         if ranges.iter().all(|range| self.pools.iter().any(|pool| pool.has_one_holder(range))) {
             return None;
         }
+
         let shares = |held: &[Range]| held.iter().any(|one| ranges.iter().any(|other| one.overlaps(other)));
         let mut others = self.held.iter().filter(|(other, held)| *other != name && shares(held));
         others.next().map(|(other, _)| other.as_str())
     }
 
-    fn set_allocated(&mut self, ranges: &[Range], taken: bool) {
+    fn occupy(&mut self, ranges: &[Range]) {
         for pool in &mut self.pools {
-            for range in ranges.iter() {
-                pool.set_allocated(range, taken);
+            for range in ranges {
+                pool.add_holder(range);
+            }
+        }
+    }
+
+    fn free(&mut self, ranges: &[Range]) {
+        for pool in &mut self.pools {
+            for range in ranges {
+                pool.remove_holder(range);
             }
         }
     }
 }
 
-/// The ranges that a node has, the main one first. What cannot be read is none.
+/// The pod CIDRs of a node, the primary one first. Those that cannot be parsed are skipped.
 pub fn pod_cidrs(node: &Node) -> Vec<Range> {
     let Some(spec) = &node.spec else { return Vec::new() };
     let all: Vec<&String> = match &spec.pod_cidrs {

@@ -58,6 +58,13 @@ struct Heartbeat {
     observed_at: Instant,
 }
 
+impl Heartbeat {
+    /// A node's grace period starts when it is first seen.
+    fn first_seen(now: Instant) -> Self {
+        Self { lease: None, status: None, observed_at: now }
+    }
+}
+
 /// Keeps nodes' conditions and taints up to date.
 #[derive(Clone)]
 pub struct Monitor {
@@ -104,19 +111,11 @@ impl Monitor {
 
     /// Records a node's Lease.
     pub fn observe_lease(&self, name: &str, lease: Option<&Lease>) {
-        let Some(renewed) =
-            lease.and_then(|lease| lease.spec.as_ref()).and_then(|spec| spec.renew_time.clone())
-        else {
-            return;
-        };
+        let Some(renewed) = lease.and_then(|lease| lease.spec.as_ref()?.renew_time.clone()) else { return };
 
         let now = Instant::now();
         let mut heartbeats = self.heartbeats.lock();
-        let known = heartbeats.entry(name.to_owned()).or_insert_with(|| Heartbeat {
-            lease: None,
-            status: None,
-            observed_at: now,
-        });
+        let known = heartbeats.entry(name.to_owned()).or_insert(Heartbeat::first_seen(now));
         if known.lease.as_ref() != Some(&renewed) {
             self.reconnections.lock().observe_renewal(known.observed_at, now);
             known.lease = Some(renewed);
@@ -137,11 +136,7 @@ impl Monitor {
                 let beat = plan::condition(node, "Ready").and_then(|ready| ready.last_heartbeat_time.clone());
                 let now = Instant::now();
                 let mut heartbeats = self.heartbeats.lock();
-                let known = heartbeats.entry(name.to_owned()).or_insert_with(|| Heartbeat {
-                    lease: None,
-                    status: None,
-                    observed_at: now,
-                });
+                let known = heartbeats.entry(name.to_owned()).or_insert(Heartbeat::first_seen(now));
                 if beat != known.status {
                     known.status = beat;
                     known.observed_at = now;
@@ -222,7 +217,7 @@ impl Monitor {
             health = Health::Alive(left);
         }
         if matches!(health, Health::Lost(_)) {
-            // The cache alone never condemns a node: the renewal may only be late in the watch.
+            // The cache alone never makes a node lost: the renewal may only be late in the watch.
             if !self.read_lease(name).await? {
                 return Ok(Next::After(OUTAGE_RETRY_INTERVAL));
             }

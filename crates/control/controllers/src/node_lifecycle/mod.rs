@@ -53,6 +53,7 @@ pub fn start(context: &Context, informers: &Informers, policy: &Policy) {
 pub fn start_taint_eviction(context: &Context, informers: &Informers) {
     let queue: WorkQueue<ObjectKey> = WorkQueue::new();
     register_evictor_handlers(informers, &queue);
+
     let evictor = Evictor::new(context, informers);
     let caches: [&dyn Cache; 2] = [&informers.nodes, &informers.pods];
     let workers = Workers { name: "taint-eviction", queue, count: WORKERS };
@@ -114,11 +115,6 @@ fn register_evictor_handlers(informers: &Informers, queue: &WorkQueue<ObjectKey>
     let keys = queue.clone();
     let nodes = informers.nodes.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
-        fn eviction_inputs(pod: &Arc<PartialPod>) -> Option<impl PartialEq> {
-            let node = Some(node_name(pod)).filter(|node| !node.is_empty())?;
-            Some((&pod.metadata.uid, node, is_deleting(pod), tolerations(pod)))
-        }
-
         // A later change of the node's taints queues its pods.
         let is_tainted = |pod: &Arc<PartialPod>| {
             nodes
@@ -132,4 +128,13 @@ fn register_evictor_handlers(informers: &Informers, queue: &WorkQueue<ObjectKey>
             keys.add(ObjectKey::of(&**change.latest()));
         }
     });
+}
+
+/// The parts of a scheduled pod that decide about its eviction.
+fn eviction_inputs(pod: &Arc<PartialPod>) -> Option<impl PartialEq> {
+    let node = node_name(pod);
+    if node.is_empty() {
+        return None;
+    }
+    Some((&pod.metadata.uid, node, is_deleting(pod), tolerations(pod)))
 }

@@ -119,7 +119,7 @@ fn evicting_key(node: &Node) -> Option<&'static str> {
     }
 }
 
-fn is_own(taint: &Taint, effect: &str) -> bool {
+fn is_readiness_taint(taint: &Taint, effect: &str) -> bool {
     taint.effect == effect && (taint.key == NOT_READY || taint.key == UNREACHABLE)
 }
 
@@ -128,12 +128,12 @@ fn is_managed(taint: &Taint) -> bool {
     if taint.effect == NO_SCHEDULE {
         return taint.key == UNSCHEDULABLE || CONDITION_TAINTS.iter().any(|(_, _, key)| *key == taint.key);
     }
-    is_own(taint, NO_EXECUTE)
+    is_readiness_taint(taint, NO_EXECUTE)
 }
 
 /// Whether evictions from this node would begin, and so need a permission.
 pub fn begins_eviction(node: &Node) -> bool {
-    evicting_key(node).is_some() && !taints(node).iter().any(|taint| is_own(taint, NO_EXECUTE))
+    evicting_key(node).is_some() && !taints(node).iter().any(|taint| is_readiness_taint(taint, NO_EXECUTE))
 }
 
 /// The taints that the node should have; `None` if it has them. Those of others stay as they are, in their places.
@@ -149,10 +149,10 @@ pub fn wanted_taints(node: &Node, permission: EvictionPermission, now: Timestamp
         wanted.push((key, NO_EXECUTE));
     }
 
-    // A node that was not ready and now is silent has been in trouble since it was not ready.
+    // When `unreachable` replaces `not-ready`, the time is carried over, so that tolerations do not start again.
     let since = taints(node)
         .iter()
-        .filter(|taint| is_own(taint, NO_EXECUTE))
+        .filter(|taint| is_readiness_taint(taint, NO_EXECUTE))
         .find_map(|taint| taint.time_added.clone());
 
     let mut after: Vec<Taint> = taints(node)

@@ -83,6 +83,10 @@ pub fn zone_key(node: &Node) -> String {
     if region.is_empty() && zone.is_empty() { String::new() } else { format!("{region}:\0:{zone}") }
 }
 
+fn is_excluded(node: &Node) -> bool {
+    node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE_DISRUPTION))
+}
+
 impl Zones {
     /// No zones yet.
     pub fn new(policy: Policy) -> Self {
@@ -95,11 +99,7 @@ impl Zones {
         let member = node.map(|node| Member {
             zone: zone_key(node),
             is_ready: is_ready(node),
-            is_counted: !node
-                .metadata
-                .labels
-                .as_ref()
-                .is_some_and(|labels| labels.contains_key(EXCLUDE_DISRUPTION)),
+            is_counted: !is_excluded(node),
         });
         if member.as_ref() == self.nodes.get(name) {
             return false;
@@ -111,9 +111,12 @@ impl Zones {
         self.next.retain(|zone, _| modes.contains_key(zone));
 
         if before.is_some_and(|before| !before.is_ready) && node.is_some_and(is_ready) {
-            let halted = |zone: &String| self.modes.get(zone).is_some_and(|mode| !mode.evicts());
-            let resumed = modes.iter().filter(|(zone, mode)| mode.evicts() && halted(zone));
-            self.next.extend(resumed.map(|(zone, _)| (zone.clone(), now + self.policy.grace)));
+            for (zone, mode) in &modes {
+                let was_halted = self.modes.get(zone).is_some_and(|mode| !mode.evicts());
+                if was_halted && mode.evicts() {
+                    self.next.insert(zone.clone(), now + self.policy.grace);
+                }
+            }
         }
 
         self.modes = modes;
@@ -152,28 +155,29 @@ impl Zones {
         }
 
         let all_failed = zones.values().all(|counts| counts.counted == counts.failed);
-        let mode = |Counts { counted, failed, .. }| {
-            if counted == 0 {
-                return Mode::Normal;
-            }
-            if all_failed {
-                return Mode::Lifted;
-            }
-            // A whole zone failed while others are healthy: evict at the normal rate.
-            if counted == failed {
-                return Mode::Normal;
-            }
+        zones.into_iter().map(|(zone, counts)| (zone, self.mode_for(counts, all_failed))).collect_btree()
+    }
 
-            // One or two failed nodes are no sign of a partition, however small the zone (upstream's
-            // `ComputeZoneState`).
-            let is_unhealthy = failed > 2 && failed as f64 / counted as f64 >= self.policy.unhealthy_zone;
-            if !is_unhealthy {
-                return Mode::Normal;
-            }
-            if counted > self.policy.large_zone { Mode::Slow } else { Mode::Halted }
-        };
+    /// `all_failed` says that no zone has a ready node.
+    fn mode_for(&self, Counts { counted, failed, .. }: Counts, all_failed: bool) -> Mode {
+        if counted == 0 {
+            return Mode::Normal;
+        }
+        if all_failed {
+            return Mode::Lifted;
+        }
+        // A whole zone failed while others are healthy: evict at the normal rate.
+        if counted == failed {
+            return Mode::Normal;
+        }
 
-        zones.into_iter().map(|(zone, counts)| (zone, mode(counts))).collect_btree()
+        // One or two failed nodes are no sign of a partition, however small the zone (upstream's
+        // `ComputeZoneState`).
+        let is_unhealthy = failed > 2 && failed as f64 / counted as f64 >= self.policy.unhealthy_zone;
+        if !is_unhealthy {
+            return Mode::Normal;
+        }
+        if counted > self.policy.large_zone { Mode::Slow } else { Mode::Halted }
     }
 
     /// The mode of a node's zone.
@@ -196,7 +200,8 @@ impl Zones {
             Mode::Normal => interval(self.policy.eviction_rate),
             Mode::Slow => interval(self.policy.secondary_eviction_rate),
             // No event reports the end of a mode that is caused by missed renewals alone.
-            Mode::Halted | Mode::Lifted => return Err((mode != self.mode(name)).then_some(RENEW_INTERVAL)),
+            Mode::Halted | Mode::Lifted if mode != self.mode(name) => return Err(Some(RENEW_INTERVAL)),
+            Mode::Halted | Mode::Lifted => return Err(None),
         };
         let interval = interval.ok_or(None)?;
 

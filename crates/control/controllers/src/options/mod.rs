@@ -28,7 +28,7 @@ pub const NAME: &str = "kube-controller-manager";
 /// The default port for health checks and metrics.
 pub const PORT: u16 = 10257;
 
-/// The program, and its stock flags that are not honoured.
+/// The program, and the upstream flags that it does not honour.
 pub static PROGRAM: Program =
     Program { name: NAME, table: include_str!("flags.txt"), log_targets: &["controllers", "component"] };
 
@@ -106,6 +106,7 @@ pub fn without_private_keys(bundle: String) -> String {
     if !bundle.contains("PRIVATE KEY") {
         return bundle;
     }
+
     tracing::warn!("--root-ca-file contains a private key; only its certificates are published");
     pki::rotation::certificates(&bundle).iter().map(|der| pki::certificate_pem(der)).collect()
 }
@@ -117,6 +118,7 @@ impl KubeControllerManagerFlags {
             Some(path) => without_private_keys(read_text("--root-ca-file", path)?),
             None => String::new(),
         };
+
         let certificate = self.cluster_signing_cert_file.as_ref();
         let key = self.cluster_signing_key_file.as_ref();
         let signer = self.signer("--cluster-signing", certificate, key)?;
@@ -125,6 +127,7 @@ impl KubeControllerManagerFlags {
             signer.is_none() || signers.is_empty(),
             "--cluster-signing-cert-file cannot be combined with the flags of single signers"
         );
+
         // `cluster-info` is not created: these flags do not include the server's public address.
         Ok(crate::Config {
             root_ca,
@@ -160,11 +163,12 @@ impl KubeControllerManagerFlags {
                 &self.cluster_signing_kubelet_serving_key_file,
             ),
         ];
+
         let mut signers = Authorities::new();
         for (name, prefix, certificate, key) in all {
-            signers.extend(
-                self.signer(prefix, certificate.as_ref(), key.as_ref())?.map(|signer| (name, signer)),
-            );
+            if let Some(signer) = self.signer(prefix, certificate.as_ref(), key.as_ref())? {
+                signers.insert(name, signer);
+            }
         }
         Ok(signers)
     }
@@ -181,12 +185,14 @@ impl KubeControllerManagerFlags {
         if certificate.as_os_str().is_empty() && key.as_os_str().is_empty() {
             return Ok(None);
         }
+
         let longest = self.cluster_signing_duration.try_into().context("--cluster-signing-duration")?;
         let files = [certificate.clone(), key.clone()];
         let signer = Reloading::from_files(files.clone(), move || {
+            let [certificate_file, key_file] = &files;
             let flag = format!("{prefix}-cert-file");
-            let certificate = read_text(&flag, &files[0])?;
-            let key = read_keys(&format!("{prefix}-key-file"), &files[1])?;
+            let certificate = read_text(&flag, certificate_file)?;
+            let key = read_keys(&format!("{prefix}-key-file"), key_file)?;
             let authority = Authority::from_pem(&certificate, &key, Entropy::from_os());
             anyhow::Ok(Arc::new(authority.context(flag)?.with_max_duration(longest)))
         });
@@ -196,6 +202,7 @@ impl KubeControllerManagerFlags {
     fn token_signer(&self) -> Result<Option<Arc<Signer>>> {
         let flag = "--service-account-private-key-file";
         let Some(path) = &self.service_account_private_key_file else { return Ok(None) };
+
         let signer = Signer::from_pem(&read_keys(flag, path)?);
         let signer = signer.with_context(|| format!("{flag}: {}", path.display()))?;
         Ok(Some(Arc::new(signer)))
@@ -204,10 +211,11 @@ impl KubeControllerManagerFlags {
     /// The allocator of pod CIDRs, with `--allocate-node-cidrs`.
     fn node_ranges(&self) -> Result<Option<Allocations>> {
         for cluster in &self.cluster_cidr {
-            let apart =
-                self.service_cluster_ip_range.iter().try_for_each(|range| check_no_overlap(cluster, range));
-            apart.context("--cluster-cidr")?;
+            for services in &self.service_cluster_ip_range {
+                check_no_overlap(cluster, services).context("--cluster-cidr")?;
+            }
         }
+
         if !self.allocate_node_cidrs {
             return Ok(None);
         }

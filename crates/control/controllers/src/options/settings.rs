@@ -65,9 +65,13 @@ impl ControllerSettings {
         if self.cluster_name != "kubernetes" {
             tracing::warn!("--cluster-name has no effect here; pass it to cloud-controller-manager");
         }
-        let collector = (!self.enable_garbage_collector).then(|| "-garbage-collector-controller".to_owned());
-        let controllers: Vec<String> = collector.into_iter().chain(self.controllers.clone()).collect();
-        let controllers = crate::Selection::new(&controllers).context("--controllers")?;
+
+        let mut selected = self.controllers.clone();
+        if !self.enable_garbage_collector {
+            selected.insert(0, "-garbage-collector-controller".to_owned());
+        }
+        let controllers = crate::Selection::new(&selected).context("--controllers")?;
+
         let threshold = usize::try_from(self.terminated_pod_gc_threshold).ok().filter(|pods| *pods > 0);
         Ok(crate::Config {
             node_lifecycle: self.nodes.policy(controllers.evicts_pods()),
@@ -91,6 +95,7 @@ impl ControllerSettings {
             self.node_cidr_mask_size.is_none_or(|size| size == 0) || cluster.len() == 1,
             "--node-cidr-mask-size: a dual-stack cluster needs --node-cidr-mask-size-ipv4 and --node-cidr-mask-size-ipv6"
         );
+
         let size = |own: Option<u8>, usual| {
             own.or(self.node_cidr_mask_size).filter(|size| *size > 0).unwrap_or(usual)
         };
@@ -102,6 +107,7 @@ impl ControllerSettings {
             prefixes.ipv4 <= 32 || !cluster.iter().any(|range| range.is_v4()),
             "--node-cidr-mask-size: at most 32 for IPv4"
         );
+
         Allocations::new(cluster, prefixes).context("--cluster-cidr")
     }
 }
@@ -172,6 +178,7 @@ impl HorizontalPodAutoscaling {
             self.concurrent_horizontal_pod_autoscaler_syncs > 0,
             "--concurrent-horizontal-pod-autoscaler-syncs must be greater than 0"
         );
+
         let span = |flag: &'static str, time: Duration| time.try_into().context(flag);
         Ok(crate::horizontal_pod_autoscaler::Settings {
             period: self.horizontal_pod_autoscaler_sync_period,

@@ -76,6 +76,7 @@ struct Controller {
     clock: Clock,
     claims: Informer<PersistentVolumeClaim>,
     volumes: Informer<PersistentVolume>,
+    /// PVs by the PVC that they are reserved for, or else by their class.
     offers: Index<PersistentVolume>,
     classes: Informer<StorageClass>,
     /// The pods without a node, by their PVCs.
@@ -92,6 +93,7 @@ pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::with_max_backoff(MAX_BACKOFF);
     let offers = informers.persistent_volumes.index(|volume| vec![volumes::index_value(volume)]);
     register_handlers(&queue, informers, &offers);
+
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
@@ -106,6 +108,7 @@ pub fn start(context: &Context, informers: &Informers) {
         volume_written: AtomicU64::default(),
         events: Recorder::new(context, "persistentvolume-controller", None),
     });
+
     let caches: [&dyn Cache; 4] = [
         &informers.persistent_volume_claims,
         &informers.persistent_volumes,
@@ -121,6 +124,7 @@ fn awaited_claims(pod: &PartialPod) -> Vec<ObjectKey> {
     if !status::node_name(pod).is_empty() || status::is_terminal(pod) {
         return Vec::new();
     }
+
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     volumes::pvcs_of(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim)).collect()
 }
@@ -141,23 +145,25 @@ fn register_handlers(queue: &WorkQueue<Key>, informers: &Informers, offers: &Ind
     });
     let claims_by_volume =
         claims.index(|claim| Vec::from_iter(volumes::volume_name(claim).map(str::to_owned)));
+
     let keys = queue.clone();
     let offers = offers.clone();
     claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
         let claim = change.latest();
         keys.add(Key::Claim(ObjectKey::of(&**claim)));
-        // Also those that the claim does not name: it may be deleted, or bound to another, while one is provisioned for it.
+        // This includes PVs that the PVC does not name: it may be deleted, or bound to another, while one is provisioned for it.
         let [reserved_for_claim, _] = volumes::lookup_values(claim);
         for volume in offers.get(&reserved_for_claim) {
             keys.add(Key::Volume(ObjectKey::of(&*volume)));
         }
     });
+
     let keys = queue.clone();
     let pending = pending_by_class.clone();
     informers.persistent_volumes.on_change(move |change: Change<'_, PersistentVolume>| {
         let volume = change.latest();
         let key = ObjectKey::of(&**volume);
-        // First, so that a claim gets its volume back before that is offered to others when its `claimRef` is removed.
+        // PVCs come first, so that one gets its PV back before that is offered to others when its `claimRef` is removed.
         enqueue_claims(&keys, &claims_by_volume, &key.name);
         keys.add(Key::Volume(key));
         match volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) {
@@ -165,13 +171,15 @@ fn register_handlers(queue: &WorkQueue<Key>, informers: &Informers, offers: &Ind
             None => enqueue_claims(&keys, &pending, volumes::class_of_volume(volume)),
         }
     });
+
     let keys = queue.clone();
     informers.storage_classes.on_change(move |change: Change<'_, StorageClass>| {
-        // It may be the default, which claims without a class wait for.
+        // It may be the default, which PVCs without a class wait for.
         for class in ["", change.latest().metadata.name.as_deref().unwrap_or_default()] {
             enqueue_claims(&keys, &pending_by_class, class);
         }
     });
+
     let keys = queue.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         if change.old.is_none() {
@@ -197,6 +205,7 @@ impl Controller {
         if tokio::time::timeout(CACHE_TIMEOUT, writes_observed).await.is_err() {
             return Ok(Next::After(CACHE_TIMEOUT));
         }
+
         let (involved_object, step) = match key {
             Key::Claim(key) => match self.claims.get(key) {
                 Some(claim) => (reference(&*claim), self.claim_step(key, &claim).await?),
@@ -207,8 +216,9 @@ impl Controller {
                 None => return Ok(Next::Done),
             },
         };
+
         if let Some(write) = step.write
-            && !self.write(write).await?
+            && self.write(write).await? == WriteOutcome::ObjectDeleted
         {
             return Ok(Next::Done);
         }
@@ -220,32 +230,38 @@ impl Controller {
 
     async fn claim_step(&self, key: &ObjectKey, claim: &PersistentVolumeClaim) -> kube::Result<Step> {
         let named = match volumes::volume_name(claim) {
-            Some(name) => match self.volumes.get(&ObjectKey::new("", name)) {
-                Some(volume) => Some(volume),
-                // The PV cache may lag behind the PVC cache, and `Lost` is permanent.
-                None => Api::<PersistentVolume>::all(self.client.clone()).get_opt(name).await?.map(Arc::new),
-            },
+            Some(name) => self.find_volume(name).await?,
             None => None,
         };
-        let class = volumes::class_of_claim(claim);
+
+        let class_name = volumes::class_of_claim(claim);
         let offers = volumes::lookup_values(claim);
         let candidates: Vec<_> = offers.iter().flat_map(|offer| self.offers.get(offer)).collect();
         let classes = self.classes.list();
+        let class = classes.iter().find(|class| class.metadata.name.as_deref() == Some(class_name));
         let waiting = if volumes::is_bound(claim) { Vec::new() } else { self.unscheduled_pods_using(key) };
+
         let related = ClaimContext {
             named: named.as_deref(),
             candidates: &candidates,
-            class: classes
-                .iter()
-                .find(|known| known.metadata.name.as_deref() == Some(class))
-                .map(|class| &**class),
+            class: class.map(Arc::as_ref),
             default_class: plan::default_class(&classes),
             waiting: &waiting,
         };
         Ok(plan::claim_step(claim, &related))
     }
 
-    /// Pods that use a claim and have no node yet.
+    async fn find_volume(&self, name: &str) -> kube::Result<Option<Arc<PersistentVolume>>> {
+        if let Some(cached) = self.volumes.get(&ObjectKey::new("", name)) {
+            return Ok(Some(cached));
+        }
+
+        // The PV cache may lag behind the PVC cache, and `Lost` is permanent.
+        let api: Api<PersistentVolume> = Api::all(self.client.clone());
+        Ok(api.get_opt(name).await?.map(Arc::new))
+    }
+
+    /// The names of the pods that use a PVC and have no node yet.
     fn unscheduled_pods_using(&self, claim: &ObjectKey) -> Vec<String> {
         let pods = self.waiting_pods.get(&claim.to_string());
         pods.iter().filter_map(|pod| pod.metadata.name.clone()).collect()
@@ -253,9 +269,11 @@ impl Controller {
 
     async fn volume_step(&self, volume: &PersistentVolume) -> kube::Result<Step> {
         let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-        let Some(claim_ref) = claim_ref.filter(|_| plan::claim_uid(volume).is_some()) else {
-            return Ok(plan::volume_step(volume, None));
+        let claim_ref = match claim_ref {
+            Some(claim_ref) if plan::claim_uid(volume).is_some() => claim_ref,
+            _ => return Ok(plan::volume_step(volume, None)),
         };
+
         let key = claim_key(claim_ref);
         let has_uid = |claim: &PersistentVolumeClaim| claim.metadata.uid == claim_ref.uid;
         let cached = self.claims.get(&key).filter(|claim| has_uid(claim));
@@ -267,6 +285,7 @@ impl Controller {
                 api.get_opt(&key.name).await?.filter(has_uid).map(Arc::new)
             }
         };
+
         let mut step = plan::volume_step(volume, claim.as_deref());
         if let Some((claim, event)) = claim.zip(step.claim_event.take()) {
             self.events.event(&reference(&*claim), event.kind, event.reason, event.message);
@@ -274,13 +293,14 @@ impl Controller {
         Ok(step)
     }
 
-    /// Writes with a resourceVersion precondition; false if the object was deleted.
-    async fn write(&self, write: Write) -> kube::Result<bool> {
+    /// Writes with a resourceVersion precondition.
+    async fn write(&self, write: Write) -> kube::Result<WriteOutcome> {
         let claims = |claim: &PersistentVolumeClaim| {
             let namespace = claim.metadata.namespace.as_deref().unwrap_or_default();
             Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), namespace)
         };
         let volumes = Api::<PersistentVolume>::all(self.client.clone());
+
         match write {
             Write::Claim(claim) => {
                 replace_object(&claims(&claim), &*claim, Part::Spec, &self.claim_written).await
@@ -300,6 +320,12 @@ impl Controller {
     }
 }
 
+#[derive(PartialEq, Eq)]
+enum WriteOutcome {
+    Written,
+    ObjectDeleted,
+}
+
 /// The part of an object that a write changes.
 enum Part {
     Spec,
@@ -311,7 +337,7 @@ async fn replace_object<K>(
     object: &K,
     part: Part,
     last_written: &AtomicU64,
-) -> kube::Result<bool>
+) -> kube::Result<WriteOutcome>
 where
     K: Object + serde::Serialize,
 {
@@ -321,13 +347,14 @@ where
         Part::Status => api.replace_status(name, &parameters, object).await,
         Part::Spec => api.replace(name, &parameters, object).await,
     };
+
     match written {
         Ok(object) => {
             let revision = object.meta().resource_version.as_deref().and_then(|text| text.parse().ok());
             last_written.fetch_max(revision.unwrap_or(0), Ordering::Relaxed);
-            Ok(true)
+            Ok(WriteOutcome::Written)
         }
-        Err(error) if is_not_found(&error) => Ok(false),
+        Err(error) if is_not_found(&error) => Ok(WriteOutcome::ObjectDeleted),
         Err(error) => Err(error),
     }
 }

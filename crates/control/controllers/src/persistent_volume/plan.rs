@@ -4,14 +4,14 @@
 //! The PV's side of a binding is written first: of two PVCs that choose the same PV, the later one gets a conflict. A
 //! PVC is bound once its own side is written.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api_client::events::EventType;
 use api_machinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{
-    ObjectReference, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimStatus,
-    PersistentVolumeStatus,
+    PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimStatus, PersistentVolumeStatus,
 };
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource;
@@ -69,7 +69,7 @@ impl Step {
 /// The objects that a PVC's next step depends on.
 #[derive(Clone, Copy, Default)]
 pub(super) struct ClaimContext<'a> {
-    /// The volume that the claim names.
+    /// The PV that the PVC names.
     pub named: Option<&'a PersistentVolume>,
     /// The PVs of its class, and those pre-bound to it.
     pub candidates: &'a [Arc<PersistentVolume>],
@@ -81,14 +81,13 @@ pub(super) struct ClaimContext<'a> {
 
 /// The newest default StorageClass.
 pub(super) fn default_class(classes: &[Arc<StorageClass>]) -> Option<&str> {
-    let is_default = |class: &&Arc<StorageClass>| {
-        DEFAULT_CLASS.iter().any(|key| annotation(&class.metadata, key) == Some("true"))
-    };
-    let defaults = classes.iter().filter(is_default);
-    let age = |class: &&Arc<StorageClass>| class.metadata.creation_timestamp.as_ref().map(|time| time.0);
-    // Of several of one age the first by name, as upstream has it.
-    let newest = defaults.reduce(|best, class| if age(&class) > age(&best) { class } else { best });
-    newest?.metadata.name.as_deref()
+    let defaults = classes
+        .iter()
+        .filter(|class| DEFAULT_CLASS.iter().any(|key| annotation(&class.metadata, key) == Some("true")));
+    // Of several of the same age, the first by name wins, as in upstream's `GetDefaultClass`.
+    let newest = defaults
+        .min_by_key(|class| Reverse(class.metadata.creation_timestamp.as_ref().map(|time| time.0)))?;
+    newest.metadata.name.as_deref()
 }
 
 /// The next step for a PVC.
@@ -96,18 +95,20 @@ pub(super) fn claim_step(claim: &PersistentVolumeClaim, related: &ClaimContext<'
     if annotation(&claim.metadata, volumes::BIND_COMPLETED).is_some() {
         return bound_claim_step(claim, related.named);
     }
+
     let mut step = match volumes::volume_name(claim) {
         Some(name) => prebound_claim_step(claim, name, related.named),
         None => unbound_claim_step(claim, related),
     };
-    // Removing the annotation is how users make a lost claim wait for a volume again.
-    if step.write.is_none() && phase_of(claim) != "Pending" {
+
+    // Removing the annotation is how users make a lost PVC wait for a PV again.
+    if step.write.is_none() && phase_of_claim(claim) != "Pending" {
         step.write = Some(without_volume(claim, "Pending"));
     }
     step
 }
 
-/// A claim that was bound stays with its volume, or has lost it.
+/// A PVC that was bound stays with its PV, or has lost it (upstream's `syncBoundClaim`).
 fn bound_claim_step(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>) -> Step {
     if volumes::volume_name(claim).is_none() {
         let message = "Bound claim has lost reference to PersistentVolume. Data on the volume is lost!";
@@ -117,7 +118,8 @@ fn bound_claim_step(claim: &PersistentVolumeClaim, volume: Option<&PersistentVol
         let message = "Bound claim has lost its PersistentVolume. Data on the volume is lost!";
         return mark_lost(claim, "ClaimLost", message);
     };
-    // A completed binding is by UID: a `claimRef` without one reserves the volume for a future claim of that name.
+
+    // A completed binding is by UID: a `claimRef` without one reserves the PV for a future PVC of that name.
     if is_unclaimed(volume) || claim_uid(volume) == claim.metadata.uid.as_deref() {
         return bind(claim, volume);
     }
@@ -126,13 +128,13 @@ fn bound_claim_step(claim: &PersistentVolumeClaim, volume: Option<&PersistentVol
 }
 
 fn mark_lost(claim: &PersistentVolumeClaim, reason: &'static str, message: &str) -> Step {
-    if phase_of(claim) == "Lost" {
+    if phase_of_claim(claim) == "Lost" {
         return Step::default();
     }
     Step { write: Some(without_volume(claim, "Lost")), ..Step::report(EventType::Warning, reason, message) }
 }
 
-/// Sets a phase in which the claim has no volume, and clears what its status had from one.
+/// Sets a phase in which the PVC has no PV, and clears what its status had from one.
 fn without_volume(claim: &PersistentVolumeClaim, phase: &str) -> Write {
     let status = PersistentVolumeClaimStatus {
         phase: Some(phase.to_owned()),
@@ -144,7 +146,7 @@ fn without_volume(claim: &PersistentVolumeClaim, phase: &str) -> Write {
     Write::ClaimStatus(Box::new(PersistentVolumeClaim { status: Some(status), ..claim.clone() }))
 }
 
-/// A claim whose user chose the volume.
+/// The next step for a PVC whose user chose the PV.
 fn prebound_claim_step(claim: &PersistentVolumeClaim, name: &str, volume: Option<&PersistentVolume>) -> Step {
     // The volume may still be created.
     let Some(volume) = volume else { return Step::default() };
@@ -155,6 +157,7 @@ fn prebound_claim_step(claim: &PersistentVolumeClaim, name: &str, volume: Option
         let message = format!("volume {name:?} already bound to a different claim.");
         return Step::report(EventType::Warning, "FailedBinding", message);
     }
+
     let mismatch = match volume.metadata.deletion_timestamp {
         Some(_) => Some(format!("the volume is marked for deletion {name:?}")),
         None => volumes::mismatch(claim, volume).map(str::to_owned),
@@ -168,7 +171,7 @@ fn prebound_claim_step(claim: &PersistentVolumeClaim, name: &str, volume: Option
     }
 }
 
-/// The volume with the fewest access modes that fits, and of those the smallest. This keeps shared volumes for the claims
+/// The PV with the fewest access modes that fits, and of those the smallest. This keeps shared PVs for the PVCs
 /// that need them.
 fn best_volume<'a>(
     claim: &PersistentVolumeClaim,
@@ -180,6 +183,7 @@ fn best_volume<'a>(
         let modes = volume.spec.as_ref().and_then(|spec| spec.access_modes.as_ref());
         by_mode_count.entry(modes.map_or(0, Vec::len)).or_default().push(volume);
     }
+
     by_mode_count.into_values().find_map(|group| volumes::best_match(claim, group, None, waits_for_consumer))
 }
 
@@ -188,36 +192,39 @@ fn unbound_claim_step(claim: &PersistentVolumeClaim, related: &ClaimContext<'_>)
     if let Some(volume) = best_volume(claim, related.candidates, waits) {
         return bind(claim, volume);
     }
-    let class = volumes::class_of_claim(claim);
+
     // An empty name, in the field or the annotation, opts out of the default.
     let has_class = claim.spec.as_ref().is_some_and(|spec| spec.storage_class_name.is_some())
         || annotation(&claim.metadata, OLD_CLASS).is_some();
-    if let Some(default) = related.default_class.filter(|_| !has_class) {
+    if !has_class && let Some(default) = related.default_class {
         let mut changed = claim.clone();
         changed.spec.get_or_insert_default().storage_class_name = Some(default.to_owned());
         return Step::write(Write::Claim(Box::new(changed)));
     }
+
     if waits && annotation(&claim.metadata, volumes::SELECTED_NODE).is_none() {
-        return match related.waiting {
-            [] => {
-                let message = "waiting for first consumer to be created before binding";
-                Step::report(EventType::Normal, "WaitForFirstConsumer", message)
-            }
-            [pod] => {
-                let message = format!("waiting for pod {pod} to be scheduled");
-                Step::report(EventType::Normal, "WaitForPodScheduled", message)
-            }
-            pods => {
-                let message = format!("waiting for pods {} to be scheduled", pods.join(","));
-                Step::report(EventType::Normal, "WaitForPodScheduled", message)
-            }
-        };
+        return report_waiting(related.waiting);
     }
+
+    let class = volumes::class_of_claim(claim);
     if class.is_empty() {
         let message = "no persistent volumes available for this claim and no storage class is set";
         return Step::report(EventType::Normal, "FailedBinding", message);
     }
     provision(claim, class, related.class)
+}
+
+/// Says why a `WaitForFirstConsumer` PVC is not bound yet (upstream's `emitEventForUnboundDelayBindingClaim`).
+fn report_waiting(unscheduled_pods: &[String]) -> Step {
+    let message = match unscheduled_pods {
+        [] => {
+            let message = "waiting for first consumer to be created before binding";
+            return Step::report(EventType::Normal, "WaitForFirstConsumer", message);
+        }
+        [pod] => format!("waiting for pod {pod} to be scheduled"),
+        pods => format!("waiting for pods {} to be scheduled", pods.join(",")),
+    };
+    Step::report(EventType::Normal, "WaitForPodScheduled", message)
 }
 
 /// Annotates the PVC with its provisioner.
@@ -228,11 +235,13 @@ fn provision(claim: &PersistentVolumeClaim, name: &str, class: Option<&StorageCl
     if provisioner.starts_with(IN_TREE_PREFIX) {
         return failed(format!("no volume plugin matched name: {provisioner}"));
     }
+
     let message = format!(
         "Waiting for a volume to be created either by the external provisioner '{provisioner}' or manually by the system \
          administrator. If volume creation is delayed, please verify that the provisioner is running and correctly registered."
     );
     let reported = Step::report(EventType::Normal, "ExternalProvisioning", message);
+
     let keys = [OLD_PROVISIONER, volumes::PROVISIONER];
     if keys.iter().all(|key| annotation(&claim.metadata, key) == Some(provisioner)) {
         return reported;
@@ -250,8 +259,9 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Step {
         return Step::write(Write::Volume(Box::new(volumes::prebind(volume, claim))));
     }
     if phase_of_volume(volume) != "Bound" {
-        return Step::write(in_phase(volume, "Bound", None));
+        return Step::write(phase_update(volume, "Bound", None));
     }
+
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     if !volumes::is_bound(claim) {
         let mut changed = claim.clone();
@@ -262,6 +272,7 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Step {
         annotate(&mut changed.metadata, volumes::BIND_COMPLETED, "yes");
         return Step::write(Write::Claim(Box::new(changed)));
     }
+
     let status = bound_status(claim, volume);
     if claim.status.as_ref() == Some(&status) {
         return Step::default();
@@ -270,13 +281,14 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Step {
     Step::write(Write::ClaimStatus(Box::new(changed)))
 }
 
-/// The status of a bound claim. Its access modes follow the volume. Its capacity and attributes class are only set at first:
+/// The status of a bound PVC. Its access modes follow the PV. Its capacity and attributes class are only set at first:
 /// afterwards they belong to the resizer.
 fn bound_status(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> PersistentVolumeClaimStatus {
     let spec = volume.spec.clone().unwrap_or_default();
     let mut status = claim.status.clone().unwrap_or_default();
     status.access_modes = spec.access_modes;
-    if phase_of(claim) != "Bound" {
+
+    if phase_of_claim(claim) != "Bound" {
         status.capacity = spec.capacity;
         // The former size makes the kubelet finish the expansion.
         let former_size = annotation(&volume.metadata, PRE_RESIZE_CAPACITY);
@@ -284,9 +296,10 @@ fn bound_status(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Per
             status.capacity = Some([("storage".to_owned(), resource::Quantity(size.to_owned()))].into());
         }
     }
-    if !matches!(phase_of(claim), "Bound" | "Lost") {
+    if !matches!(phase_of_claim(claim), "Bound" | "Lost") {
         status.current_volume_attributes_class_name = spec.volume_attributes_class_name;
     }
+
     status.phase = Some("Bound".to_owned());
     status
 }
@@ -297,11 +310,13 @@ pub(super) fn volume_step(volume: &PersistentVolume, claim: Option<&PersistentVo
         return set_phase(volume, "Available");
     }
     let Some(claim) = claim else { return released_volume_step(volume) };
+
     match volumes::volume_name(claim) {
         None if !volumes::has_volume_mode(claim, volume) => volume_mode_mismatch(claim, volume),
         // The PVC's own reconcile completes the binding.
         None => Step::default(),
         Some(name) if Some(name) == volume.metadata.name.as_deref() => set_phase(volume, "Bound"),
+        // The PVC was bound to another PV, so one that was provisioned for it is not needed (upstream's `syncVolume`).
         Some(_)
             if annotation(&volume.metadata, volumes::PROVISIONED_BY).is_some()
                 && reclaim_policy(volume) == "Delete" =>
@@ -319,6 +334,7 @@ fn volume_mode_mismatch(claim: &PersistentVolumeClaim, volume: &PersistentVolume
         let message = format!("Cannot bind {subject} due to incompatible volumeMode.");
         Some(Event { kind: EventType::Warning, reason: "VolumeMismatch", message })
     };
+
     Step {
         write: None,
         event: event(format!("PersistentVolume to requested PersistentVolumeClaim {claim_name:?}")),
@@ -333,9 +349,13 @@ fn unbound_volume(volume: &PersistentVolume) -> PersistentVolume {
     if let Some(annotations) = &mut changed.metadata.annotations {
         annotations.remove(volumes::BOUND_BY_CONTROLLER);
     }
+
     let spec = changed.spec.get_or_insert_default();
-    let promised = spec.claim_ref.take().filter(|_| !by_controller);
-    spec.claim_ref = promised.map(|claim_ref| ObjectReference { uid: None, ..claim_ref });
+    if by_controller {
+        spec.claim_ref = None;
+    } else if let Some(claim_ref) = &mut spec.claim_ref {
+        claim_ref.uid = None;
+    }
     changed
 }
 
@@ -343,15 +363,20 @@ fn unbound_volume(volume: &PersistentVolume) -> PersistentVolume {
 fn released_volume_step(volume: &PersistentVolume) -> Step {
     let phase = phase_of_volume(volume);
     if phase != "Released" && phase != "Failed" {
-        return Step::write(in_phase(volume, "Released", None));
+        return Step::write(phase_update(volume, "Released", None));
     }
+
     let is_annotated = |key| annotation(&volume.metadata, key).is_some_and(|value| !value.is_empty());
+    if phase == "Failed" || is_annotated(MIGRATED_TO) {
+        return Step::default();
+    }
+
     // A CSI driver's provisioner also deletes volumes that were created by hand, but only while they are Released.
     let has_deleter =
         is_annotated(volumes::PROVISIONED_BY) || volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
+
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let (reason, message) = match reclaim_policy(volume) {
-        _ if phase == "Failed" || is_annotated(MIGRATED_TO) => return Step::default(),
         "Delete" if !has_deleter => {
             let what = "no deletable volume plugin matched";
             ("VolumeFailedDelete", format!("error getting deleter volume plugin for volume {name:?}: {what}"))
@@ -359,8 +384,9 @@ fn released_volume_step(volume: &PersistentVolume) -> Step {
         "Recycle" => ("VolumeFailedRecycle", "No recycler plugin found for the volume!".to_owned()),
         _ => return Step::default(),
     };
+
     Step {
-        write: Some(in_phase(volume, "Failed", Some(message.clone()))),
+        write: Some(phase_update(volume, "Failed", Some(message.clone()))),
         ..Step::report(EventType::Warning, reason, message)
     }
 }
@@ -369,11 +395,11 @@ fn set_phase(volume: &PersistentVolume, phase: &str) -> Step {
     if phase_of_volume(volume) == phase {
         Step::default()
     } else {
-        Step::write(in_phase(volume, phase, None))
+        Step::write(phase_update(volume, phase, None))
     }
 }
 
-fn in_phase(volume: &PersistentVolume, phase: &str, message: Option<String>) -> Write {
+fn phase_update(volume: &PersistentVolume, phase: &str, message: Option<String>) -> Write {
     let status = PersistentVolumeStatus { phase: Some(phase.to_owned()), message, ..Default::default() };
     Write::VolumeStatus(Box::new(PersistentVolume { status: Some(status), ..volume.clone() }))
 }
@@ -392,7 +418,7 @@ fn reclaim_policy(volume: &PersistentVolume) -> &str {
     policy.unwrap_or("Retain")
 }
 
-fn phase_of(claim: &PersistentVolumeClaim) -> &str {
+fn phase_of_claim(claim: &PersistentVolumeClaim) -> &str {
     claim.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
 }
 

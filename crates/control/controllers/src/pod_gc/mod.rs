@@ -30,7 +30,7 @@ use crate::informers::Informers;
 use crate::tuning::Tuning;
 use crate::wiring::{self, Cache, Workers};
 
-/// How long a node must be missing before its pods are deleted.
+/// How long a node must be missing before its pods are deleted (upstream's `quarantineTime`).
 const QUARANTINE: Duration = Duration::from_secs(40);
 /// The number of concurrent reconciles.
 const WORKERS: usize = 2;
@@ -41,7 +41,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(20);
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
     /// The number of terminal pods.
-    Ended,
+    TerminalPods,
     Node(String),
     Pod(ObjectKey),
 }
@@ -49,14 +49,14 @@ enum Key {
 impl QueueKey for Key {
     fn namespace(&self) -> &str {
         match self {
-            Self::Ended | Self::Node(_) => "",
+            Self::TerminalPods | Self::Node(_) => "",
             Self::Pod(key) => &key.namespace,
         }
     }
 
     fn name(&self) -> &str {
         match self {
-            Self::Ended => "ended",
+            Self::TerminalPods => "ended",
             Self::Node(name) => name,
             Self::Pod(key) => &key.name,
         }
@@ -66,7 +66,7 @@ impl QueueKey for Key {
 impl fmt::Display for Key {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Ended => formatter.write_str("ended pods"),
+            Self::TerminalPods => formatter.write_str("ended pods"),
             Self::Node(name) => write!(formatter, "node {name}"),
             Self::Pod(key) => write!(formatter, "pod {key}"),
         }
@@ -81,7 +81,7 @@ struct Collector {
     pods: Informer<PartialPod>,
     nodes: Informer<Node>,
     by_node: Index<PartialPod>,
-    ended: Arc<Mutex<BTreeSet<plan::TerminalPod>>>,
+    terminal_pods: Arc<Mutex<BTreeSet<plan::TerminalPod>>>,
     missing_since: Arc<Mutex<BTreeMap<String, Instant>>>,
 }
 
@@ -93,9 +93,10 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         nodes: informers.nodes.clone(),
         by_node: informers.pods_by_node.clone(),
         threshold: tuning.terminated_pods,
-        ended: Arc::default(),
+        terminal_pods: Arc::default(),
         missing_since: Arc::default(),
     };
+
     let queue: WorkQueue<Key> = WorkQueue::with_max_backoff(MAX_BACKOFF);
     let observer = collector.clone();
     let keys = queue.clone();
@@ -103,6 +104,7 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
     let observer = collector.clone();
     let keys = queue.clone();
     informers.nodes.on_change(move |change| observer.node_changed(&change, &keys));
+
     let caches: [&dyn Cache; 2] = [&informers.pods, &informers.nodes];
     let workers = Workers { name: "pod-garbage-collector", queue, count: WORKERS };
     wiring::run(context, workers, &caches, collector, wiring::call!(reconcile));
@@ -113,21 +115,27 @@ impl Collector {
         let before = change.old.and_then(|pod| plan::as_terminal(pod));
         let after = change.new.and_then(|pod| plan::as_terminal(pod));
         if before != after {
-            let mut ended = self.ended.lock();
+            let mut terminal_pods = self.terminal_pods.lock();
             if let Some(before) = before {
-                ended.remove(&before);
+                terminal_pods.remove(&before);
             }
-            ended.extend(after);
-            if ended.len() > self.threshold {
-                queue.add(Key::Ended);
+            if let Some(after) = after {
+                terminal_pods.insert(after);
+            }
+            if terminal_pods.len() > self.threshold {
+                queue.add(Key::TerminalPods);
             }
         }
+
         let Some(pod) = change.new else { return };
-        let concerns =
-            |pod: &Arc<PartialPod>| (pod.metadata.uid.clone(), is_deleting(pod), node_name(pod).to_owned());
-        if change.old.map(concerns) == Some(concerns(pod)) {
+        if let Some(old) = change.old
+            && old.metadata.uid == pod.metadata.uid
+            && is_deleting(old) == is_deleting(pod)
+            && node_name(old) == node_name(pod)
+        {
             return;
         }
+
         let node = node_name(pod);
         if is_deleting(pod) {
             queue.add(Key::Pod(ObjectKey::of(&**pod)));
@@ -146,6 +154,7 @@ impl Collector {
                 queue.add(Key::Pod(ObjectKey::of(&*pod)));
             }
         }
+
         if change.old.is_none() || change.new.is_none() {
             queue.add(Key::Node(name));
         }
@@ -153,7 +162,7 @@ impl Collector {
 
     async fn reconcile(&self, key: &Key) -> kube::Result<Next> {
         match key {
-            Key::Ended => self.delete_excess_terminal_pods().await,
+            Key::TerminalPods => self.delete_excess_terminal_pods().await,
             Key::Node(name) => self.delete_orphaned_pods(name).await,
             Key::Pod(key) => self.force_delete_if_stuck(key).await,
         }
@@ -161,16 +170,14 @@ impl Collector {
 
     /// Deletes the terminal pods beyond the threshold.
     async fn delete_excess_terminal_pods(&self) -> kube::Result<Next> {
-        let too_many = {
-            let ended = self.ended.lock();
-            plan::beyond_threshold(&ended, self.threshold)
-        };
+        let too_many = plan::beyond_threshold(&self.terminal_pods.lock(), self.threshold);
+
         // A pod whose deletion is refused must not keep the others.
         let mut result = Ok(Next::Done);
         for key in too_many {
             // The cache will show the deletion of a pod that is already gone.
             if let Some(pod) = self.pods.get(&key).filter(|pod| plan::as_terminal(pod).is_some()) {
-                result = self.remove(&key, &pod, None).await.and(result);
+                result = self.fail_and_delete(&key, &pod, None).await.and(result);
             }
         }
         result
@@ -183,27 +190,29 @@ impl Collector {
             self.missing_since.lock().remove(name);
             return Ok(Next::Done);
         }
+
         let now = Instant::now();
-        let since = {
-            let mut missing_since = self.missing_since.lock();
-            *missing_since.entry(name.to_owned()).or_insert(now)
-        };
+        let since = *self.missing_since.lock().entry(name.to_owned()).or_insert(now);
         if now < since + QUARANTINE {
             return Ok(Next::After(since + QUARANTINE - now));
         }
+
         // Read the node live: a stale cache must not delete a pod.
         let nodes: Api<Node> = Api::all(self.context.client.clone());
         if nodes.get_opt(name).await?.is_some() {
             return Ok(Next::Done);
         }
+
         let mut result = Ok(());
         for key in pods.iter().map(|pod| ObjectKey::of(&**pod)) {
             // Read again: each deletion takes time.
             if let Some(pod) = self.pods.get(&key).filter(|pod| node_name(pod) == name) {
-                result = self.remove(&key, &pod, Some("PodGC: node no longer exists")).await.and(result);
+                result =
+                    self.fail_and_delete(&key, &pod, Some("PodGC: node no longer exists")).await.and(result);
             }
         }
         result?;
+
         self.missing_since.lock().remove(name);
         Ok(Next::Done)
     }
@@ -212,30 +221,35 @@ impl Collector {
     async fn force_delete_if_stuck(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(pod) = self.pods.get(key) else { return Ok(Next::Done) };
         let node = self.nodes.get(&ObjectKey::new("", node_name(&pod)));
-        match plan::force_delete_reason(&pod, node.as_deref()) {
-            None => Ok(Next::Done),
-            Some(plan::ForceDeleteReason::OutOfService) => {
-                let nodes: Api<Node> = Api::all(self.context.client.clone());
-                let live = nodes.get_opt(node_name(&pod)).await?;
-                if plan::force_delete_reason(&pod, live.as_ref()).is_some() {
-                    self.remove(key, &pod, None).await?;
-                }
-                Ok(Next::Done)
-            }
-            Some(plan::ForceDeleteReason::Unscheduled) => {
-                self.remove(key, &pod, None).await?;
-                Ok(Next::Done)
+        let Some(reason) = plan::force_delete_reason(&pod, node.as_deref()) else { return Ok(Next::Done) };
+
+        // The node may have returned to service since it was cached.
+        if reason == plan::ForceDeleteReason::OutOfService {
+            let nodes: Api<Node> = Api::all(self.context.client.clone());
+            let live = nodes.get_opt(node_name(&pod)).await?;
+            if plan::force_delete_reason(&pod, live.as_ref()).is_none() {
+                return Ok(Next::Done);
             }
         }
+
+        self.fail_and_delete(key, &pod, None).await?;
+        Ok(Next::Done)
     }
 
     /// Marks a pod as failed unless it is terminal, with an optional `DisruptionTarget` message, and force-deletes it.
-    async fn remove(&self, key: &ObjectKey, pod: &PartialPod, disrupted: Option<&str>) -> kube::Result<()> {
+    async fn fail_and_delete(
+        &self,
+        key: &ObjectKey,
+        pod: &PartialPod,
+        disrupted: Option<&str>,
+    ) -> kube::Result<()> {
         let api: Api<PartialPod> = Api::namespaced(self.context.client.clone(), &key.namespace);
         let mut preconditions = Preconditions {
             uid: pod.metadata.uid.clone(),
             resource_version: pod.metadata.resource_version.clone(),
         };
+
+        // No kubelet will set the terminal phase that a Job may wait for (upstream's `markFailedAndDeletePodWithCondition`).
         if !is_terminal(pod) {
             let mut body = json!({
                 "metadata": {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version},
@@ -248,6 +262,7 @@ impl Collector {
                     "observedGeneration": pod.metadata.generation,
                 }]);
             }
+
             let patched = api.patch_status(&key.name, &PatchParams::default(), &Patch::Strategic(body)).await;
             match patched {
                 Ok(patched) => preconditions.resource_version = patched.metadata.resource_version,
@@ -255,6 +270,7 @@ impl Collector {
                 Err(error) => return Err(error),
             }
         }
+
         // Without a propagation policy, which would override that of an orphan or foreground deletion under way.
         let parameters = DeleteParams::default().grace_period(0).preconditions(preconditions);
         match api.delete(&key.name, &parameters).await {

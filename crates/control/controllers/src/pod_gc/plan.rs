@@ -23,6 +23,7 @@ pub fn as_terminal(pod: &PartialPod) -> Option<TerminalPod> {
     if !is_terminal(pod) || is_deleting(pod) {
         return None;
     }
+
     let reason = pod.status.as_ref().and_then(|status| status.reason.as_deref());
     let not_evicted = !(phase(pod) == "Failed" && reason == Some("Evicted"));
     let created = pod.metadata.creation_timestamp.as_ref().map_or(Timestamp::MIN, |time| time.0);
@@ -30,8 +31,9 @@ pub fn as_terminal(pod: &PartialPod) -> Option<TerminalPod> {
 }
 
 /// The pods beyond the threshold.
-pub fn beyond_threshold(ended: &BTreeSet<TerminalPod>, threshold: usize) -> Vec<ObjectKey> {
-    ended.iter().take(ended.len().saturating_sub(threshold)).map(|pod| pod.key.clone()).collect()
+pub fn beyond_threshold(pods: &BTreeSet<TerminalPod>, threshold: usize) -> Vec<ObjectKey> {
+    let excess = pods.len().saturating_sub(threshold);
+    pods.iter().take(excess).map(|pod| pod.key.clone()).collect()
 }
 
 /// Why a terminating pod is force-deleted.
@@ -48,10 +50,14 @@ pub fn force_delete_reason(pod: &PartialPod, node: Option<&Node>) -> Option<Forc
     if !is_deleting(pod) {
         return None;
     }
+
     if node_name(pod).is_empty() {
-        return Some(ForceDeleteReason::Unscheduled);
+        Some(ForceDeleteReason::Unscheduled)
+    } else if node.is_some_and(is_out_of_service) {
+        Some(ForceDeleteReason::OutOfService)
+    } else {
+        None
     }
-    node.filter(|node| is_out_of_service(node)).map(|_| ForceDeleteReason::OutOfService)
 }
 
 /// Whether a node has the out-of-service taint and is not ready.

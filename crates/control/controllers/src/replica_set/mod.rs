@@ -123,10 +123,10 @@ impl<K: Set> Controller<K> {
             return Ok(AWAIT_CACHE);
         }
 
-        let claims = plan::group_pods(&set, &selector, &pods);
+        let groups = plan::group_pods(&set, &selector, &pods);
         let sets = Api::namespaced(self.client.clone(), &key.namespace);
         let wrote = |pod: &PartialPod| self.control.writes.expect_write(key, pod);
-        let owned = controller_ref::adopt_and_release(&sets, &*stored, &pods_api, claims, wrote).await?;
+        let owned = controller_ref::adopt_and_release(&sets, &*stored, &pods_api, groups, wrote).await?;
 
         // A failure is returned only after the status has reported it as `ReplicaFailure`.
         let scale = plan::scale(&set, owned.clone(), || self.related_pods(&set), self.clock.now());

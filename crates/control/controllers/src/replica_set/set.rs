@@ -61,6 +61,7 @@ impl Set for ReplicationController {
     fn view(&self) -> Cow<'_, ReplicaSet> {
         let spec = self.spec.clone().unwrap_or_default();
         let selector = LabelSelector { match_labels: spec.selector, match_expressions: None };
+
         Cow::Owned(ReplicaSet {
             metadata: self.metadata.clone(),
             spec: ReplicaSetSpec {

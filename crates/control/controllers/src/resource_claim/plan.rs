@@ -46,6 +46,7 @@ pub(super) fn generate_claim(
     let from = template.metadata.unwrap_or_default();
     let mut annotations = from.annotations.unwrap_or_default();
     annotations.insert(POD_CLAIM_NAME.to_owned(), entry.to_owned());
+
     let prefix = name_prefix(pod.metadata.name.as_deref().unwrap_or_default(), entry);
     let suffix = name_suffix(pod.metadata.uid.as_deref().unwrap_or_default(), entry, collisions);
     let metadata = ObjectMeta {
@@ -70,16 +71,18 @@ fn name_prefix(pod: &str, entry: &str) -> String {
 
 /// Five characters from an FNV-1a hash.
 fn name_suffix(uid: &str, entry: &str, collisions: u8) -> String {
-    let bytes = uid.bytes().chain(entry.bytes()).chain([collisions]);
-    let mut hash = bytes
-        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
+    let mut hash = 0xcbf2_9ce4_8422_2325_u64;
+    for byte in uid.bytes().chain(entry.bytes()).chain([collisions]) {
+        hash = (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+    }
+
     let base = SUFFIX_CHARACTERS.len() as u64;
-    let next = |_| {
-        let character = SUFFIX_CHARACTERS[(hash % base) as usize];
+    let mut suffix = String::new();
+    for _ in 0..5 {
+        suffix.push(char::from(SUFFIX_CHARACTERS[(hash % base) as usize]));
         hash /= base;
-        char::from(character)
-    };
-    (0..5).map(next).collect()
+    }
+    suffix
 }
 
 /// The writes that release a claim, in this order.
@@ -98,11 +101,13 @@ pub(super) fn release(claim: &ResourceClaim, remaining: &[ResourceClaimConsumerR
         let status = resource_claims::allocation(claim).map(|_| ResourceClaimStatus::default());
         return Release { status, remove_finalizer: true };
     }
-    let status = lost_consumers.then(|| ResourceClaimStatus {
-        reserved_for: Some(remaining.to_vec()),
-        ..claim.status.clone().unwrap_or_default()
-    });
-    Release { status, remove_finalizer: false }
+    if !lost_consumers {
+        return Release::default();
+    }
+
+    let mut status = claim.status.clone().unwrap_or_default();
+    status.reserved_for = Some(remaining.to_vec());
+    Release { status: Some(status), remove_finalizer: false }
 }
 
 #[cfg(test)]

@@ -62,6 +62,7 @@ struct Controller {
 pub fn start(context: &Context, informers: &Informers, resources: &Resources, tuning: &Tuning) {
     let queue = WorkQueue::with_max_backoff(tuning.quota_resync);
     register_handlers(&queue, informers, resources);
+
     let controller = Controller {
         context: context.clone(),
         pods: informers.pods.clone(),
@@ -73,6 +74,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources, tu
         resync: tuning.quota_resync,
         queue: queue.clone(),
     };
+
     let caches: [&dyn Cache; 5] = [
         &informers.resource_quotas,
         &informers.pods,
@@ -92,6 +94,7 @@ fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers, resour
             keys.add(ObjectKey::of(&**change.latest()));
         }
     });
+
     let waker = QuotaWaker { queue: queue.clone(), quotas: informers.resource_quotas.clone() };
     let on_pod = waker.clone();
     informers.pods.on_change(move |change| {
@@ -101,6 +104,7 @@ fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers, resour
     });
     waker.clone().wake_on_change(&informers.services);
     waker.clone().wake_on_change(&informers.persistent_volume_claims);
+
     let on_claim = waker.clone();
     informers.resource_claims.on_change(move |change| {
         if change.new.is_none() {
@@ -108,18 +112,21 @@ fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers, resour
             on_claim.wake(namespace, |name| Evaluator::ResourceClaim.counts_toward(name));
         }
     });
+
     let on_class = waker.clone();
     informers.device_classes.on_change(move |_| {
         for quota in on_class.quotas.list() {
             on_class.wake_if_limiting(&quota, &|name| Evaluator::ResourceClaim.counts_toward(name));
         }
     });
+
     resources.on_kind(move |watched| {
-        let Some(kind @ Evaluator::Other(..)) = kind_of(watched) else { return };
+        let Some(kind @ Evaluator::Other(..)) = evaluator_for(watched) else { return };
         // A quota may be older than the CRD that it limits, and admits no object until it has been counted.
         for quota in waker.quotas.list() {
             waker.wake_if_limiting(&quota, &|name| kind.counts_toward(name));
         }
+
         let waker = waker.clone();
         watched.objects.on_change(Box::new(move |change| {
             if change.new.is_none() {
@@ -137,7 +144,7 @@ struct QuotaWaker {
 }
 
 impl QuotaWaker {
-    /// Queues the quotas of a namespace in which an object has changed or gone. What is new has been charged.
+    /// Queues the quotas of a namespace in which an object was changed or deleted. Admission has charged new ones already.
     fn wake_on_change<K: Object>(self, objects: &Informer<K>) {
         objects.on_change(move |change| {
             if change.old.is_some() {
@@ -172,8 +179,11 @@ struct Usage {
     failure: Option<kube::Error>,
 }
 
-fn kind_of(watched: &WatchedKind) -> Option<Evaluator> {
-    Evaluator::of(&watched.kind.api.group, &watched.kind.api.plural).filter(|_| watched.kind.namespaced)
+fn evaluator_for(watched: &WatchedKind) -> Option<Evaluator> {
+    if !watched.kind.namespaced {
+        return None;
+    }
+    Evaluator::of(&watched.kind.api.group, &watched.kind.api.plural)
 }
 
 /// An object as JSON, which the quota rules read.
@@ -186,13 +196,16 @@ impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let api: Api<ResourceQuota> = Api::namespaced(self.context.client.clone(), &key.namespace);
         batching::pace(&self.queue, key, COST_PER_POD * self.pods.count_in(&key.namespace));
-        // Live: everything that was charged up to this revision has to be in what is counted.
+
+        // Read live: the count must include everything that was charged up to this revision.
         let Some(quota) = live::get(&api, &key.name).await? else { return Ok(Next::Done) };
         let revision =
             quota.metadata.resource_version.as_deref().and_then(|text| text.parse().ok()).unwrap_or(0);
+
         let parsed = Quota::of(&object_to_json(&quota)?);
         let now = self.context.clock.now();
         let usage = self.count_usage(&key.namespace, &parsed, revision, now).await?;
+
         if let Some(status) = plan::updated_status(&parsed, usage.amounts) {
             let changed = ResourceQuota { status: Some(status), ..quota };
             match api.replace_status(&key.name, &PostParams::default(), &changed).await {
@@ -202,6 +215,7 @@ impl Controller {
                 Err(error) => return Err(error),
             }
         }
+
         match usage.failure {
             Some(error) => Err(error),
             None => Ok(Next::After(usage.drops_after.map_or(self.resync, |delay| delay.min(self.resync)))),
@@ -218,6 +232,7 @@ impl Controller {
     ) -> kube::Result<Usage> {
         let wants = |kind: &Evaluator| quota.wanted.keys().any(|name| kind.counts_toward(name));
         let mut usage = Usage::default();
+
         let mut pods = Vec::new();
         if wants(&Evaluator::Pod) {
             pods = self
@@ -225,10 +240,11 @@ impl Controller {
                 .await?;
             let ends = pods.iter().filter_map(quota::stops_counting_at);
             let left = ends.filter_map(|at| Duration::try_from(at.duration_since(now)).ok());
-            // From the first whole second after it.
+            // A pod stops counting in the first whole second after that time.
             usage.drops_after = left.map(|left| left + Duration::from_secs(1)).min();
             usage.amounts.extend(quota.total_usage(&Evaluator::Pod, pods.iter(), now));
         }
+
         if wants(&Evaluator::Service) {
             let services = self.list_as_json(&self.services, namespace, revision, object_to_json).await?;
             usage.amounts.extend(quota.total_usage(&Evaluator::Service, services.iter(), now));
@@ -237,6 +253,7 @@ impl Controller {
             let claims = self.list_as_json(&self.claims, namespace, revision, object_to_json).await?;
             usage.amounts.extend(quota.total_usage(&Evaluator::Claim, claims.iter(), now));
         }
+
         // An API server may not serve ResourceClaims; the quota's other resources are counted all the same.
         if wants(&Evaluator::ResourceClaim) && self.resources.get("resourceclaims.resource.k8s.io").is_some()
         {
@@ -245,14 +262,22 @@ impl Controller {
             // Pods count toward extended resources too.
             amounts::add(&mut usage.amounts, &self.count_resource_claims(quota, &claims, &pods, now)?);
         }
+
+        self.count_other_kinds(namespace, quota, revision, &mut usage).await;
+        Ok(usage)
+    }
+
+    /// Adds the object counts of the kinds that have no evaluator of their own.
+    async fn count_other_kinds(&self, namespace: &str, quota: &Quota, revision: u64, usage: &mut Usage) {
         for name in quota.wanted.keys() {
             let Some(watched) = self.resources.get(name.strip_prefix("count/").unwrap_or(name)) else {
                 continue;
             };
-            let Some(kind @ Evaluator::Other(..)) = kind_of(&watched).filter(|kind| kind.counts_toward(name))
-            else {
+            let Some(kind @ Evaluator::Other(..)) = evaluator_for(&watched) else { continue };
+            if !kind.counts_toward(name) {
                 continue;
-            };
+            }
+
             let count = if quota.excludes(&kind) {
                 Ok(0)
             } else {
@@ -266,7 +291,6 @@ impl Controller {
                 Err(error) => usage.failure = Some(error),
             }
         }
-        Ok(usage)
     }
 
     fn count_resource_claims(
@@ -306,6 +330,7 @@ impl Controller {
         if tokio::time::timeout(CACHE_TIMEOUT, cache.reached(revision)).await.is_ok() {
             return cache.in_namespace(namespace).iter().map(|object| to_json(object)).collect();
         }
+
         let api: Api<K> = Api::namespaced(self.context.client.clone(), namespace);
         api.list(&ListParams::default()).await?.items.iter().map(to_json).collect()
     }
@@ -321,6 +346,7 @@ impl Controller {
         if tokio::time::timeout(CACHE_TIMEOUT, watched.objects.reached(revision)).await.is_ok() {
             return Ok(count(watched.objects.count(namespace)));
         }
+
         let api = watched.kind.metadata_api(&self.context.client, namespace);
         let page = api.list_metadata(&ListParams::default().limit(1)).await?;
         let is_complete = page.metadata.continue_.as_deref().is_none_or(str::is_empty);

@@ -10,7 +10,7 @@ use pod_rules::quota::Quota;
 use pod_rules::status::{is_deleting, is_terminal};
 use small_code::CollectBTree;
 
-/// Whether the quota has never been counted as it is now: then nothing of it is enforced.
+/// Whether the quota's current spec has never been counted, and so is not enforced yet.
 pub fn is_new(quota: &ResourceQuota) -> bool {
     let wanted = quota.spec.as_ref().and_then(|spec| non_empty(&spec.hard));
     let status = quota.status.as_ref();
@@ -51,7 +51,7 @@ fn container_statuses(pod: &PartialPod) -> impl Iterator<Item = &PartialContaine
     lists.flatten().flatten()
 }
 
-/// The status that is missing. What could not be counted stays as it was last seen.
+/// The new status; `None` if it is up to date. A resource that could not be counted keeps its last usage.
 pub fn updated_status(parsed: &Quota, counted: Amounts) -> Option<ResourceQuotaStatus> {
     let mut used = parsed.used.clone();
     used.extend(counted);
@@ -59,8 +59,13 @@ pub fn updated_status(parsed: &Quota, counted: Amounts) -> Option<ResourceQuotaS
     if parsed.hard == parsed.wanted && parsed.used == used {
         return None;
     }
-    let written = |amounts: &Amounts| -> BTreeMap<String, Quantity> {
-        amounts.iter().map(|(name, amount)| (name.clone(), Quantity(amount.to_string()))).collect_btree()
-    };
-    Some(ResourceQuotaStatus { hard: Some(written(&parsed.wanted)), used: Some(written(&used)) })
+
+    Some(ResourceQuotaStatus {
+        hard: Some(to_resource_list(&parsed.wanted)),
+        used: Some(to_resource_list(&used)),
+    })
+}
+
+fn to_resource_list(amounts: &Amounts) -> BTreeMap<String, Quantity> {
+    amounts.iter().map(|(name, amount)| (name.clone(), Quantity(amount.to_string()))).collect_btree()
 }

@@ -38,6 +38,7 @@ pub fn start(context: &Context, informers: &Informers, authority: &str) {
     let queue: WorkQueue<String> = WorkQueue::new();
     let keys = queue.clone();
     informers.namespaces.on_change(move |change| keys.add(ObjectKey::of(&**change.latest()).name));
+
     let keys = queue.clone();
     informers.root_ca_config_maps.on_change(move |change| {
         let key = ObjectKey::of(&**change.latest());
@@ -45,12 +46,14 @@ pub fn start(context: &Context, informers: &Informers, authority: &str) {
             keys.add(key.namespace);
         }
     });
+
     let publisher = Publisher {
         client: context.client.clone(),
         namespaces: informers.namespaces.clone(),
         published: informers.root_ca_config_maps.clone(),
         authority: authority.into(),
     };
+
     let caches: [&dyn Cache; 2] = [&informers.namespaces, &informers.root_ca_config_maps];
     let workers = Workers { name: "root-ca", queue, count: WORKERS };
     wiring::run(context, workers, &caches, publisher, wiring::call!(reconcile));
@@ -60,6 +63,7 @@ impl Publisher {
     async fn reconcile(&self, name: &str) -> kube::Result<Next> {
         let namespace = self.namespaces.get(&ObjectKey::new("", name));
         let known = self.published.get(&ObjectKey::new(name, ROOT_CA));
+
         let api: Api<ConfigMap> = Api::namespaced(self.client.clone(), name);
         let parameters = PostParams::default();
         let written = match plan::plan(namespace.as_deref(), known.as_deref(), &self.authority) {
@@ -68,6 +72,7 @@ impl Publisher {
             // The resourceVersion precondition rejects a stale view.
             Action::Repair(map) => api.replace(ROOT_CA, &parameters, &map).await,
         };
+
         match written {
             Ok(_) => Ok(Next::Done),
             // The unobserved change requeues the key.

@@ -9,7 +9,7 @@ use crate::informers::ROOT_CA;
 
 const KEY: &str = "ca.crt";
 const DESCRIPTION: &str = "kubernetes.io/description";
-const DESCRIBED: &str = "Certificate authority by which pods verify the API server at its address inside the cluster. \
+const DESCRIPTION_TEXT: &str = "Certificate authority by which pods verify the API server at its address inside the cluster. \
                          It says nothing about other servers.";
 
 /// What to do in a namespace.
@@ -17,7 +17,7 @@ const DESCRIBED: &str = "Certificate authority by which pods verify the API serv
 pub enum Action {
     /// It is up to date, or the namespace is terminating.
     Nothing,
-    /// There is none.
+    /// The ConfigMap does not exist.
     Create(ConfigMap),
     /// The ConfigMap exists with different data.
     Repair(ConfigMap),
@@ -25,27 +25,30 @@ pub enum Action {
 
 /// Decides for one namespace.
 pub fn plan(namespace: Option<&Namespace>, known: Option<&ConfigMap>, authority: &str) -> Action {
-    let Some(namespace) = namespace.filter(|namespace| namespace.metadata.deletion_timestamp.is_none())
-    else {
+    let Some(namespace) = namespace else { return Action::Nothing };
+    if namespace.metadata.deletion_timestamp.is_some() {
         return Action::Nothing;
-    };
+    }
+
     let data = BTreeMap::from([(KEY.to_owned(), authority.to_owned())]);
-    let description = (DESCRIPTION.to_owned(), DESCRIBED.to_owned());
     let Some(known) = known else {
         return Action::Create(ConfigMap {
             metadata: ObjectMeta {
                 name: Some(ROOT_CA.to_owned()),
                 namespace: namespace.metadata.name.clone(),
-                annotations: Some(BTreeMap::from([description])),
+                annotations: Some(BTreeMap::from([(DESCRIPTION.to_owned(), DESCRIPTION_TEXT.to_owned())])),
                 ..ObjectMeta::default()
             },
             data: Some(data),
             ..ConfigMap::default()
         });
     };
+
     let mut repaired = known.clone();
     repaired.data = Some(data);
     repaired.binary_data = None;
-    repaired.metadata.annotations.get_or_insert_default().entry(description.0).or_insert(description.1);
+    let annotations = repaired.metadata.annotations.get_or_insert_default();
+    annotations.entry(DESCRIPTION.to_owned()).or_insert_with(|| DESCRIPTION_TEXT.to_owned());
+
     if repaired == *known { Action::Nothing } else { Action::Repair(repaired) }
 }

@@ -33,6 +33,7 @@ pub fn start(context: &Context, informers: &Informers) {
     let queue: WorkQueue<String> = WorkQueue::new();
     let keys = queue.clone();
     informers.namespaces.on_change(move |change| keys.add(ObjectKey::of(&**change.latest()).name));
+
     let keys = queue.clone();
     informers.service_accounts.on_change(move |change| {
         let key = ObjectKey::of(&**change.latest());
@@ -40,11 +41,13 @@ pub fn start(context: &Context, informers: &Informers) {
             keys.add(key.namespace);
         }
     });
+
     let controller = Controller {
         client: context.client.clone(),
         namespaces: informers.namespaces.clone(),
         accounts: informers.service_accounts.clone(),
     };
+
     let caches: [&dyn Cache; 2] = [&informers.namespaces, &informers.service_accounts];
     let workers = Workers { name: "service-account", queue, count: WORKERS };
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
@@ -57,6 +60,7 @@ impl Controller {
         let Some(missing) = plan::missing(namespace.as_deref(), known.as_deref()) else {
             return Ok(Next::Done);
         };
+
         let api: Api<ServiceAccount> = Api::namespaced(self.client.clone(), name);
         match api.create(&PostParams::default(), &missing).await {
             Ok(_) => Ok(Next::Done),

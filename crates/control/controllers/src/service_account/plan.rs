@@ -3,15 +3,16 @@
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-/// The ServiceAccount that pods use which name none.
+/// The ServiceAccount of pods that name none.
 pub const NAME: &str = "default";
 
-/// The ServiceAccount to create, if the namespace takes one and has none.
+/// The ServiceAccount to create, if the namespace is active and lacks it.
 pub fn missing(namespace: Option<&Namespace>, known: Option<&ServiceAccount>) -> Option<ServiceAccount> {
-    let namespace = namespace.filter(|namespace| is_active(namespace))?;
-    if known.is_some() {
+    let namespace = namespace?;
+    if known.is_some() || !is_active(namespace) {
         return None;
     }
+
     Some(ServiceAccount {
         metadata: ObjectMeta {
             name: Some(NAME.to_owned()),

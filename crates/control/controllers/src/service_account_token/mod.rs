@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::Informers;
-use crate::api_errors::{is_conflict, is_not_found};
+use crate::finalizers::next_after_write;
 use crate::wiring::{self, Cache, Workers};
 use plan::Action;
 pub(crate) use plan::{account_name, belongs_to};
@@ -57,6 +57,7 @@ pub fn start(context: &Context, informers: &Informers, authority: &str, signer: 
         signer,
         deleted: Arc::default(),
     };
+
     let keys = queue.clone();
     let deleted = issuer.deleted.clone();
     secrets.on_change(move |change| {
@@ -66,16 +67,18 @@ pub fn start(context: &Context, informers: &Informers, authority: &str, signer: 
         }
         keys.add(key);
     });
+
     let keys = queue.clone();
     let tokens = secrets.clone();
     accounts.on_change(move |change| {
         let account = ObjectKey::of(&**change.latest());
-        let of_account = |secret: &Arc<Secret>| plan::account_name(secret) == Some(account.name.as_str());
-        let secrets = tokens.in_namespace(&account.namespace).into_iter().filter(of_account);
-        for secret in secrets {
-            keys.add(ObjectKey::of(&*secret));
+        for secret in tokens.in_namespace(&account.namespace) {
+            if plan::account_name(&secret) == Some(account.name.as_str()) {
+                keys.add(ObjectKey::of(&*secret));
+            }
         }
     });
+
     let caches: [&dyn Cache; 2] = [secrets, accounts];
     let workers = Workers { name: "service-account-token", queue, count: WORKERS };
     wiring::run(context, workers, &caches, issuer, wiring::call!(reconcile));
@@ -85,6 +88,7 @@ impl Issuer {
     /// Removes a deleted token from the `secrets` of its ServiceAccount.
     async fn remove_reference(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(secret) = self.deleted.lock().get(key).cloned() else { return Ok(Next::Done) };
+
         let account_key = ObjectKey::new(&*key.namespace, plan::account_name(&secret).unwrap_or_default());
         if let Some(account) = self.accounts.get(&account_key)
             && let Some(remaining) = plan::references_without(&account, &secret)
@@ -93,6 +97,7 @@ impl Issuer {
             let patch = json!({"metadata": {"resourceVersion": account.metadata.resource_version}, "secrets": remaining});
             api.merge(&account_key.name, patch).await?;
         }
+
         self.deleted.lock().remove(key);
         Ok(Next::Done)
     }
@@ -100,14 +105,16 @@ impl Issuer {
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(secret) = self.secrets.get(key) else { return self.remove_reference(key).await };
         let Some(name) = plan::account_name(&secret) else { return Ok(Next::Done) };
+
         let accounts: Api<ServiceAccount> = Api::namespaced(self.client.clone(), &key.namespace);
         let account = match self.accounts.get(&ObjectKey::new(&*key.namespace, name)) {
             Some(account) if plan::belongs_to(&secret, &account) => Some(account),
             // The cache may be stale, and deleting the Secret cannot be undone.
             _ => accounts.get_opt(name).await?.map(Arc::new),
         };
+
         let secrets: Api<Secret> = Api::namespaced(self.client.clone(), &key.namespace);
-        let done = match plan::plan(&secret, account.as_deref(), &self.authority) {
+        let written = match plan::plan(&secret, account.as_deref(), &self.authority) {
             Action::Nothing => Ok(()),
             Action::Delete => {
                 let uid = Preconditions { uid: secret.metadata.uid.clone(), resource_version: None };
@@ -129,14 +136,11 @@ impl Issuer {
                         response.status.and_then(|status| status.token).unwrap_or_default()
                     }
                 };
+
                 plan::add_token(&mut filled, token);
                 secrets.replace(&key.name, &parameters, &filled).await.map(drop)
             }
         };
-        match done {
-            // The unobserved change requeues the key.
-            Err(error) if !is_conflict(&error) && !is_not_found(&error) => Err(error),
-            _ => Ok(Next::Done),
-        }
+        next_after_write(written)
     }
 }

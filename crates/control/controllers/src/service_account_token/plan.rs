@@ -45,7 +45,11 @@ pub fn references_without<'a>(
     account: &'a ServiceAccount,
     token: &Secret,
 ) -> Option<Vec<&'a ObjectReference>> {
-    let references = account.secrets.as_ref().filter(|_| belongs_to(token, account))?;
+    if !belongs_to(token, account) {
+        return None;
+    }
+
+    let references = account.secrets.as_ref()?;
     let remaining: Vec<_> =
         references.iter().filter(|reference| reference.name != token.metadata.name).collect();
     (remaining.len() < references.len()).then_some(remaining)
@@ -60,6 +64,7 @@ pub fn plan(secret: &Secret, account: Option<&ServiceAccount>, authority: &str) 
     let Some(uid) = account.and_then(|account| account.metadata.uid.as_deref()) else {
         return Action::Delete;
     };
+
     let mut filled = secret.clone();
     filled.metadata.annotations.get_or_insert_default().insert(ACCOUNT_UID.to_owned(), uid.to_owned());
     let data = filled.data.get_or_insert_default();
@@ -71,6 +76,7 @@ pub fn plan(secret: &Secret, account: Option<&ServiceAccount>, authority: &str) 
         let namespace = secret.metadata.namespace.clone().unwrap_or_default();
         data.insert(NAMESPACE.to_owned(), ByteString(namespace.into_bytes()));
     }
+
     if data.get(TOKEN).is_none_or(|token| token.0.is_empty()) {
         return Action::Issue { secret: filled.into(), request: token_request(secret).into() };
     }

@@ -11,7 +11,7 @@ pub(crate) const LEGACY_ISSUER: &str = "kubernetes/serviceaccount";
 /// An unusable key, or a failure to sign.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SignerError {
-    /// Of a kind that tokens are not signed with.
+    /// Tokens cannot be signed with this type of key.
     #[error("{}", UnsupportedKey)]
     Key,
     /// The generator of random numbers failed.
@@ -32,7 +32,7 @@ impl std::fmt::Debug for Signer {
 }
 
 impl Signer {
-    /// With a private key in PEM (PKCS #8) whose public one API servers know.
+    /// Takes a private key in PEM (PKCS #8). The API servers must know its public key.
     pub fn from_pem(pem: &str) -> Result<Signer, SignerError> {
         let key = JwtSigner::from_pem(pem).map_err(|UnsupportedKey| SignerError::Key)?;
         let header = json!({"alg": key.algorithm(), "kid": key_id(key.public_key_info())}).to_string();

@@ -15,6 +15,7 @@ use api_client::controller::Next;
 use api_client::informer::Informer;
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
+use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::PostParams;
 
@@ -25,7 +26,7 @@ use crate::wiring::{self, Cache, Workers};
 
 const WORKERS: usize = 1;
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
-/// The addresses, as [`crate::resources::Discovered::name`] has them.
+/// The IPAddress resource, named as by [`crate::resources::DiscoveredKind::name`].
 const ADDRESSES: &str = "ipaddresses.networking.k8s.io";
 /// The minimum time before a deleted ServiceCIDR is finalized. By then every API server has seen the deletion, and its
 /// allocations are visible here.
@@ -51,6 +52,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
         resources: resources.clone(),
         queue: queue.clone(),
     };
+
     let listener = controller.clone();
     resources.on_kind(move |watched| {
         if &*watched.name == ADDRESSES {
@@ -62,6 +64,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
             }));
         }
     });
+
     let caches: [&dyn Cache; 2] = [&informers.service_cidrs, resources];
     let workers = Workers { name: "service-cidr", queue, count: WORKERS };
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
@@ -80,34 +83,48 @@ impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(range) = self.ranges.get(key) else { return Ok(Next::Done) };
         let step = finalizers::next_step(&range.metadata, FINALIZER);
-        match &range.metadata.deletion_timestamp {
-            None => {
-                // Other ServiceCIDRs may no longer be needed for the addresses that this one covers.
-                self.enqueue_terminating();
-                if step == Step::Nothing {
-                    return self.set_state(&range, plan::READY).await;
-                }
-            }
-            Some(_) if step == Step::Nothing => return Ok(Next::Done),
-            // An empty cache would make every range look unused.
-            Some(_)
-                if self.resources.get(ADDRESSES).is_some_and(|addresses| !addresses.objects.has_synced()) =>
-            {
-                return Ok(Next::After(SYNC_RECHECK));
-            }
-            Some(_) if plan::is_needed(&range, &self.ranges.list(), &self.addresses()) => {
-                return self.set_state(&range, plan::TERMINATING).await;
-            }
-            Some(deleted) => {
-                let since_deletion = self.context.clock.now().duration_since(deleted.0);
-                let left = GRACE.saturating_sub(since_deletion.try_into().unwrap_or_default());
-                if !left.is_zero() {
-                    return Ok(Next::After(left));
-                }
-            }
+        if let Some(deleted) = &range.metadata.deletion_timestamp {
+            return match step {
+                Step::Remove => self.finalize(key, &range, deleted.0).await,
+                Step::Add | Step::Nothing => Ok(Next::Done),
+            };
         }
+
+        // Other ServiceCIDRs may no longer be needed for the addresses that this one covers.
+        self.enqueue_terminating();
+        if step == Step::Nothing {
+            return self.set_state(&range, plan::READY).await;
+        }
+        self.write_finalizer(key, &range, step).await
+    }
+
+    /// Removes the finalizer of a deleted ServiceCIDR, once no address depends on it.
+    async fn finalize(
+        &self,
+        key: &ObjectKey,
+        range: &ServiceCIDR,
+        deleted_at: Timestamp,
+    ) -> kube::Result<Next> {
+        // An empty cache would make every range look unused.
+        if self.resources.get(ADDRESSES).is_some_and(|addresses| !addresses.objects.has_synced()) {
+            return Ok(Next::After(SYNC_RECHECK));
+        }
+        if plan::is_needed(range, &self.ranges.list(), &self.addresses()) {
+            return self.set_state(range, plan::TERMINATING).await;
+        }
+
+        let since_deletion = self.context.clock.now().duration_since(deleted_at);
+        let left = GRACE.saturating_sub(since_deletion.try_into().unwrap_or_default());
+        if !left.is_zero() {
+            return Ok(Next::After(left));
+        }
+
+        self.write_finalizer(key, range, Step::Remove).await
+    }
+
+    async fn write_finalizer(&self, key: &ObjectKey, range: &ServiceCIDR, step: Step) -> kube::Result<Next> {
         let metadata = finalizers::apply_step(&range.metadata, FINALIZER, step);
-        let wanted = ServiceCIDR { metadata, ..(*range).clone() };
+        let wanted = ServiceCIDR { metadata, ..range.clone() };
         next_after_write(self.api().replace(&key.name, &PostParams::default(), &wanted).await)
     }
 
@@ -124,6 +141,7 @@ impl Controller {
         let Some(status) = plan::status(range, state, self.context.clock.now()) else {
             return Ok(Next::Done);
         };
+
         let wanted = ServiceCIDR { status: Some(status), ..range.clone() };
         let name = range.metadata.name.as_deref().unwrap_or_default();
         next_after_write(self.api().replace_status(name, &PostParams::default(), &wanted).await)

@@ -8,7 +8,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::{ServiceCIDR, ServiceCIDRStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
 
-const MANAGED_BY: (&str, &str) = ("ipaddress.kubernetes.io/managed-by", "ipallocator.k8s.io");
+const MANAGER_LABEL: &str = "ipaddress.kubernetes.io/managed-by";
+/// That label's value on the IPAddresses that an API server allocates.
+const API_SERVER_ALLOCATOR: &str = "ipallocator.k8s.io";
 
 /// The status, reason and message of the `Ready` condition.
 #[derive(Clone, Copy)]
@@ -27,9 +29,10 @@ pub const TERMINATING: State = State {
 
 /// The address that an object stands for, if an API server gave it to a Service.
 pub fn address(metadata: &ObjectMeta) -> Option<IpAddr> {
-    let labels = metadata.labels.as_ref()?;
-    let ours = labels.get(MANAGED_BY.0).is_some_and(|manager| manager == MANAGED_BY.1);
-    metadata.name.as_ref().filter(|_| ours)?.parse().ok()
+    if metadata.labels.as_ref()?.get(MANAGER_LABEL)? != API_SERVER_ALLOCATOR {
+        return None;
+    }
+    metadata.name.as_ref()?.parse().ok()
 }
 
 fn ranges(object: &ServiceCIDR) -> impl Iterator<Item = Range> + '_ {
@@ -52,6 +55,7 @@ pub fn is_needed(object: &ServiceCIDR, all: &[Arc<ServiceCIDR>], addresses: &[Ip
     let others: Vec<Range> = others.flat_map(|other| ranges(other)).collect();
     let own: Vec<Range> =
         ranges(object).filter(|range| !others.iter().any(|other| other.covers(range))).collect();
+
     let within = |ranges: &[Range], address: IpAddr| ranges.iter().any(|range| can_allocate(range, address));
     addresses.iter().any(|address| within(&own, *address) && !within(&others, *address))
 }
@@ -61,12 +65,14 @@ pub fn status(object: &ServiceCIDR, state: State, now: Timestamp) -> Option<Serv
     let State { status, reason, message } = state;
     let mut conditions =
         object.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
-    let before = conditions.iter().position(|condition| condition.type_ == "Ready");
-    let before = before.map(|at| conditions.remove(at));
+    let index = conditions.iter().position(|condition| condition.type_ == "Ready");
+    let before = index.map(|index| conditions.remove(index));
+
     let same = before.as_ref().filter(|before| before.status == status);
     if same.is_some_and(|before| before.reason == reason && before.message == message) {
         return None;
     }
+
     conditions.push(Condition {
         type_: "Ready".to_owned(),
         status: status.to_owned(),

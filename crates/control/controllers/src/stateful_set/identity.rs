@@ -50,19 +50,23 @@ pub(crate) fn revision(pod: &PartialPod) -> &str {
 pub(crate) fn new_pod(set: &StatefulSet, template: &PodTemplateSpec, revision: &str, ordinal: i32) -> Pod {
     let from = template.metadata.clone().unwrap_or_default();
     let pod_name = pod_name(set, ordinal);
+
     let mut labels = from.labels.unwrap_or_default();
     labels.insert(POD_NAME.to_owned(), pod_name.clone());
     labels.insert(POD_INDEX.to_owned(), ordinal.to_string());
     labels.insert(REVISION_LABEL.to_owned(), revision.to_owned());
+
     let mut spec = template.spec.clone().unwrap_or_default();
     spec.hostname = Some(pod_name.clone());
     spec.subdomain = set.spec.service_name.clone().filter(|service| !service.is_empty());
-    // The PVCs come first, and replace the template's volumes of the same names.
+
+    // The PVCs come first, and replace the template's volumes of the same names (upstream's `updateStorage`).
     let mut volumes: Vec<Volume> = pvcs_of(set, ordinal).into_iter().map(PodPvc::into_volume).collect();
     let mut other_volumes = spec.volumes.take().unwrap_or_default();
     other_volumes.retain(|other| volumes.iter().all(|volume| volume.name != other.name));
     volumes.extend(other_volumes);
     spec.volumes = (!volumes.is_empty()).then_some(volumes);
+
     Pod {
         metadata: ObjectMeta {
             name: Some(pod_name),
@@ -97,24 +101,21 @@ impl PodPvc {
 
 /// The PVCs of one pod, with all the metadata of their templates: operators put owners and finalizers there.
 pub(crate) fn pvcs_of(set: &StatefulSet, ordinal: i32) -> Vec<PodPvc> {
-    let templates = set.spec.volume_claim_templates.iter().flatten();
-    templates
-        .map(|from| {
-            let template = from.metadata.name.clone().unwrap_or_default();
-            let mut labels = from.metadata.labels.clone().unwrap_or_default();
-            labels.extend(set.spec.selector.match_labels.clone().unwrap_or_default());
-            let metadata = ObjectMeta {
-                name: Some(format!("{template}-{}-{ordinal}", name(set))),
-                namespace: set.metadata.namespace.clone(),
-                labels: Some(labels),
-                ..from.metadata.clone()
-            };
-            PodPvc {
-                template,
-                object: PersistentVolumeClaim { metadata, spec: from.spec.clone(), status: None },
-            }
-        })
-        .collect()
+    set.spec.volume_claim_templates.iter().flatten().map(|template| new_pvc(set, template, ordinal)).collect()
+}
+
+fn new_pvc(set: &StatefulSet, from: &PersistentVolumeClaim, ordinal: i32) -> PodPvc {
+    let template = from.metadata.name.clone().unwrap_or_default();
+    let mut labels = from.metadata.labels.clone().unwrap_or_default();
+    labels.extend(set.spec.selector.match_labels.clone().unwrap_or_default());
+
+    let metadata = ObjectMeta {
+        name: Some(format!("{template}-{}-{ordinal}", name(set))),
+        namespace: set.metadata.namespace.clone(),
+        labels: Some(labels),
+        ..from.metadata.clone()
+    };
+    PodPvc { template, object: PersistentVolumeClaim { metadata, spec: from.spec.clone(), status: None } }
 }
 
 /// The names of the sets that a PVC called `TEMPLATE-SET-ORDINAL` may belong to; both names may contain hyphens.

@@ -114,7 +114,7 @@ pub fn start(context: &Context, informers: &Informers) {
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
-/// A pod may wait for its old PVC to be deleted, or to lose the owner that dooms it.
+/// A pod may wait for its old PVC to be deleted, or to lose the owner reference that would get it garbage-collected.
 fn enqueue_by_pvc(queue: WorkQueue<ObjectKey>, informers: &Informers) {
     let sets = informers.stateful_sets.clone();
     informers.persistent_volume_claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
@@ -161,10 +161,10 @@ impl Controller {
             return Ok(AWAIT_CACHE);
         }
 
-        let claims = plan::group_pods(&set, &selector, &pods);
+        let groups = plan::group_pods(&set, &selector, &pods);
         let wrote = |pod: &PartialPod| self.pod_writes.expect_write(key, pod);
         let owned =
-            controller_ref::adopt_and_release(&self.sets_api(key), &*set, &api, claims, wrote).await?;
+            controller_ref::adopt_and_release(&self.sets_api(key), &*set, &api, groups, wrote).await?;
         if set.metadata.deletion_timestamp.is_some() {
             return self.report_terminating(key, &set, &owned).await;
         }

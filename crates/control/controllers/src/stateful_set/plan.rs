@@ -83,14 +83,14 @@ pub(crate) fn group_pods(
     pods: &[Arc<PartialPod>],
 ) -> OwnershipGroups<PartialPod> {
     let is_member = |pod: &Arc<PartialPod>| identity::ordinal_of(set, pod).is_some();
-    let mut claims = controller_ref::group_by_ownership(&set.metadata, selector, pods);
-    claims.adopt.retain(is_member);
+    let mut groups = controller_ref::group_by_ownership(&set.metadata, selector, pods);
+    groups.adopt.retain(is_member);
 
-    let misnamed: Vec<_> = claims.owned.extract_if(.., |pod| !is_member(pod)).collect();
+    let misnamed: Vec<_> = groups.owned.extract_if(.., |pod| !is_member(pod)).collect();
     if set.metadata.deletion_timestamp.is_none() {
-        claims.release.extend(misnamed);
+        groups.release.extend(misnamed);
     }
-    claims
+    groups
 }
 
 pub(crate) fn plan(
@@ -362,7 +362,7 @@ pub(crate) fn status_differs(old: Option<&StatefulSetStatus>, new: &StatefulSetS
     })
 }
 
-/// Whether a status changes only the counts of a set that is still on its way.
+/// Whether the status write may be delayed: only counts change, and the set has not reached its size yet.
 pub(crate) fn can_wait(set: &StatefulSet, new: &StatefulSetStatus) -> bool {
     let Some(old) = &set.status else { return false };
     if !status_differs(Some(old), new) {

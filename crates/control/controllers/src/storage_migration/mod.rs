@@ -43,6 +43,7 @@ pub fn start(context: &Context, resources: &Resources) {
             watched.objects.on_change(Box::new(move |change| keys.add(change.latest().key().name)));
         }
     });
+
     let controller = Controller { context: context.clone() };
     let caches: [&dyn Cache; 0] = [];
     let workers = Workers { name: "storage-migration", queue, count: WORKERS };
@@ -55,6 +56,7 @@ impl Controller {
         if plan::is_done(&migration) {
             return Ok(Next::Done);
         }
+
         let discovery = discover(&self.context.client).await?;
         let (group, plural) = plan::target_resource(&migration);
         let wanted = discovery.kinds.iter().find(|kind| kind.api.group == group && kind.api.plural == plural);
@@ -67,6 +69,7 @@ impl Controller {
                 None => Outcome::Failed("resource not found".to_owned()),
             },
         };
+
         let phase = match outcome {
             Outcome::Gone => return Ok(Next::Done),
             Outcome::Complete => Phase::Succeeded,
@@ -89,10 +92,14 @@ impl Controller {
     /// Writes a migration's phase and starting revision onto its current status.
     async fn write_status(&self, name: &str, phase: &Phase, revision: Option<&str>) -> kube::Result<Next> {
         let Some(current) = self.migrations().get_opt(name).await? else { return Ok(Next::Done) };
+
         let mut status = json!({"conditions": plan::conditions(&current, phase, self.context.clock.now())});
-        if let Some(revision) = revision.filter(|_| current.data["status"]["resourceVersion"].is_null()) {
+        if let Some(revision) = revision
+            && current.data["status"]["resourceVersion"].is_null()
+        {
             status["resourceVersion"] = Value::from(revision);
         }
+
         let body =
             json!({"metadata": {"resourceVersion": current.metadata.resource_version}, "status": status});
         let written =
@@ -108,12 +115,14 @@ impl Controller {
     async fn migrate(&self, migration: &DynamicObject, kind: &DiscoveredKind) -> kube::Result<Outcome> {
         let name = migration.metadata.name.as_deref().unwrap_or_default();
         let all = MetadataApi::new(self.context.client.clone(), None, &kind.api);
+
         let mut parameters = ListParams::default().limit(PAGE_SIZE);
         loop {
             let page = all.list_metadata(&parameters).await?;
             if parameters.continue_token.is_none() {
                 self.write_status(name, &Phase::Running, page.metadata.resource_version.as_deref()).await?;
             }
+
             for object in &page.items {
                 match self.rewrite(kind, &object.metadata).await {
                     Ok(()) => {}
@@ -122,11 +131,13 @@ impl Controller {
                     Err(error) => return Ok(Outcome::Failed(message(&error))),
                 }
             }
+
             match page.metadata.continue_.filter(|token| !token.is_empty()) {
                 Some(token) => parameters.continue_token = Some(token),
                 None => break,
             }
         }
+
         let current = self.migrations().get_opt(name).await?;
         let same = current.is_some_and(|current| current.metadata.uid == migration.metadata.uid);
         Ok(if same { Outcome::Complete } else { Outcome::Gone })
@@ -137,10 +148,9 @@ impl Controller {
         // The UID and resourceVersion preconditions reject any other object or revision.
         let body = json!({"metadata": {"uid": object.uid, "resourceVersion": object.resource_version}});
         let parameters = PatchParams { field_manager: Some(MANAGER.to_owned()), ..PatchParams::default() };
-        match api
-            .patch_metadata(object.name.as_deref().unwrap_or_default(), &parameters, &Patch::Merge(body))
-            .await
-        {
+
+        let name = object.name.as_deref().unwrap_or_default();
+        match api.patch_metadata(name, &parameters, &Patch::Merge(body)).await {
             Ok(_) => Ok(()),
             Err(error) if is_conflict(&error) || is_object_not_found(&error) => Ok(()),
             Err(error) => Err(error),

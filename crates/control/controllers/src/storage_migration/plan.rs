@@ -17,7 +17,7 @@ pub const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub enum Outcome {
     /// Every object is written.
     Complete,
-    /// One could not be.
+    /// An object could not be written.
     Failed(String),
     /// The migration was deleted.
     Gone,
@@ -33,13 +33,15 @@ pub enum Phase {
 
 /// Whether it has succeeded or failed.
 pub fn is_done(migration: &DynamicObject) -> bool {
-    let conditions = migration.data["status"]["conditions"].array_or_empty().iter();
-    let mut terminal =
-        conditions.filter(|condition| condition["type"] == "Succeeded" || condition["type"] == "Failed");
-    terminal.any(|condition| condition["status"] == "True")
+    let conditions = migration.data["status"]["conditions"].array_or_empty();
+    conditions.iter().any(|condition| is_true(condition, "Succeeded") || is_true(condition, "Failed"))
 }
 
-/// The group and the plural of what is to be written.
+fn is_true(condition: &Value, kind: &str) -> bool {
+    condition["type"] == kind && condition["status"] == "True"
+}
+
+/// The group and the plural of the resource to migrate.
 pub fn target_resource(migration: &DynamicObject) -> (&str, &str) {
     let resource = &migration.data["spec"]["resource"];
     (resource.str_field("group"), resource.str_field("resource"))
@@ -58,16 +60,16 @@ pub fn conditions(migration: &DynamicObject, phase: &Phase, now: Timestamp) -> V
         Phase::Succeeded => ("Succeeded", "StorageVersionMigrationSucceeded", ""),
         Phase::Failed(message) => ("Failed", "StorageVersionMigrationFailed", message.as_str()),
     };
+
     let known = migration.data["status"]["conditions"].array_or_empty();
     let mut all: Vec<Value> = known.iter().filter(|condition| condition["type"] != kind).cloned().collect();
     let stamp = Value::from(api_machinery::clock::rfc3339(now));
-    for condition in
-        all.iter_mut().filter(|condition| condition["type"] == "Running" && condition["status"] == "True")
-    {
+    for condition in all.iter_mut().filter(|condition| is_true(condition, "Running")) {
         condition["status"] = "False".into();
         condition["lastTransitionTime"] = stamp.clone();
     }
-    let same = known.iter().find(|condition| condition["type"] == kind && condition["status"] == "True");
+
+    let same = known.iter().find(|condition| is_true(condition, kind));
     let since = same.map_or(stamp, |condition| condition["lastTransitionTime"].clone());
     all.push(json!({"type": kind, "status": "True", "reason": reason, "message": message, "lastTransitionTime": since}));
     all

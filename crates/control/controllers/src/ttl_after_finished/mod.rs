@@ -18,7 +18,7 @@ use k8s_openapi::api::batch::v1::Job;
 use kube::api::{DeleteParams, Preconditions, PropagationPolicy};
 
 use crate::wiring::{self, Cache, Workers};
-use crate::{Informers, api_errors, job};
+use crate::{Informers, finalizers, job};
 
 const WORKERS: usize = 2;
 
@@ -32,21 +32,24 @@ struct Controller {
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
     wiring::enqueue_on_change(&queue, &informers.jobs);
+
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
         jobs: informers.jobs.clone(),
     });
+
     let caches: [&dyn Cache; 1] = [&informers.jobs];
     let workers = Workers { name: "ttl-after-finished", queue, count: WORKERS };
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
-/// When a Job is to be deleted; `None` if it is not over, stays, or is being deleted already.
+/// When a Job is to be deleted; `None` if it has not finished, has no TTL, or is being deleted already.
 fn expires_at(job: &Job) -> Option<Timestamp> {
     if job.metadata.deletion_timestamp.is_some() {
         return None;
     }
+
     let seconds = job.spec.as_ref()?.ttl_seconds_after_finished?;
     let finished = job::finished(job)?.last_transition_time.as_ref()?.0;
     finished.checked_add(SignedDuration::from_secs(i64::from(seconds))).ok()
@@ -61,6 +64,8 @@ impl Controller {
         {
             return Ok(Next::After(wait));
         }
+
+        // The TTL may have been extended since the Job was cached.
         let preconditions = Preconditions {
             uid: job.metadata.uid.clone(),
             resource_version: job.metadata.resource_version.clone(),
@@ -70,13 +75,8 @@ impl Controller {
             preconditions: Some(preconditions),
             ..DeleteParams::default()
         };
+
         let api: Api<Job> = Api::namespaced(self.client.clone(), &key.namespace);
-        match api.delete(&key.name, &parameters).await {
-            // Deleted or changed, perhaps with a longer TTL: that change requeues it.
-            Err(error) if api_errors::is_not_found(&error) || api_errors::is_conflict(&error) => {
-                Ok(Next::Done)
-            }
-            deleted => deleted.map(|()| Next::Done),
-        }
+        finalizers::next_after_write(api.delete(&key.name, &parameters).await)
     }
 }

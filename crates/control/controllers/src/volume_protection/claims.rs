@@ -31,6 +31,7 @@ struct Controller {
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
     wiring::enqueue_on_change(&queue, &informers.persistent_volume_claims);
+
     let keys = queue.clone();
     informers.pods.on_change(move |change| {
         let Some(old) = change.old else { return };
@@ -45,12 +46,14 @@ pub fn start(context: &Context, informers: &Informers) {
             }
         }
     });
+
     let controller = Controller {
         client: context.client.clone(),
         claims: informers.persistent_volume_claims.clone(),
         pods: informers.pods.clone(),
         by_claim: informers.pods_by_claim.clone(),
     };
+
     let caches: [&dyn Cache; 2] = [&informers.persistent_volume_claims, &informers.pods];
     let workers = Workers { name: "claim-protection", queue, count: WORKERS };
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
@@ -69,23 +72,27 @@ impl Controller {
         if step == Step::Remove && self.pods.unreadable().iter().any(|pod| pod.namespace == key.namespace) {
             return Ok(Next::After(UNREADABLE_RECHECK));
         }
+
         let metadata = finalizers::apply_step(&claim.metadata, plan::CLAIM, step);
         let wanted = PersistentVolumeClaim { metadata, ..(*claim).clone() };
         let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
         next_after_write(api.replace(&key.name, &PostParams::default(), &wanted).await)
     }
 
-    /// Whether a pod uses the claim: of those that there were when it was deleted, since no kubelet starts one later.
+    /// Whether a pod uses the PVC. Only pods that existed at its deletion count, since no kubelet starts one later.
     async fn is_used(&self, key: &ObjectKey, claim: &PersistentVolumeClaim) -> kube::Result<bool> {
         let cached = || self.by_claim.get(&key.to_string()).iter().any(|pod| plan::uses(pod, claim));
         if cached() {
             return Ok(true);
         }
+
+        // The cache proves that there is no such pod only once it has reached the PVC's deletion.
         let revision = claim.metadata.resource_version.as_deref().and_then(|text| text.parse().ok());
         let reached = self.pods.reached(revision.unwrap_or(u64::MAX));
         if tokio::time::timeout(CACHE_TIMEOUT, reached).await.is_ok() {
             return Ok(cached());
         }
+
         let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
         Ok(api.list(&ListParams::default()).await?.items.iter().any(|pod| plan::uses(pod, claim)))
     }

@@ -28,22 +28,28 @@ struct Controller {
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
     wiring::enqueue_on_change(&queue, &informers.volume_attributes_classes);
+
     let keys = queue.clone();
     informers.persistent_volumes.on_change(move |change| {
-        let [old, new] = [change.old, change.new].map(|one| one.map(|one| plan::attributes_of_volume(one)));
+        let old = change.old.map(|volume| plan::attributes_of_volume(volume));
+        let new = change.new.map(|volume| plan::attributes_of_volume(volume));
         enqueue_released_classes(&keys, old, new);
     });
+
     let keys = queue.clone();
     informers.persistent_volume_claims.on_change(move |change| {
-        let [old, new] = [change.old, change.new].map(|one| one.map(|one| plan::attributes_of_claim(one)));
+        let old = change.old.map(|claim| plan::attributes_of_claim(claim));
+        let new = change.new.map(|claim| plan::attributes_of_claim(claim));
         enqueue_released_classes(&keys, old, new);
     });
+
     let controller = Controller {
         client: context.client.clone(),
         classes: informers.volume_attributes_classes.clone(),
         volumes: informers.persistent_volumes.clone(),
         claims: informers.persistent_volume_claims.clone(),
     };
+
     let caches: [&dyn Cache; 3] = [
         &informers.volume_attributes_classes,
         &informers.persistent_volumes,
@@ -73,6 +79,7 @@ impl Controller {
         if step == Step::Nothing || (step == Step::Remove && self.is_used(&key.name)) {
             return Ok(Next::Done);
         }
+
         let metadata = finalizers::apply_step(&class.metadata, plan::CLASS, step);
         let wanted = VolumeAttributesClass { metadata, ..(*class).clone() };
         let api: Api<VolumeAttributesClass> = Api::all(self.client.clone());

@@ -22,6 +22,7 @@ pub fn uses(pod: &PartialPod, claim: &PersistentVolumeClaim) -> bool {
     if pod.metadata.namespace != claim.metadata.namespace || node_name(pod).is_empty() {
         return false;
     }
+
     // In foreground deletion a pod waits for the PVCs that it owns, so they must not wait for the pod to be gone.
     let needs_own_claim = || !is_shut_down(pod) && volumes::check_ephemeral_owner(pod, claim).is_ok();
     volumes::pvcs_of(pod).iter().any(|used| {
@@ -78,7 +79,7 @@ pub fn with_unused_condition(
     Some(claim)
 }
 
-/// Whether a claim is bound to a volume, as the volume's status has it.
+/// Whether the PV's status says that it is bound.
 pub fn is_bound(volume: &PersistentVolume) -> bool {
     volume.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound")
 }
@@ -89,7 +90,7 @@ pub fn attributes_of_volume(volume: &PersistentVolume) -> BTreeSet<String> {
     class.into_iter().filter(|name| !name.is_empty()).collect_btree()
 }
 
-/// The classes whose attributes a claim wants, has, and is about to get.
+/// The VolumeAttributesClasses that a PVC requests, has, and is being modified to.
 pub fn attributes_of_claim(claim: &PersistentVolumeClaim) -> BTreeSet<String> {
     let wanted = claim.spec.as_ref().and_then(|spec| spec.volume_attributes_class_name.clone());
     let status = claim.status.as_ref();

@@ -22,6 +22,7 @@ struct Controller {
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
     wiring::enqueue_on_change(&queue, &informers.persistent_volumes);
+
     let controller =
         Controller { client: context.client.clone(), volumes: informers.persistent_volumes.clone() };
     let workers = Workers { name: "volume-protection", queue, count: WORKERS };
@@ -35,6 +36,7 @@ impl Controller {
         if step == Step::Nothing || (step == Step::Remove && plan::is_bound(&volume)) {
             return Ok(Next::Done);
         }
+
         let metadata = finalizers::apply_step(&volume.metadata, plan::VOLUME, step);
         let wanted = PersistentVolume { metadata, ..(*volume).clone() };
         let api: Api<PersistentVolume> = Api::all(self.client.clone());

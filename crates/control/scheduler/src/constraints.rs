@@ -38,6 +38,7 @@ impl PodIdentity {
         let controller = owners.iter().find(|owner| owner.controller == Some(true));
         let controller =
             controller.filter(|owner| SPREAD_OWNERS.contains(&(&owner.api_version, &owner.kind)));
+
         PodIdentity {
             owner: controller.map(|owner| owner.uid.clone()).unwrap_or_default(),
             namespace: pod.metadata.namespace.clone().unwrap_or_default(),
@@ -93,19 +94,23 @@ impl AffinityTerm {
         }
         namespaces.stable_sort();
         namespaces.dedup();
+
         let mut selector = compile_selector(term.label_selector.as_ref());
         if term.label_selector.is_some() {
-            let own = |keys: &Option<Vec<String>>, operator| with_own(keys, operator, &pod.labels);
-            let more = own(&term.match_label_keys, Operator::In);
-            selector = selector.and(more.into_iter().chain(own(&term.mismatch_label_keys, Operator::NotIn)));
+            let matching = label_key_requirements(&term.match_label_keys, Operator::In, &pod.labels);
+            let mismatching = label_key_requirements(&term.mismatch_label_keys, Operator::NotIn, &pod.labels);
+            selector = selector.and(matching.into_iter().chain(mismatching));
         }
         let namespace_selector = compile_selector(term.namespace_selector.as_ref());
+
+        // The text of a selector alone does not tell whether it selects nothing or everything.
         let nothing = [namespace_selector.is_nothing(), selector.is_nothing()];
         let canonical = format!(
             "{};{selector};{namespace_selector};{nothing:?};{}",
             namespaces.join(","),
             term.topology_key
         );
+
         Arc::new(AffinityTerm {
             canonical,
             namespaces,
@@ -138,7 +143,7 @@ fn compile_selector(selector: Option<&LabelSelector>) -> CompiledSelector {
 }
 
 /// The requirements for `matchLabelKeys` or `mismatchLabelKeys`.
-fn with_own(keys: &Option<Vec<String>>, operator: Operator, own: &Labels) -> Vec<Requirement> {
+fn label_key_requirements(keys: &Option<Vec<String>>, operator: Operator, own: &Labels) -> Vec<Requirement> {
     let known = keys.iter().flatten().filter_map(|key| Some((key, own.get(key)?)));
     known.filter_map(|(key, value)| Requirement::new(key, operator, [value.clone()]).ok()).collect()
 }
@@ -157,7 +162,7 @@ pub struct Peers<'a> {
 impl Peers<'_> {
     /// Whether a pod counts.
     pub fn contains(&self, pod: &PodIdentity) -> bool {
-        // Unlike elsewhere in the API, an empty selector counts no pod.
+        // Unlike elsewhere in the API, an empty selector counts no pod (upstream's `countPodsMatchSelector`).
         let is_selective = self.owner.is_some() || !self.selector.requirements().is_empty();
         is_selective
             && !pod.deleting
@@ -195,23 +200,20 @@ impl Spread {
     }
 
     fn of(constraint: &TopologySpreadConstraint, pod: &PodIdentity) -> Spread {
-        let more = with_own(&constraint.match_label_keys, Operator::In, &pod.labels);
+        let more = label_key_requirements(&constraint.match_label_keys, Operator::In, &pod.labels);
         let selector = Some(compile_selector(constraint.label_selector.as_ref()).and(more));
         Spread { selector, ..Spread::by_default(constraint) }
     }
 
     /// A profile's default constraint, which spreads the pods of one controller or Service.
     pub fn by_default(constraint: &TopologySpreadConstraint) -> Spread {
-        let honors = |policy: &Option<String>, otherwise| {
-            policy.as_deref().map_or(otherwise, |policy| policy == "Honor")
-        };
         Spread {
             topology: constraint.topology_key.clone(),
             is_hard: Spread::is_required(constraint),
             max_skew: i64::from(constraint.max_skew),
             min_domains: constraint.min_domains.and_then(|n| usize::try_from(n).ok()).unwrap_or(1),
-            honors_affinity: honors(&constraint.node_affinity_policy, true),
-            honors_taints: honors(&constraint.node_taints_policy, false),
+            honors_affinity: constraint.node_affinity_policy.as_deref().unwrap_or("Honor") == "Honor",
+            honors_taints: constraint.node_taints_policy.as_deref() == Some("Honor"),
             lenient: false,
             selector: None,
         }
@@ -249,7 +251,7 @@ impl PodConstraints {
             soft_spread: compile_spreads(spec, identity, false),
             ..compile_affinity_terms(spec, identity)
         };
-        (constraints != PodConstraints::default()).then(|| Arc::new(constraints))
+        if constraints == PodConstraints::default() { None } else { Some(Arc::new(constraints)) }
     }
 
     /// All affinity and anti-affinity terms.
@@ -264,22 +266,26 @@ impl PodConstraints {
 fn compile_affinity_terms(spec: &PartialPodSpec, identity: &PodIdentity) -> PodConstraints {
     let mut constraints = PodConstraints::default();
     let Some(affinity) = &spec.affinity else { return constraints };
+
     let term = |term: &PodAffinityTerm| AffinityTerm::of(term, identity);
     if let Some(affinity_terms) = &affinity.pod_affinity {
         let required = affinity_terms.required_during_scheduling_ignored_during_execution.iter().flatten();
         constraints.affinity_terms = required.map(term).collect();
         let preferred = affinity_terms.preferred_during_scheduling_ignored_during_execution.iter().flatten();
-        constraints.preferred_terms.extend(
-            preferred.map(|weighted| (term(&weighted.pod_affinity_term), i64::from(weighted.weight))),
-        );
+        for weighted in preferred {
+            constraints.preferred_terms.push((term(&weighted.pod_affinity_term), i64::from(weighted.weight)));
+        }
     }
+
     if let Some(anti_affinity) = &affinity.pod_anti_affinity {
         let required = anti_affinity.required_during_scheduling_ignored_during_execution.iter().flatten();
         constraints.anti_affinity = required.map(term).collect();
         let preferred = anti_affinity.preferred_during_scheduling_ignored_during_execution.iter().flatten();
-        constraints.preferred_terms.extend(
-            preferred.map(|weighted| (term(&weighted.pod_affinity_term), -i64::from(weighted.weight))),
-        );
+        for weighted in preferred {
+            constraints
+                .preferred_terms
+                .push((term(&weighted.pod_affinity_term), -i64::from(weighted.weight)));
+        }
     }
     constraints
 }

@@ -184,7 +184,7 @@ impl Evaluation<'_> {
         };
 
         let allocatable = column.allocatable[slot];
-        (allocatable > 0).then(|| (allocatable, taken.saturating_add(requested)))
+        if allocatable > 0 { Some((allocatable, taken.saturating_add(requested))) } else { None }
     }
 
     fn allocation_score(&self) -> i64 {
@@ -218,7 +218,7 @@ impl Evaluation<'_> {
         let balanced = &self.pending.profile.balanced;
         let taken = balanced.iter().filter_map(|resource| self.allocatable_and_requested(resource, false));
         let utilizations = taken.map(|(allocatable, taken)| fraction(taken, allocatable));
-        (MILLION - deviation(utilizations)) * MAX_SCORE / MILLION
+        (MILLION - standard_deviation(utilizations)) * MAX_SCORE / MILLION
     }
 }
 
@@ -255,7 +255,7 @@ fn interpolate(points: &[(i64, i64)], x: i64) -> i64 {
     }
 }
 
-fn deviation(values: impl Iterator<Item = i64>) -> i64 {
+fn standard_deviation(values: impl Iterator<Item = i64>) -> i64 {
     let mut count = 0;
     let mut sum = 0;
     let mut squares = 0;

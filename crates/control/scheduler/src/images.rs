@@ -18,6 +18,14 @@ struct Image {
     slots: BTreeSet<usize>,
 }
 
+impl Image {
+    /// The size, scaled by the share of the `nodes` that have the image (upstream's `scaledImageScore`).
+    fn scaled_size(&self, nodes: i64) -> i64 {
+        let nodes_with_image = i64::try_from(self.slots.len()).unwrap_or(i64::MAX);
+        self.size.saturating_mul(nodes_with_image) / nodes
+    }
+}
+
 /// The images of all nodes by their names.
 #[derive(Debug, Default)]
 pub struct Images(BTreeMap<String, Image>);
@@ -47,6 +55,7 @@ impl Images {
         if before == after {
             return;
         }
+
         for name in before.iter().flat_map(|image| image.names.iter().flatten()) {
             if let Some(image) = self.0.get_mut(name) {
                 image.slots.remove(&slot);
@@ -55,6 +64,7 @@ impl Images {
                 }
             }
         }
+
         for image in after {
             for name in image.names.iter().flatten() {
                 let known = self.0.entry(name.clone()).or_default();
@@ -71,17 +81,15 @@ impl Images {
         if known.iter().all(|image| image.slots.len() == nodes) {
             return None;
         }
+
         let nodes = i64::try_from(nodes.max(1)).unwrap_or(i64::MAX);
-        let scaled_size = |image: &Image| {
-            let nodes_with_image = i64::try_from(image.slots.len()).unwrap_or(i64::MAX);
-            image.size.saturating_mul(nodes_with_image) / nodes
-        };
         let max_bytes = MAX_BYTES_PER_CONTAINER * i64::try_from(images.len()).unwrap_or(1);
-        let points = |slot: &usize| {
-            let sum: i64 =
-                known.iter().filter(|image| image.slots.contains(slot)).map(|image| scaled_size(image)).sum();
-            100 * (sum.clamp(MIN_BYTES, max_bytes) - MIN_BYTES) / (max_bytes - MIN_BYTES)
-        };
-        Some(slots.iter().map(points).collect())
+        let mut scores = Vec::with_capacity(slots.len());
+        for slot in slots {
+            let present = known.iter().filter(|image| image.slots.contains(slot));
+            let bytes: i64 = present.map(|image| image.scaled_size(nodes)).sum();
+            scores.push(100 * (bytes.clamp(MIN_BYTES, max_bytes) - MIN_BYTES) / (max_bytes - MIN_BYTES));
+        }
+        Some(scores)
     }
 }

@@ -1,5 +1,5 @@
 //! The part of VolumeRestrictions about network disks that pods mount without a PVC: two pods of a node may share one
-//! only if both mount it read-only. Skiff's kubelet mounts none of these types, but a stock kubelet in the cluster may.
+//! only if both mount it read-only. Skiff's kubelet mounts none of these types, but an upstream kubelet in the cluster may.
 
 use pod_rules::partial::{PartialDisk, PartialPod, PartialVolume};
 

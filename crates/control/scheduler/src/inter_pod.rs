@@ -24,14 +24,14 @@ impl<'a> DomainCounts<'a> {
 
     fn add(&mut self, slots: &PodCounts, weight: i64) {
         for (slot, pods) in slots {
-            if let Some(value) = self.topology.domain_of(*slot) {
-                self.counts[value] = self.counts[value].saturating_add(pods.saturating_mul(weight));
+            if let Some(domain) = self.topology.domain_of(*slot) {
+                self.counts[domain] = self.counts[domain].saturating_add(pods.saturating_mul(weight));
             }
         }
     }
 
     fn at(&self, slot: usize) -> Option<i64> {
-        self.topology.domain_of(slot).map(|value| self.counts[value])
+        self.topology.domain_of(slot).map(|domain| self.counts[domain])
     }
 }
 
@@ -194,7 +194,7 @@ impl<'a> InterPodState<'a> {
         for domains in &self.spread {
             match domains.pods.topology.domain_of(slot) {
                 None => return Some(PodConflict::SpreadLabel),
-                Some(value) if domains.exceeds_max_skew(value) => return Some(PodConflict::Spread),
+                Some(domain) if domains.exceeds_max_skew(domain) => return Some(PodConflict::Spread),
                 Some(_) => {}
             }
         }
@@ -313,17 +313,17 @@ impl<'a> SpreadState<'a> {
         let mut pods = DomainCounts::new(topology);
         let groups = pod_index.candidates_among(peers).into_iter();
         for (slot, count) in groups.filter(|(pod, _)| peers.contains(pod)).flat_map(|(_, slots)| slots) {
-            if let Some(value) = topology.domain_of(*slot)
+            if let Some(domain) = topology.domain_of(*slot)
                 && is_eligible(*slot)
             {
-                pods.counts[value] += count;
+                pods.counts[domain] += count;
             }
         }
 
         let min_count = if spread.is_hard {
             let eligible =
                 topology.domains().filter(|(_, slots)| slots.iter().any(|slot| is_eligible(*slot)));
-            global_minimum(eligible.map(|(value, _)| pods.counts[value]), spread.min_domains)
+            global_minimum(eligible.map(|(domain, _)| pods.counts[domain]), spread.min_domains)
         } else {
             0
         };
@@ -331,8 +331,8 @@ impl<'a> SpreadState<'a> {
         Some(Self { spread, pods, min_count, self_match })
     }
 
-    fn exceeds_max_skew(&self, value: usize) -> bool {
-        self.pods.counts[value] + self.self_match - self.min_count > self.spread.max_skew
+    fn exceeds_max_skew(&self, domain: usize) -> bool {
+        self.pods.counts[domain] + self.self_match - self.min_count > self.spread.max_skew
     }
 
     /// The weight of a pod in thousandths, by the number of domains among the scored nodes: with few (zones) a pod weighs

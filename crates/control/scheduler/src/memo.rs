@@ -39,6 +39,7 @@ impl<A: PartialEq, T> NodeMemo<A, T> {
         if !has_same_inputs {
             self.slots.clear();
         }
+
         self.subject = Some(Subject { pod: pending.pod.clone(), profile: pending.profile.clone(), key });
         self.slots.resize_with(slots, OnceLock::new);
     }

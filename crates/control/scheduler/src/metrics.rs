@@ -87,6 +87,7 @@ pub(crate) fn create_series(profile: &str) {
         ATTEMPTS.with([profile, result]);
         ATTEMPT_DURATION.with([profile, result]);
     }
+
     for histogram in [&ALGORITHM_DURATION, &POD_ATTEMPTS, &PREEMPTION_VICTIMS] {
         histogram.with([]);
     }

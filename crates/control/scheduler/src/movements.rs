@@ -57,13 +57,14 @@ impl Movements {
         if self.topology_changed || self.pods.len() >= MAX_MOVED {
             return true;
         }
+
         let constraints = pending.info.constraints.iter();
-        let mut terms = constraints.flat_map(|own| own.affinity_terms.iter().chain(&own.anti_affinity));
-        if terms.any(|term| {
-            self.pods.iter().any(|pod| term.matches_pod(pod, index.namespace_labels(&pod.namespace)))
-        }) {
-            return true;
+        for term in constraints.flat_map(|own| own.affinity_terms.iter().chain(&own.anti_affinity)) {
+            if self.pods.iter().any(|pod| term.matches_pod(pod, index.namespace_labels(&pod.namespace))) {
+                return true;
+            }
         }
+
         let own = &pending.info.identity;
         let mut counted = pending.hard_spreads().iter().filter_map(|spread| index.peers(spread, own));
         counted.any(|peers| self.pods.iter().any(|pod| peers.contains(pod)))
@@ -77,6 +78,7 @@ impl Movements {
         {
             return true;
         }
+
         // The terms are not matched: the change may be that one no longer selects the pod's namespace.
         self.topology_changed
             && index.candidate_terms(own).iter().any(|existing| existing.role == TermRole::AntiAffinity)

@@ -28,6 +28,7 @@ impl NodeMatch {
         let added = pending.profile.added_affinity.as_ref();
         let own =
             if pending.has_node_preference { affinity::preferred_weight(&pending.pod, node) } else { 0 };
+
         NodeMatch {
             reject: node_reject(node, pending),
             soft_taints: if node_taints.is_empty() { 0 } else { pending.soft_taints(node_taints) },
@@ -45,7 +46,7 @@ pub struct MatchKey {
 }
 
 impl MatchKey {
-    /// Extracts them.
+    /// Extracts those inputs from a pod.
     pub fn of(pod: &PartialPod) -> MatchKey {
         let spec = pod.spec.as_ref();
         MatchKey {
@@ -64,25 +65,30 @@ pub fn node_reject(node: &Node, pending: &PendingPod) -> Option<Reject> {
     if !named && has_filter(Plugin::NodeAffinity) {
         return Some(Reject::NotNamed);
     }
+
     let spec = node.spec.as_ref();
     let is_cordoned = spec.is_some_and(|spec| spec.unschedulable == Some(true));
     if is_cordoned && has_filter(Plugin::NodeUnschedulable) && !tolerates_cordon(pending) {
         return Some(Reject::Unschedulable);
     }
+
     let node_taints = spec.and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     let hard = [taints::NO_SCHEDULE, taints::NO_EXECUTE];
     let tainted = !node_taints.is_empty() && taints::untolerated(&pending.pod, node_taints, &hard).is_some();
     if tainted && has_filter(Plugin::TaintToleration) {
         return Some(Reject::Taint);
     }
+
     if !has_filter(Plugin::NodeAffinity) {
         return None;
     }
     if !pending.profile.allows(node) {
         return Some(Reject::Enforced);
     }
-    (pending.has_node_constraints && !affinity::matches_required(&pending.pod, node))
-        .then_some(Reject::Affinity)
+    if pending.has_node_constraints && !affinity::matches_required(&pending.pod, node) {
+        return Some(Reject::Affinity);
+    }
+    None
 }
 
 /// Pods that tolerate the unschedulable taint, such as DaemonSet pods, may run on a cordoned node.

@@ -99,6 +99,7 @@ impl Nominations {
         if self.by_node.is_empty() {
             return slots;
         }
+
         // Most nominated nodes are still full of victims, and need no second evaluation.
         let nominated = self.by_node.keys().filter_map(|node| cache.slot(node));
         let inter_pod = InterPodState::for_filters(cache, pending);
@@ -121,13 +122,16 @@ impl Nominations {
         if nominees.is_empty() {
             return None;
         }
+
         let node = cache.node_name(slot).to_owned();
         for (key, nominee) in &nominees {
             cache.set_pod(key, nominee.uid(), &node, nominee.info.clone(), true);
         }
+
         // The nominees' anti-affinity may use further topology keys.
         cache.prepare_topologies(pending);
         let reject = first_reject(cache, slot, pending, &InterPodState::for_filters(cache, pending));
+
         for (key, _) in nominees {
             cache.remove_pod(key);
         }

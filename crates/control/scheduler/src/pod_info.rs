@@ -69,6 +69,7 @@ impl PodInfo {
     pub fn of(pod: &PartialPod) -> PodInfo {
         let nonzero = resources::nonzero_requests(pod);
         let identity = PodIdentity::of(pod);
+
         PodInfo {
             requests: resources::requests(pod),
             nonzero_cpu: nonzero.milli_cpu,
@@ -110,6 +111,7 @@ fn named_nodes(pod: &PartialPod) -> Option<Vec<String>> {
     let node_affinity = pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()?;
     let terms =
         &node_affinity.required_during_scheduling_ignored_during_execution.as_ref()?.node_selector_terms;
+
     // A term that requires two different names matches neither.
     let is_possible = |name: &String| {
         terms.iter().any(|term| {
@@ -139,6 +141,7 @@ pub fn update_matters(old: &PartialPod, new: &PartialPod) -> bool {
         let ending = (status::is_deleting(pod), status::is_terminal(pod), is_preempted(pod));
         (&metadata.uid, &metadata.labels, &metadata.owner_references, start_time(pod), ending)
     }
+
     status::node_name(new).is_empty()
         || identity(old) != identity(new)
         || old.spec != new.spec
@@ -172,24 +175,21 @@ pub struct PendingPod {
 impl PendingPod {
     /// Prepares a pod for scheduling.
     pub fn of(pod: Arc<PartialPod>, profile: Arc<Profile>) -> PendingPod {
-        let node_names = named_nodes(&pod);
         let spec = pod.spec.as_ref();
         let has_node_constraints = spec.is_some_and(|spec| {
             spec.node_selector.as_ref().is_some_and(|selector| !selector.is_empty())
                 || spec.affinity.as_ref().is_some_and(|affinity| affinity.node_affinity.is_some())
         });
-        let has_node_preference = affinity::has_preference(&pod);
         let has_claims = resource_claims::references(&pod).next().is_some();
-        let claims_devices = has_claims && profile.has_filter(Plugin::DynamicResources);
-        let images = images::of(&pod);
+
         PendingPod {
             info: PodInfo::of(&pod),
-            node_names,
+            node_names: named_nodes(&pod),
             has_node_constraints,
-            has_node_preference,
-            claims_devices,
+            has_node_preference: affinity::has_preference(&pod),
+            claims_devices: has_claims && profile.has_filter(Plugin::DynamicResources),
             required_features: required_features(&pod),
-            images,
+            images: images::of(&pod),
             profile,
             pod,
         }
@@ -203,9 +203,9 @@ impl PendingPod {
     /// Whether it has required inter-pod affinity, anti-affinity or spread constraints.
     pub fn is_relational(&self) -> bool {
         let constraints = self.info.constraints.as_deref();
-        constraints.is_some_and(|constraints| {
-            !(constraints.affinity_terms.is_empty() && constraints.anti_affinity.is_empty())
-        }) || !self.hard_spreads().is_empty()
+        let has_required_terms =
+            constraints.is_some_and(|own| !own.affinity_terms.is_empty() || !own.anti_affinity.is_empty());
+        has_required_terms || !self.hard_spreads().is_empty()
     }
 
     /// Its constraints, if they include topology spread. Any such constraint replaces all of the profile's defaults.
@@ -247,12 +247,10 @@ impl PendingPod {
 
     /// The number of `PreferNoSchedule` taints that the pod does not tolerate.
     pub fn soft_taints(&self, node_taints: &[k8s_openapi::api::core::v1::Taint]) -> i64 {
-        let untolerated = node_taints.iter().filter(|taint| {
-            taint.effect == taints::PREFER_NO_SCHEDULE
-                && !taints::tolerations(&self.pod)
-                    .iter()
-                    .any(|toleration| taints::tolerates(toleration, taint))
-        });
+        let tolerations = taints::tolerations(&self.pod);
+        let soft = node_taints.iter().filter(|taint| taint.effect == taints::PREFER_NO_SCHEDULE);
+        let untolerated =
+            soft.filter(|taint| !tolerations.iter().any(|toleration| taints::tolerates(toleration, taint)));
         i64::try_from(untolerated.count()).unwrap_or(i64::MAX)
     }
 }

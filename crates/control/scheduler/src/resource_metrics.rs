@@ -22,6 +22,7 @@ fn write_page(pods: &[Arc<PartialPod>], page: &mut Page) {
     for pod in pods.iter() {
         write_samples(page, pod, &limits(pod));
     }
+
     page.family("kube_pod_resource_request", Kind::Gauge, "[STABLE] The effective requests of a pod.");
     for pod in pods.iter() {
         write_samples(page, pod, &amounts(resources::requests(&**pod)));
@@ -31,30 +32,28 @@ fn write_page(pods: &[Arc<PartialPod>], page: &mut Page) {
 /// The amounts that are not zero, in cores, bytes or units.
 fn amounts(resources: Resources) -> Vec<(String, f64)> {
     let Resources { milli_cpu, memory, ephemeral_storage, extended } = resources;
-    let standard = [
-        ("cpu", milli_cpu as f64 / 1000.0),
-        ("memory", memory as f64),
-        ("ephemeral-storage", ephemeral_storage as f64),
+    let mut amounts = vec![
+        ("cpu".to_owned(), milli_cpu as f64 / 1000.0),
+        ("memory".to_owned(), memory as f64),
+        ("ephemeral-storage".to_owned(), ephemeral_storage as f64),
     ];
-    let extended = extended.into_iter().map(|(name, amount)| (name, amount as f64));
-    standard
-        .into_iter()
-        .map(|(name, amount)| (name.to_owned(), amount))
-        .chain(extended)
-        .filter(|(_, amount)| *amount != 0.0)
-        .collect()
+    amounts.extend(extended.into_iter().map(|(name, amount)| (name, amount as f64)));
+
+    amounts.retain(|(_, amount)| *amount != 0.0);
+    amounts
 }
 
 /// Limits add up as requests do, except that the overhead counts only for resources that are limited.
 fn limits(pod: &PartialPod) -> Vec<(String, f64)> {
     let mut spec = pod.spec.clone().unwrap_or_default();
     let overhead = amounts(Resources::of(spec.overhead.take().as_ref()));
+
     let containers = spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten());
-    for resources in
-        containers.filter_map(|container| container.resources.as_mut()).chain(spec.resources.as_mut())
-    {
+    let of_containers = containers.filter_map(|container| container.resources.as_mut());
+    for resources in of_containers.chain(spec.resources.as_mut()) {
         resources.requests = resources.limits.take();
     }
+
     let mut limits = amounts(resources::requests(&PartialPod { spec: Some(spec), ..PartialPod::default() }));
     for (name, amount) in &mut limits {
         *amount += overhead.iter().find(|(other, _)| other == name).map_or(0.0, |(_, amount)| *amount);
@@ -72,6 +71,7 @@ fn write_samples(page: &mut Page, pod: &PartialPod, amounts: &[(String, f64)]) {
             other if other.starts_with("hugepages-") => "bytes",
             _ => "",
         };
+
         let labels = [
             ("namespace", pod.metadata.namespace.as_deref().unwrap_or_default()),
             ("node", status::node_name(pod)),

@@ -135,6 +135,7 @@ impl NodeResources {
         self.memory.allocatable[slot] = allocatable.memory;
         self.ephemeral.allocatable[slot] = allocatable.ephemeral_storage;
         self.pod_count.allocatable[slot] = node.map_or(0, resources::allowed_pods);
+
         for column in self.extended.values_mut() {
             column.allocatable[slot] = 0;
         }

@@ -139,7 +139,7 @@ pub struct Scheduler {
     profiles: Profiles,
     cache: SchedulerCache,
     queue: Queue,
-    /// What has changed since the last [`Scheduler::requeue_unschedulable`].
+    /// What has changed since the last [`Scheduler::requeue_pods`].
     changes: ClusterChanges,
     /// Pods whose nomination was taken or whose nominated node changed since then.
     displaced: BTreeSet<ObjectKey>,
@@ -206,7 +206,7 @@ impl Scheduler {
         if !node.is_empty() {
             self.leave_queue(key);
             if let Some(info) = self.read_pod(&pod, || PodInfo::of(&pod)) {
-                self.place_pod(key, uid, node, info, false);
+                self.add_to_node(key, uid, node, info, false);
             }
             return;
         }
@@ -297,7 +297,7 @@ impl Scheduler {
         self.capacity_freed(self.cache.slot(&node));
     }
 
-    fn place_pod(&mut self, key: &ObjectKey, uid: &str, node: &str, info: PodInfo, assumed: bool) {
+    fn add_to_node(&mut self, key: &ObjectKey, uid: &str, node: &str, info: PodInfo, assumed: bool) {
         match self.cache.pod_infos_on(key, uid, node) {
             // Most updates, such as the start of a pod, help no other pod.
             Some(before) => {
@@ -463,7 +463,7 @@ impl Scheduler {
             claims = self.cache.dra.assume(&pending.pod, &target);
         }
 
-        self.place_pod(&key, pending.uid(), &node, pending.info.clone(), true);
+        self.add_to_node(&key, pending.uid(), &node, pending.info.clone(), true);
         let nomination = self.nominations.remove(&key);
         self.release_reserved(nomination.filter(|nomination| nomination.node != node));
         self.queue.mark_assumed(&key);

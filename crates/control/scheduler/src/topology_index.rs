@@ -222,8 +222,11 @@ fn group_values(pod: &PodIdentity) -> Vec<String> {
 }
 
 fn term_values(term: &AffinityTerm) -> Vec<String> {
-    let scopes = if term.selector.is_nothing() { Vec::new() } else { term.scopes() };
-    scopes
+    if term.selector.is_nothing() {
+        return Vec::new();
+    }
+
+    term.scopes()
         .into_iter()
         .flat_map(|scope| labels::index_values(scope, labels::required_by(&term.selector)))
         .collect()
@@ -405,11 +408,14 @@ impl PodTopologyIndex {
         let values = [pod.namespace.as_str(), ANY_NAMESPACE]
             .map(|scope| labels::lookup_values(scope, Some(&pod.labels), &exists))
             .concat();
-        let keys = self.terms_by_selector.any_of(&values).into_iter();
-        keys.filter_map(|key| {
-            Some(ExistingTerm { term: &key.term, role: key.role, slots: self.terms.get(key)? })
-        })
-        .collect()
+
+        let mut terms = Vec::new();
+        for key in self.terms_by_selector.any_of(&values) {
+            if let Some(slots) = self.terms.get(key) {
+                terms.push(ExistingTerm { term: &key.term, role: key.role, slots });
+            }
+        }
+        terms
     }
 
     /// The labels of a namespace.

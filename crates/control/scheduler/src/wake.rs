@@ -51,17 +51,20 @@ impl ClusterChanges {
         if self.may_help_on_any_node(cache, pending) {
             return QueueingHint::Fits;
         }
+
         let inter_pod = if pending.is_relational() && !self.improved.is_empty() {
             InterPodState::for_filters(cache, pending)
         } else {
             InterPodState::default()
         };
+
         // "no nodes available to schedule pods" is no longer the reason.
         let mut hint = if self.has_first_node { QueueingHint::Retry } else { QueueingHint::None };
         for (&slot, before) in self.improved.iter().filter(|(slot, _)| cache.node(**slot).is_some()) {
             let reject = first_reject(cache, slot, pending, &inter_pod)
                 .or_else(|| shortage_beside_nominees(cache, nominations, slot, pending));
             let Some(reject) = reject else { return QueueingHint::Fits };
+
             // A later filter now rejects the node, so the pod's condition is out of date.
             let previous_reject = before.as_deref().and_then(|before| node_reject(before, pending));
             let has_new_reason = previous_reject.is_some_and(|previous| previous.order() < reject.order());

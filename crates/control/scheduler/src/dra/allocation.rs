@@ -20,22 +20,24 @@ pub(super) fn build(
     selections: &[Selection],
     node: &str,
 ) -> AllocationResult {
-    let own = selections.iter().filter(|selection| requests.requests[selection.request].claim == claim);
-    let own: Vec<(&Alternative, &Selection)> = own
-        .map(|selection| {
-            (&requests.requests[selection.request].alternatives[selection.alternative], selection)
-        })
-        .collect();
-    let mut alternatives: Vec<&Alternative> = own.iter().map(|(alternative, _)| *alternative).collect();
-    alternatives.dedup_by(|a, b| a.name == b.name);
-    let mut config = class_config(&alternatives);
-    config.extend(claim_config(&requests.claims[claim].object, &alternatives));
     let object = &requests.claims[claim].object;
-    let results =
-        own.iter().map(|(alternative, selection)| device_result(object, alternative, selection)).collect();
+    let own = selections.iter().filter(|selection| requests.requests[selection.request].claim == claim);
+
+    let mut alternatives = Vec::new();
+    let mut results = Vec::new();
+    for selection in own.clone() {
+        let alternative = &requests.requests[selection.request].alternatives[selection.alternative];
+        alternatives.push(alternative);
+        results.push(device_result(object, alternative, selection));
+    }
+    alternatives.dedup_by(|a, b| a.name == b.name);
+
+    let mut config = class_config(&alternatives);
+    config.extend(claim_config(object, &alternatives));
+
     AllocationResult {
         devices: Some(DeviceAllocationResult { config: non_empty(config), results: non_empty(results) }),
-        node_selector: node_selector(own.iter().map(|(_, selection)| &selection.device), node),
+        node_selector: node_selector(own.map(|selection| &selection.device), node),
         allocation_timestamp: None,
     }
 }
@@ -51,10 +53,11 @@ fn device_result(
 ) -> DeviceRequestAllocationResult {
     let slice = selection.device.slice();
     let device = selection.device.device();
-    let consumed = selection.share.as_ref().filter(|share| !share.is_empty());
-    let consumed = consumed.map(|share| {
+    let share = selection.share.as_ref().filter(|share| !share.is_empty());
+    let consumed = share.map(|share| {
         share.iter().map(|(name, amount)| (name.clone(), Quantity(amount.to_string()))).collect_btree()
     });
+
     DeviceRequestAllocationResult {
         request: alternative.name.clone(),
         driver: slice.driver.clone(),
@@ -76,6 +79,7 @@ fn share_id(claim: &ResourceClaim, alternative: &Alternative, selection: &Select
     let uid = claim.metadata.uid.as_ref().or(claim.metadata.name.as_ref());
     let version = &claim.metadata.resource_version;
     let identity = format!("{} {} {version:?} {uid:?}", selection.device.id, alternative.name);
+
     let hash = identity.bytes().fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128, |hash, byte| {
         (hash ^ u128::from(byte)).wrapping_mul(0x0100_0000_0000_0000_0000_013b)
     });
@@ -92,7 +96,9 @@ fn class_config(alternatives: &[&Alternative]) -> Vec<DeviceAllocationConfigurat
         if alternatives[..index].iter().any(|other| is_same(&other)) {
             continue;
         }
+
         let users: Vec<String> = alternatives.iter().filter(is_same).map(|user| user.name.clone()).collect();
+        // An entry without requests applies to all of them.
         let requests = Some(users).filter(|users| users.len() < alternatives.len());
         let entries = class.spec.iter().flat_map(|spec| spec.config.iter().flatten());
         config.extend(entries.map(|entry| DeviceAllocationConfiguration {
@@ -106,17 +112,21 @@ fn class_config(alternatives: &[&Alternative]) -> Vec<DeviceAllocationConfigurat
 
 /// The claim's configuration, without the entries for subrequests that were not chosen.
 fn claim_config(claim: &ResourceClaim, alternatives: &[&Alternative]) -> Vec<DeviceAllocationConfiguration> {
+    let Some(devices) = device_claim(claim) else { return Vec::new() };
     let is_chosen = |name: &String| alternatives.iter().any(|chosen| covers_request(name, &chosen.name));
-    let entries = device_claim(claim).into_iter().flat_map(|devices| devices.config.iter().flatten());
-    let entries = entries.filter(|entry| {
-        entry.requests.as_ref().is_none_or(|names| names.is_empty() || names.iter().any(is_chosen))
-    });
-    let config = entries.map(|entry| DeviceAllocationConfiguration {
-        source: "FromClaim".to_owned(),
-        requests: entry.requests.clone(),
-        opaque: entry.opaque.clone(),
-    });
-    config.collect()
+
+    let mut config = Vec::new();
+    for entry in devices.config.iter().flatten() {
+        let names = entry.requests.as_deref().unwrap_or_default();
+        if names.is_empty() || names.iter().any(is_chosen) {
+            config.push(DeviceAllocationConfiguration {
+                source: "FromClaim".to_owned(),
+                requests: entry.requests.clone(),
+                opaque: entry.opaque.clone(),
+            });
+        }
+    }
+    config
 }
 
 /// Selects the nodes that can reach all of the devices; `None` if every node can.
@@ -133,13 +143,18 @@ fn node_selector<'a>(devices: impl Iterator<Item = &'a PublishedDevice>, node: &
             all = NodeSelectorTerm { match_fields: Some(vec![name]), match_expressions: None };
             break;
         }
+
         // The API server accepts exactly one term.
         for term in selector.iter().flat_map(|selector| &selector.node_selector_terms) {
             add_requirements(&mut all.match_fields, term.match_fields.as_deref());
             add_requirements(&mut all.match_expressions, term.match_expressions.as_deref());
         }
     }
-    (all != NodeSelectorTerm::default()).then(|| NodeSelector { node_selector_terms: vec![all] })
+
+    if all == NodeSelectorTerm::default() {
+        return None;
+    }
+    Some(NodeSelector { node_selector_terms: vec![all] })
 }
 
 fn add_requirements(

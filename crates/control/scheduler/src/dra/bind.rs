@@ -90,12 +90,14 @@ impl Watches {
             Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
         let slices: Informer<ResourceSlice> =
             Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
+
         let on_claim = mark.clone();
         let on_class = mark.clone();
         let on_slice = mark.clone();
         claims.on_change(move |change| on_claim(ChangedObject::Claim(ObjectKey::of(&**change.latest()))));
         classes.on_change(move |change| on_class(ChangedObject::Class(ObjectKey::of(&**change.latest()))));
         slices.on_change(move |change| on_slice(ChangedObject::Slice(ObjectKey::of(&**change.latest()))));
+
         let listed = {
             let claims = claims.clone();
             let classes = classes.clone();
@@ -106,6 +108,7 @@ impl Watches {
                 slices.synced().await;
             }
         };
+
         let taint_rules = Arc::new(OnceLock::new());
         let own = context.clone();
         let cell = taint_rules.clone();
@@ -123,6 +126,7 @@ impl Watches {
             listed.await;
             mark(ChangedObject::Synced);
         }));
+
         Self { claims, classes, slices, taint_rules, synced: false }
     }
 
@@ -155,12 +159,18 @@ impl Watches {
                 ChangedObject::Synced => self.synced = true,
             }
         }
-        state.set_incomplete(if self.synced {
-            let unreadable = self.claims.unreadable().pop_first();
-            unreadable.map(|key| format!("ResourceClaim {key} cannot be decoded, so its devices are unknown"))
-        } else {
-            Some("waiting for the resource.k8s.io/v1 API".to_owned())
-        });
+
+        state.set_incomplete(self.incomplete_reason());
+    }
+
+    /// Why the devices that are in use are not all known, if so.
+    fn incomplete_reason(&self) -> Option<String> {
+        if !self.synced {
+            return Some("waiting for the resource.k8s.io/v1 API".to_owned());
+        }
+
+        let key = self.claims.unreadable().pop_first()?;
+        Some(format!("ResourceClaim {key} cannot be decoded, so its devices are unknown"))
     }
 }
 
@@ -199,11 +209,18 @@ impl ClaimWriter {
                     Err(error) => reserved.result = Err(error),
                 }
             }
+
             if reservation.allocation.is_some() {
                 reserved.writes.push((key, outcome));
             }
         }
         reserved
+    }
+
+    fn lock_for(&self, claim: &ObjectKey) -> &Mutex<()> {
+        let bytes = claim.name.bytes().chain(claim.namespace.bytes());
+        let index = bytes.fold(0, |hash, byte| (hash * 31 + usize::from(byte)) % LOCKS);
+        &self.locks[index]
     }
 
     /// `outcome` is correct at every await, since a timeout drops this future.
@@ -214,12 +231,8 @@ impl ClaimWriter {
         reservation: &Reservation,
         outcome: &mut WriteOutcome,
     ) -> Result<ResourceClaim, Error> {
-        let hash = key
-            .name
-            .bytes()
-            .chain(key.namespace.bytes())
-            .fold(0, |hash, byte| (hash * 31 + usize::from(byte)) % LOCKS);
-        let _turn = self.locks[hash].lock().await;
+        let _turn = self.lock_for(key).lock().await;
+
         let api: Api<ResourceClaim> = Api::namespaced(self.client.clone(), &key.namespace);
         let mut reservation = reservation.clone();
         if reservation.extended.is_some() {
@@ -229,11 +242,13 @@ impl ClaimWriter {
         if let Some(allocation) = &mut reservation.allocation {
             allocation.allocation_timestamp = Some(Time(self.clock.now()));
         }
+
         for _ in 0..CONFLICT_RETRIES {
             match write_reservation(&api, claim, pod, &reservation, outcome).await {
                 Err(kube::Error::Api(status)) if status.code == 409 => {}
                 result => return result.map_err(|error| Error::of(key, error)),
             }
+
             claim = api.get(&key.name).await.map_err(|error| Error::of(key, error))?;
             let is_as_decided = claim.metadata.uid == reservation.claim.metadata.uid
                 && claim.metadata.deletion_timestamp.is_none()
@@ -254,6 +269,7 @@ impl ClaimWriter {
                 other => other,
             }
         })?;
+
         self.claims.reached(resource_version(&created)).await;
         Ok(created)
     }
@@ -276,6 +292,7 @@ impl ClaimWriter {
                 if !resource_claims::is_reserved_for(&claim, pod) {
                     return Err(Error::Changed(key));
                 }
+
                 match binding_conditions::are_met(&claim, self.clock.now()) {
                     Ok(true) => {}
                     Ok(false) => unready.push(written),
@@ -299,6 +316,7 @@ impl ClaimWriter {
             if !status::node_name(&pods.get(&ObjectKey::of(pod).name).await?).is_empty() {
                 return Ok(());
             }
+
             let mut others = resource_claims::consumers(claim).to_vec();
             others.retain(|consumer| Some(&consumer.uid) != pod.metadata.uid.as_ref());
             let mut claim = claim.clone();
@@ -308,6 +326,7 @@ impl ClaimWriter {
             } else {
                 status.reserved_for = Some(others);
             }
+
             let api: Api<ResourceClaim> = Api::namespaced(self.client.clone(), &key.namespace);
             api.replace_status(&key.name, &PostParams::default(), &claim).await?;
 
@@ -317,6 +336,7 @@ impl ClaimWriter {
             }
             Ok(())
         };
+
         let result = timeout(WRITE_TIMEOUT, write).await.map_err(|_| Error::Timeout(key.clone()))?;
         result.map_err(|error| Error::of(&key, error))
     }
@@ -340,6 +360,7 @@ async fn write_reservation(
         claim.status.get_or_insert_default().allocation = Some(allocation.clone());
     }
     resource_claims::reserve(&mut claim, pod);
+
     *outcome = WriteOutcome::Uncertain(resource_version(&claim));
     let written = api.replace_status(&name, &parameters, &claim).await;
     match &written {

@@ -88,9 +88,10 @@ impl<'a> NodeView<'a> {
         let claim = self.requests.requests[request].claim;
         let alternative = &self.requests.requests[request].alternatives[index];
         let key = &self.requests.claims[claim].key;
+
         let wants_all = alternative.count.is_none();
-        if let Some(pool) =
-            self.pools.iter().find(|pool| wants_all && (!pool.is_complete || pool.invalid.is_some()))
+        if wants_all
+            && let Some(pool) = self.pools.iter().find(|pool| !pool.is_complete || pool.invalid.is_some())
         {
             let state = if pool.is_complete { "invalid" } else { "being updated" };
             return Err(Shortfall::Pool(format!(
@@ -98,6 +99,7 @@ impl<'a> NodeView<'a> {
                 alternative.name, pool.name
             )));
         }
+
         let mut devices = Vec::new();
         let mut matching = 0;
         for pool in self.pools.iter().copied().filter(|pool| pool.invalid.is_none()) {
@@ -110,11 +112,15 @@ impl<'a> NodeView<'a> {
                     continue;
                 }
 
-                let footprint = footprint(alternative, device, consumed, usage, &counters);
-                let footprint = footprint.filter(|_| !self.is_tainted(alternative, device));
+                let mut footprint = footprint(alternative, device, consumed, usage, &counters);
+                if footprint.is_some() && self.is_tainted(alternative, device) {
+                    footprint = None;
+                }
+                // A request for all devices also counts those that it cannot have, and then fails.
                 if footprint.is_none() && !wants_all {
                     continue;
                 }
+
                 let error = match cache.matches(request, index, alternative, device)? {
                     Ok(false) => continue,
                     Ok(true) => None,
@@ -122,13 +128,16 @@ impl<'a> NodeView<'a> {
                     Err(error) => Some(error),
                 };
                 matching += 1;
+
+                let Some(footprint) = footprint else { continue };
                 let constraints = self.requests.constraints(claim).iter();
                 let values = constraints
                     .map(|constraint| constraints::values(constraint, &alternative.name, device))
                     .collect();
-                devices.extend(footprint.map(|footprint| Candidate { device, error, values, footprint }));
+                devices.push(Candidate { device, error, values, footprint });
             }
         }
+
         // A request for all devices needs at least one.
         Ok(Candidates { devices, needed: alternative.count.unwrap_or(matching.max(1)) })
     }
@@ -164,15 +173,19 @@ fn footprint(
     if alternative.admin_access {
         return Some(Footprint::default());
     }
+
     let can_share = device.device().allow_multiple_allocations == Some(true);
     let (used, (counters, groups)) = match usage {
         Usage::Free => (Amounts::new(), counters.draws(device)?),
         Usage::Shared(used) if can_share => (used, Default::default()),
         Usage::Shared(_) | Usage::Exclusive => return None,
     };
+
     let capacity = if can_share { capacity::share_draws(device, &consumed, &used) } else { Vec::new() };
-    let fits = capacity.iter().chain(&counters).all(|draw| draw.amount <= draw.available);
-    fits.then(|| Footprint { share: can_share.then_some(consumed), capacity, counters, groups })
+    if capacity.iter().chain(&counters).any(|draw| draw.amount > draw.available) {
+        return None;
+    }
+    Some(Footprint { share: can_share.then_some(consumed), capacity, counters, groups })
 }
 
 impl SelectorCache {
@@ -188,6 +201,7 @@ impl SelectorCache {
         if let Some(result) = self.results.get(&key) {
             return Ok(result.clone());
         }
+
         let mut result = Ok(true);
         for selectors in [&alternative.class.selectors, &alternative.selectors] {
             for selector in selectors.as_ref().map_err(|error| Shortfall::Error(error.to_string()))? {
@@ -200,6 +214,7 @@ impl SelectorCache {
                 result = selector.matches(&device.slice().driver, device.device(), &mut self.cost);
             }
         }
+
         // A device of a single node is not evaluated again.
         if device.node_selection().node_name.is_none() {
             self.results.insert(key, result.clone());

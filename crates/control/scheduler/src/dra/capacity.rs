@@ -4,9 +4,8 @@
 use std::collections::BTreeMap;
 
 use api_machinery::quantity::Quantity;
-use k8s_openapi::api::resource::v1::{DeviceCapacity, DeviceCounterConsumption};
+use k8s_openapi::api::resource::v1::{CapacityRequestPolicyRange, DeviceCapacity, DeviceCounterConsumption};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as WireQuantity;
-use small_code::CollectBTree;
 
 use super::pools::{Pool, PublishedDevice};
 
@@ -31,20 +30,27 @@ pub(super) struct Draw {
 /// How much of each of the device's capacities a request consumes; `None` if the device cannot satisfy the request.
 pub(super) fn consumed(requested: &Amounts, device: &PublishedDevice) -> Option<Amounts> {
     let driver = device.slice().driver.as_str();
-    let is_same = |a: &str, b: &str| {
-        a.split_once('/').unwrap_or((driver, a)) == b.split_once('/').unwrap_or((driver, b))
-    };
-    let capacities = || device.device().capacity.iter().flatten();
-    if !requested.keys().all(|wanted| capacities().any(|(name, _)| is_same(name, wanted))) {
+    let capacities = device.device().capacity.iter().flatten();
+    if !requested.keys().all(|wanted| capacities.clone().any(|(name, _)| is_same_name(driver, name, wanted)))
+    {
         return None;
     }
-    let amounts = capacities().map(|(name, capacity)| {
-        let wanted =
-            requested.iter().filter(|(wanted, _)| is_same(name, wanted)).map(|(_, amount)| *amount).max();
-        let amount = round_up(wanted, capacity).filter(|amount| *amount <= parse(&capacity.value));
-        amount.map(|amount| (name.clone(), amount)).ok_or(())
-    });
-    amounts.try_collect_btree().ok()
+
+    let mut amounts = Amounts::new();
+    for (name, capacity) in capacities {
+        let requests = requested.iter().filter(|(wanted, _)| is_same_name(driver, name, wanted));
+        let amount = round_up(requests.map(|(_, amount)| *amount).max(), capacity)?;
+        if amount > parse(&capacity.value) {
+            return None;
+        }
+        amounts.insert(name.clone(), amount);
+    }
+    Some(amounts)
+}
+
+/// A name without a domain is in the driver's domain.
+fn is_same_name(driver: &str, a: &str, b: &str) -> bool {
+    a.split_once('/').unwrap_or((driver, a)) == b.split_once('/').unwrap_or((driver, b))
 }
 
 /// The smallest amount of at least `wanted` that the capacity's request policy allows.
@@ -56,23 +62,29 @@ fn round_up(wanted: Option<Quantity>, capacity: &DeviceCapacity) -> Option<Quant
     if wanted.is_negative() {
         return None;
     }
+
     if let Some(range) = policy.and_then(|policy| policy.valid_range.as_ref()) {
-        let min = parse(&range.min);
-        let step = range.step.as_ref().map_or(0, |step| parse(step).nanos());
-        let amount = if wanted <= min || step <= 0 {
-            wanted.max(min)
-        } else {
-            let nanos = min.nanos() + (wanted.nanos() - min.nanos() + step - 1) / step * step;
-            match nanos % 1_000_000_000 {
-                0 => Quantity::from_units(i64::try_from(nanos / 1_000_000_000).ok()?, min.notation()),
-                _ => Quantity::parse(&format!("{nanos}n")).ok()?,
-            }
-        };
+        let amount = round_up_to_step(wanted, range)?;
         return Some(amount).filter(|amount| range.max.as_ref().is_none_or(|max| *amount <= parse(max)));
     }
     match policy.and_then(|policy| policy.valid_values.as_ref()).filter(|values| !values.is_empty()) {
         Some(values) => values.iter().map(parse).filter(|value| *value >= wanted).min(),
         None => Some(wanted),
+    }
+}
+
+/// Steps are counted from the range's minimum. `None` if the result is too large to represent.
+fn round_up_to_step(wanted: Quantity, range: &CapacityRequestPolicyRange) -> Option<Quantity> {
+    let min = parse(&range.min);
+    let step = range.step.as_ref().map_or(0, |step| parse(step).nanos());
+    if wanted <= min || step <= 0 {
+        return Some(wanted.max(min));
+    }
+
+    let nanos = min.nanos() + (wanted.nanos() - min.nanos() + step - 1) / step * step;
+    match nanos % 1_000_000_000 {
+        0 => Some(Quantity::from_units(i64::try_from(nanos / 1_000_000_000).ok()?, min.notation())),
+        _ => Quantity::parse(&format!("{nanos}n")).ok(),
     }
 }
 
@@ -113,29 +125,28 @@ pub(super) struct Counters<'a> {
 impl<'a> Counters<'a> {
     pub fn of(pool: &'a Pool, is_allocated: impl Fn(&PublishedDevice) -> bool) -> Self {
         let mut counters = Self { pool, available: BTreeMap::new(), common_groups: BTreeMap::new() };
-        for set in &pool.counter_sets {
-            let values = set
-                .counters
-                .iter()
-                .map(|(name, counter)| ((&*set.name, &**name), parse(&counter.value).nanos()));
-            counters.available.extend(values);
+        if pool.counter_sets.is_empty() {
+            return counters;
         }
-        let allocated =
-            pool.devices.iter().filter(|device| !pool.counter_sets.is_empty() && is_allocated(device));
+
+        for set in &pool.counter_sets {
+            for (name, counter) in &set.counters {
+                counters.available.insert((&set.name, name), parse(&counter.value).nanos());
+            }
+        }
+
+        let allocated = pool.devices.iter().filter(|device| is_allocated(device));
         for consumption in allocated.flat_map(|device| device.device().consumes_counters.iter().flatten()) {
             let set = consumption.counter_set.as_str();
             for (name, counter) in &consumption.counters {
-                counters
-                    .available
-                    .entry((set, name))
-                    .and_modify(|left| *left -= parse(&counter.value).nanos());
+                if let Some(left) = counters.available.get_mut(&(set, name.as_str())) {
+                    *left -= parse(&counter.value).nanos();
+                }
             }
+
             let own = groups(consumption);
-            counters
-                .common_groups
-                .entry(set)
-                .or_insert_with(|| own.clone())
-                .retain(|group| own.contains(group));
+            let common = counters.common_groups.entry(set).or_insert_with(|| own.clone());
+            common.retain(|group| own.contains(group));
         }
         counters
     }
@@ -153,6 +164,7 @@ impl<'a> Counters<'a> {
             if !self.pool.is_complete || names.is_empty() {
                 return None;
             }
+
             for (name, counter) in &consumption.counters {
                 let available = *self.available.get(&(set, name.as_str()))?;
                 let amount = parse(&counter.value).nanos();

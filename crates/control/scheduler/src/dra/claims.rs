@@ -45,6 +45,7 @@ impl Assumption {
         let Some((outcome, since)) = self.outcome else { return false };
         let claim = claim.filter(|claim| self.claim_uid.is_none() || claim.metadata.uid == self.claim_uid);
         let Some(claim) = claim else { return true };
+
         match outcome {
             WriteOutcome::NotWritten => true,
             WriteOutcome::Written(written) => resource_version(claim) >= written,
@@ -78,12 +79,13 @@ struct User {
 
 impl User {
     fn of(claim: &ObjectKey, result: &DeviceRequestAllocationResult) -> Self {
-        let consumed = result
-            .consumed_capacity
-            .iter()
-            .flatten()
-            .map(|(name, amount)| (name.clone(), capacity::parse(amount)));
-        Self { claim: claim.clone(), share: result.share_id.is_some().then(|| consumed.collect_btree()) }
+        if result.share_id.is_none() {
+            return Self { claim: claim.clone(), share: None };
+        }
+
+        let consumed = result.consumed_capacity.iter().flatten();
+        let share = consumed.map(|(name, amount)| (name.clone(), capacity::parse(amount))).collect_btree();
+        Self { claim: claim.clone(), share: Some(share) }
     }
 }
 
@@ -147,6 +149,7 @@ impl Claims {
             Some(claim) => self.claims.insert(key.clone(), claim),
             None => self.claims.remove(key),
         };
+
         let old = old.as_deref().and_then(allocation);
         let new = claim.as_deref().and_then(allocation);
         if old != new {
@@ -157,6 +160,7 @@ impl Claims {
                 self.remove_user(key, allocation);
             }
         }
+
         self.end_assumptions(key, None);
     }
 
@@ -164,6 +168,7 @@ impl Claims {
     pub fn assume(&mut self, claim: &ResourceClaim, allocation: &AllocationResult) {
         let key = ObjectKey::of(claim);
         self.add_user(&key, allocation);
+
         let claim_uid = claim.metadata.uid.clone();
         let assumption = Assumption { claim_uid, allocation: allocation.clone(), outcome: None };
         self.assumed.entry(key).or_default().push(assumption);
@@ -191,6 +196,7 @@ impl Claims {
         if assumed.is_empty() {
             self.assumed.remove(key);
         }
+
         for assumption in ended {
             self.remove_user(key, &assumption.allocation);
         }
@@ -210,6 +216,7 @@ impl Claims {
             if let Some(position) = users.iter().position(|other| *other == user) {
                 users.swap_remove(position);
             }
+
             // A share counts twice while it is both assumed and seen.
             self.freed |= user.share.is_some() || !users.contains(&user);
             if users.is_empty() {

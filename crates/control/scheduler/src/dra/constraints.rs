@@ -24,6 +24,7 @@ pub(super) fn values(
     if !names.is_empty() && !names.iter().any(|name| covers_request(name, request)) {
         return None;
     }
+
     let name = constraint.match_attribute.as_ref().or(constraint.distinct_attribute.as_ref())?;
     Some(attribute(device, name).map(scalars).unwrap_or_default())
 }
@@ -31,8 +32,12 @@ pub(super) fn values(
 /// Looks up a fully qualified name. A device may omit the domain of its own driver.
 fn attribute<'a>(device: &'a PublishedDevice, name: &str) -> Option<&'a DeviceAttribute> {
     let attributes = device.device().attributes.as_ref()?;
-    let unqualified = name.split_once('/').filter(|(domain, _)| *domain == device.slice().driver);
-    attributes.get(name).or_else(|| attributes.get(unqualified?.1))
+    if let Some(attribute) = attributes.get(name) {
+        return Some(attribute);
+    }
+
+    let (domain, unqualified) = name.split_once('/')?;
+    if domain == device.slice().driver { attributes.get(unqualified) } else { None }
 }
 
 fn scalars(attribute: &DeviceAttribute) -> Vec<Scalar> {

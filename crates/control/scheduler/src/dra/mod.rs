@@ -121,6 +121,13 @@ fn claim_key(pod: &PartialPod, name: &str) -> ObjectKey {
     ObjectKey::new(pod.metadata.namespace.as_deref().unwrap_or_default(), name)
 }
 
+/// Whether a node can reach the devices that are allocated to a ResourceClaim.
+fn is_available_on(claim: &ResourceClaim, node: &Node) -> bool {
+    let selector =
+        resource_claims::allocation(claim).and_then(|allocation| allocation.node_selector.as_ref());
+    selector.is_none_or(|selector| affinity::matches_selector(selector, node))
+}
+
 /// Whether the pod waits for the resource claim controller to generate a ResourceClaim.
 pub fn awaits_generated_claim(pod: &PartialPod) -> bool {
     resource_claims::references(pod).any(|reference| reference == ClaimReference::Pending)
@@ -246,7 +253,7 @@ impl DynamicResources {
         }
     }
 
-    /// Has the pods that use a ResourceClaim tried again.
+    /// Requeues the pods that use a ResourceClaim.
     pub fn retry_pods_of(&mut self, key: &ObjectKey) {
         self.changes.claims.insert(key.clone());
         self.invalidate();
@@ -307,12 +314,13 @@ impl DynamicResources {
 
     /// Why this node cannot provide the pod's devices. Only meaningful without a [`DynamicResources::unschedulable_reason`].
     pub fn shortfall(&self, pod: &Arc<PartialPod>, node: &Arc<Node>) -> Option<Shortfall> {
-        self.with_claims(pod, |claims| self.on_node(pod, claims, node).err()).ok()?
+        self.with_claims(pod, |claims| self.select_devices(pod, claims, node).err()).ok()?
     }
 
     /// The higher, the earlier the `firstAvailable` subrequests that the node can satisfy.
     pub fn subrequest_score(&self, pod: &Arc<PartialPod>, node: &Arc<Node>) -> usize {
-        let selections = self.with_claims(pod, |claims| self.on_node(pod, claims, node).unwrap_or_default());
+        let selections =
+            self.with_claims(pod, |claims| self.select_devices(pod, claims, node).unwrap_or_default());
         let mut selections = selections.unwrap_or_default();
         selections.dedup_by_key(|selection| selection.request);
         selections.iter().map(|selection| MAX_SUBREQUESTS.saturating_sub(selection.alternative)).sum()
@@ -323,7 +331,7 @@ impl DynamicResources {
     pub fn assume(&mut self, pod: &Arc<PartialPod>, node: &Arc<Node>) -> Vec<Reservation> {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let reservations = self.with_claims(pod, |claims| {
-            let selections = self.on_node(pod, claims, node).expect("the filter accepted this node");
+            let selections = self.select_devices(pod, claims, node).expect("the filter accepted this node");
             let mut reservations = Vec::new();
             for claim in &claims.allocated {
                 reservations.push(Reservation { claim: claim.clone(), allocation: None, extended: None });
@@ -342,6 +350,7 @@ impl DynamicResources {
             reservations
         });
         let reservations = reservations.expect("the filter accepted this pod");
+
         for Reservation { claim, allocation, .. } in &reservations {
             if let Some(allocation) = allocation {
                 self.claims.assume(claim, allocation);
@@ -359,10 +368,10 @@ impl DynamicResources {
 
     /// The ResourceClaim, if the unschedulable pod should give it up so that it can be allocated elsewhere.
     pub fn releasable(&self, pod: &PartialPod, key: &ObjectKey) -> Option<Arc<ResourceClaim>> {
-        let is_releasable = |claim: &&Arc<ResourceClaim>| {
-            resource_claims::consumers(claim).is_empty() || resource_claims::is_reserved_for(claim, pod)
-        };
-        self.claims.get(key).filter(is_releasable).cloned()
+        let claim = self.claims.get(key)?;
+        let is_releasable =
+            resource_claims::consumers(claim).is_empty() || resource_claims::is_reserved_for(claim, pod);
+        if is_releasable { Some(claim.clone()) } else { None }
     }
 
     /// The ResourceClaim for extended resources that an earlier attempt left behind, unless its deletion is under way.
@@ -396,10 +405,14 @@ impl DynamicResources {
             if reference == ClaimReference::Pending {
                 return Err(ClaimError::NotGenerated { entry: entry.name.clone() });
             }
-            let Some(name) = reference.name().filter(|name| seen.insert(*name)) else { continue };
+            let Some(name) = reference.name() else { continue };
+            if !seen.insert(name) {
+                continue;
+            }
             if let Some(reason) = &self.incomplete {
                 return Err(ClaimError::IncompleteState { reason: reason.clone() });
             }
+
             let key = claim_key(pod, name);
             let claim = self.claims.get(&key).ok_or_else(|| ClaimError::NotFound(key.clone()))?;
             if claim.metadata.deletion_timestamp.is_some() {
@@ -408,6 +421,7 @@ impl DynamicResources {
             reference
                 .check_owner(pod, claim)
                 .map_err(|error| ClaimError::WrongOwner { message: error.to_string() })?;
+
             if resource_claims::allocation(claim).is_some() {
                 let is_full = resource_claims::consumers(claim).len() >= MAX_CONSUMERS;
                 if is_full && !resource_claims::is_reserved_for(claim, pod) {
@@ -420,6 +434,7 @@ impl DynamicResources {
                 claims.requests.add(claim, &self.classes)?;
             }
         }
+
         claims.class_resources = self.resolve_class_resources(pod)?;
         Ok(claims)
     }
@@ -451,21 +466,20 @@ impl DynamicResources {
         Ok(found)
     }
 
-    fn on_node(&self, pod: &PartialPod, claims: &mut PodClaims, node: &Arc<Node>) -> NodeResult {
-        let is_unavailable = |claim: &&Arc<ResourceClaim>| {
-            let selector =
-                resource_claims::allocation(claim).and_then(|allocation| allocation.node_selector.as_ref());
-            selector.is_some_and(|selector| !affinity::matches_selector(selector, node))
-        };
+    fn select_devices(&self, pod: &PartialPod, claims: &mut PodClaims, node: &Arc<Node>) -> NodeResult {
         // Of several, prefer one that no pod uses: releasing it may help.
-        let unavailable = claims.allocated.iter().filter(is_unavailable);
+        let unavailable = claims.allocated.iter().filter(|claim| !is_available_on(claim, node));
         if let Some(claim) = unavailable.min_by_key(|claim| resource_claims::consumers(claim).len()) {
             return Err(Shortfall::Unavailable(ObjectKey::of(&**claim)));
         }
+
         let name = node.metadata.name.as_deref().unwrap_or_default();
-        if let Some((_, result)) = claims.nodes.get(name).filter(|(known, _)| Arc::ptr_eq(known, node)) {
+        if let Some((known, result)) = claims.nodes.get(name)
+            && Arc::ptr_eq(known, node)
+        {
             return result.clone();
         }
+
         let Search { requests, state, .. } = claims.search_for(pod, node, &self.classes)?;
         let pools = self.pools.for_node(node);
         let view = NodeView { node, pools, claims: &self.claims, taint_rules: &self.taint_rules, requests };

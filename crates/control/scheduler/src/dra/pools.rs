@@ -70,6 +70,7 @@ impl PublishedDevice {
         } else {
             (&slice.node_name, &slice.node_selector, slice.all_nodes)
         };
+
         NodeSelection {
             node_name: name.as_deref().filter(|name| !name.is_empty()),
             selector: selector.as_ref(),
@@ -108,6 +109,7 @@ impl Pool {
         let newest = slices.values().map(|slice| slice.spec.pool.generation).max();
         let current: Vec<_> =
             slices.values().filter(|slice| Some(slice.spec.pool.generation) == newest).collect();
+
         let mut devices = Vec::new();
         let mut names = BTreeSet::new();
         let mut invalid = None;
@@ -120,12 +122,14 @@ impl Pool {
                 devices.push(PublishedDevice { id, slice: Arc::clone(slice), index });
             }
         }
+
         let sets = current.iter().flat_map(|slice| slice.spec.shared_counters.iter().flatten());
         let mut names = BTreeSet::new();
         if let Some(set) = sets.clone().find(|set| !names.insert(&set.name)) {
             invalid = Some(format!("duplicate counter set name {}", set.name));
         }
         let counter_sets: Vec<CounterSet> = sets.cloned().collect();
+
         let is_complete = current
             .iter()
             .all(|slice| usize::try_from(slice.spec.pool.resource_slice_count) == Ok(current.len()));
@@ -134,6 +138,7 @@ impl Pool {
         let has_binding_conditions = devices
             .iter()
             .any(|device| device.device().binding_conditions.as_ref().is_some_and(|all| !all.is_empty()));
+
         Self {
             name: format!("{driver}/{pool}"),
             devices,
@@ -185,32 +190,37 @@ fn pool_id(slice: &ResourceSlice) -> PoolId {
 impl Pools {
     /// Adds, replaces or removes a ResourceSlice.
     pub fn set_slice(&mut self, name: &str, slice: Option<Arc<ResourceSlice>>) {
-        if let Some(old) = self.slices.remove(name) {
-            let id = pool_id(&old);
-            let node = old.spec.node_name.as_deref().unwrap_or_default();
-            if let Some(pool) = self.pools.get_mut(&id) {
-                pool.slices.remove(name);
-                pool.pool.take();
-                if pool.slices.is_empty() {
-                    self.pools.remove(&id);
-                }
-            }
-            if let Some(names) = self.by_node.get_mut(node) {
-                let was_listed = names.remove(name);
-                if was_listed && names.is_empty() {
-                    self.by_node.remove(node);
-                }
-            }
-        }
+        self.remove_slice(name);
         let Some(slice) = slice else { return };
+
         let pool = self.pools.entry(pool_id(&slice)).or_default();
         pool.slices.insert(name.to_owned(), slice.clone());
         pool.pool.take();
-        self.by_node
-            .entry(slice.spec.node_name.clone().unwrap_or_default())
-            .or_default()
-            .insert(name.to_owned());
+
+        let node = slice.spec.node_name.clone().unwrap_or_default();
+        self.by_node.entry(node).or_default().insert(name.to_owned());
         self.slices.insert(name.to_owned(), slice);
+    }
+
+    fn remove_slice(&mut self, name: &str) {
+        let Some(old) = self.slices.remove(name) else { return };
+
+        let id = pool_id(&old);
+        if let Some(pool) = self.pools.get_mut(&id) {
+            pool.slices.remove(name);
+            pool.pool.take();
+            if pool.slices.is_empty() {
+                self.pools.remove(&id);
+            }
+        }
+
+        let node = old.spec.node_name.as_deref().unwrap_or_default();
+        if let Some(names) = self.by_node.get_mut(node) {
+            let was_listed = names.remove(name);
+            if was_listed && names.is_empty() {
+                self.by_node.remove(node);
+            }
+        }
     }
 
     /// The pools that may have devices for a node, in the order in which they are tried.
@@ -218,16 +228,17 @@ impl Pools {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let names = [name, ""].into_iter().filter_map(|name| self.by_node.get(name)).flatten();
         let slices = names.filter_map(|name| self.slices.get(name)).filter(|slice| {
-            slice
-                .spec
-                .node_selector
-                .as_ref()
-                .is_none_or(|selector| affinity::matches_selector(selector, node))
+            let selector = slice.spec.node_selector.as_ref();
+            selector.is_none_or(|selector| affinity::matches_selector(selector, node))
         });
         let ids: BTreeSet<PoolId> = slices.map(|slice| pool_id(slice)).collect_btree();
-        let pools = ids.iter().filter_map(|id| self.pools.get_key_value(id));
-        let mut pools: Vec<&Pool> =
-            pools.map(|(id, known)| known.pool.get_or_init(|| Pool::new(id, &known.slices))).collect();
+
+        let mut pools = Vec::new();
+        for id in &ids {
+            if let Some(known) = self.pools.get(id) {
+                pools.push(known.pool.get_or_init(|| Pool::new(id, &known.slices)));
+            }
+        }
 
         // Drivers rank their devices by the names of pools and slices. Upstream no longer allocates from an incomplete
         // pool, but a driver that miscounts its slices worked with earlier releases.

@@ -78,11 +78,13 @@ impl Requests {
         let key = ObjectKey::of(&**claim);
         let mut fewest_devices: usize = 0;
         for request in device_claim(claim).iter().flat_map(|devices| devices.requests.iter().flatten()) {
-            let alternatives = flatten_request(request).into_iter();
-            let alternatives =
-                alternatives.map(|(name, exact)| compile_alternative(&key, name, exact, classes));
-            let alternatives: Vec<Alternative> = alternatives.collect::<Result<_, _>>()?;
-            let Some(fewest) = alternatives.iter().map(|one| one.count.unwrap_or(1)).min() else {
+            let mut alternatives = Vec::new();
+            for (name, exact) in flatten_request(request) {
+                alternatives.push(compile_alternative(&key, name, exact, classes)?);
+            }
+
+            let Some(fewest) = alternatives.iter().map(|alternative| alternative.count.unwrap_or(1)).min()
+            else {
                 return Err(ClaimError::UnknownRequestType { claim: key, request: request.name.clone() });
             };
             fewest_devices = fewest_devices.saturating_add(fewest);
@@ -95,6 +97,7 @@ impl Requests {
         if fewest_devices > MAX_DEVICES {
             return Err(ClaimError::TooManyDevices { claim: key, count: fewest_devices });
         }
+
         self.claims.push(UnallocatedClaim { key: key.clone(), object: claim.clone() });
         let is_unknown =
             |one: &DeviceConstraint| one.match_attribute.is_none() && one.distinct_attribute.is_none();
@@ -114,8 +117,12 @@ impl Requests {
 
 /// The alternatives of a request in one form, each with its name in allocation results.
 fn flatten_request(request: &DeviceRequest) -> Vec<(String, ExactDeviceRequest)> {
-    let exact = request.exactly.iter().map(|exact| (request.name.clone(), exact.clone()));
-    let subrequests = request.first_available.iter().flatten().cloned().map(|subrequest| {
+    let mut alternatives = Vec::new();
+    if let Some(exact) = &request.exactly {
+        alternatives.push((request.name.clone(), exact.clone()));
+    }
+
+    for subrequest in request.first_available.iter().flatten().cloned() {
         let DeviceSubRequest {
             allocation_mode,
             capacity,
@@ -136,9 +143,9 @@ fn flatten_request(request: &DeviceRequest) -> Vec<(String, ExactDeviceRequest)>
             selectors,
             tolerations,
         };
-        (format!("{}/{name}", request.name), exact)
-    });
-    exact.chain(subrequests).collect()
+        alternatives.push((format!("{}/{name}", request.name), exact));
+    }
+    alternatives
 }
 
 fn compile_alternative(
@@ -150,6 +157,7 @@ fn compile_alternative(
     let Some(class) = classes.get(&request.device_class_name).cloned() else {
         return Err(ClaimError::ClassNotFound { request: name, class: request.device_class_name });
     };
+
     let unsupported = |feature: &str| {
         Err(ClaimError::Unsupported {
             claim: claim.clone(),
@@ -162,10 +170,11 @@ fn compile_alternative(
         "All" => None,
         mode => return unsupported(&format!("count mode {mode}")),
     };
-    let amounts = request.capacity.and_then(|capacity| capacity.requests).unwrap_or_default();
     if request.derived_attributes.is_some_and(|derived| !derived.is_empty()) {
         return unsupported("field derivedAttributes");
     }
+
+    let amounts = request.capacity.and_then(|capacity| capacity.requests).unwrap_or_default();
     Ok(Alternative {
         name,
         class,

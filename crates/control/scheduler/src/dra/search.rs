@@ -54,10 +54,12 @@ pub(super) fn search(view: &NodeView<'_>, state: &mut SearchState) -> Result<Vec
             return Err(explain_failure(view, &candidates, detail));
         }
     }
+
     if !has_enough_in_total(requests, &candidates) {
         let detail = "the requests together need more devices than are free".to_owned();
         return Err(explain_failure(view, &candidates, detail));
     }
+
     let limit = STEPS_PER_POD.saturating_sub(state.steps).clamp(MIN_STEPS_PER_NODE, STEPS_PER_NODE);
     let mut search = Search {
         requests,
@@ -72,13 +74,14 @@ pub(super) fn search(view: &NodeView<'_>, state: &mut SearchState) -> Result<Vec
         let detail = "no combination of the free devices satisfies all requests and constraints".to_owned();
         return Err(explain_failure(view, &candidates, detail));
     }
-    let selection = |chosen: &ChosenDevice<'_>| Selection {
+
+    let selections = search.chosen.iter().map(|chosen| Selection {
         request: chosen.request,
         alternative: chosen.alternative,
         device: chosen.candidate.device.clone(),
         share: chosen.candidate.footprint.share.clone(),
-    };
-    Ok(search.chosen.iter().map(selection).collect())
+    });
+    Ok(selections.collect())
 }
 
 /// Why there is no allocation. A failed selector or an invalid pool may be the cause, and then explains more.
@@ -87,14 +90,13 @@ fn explain_failure(view: &NodeView<'_>, candidates: &[Vec<Candidates<'_>>], deta
     if let Some(error) = devices.find_map(|candidate| candidate.error.clone()) {
         return Shortfall::Error(error.to_string());
     }
-    let invalid = |pool: &&super::pools::Pool| {
-        Some(format!(
-            "pool {} is invalid: {}",
-            pool.name,
-            pool.invalid.as_ref().or(pool.unknown_counter.as_ref())?
-        ))
-    };
-    view.pools.iter().find_map(invalid).map_or(Shortfall::Insufficient(detail), Shortfall::Pool)
+
+    for pool in &view.pools {
+        if let Some(reason) = pool.invalid.as_ref().or(pool.unknown_counter.as_ref()) {
+            return Shortfall::Pool(format!("pool {} is invalid: {reason}", pool.name));
+        }
+    }
+    Shortfall::Insufficient(detail)
 }
 
 /// Rules out the common hopeless case, which the search would need factorial time for.
@@ -109,6 +111,7 @@ fn has_enough_in_total(requests: &Requests, candidates: &[Vec<Candidates<'_>>]) 
         if can_share || request.alternatives.iter().any(|alternative| alternative.admin_access) {
             continue;
         }
+
         let possible = candidates.iter().filter(|candidates| candidates.are_enough());
         needed += fewest_needed(candidates);
         devices.extend(
@@ -180,28 +183,30 @@ impl<'a> Search<'a> {
         if needed == 0 {
             return self.satisfy(request + 1);
         }
+
         let wanted = &self.requests.requests[request];
-        for (position, candidate) in
-            devices.iter().enumerate().take((devices.len() + 1).saturating_sub(needed))
-        {
+        // Enough devices must follow the chosen one.
+        let possible_firsts = (devices.len() + 1).saturating_sub(needed);
+        for (position, candidate) in devices.iter().enumerate().take(possible_firsts) {
             let footprint = &candidate.footprint;
             let steps = 1 + (footprint.capacity.len() + footprint.counters.len()) as u64 / 4;
             self.steps_left = self.steps_left.checked_sub(steps).ok_or(Shortfall::SearchLimit)?;
+
             if self.is_taken(wanted.claim, &wanted.alternatives[alternative], candidate) {
                 continue;
             }
             if let Some(error) = &candidate.error {
                 return Err(Shortfall::Error(error.to_string()));
             }
+
             let draws = self.draws(candidate);
-            let fits =
-                |draw: &Draw| draw.amount + self.drawn.get(&*draw.source).unwrap_or(&0) <= draw.available;
-            if !(self.meets_constraints(wanted.claim, candidate)
-                && draws.clone().all(fits)
-                && self.is_compatible(candidate))
-            {
+            let is_possible = self.meets_constraints(wanted.claim, candidate)
+                && draws.clone().all(|draw| self.has_enough_left(draw))
+                && self.is_compatible(candidate);
+            if !is_possible {
                 continue;
             }
+
             for draw in draws.clone() {
                 *self.drawn.entry(&draw.source).or_default() += draw.amount;
             }
@@ -209,12 +214,18 @@ impl<'a> Search<'a> {
             if self.choose(request, alternative, &devices[position + 1..], needed - 1)? {
                 return Ok(true);
             }
+
+            // Backtrack.
             self.chosen.pop();
             for draw in draws {
                 *self.drawn.entry(&draw.source).or_default() -= draw.amount;
             }
         }
         Ok(false)
+    }
+
+    fn has_enough_left(&self, draw: &Draw) -> bool {
+        draw.amount + self.drawn.get(&*draw.source).unwrap_or(&0) <= draw.available
     }
 
     /// What choosing the candidate takes, given the devices that are chosen.

@@ -50,41 +50,45 @@ impl Selector {
         selectors: Option<&[DeviceSelector]>,
     ) -> Result<Vec<Self>, SelectorError> {
         let environment = Environment::new().with_type("device", Type::Dyn);
-        let compile = |(index, selector): (usize, &DeviceSelector)| {
+
+        let mut compiled = Vec::new();
+        for (index, selector) in selectors.unwrap_or_default().iter().enumerate() {
             let origin = format!("{owner}: selector #{index}");
             let Some(cel) = &selector.cel else {
                 return Err(SelectorError::NoExpression { origin });
             };
             match environment.compile(&cel.expression) {
-                Ok(program) => Ok(Self { origin, program }),
-                Err(error) => Err(SelectorError::Compile { origin, cause: error.to_string() }),
+                Ok(program) => compiled.push(Self { origin, program }),
+                Err(error) => return Err(SelectorError::Compile { origin, cause: error.to_string() }),
             }
-        };
-        selectors.unwrap_or_default().iter().enumerate().map(compile).collect()
+        }
+        Ok(compiled)
     }
 
     /// Whether the device matches. Adds the cost of the evaluation to `cost`.
     pub fn matches(&self, driver: &str, device: &Device, cost: &mut u64) -> Result<bool, SelectorError> {
-        let result = self.evaluate(driver, device, cost).and_then(|value| match value {
-            Value::Bool(matches) => Ok(matches),
-            other => Err(anyhow!("CEL result of type {} could not be converted to bool", other.ty())),
-        });
-        result
-            .map_err(|error| SelectorError::Runtime { origin: self.origin.clone(), cause: error.to_string() })
+        let cause = match self.evaluate(driver, device, cost) {
+            Ok(Value::Bool(matches)) => return Ok(matches),
+            Ok(other) => format!("CEL result of type {} could not be converted to bool", other.ty()),
+            Err(error) => error.to_string(),
+        };
+        Err(SelectorError::Runtime { origin: self.origin.clone(), cause })
     }
 
     fn evaluate<'a>(&'a self, driver: &str, device: &Device, cost: &mut u64) -> anyhow::Result<Value<'a>> {
         let mut attributes = Domains::new();
-        let mut capacity = Domains::new();
         for (name, attribute) in device.attributes.iter().flatten() {
             let value = attribute_value(attribute).map_err(|error| anyhow!("attribute {name}: {error}"))?;
-            insert(&mut attributes, driver, name, value);
+            insert_by_domain(&mut attributes, driver, name, value);
         }
+
+        let mut capacity = Domains::new();
         for (name, amount) in device.capacity.iter().flatten() {
             let amount =
                 Quantity::parse(&amount.value.0).map_err(|error| anyhow!("capacity {name}: {error}"))?;
-            insert(&mut capacity, driver, name, Value::Opaque(Rc::new(Opaque::Quantity(amount))));
+            insert_by_domain(&mut capacity, driver, name, Value::Opaque(Rc::new(Opaque::Quantity(amount))));
         }
+
         // A domain that the device lacks is an empty map. The evaluator has no maps with a default, so such a domain is
         // added when a lookup fails. If the same key is missing again, it was the name of an attribute.
         let mut added: Vec<String> = Vec::new();
@@ -99,6 +103,7 @@ impl Selector {
             let evaluation = self.program.evaluate(&Variables(vec![("device", cel_map(fields))]), limit);
             *cost = cost.saturating_add(evaluation.cost.max(1));
             limit = limit.saturating_sub(evaluation.cost);
+
             match evaluation.result {
                 Err(EvalError::NoKey(key)) if !added.contains(&key) && added.len() < MAX_ABSENT_DOMAINS => {
                     attributes.entry(key.clone()).or_default();
@@ -112,7 +117,7 @@ impl Selector {
 }
 
 /// A name without a domain belongs to the driver's.
-fn insert<'a>(domains: &mut Domains<'a>, driver: &str, name: &str, value: Value<'a>) {
+fn insert_by_domain<'a>(domains: &mut Domains<'a>, driver: &str, name: &str, value: Value<'a>) {
     let (domain, name) = name.split_once('/').unwrap_or((driver, name));
     domains.entry(domain.to_owned()).or_default().insert(name.to_owned(), value);
 }

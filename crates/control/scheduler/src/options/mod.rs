@@ -22,7 +22,7 @@ pub const NAME: &str = "kube-scheduler";
 /// The default port for health checks and metrics.
 pub const PORT: u16 = 10259;
 
-/// The program, and its stock flags that are not honoured.
+/// The program, and the upstream flags that it does not honour.
 pub static PROGRAM: Program =
     Program { name: NAME, table: include_str!("flags.txt"), log_targets: &["scheduler", "component"] };
 
@@ -61,7 +61,10 @@ pub struct SchedulerSettings {
 impl SchedulerSettings {
     /// Reads the file of `--config`, if there is one.
     pub fn read_config_file(&self) -> Result<KubeSchedulerConfiguration> {
-        Ok(self.config.as_deref().map(KubeSchedulerConfiguration::read).transpose()?.unwrap_or_default())
+        match &self.config {
+            Some(path) => KubeSchedulerConfiguration::read(path),
+            None => Ok(KubeSchedulerConfiguration::default()),
+        }
     }
 
     /// Adds what only flags can set to the file's settings.
@@ -107,17 +110,21 @@ impl ConfigFile for KubeSchedulerConfiguration {
         ("kubescheduler.config.k8s.io/v1", "KubeSchedulerConfiguration");
 }
 
+fn check_range(field: &str, value: Option<i32>, range: RangeInclusive<i32>) -> Result<()> {
+    if let Some(value) = value
+        && !range.contains(&value)
+    {
+        bail!("{field}: {value} is not in the range {} to {}", range.start(), range.end());
+    }
+    Ok(())
+}
+
 impl KubeSchedulerConfiguration {
     /// Validates the file and returns the scheduler's settings.
     pub fn settings(&self) -> Result<Settings> {
-        let within = |name: &str, value: Option<i32>, range: RangeInclusive<i32>| match value {
-            Some(value) if !range.contains(&value) => {
-                bail!("{name}: {value} is not in the range {} to {}", range.start(), range.end())
-            }
-            _ => Ok(()),
-        };
-        within("percentageOfNodesToScore", self.percentage_of_nodes_to_score, 0..=100)?;
-        within("parallelism", self.parallelism, 1..=i32::MAX)?;
+        check_range("percentageOfNodesToScore", self.percentage_of_nodes_to_score, 0..=100)?;
+        check_range("parallelism", self.parallelism, 1..=i32::MAX)?;
+
         let default = Backoff::default();
         let initial = self.pod_initial_backoff_seconds.map_or(default.initial, Duration::from_secs);
         let max = self.pod_max_backoff_seconds.map_or(default.max, Duration::from_secs);
@@ -126,6 +133,7 @@ impl KubeSchedulerConfiguration {
                 "podMaxBackoffSeconds: must be greater than or equal to podInitialBackoffSeconds, which must be greater than 0"
             );
         }
+
         Ok(Settings {
             profiles: profiles(&self.profiles, self.percentage_of_nodes_to_score)?,
             backoff: Backoff { initial, max, ..default },
@@ -146,6 +154,7 @@ impl KubeSchedulerConfiguration {
         if let Some(lock) = file.resource_lock.filter(|lock| lock != "leases") {
             bail!("--config: leaderElection.resourceLock: {lock:?} is not supported, only leases is");
         }
+
         Ok(LeaderElection {
             leader_elect: file.leader_elect.unwrap_or(flags.leader_elect),
             leader_elect_lease_duration: file.lease_duration.unwrap_or(flags.leader_elect_lease_duration),

@@ -104,6 +104,36 @@ impl PluginSet {
     fn enables(&self, plugin: Plugin) -> Option<&Enabled> {
         self.enabled.iter().find(|entry| entry.name == plugin)
     }
+
+    fn disabled_by_name(&self, plugin: Plugin) -> bool {
+        self.disabled.iter().any(|entry| entry.name == PluginOrWildcard::One(plugin))
+            && self.enables(plugin).is_none()
+    }
+
+    /// Whether a plugin runs at this extension point. `inherited` applies if the set does not mention it.
+    fn runs(&self, plugin: Plugin, inherited: bool) -> bool {
+        self.enables(plugin).is_some() || (inherited && !self.disables(plugin))
+    }
+
+    /// As [`PluginSet::runs`], for the weight of a score plugin; `None` if it does not run.
+    fn weight(&self, plugin: Plugin, inherited: Option<i64>) -> Option<i64> {
+        match self.enables(plugin) {
+            Some(enabled) => Some(enabled.weight.max(1)),
+            None if self.disables(plugin) => None,
+            None => inherited,
+        }
+    }
+
+    /// Checks that every enabled plugin implements the extension point.
+    fn validate_enabled(&self, extension_point: &str, implementors: &[Plugin]) -> Result<(), ConfigError> {
+        match self.enabled.iter().find(|entry| !implementors.contains(&entry.name)) {
+            Some(entry) => Err(invalid_field(
+                format_args!("{extension_point}.enabled"),
+                format_args!("{:?} does not implement this extension point", entry.name),
+            )),
+            None => Ok(()),
+        }
+    }
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -122,6 +152,7 @@ pub fn profiles(
 ) -> Result<Profiles, ConfigError> {
     let default = [ProfileConfiguration::default()];
     let configured = if configured.is_empty() { &default[..] } else { configured };
+
     let mut profiles = BTreeMap::new();
     for (position, configuration) in configured.iter().enumerate() {
         let path = format!("profiles[{position}]");
@@ -130,9 +161,11 @@ pub fn profiles(
             "" => return Err(invalid_field(format_args!("{path}.schedulerName"), "Required value")),
             name => name,
         };
+
         let mut profile = configuration.to_profile(name).map_err(|error| error.under_field(&path))?;
         let percentage = configuration.percentage_of_nodes_to_score.or(percentage);
         profile.percentage_to_score = percentage.and_then(|part| usize::try_from(part).ok()).unwrap_or(0);
+
         if profiles.insert(name.to_owned(), Arc::new(profile)).is_some() {
             return Err(invalid_field(
                 format_args!("{path}.schedulerName"),
@@ -148,8 +181,10 @@ impl ProfileConfiguration {
         if self.percentage_of_nodes_to_score.is_some_and(|part| !(0..=100).contains(&part)) {
             return Err(invalid_field("percentageOfNodesToScore", "not in valid range [0-100]"));
         }
+
         let mut profile = Profile::new(name);
         self.plugins.apply_to(&mut profile).map_err(|error| error.under_field("plugins"))?;
+
         let mut seen = BTreeSet::new();
         for (position, plugin_config) in self.plugin_config.iter().enumerate() {
             let path = format!("pluginConfig[{position}]");
@@ -170,32 +205,24 @@ impl ProfileConfiguration {
 impl Plugins {
     /// A specific extension point overrides `multiPoint`.
     fn apply_to(&self, profile: &mut Profile) -> Result<(), ConfigError> {
-        let is_on = |extension_point: &PluginSet, plugin, otherwise: bool| {
-            extension_point.enables(plugin).is_some() || (otherwise && !extension_point.disables(plugin))
-        };
         profile.filters = 0;
         for filter in FILTERS {
-            if is_on(&self.filter, filter, is_on(&self.multi_point, filter, true)) {
+            if self.filter.runs(filter, self.multi_point.runs(filter, true)) {
                 profile.filters |= bit(filter);
             }
         }
-        profile.preempts = is_on(
-            &self.post_filter,
-            Plugin::DefaultPreemption,
-            is_on(&self.multi_point, Plugin::DefaultPreemption, true),
-        );
+
+        let preemption = Plugin::DefaultPreemption;
+        profile.preempts = self.post_filter.runs(preemption, self.multi_point.runs(preemption, true));
+
         profile.weights.clear();
         for (plugin, default_weight) in SCORES {
-            let multi_point_weight = match self.multi_point.enables(plugin) {
-                Some(enabled) => Some(enabled.weight.max(1)),
-                None => (!self.multi_point.disables(plugin)).then_some(default_weight),
-            };
-            let score_weight = match self.score.enables(plugin) {
-                Some(enabled) => Some(enabled.weight.max(1)),
-                None => multi_point_weight.filter(|_| !self.score.disables(plugin)),
-            };
-            profile.weights.extend(score_weight.map(|weight| (plugin, weight)));
+            let inherited = self.multi_point.weight(plugin, Some(default_weight));
+            if let Some(weight) = self.score.weight(plugin, inherited) {
+                profile.weights.insert(plugin, weight);
+            }
         }
+
         self.validate(profile)
     }
 
@@ -208,19 +235,11 @@ impl Plugins {
                 format_args!("{plugin:?} cannot be disabled in this scheduler"),
             ));
         }
-        let scores = |plugin: Plugin| SCORES.iter().any(|(score, _)| *score == plugin);
-        for (point, set, known) in [
-            ("filter", &self.filter, &(|plugin| FILTERS.contains(&plugin)) as &dyn Fn(Plugin) -> bool),
-            ("score", &self.score, &scores),
-            ("postFilter", &self.post_filter, &|plugin| plugin == Plugin::DefaultPreemption),
-        ] {
-            if let Some(entry) = set.enabled.iter().find(|entry| !known(entry.name)) {
-                return Err(invalid_field(
-                    format_args!("{point}.enabled"),
-                    format_args!("{:?} does not implement this extension point", entry.name),
-                ));
-            }
-        }
+
+        self.filter.validate_enabled("filter", &FILTERS)?;
+        self.score.validate_enabled("score", &SCORES.map(|(plugin, _)| plugin))?;
+        self.post_filter.validate_enabled("postFilter", &[Plugin::DefaultPreemption])?;
+
         // The plugins that are exempt below are newer than configurations that disable `*` and list all others.
         let dependent = FILTERS.into_iter().find(|entry| {
             *entry != Plugin::NodeDeclaredFeatures
@@ -233,6 +252,7 @@ impl Plugins {
                 format_args!("required by the filter plugin {filter:?}"),
             ));
         }
+
         let dependent = SCORES.into_iter().find(|(entry, _)| {
             !matches!(entry, Plugin::DynamicResources | Plugin::VolumeBinding)
                 && self.pre_score.disables(*entry)
@@ -245,13 +265,6 @@ impl Plugins {
             ));
         }
         Ok(())
-    }
-}
-
-impl PluginSet {
-    fn disabled_by_name(&self, plugin: Plugin) -> bool {
-        self.disabled.iter().any(|entry| entry.name == PluginOrWildcard::One(plugin))
-            && self.enables(plugin).is_none()
     }
 }
 
@@ -378,68 +391,77 @@ impl PluginConfig {
         if let Some(kind) = args.remove("kind").filter(|kind| *kind != format!("{:?}Args", self.name)) {
             return Err(invalid_field("kind", format_args!("{kind} is not {:?}Args", self.name)));
         }
+
         serde_json::from_value(Value::Object(args)).map_err(|error| invalid_field("", error))
     }
 
     fn apply_to(&self, profile: &mut Profile) -> Result<(), ConfigError> {
         match self.name {
             Plugin::NodeResourcesFit => apply_fit_args(self.args()?, profile),
-            Plugin::NodeResourcesBalancedAllocation => {
-                let weighted = parse_weighted_resources("resources", self.args::<BalancedArgs>()?.resources)?;
-                if !weighted.is_empty() {
-                    profile.balanced = weighted.into_iter().map(|entry| entry.resource).collect();
-                }
-                Ok(())
-            }
+            Plugin::NodeResourcesBalancedAllocation => apply_balanced_args(self.args()?, profile),
             Plugin::PodTopologySpread => apply_spread_args(self.args()?, profile),
-            Plugin::InterPodAffinity => {
-                let args: InterPodAffinityArgs = self.args()?;
-                if !(0..=100).contains(&args.hard_pod_affinity_weight) {
-                    return Err(invalid_field("hardPodAffinityWeight", "not in valid range [0-100]"));
-                }
-                profile.hard_affinity_weight = args.hard_pod_affinity_weight;
-                profile.ignores_preferred = args.ignore_preferred_terms_of_existing_pods;
-                Ok(())
-            }
+            Plugin::InterPodAffinity => apply_inter_pod_args(self.args()?, profile),
             Plugin::NodeAffinity => {
                 profile.added_affinity = self.args::<NodeAffinityArgs>()?.added_affinity;
                 Ok(())
             }
-            Plugin::DefaultPreemption => {
-                let args: PreemptionArgs = self.args()?;
-                profile.min_candidate_percentage = args.min_candidate_nodes_percentage;
-                profile.min_candidates = args.min_candidate_nodes_absolute;
-                match (profile.min_candidate_percentage, profile.min_candidates) {
-                    (101.., _) => {
-                        Err(invalid_field("minCandidateNodesPercentage", "not in valid range [0, 100]"))
-                    }
-                    (0, 0) => Err(invalid_field("minCandidateNodesAbsolute", "both cannot be zero")),
-                    _ => Ok(()),
-                }
-            }
-            Plugin::VolumeBinding => {
-                let args: VolumeBindingArgs = self.args()?;
-                profile.bind_timeout = Duration::from_secs(args.bind_timeout_seconds);
-                if !args.shape.is_empty() {
-                    profile.storage_shape = parse_shape(args.shape)?;
-                }
-                Ok(())
-            }
+            Plugin::DefaultPreemption => apply_preemption_args(self.args()?, profile),
+            Plugin::VolumeBinding => apply_volume_binding_args(self.args()?, profile),
             plugin => Err(invalid_field("", format_args!("{plugin:?} takes no arguments in this scheduler"))),
         }
     }
 }
 
+fn apply_balanced_args(args: BalancedArgs, profile: &mut Profile) -> Result<(), ConfigError> {
+    let weighted = parse_weighted_resources("resources", args.resources)?;
+    if !weighted.is_empty() {
+        profile.balanced = weighted.into_iter().map(|entry| entry.resource).collect();
+    }
+    Ok(())
+}
+
+fn apply_inter_pod_args(args: InterPodAffinityArgs, profile: &mut Profile) -> Result<(), ConfigError> {
+    if !(0..=100).contains(&args.hard_pod_affinity_weight) {
+        return Err(invalid_field("hardPodAffinityWeight", "not in valid range [0-100]"));
+    }
+
+    profile.hard_affinity_weight = args.hard_pod_affinity_weight;
+    profile.ignores_preferred = args.ignore_preferred_terms_of_existing_pods;
+    Ok(())
+}
+
+fn apply_preemption_args(args: PreemptionArgs, profile: &mut Profile) -> Result<(), ConfigError> {
+    if args.min_candidate_nodes_percentage > 100 {
+        return Err(invalid_field("minCandidateNodesPercentage", "not in valid range [0, 100]"));
+    }
+    if args.min_candidate_nodes_percentage == 0 && args.min_candidate_nodes_absolute == 0 {
+        return Err(invalid_field("minCandidateNodesAbsolute", "both cannot be zero"));
+    }
+
+    profile.min_candidate_percentage = args.min_candidate_nodes_percentage;
+    profile.min_candidates = args.min_candidate_nodes_absolute;
+    Ok(())
+}
+
+fn apply_volume_binding_args(args: VolumeBindingArgs, profile: &mut Profile) -> Result<(), ConfigError> {
+    profile.bind_timeout = Duration::from_secs(args.bind_timeout_seconds);
+    if !args.shape.is_empty() {
+        profile.storage_shape = parse_shape(args.shape)?;
+    }
+    Ok(())
+}
+
 fn parse_weighted_resources(field: &str, resources: Vec<Resource>) -> Result<Vec<Weighted>, ConfigError> {
-    let checked = resources.into_iter().enumerate().map(|(position, Resource { name, weight })| {
+    let mut weighted = Vec::new();
+    for (position, Resource { name, weight }) in resources.into_iter().enumerate() {
         if !(1..=100).contains(&weight) {
             let problem =
                 format!("Invalid value: {weight}: resource weight of {name} not in valid range [1, 100]");
             return Err(invalid_field(format_args!("{field}[{position}].weight"), problem));
         }
-        Ok(Weighted { resource: name, weight })
-    });
-    checked.collect()
+        weighted.push(Weighted { resource: name, weight });
+    }
+    Ok(weighted)
 }
 
 fn apply_fit_args(args: FitArgs, profile: &mut Profile) -> Result<(), ConfigError> {
@@ -448,15 +470,18 @@ fn apply_fit_args(args: FitArgs, profile: &mut Profile) -> Result<(), ConfigErro
         let problem = format!("Invalid value: {group:?}: resource group name can't contain '/'");
         return Err(invalid_field("ignoredResourceGroups", problem));
     }
+
     profile.ignored = groups
         .map(|group| format!("{group}/*"))
         .chain(args.ignored_resources.iter().cloned())
         .collect_btree();
+
     let strategy = args.scoring_strategy;
     let resources = parse_weighted_resources("scoringStrategy.resources", strategy.resources)?;
     if !resources.is_empty() {
         profile.resources = resources;
     }
+
     profile.strategy = match strategy.kind {
         StrategyType::LeastAllocated => Strategy::LeastAllocated,
         StrategyType::MostAllocated => Strategy::MostAllocated,
@@ -473,6 +498,7 @@ fn parse_shape(points: Vec<Point>) -> Result<Vec<(i64, i64)>, ConfigError> {
     if points.is_empty() {
         return Err(invalid_field("shape", "Required value: at least one point must be specified"));
     }
+
     let mut before = None;
     for (position, point) in points.iter().enumerate() {
         let field = |name: &str| format!("shape[{position}].{name}");
@@ -489,6 +515,8 @@ fn parse_shape(points: Vec<Point>) -> Result<Vec<(i64, i64)>, ConfigError> {
             ));
         }
     }
+
+    // Configured scores end at 10 (upstream's `MaxCustomPriorityScore`), and those of nodes at 100.
     Ok(points.iter().map(|point| (point.utilization, point.score * 10)).collect())
 }
 
@@ -500,6 +528,7 @@ fn apply_spread_args(args: SpreadArgs, profile: &mut Profile) -> Result<(), Conf
         }
         return Ok(());
     }
+
     for (position, constraint) in args.default_constraints.iter().enumerate() {
         let field = |name: &str| format!("defaultConstraints[{position}].{name}");
         if constraint.label_selector.is_some() {
@@ -516,6 +545,7 @@ fn apply_spread_args(args: SpreadArgs, profile: &mut Profile) -> Result<(), Conf
             return Err(invalid_field(field("whenUnsatisfiable"), "must be DoNotSchedule or ScheduleAnyway"));
         }
     }
+
     let (hard, soft) =
         args.default_constraints.iter().partition::<Vec<_>, _>(|constraint| Spread::is_required(constraint));
     profile.spread = hard.into_iter().map(Spread::by_default).collect();

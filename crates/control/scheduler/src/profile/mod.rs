@@ -89,9 +89,9 @@ pub struct Weighted {
 /// The scoring strategy of NodeResourcesFit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Strategy {
-    /// The emptiest.
+    /// Prefer the emptiest node.
     LeastAllocated,
-    /// The fullest.
+    /// Prefer the fullest node.
     MostAllocated,
     /// `RequestedToCapacityRatio`: (utilization in percent, score from 0 to 100), interpolated linearly.
     Ratio(Vec<(i64, i64)>),
@@ -142,6 +142,7 @@ impl Profile {
     pub fn new(name: &str) -> Profile {
         let resource = |name: &str| Weighted { resource: name.to_owned(), weight: 1 };
         let soft_spread = [("kubernetes.io/hostname", 3), ("topology.kubernetes.io/zone", 5)];
+
         Profile {
             name: name.to_owned(),
             filters: FILTERS.iter().fold(0, |all, filter| all | bit(*filter)),
@@ -179,10 +180,12 @@ impl Profile {
 
     /// Whether the filter ignores a resource. Only extended resources can be ignored, not huge pages.
     pub fn ignores(&self, resource: &str) -> bool {
-        let group = || resource.split_once('/').map(|(group, _)| format!("{group}/*"));
-        !self.ignored.is_empty()
-            && resources::is_extended(resource)
-            && (self.ignored.contains(resource) || group().is_some_and(|group| self.ignored.contains(&group)))
+        if self.ignored.is_empty() || !resources::is_extended(resource) {
+            return false;
+        }
+
+        self.ignored.contains(resource)
+            || resource.split_once('/').is_some_and(|(group, _)| self.ignored.contains(&format!("{group}/*")))
     }
 
     /// Whether a node matches the required part of `addedAffinity`.

@@ -60,6 +60,7 @@ impl Target {
         if self.pods.get(&self.pod).is_none_or(|pod| pod.metadata.uid != self.pod_uid) {
             return Err(Error::PodGone);
         }
+
         let node = self.nodes.get(&ObjectKey::new("", self.node.as_str()));
         node.ok_or_else(|| Error::NodeGone(self.node.clone()))
     }
@@ -92,6 +93,7 @@ fn start_informer<K: Object<DynamicType = ()>>(
     let api = Api::all(context.client.clone());
     let informer: Informer<K> =
         Informer::start(&context.tasks, context.shutdown.clone(), api, Selection::default());
+
     let mark = mark.clone();
     informer.on_change(move |change| mark(changed(ObjectKey::of(&**change.latest()))));
     informer
@@ -118,10 +120,12 @@ impl Storage {
         let claims: Informer<PersistentVolumeClaim> = start_informer(context, &mark, ChangedObject::Claim);
         let volumes: Informer<PersistentVolume> =
             start_informer(context, &mark, |key| ChangedObject::Volume(key.name));
+
         let (on_claim, changed) = watch::channel(());
         let on_volume = on_claim.clone();
         claims.on_change(move |_| on_claim.send_replace(()));
         volumes.on_change(move |_| on_volume.send_replace(()));
+
         Self {
             client: context.client.clone(),
             claims,
@@ -187,6 +191,7 @@ impl Storage {
         for choice in choices {
             revisions.push(self.write_choice(choice, &target.node).await?);
         }
+
         loop {
             self.changed.mark_unchanged();
             let node = target.current_node()?;
@@ -197,6 +202,7 @@ impl Storage {
             if are_bound {
                 return Ok(());
             }
+
             if let Ok(Err(_)) = tokio::time::timeout(TARGET_CHECK_INTERVAL, self.changed.changed()).await {
                 unreachable!("the informers keep the senders");
             }
@@ -207,11 +213,13 @@ impl Storage {
     fn is_bound(&self, choice: &Choice, written: u64, node: &Node) -> Result<bool, Error> {
         let key = ObjectKey::of(&*choice.claim);
         let node_name = node.metadata.name.as_deref().unwrap_or_default();
+
         // Read before the objects, which are then at least as new.
         let claims_revision = self.claims.revision();
         let volumes_revision = self.volumes.revision();
         let claim = self.claims.get(&key).filter(|claim| claim.metadata.uid == choice.claim.metadata.uid);
         let Some(claim) = claim else { return Err(Error::Gone(key.name)) };
+
         if let Some(name) = volumes::volume_name(&claim) {
             let Some(volume) = self.volumes.get(&ObjectKey::new("", name)) else { return Ok(false) };
             // A provisioner may ignore the selected node.
@@ -220,16 +228,18 @@ impl Storage {
             }
             return Ok(volumes::is_bound(&claim));
         }
+
         if let Some(chosen) = &choice.volume {
             let chosen = ObjectKey::of(&**chosen);
-            let is_promised =
+            let is_prebound =
                 self.volumes.get(&chosen).is_some_and(|volume| volumes::is_prebound_to(&volume, &claim));
-            if !is_promised && volumes_revision >= written {
+            if !is_prebound && volumes_revision >= written {
                 return Err(Error::ClaimRefReset(chosen.name));
             }
         } else if annotation(&claim.metadata, volumes::SELECTED_NODE) != Some(node_name)
             && claims_revision >= written
         {
+            // A provisioner removes the annotation to have the pod scheduled again (upstream's `checkBindings`).
             return Err(match claim.metadata.annotations {
                 Some(_) => Error::ProvisioningFailed(key.name),
                 None => Error::AnnotationsReset(key.name),
@@ -242,17 +252,19 @@ impl Storage {
     async fn write_choice(&self, choice: &Choice, node: &str) -> Result<u64, Error> {
         let parameters = PostParams::default();
         if let Some(volume) = &choice.volume {
-            let promised = volumes::prebind(volume, &choice.claim);
+            let prebound = volumes::prebind(volume, &choice.claim);
             let api: Api<PersistentVolume> = Api::all(self.client.clone());
-            let written = api.replace(&ObjectKey::of(&**volume).name, &parameters, &promised).await?;
+            let written = api.replace(&ObjectKey::of(&**volume).name, &parameters, &prebound).await?;
             return Ok(revision_of(&written.metadata));
         }
+
         if annotation(&choice.claim.metadata, volumes::SELECTED_NODE) == Some(node) {
             return Ok(0);
         }
         let mut changed = (*choice.claim).clone();
         let annotations = changed.metadata.annotations.get_or_insert_default();
         annotations.insert(volumes::SELECTED_NODE.to_owned(), node.to_owned());
+
         let key = ObjectKey::of(&changed);
         let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
         let written = api.replace(&key.name, &parameters, &changed).await?;

@@ -12,9 +12,14 @@ use pod_rules::{labels, volumes};
 use super::{Choice, Volumes};
 use crate::pod_info::PendingPod;
 
-/// A StorageClass, and a label that nodes must have, or none. A driver of local storage has a CSIStorageCapacity per node,
-/// so a node looks only at those for its labels.
-type Segment = (String, Option<(String, String)>);
+/// The index key of pools. A driver of local storage has a CSIStorageCapacity per node, so a node looks only at those for its
+/// labels.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Segment {
+    class: String,
+    /// The key and value of one label that nodes must have.
+    label: Option<(String, String)>,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Capacities {
@@ -48,9 +53,10 @@ impl Pool {
             largest_volume: Quantity::parse(&size.0).ok()?,
             capacity: Quantity::parse(&capacity.capacity.as_ref().unwrap_or(size).0).ok()?,
         };
+
         let label =
             topology.match_labels.iter().flatten().next().map(|(key, value)| (key.clone(), value.clone()));
-        Some(((capacity.storage_class_name.clone(), label), pool))
+        Some((Segment { class: capacity.storage_class_name.clone(), label }, pool))
     }
 }
 
@@ -60,6 +66,7 @@ impl Capacities {
         if !self.drivers.contains(&class.provisioner) {
             return true;
         }
+
         let Some(size) = volumes::requested_size(claim) else { return true };
         self.find_pool(size, class, node).is_some()
     }
@@ -69,7 +76,10 @@ impl Capacities {
         let each_label =
             node_labels.into_iter().flatten().map(|(key, value)| Some((key.clone(), value.clone())));
         let class = class.metadata.name.clone().unwrap_or_default();
-        let segments = each_label.chain([None]).filter_map(|label| self.pools.get(&(class.clone(), label)));
+        let segments = each_label
+            .chain([None])
+            .filter_map(|label| self.pools.get(&Segment { class: class.clone(), label }));
+
         let mut pools = segments.flat_map(BTreeMap::values);
         pools.find(|pool| pool.largest_volume >= size && labels::matches(&pool.nodes, node_labels))
     }
@@ -137,6 +147,7 @@ impl Volumes {
                 pools.remove(&segment);
             }
         }
+
         if let Some((segment, pool)) = capacity.and_then(Pool::of) {
             self.has_changed = true;
             segment_of.insert(key.clone(), segment.clone());

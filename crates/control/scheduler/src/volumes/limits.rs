@@ -50,10 +50,15 @@ impl Volumes {
             self.attach.installed.insert(name.to_owned(), installed);
         }
 
-        let limits = drivers.filter_map(|driver| {
-            Some((driver.name.clone(), usize::try_from(driver.allocatable.as_ref()?.count?).ok()?))
-        });
-        let limits: BTreeMap<_, _> = limits.collect_btree();
+        let mut limits = BTreeMap::new();
+        for driver in drivers {
+            if let Some(count) = driver.allocatable.as_ref().and_then(|allocatable| allocatable.count)
+                && let Ok(count) = usize::try_from(count)
+            {
+                limits.insert(driver.name.clone(), count);
+            }
+        }
+
         let before = self.attach.limits.remove(name).unwrap_or_default();
         self.has_changed |= before != limits;
         if !limits.is_empty() {
@@ -73,6 +78,7 @@ impl Volumes {
             }
             self.has_changed |= attachment.is_none() && limits.contains_key(&node);
         }
+
         if let Some(VolumeAttachment { spec, .. }) = attachment
             && let Some(volume) = &spec.source.persistent_volume_name
         {
@@ -109,14 +115,23 @@ impl Volumes {
         if wanted.is_empty() {
             return false;
         }
+
         let mut all: BTreeSet<_> =
             on_node.filter_map(|claim| self.counted_volume(&claim.key)).collect_btree();
         // The volume of a pod that is gone counts until it is detached.
         let attached = self.attach.attached.get(node).into_iter().flat_map(BTreeMap::values);
         all.extend(attached.filter_map(|name| driver_and_id(self.volumes.get(name)?)));
-        let added: BTreeSet<&str> =
-            wanted.into_iter().filter(|volume| all.insert(*volume)).map(|(driver, _)| driver).collect_btree();
-        added.into_iter().any(|driver| all.iter().filter(|(of, _)| *of == driver).count() > limits[driver])
+
+        // A volume that is on the node already takes no further slot, even if the node is over its limit.
+        let mut growing_drivers = BTreeSet::new();
+        for (driver, volume) in wanted {
+            if all.insert((driver, volume)) {
+                growing_drivers.insert(driver);
+            }
+        }
+        growing_drivers
+            .into_iter()
+            .any(|driver| all.iter().filter(|(other, _)| *other == driver).count() > limits[driver])
     }
 
     /// The driver and the volume of a PVC. Until it has a PV, its StorageClass names the driver.

@@ -88,6 +88,7 @@ struct AssumedChoice {
 pub struct Volumes {
     claims: BTreeMap<ObjectKey, Arc<PersistentVolumeClaim>>,
     volumes: BTreeMap<String, Arc<PersistentVolume>>,
+    /// PVs by the PVC that they are reserved for, or else by their class, and then by name.
     offers: BTreeMap<String, BTreeMap<String, Arc<PersistentVolume>>>,
     classes: BTreeMap<String, Arc<StorageClass>>,
     /// The number of scheduled pods that use each PVC.
@@ -105,6 +106,7 @@ impl Volumes {
         if claim.as_ref().is_none_or(|claim| volumes::is_bound(claim)) {
             self.assumed.remove(key);
         }
+
         match claim {
             Some(claim) => {
                 self.claims.insert(key.clone(), claim);
@@ -127,6 +129,7 @@ impl Volumes {
                 }
             }
         }
+
         if let Some(volume) = volume {
             let offered = self.offers.entry(volumes::index_value(&volume)).or_default();
             offered.insert(name.to_owned(), volume.clone());
@@ -176,19 +179,22 @@ impl Volumes {
         known.any(|claim| volumes::is_read_write_once_pod(claim))
     }
 
-    /// Why no node can run the pod for now, as upstream words it.
+    /// Why no node can run the pod for now, with upstream's message.
     pub fn unschedulable_reason(&self, pending: &PendingPod) -> Option<String> {
         let used = &pending.info.claims;
-        if let Some(refusal) = used.iter().find_map(|claim| self.refusal_of(pending, claim)) {
+        if let Some(refusal) = used.iter().find_map(|claim| self.unusable_pvc_reason(pending, claim)) {
             return Some(refusal);
         }
         if self.claims_of(pending).any(|(_, claim)| !volumes::is_bound(claim) && !self.waits_for_node(claim))
         {
             return Some("pod has unbound immediate PersistentVolumeClaims".to_owned());
         }
+
+        if !pending.profile.has_filter(Plugin::VolumeZone) {
+            return None;
+        }
         let missing = self.zoned_volume_names(pending).find(|name| !self.volumes.contains_key(*name))?;
-        let needs_zones = pending.profile.has_filter(Plugin::VolumeZone);
-        needs_zones.then(|| format!("persistentvolume {missing:?} not found"))
+        Some(format!("persistentvolume {missing:?} not found"))
     }
 
     /// Those of a pod's PVCs that exist.
@@ -205,7 +211,8 @@ impl Volumes {
         named.filter_map(|(_, claim)| volumes::volume_name(claim))
     }
 
-    fn refusal_of(&self, pending: &PendingPod, used: &PvcReference) -> Option<String> {
+    /// The checks of upstream's `podHasPVCs`: a pod cannot start on a PVC that is missing, lost or terminating.
+    fn unusable_pvc_reason(&self, pending: &PendingPod, used: &PvcReference) -> Option<String> {
         let name = &used.key.name;
         let Some(claim) = self.claims.get(&used.key) else {
             return Some(if used.ephemeral {
@@ -216,6 +223,7 @@ impl Volumes {
                 format!("persistentvolumeclaim {name:?} not found")
             });
         };
+
         if claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Lost") {
             let volume = volumes::volume_name(claim).unwrap_or_default();
             return Some(format!(
@@ -225,7 +233,7 @@ impl Volumes {
         if claim.metadata.deletion_timestamp.is_some() {
             return Some(format!("persistentvolumeclaim {name:?} is being deleted"));
         }
-        used.ephemeral.then(|| volumes::check_ephemeral_owner(&pending.pod, claim).err()).flatten()
+        if used.ephemeral { volumes::check_ephemeral_owner(&pending.pod, claim).err() } else { None }
     }
 
     fn class(&self, claim: &PersistentVolumeClaim) -> Option<&Arc<StorageClass>> {
@@ -254,6 +262,7 @@ impl Volumes {
         {
             return Some(Conflict::Exclusive);
         }
+
         let name = node.metadata.name.as_deref().unwrap_or_default();
         if has_filter(Plugin::NodeVolumeLimits)
             && let Some(driver) = self.missing_driver(pending, name)
@@ -263,15 +272,18 @@ impl Volumes {
         if has_filter(Plugin::NodeVolumeLimits) && self.exceeds_limit(pending, name, on_node) {
             return Some(Conflict::Limit);
         }
+
         if has_filter(Plugin::VolumeBinding)
             && let Err(conflict) = self.choose(pending, node)
         {
             return Some(conflict);
         }
+
         let mut zoned = self.zoned_volume_names(pending).filter_map(|name| self.volumes.get(name));
-        let is_outside =
-            has_filter(Plugin::VolumeZone) && zoned.any(|volume| !zone::is_in_zone(node, volume));
-        is_outside.then_some(Conflict::Zone)
+        if has_filter(Plugin::VolumeZone) && zoned.any(|volume| !zone::is_in_zone(node, volume)) {
+            return Some(Conflict::Zone);
+        }
+        None
     }
 
     /// The bindings to write before the pod can be bound to a node.
@@ -290,8 +302,10 @@ impl Volumes {
                 None => unbound.push((&used.key, claim)),
             }
         }
-        // The smallest request chooses first, as upstream's does.
+
+        // The smallest request chooses first, as in upstream's `findMatchingVolumes`.
         unbound.stable_sort_by_key(|(_, claim)| volumes::requested_size(claim).map(Quantity::nanos));
+
         let mut choices = Vec::new();
         let mut taken = BTreeSet::new();
         for (key, claim) in unbound {
@@ -314,38 +328,56 @@ impl Volumes {
         let assumed = self.assumed.get(key);
         // Pods that share the PVC may run wherever its chosen PV can be reached, not only beside the first of them.
         if let Some(chosen) = assumed.and_then(|assumed| assumed.volume.as_ref()) {
-            let volume =
-                self.volumes.get(chosen).filter(|volume| volumes::matches_node_affinity(node, volume));
-            return volume.cloned().map(Some).ok_or(Conflict::NoVolume);
+            return match self.volumes.get(chosen) {
+                Some(volume) if volumes::matches_node_affinity(node, volume) => Ok(Some(volume.clone())),
+                _ => Err(Conflict::NoVolume),
+            };
         }
+
         let selected = assumed.map(|assumed| assumed.node.as_str());
         let selected = selected.or_else(|| annotation(&claim.metadata, volumes::SELECTED_NODE));
         if selected.is_some_and(|selected| selected != name) {
             return Err(Conflict::NoVolume);
         }
-        if selected.is_none() {
-            let chosen: BTreeSet<&String> = self
-                .assumed
-                .values()
-                .filter_map(|assumed| assumed.volume.as_ref())
-                .chain(taken)
-                .collect_btree();
-            let offers = volumes::lookup_values(claim);
-            let offered = offers.iter().filter_map(|offer| self.offers.get(offer)).flatten();
-            let free = offered.filter(|(name, _)| !chosen.contains(name)).map(|(_, volume)| volume);
-            // As upstream, a pre-bound PV of another class is left to the volume binder, which may refuse it.
-            let free =
-                free.filter(|volume| volumes::class_of_volume(volume) == volumes::class_of_claim(claim));
-            if let Some(volume) = volumes::best_match(claim, free, Some(node), true) {
-                return Ok(Some(volume.clone()));
-            }
+        if selected.is_none()
+            && let Some(volume) = self.best_free_volume(claim, node, taken)
+        {
+            return Ok(Some(volume.clone()));
         }
-        let class = self.class(claim).filter(|class| class.provisioner != volumes::NO_PROVISIONER);
-        match class.filter(|class| is_allowed(class.allowed_topologies.as_deref(), node)) {
-            Some(class) if self.capacities.suffice(claim, class, node) => Ok(None),
-            Some(_) => Err(Conflict::NoCapacity),
-            None => Err(Conflict::NoVolume),
+
+        self.check_provisioning(claim, node)?;
+        Ok(None)
+    }
+
+    /// The best existing PV that is neither assumed for another pod nor `taken` by another PVC of this one.
+    fn best_free_volume(
+        &self,
+        claim: &PersistentVolumeClaim,
+        node: &Node,
+        taken: &BTreeSet<String>,
+    ) -> Option<&Arc<PersistentVolume>> {
+        let assumed = self.assumed.values().filter_map(|assumed| assumed.volume.as_ref());
+        let chosen: BTreeSet<&String> = assumed.chain(taken).collect_btree();
+
+        let offers = volumes::lookup_values(claim);
+        let offered = offers.iter().filter_map(|offer| self.offers.get(offer)).flatten();
+        let free = offered.filter(|(name, _)| !chosen.contains(name)).map(|(_, volume)| volume);
+        // As upstream, a pre-bound PV of another class is left to the volume binder, which may refuse it.
+        let of_class =
+            free.filter(|volume| volumes::class_of_volume(volume) == volumes::class_of_claim(claim));
+        volumes::best_match(claim, of_class, Some(node), true)
+    }
+
+    /// Checks that the PVC's class can provision a volume for the node (upstream's `checkVolumeProvisions`).
+    fn check_provisioning(&self, claim: &PersistentVolumeClaim, node: &Node) -> Result<(), Conflict> {
+        let class = self.class(claim).ok_or(Conflict::NoVolume)?;
+        if class.provisioner == volumes::NO_PROVISIONER || !allows_node(class, node) {
+            return Err(Conflict::NoVolume);
         }
+        if !self.capacities.suffice(claim, class, node) {
+            return Err(Conflict::NoCapacity);
+        }
+        Ok(())
     }
 
     /// Reserves the chosen PVs.
@@ -365,15 +397,17 @@ impl Volumes {
 }
 
 /// Whether a node is within a StorageClass's `allowedTopologies`.
-fn is_allowed(topologies: Option<&[TopologySelectorTerm]>, node: &Node) -> bool {
-    let label = |key: &String| node.metadata.labels.as_ref()?.get(key);
-    let matches = |term: &TopologySelectorTerm| {
-        let wanted = term.match_label_expressions.as_deref().unwrap_or_default();
-        // An empty term matches no node.
-        !wanted.is_empty()
-            && wanted
-                .iter()
-                .all(|wanted| label(&wanted.key).is_some_and(|value| wanted.values.contains(value)))
-    };
-    topologies.is_none_or(|terms| terms.is_empty() || terms.iter().any(matches))
+fn allows_node(class: &StorageClass, node: &Node) -> bool {
+    let terms = class.allowed_topologies.as_deref().unwrap_or_default();
+    terms.is_empty() || terms.iter().any(|term| matches_topology_term(term, node))
+}
+
+/// An empty term matches no node, as in upstream's `MatchTopologySelectorTerms`.
+fn matches_topology_term(term: &TopologySelectorTerm, node: &Node) -> bool {
+    let Some(labels) = &node.metadata.labels else { return false };
+    let requirements = term.match_label_expressions.as_deref().unwrap_or_default();
+    !requirements.is_empty()
+        && requirements
+            .iter()
+            .all(|wanted| labels.get(&wanted.key).is_some_and(|value| wanted.values.contains(value)))
 }

@@ -23,6 +23,7 @@ pub(super) fn is_in_zone(node: &Node, volume: &PersistentVolume) -> bool {
     if !TOPOLOGY_LABELS.iter().any(|(label, _)| node_labels.contains_key(*label)) {
         return true;
     }
+
     TOPOLOGY_LABELS.iter().all(|(label, stand_in)| {
         let Some(value) = volume_labels.get(*label) else { return true };
         let node_value = node_labels.get(*label).or_else(|| node_labels.get(*stand_in));

@@ -52,14 +52,12 @@ pub(crate) struct Addon {
 
 impl Addon {
     pub fn new(name: String, file: ManifestFile, declared: Vec<ObjectRef>) -> Self {
-        let seen_at = Instant::now();
-        let applied = BTreeMap::new();
         Self {
             name,
             file,
-            seen_at,
+            seen_at: Instant::now(),
             declared,
-            applied,
+            applied: BTreeMap::new(),
             record_version: None,
             is_settled: false,
             problems: Vec::new(),
@@ -84,6 +82,7 @@ impl Addon {
             let live = client.get_metadata(&record::path(&self.name)).await?;
             self.is_settled &= live.is_some_and(|live| live.resource_version == *version);
         }
+
         for (path, version) in self.applied.clone() {
             // If it cannot be read, applying it reports why.
             if !matches!(client.get_metadata(&path).await, Ok(Some(live)) if live.resource_version == version)
@@ -107,6 +106,7 @@ impl Addon {
         if !self.file.is_unchanged() {
             return Ok(None);
         }
+
         let Manifest { documents, is_blank } = match documents {
             Ok(manifest) => manifest,
             Err(error) => {
@@ -115,6 +115,7 @@ impl Addon {
                 return Ok(None);
             }
         };
+
         let stored = Record::get(client, &self.name).await?;
         // A download that broke off after a header of comments must not delete an application.
         if is_blank && stored.as_ref().is_some_and(|record| !record.objects.is_empty()) {
@@ -122,6 +123,7 @@ impl Addon {
             self.is_settled = true;
             return Ok(None);
         }
+
         self.declared = documents.iter().map(|document| document.reference.clone()).collect();
         self.is_new_version |= stored.as_ref().is_none_or(|record| record.source.checksum != checksum);
         let local_source = Source { checksum, server: server.to_owned(), modified: self.file.modified };
@@ -138,11 +140,13 @@ impl Addon {
             self.is_settled = true;
             return Ok(None);
         };
+
         record.source = source;
         record.objects.retain(|object| !self.declared.contains(object));
         record.objects.extend(self.declared.iter().cloned());
         let jobs: Vec<String> = documents.iter().filter_map(Document::expiring_job).collect();
         record.started_jobs.retain(|job| jobs.contains(job));
+
         if stored.as_ref() != Some(&record) && !record.save(client).await? {
             return Ok(None);
         }
@@ -163,11 +167,13 @@ impl Addon {
         {
             return Ok(());
         }
+
         take_over_fields(client, &location.path).await?;
         if !self.is_new_version {
             self.yield_to_controllers(client, &location.path, document).await?;
         }
         replace_rolling_update(client, &location.path, document).await?;
+
         let metadata = &mut document.body["metadata"];
         metadata["annotations"][ADDON_KEY] = self.name.as_str().into();
         if location.namespaced {
@@ -175,6 +181,7 @@ impl Addon {
         } else if let Some(metadata) = metadata.as_object_mut() {
             metadata.remove("namespace");
         }
+
         let applied = client.apply(&location.path, &document.body).await.map_err(|error| {
             // A type error quotes the value, which must not reach logs and events.
             match error.to_string().split_once(", got ") {
@@ -183,6 +190,7 @@ impl Addon {
             }
         });
         let version = applied?.resource_version;
+
         if let Some(job) = job {
             // At once, because the Job may be over and gone before the rest of the file is applied.
             record.started_jobs.insert(job);
@@ -205,6 +213,7 @@ impl Addon {
             let count = self.restores.entry((path.to_owned(), manager.to_owned())).or_default();
             std::mem::replace(count, count.saturating_add(1))
         };
+
         for manager in leave_fields_to_controllers(&mut document.body, &live.managed_fields, count_restore) {
             let message = format!(
                 "line {}: {}: the fields that {manager:?} sets are left to it until the file changes",
@@ -229,11 +238,13 @@ impl Addon {
             if self.seen_at.elapsed() < PRUNE_DELAY || !self.file.is_unchanged() {
                 return Ok(());
             }
+
             // Another server may have applied a newer version in the meantime.
             let current = client.get_metadata(&record::path(&self.name)).await?;
             if current.is_none_or(|current| current.resource_version != record.resource_version) {
                 return Ok(());
             }
+
             record.objects.retain(|object| !self.declared.contains(object));
             let deleted = delete_objects(client, &record, declared_anywhere).await?;
             if !deleted.is_empty() {
@@ -242,11 +253,13 @@ impl Addon {
                     format!("deleted what the file no longer has: {}", deleted.join(", ")),
                 );
             }
+
             record.objects = self.declared.clone();
             if !record.save(client).await? {
                 return Ok(());
             }
         }
+
         self.record_version = Some(record.resource_version);
         self.is_settled = true;
         Ok(())
@@ -267,6 +280,7 @@ pub(crate) async fn delete_objects(
         if declared.iter().any(|other| other.is_same(object, location.namespaced)) {
             continue;
         }
+
         let live = client.get_metadata(&location.path).await.with_context(context)?;
         let Some(live) = live.filter(|live| live.annotations.get(ADDON_KEY) == Some(&record.name)) else {
             continue;

@@ -120,6 +120,7 @@ impl Controller {
             if self.scan_directory().await {
                 backoff.reset();
             }
+
             let synced = match self.sync().await {
                 Ok(()) => self.report_on_traefik().await,
                 failed => failed,
@@ -128,6 +129,7 @@ impl Controller {
                 tracing::warn!(error = format!("{error:#}"), "failed to sync add-ons; retrying");
             }
             self.report_outcomes();
+
             let mut delay = self.config.resync_interval;
             if self.has_disabled_objects || self.addons.values().any(|addon| !addon.is_settled) {
                 delay = delay.min(backoff.next_delay());
@@ -173,10 +175,12 @@ impl Controller {
             );
         }
         self.directory_errors = errors;
+
         files.retain(|name, _| !self.is_disabled(name));
         self.addons.retain(|name, _| files.contains_key(name));
         files.retain(|name, file| self.addons.get(name).is_none_or(|addon| addon.file != *file));
         self.reported.retain(|name, _| self.addons.contains_key(name) && !files.contains_key(name));
+
         let has_changed = !files.is_empty();
         for (name, file) in files {
             let declared = self.addons.remove(&name).map(|addon| addon.declared).unwrap_or_default();
@@ -195,6 +199,7 @@ impl Controller {
             if addon.is_settled {
                 continue;
             }
+
             addon.problems.clear();
             match addon.prepare(&client, &self.config.server_name).await {
                 Ok(Some((record, own))) => {
@@ -207,6 +212,7 @@ impl Controller {
                 Err(error) => addon.record_failure("ApplyManifestFailed", error),
             }
         }
+
         documents.stable_sort_by_key(|pending| pending.document.reference.apply_order());
         let mut crd_deadline = Instant::now();
         for PendingDocument { name, index, mut document } in documents {
@@ -226,6 +232,7 @@ impl Controller {
                 crd_deadline = Instant::now() + CRD_TIMEOUT;
             }
         }
+
         if records.is_empty() && !self.has_disabled_objects {
             return Ok(());
         }
@@ -238,6 +245,7 @@ impl Controller {
                 addon.record_failure("ApplyManifestFailed", error);
             }
         }
+
         if self.has_disabled_objects {
             self.delete_disabled(&mut client, &declared).await?;
             self.has_disabled_objects = false;
@@ -265,6 +273,7 @@ impl Controller {
                 None => bail!("the kind is not served in {:?}; is its CRD installed?", object.api_version),
             }
         };
+
         for (name, addon) in &self.addons {
             let first = addon.declared.iter().position(|other| other.is_same(object, location.namespaced));
             if first.is_some_and(|index| (name.as_str(), index) < position) {
@@ -289,6 +298,7 @@ impl Controller {
                 }
             }
         }
+
         // The file is removed last, because it marks that there are objects to delete.
         let directory = &self.config.directory;
         if self.config.traefik_image.is_none() && traefik::has_manifest(directory) {
@@ -305,6 +315,7 @@ impl Controller {
                 tracing::info!(reason, detail = message, "synced a manifest");
                 self.events.event(&record::event_subject(name), EventType::Normal, reason, message);
             }
+
             let problems = &addon.problems[..addon.problems.len().min(MAX_REPORTED)];
             let is_known = |(known, reported_at): &(Vec<Problem>, Instant)| {
                 known == problems && (problems.is_empty() || reported_at.elapsed() < REPORT_INTERVAL)
@@ -312,6 +323,7 @@ impl Controller {
             if (problems.is_empty() && !addon.is_settled) || self.reported.get(name).is_some_and(is_known) {
                 continue;
             }
+
             let subject = record::event_subject(name);
             for Problem { reason, message } in problems {
                 tracing::error!(error = message, "failed to apply a manifest");

@@ -85,6 +85,7 @@ impl Listing {
         if depth > MAX_DEPTH || self.entries > MAX_ENTRIES {
             return Err(io::Error::other(format!("more than {MAX_DEPTH} levels or {MAX_ENTRIES} files")));
         }
+
         paths.stable_sort();
         for path in paths {
             let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
@@ -100,17 +101,18 @@ impl Listing {
         if path.is_directory() {
             return if is_skipped { Ok(()) } else { self.add_directory(root, path, depth + 1) };
         }
-        if !path
-            .extension()
-            .is_some_and(|extension| EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known)))
-        {
+
+        let extension = path.extension().unwrap_or_default();
+        if !EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known)) {
             return Ok(());
         }
+
         let name = path.strip_prefix(root).unwrap_or(path).with_extension("").to_string_lossy().into_owned();
         if is_skipped {
             self.skipped.push(name);
             return Ok(());
         }
+
         let metadata = path.stat()?;
         if !metadata.is_file() {
             return Err(io::Error::other("not a regular file"));

@@ -45,8 +45,10 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Manifest> {
     if bytes.trim_ascii().is_empty() {
         bail!("line 1: the file is empty");
     }
+
     let sources = yaml::documents(bytes).map_err(|error| anyhow!("{error}"))?;
     let is_blank = sources.iter().all(|source| source.value.is_null());
+
     let mut documents = Vec::new();
     for ManifestDocument { line, value, remark } in sources {
         let first = documents.len();
@@ -72,6 +74,7 @@ fn collect_documents(mut value: Value, line: usize, documents: &mut Vec<Document
     if !value.is_object() {
         bail!("expected an object with apiVersion, kind and metadata");
     }
+
     if value["kind"].as_str().is_some_and(|kind| kind.ends_with("List"))
         && let Some(Value::Array(items)) = value.get_mut("items")
     {
@@ -80,6 +83,7 @@ fn collect_documents(mut value: Value, line: usize, documents: &mut Vec<Document
         }
         return Ok(());
     }
+
     if documents.len() >= MAX_OBJECTS {
         bail!("the file has more than {MAX_OBJECTS} objects");
     }
@@ -93,18 +97,10 @@ fn collect_documents(mut value: Value, line: usize, documents: &mut Vec<Document
 
 fn object_ref(object: &Value) -> Result<ObjectRef> {
     let metadata = &object["metadata"];
-    let path_field = |field: &str, value: &Value, segments: usize| match value {
-        Value::Null => Err(anyhow!("{field}: Required value")),
-        Value::String(text) => {
-            let is_valid = |part: &str| !part.is_empty() && is_path_segment(part).is_empty();
-            let is_valid = text.len() <= 512 && text.splitn(segments, '/').all(is_valid);
-            if is_valid { Ok(text.clone()) } else { Err(anyhow!("{field}: Invalid value: {text:?}")) }
-        }
-        _ => Err(anyhow!("{field}: must be a string")),
-    };
     if !matches!(metadata["annotations"], Value::Null | Value::Object(_)) {
         bail!("metadata.annotations: must be a map");
     }
+
     Ok(ObjectRef {
         api_version: path_field("apiVersion", &object["apiVersion"], 2)?,
         kind: path_field("kind", &object["kind"], 1)?,
@@ -114,6 +110,21 @@ fn object_ref(object: &Value) -> Result<ObjectRef> {
             namespace => path_field("metadata.namespace", namespace, 1)?,
         },
     })
+}
+
+/// A field that becomes part of a request's path, in which it may have this many segments.
+fn path_field(field: &str, value: &Value, segments: usize) -> Result<String> {
+    let text = match value {
+        Value::String(text) => text,
+        Value::Null => bail!("{field}: Required value"),
+        _ => bail!("{field}: must be a string"),
+    };
+
+    let mut parts = text.splitn(segments, '/');
+    if text.len() > 512 || parts.any(|part| part.is_empty() || !is_path_segment(part).is_empty()) {
+        bail!("{field}: Invalid value: {text:?}");
+    }
+    Ok(text.clone())
 }
 
 #[cfg(test)]

@@ -76,6 +76,7 @@ impl AddonFlags {
         if directory.is_present() && !directory.is_directory() {
             bail!("{} is not a directory", directory.display());
         }
+
         let has_traefik = self.enable.contains(&OptionalAddon::Traefik);
         if has_traefik && disabled.iter().any(|name| name == TRAEFIK) {
             bail!("--enable traefik conflicts with --disable traefik");
@@ -86,11 +87,13 @@ impl AddonFlags {
         if self.disable_helm_controller && self.helm_job_image.is_some() {
             tracing::warn!("--helm-job-image has no effect with --disable-helm-controller");
         }
+
         let listing = Listing::read(&directory);
         for selector in disabled {
             check_disabled(selector, &listing, components)?;
         }
-        let image = || self.traefik_image.clone().unwrap_or_else(|| traefik::DEFAULT_IMAGE.to_owned());
+
+        let traefik_image = self.traefik_image.as_deref().unwrap_or(traefik::DEFAULT_IMAGE);
         let helm = helm::Config {
             job_image: self.helm_job_image.as_deref().unwrap_or(DEFAULT_HELM_IMAGE).to_owned(),
             static_directory: data_dir.join(STATIC_FILES),
@@ -98,11 +101,11 @@ impl AddonFlags {
             has_traefik,
         };
         Ok(Config {
-            helm: (!self.disable_helm_controller).then_some(helm),
+            helm: if self.disable_helm_controller { None } else { Some(helm) },
             directory,
             server_name: server_name.to_owned(),
             disabled: disabled.to_vec(),
-            traefik_image: has_traefik.then(image),
+            traefik_image: if has_traefik { Some(traefik_image.to_owned()) } else { None },
             resync_interval: RESYNC_INTERVAL,
         })
     }
@@ -110,20 +113,26 @@ impl AddonFlags {
 
 /// A name without a file is only a warning, since the file may have been removed. A near miss is an error.
 fn check_disabled(selector: &str, listing: &Listing, components: &[&str]) -> Result<()> {
-    let names = || listing.files.keys().chain(&listing.skipped).map(String::as_str);
-    if names().any(|name| selects(selector, name)) {
+    let names = Vec::from_iter(listing.files.keys().chain(&listing.skipped).map(String::as_str));
+    if names.iter().any(|name| selects(selector, name)) {
         tracing::info!(name = selector, "not applying manifests that --disable names");
-    } else if !components.contains(&selector) {
-        let stem = Path::new(selector).with_extension("");
-        let misspelled = components.iter().copied().find(|known| strsim::levenshtein(known, selector) <= 2);
-        if let Some(meant) = misspelled.or_else(|| names().find(|name| Path::new(name) == stem)) {
-            bail!("--disable: unknown name {selector:?}; did you mean {meant:?}?");
-        }
-        tracing::warn!(
-            name = selector,
-            "--disable names no packaged component and no file in the manifests directory"
-        );
+        return Ok(());
     }
+    if components.contains(&selector) {
+        return Ok(());
+    }
+
+    let stem = Path::new(selector).with_extension("");
+    let similar_component = components.iter().find(|known| strsim::levenshtein(known, selector) <= 2);
+    let file_with_stem = names.iter().find(|name| Path::new(name) == stem);
+    if let Some(meant) = similar_component.or(file_with_stem) {
+        bail!("--disable: unknown name {selector:?}; did you mean {meant:?}?");
+    }
+
+    tracing::warn!(
+        name = selector,
+        "--disable names no packaged component and no file in the manifests directory"
+    );
     Ok(())
 }
 

@@ -18,12 +18,14 @@ pub(crate) fn leave_fields_to_controllers(
 ) -> Vec<String> {
     let is_own = |entry: &&ManagedFields| entry.manager == FIELD_MANAGER && entry.operation == "Apply";
     let own = managed.iter().find(is_own).map_or(&Value::Null, |entry| &entry.fields_v1);
+
     let mut controllers = Vec::new();
     for entry in managed {
         let manager = entry.manager.as_str();
         if manager == FIELD_MANAGER || manager.starts_with("kubectl") || entry.subresource == "status" {
             continue;
         }
+
         let mut has_yielded = remove_taken(body, &entry.fields_v1, own, is_placeholder);
         let mut without = body.clone();
         if remove_taken(&mut without, &entry.fields_v1, own, |_| true)

@@ -33,10 +33,12 @@ impl Source {
         if own.checksum == self.checksum {
             return Some(self.clone());
         }
+        if own.server != self.server && own.modified <= self.modified {
+            return None;
+        }
+
         // The time never decreases, or a restored backup would lose to another server's stale copy.
-        let modified = own.modified.max(self.modified);
-        (own.server == self.server || own.modified > self.modified)
-            .then(|| Source { modified, ..own.clone() })
+        Some(Source { modified: own.modified.max(self.modified), ..own.clone() })
     }
 }
 
@@ -92,12 +94,14 @@ impl Record {
             "metadata": {"name": object_name(&self.name), "namespace": NAMESPACE, "labels": {ADDON_KEY: "record"}},
             "data": {DATA_KEY: serde_json::to_string(self)?},
         });
+
         let written = if self.resource_version.is_empty() {
             client.write("POST", CONFIG_MAPS, &object).await
         } else {
             object["metadata"]["resourceVersion"] = self.resource_version.as_str().into();
             client.write("PUT", &path(&self.name), &object).await
         };
+
         let Some(written) = written.context("cannot record the add-on")? else { return Ok(false) };
         self.resource_version = written.resource_version;
         self.uid = written.uid;

@@ -25,6 +25,7 @@ pub(crate) async fn replace_rolling_update(
     if !is_other_type || !wanted["rollingUpdate"].is_null() {
         return Ok(());
     }
+
     let live: Value = client.get(path, "application/json").await?.unwrap_or_default();
     if live["spec"][field]["rollingUpdate"].is_null() {
         return Ok(());

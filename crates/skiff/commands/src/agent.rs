@@ -42,6 +42,7 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
     check_component_args(&flags.node)?;
     let has_external_runtime = flags.node.container_runtime_endpoint.is_some();
     flags.node.registries.check(&flags.node.data_dir, has_external_runtime).await?;
+
     let base = BaseContext::new(&shutdown);
     let tasks = &base.tasks;
     let Some(credentials) = obtain_credentials(&mut flags, &mut adoption, &base).await? else {
@@ -75,24 +76,20 @@ async fn start_components(
     let mut kubelet = kubelet_config(node, credentials.tls, network.pod_mtu())?;
     kubelet.network_problem = network.problem();
     kubelet.add_on_directories = data_dir::ownership::add_on_directories(&node.data_dir)?;
+
     let dns = dns_config(node, &kubelet);
     let kubelet_context = base.context(credentials.kubelet);
     let proxy_context = base.context(credentials.proxy);
     if flags.join.server.is_some() {
         components.spawn_boxed(adoption.follow(kubelet_context.clone()));
-        components.spawn_boxed(flags.node.registration.clone().apply(
-            kubelet_context.clone(),
-            flags.node.name()?,
-            Writer::Agent,
-        ));
+        let registration = node.registration.clone();
+        components.spawn_boxed(registration.apply(kubelet_context.clone(), node.name()?, Writer::Agent));
     }
-    let policy_marker = Some(flags.node.data_dir.join("agent/network-policy-active"));
-    let (gate, policy) = flags
-        .node
-        .network_policy
-        .start(&mut components, proxy_context.clone(), flags.node.name()?, policy_marker)
-        .await?
-        .unzip();
+
+    let policy_marker = Some(node.data_dir.join("agent/network-policy-active"));
+    let enforcement =
+        node.network_policy.start(&mut components, proxy_context.clone(), node.name()?, policy_marker);
+    let (gate, policy) = enforcement.await?.unzip();
     kubelet.network_gate = gate;
 
     let setup = flags.setup(true)?;
@@ -120,6 +117,7 @@ async fn start_components(
     components.spawn_boxed(async move {
         network.run(network_context, kubelet_client).await.context("pod network")
     });
+
     components.spawn_boxed(async move { kubelet::run(kubelet_context, kubelet).await.context("kubelet") });
     let dns_context = proxy_context.clone();
     components.spawn_boxed(async move { dns::run(dns_context, dns).await.context("DNS") });
@@ -167,12 +165,14 @@ async fn run_proxy(
     if node.disable_kube_proxy {
         return kube_proxy::run_without_services(context, ranges, nft).await.context("pod masquerading");
     }
+
     let mut proxy = kube_proxy::Config::new(node.name()?, ranges, node.addressing.cluster_dns());
     proxy.health = health;
     proxy.optional_ports = kube_proxy::OptionalPorts {
         wireguard: node.backend.wireguard_port(),
         control_plane_vip: ClusterSettings::stored(&node.data_dir).vip(),
     };
+
     let settings = proxy_settings(&node)?;
     settings.start(&mut proxy, &node.addressing.node_ips(), &context).await?;
     kube_proxy::run(context, proxy, nft).await.context("kube-proxy")
@@ -192,6 +192,7 @@ fn preflight_settings(flags: &mut AgentFlags) -> Result<Adoption<NodeFlags>> {
         // SKIFF_URL was meant for the server.
         flags.join = Default::default();
     }
+
     let adoption = Adoption::resume(flags.node.clone(), &flags.node.data_dir);
     if flags.join.server.is_none() || adoption.knows_cidrs() {
         if flags.join.server.is_some() {
@@ -222,55 +223,66 @@ async fn obtain_credentials(
     adoption: &mut Adoption<NodeFlags>,
     base: &BaseContext,
 ) -> Result<Option<Credentials>> {
-    let clients = vec![pki::KUBELET_CLIENT.to_owned()];
-    if let Some(server) = &flags.join.server {
-        let node = LocalNode {
-            name: flags.node.name()?,
-            address: flags.node.address(),
-            data_dir: flags.node.data_dir.clone(),
-        };
-        let Some(joined) = join::agent::join(server, &flags.join, &node, base).await? else {
-            return Ok(None);
-        };
-        adoption.refresh(&joined.client).await?;
-        flags.node = adoption.flags()?;
-        flags.node.addressing.check()?;
-        if flags.node.address() != node.address {
-            // The cluster's primary IP family has just been learned, and the certificates name the other address.
-            return Err(settings::cluster::restart_process());
-        }
-        if flags.join.token.is_some() {
-            installer::secrets::migrate_own_unit().await;
-        }
-        let kubelet = SocketAddr::new(node.address, KUBELET_PORT);
-        let mode = flags.join.egress_selector_mode;
-        let context = base.context(joined.client.clone());
-        let services = flags.node.addressing.service_cidrs()[0].to_string();
-        let upgrades = LocalMachine::new("agent", flags.node.allow_cluster_upgrade).into_tunnel_handler();
-        join::tunnel::start(&context, &joined, mode, &node.name, kubelet, &services, Some(upgrades))?;
-        let tls = ServerTls {
-            identity: joined.serving,
-            client_ca: joined.authority.into_bytes(),
-            client_ca_file: Some(joined.authority_path),
-            clients,
-        };
-        return Ok(Some(Credentials { kubelet: joined.client, proxy: joined.network, tls }));
+    match flags.join.server.clone() {
+        Some(server) => join_server(&server, flags, adoption, base).await,
+        None => read_local_credentials(&flags.node.data_dir, base).map(Some),
     }
-    let files = AgentFiles::below(&flags.node.data_dir);
-    let read = |path: &Path| {
-        offload::fs::read(path).with_context(|| {
-            format!("cannot read {}; to join a cluster, pass --server and --token", path.display())
-        })
+}
+
+async fn join_server(
+    server: &str,
+    flags: &mut AgentFlags,
+    adoption: &mut Adoption<NodeFlags>,
+    base: &BaseContext,
+) -> Result<Option<Credentials>> {
+    let node = LocalNode {
+        name: flags.node.name()?,
+        address: flags.node.address(),
+        data_dir: flags.node.data_dir.clone(),
     };
-    let client_ca = read(&files.client_ca)?;
+    let Some(joined) = join::agent::join(server, &flags.join, &node, base).await? else {
+        return Ok(None);
+    };
+
+    adoption.refresh(&joined.client).await?;
+    flags.node = adoption.flags()?;
+    flags.node.addressing.check()?;
+    if flags.node.address() != node.address {
+        // The cluster's primary IP family has just been learned, and the certificates name the other address.
+        return Err(settings::cluster::restart_process());
+    }
+    if flags.join.token.is_some() {
+        installer::secrets::migrate_own_unit().await;
+    }
+
+    let kubelet = SocketAddr::new(node.address, KUBELET_PORT);
+    let mode = flags.join.egress_selector_mode;
+    let context = base.context(joined.client.clone());
+    let services = flags.node.addressing.service_cidrs()[0].to_string();
+    let upgrades = LocalMachine::new("agent", flags.node.allow_cluster_upgrade).into_tunnel_handler();
+    join::tunnel::start(&context, &joined, mode, &node.name, kubelet, &services, Some(upgrades))?;
+
+    let tls = ServerTls {
+        identity: joined.serving,
+        client_ca: joined.authority.into_bytes(),
+        client_ca_file: Some(joined.authority_path),
+        clients: vec![pki::KUBELET_CLIENT.to_owned()],
+    };
+    Ok(Some(Credentials { kubelet: joined.client, proxy: joined.network, tls }))
+}
+
+fn read_local_credentials(data_dir: &Path, base: &BaseContext) -> Result<Credentials> {
+    let files = AgentFiles::below(data_dir);
+    let client_ca = offload::fs::read(&files.client_ca).with_context(|| {
+        format!("cannot read {}; to join a cluster, pass --server and --token", files.client_ca.display())
+    })?;
     let identity = Identity::from_files(&files.serving_certificate, &files.serving_key)
         .context("cannot load the kubelet's serving certificate")?;
-    let (kubelet, proxy) = join::failover::local_clients(&flags.node.data_dir, base)?;
-    Ok(Some(Credentials {
-        kubelet,
-        proxy,
-        tls: ServerTls { identity, client_ca, client_ca_file: Some(files.client_ca), clients },
-    }))
+
+    let (kubelet, proxy) = join::failover::local_clients(data_dir, base)?;
+    let clients = vec![pki::KUBELET_CLIENT.to_owned()];
+    let tls = ServerTls { identity, client_ca, client_ca_file: Some(files.client_ca), clients };
+    Ok(Credentials { kubelet, proxy, tls })
 }
 
 /// Refuses an invalid configuration of the kubelet or kube-proxy before the node joins and writes its certificates.
@@ -283,6 +295,7 @@ pub fn check_component_args(node: &NodeFlags) -> Result<()> {
     if node.disable_kube_proxy && !node.kube_proxy.kube_proxy_arg.is_empty() {
         tracing::warn!("--kube-proxy-arg has no effect with --disable-kube-proxy");
     }
+
     let tls = ServerTls {
         identity: Arc::default(),
         client_ca: Vec::new(),
@@ -299,10 +312,12 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: Option<u32>) -> Res
     if !node.disable_kube_proxy {
         config.required_programs.push("nft".into());
     }
+
     config.normalize_pod = apiserver::normalize_pod;
     config.default_pod = apiserver::default_pod;
     config.validate_pod = apiserver::validate_pod;
     config.builtin.program = crate::node_process::program_file()?;
+
     config.cluster_domain = node.cluster_domain.clone();
     config.cluster_dns = node.addressing.cluster_dns();
     config.cgroup_root = node.cgroup_root.clone();
@@ -310,10 +325,13 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: Option<u32>) -> Res
     config.standard_paths = true;
     config.install_cni_config = !config.external_cni;
     config.pod_logs_dir = Some(POD_LOGS.into());
+
+    // `--kubelet-arg` overrides what is set above, and the node's own flags below override it.
     node.kubelet.apply(&mut config)?;
     config.static_pod_path.get_or_insert_with(|| node.data_dir.join("agent/pod-manifests"));
     config.resolv_conf = node.resolver.resolv_conf.clone().unwrap_or(config.resolv_conf);
     node.cloud.apply(&mut config);
+
     node.registration.add_to(&mut config.labels, &mut config.taints);
     config.external_ips = node.registration.node_external_ip.clone();
     config.storage_dir = node.default_local_storage_path.clone();

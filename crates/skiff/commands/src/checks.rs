@@ -16,6 +16,7 @@ pub async fn run(flags: CheckConfigFlags) -> Result<()> {
     for warning in &line.warnings {
         tracing::warn!("{warning}");
     }
+
     let (validation, setup, node) = match Flags::parse_from(line.words).command {
         Command::Server(flags) => {
             let ha =
@@ -29,6 +30,7 @@ pub async fn run(flags: CheckConfigFlags) -> Result<()> {
         }
         _ => unreachable!("the command line starts with `server` or `agent`"),
     };
+
     let has_external_runtime = node.container_runtime_endpoint.is_some();
     let registries_check = if setup.node.is_some() {
         node.registries.check(&node.data_dir, has_external_runtime).await
@@ -41,7 +43,7 @@ pub async fn run(flags: CheckConfigFlags) -> Result<()> {
 
 impl ServerFlags {
     pub fn setup(&self) -> Result<Setup> {
-        let node = (!self.disable_agent).then(|| preflight_node(&self.node, true)).transpose()?;
+        let node = if self.disable_agent { None } else { Some(preflight_node(&self.node, true)?) };
         let api_server = Some(self.serving.listen(&self.node.addressing.node_ips()));
         let etcd = self.ha.runs_etcd(&self.node.data_dir);
         let etcd_address = Some(self.node.address());
@@ -77,6 +79,7 @@ fn preflight_node(flags: &NodeFlags, knows_cidrs: bool) -> Result<Node> {
             RuntimeKind::Containerd => Runtime::Containerd,
         },
     };
+
     Ok(Node {
         name: flags.name()?,
         addresses: flags.addressing.node_ips(),

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Result, anyhow, bail};
 use clap::error::ErrorKind;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 use cloud::options::CloudControllerManagerFlags;
 use controllers::options::KubeControllerManagerFlags;
 use field_support::flags::{CommandLine, Program};
@@ -70,10 +70,8 @@ pub fn insert_component_subcommand(words: impl Iterator<Item = OsString>) -> Vec
     if words.get(1).is_some_and(|command| command == "runtime") {
         return words;
     }
-    if let Some(name) =
-        name.filter(|name| COMPONENT_NAMES.iter().any(|stock| name == stock)).map(OsStr::to_owned)
-    {
-        words.insert(1, name);
+    if let Some(component) = COMPONENT_NAMES.iter().find(|component| name == Some(OsStr::new(component))) {
+        words.insert(1, component.into());
     }
     words
 }
@@ -92,17 +90,15 @@ static PROGRAMS: &[&Program] = &[
 pub fn stock_command_line(words: impl Iterator<Item = OsString>) -> (CommandLine, command_line::CommandLine) {
     let mut words = insert_component_subcommand(words);
     let absent_features = envtest::api_server::remove_absent_features(&mut words);
-    let line = field_support::flags::translate(PROGRAMS, <Flags as clap::CommandFactory>::command, words);
+    let line = field_support::flags::translate(PROGRAMS, Flags::command, words);
     let line = line.unwrap_or_else(|error| clap::Error::raw(ErrorKind::InvalidValue, error + "\n").exit());
     if line.version {
         println!("Kubernetes {}", api_machinery::VERSION);
         std::process::exit(0);
     }
-    let complete = command_line::CommandLine::complete(
-        <Flags as clap::CommandFactory>::command(),
-        line.words,
-        &Origin::of_this_process(),
-    );
+
+    let complete =
+        command_line::CommandLine::complete(Flags::command(), line.words, &Origin::of_this_process());
     let complete = complete.unwrap_or_else(|error| exit_with_invalid_settings(error));
     let warnings = [absent_features, line.warnings, complete.warnings.clone()].concat();
     (CommandLine { words: complete.words(), warnings, ..line }, complete)
@@ -119,6 +115,7 @@ fn exit_with_invalid_settings(error: anyhow::Error) -> ! {
         }
         Err(error) => vec![format!("{error:#}")],
     };
+
     let lines: Vec<_> = problems.iter().map(|problem| api_machinery::terminal::escape(problem)).collect();
     let message = lines.join("\nerror: ");
     clap::Error::raw(ErrorKind::InvalidValue, message + "\n").exit()
@@ -227,19 +224,17 @@ pub enum Command {
 /// Parses the command line of a systemd unit, for `install` and `upgrade`.
 pub fn parse_service(command: &[String], origin: &Origin) -> Result<Service> {
     let words = std::iter::once("skiff").chain(command.iter().map(String::as_str)).map(OsString::from);
-    let line = command_line::CommandLine::complete(
-        <Flags as clap::CommandFactory>::command(),
-        words.collect(),
-        origin,
-    )?;
+    let line = command_line::CommandLine::complete(Flags::command(), words.collect(), origin)?;
     let flags = Flags::try_parse_from(line.words());
     let command = flags.map_err(|error| anyhow!("{}", error.to_string().trim_end()))?.command;
+
     let installation = if let Command::Server(flags) = &command { Some(flags.installation()?) } else { None };
     let (role, has_node, node, join) = match command {
         Command::Server(flags) => ("server", !flags.disable_agent, flags.node, Default::default()),
         Command::Agent(flags) => ("agent", true, flags.node, flags.join),
         _ => bail!("only `server` and `agent` can be installed"),
     };
+
     // Otherwise a working service would be restarted into a refusal.
     node.addressing.check_interface()?;
     if has_node && origin.root == Path::new("/") {
@@ -247,7 +242,8 @@ pub fn parse_service(command: &[String], origin: &Origin) -> Result<Service> {
         node.runtime.apply(&mut config)?;
         kubelet::managed_runtime::choice::check_change(&config)?;
     }
-    let name = has_node.then(|| node.name()).transpose()?;
+
+    let name = if has_node { Some(node.name()?) } else { None };
     let mut token = line.given("token").map(str::to_owned);
     let is_from_environment = line.variables.contains_key(OsStr::new("SKIFF_TOKEN"));
     let is_server_token = |token: &str| matches!(ServerToken::parse(token, None), Ok(Some(_)));
@@ -255,6 +251,7 @@ pub fn parse_service(command: &[String], origin: &Origin) -> Result<Service> {
         token = None;
         tracing::warn!("ignoring SKIFF_TOKEN, which is not a server token");
     }
+
     Ok(Service {
         role,
         node: name,

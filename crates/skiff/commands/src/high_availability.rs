@@ -15,37 +15,42 @@ pub fn configure(ha: &mut HighAvailability, flags: &mut ServerFlags) -> Result<A
     let data_dir = flags.node.data_dir.clone();
     flags.node = ClusterSettings::adopt(&flags.node, ha.cluster_settings().clone())?;
     flags.node.data_dir = data_dir;
+
     let mut settings = ClusterSettings::of(&flags.node, &flags.node.addressing).all();
-    let disabled = settings::packaged::COMPONENTS.into_iter().filter(|name| flags.packaged.is_disabled(name));
+    for (name, value) in compared_settings(flags) {
+        settings.insert(name.to_owned(), value);
+    }
+
+    let server = LocalServer {
+        name: flags.node.name()?,
+        address: flags.node.address(),
+        has_node: !flags.disable_agent,
+        settings,
+    };
+    Ok(ha.configure(server, &mut flags.datastore))
+}
+
+/// The settings that are not adopted from the cluster, but must be the same on a server that joins.
+fn compared_settings(flags: &ServerFlags) -> [(&'static str, String); 9] {
+    let endpoint = flags.control_plane_endpoint.as_ref().map(|endpoint| endpoint.url.clone());
+    let vip = flags.serving.vip_endpoint().map(|vip| vip.to_string());
     let ports = &flags.serving.service_node_port_range;
-    let is_encrypted = flags
-        .components
-        .kube_apiserver_arg
-        .iter()
-        .any(|argument| argument.contains("encryption-provider-config"));
-    let server_settings = [
-        (
-            "control-plane-endpoint",
-            flags.control_plane_endpoint.iter().map(|endpoint| &*endpoint.url).collect(),
-        ),
-        ("control-plane-vip", flags.serving.vip_endpoint().map(|vip| vip.to_string()).unwrap_or_default()),
-        ("disable", disabled.collect::<Vec<_>>().join(",")),
+
+    let mut disabled = settings::packaged::COMPONENTS.to_vec();
+    disabled.retain(|name| flags.packaged.is_disabled(name));
+    let enabled = if flags.addons.enable.contains(&OptionalAddon::Traefik) { "traefik" } else { "" };
+
+    let arguments = &flags.components.kube_apiserver_arg;
+    let is_encrypted = arguments.iter().any(|argument| argument.contains("encryption-provider-config"));
+    [
+        ("control-plane-endpoint", endpoint.unwrap_or_default()),
+        ("control-plane-vip", vip.unwrap_or_default()),
+        ("disable", disabled.join(",")),
         ("disable-network-policy", flags.node.network_policy.disable_network_policy.to_string()),
         ("egress-selector-mode", format!("{:?}", flags.egress_selector_mode).to_lowercase()),
-        (
-            "enable",
-            if flags.addons.enable.contains(&OptionalAddon::Traefik) { "traefik" } else { "" }.to_owned(),
-        ),
+        ("enable", enabled.to_owned()),
         ("kube-apiserver-arg=encryption-provider-config", if is_encrypted { "set" } else { "" }.to_owned()),
         ("load-balancer-pool", flags.load_balancer_pool.join(",")),
         ("service-node-port-range", format!("{}-{}", ports.start(), ports.end())),
-    ];
-    // Unlike the settings above, these are not adopted from the cluster. They are only compared when a server joins.
-    settings.extend(server_settings.map(|(name, value)| (name.to_owned(), value)));
-    let name = flags.node.name()?;
-    let address = flags.node.address();
-    Ok(ha.configure(
-        LocalServer { name, address, has_node: !flags.disable_agent, settings },
-        &mut flags.datastore,
-    ))
+    ]
 }

@@ -146,10 +146,10 @@ impl HostNeeds {
     fn missing_time(&self) -> Option<String> {
         let pem = offload::fs::read_to_string(&self.certificate).ok()?;
         let not_before = CertificateInfo::of(certificates(&pem).first()?)?.not_before;
-        let is_behind = Clock::system().now() < not_before;
-        is_behind.then(|| {
-            format!("the clock to be set: {} is valid from {not_before}", self.certificate.display())
-        })
+        if Clock::system().now() >= not_before {
+            return None;
+        }
+        Some(format!("the clock to be set: {} is valid from {not_before}", self.certificate.display()))
     }
 }
 
@@ -160,14 +160,16 @@ fn configured_address(node: &NodeFlags) -> Option<(&'static str, IpAddr)> {
 /// Waits while the data directory, or a part that is often moved to another disk, is a symlink to nothing.
 async fn wait_for_disks(data_dir: &Path, role: &str) {
     let parts = if role == "server" { &[EMBEDDED_STORE, "server/etcd/data"][..] } else { &["agent"] };
-    let is_dangling =
-        |path: &PathBuf| host::paths::resolve(path).is_err_and(|error| error.kind() == ErrorKind::NotFound);
-    let missing_disk = || {
-        let path = parts.iter().map(|part| data_dir.join(part)).find(is_dangling)?;
-        let link = path.ancestors().find(|ancestor| ancestor.is_link())?;
-        Some(format!("the target of the symlink {}; is its disk mounted?", link.display()))
-    };
-    wait_for(None, &missing_disk).await;
+    wait_for(None, &|| missing_disk(data_dir, parts)).await;
+}
+
+fn missing_disk(data_dir: &Path, parts: &[&str]) -> Option<String> {
+    let mut paths = parts.iter().map(|part| data_dir.join(part));
+    let dangling = paths
+        .find(|path| host::paths::resolve(path).is_err_and(|error| error.kind() == ErrorKind::NotFound))?;
+
+    let link = dangling.ancestors().find(|ancestor| ancestor.is_link())?;
+    Some(format!("the target of the symlink {}; is its disk mounted?", link.display()))
 }
 
 /// Waits until `missing` describes nothing, or until the timeout.

@@ -55,11 +55,13 @@ pub fn main() -> ExitCode {
     if let Some(exit_code) = cri_server::run_if_launcher().or_else(cri_server::run_if_cni_plugin) {
         return exit_code;
     }
+
     let (line, sources) = cli::stock_command_line(std::env::args_os());
     let flags = cli::parse(&line.words).unwrap_or_else(|error| error.exit());
     crate::logging::init(&flags.logging, &line);
     host::memory::configure_allocator();
     host::nss::disable_plugins();
+
     if let Command::WhatIf(flags) = &flags.command {
         return what_if::command::run(flags, settings::config_file::data_dir).unwrap_or_else(|error| {
             crate::logging::print_error(&local_cluster::selection::explain_if_stopped(error));
@@ -111,6 +113,7 @@ fn build_runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> 
         Command::Runtime(_) | Command::DnsDaemon(_) => 1,
         _ => std::thread::available_parallelism().map_or(2, |cores| cores.get().min(8)),
     };
+
     workers::configure(&mut runtime);
     runtime.worker_threads(workers).enable_all().build()
 }
@@ -126,6 +129,7 @@ fn run(command: Command) -> Result<()> {
     if let Command::Bench(flags) = &command {
         bench::isolate(flags)?;
     }
+
     transport::fair::raise_open_file_limit(MIN_OPEN_FILES);
     let service = service::prepare(&command)?;
     host::memory::run_off_main_thread(|| run_in_runtime(command, service)).context("cannot start a thread")?
@@ -141,6 +145,7 @@ fn run_in_runtime(command: Command, service: Option<service::Service>) -> Result
         signals.abort();
         outcome
     });
+
     let outcome = runtime.block_on(async {
         tokio::select! {
             outcome = work => outcome,
@@ -149,6 +154,7 @@ fn run_in_runtime(command: Command, service: Option<service::Service>) -> Result
             never = host::memory::release_memory_periodically() => match never {},
         }
     });
+
     // Do not wait for the thread that blocks on the agent's lock.
     runtime.shutdown_background();
     outcome
@@ -212,6 +218,7 @@ fn shut_down_on_signal(shutdown: CancellationToken) -> Result<tokio::task::Abort
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
+
     let mut tasks = tokio::task::JoinSet::new();
     let handle = tasks.spawn_boxed(async move {
         tokio::select! {

@@ -19,6 +19,7 @@ pub fn provider(flags: &ServerFlags, node: IpAddr) -> Result<Option<Arc<BareMeta
         return Ok(None);
     }
     let provider = BareMetal::new(&config).context("--load-balancer-pool")?;
+
     let addressing = &flags.node.addressing;
     let pods = addressing.cluster_cidrs().into_iter().map(|range| ("--cluster-cidr", range.to_string()));
     let services = addressing.service_cidrs().into_iter().map(|range| ("--service-cidr", range.to_string()));
@@ -35,13 +36,15 @@ pub fn provider(flags: &ServerFlags, node: IpAddr) -> Result<Option<Arc<BareMeta
 
 /// `servicelb` leaves the Services to a pool or a cloud provider.
 pub fn service_lb(flags: &ServerFlags) -> Settings {
-    let reasons = [
-        (flags.packaged.is_disabled("servicelb"), "--disable servicelb"),
-        (!flags.load_balancer_pool.is_empty(), "--load-balancer-pool"),
-        (flags.node.cloud.cloud_provider.is_some(), "--cloud-provider"),
-    ];
-    let mode =
-        reasons.into_iter().find(|(applies, _)| *applies).map_or(Mode::Default, |(_, flag)| Mode::Off(flag));
+    let mode = if flags.packaged.is_disabled("servicelb") {
+        Mode::Off("--disable servicelb")
+    } else if !flags.load_balancer_pool.is_empty() {
+        Mode::Off("--load-balancer-pool")
+    } else if flags.node.cloud.cloud_provider.is_some() {
+        Mode::Off("--cloud-provider")
+    } else {
+        Mode::Default
+    };
 
     let mut settings = Settings::new(mode, flags.serving.https_listen_port);
     if let Some(port) = flags.node.backend.wireguard_port() {

@@ -76,6 +76,7 @@ async fn restart_on_exit(
     let directory = flags.node.data_dir.join("agent");
     let lock = directory.join("agent.lock");
     let mut backoff = Backoff::new(MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF);
+
     loop {
         let lock_file = tokio::select! {
             biased;
@@ -83,6 +84,7 @@ async fn restart_on_exit(
             () = host::daemon_log::keep_rotating(directory.join(LOG)) => return Ok(()),
             lock_file = wait_for_lock(lock.clone()) => lock_file?,
         };
+
         // The control plane must outlast whatever keeps its node from starting, such as a binary that is being replaced.
         if let Err(error) = spawn_agent(flags, server, lock_file, &directory) {
             tracing::error!(error = format!("{error:#}"), "failed to start the agent; retrying");
@@ -103,11 +105,13 @@ async fn wait_for_lock(path: PathBuf) -> Result<File> {
 }
 
 fn spawn_agent(flags: &AgentFlags, server: &AgentContext, lock: File, directory: &Path) -> Result<()> {
-    let program = program_file()?;
-    let daemon = Daemon::new(program, directory.join(LOG)).args(flags.to_arguments()).stdin(lock);
-    let daemon =
-        daemon.env(supervised::VARIABLE, server.fingerprint(flags)?).env("SKIFF_LOG", &server.log_level);
-    let daemon = daemon.env(crate::logging::FORMAT_VARIABLE, log_format().as_str());
+    let daemon = Daemon::new(program_file()?, directory.join(LOG))
+        .args(flags.to_arguments())
+        .stdin(lock)
+        .env(supervised::VARIABLE, server.fingerprint(flags)?)
+        .env("SKIFF_LOG", &server.log_level)
+        .env(crate::logging::FORMAT_VARIABLE, log_format().as_str());
+
     let identity = daemon.spawn()?;
     tracing::info!(pid = identity.pid, "started the agent");
     Ok(())

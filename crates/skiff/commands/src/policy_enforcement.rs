@@ -42,11 +42,13 @@ impl NetworkPolicyFlags {
         };
         let mut controller =
             Controller::new(context, config).await.context("failed to read NetworkPolicy rules")?;
+
         if self.disable_network_policy {
             tracing::warn!("--disable-network-policy: NetworkPolicy is not enforced on this node");
             controller.remove_rules().await.context("failed to remove NetworkPolicy rules")?;
             return Ok(None);
         }
+
         let gate = PolicyGate(controller.gate());
         let access = controller.self_test_access();
         components.spawn_boxed(async move {

@@ -1,6 +1,6 @@
 //! `skiff server`: the control plane in one process, and an agent in another.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -46,12 +46,14 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let mut plan = ServerConfig::from_flags(&flags)?;
     flags.datastore.set_prefix(plan.config.etcd_prefix.as_deref())?;
     plan.config.join = Some(join_handler);
+
     preflight::at_start(&flags.setup()?).await?;
     if !flags.disable_agent {
         flags.node.registries.check(&plan.data_dir, flags.node.container_runtime_endpoint.is_some()).await?;
     }
     let addons = addons_config(&flags)?;
     let snapshots = backup::Scheduler::new(flags.installation()?, &flags.snapshots)?;
+
     // Bound first, so that a port conflict is reported at once.
     let listener = transport::reservation::bind(plan.listen)
         .await
@@ -60,6 +62,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     if !start_etcd(&mut ha, &mut lock, &flags, &shutdown).await? {
         return Ok(());
     }
+
     let (server, datastore, certificates) =
         ha.withdraw_on_failure(plan.open(&flags, &mut lock).await).await?;
     let token = ha.token_acceptor()?;
@@ -76,6 +79,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let serving = apiserver::serve::listen_reloading(server.clone(), listener, tls, shutdown.clone());
     components.spawn_boxed(futures::FutureExt::map(serving, Ok));
     tracing::info!(address = %plan.listen, "the API server is ready");
+
     plan.start_scheduler_and_controllers(
         &server,
         &certificates,
@@ -86,20 +90,24 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     components.spawn_boxed(ha.run(loopback.clone()));
     components.spawn_boxed(plan.shared.clone().publish(context.clone(), &plan.data_dir).await?);
     components.spawn_boxed(control_plane_vip::run(plan.vip, plan.listen.port(), context.clone()));
+
     let connection = certificates.agent_connection();
     let accept: rotation::ReloadHook = Box::new(move |pki| token.accept(pki));
     let renewal = rotation::run(certificates, context.clone(), datastore.store(), server.clone(), accept);
     components.spawn_boxed(renewal);
+
     start_addons(&server, addons, &context, datastore.is_shared(), &mut components);
     components.spawn_boxed(snapshots.run(&datastore, context.clone()));
     if plan.local_storage {
         components.spawn_boxed(local_storage::run(loopback.clone(), shutdown.clone()));
     }
+
     if !flags.disable_agent {
         start_agent(&flags, connection, context, &mut components).await?;
     } else {
         installer::processes::stop_outdated_agent(&plan.data_dir.join("agent/agent.lock"), "none").await?;
     }
+
     let outcome = supervise(components, &shutdown).await;
     server.stop().await;
     datastore.close().await?;
@@ -157,6 +165,7 @@ async fn start_agent(
     let agent_flags = AgentFlags { join: JoinFlags::default(), node: node.clone() };
     let agent_context = node_process::AgentContext { log_level: flags.log_level.clone(), connection };
     node_process::stop_if_unregistered(&context.client, &node.name()?, &node.data_dir).await?;
+
     // The relay begins at the current end of the log, so it is set up before the agent can write.
     components.spawn_boxed(preflight::agent_log::relay(&node.data_dir, context.shutdown.clone()));
     components.spawn_boxed(node_process::supervise(agent_flags, agent_context, context.shutdown.clone()));
@@ -255,9 +264,9 @@ impl ServerConfig {
         let shared = shared_settings(flags)?;
         let advertise_address = flags.serving.advertise_address(flags.node.addressing.api_server_ip());
         flags.node.addressing.check_advertised(advertise_address)?;
-        let service_cidr = flags.node.addressing.service_cidrs()[0];
         refuse_url_credentials(flags.control_plane_endpoint.iter().map(|endpoint| &endpoint.url))
             .context("--control-plane-endpoint")?;
+
         if !flags.disable_agent {
             crate::agent::check_component_args(&flags.node)?;
         } else if !flags.node.kubelet.kubelet_arg.is_empty()
@@ -268,28 +277,10 @@ impl ServerConfig {
         if flags.serving.is_local_only() && !flags.disable_agent {
             tracing::warn!("--bind-address: pods and other nodes cannot reach a loopback address");
         }
+
         let address = flags.node.address();
-        let is_store_shared = !flags.datastore.datastore_endpoint.is_empty();
-        let mut config = apiserver::Config {
-            service_cidr,
-            secondary_service_cidr: flags.node.addressing.service_cidrs().get(1).copied(),
-            advertise_address,
-            node_ports: flags.serving.service_node_port_range.clone(),
-            port: flags.serving.https_listen_port,
-            dns_addresses: flags.node.addressing.cluster_dns(),
-            dns_service: !flags.packaged.is_disabled("coredns"),
-            external_network_policy: flags.node.network_policy.disable_network_policy
-                || flags.node.backend.mode().is_none(),
-            new_cluster_annotations: [service_lb::ENABLED_ANNOTATION]
-                .map(|(k, v)| (k.into(), v.into()))
-                .into(),
-            shared_store: is_store_shared,
-            history: flags.history.recorder(&flags.node.data_dir, is_store_shared),
-            runs_components: !is_store_shared,
-            stale_reads_without_quorum: flags.datastore.stale_reads_without_quorum,
-            egress: egress_mode(flags.egress_selector_mode),
-            ..apiserver::Config::default()
-        };
+        let mut config = api_server_config(flags, advertise_address);
+
         let names = certificate_names(flags)?;
         Ok(ServerConfig {
             data_dir: flags.node.data_dir.clone(),
@@ -330,7 +321,11 @@ impl ServerConfig {
             lifetime: flags.certificate_lifetime,
             signing_duration: self.signing_duration,
             // Through the control plane endpoint, the agent survives the loss of this server.
-            agent_url: (!flags.disable_agent).then(|| self.endpoint.clone().unwrap_or_else(|| url.clone())),
+            agent_url: if flags.disable_agent {
+                None
+            } else {
+                Some(self.endpoint.as_ref().unwrap_or(&url).clone())
+            },
             url,
             user_kubeconfig: flags
                 .write_kubeconfig
@@ -341,10 +336,12 @@ impl ServerConfig {
             clock: self.clock.clone(),
             entropy: self.entropy.clone(),
         })?;
+
         lock.create()?;
         certificates.pki.save_cluster_keys()?;
         let datastore = store.open(&certificates.pki.ca_lineage()).await?;
         let server = self.start_api_server(flags, &certificates, &datastore).await?;
+
         certificates.write_files()?;
         crate::host_changes::prepare_next_start(&flags.node, "server");
         Ok((server, datastore, certificates))
@@ -367,6 +364,7 @@ impl ServerConfig {
             entropy: self.entropy.clone(),
             kubelets: certificates.kubelets.clone(),
         };
+
         let mut config = self.config.clone();
         config.dump = Some(Arc::new(backup::StoreDump::new(datastore)));
         config.cluster_upgrade = Some(crate::upgrade::handler(flags, &config, datastore)?);
@@ -377,6 +375,7 @@ impl ServerConfig {
         }
         config.memory_limit = memory;
         certificates.configure(&mut config);
+
         let gate = self.components.gate.build(
             certificates.token_keys.clone(),
             self.clock.clone(),
@@ -403,12 +402,14 @@ impl ServerConfig {
             tasks: TaskTracker::new(),
             shutdown: shutdown.clone(),
         };
+
         let (settings, embedded) = self.components.scheduler.clone();
         let scheduler = context(gate::scheduler());
         let id = election_identity(&scheduler, leader_elect)?;
         let run = move |context| scheduler::run(context, settings.clone());
         let embedded = embedded.with_default_listener(scheduler::options::PORT, self.data_dir.join(CA));
         components.spawn_boxed(embedded.run(scheduler, scheduler::options::NAME, id, run));
+
         let settings = self.service_lb.clone();
         let run = move |context| service_lb::run(context, settings.clone());
         components.spawn_boxed(run_in_server(
@@ -417,6 +418,7 @@ impl ServerConfig {
             leader_elect,
             run,
         ));
+
         if let Some(address_pool) = self.address_pool.clone() {
             let (controllers, embedded) = self.components.cloud.clone();
             let context = context(gate::cloud_controller_manager());
@@ -427,6 +429,7 @@ impl ServerConfig {
             let embedded = embedded.with_default_listener(cloud::options::PORT, self.data_dir.join(CA));
             components.spawn_boxed(embedded.run(context, cloud::options::NAME, id, run));
         }
+
         let controllers = context(gate::controller_manager());
         let authority = certificates.controller_authority();
         let advertised =
@@ -448,6 +451,32 @@ impl ServerConfig {
         let embedded = embedded.with_default_listener(controllers::options::PORT, self.data_dir.join(CA));
         components.spawn_boxed(embedded.run(controllers, controllers::options::NAME, id, run));
         Ok(())
+    }
+}
+
+/// What the server's own flags set. `--kube-apiserver-arg` is applied afterwards.
+fn api_server_config(flags: &ServerFlags, advertise_address: IpAddr) -> apiserver::Config {
+    let node = &flags.node;
+    let service_cidrs = node.addressing.service_cidrs();
+    let is_store_shared = !flags.datastore.datastore_endpoint.is_empty();
+    let (annotation, value) = service_lb::ENABLED_ANNOTATION;
+
+    apiserver::Config {
+        service_cidr: service_cidrs[0],
+        secondary_service_cidr: service_cidrs.get(1).copied(),
+        advertise_address,
+        node_ports: flags.serving.service_node_port_range.clone(),
+        port: flags.serving.https_listen_port,
+        dns_addresses: node.addressing.cluster_dns(),
+        dns_service: !flags.packaged.is_disabled("coredns"),
+        external_network_policy: node.network_policy.disable_network_policy || node.backend.mode().is_none(),
+        new_cluster_annotations: [(annotation.into(), value.into())].into(),
+        shared_store: is_store_shared,
+        history: flags.history.recorder(&node.data_dir, is_store_shared),
+        runs_components: !is_store_shared,
+        stale_reads_without_quorum: flags.datastore.stale_reads_without_quorum,
+        egress: egress_mode(flags.egress_selector_mode),
+        ..apiserver::Config::default()
     }
 }
 

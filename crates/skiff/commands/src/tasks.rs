@@ -50,5 +50,5 @@ pub async fn run_in_server<F: Future<Output = ()>>(
 
 /// A holder identity, if there is an election.
 pub fn election_identity(context: &Context, leader_elect: bool) -> Result<Option<String>> {
-    leader_elect.then(|| holder_identity(context)).transpose()
+    if leader_elect { holder_identity(context).map(Some) } else { Ok(None) }
 }

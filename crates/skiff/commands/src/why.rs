@@ -30,6 +30,7 @@ async fn explain_by_name(client: &Client, namespace: &str, name: &str) -> Result
     if !name.is_empty() {
         return Err(Error::Malformed(name.to_owned()));
     }
+
     let found = explain_unhealthy(client, Some(namespace).filter(|namespace| !namespace.is_empty())).await?;
     Ok(found.iter().map(|(namespace, explanation)| explanation.to_object(namespace)).collect())
 }

@@ -70,6 +70,7 @@ pub fn ctr(flags: StockFlags, data_dir: fn() -> Result<PathBuf>) -> Result<()> {
         !is_builtin,
         "this node runs the built-in runtime, not containerd; use `skiff images` or `skiff crictl`"
     );
+
     let program = find_program("ctr", "install containerd")?;
     let socket = Layout::under(&directory).socket;
     let mut env = vec![("CONTAINERD_ADDRESS", socket.into()), ("CONTAINERD_NAMESPACE", "k8s.io".into())];
@@ -147,15 +148,14 @@ fn find_installed(name: &str) -> Result<Option<PathBuf>> {
 
 /// Skips this executable: users of k3s link `kubectl` to it.
 fn search_path(name: &str, path: &OsStr, own: &Metadata) -> Option<PathBuf> {
-    let is_other_program = |file: &Path| {
-        file.stat().is_ok_and(|found| {
-            found.is_file()
-                && found.mode() & 0o111 != 0
-                && (found.dev(), found.ino()) != (own.dev(), own.ino())
-        })
-    };
     let directories = std::env::split_paths(path).filter(|directory| !directory.as_os_str().is_empty());
-    directories.map(|directory| directory.join(name)).find(|file| is_other_program(file))
+    directories.map(|directory| directory.join(name)).find(|file| is_other_program(file, own))
+}
+
+fn is_other_program(file: &Path, own: &Metadata) -> bool {
+    let Ok(found) = file.stat() else { return false };
+    let is_executable = found.is_file() && found.mode() & 0o111 != 0;
+    is_executable && (found.dev(), found.ino()) != (own.dev(), own.ino())
 }
 
 #[cfg(test)]

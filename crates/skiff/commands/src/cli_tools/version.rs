@@ -26,6 +26,7 @@ pub fn text(flags: &VersionFlags) -> Result<String> {
     let build = host::build_id::of(&std::env::current_exe()?).context("cannot read this executable")?;
     let kubernetes = VERSION.split('+').next().unwrap_or(VERSION);
     let platform = format!("linux/{}", host::system::architecture(std::env::consts::ARCH));
+
     Ok(match flags.output {
         Output::Text => {
             format!("skiff {VERSION}\nKubernetes API: {kubernetes}\nPlatform: {platform}\nBuild: {build}\n")

@@ -76,10 +76,12 @@ impl ComponentArgs {
         if !has_pool && !self.kube_cloud_controller_manager_arg.is_empty() {
             tracing::warn!("--kube-cloud-controller-manager-arg has no effect without --load-balancer-pool");
         }
+
         let (flags, embedded) = self.controllers(leader_elect).context("--kube-controller-manager-arg")?;
         let node_ranges = Some(flags.node_ranges(cluster_cidrs)?);
         let controllers =
             controllers::Config { node_ranges, ..flags.config().context("--kube-controller-manager-arg")? };
+
         Ok(ComponentSettings {
             gate: self.apiserver(config).context("--kube-apiserver-arg")?,
             scheduler: self.scheduler(leader_elect).context("--kube-scheduler-arg")?,
@@ -94,6 +96,7 @@ impl ComponentArgs {
         if !args.iter().any(|arg| arg.replace('_', "-").contains("kubelet-preferred-address-types=")) {
             args.push(format!("kubelet-preferred-address-types={}", config.kubelet_address_types.join(",")));
         }
+
         let mut flags: ApiserverSettings = parse_args(&apiserver::options::PROGRAM, &args)?;
         if flags.cert_dir.is_some() {
             tracing::warn!("kube-apiserver: --cert-dir has no effect: the server issues its certificate");
@@ -102,6 +105,7 @@ impl ComponentArgs {
         if !flags.service_account_issuer.iter().any(|issuer| issuer == ISSUER) {
             flags.service_account_issuer.push(ISSUER.to_owned());
         }
+
         let methods = flags.methods(true)?;
         warn_about_nodes(&methods);
         *config = flags.apply(config.clone())?;
@@ -144,6 +148,7 @@ fn warn_about_nodes(methods: &Methods) {
             "--kube-apiserver-arg: with anonymous-auth=false new nodes cannot join unless the server has a token (--token or --cluster-init)"
         );
     }
+
     let authorizers = &methods.sign_in.authorizers;
     for (kind, users) in [("Node", "nodes"), ("RBAC", "the scheduler, the controllers and joining nodes")] {
         if !authorizers.has(kind) && !authorizers.has("AlwaysAllow") {
@@ -163,10 +168,9 @@ impl ComponentSettings {
         let accounts = ServiceAccountClients::in_process(move |name| {
             write_gate.guard(server.client(gate::controller(name)))
         });
-        (
-            controllers::Config { accounts: self.service_account_credentials.then_some(accounts), ..config },
-            embedded,
-        )
+
+        let accounts = if self.service_account_credentials { Some(accounts) } else { None };
+        (controllers::Config { accounts, ..config }, embedded)
     }
 }
 

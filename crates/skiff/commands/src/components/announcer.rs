@@ -33,6 +33,7 @@ pub async fn run(flags: AnnouncerFlags, shutdown: CancellationToken) -> Result<(
     let address = flags.node_ip.unwrap_or_else(host::system::primary_address);
     let underlay = host::links::underlay(address).await.context("--node-ip")?;
     let node_name = node_name(flags.hostname_override.as_deref())?;
+
     let outcome = load_balancers::announce(context.clone(), node_name, underlay.link).await;
     shutdown.cancel();
     drain(&context).await;

@@ -25,6 +25,7 @@ pub async fn kube_scheduler(flags: KubeSchedulerFlags, shutdown: CancellationTok
     let kubeconfig =
         kubeconfig.context("--config: clientConnection.kubeconfig: required without --kubeconfig")?;
     let context = BaseContext::new(&shutdown).connect_as(Component::Scheduler, kubeconfig)?;
+
     let election = file.election(flags.election)?;
     let settings = flags.settings.apply(file.settings().context("--config")?);
     let run = |context| scheduler::run(context, settings);
@@ -39,16 +40,19 @@ pub async fn kube_controller_manager(
 ) -> Result<()> {
     let context = BaseContext::new(&shutdown).connect_as(Component::ControllerManager, &flags.kubeconfig)?;
     let mut config = flags.config()?;
+
     let kubeconfig = Kubeconfig::read(&flags.kubeconfig).context("--kubeconfig")?.endpoint;
     let server: http::Uri = kubeconfig.server.parse().context("--kubeconfig")?;
     config.api_servers.names.extend(server.host().map(str::to_owned));
     config.api_servers.url = Some(kubeconfig.server);
     config.api_servers.ca = Some(kubeconfig.authority);
+
     if flags.settings.use_service_account_credentials {
         let accounts =
             ServiceAccountClients::new(context.client.clone(), &flags.kubeconfig).context("--kubeconfig")?;
         config.accounts = Some(accounts);
     }
+
     let run = |context| controllers::run(context, config);
     serve_and_lead(
         &context,
@@ -92,6 +96,7 @@ async fn serve_and_lead<F: Future<Output = ()>>(
         ),
         outcome => outcome?,
     }
+
     run_as_leader(election, context, name, holder_identity(context)?, |context| {
         leading.store(true, Ordering::Relaxed);
         component(context)

@@ -38,6 +38,7 @@ pub async fn run(flags: DnsFlags, shutdown: CancellationToken) -> Result<()> {
         served_addresses: Default::default(),
         daemon: None,
     };
+
     let outcome = dns::run(context.clone(), config).await.context("DNS");
     shutdown.cancel();
     drain(&context).await;

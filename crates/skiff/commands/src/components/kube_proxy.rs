@@ -22,15 +22,18 @@ pub async fn run(mut flags: KubeProxyFlags, shutdown: CancellationToken) -> Resu
     if flags.cleanup {
         return kube_proxy::cleanup::remove_all_modes().await.context("--cleanup");
     }
+
     let kubeconfig = flags.kubeconfig.as_ref();
     let kubeconfig =
         kubeconfig.context("--config: clientConnection.kubeconfig: required without --kubeconfig")?;
     let context =
         BaseContext::new(&shutdown).connect_as(instrumentation::Component::KubeProxy, kubeconfig)?;
+
     let name = node_name(flags.hostname_override.as_deref())?;
     let ranges = prepare_ranges(&flags, &context.client).await?;
     let mut config = kube_proxy::Config::new(name, ranges, flags.cluster_dns.clone());
     settings.start(&mut config, &[], &context).await?;
+
     let nft = Arc::new(NftProgram::new(context.tasks.clone()));
     let outcome = kube_proxy::run(context.clone(), config, nft).await.context("kube-proxy");
     shutdown.cancel();
@@ -59,8 +62,11 @@ async fn prepare_ranges(flags: &KubeProxyFlags, client: &kube::Client) -> Result
 
 /// The ranges of the default ServiceCIDR, separated by a comma.
 async fn service_range(client: &kube::Client) -> Result<String> {
-    let all: Api<ServiceCIDR> = Api::all(client.clone());
-    let all = all.list(&ListParams::default()).await.context("cannot list ServiceCIDRs")?;
-    let first = all.items.into_iter().find(|range| range.metadata.name.as_deref() == Some("kubernetes"));
-    Ok(first.and_then(|range| range.spec?.cidrs).context("ServiceCIDR kubernetes does not exist")?.join(","))
+    let api: Api<ServiceCIDR> = Api::all(client.clone());
+    let list = api.list(&ListParams::default()).await.context("cannot list ServiceCIDRs")?;
+
+    let default = list.items.into_iter().find(|range| range.metadata.name.as_deref() == Some("kubernetes"));
+    let cidrs =
+        default.and_then(|range| range.spec?.cidrs).context("ServiceCIDR kubernetes does not exist")?;
+    Ok(cidrs.join(","))
 }

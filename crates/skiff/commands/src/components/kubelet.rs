@@ -20,10 +20,12 @@ pub async fn run(flags: KubeletFlags, shutdown: CancellationToken) -> Result<()>
     let Some((context, serving)) = connect(&flags, &file, &BaseContext::new(&shutdown)).await? else {
         return Ok(());
     };
+
     let mut config = with_external_hooks(flags.to_config(&file, serving)?);
     config.builtin.program = crate::node_process::program_file()?;
     config.standard_paths = true;
     config.add_on_directories = data_dir::ownership::add_on_directories(&config.data_dir)?;
+
     installer::notify::set_ready();
     let outcome = kubelet::run(context.clone(), config).await.context("kubelet");
     shutdown.cancel();
@@ -52,18 +54,21 @@ async fn connect(
         }
         return Ok(Some((base.connect_as(Component::Kubelet, &flags.kubeconfig)?, None)));
     };
+
     let name = node_name(flags.hostname_override.as_deref())?;
     let Some(node) = bootstrap(bootstrap_kubeconfig, &flags.kubeconfig, &flags.cert_dir, &name, base).await?
     else {
         return Ok(None);
     };
+
     if file.rotate_certificates.unwrap_or(true) {
         node.start_client_rotation(base);
     }
-    let serving = file
-        .server_tls_bootstrap
-        .then(|| node.start_serving_rotation(flags.addresses(), base))
-        .transpose()?;
+    let serving = if file.server_tls_bootstrap {
+        Some(node.start_serving_rotation(flags.addresses(), base)?)
+    } else {
+        None
+    };
     Ok(Some((base.context(node.client), serving)))
 }
 

@@ -33,6 +33,7 @@ impl NodeNetwork {
                 check_no_overlap(&pods, &services).context("--cluster-cidr")?;
             }
         }
+
         let ranges = NodeRanges {
             pods: self.cluster_cidr.clone(),
             services: self.service_cluster_ip_range.clone(),

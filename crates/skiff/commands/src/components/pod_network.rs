@@ -43,6 +43,7 @@ pub async fn run(flags: PodNetworkFlags, shutdown: CancellationToken) -> Result<
     let context = BaseContext::new(&shutdown).connect(&flags.kubeconfig)?;
     let node_client =
         api_client::connect::from_kubeconfig(&flags.node_kubeconfig).context("--node-kubeconfig")?;
+
     let address = flags.node_ip.unwrap_or_else(host::system::primary_address);
     let config = pod_network::Config {
         node_name: node_name(flags.hostname_override.as_deref())?,
@@ -54,6 +55,7 @@ pub async fn run(flags: PodNetworkFlags, shutdown: CancellationToken) -> Result<
     };
     let mtu = pod_network::pod_mtu(config.mode, &config.underlay, address.is_ipv6());
     tracing::info!(mtu, "the kubelet's --network-plugin-mtu must not exceed this MTU");
+
     let mut components = tokio::task::JoinSet::new();
     flags.network_policy.start(&mut components, context.clone(), config.node_name.clone(), None).await?;
     let families = [host::ip_family::IpFamily::of(address)].into();
@@ -63,6 +65,7 @@ pub async fn run(flags: PodNetworkFlags, shutdown: CancellationToken) -> Result<
     components.spawn_boxed(async move { firewall.await.context("firewall") });
     let network = pod_network::run(context.clone(), node_client, config);
     components.spawn_boxed(async move { network.await.context("pod network") });
+
     let outcome = supervise(components, &shutdown).await;
     drain(&context).await;
     outcome

@@ -51,19 +51,23 @@ pub fn init(flags: &LoggingFlags, line: &CommandLine) {
         .with_filter_reloading();
     let handle = log.reload_handle();
     log.init();
+
     on_log_directives(move |directives| {
         let added = directives.split(',').skip(1).filter_map(|directive| directive.parse().ok());
         let extend =
             |filter: &mut EnvFilter| *filter = added.fold(std::mem::take(filter), EnvFilter::add_directive);
         handle.modify(extend).expect("the subscriber is global");
     });
-    let stock = line.json_log.map(|is_json| if is_json { LogFormat::Json } else { LogFormat::Text });
-    if let Some(format) = stock.or(flags.logging_format) {
+
+    let upstream_format =
+        line.json_log.map(|is_json| if is_json { LogFormat::Json } else { LogFormat::Text });
+    if let Some(format) = upstream_format.or(flags.logging_format) {
         set_log_format(format);
     }
     for format in component_formats(&line.words) {
         set_log_format(format);
     }
+
     extend_log_filter(&line.log_directives);
     log_panics_as_records();
     for warning in &line.warnings {
@@ -88,16 +92,16 @@ impl io::Write for LogOutput {
 /// The formats that flags such as `--kubelet-arg logging-format=json` select. They are applied before the components parse
 /// their arguments, so that the first record has the format too.
 fn component_formats(words: &[OsString]) -> Vec<LogFormat> {
-    let format = |word: &OsString| {
-        let word = word.to_str()?;
-        let argument = word.split_once("-arg=").map_or(word, |(_, argument)| argument);
-        match argument.trim_start_matches('-').replace('_', "-").strip_prefix("logging-format=")? {
-            "json" => Some(LogFormat::Json),
-            "text" => Some(LogFormat::Text),
-            _ => None,
-        }
-    };
-    words.iter().filter_map(format).collect()
+    words.iter().filter_map(|word| parse_format_argument(word.to_str()?)).collect()
+}
+
+fn parse_format_argument(word: &str) -> Option<LogFormat> {
+    let argument = word.split_once("-arg=").map_or(word, |(_, argument)| argument);
+    match argument.trim_start_matches('-').replace('_', "-").strip_prefix("logging-format=")? {
+        "json" => Some(LogFormat::Json),
+        "text" => Some(LogFormat::Text),
+        _ => None,
+    }
 }
 
 /// The default hook prints plain text, which would break a JSON log. It also knows no limits, although a panic over one
@@ -120,6 +124,7 @@ pub fn fatal(error: &anyhow::Error) {
     if log_format() == LogFormat::Json {
         return tracing::error!(target: "skiff", "{text}");
     }
+
     let mut lines = text.lines();
     tracing::error!(target: "skiff", "{}", lines.next().unwrap_or_default());
     for line in lines {

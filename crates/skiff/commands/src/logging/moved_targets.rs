@@ -30,6 +30,7 @@ pub(crate) fn extend(filter: &str) -> String {
     for directive in filter.split(',') {
         let (target, level) = directive.split_once('=').unwrap_or((directive, "trace"));
         let (crate_name, modules) = target.split_at(target.find("::").unwrap_or(target.len()));
+
         if let Some((_, new)) = RENAMED_CRATES.iter().find(|(old, _)| *old == crate_name) {
             directives.push(format!("{new}{modules}={level}"));
         }
@@ -42,6 +43,7 @@ pub(crate) fn extend(filter: &str) -> String {
             }
         }
     }
+
     directives.push(filter.to_owned());
     directives.join(",")
 }

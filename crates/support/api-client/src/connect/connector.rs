@@ -94,6 +94,7 @@ fn dial(url: Uri, tls: Option<TlsConnector>) -> BoxFuture<'static, Result<TokioI
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
     tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+
     Box::pin(async move {
         let stream = tcp.oneshot(url.clone()).await?.into_inner();
         let Some(tls) = tls else { return Ok(TokioIo::new(Either::Left(stream))) };
@@ -133,6 +134,7 @@ impl Proxy {
             "socks5" | "socks5h" => 1080,
             _ => return None,
         };
+
         let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let credentials = url.authority()?.as_str().rsplit_once('@').map(|(userinfo, _)| {
             let (user, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
@@ -143,6 +145,7 @@ impl Proxy {
             tls.alpn_protocols.clear();
             TlsConnector::from(Arc::new(tls))
         });
+
         let url = format!("{scheme}://{host}:{}", url.port_u16().unwrap_or(default_port)).parse().ok()?;
         Some(Self { url, credentials, tls, has_direct_fallback: false })
     }
@@ -150,6 +153,7 @@ impl Proxy {
     fn tunnel(self, server: Uri) -> BoxFuture<'static, Result<TokioIo<Socket>, BoxError>> {
         let Self { url, credentials, tls, .. } = self;
         let to_proxy = tower::service_fn(move |url| dial(url, tls.clone()));
+
         if matches!(url.scheme_str(), Some("socks5" | "socks5h")) {
             let mut socks = SocksV5::new(url, to_proxy);
             if let Some((user, password)) = credentials {
@@ -157,6 +161,7 @@ impl Proxy {
             }
             return socks.call(server).map(|socket| socket.map_err(BoxError::from)).boxed();
         }
+
         let mut tunnel = Tunnel::new(url, to_proxy);
         if let Some((user, password)) = credentials {
             let basic = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));

@@ -89,6 +89,7 @@ pub fn for_component(
             ignored: config.ignored,
         })
     };
+
     let name = PathBuf::from(path);
     let build = move |LoadedKubeconfig { credentials, endpoint, ignored }: &LoadedKubeconfig| {
         for field in ignored {
@@ -100,6 +101,7 @@ pub fn for_component(
         );
         sender.map_err(|error| KubeconfigError::new(&name, error).into())
     };
+
     let sender = if path.is_regular_file() {
         Reloading::new(path.display().to_string(), read, build)?
     } else {
@@ -182,6 +184,7 @@ pub fn endpoint_with_identity(
         tls.client_auth_cert_resolver = resolver.clone();
         ConnectionPool::new(&endpoint, tls)
     };
+
     // A connection keeps the certificate of its handshake, so a new certificate needs new connections.
     let current = Mutex::new((identity.version(), connect()?));
     Ok(client_from_fn(move |request| {
@@ -229,9 +232,11 @@ pub async fn dedicated(
 ) -> Result<(TlsStream<TcpStream>, String), ConnectError> {
     let uri = parse_server_url(server, &Scheme::HTTPS)?;
     let name = server_name(&uri).ok_or_else(|| ConnectError::Server(server.to_owned()))?;
+
     let mut config = verifying_tls_config(identity.authority().as_deref().unwrap_or(authority))?;
     config.client_auth_cert_resolver = identity.clone();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
+
     let connecting = async {
         let stream = TcpStream::connect((name.to_str().into_owned(), uri.port_u16().unwrap_or(443))).await?;
         stream.set_nodelay(true)?;
@@ -278,6 +283,7 @@ impl ConnectionPool {
                 .map_err(|error| ConnectError::Invalid("tls-server-name", error.to_string()))?,
             None => server_name(&server).ok_or_else(|| ConnectError::Server(endpoint.server.clone()))?,
         };
+
         // The URL is not repeated: it may hold a password.
         let invalid =
             || ConnectError::Invalid("proxy-url", "must be an http, https or socks5 URL".to_owned());

@@ -31,9 +31,10 @@ const IMAGE_FIELDS: [ImageFields; 4] = [
 pub fn admit(request: &mut AdmissionRequest<'_>) {
     let Some(known) = known_images(request) else { return };
     let Some(pod) = request.object.as_deref_mut() else { return };
+
     for ImageFields { list, holder, image, policy } in IMAGE_FIELDS {
-        let list = pod.pointer_mut(&format!("/spec/{list}")).and_then(Value::as_array_mut);
-        for holder in list.into_iter().flatten().filter_map(|item| item.pointer_mut(holder)) {
+        let Some(Value::Array(items)) = pod.pointer_mut(&format!("/spec/{list}")) else { continue };
+        for holder in items.iter_mut().filter_map(|item| item.pointer_mut(holder)) {
             if holder.is_object() && !known.contains(&name_and_image(holder, image)) {
                 holder[policy] = "Always".into();
             }
@@ -44,6 +45,7 @@ pub fn admit(request: &mut AdmissionRequest<'_>) {
 pub fn validate(request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let Some(known) = known_images(request) else { return Ok(()) };
     let Some(pod) = request.object.as_deref() else { return Ok(()) };
+
     for ImageFields { list, holder, image, policy } in IMAGE_FIELDS {
         for (index, item) in spec(pod).array_field(list).iter().enumerate() {
             let Some(found) = item.pointer(holder).filter(|found| found.is_object()) else { continue };
@@ -69,15 +71,13 @@ fn known_images(request: &AdmissionRequest<'_>) -> Option<BTreeSet<(String, Stri
     if !is_pod_spec || !matches!(request.operation, Operation::Create | Operation::Update) {
         return None;
     }
+
     let mut known = BTreeSet::new();
     let Some(old) = request.old else { return Some(known) };
     for ImageFields { list, holder, image, .. } in IMAGE_FIELDS {
-        known.extend(
-            spec(old)
-                .array_field(list)
-                .iter()
-                .filter_map(|item| Some(name_and_image(item.pointer(holder)?, image))),
-        );
+        for holder in spec(old).array_field(list).iter().filter_map(|item| item.pointer(holder)) {
+            known.insert(name_and_image(holder, image));
+        }
     }
     Some(known)
 }

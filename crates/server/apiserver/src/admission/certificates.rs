@@ -8,13 +8,13 @@ use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::prelude::FromDer;
 
 use super::forbidden;
 use crate::authz::{Authorizer, MASTERS, escalation};
-use crate::types::{AdmissionRequest, Operation, RequestInfo};
+use crate::types::{AdmissionRequest, Operation, RequestInfo, UserInfo};
 
 const GROUP: &str = "certificates.k8s.io";
 const API_CLIENT: &str = "kubernetes.io/kube-apiserver-client";
@@ -28,44 +28,50 @@ pub fn admit(clock: &Clock, request: &mut AdmissionRequest<'_>) {
     if !is_csr(request) {
         return;
     }
-    let user = request.user;
+    let Some(csr) = request.object.as_deref_mut() else { return };
+
     match (request.operation, request.info.subresource.as_str()) {
         (Operation::Create, "") => {
-            let Some(spec) = request.object.as_deref_mut().and_then(|object| object.get_mut("spec")) else {
-                return;
-            };
-            let Some(spec) = spec.as_object_mut() else { return };
-            for field in ["username", "uid", "groups", "extra"] {
-                spec.remove(field);
-            }
-            spec.insert("username".to_owned(), user.name.as_str().into());
-            if !user.uid.is_empty() {
-                spec.insert("uid".to_owned(), user.uid.as_str().into());
-            }
-            if !user.groups.is_empty() {
-                spec.insert("groups".to_owned(), json!(user.groups));
-            }
-            if !user.extra.is_empty() {
-                spec.insert("extra".to_owned(), json!(user.extra));
+            if let Some(Value::Object(spec)) = csr.get_mut("spec") {
+                set_requester(spec, request.user);
             }
         }
         (Operation::Update, "approval" | "status") => {
-            if let Some(object) = request.object.as_deref_mut() {
-                timestamp_conditions(object, request.old, &rfc3339(clock.now()));
-            }
+            timestamp_conditions(csr, request.old, &rfc3339(clock.now()))
         }
         _ => {}
     }
 }
 
-/// Fills in missing times. A condition whose status is unchanged keeps the time of its last transition.
+fn set_requester(spec: &mut Map<String, Value>, user: &UserInfo) {
+    // Approvers trust these fields, so none may keep a value that the client sent.
+    for field in ["username", "uid", "groups", "extra"] {
+        spec.remove(field);
+    }
+
+    spec.insert("username".to_owned(), user.name.as_str().into());
+    if !user.uid.is_empty() {
+        spec.insert("uid".to_owned(), user.uid.as_str().into());
+    }
+    if !user.groups.is_empty() {
+        spec.insert("groups".to_owned(), json!(user.groups));
+    }
+    if !user.extra.is_empty() {
+        spec.insert("extra".to_owned(), json!(user.extra));
+    }
+}
+
+/// Fills in missing times. As in upstream's `populateConditionTimestamps`, a condition whose status is unchanged keeps
+/// the time of its last transition.
 fn timestamp_conditions(object: &mut Value, old: Option<&Value>, now: &str) {
-    let stored = old.and_then(|old| old["status"]["conditions"].as_array()).map_or(&[][..], Vec::as_slice);
-    let list = object.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
-    for condition in list.into_iter().flatten().filter(|condition| condition.is_object()) {
-        let is_same =
-            |known: &&Value| known["type"] == condition["type"] && known["status"] == condition["status"];
-        let transition = stored.iter().filter(is_same).find_map(|known| known["lastTransitionTime"].as_str());
+    let Some(Value::Array(conditions)) = object.pointer_mut("/status/conditions") else { return };
+    let old_conditions = old.unwrap_or(&Value::Null)["status"].array_field("conditions");
+
+    for condition in conditions.iter_mut().filter(|condition| condition.is_object()) {
+        let transition = old_conditions
+            .iter()
+            .filter(|old| old["type"] == condition["type"] && old["status"] == condition["status"])
+            .find_map(|old| old["lastTransitionTime"].as_str());
         for (field, time) in [("lastUpdateTime", now), ("lastTransitionTime", transition.unwrap_or(now))] {
             if condition.get(field).is_none_or(Value::is_null) {
                 condition[field] = time.into();
@@ -76,23 +82,28 @@ fn timestamp_conditions(object: &mut Value, old: Option<&Value>, now: &str) {
 
 /// Checks that the user may request, approve, sign or attest this.
 pub async fn validate(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
-    if request.resource.group == GROUP && request.resource.plural == "clustertrustbundles" {
-        return authorize_attestation(authorizer, request).await;
+    if request.resource.group != GROUP {
+        return Ok(());
     }
-    if request.resource.group == GROUP && request.resource.plural == "podcertificaterequests" {
-        // Any status change by a signer counts as signing.
-        let updates_status = request.operation == Operation::Update && request.info.subresource == "status";
-        return if updates_status {
+
+    let updates_status = request.operation == Operation::Update && request.info.subresource == "status";
+    match &*request.resource.plural {
+        "certificatesigningrequests" => validate_csr(authorizer, request).await,
+        "clustertrustbundles" => authorize_attestation(authorizer, request).await,
+        // Any status change counts as signing.
+        "podcertificaterequests" if updates_status => {
             require_signer_permission(authorizer, request, "sign").await
-        } else {
-            Ok(())
-        };
+        }
+        _ => Ok(()),
     }
-    let Some(object) = request.object.as_deref().filter(|_| is_csr(request)) else { return Ok(()) };
+}
+
+async fn validate_csr(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
+    let Some(csr) = request.object.as_deref() else { return Ok(()) };
     match (request.operation, request.info.subresource.as_str()) {
-        (Operation::Create, "") => restrict_subject(request, object),
+        (Operation::Create, "") => restrict_subject(request, csr),
         (Operation::Update, "approval") => require_signer_permission(authorizer, request, "approve").await,
-        (Operation::Update, "status") if is_signing(object, request.old) => {
+        (Operation::Update, "status") if is_signing(csr, request.old) => {
             require_signer_permission(authorizer, request, "sign").await
         }
         _ => Ok(()),
@@ -101,10 +112,9 @@ pub async fn validate(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -
 
 /// Whether a status change is a signer's: any change of the certificate or the conditions.
 fn is_signing(new: &Value, old: Option<&Value>) -> bool {
-    old.is_none_or(|old| {
-        new.str_at("/status/certificate") != old.str_at("/status/certificate")
-            || !new.array_at("/status/conditions").iter().eq(old.array_at("/status/conditions").iter())
-    })
+    let Some(old) = old else { return true };
+    new.str_at("/status/certificate") != old.str_at("/status/certificate")
+        || new.array_at("/status/conditions") != old.array_at("/status/conditions")
 }
 
 /// Writing a bundle for a signer needs the `attest` permission. That includes its labels, by which pods select bundles.
@@ -114,6 +124,7 @@ async fn authorize_attestation(
 ) -> Result<(), ApiError> {
     let Some(object) = request.object.as_deref() else { return Ok(()) };
     let signer = object.str_at("/spec/signerName");
+
     if let Some(old) = request.old {
         if old.str_at("/spec/signerName") != signer {
             return Err(forbidden(request, "changing signerName is forbidden"));
@@ -122,6 +133,7 @@ async fn authorize_attestation(
             return Ok(());
         }
     }
+
     if signer.is_empty() || has_signer_permission(authorizer, request, "attest", signer).await? {
         return Ok(());
     }
@@ -167,20 +179,21 @@ async fn has_signer_permission(
     Ok(false)
 }
 
+/// A client certificate for `system:masters` would bypass authorization, and could not be revoked.
 fn restrict_subject(request: &AdmissionRequest<'_>, object: &Value) -> Result<(), ApiError> {
     if object.str_at("/spec/signerName") != API_CLIENT {
         return Ok(());
     }
+
     let bytes = STANDARD.decode(object.str_at("/spec/request")).unwrap_or_default();
-    let block = pem::parse(&bytes);
-    let parsed = block.as_ref().ok().and_then(|block| {
-        X509CertificationRequest::from_der(block.contents()).ok().map(|(_, parsed)| parsed)
-    });
-    let Some(parsed) = parsed else {
+    let block = pem::parse(&bytes).ok();
+    let parsed = block.as_ref().and_then(|block| X509CertificationRequest::from_der(block.contents()).ok());
+    let Some((_, parsed)) = parsed else {
         return Err(forbidden(request, "failed to parse CSR: PEM block type must be CERTIFICATE REQUEST"));
     };
     let subject = Subject::read(&parsed.certification_request_info.subject)
         .map_err(|error| forbidden(request, format_args!("failed to parse CSR: {error}")))?;
+
     if subject.organizations.iter().any(|group| group == MASTERS) {
         let why = format!("use of {API_CLIENT} signer with {MASTERS} group is not allowed");
         return Err(forbidden(request, why));

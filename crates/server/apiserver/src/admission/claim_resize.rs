@@ -19,20 +19,26 @@ pub async fn validate(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Re
     if size(new) <= size(old) {
         return Ok(());
     }
+
     if old.str_at("/status/phase") != "Bound" {
         return Err(forbidden(request, "Only bound persistent volume claims can be expanded"));
     }
-    let class = storage_class(new);
-    let found = if class == storage_class(old) && !class.is_empty() {
-        lookup.get("storage.k8s.io", "storageclasses", "", class).await?
-    } else {
-        None
-    };
-    if found.is_some_and(|class| class.get("allowVolumeExpansion") == Some(&Value::Bool(true))) {
+    if class_allows_expansion(lookup, new, old).await? {
         return Ok(());
     }
     let why = "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support resize";
     Err(forbidden(request, why))
+}
+
+/// As in upstream's `allowResize`, the StorageClass must opt in.
+async fn class_allows_expansion(lookup: &dyn Lookup, new: &Value, old: &Value) -> Result<bool, ApiError> {
+    let name = storage_class(new);
+    if name.is_empty() || name != storage_class(old) {
+        return Ok(false);
+    }
+
+    let class = lookup.get("storage.k8s.io", "storageclasses", "", name).await?;
+    Ok(class.is_some_and(|class| class["allowVolumeExpansion"] == true))
 }
 
 /// The beta annotation takes precedence over the field.

@@ -14,15 +14,17 @@ const LEGACY_CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
     let resource = request.resource;
-    let ingress = resource.group == GROUP && resource.plural == "ingresses";
-    if !ingress || request.operation != Operation::Create || !request.info.subresource.is_empty() {
+    let is_ingress = resource.group == GROUP && resource.plural == "ingresses";
+    if !is_ingress || request.operation != Operation::Create || !request.info.subresource.is_empty() {
         return Ok(());
     }
+
     let Some(ingress) = request.object.as_deref_mut() else { return Ok(()) };
-    let named = ingress.pointer("/spec/ingressClassName").is_some_and(|class| !class.is_null());
-    if named || meta::annotation(ingress, LEGACY_CLASS_ANNOTATION).is_some() {
+    let has_class = !ingress["spec"]["ingressClassName"].is_null();
+    if has_class || meta::annotation(ingress, LEGACY_CLASS_ANNOTATION).is_some() {
         return Ok(());
     }
+
     let classes = lookup.scan(GROUP, "ingressclasses", None, DEFAULT_CLASS_ANNOTATION).await?;
     if let Some(class) = newest_default(classes, &[DEFAULT_CLASS_ANNOTATION]) {
         if !ingress["spec"].is_object() {

@@ -11,15 +11,18 @@ const DEFAULT_CLASS_ANNOTATIONS: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
 
 pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
-    let Some(claim) = object_to_create(request, "persistentvolumeclaims") else { return Ok(()) };
-    let has_class = claim.pointer("/spec/storageClassName").is_some_and(|class| !class.is_null());
-    let has_beta_annotation = meta::annotation(claim, "volume.beta.kubernetes.io/storage-class").is_some();
-    if has_class || has_beta_annotation || !claim["spec"].is_object() {
+    let Some(pvc) = object_to_create(request, "persistentvolumeclaims") else { return Ok(()) };
+
+    // An empty name is not defaulted: it requests a volume without a class.
+    let has_class = !pvc["spec"]["storageClassName"].is_null();
+    let has_beta_annotation = meta::annotation(pvc, "volume.beta.kubernetes.io/storage-class").is_some();
+    if has_class || has_beta_annotation || !pvc["spec"].is_object() {
         return Ok(());
     }
+
     let classes = lookup.scan("storage.k8s.io", "storageclasses", None, "/is-default-class").await?;
     if let Some(class) = newest_default(classes, &DEFAULT_CLASS_ANNOTATIONS) {
-        claim["spec"]["storageClassName"] = Value::from(meta::name(&class));
+        pvc["spec"]["storageClassName"] = Value::from(meta::name(&class));
     }
     Ok(())
 }

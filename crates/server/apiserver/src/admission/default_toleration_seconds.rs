@@ -8,7 +8,7 @@ use crate::types::{AdmissionRequest, Operation};
 
 const KEYS: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
-/// `seconds` are those for each of the keys.
+/// `seconds` has one entry for each of `KEYS`.
 pub fn admit(seconds: [i64; 2], request: &mut AdmissionRequest<'_>) {
     if !is_core_resource(request, "pods", "")
         || !matches!(request.operation, Operation::Create | Operation::Update)
@@ -16,22 +16,13 @@ pub fn admit(seconds: [i64; 2], request: &mut AdmissionRequest<'_>) {
         return;
     }
     let Some(spec) = request.object.as_deref_mut().and_then(|pod| pod.get_mut("spec")) else { return };
-    if !spec.is_object() {
-        return;
-    }
-    let existing = spec.get("tolerations").and_then(Value::as_array).cloned().unwrap_or_default();
-    let missing: Vec<(&str, i64)> = KEYS
-        .into_iter()
-        .zip(seconds)
-        .filter(|(key, _)| !existing.iter().any(|toleration| tolerates(toleration, key)))
-        .collect();
-    if missing.is_empty() {
-        return;
-    }
     let Some(tolerations) = list_mut(spec, "tolerations") else { return };
-    tolerations.extend(missing.into_iter().map(
-        |(key, seconds)| json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds}),
-    ));
+
+    for (key, seconds) in KEYS.into_iter().zip(seconds) {
+        if !tolerations.iter().any(|toleration| tolerates(toleration, key)) {
+            tolerations.push(json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds}));
+        }
+    }
 }
 
 fn tolerates(toleration: &Value, key: &str) -> bool {

@@ -7,13 +7,13 @@ use super::{forbidden, is_core_resource};
 use crate::types::AdmissionRequest;
 
 pub fn validate(request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
-    let Some(new) = request.object.as_deref().filter(|_| is_core_resource(request, "services", "")) else {
+    if !is_core_resource(request, "services", "") {
         return Ok(());
-    };
-    let had = |address| {
-        request.old.is_some_and(|old| old.array_at("/spec/externalIPs").iter().any(|old| old == address))
-    };
-    if new.array_at("/spec/externalIPs").iter().all(had) {
+    }
+    let Some(new) = request.object.as_deref() else { return Ok(()) };
+
+    let old_addresses = request.old.map(|old| old.array_at("/spec/externalIPs")).unwrap_or_default();
+    if new.array_at("/spec/externalIPs").iter().all(|address| old_addresses.contains(address)) {
         return Ok(());
     }
     Err(forbidden(request, "Use of external IPs is denied by admission control"))

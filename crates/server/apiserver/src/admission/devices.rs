@@ -18,32 +18,38 @@ pub fn admit(clock: &Clock, request: &mut AdmissionRequest<'_>) {
     if request.resource.group != GROUP || !request.info.subresource.is_empty() {
         return;
     }
-    let old = request.old;
-    let plural = &*request.resource.plural;
     let Some(spec) = request.object.as_deref_mut().and_then(|object| object.get_mut("spec")) else { return };
+
     let now = Value::from(rfc3339(clock.now()));
-    match plural {
-        "devicetaintrules" => {
-            let Some(taint) = spec.get_mut("taint").and_then(Value::as_object_mut) else { return };
-            let before = old.and_then(|old| old.pointer("/spec/taint"));
-            let stale = before.is_some_and(|before| {
-                taint.get("effect") != before.get("effect")
-                    && taint.get("timeAdded") == before.get("timeAdded")
-            });
-            if stale || taint.get("timeAdded").is_none_or(Value::is_null) {
-                taint.insert("timeAdded".to_owned(), now);
-            }
-        }
-        "resourceslices" => {
-            let devices = spec.get_mut("devices").and_then(Value::as_array_mut).into_iter().flatten();
-            let taints = devices.filter_map(|device| device.get_mut("taints").and_then(Value::as_array_mut));
-            for taint in taints.flatten().filter_map(Value::as_object_mut) {
-                if taint.get("timeAdded").is_none_or(Value::is_null) {
-                    taint.insert("timeAdded".to_owned(), now.clone());
-                }
-            }
-        }
+    match &*request.resource.plural {
+        "devicetaintrules" => timestamp_rule_taint(spec, request.old, now),
+        "resourceslices" => timestamp_device_taints(spec, &now),
         _ => {}
+    }
+}
+
+fn timestamp_rule_taint(spec: &mut Value, old_rule: Option<&Value>, now: Value) {
+    let Some(Value::Object(taint)) = spec.get_mut("taint") else { return };
+
+    let old_taint = old_rule.and_then(|old| old.pointer("/spec/taint"));
+    let is_stale = old_taint.is_some_and(|old| {
+        taint.get("effect") != old.get("effect") && taint.get("timeAdded") == old.get("timeAdded")
+    });
+    if is_stale || taint.get("timeAdded").is_none_or(Value::is_null) {
+        taint.insert("timeAdded".to_owned(), now);
+    }
+}
+
+fn timestamp_device_taints(spec: &mut Value, now: &Value) {
+    let Some(Value::Array(devices)) = spec.get_mut("devices") else { return };
+
+    for device in devices {
+        let Some(Value::Array(taints)) = device.get_mut("taints") else { continue };
+        for taint in taints.iter_mut().filter_map(Value::as_object_mut) {
+            if taint.get("timeAdded").is_none_or(Value::is_null) {
+                taint.insert("timeAdded".to_owned(), now.clone());
+            }
+        }
     }
 }
 
@@ -58,10 +64,12 @@ pub async fn validate_admin_access(
         return Ok(None);
     }
     let Some(path) = admin_access_path(request, object) else { return Ok(None) };
+
     let namespace = lookup.get("", "namespaces", "", &request.info.namespace).await?;
     if namespace.is_some_and(|namespace| meta::label(&namespace, LABEL) == Some("true")) {
         return Ok(None);
     }
+
     let why =
         format!("admin access to devices requires the `{LABEL}: true` label on the containing namespace");
     Ok(Some(FieldError::new(ErrorKind::Forbidden, &Path::new(&path), None, why)))
@@ -69,26 +77,28 @@ pub async fn validate_admin_access(
 
 /// The fields that request admin access, or allocate it for the first time.
 fn admin_access_path(request: &AdmissionRequest<'_>, object: &Value) -> Option<String> {
-    let exactly = |request: &Value| request["exactly"]["adminAccess"] == true;
-    let allocated = |result: &Value| result["adminAccess"] == true;
-    let results =
-        |object: &Value| object.array_at("/status/allocation/devices/results").iter().position(allocated);
     match (&*request.resource.plural, request.operation, request.info.subresource.as_str()) {
-        ("resourceclaims", Operation::Create, "") => {
-            let at = object.array_at("/spec/devices/requests").iter().position(exactly)?;
-            Some(format!("spec.devices.requests[{at}].adminAccess"))
-        }
-        ("resourceclaimtemplates", Operation::Create, "") => {
-            let at = object.array_at("/spec/spec/devices/requests").iter().position(exactly)?;
-            Some(format!("spec.devices.requests[{at}].adminAccess"))
-        }
+        ("resourceclaims", Operation::Create, "") => admin_request_path(&object["spec"]),
+        ("resourceclaimtemplates", Operation::Create, "") => admin_request_path(&object["spec"]["spec"]),
         ("resourceclaims", Operation::Update, "status")
-            if request.old.is_none_or(|old| results(old).is_none()) =>
+            if request.old.and_then(admin_result_index).is_none() =>
         {
-            Some(format!("status.allocation.devices.results[{}].adminAccess", results(object)?))
+            let index = admin_result_index(object)?;
+            Some(format!("status.allocation.devices.results[{index}].adminAccess"))
         }
         _ => None,
     }
+}
+
+fn admin_request_path(claim_spec: &Value) -> Option<String> {
+    let requests = claim_spec.array_at("/devices/requests");
+    let index = requests.iter().position(|request| request["exactly"]["adminAccess"] == true)?;
+    Some(format!("spec.devices.requests[{index}].adminAccess"))
+}
+
+fn admin_result_index(resource_claim: &Value) -> Option<usize> {
+    let results = resource_claim.array_at("/status/allocation/devices/results");
+    results.iter().position(|result| result["adminAccess"] == true)
 }
 
 #[cfg(test)]

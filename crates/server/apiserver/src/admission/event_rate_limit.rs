@@ -49,21 +49,25 @@ pub struct EventLimit {
 impl EventLimit {
     /// Takes a token from the bucket of `key`, if it has one.
     fn take_token(&self, key: &str, now: Timestamp) -> bool {
-        let interval = SignedDuration::from_nanos(1_000_000_000 / i64::from(self.qps.get()));
-        let window = SignedDuration::from_nanos(
-            i64::from(self.burst.get()) * (1_000_000_000 / i64::from(self.qps.get())),
-        );
+        let nanos_per_token = 1_000_000_000 / i64::from(self.qps.get());
+        let interval = SignedDuration::from_nanos(nanos_per_token);
+        let window = SignedDuration::from_nanos(i64::from(self.burst.get()) * nanos_per_token);
         let key = ring::digest::digest(&ring::digest::SHA256, key.as_bytes()).as_ref().to_vec();
+
+        // A bucket's debt is the time that it needs to refill.
         let mut buckets = self.full_at.lock();
         let debt = buckets.get(&key).map_or(SignedDuration::ZERO, |full| full.duration_since(now));
         // The upper bound matters if the clock is set back.
         let debt = debt.clamp(SignedDuration::ZERO, window);
         let allowed = debt + interval <= window;
+
+        // An evicted bucket comes back full, so evicting the fullest loses least.
         let capacity = NonZeroU16::new(self.cache_size).map_or(DEFAULT_CACHE_SIZE, |size| size.get().into());
         if buckets.len() >= capacity && !buckets.contains_key(&key) {
             let fullest = buckets.values().copied().min().unwrap_or(now).max(now);
             buckets.retain(|_, full| *full > fullest);
         }
+
         let debt = if allowed { debt + interval } else { debt };
         buckets.insert(key, now.checked_add(debt).unwrap_or(Timestamp::MAX));
         allowed
@@ -78,7 +82,11 @@ pub fn validate(
     let is_write = matches!(request.operation, Operation::Create | Operation::Update) && !request.dry_run;
     let is_event =
         request.resource.plural == "events" && matches!(&*request.resource.group, "" | "events.k8s.io");
-    let Some(event) = request.object.as_deref().filter(|_| is_write && is_event) else { return Ok(()) };
+    if !is_write || !is_event {
+        return Ok(());
+    }
+    let Some(event) = request.object.as_deref() else { return Ok(()) };
+
     let mut reached = Vec::new();
     for limit in limits {
         let key = match limit.kind {
@@ -91,6 +99,7 @@ pub fn validate(
             reached.push(format!("limit reached on type {:?} for key {key}", limit.kind));
         }
     }
+
     let why = match reached.as_slice() {
         [] => return Ok(()),
         [only] => only.clone(),

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 
 use api_machinery::value_ext::ValueExt;
 use pod_rules::resources;
-use serde_json::json;
-use small_code::CollectBTree;
+use serde_json::{Value, json};
 
 use super::{is_core_resource, list_mut};
 use crate::types::{AdmissionRequest, Operation};
@@ -18,14 +17,11 @@ pub fn admit(request: &mut AdmissionRequest<'_>) {
         return;
     }
     let Some(spec) = request.object.as_deref_mut().and_then(|pod| pod.get_mut("spec")) else { return };
-    let containers = spec.array_field("containers").iter().chain(spec.array_field("initContainers"));
-    let requests = containers.filter_map(|container| container["resources"]["requests"].as_object());
-    let names = requests.flat_map(|requests| requests.keys());
-    let extended: BTreeSet<String> =
-        names.filter(|name| resources::is_extended(name)).cloned().collect_btree();
+    let extended = requested_extended_resources(spec);
     if extended.is_empty() {
         return;
     }
+
     let Some(tolerations) = list_mut(spec, "tolerations") else { return };
     for resource in extended {
         let is_tolerated = tolerations.iter().any(|toleration| {
@@ -37,4 +33,14 @@ pub fn admit(request: &mut AdmissionRequest<'_>) {
             tolerations.push(json!({"key": resource, "operator": "Exists", "effect": "NoSchedule"}));
         }
     }
+}
+
+fn requested_extended_resources(spec: &Value) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for container in spec.array_field("containers").iter().chain(spec.array_field("initContainers")) {
+        if let Value::Object(requests) = &container["resources"]["requests"] {
+            names.extend(requests.keys().filter(|name| resources::is_extended(name)).cloned());
+        }
+    }
+    names
 }

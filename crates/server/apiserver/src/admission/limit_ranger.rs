@@ -21,6 +21,7 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
     if !sets_pod_resources(request) {
         return Ok(());
     }
+
     let ranges = lookup.list("", "limitranges", Some(&request.info.namespace)).await?;
     let Some(pod) = request.object.as_deref_mut() else { return Ok(()) };
     for range in ranges {
@@ -40,6 +41,7 @@ fn sets_pod_resources(request: &AdmissionRequest<'_>) -> bool {
     }
 }
 
+/// Like upstream's `mergePodResourceRequirements`, records in an annotation which values the user did not choose.
 fn apply_pod_defaults(pod: &mut Value, range: &Value) {
     let mut requests = Amounts::new();
     let mut limits = Amounts::new();
@@ -47,6 +49,7 @@ fn apply_pod_defaults(pod: &mut Value, range: &Value) {
         requests.extend(amounts::read(limit.get("defaultRequest")));
         limits.extend(amounts::read(limit.get("default")));
     }
+
     let mut reported = Vec::new();
     for (list, container_kind) in CONTAINERS {
         let containers =
@@ -63,6 +66,7 @@ fn apply_pod_defaults(pod: &mut Value, range: &Value) {
             }
         }
     }
+
     if !reported.is_empty() {
         meta::set_annotation(pod, ANNOTATION, &format!("LimitRanger plugin set: {}", reported.join("; ")));
     }
@@ -80,6 +84,7 @@ fn apply_container_defaults(container: &mut Value, side: &str, defaults: &Amount
         }
         *list = json!({});
     }
+
     let missing: Vec<String> = defaults.keys().filter(|name| list.get(name).is_none()).cloned().collect();
     for name in &missing {
         list[name] = defaults[name].to_string().into();
@@ -96,15 +101,20 @@ pub async fn validate(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Re
     let updates = request.operation == Operation::Update;
     let is_pod = sets_pod_resources(request);
     let is_pvc = (creates || updates) && is_core_resource(request, "persistentvolumeclaims", "");
-    let Some(object) = request.object.as_deref().filter(|_| is_pod || is_pvc) else { return Ok(()) };
+    if !is_pod && !is_pvc {
+        return Ok(());
+    }
+    let Some(object) = request.object.as_deref() else { return Ok(()) };
     if updates && meta::is_deleting(object) {
         return Ok(());
     }
+
     for range in lookup.list("", "limitranges", Some(&request.info.namespace)).await? {
         let mut violations =
             if is_pod { pod_violations(object, &range) } else { pvc_violations(object, &range) };
         let mut seen = std::collections::BTreeSet::new();
         violations.retain(|violation| seen.insert(violation.clone()));
+
         match violations.as_slice() {
             [] => {}
             [violation] => return Err(forbidden(request, violation)),
@@ -142,10 +152,12 @@ fn pvc_violations(pvc: &Value, range: &Value) -> Vec<String> {
     let requests = Side::Requests.of(spec(pvc));
     let kind = "PersistentVolumeClaim";
     let mut violations = Vec::new();
+
     for limit in limits_of(range, kind) {
         for (name, min) in amounts::read(limit.get("min")) {
             violations.extend(min_violation(kind, &name, min, requests.get(&name), None));
         }
+
         for (name, max) in amounts::read(limit.get("max")) {
             let usage = format!("maximum {name} usage per {kind} is {max}");
             match requests.get(&name) {
@@ -228,8 +240,10 @@ fn ratio_violation(
     let Some(limit) = non_zero(limit) else {
         return Some(format!("{usage}, but no limit is specified or limit is 0"));
     };
-    let small = [request, limit, max].iter().all(|amount| amount.units() < MAX_MILLI);
-    let number = |amount: Quantity| if small { amount.millis() as f64 } else { amount.units() as f64 };
+
+    let fits_in_millis = [request, limit, max].iter().all(|amount| amount.units() < MAX_MILLI);
+    let number =
+        |amount: Quantity| if fits_in_millis { amount.millis() as f64 } else { amount.units() as f64 };
     let ratio = number(limit) / number(request);
     let allowed = if max.units() <= MAX_MILLI { max.millis() as f64 / 1000.0 } else { max.units() as f64 };
     (ratio > allowed).then(|| format!("{usage}, but provided ratio is {ratio:.6}"))

@@ -250,7 +250,7 @@ fn forbidden(request: &AdmissionRequest<'_>, why: impl Display) -> ApiError {
     ApiError::forbidden(&request.resource.group, &request.resource.plural, name, why)
 }
 
-/// The object, if this is a creation of one of a core resource.
+/// The new object, if the request creates one of this core resource.
 fn object_to_create<'a>(request: &'a mut AdmissionRequest<'_>, plural: &str) -> Option<&'a mut Value> {
     if request.operation != Operation::Create || !is_core_resource(request, plural, "") {
         return None;
@@ -258,7 +258,8 @@ fn object_to_create<'a>(request: &'a mut AdmissionRequest<'_>, plural: &str) -> 
     request.object.as_deref_mut()
 }
 
-/// The newest class that one of these annotations marks as default; ties go to the first by name.
+/// The newest class that one of these annotations marks as default. Ties go to the first by name, as in upstream's
+/// `GetDefaultClass`.
 fn newest_default(classes: Scan<'_>, annotations: &[&str]) -> Option<Arc<Value>> {
     let is_marked =
         |class: &Value| annotations.iter().any(|key| meta::annotation(class, key) == Some("true"));

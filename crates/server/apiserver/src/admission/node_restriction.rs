@@ -96,11 +96,13 @@ fn admit_csr(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError>
     if request.operation != Operation::Create || !signers.contains(&object.str_at("/spec/signerName")) {
         return Ok(());
     }
+
     let block = STANDARD.decode(object.str_at("/spec/request")).ok().and_then(|bytes| pem::parse(bytes).ok());
     let parsed = block.as_ref().and_then(|block| X509CertificationRequest::from_der(block.contents()).ok());
     let Some((_, parsed)) = parsed else {
         return deny(request, "unable to parse csr: PEM block type must be CERTIFICATE REQUEST");
     };
+
     let expected_name = format!("system:node:{node}");
     let names = parsed.certification_request_info.subject.iter_common_name();
     if !names.map(|name| name.as_str().ok()).eq([Some(expected_name.as_str())]) {
@@ -112,11 +114,12 @@ fn admit_csr(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError>
 async fn admit_pod(lookup: &dyn Lookup, node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     match request.operation {
         Operation::Create => {
-            let why = match request.object.as_deref() {
-                Some(pod) => mirror_pod_denial(lookup, node, pod).await?,
-                None => None,
-            };
-            why.map_or(Ok(()), |why| deny(request, why))
+            if let Some(pod) = request.object.as_deref()
+                && let Some(why) = mirror_pod_denial(lookup, node, pod).await?
+            {
+                return deny(request, why);
+            }
+            Ok(())
         }
         Operation::Delete if request.old.is_some_and(|pod| references::node_name(pod) == node) => Ok(()),
         Operation::Delete => {
@@ -132,7 +135,7 @@ async fn admit_pod(lookup: &dyn Lookup, node: &str, request: &AdmissionRequest<'
     }
 }
 
-/// Why a node may not create a pod.
+/// Why a node may not create a pod. The rules are those of upstream's `admitPodCreate`.
 async fn mirror_pod_denial(lookup: &dyn Lookup, node: &str, pod: &Value) -> Result<Option<String>, ApiError> {
     if !references::is_mirror(pod) {
         let mirror = references::MIRROR_ANNOTATION;
@@ -143,6 +146,7 @@ async fn mirror_pod_denial(lookup: &dyn Lookup, node: &str, pod: &Value) -> Resu
     if references::node_name(pod) != node {
         return Ok(Some(format!("node {node:?} can only create pods with spec.nodeName set to itself")));
     }
+
     let owner = match meta::owner_references(pod) {
         [owner] => owner,
         [] => {
@@ -167,6 +171,7 @@ async fn mirror_pod_denial(lookup: &dyn Lookup, node: &str, pod: &Value) -> Resu
     if owner["blockOwnerDeletion"] == true {
         return Ok(Some(format!("node {node:?} must not set blockOwnerDeletion on an owner reference")));
     }
+
     let Some(found) = lookup.get("", "nodes", "", node).await? else {
         return Err(ApiError::not_found("", "nodes", node));
     };
@@ -175,6 +180,7 @@ async fn mirror_pod_denial(lookup: &dyn Lookup, node: &str, pod: &Value) -> Resu
         let got = meta::uid(&found);
         return Ok(Some(format!("node {node} UID mismatch: expected {want} got {got}")));
     }
+
     Ok(referenced_objects(pod)
         .map(|resource| format!("node {node:?} can not create pods that reference {resource}")))
 }
@@ -192,24 +198,37 @@ fn referenced_objects(pod: &Value) -> Option<&'static str> {
         ("clusterTrustBundle", "clustertrustbundles"),
         ("podCertificate", "podcertificates"),
     ];
+
     let spec = references::spec(pod);
-    let direct = [
-        (!spec.str_field("serviceAccountName").is_empty(), "serviceaccounts"),
-        (!references::secrets(pod).is_empty(), "secrets"),
-        (!references::config_maps(pod).is_empty(), "configmaps"),
-        (!spec.array_field("resourceClaims").is_empty(), "resourceclaims"),
-    ];
-    if let Some((_, resource)) = direct.into_iter().find(|(is_referenced, _)| *is_referenced) {
-        return Some(resource);
+    if !spec.str_field("serviceAccountName").is_empty() {
+        return Some("serviceaccounts");
     }
-    let set_in = |holder: &Value, sources: &[(&str, &'static str)]| {
-        sources.iter().find(|(field, _)| !holder[*field].is_null()).map(|(_, resource)| *resource)
-    };
-    spec.array_field("volumes").iter().find_map(|volume| {
-        let mut projected = volume.array_at("/projected/sources").iter();
-        set_in(volume, &VOLUME_SOURCES)
-            .or_else(|| projected.find_map(|source| set_in(source, &PROJECTED_SOURCES)))
-    })
+    if !references::secrets(pod).is_empty() {
+        return Some("secrets");
+    }
+    if !references::config_maps(pod).is_empty() {
+        return Some("configmaps");
+    }
+    if !spec.array_field("resourceClaims").is_empty() {
+        return Some("resourceclaims");
+    }
+
+    for volume in spec.array_field("volumes") {
+        if let Some(resource) = resource_of_source(volume, &VOLUME_SOURCES) {
+            return Some(resource);
+        }
+        for source in volume.array_at("/projected/sources") {
+            if let Some(resource) = resource_of_source(source, &PROJECTED_SOURCES) {
+                return Some(resource);
+            }
+        }
+    }
+    None
+}
+
+fn resource_of_source(source: &Value, resources_by_field: &[(&str, &'static str)]) -> Option<&'static str> {
+    let (_, resource) = resources_by_field.iter().find(|(field, _)| !source[*field].is_null())?;
+    Some(resource)
 }
 
 fn admit_pod_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
@@ -223,19 +242,18 @@ fn admit_pod_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), Ap
             format!("node {node:?} can only update pod status for pods with spec.nodeName set to itself");
         return deny(request, why);
     }
+
     if !changed_keys(meta::labels(new), meta::labels(old)).is_empty() {
         return deny(request, format_args!("node {node:?} cannot update labels through pod status"));
     }
-    if !are_equal_lists(new.pointer("/metadata/ownerReferences"), old.pointer("/metadata/ownerReferences")) {
+    if meta::owner_references(new) != meta::owner_references(old) {
         return deny(
             request,
             format_args!("node {node:?} cannot update owner references through pod status"),
         );
     }
-    if !are_equal_lists(
-        new.pointer("/status/resourceClaimStatuses"),
-        old.pointer("/status/resourceClaimStatuses"),
-    ) {
+
+    if new.array_at("/status/resourceClaimStatuses") != old.array_at("/status/resourceClaimStatuses") {
         return deny(request, format_args!("node {node:?} cannot update resource claim statuses"));
     }
     // The Node authorizer would let the node read the ResourceClaim that it names there.
@@ -261,18 +279,19 @@ async fn admit_eviction(
     Ok(())
 }
 
+/// Follows upstream's `admitNode`. With labels or taints of its choice, a compromised node could attract sensitive pods.
 fn admit_node(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let requested = super::object_name(request);
     if requested != node {
         return deny(request, format_args!("node {node:?} is not allowed to modify node {requested:?}"));
     }
+
     let Some(new) = request.object.as_deref() else { return Ok(()) };
     let old = request.old.unwrap_or(&Value::Null);
     let restricted: Vec<String> = changed_keys(meta::labels(new), meta::labels(old))
         .into_iter()
         .filter(|key| is_restricted(key))
         .collect();
-    let owners = |object: &Value| meta::owner_references(object).to_vec();
     let config_source = &new["spec"]["configSource"];
     let sets_config_source = !config_source.is_null() && *config_source != old["spec"]["configSource"];
 
@@ -293,23 +312,17 @@ fn admit_node(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError
                 restricted.join(", ")
             ),
         ),
-        Operation::Update if !are_equal_lists(new.pointer("/spec/taints"), old.pointer("/spec/taints")) => {
+        Operation::Update if new.array_at("/spec/taints") != old.array_at("/spec/taints") => {
             deny(request, format_args!("node {node:?} is not allowed to modify taints"))
         }
         Operation::Update if !restricted.is_empty() => {
             deny(request, format_args!("is not allowed to modify labels: {}", restricted.join(", ")))
         }
-        _ if owners(new) != owners(old) => {
+        _ if meta::owner_references(new) != meta::owner_references(old) => {
             deny(request, format_args!("node {node:?} is not allowed to modify ownerReferences"))
         }
         _ => Ok(()),
     }
-}
-
-/// Equal, where nothing and an empty list are the same.
-fn are_equal_lists(one: Option<&Value>, other: Option<&Value>) -> bool {
-    let list = |value: Option<&Value>| value.and_then(Value::as_array).cloned().unwrap_or_default();
-    list(one) == list(other)
 }
 
 type Map = serde_json::Map<String, Value>;
@@ -324,16 +337,18 @@ fn changed_keys(new: Option<&Map>, old: Option<&Map>) -> BTreeSet<String> {
 /// Whether a node may not change a label.
 fn is_restricted(key: &str) -> bool {
     let domain = key.split_once('/').map_or("", |(domain, _)| domain);
-    let within = |parent: &str| {
-        domain == parent || domain.strip_suffix(parent).is_some_and(|rest| rest.ends_with('.'))
-    };
-    if within(RESTRICTED_LABEL_PREFIX) {
+    if is_within_domain(domain, RESTRICTED_LABEL_PREFIX) {
         return true;
     }
-    let kubernetes = within("kubernetes.io") || within("k8s.io");
-    kubernetes
+
+    let is_reserved = is_within_domain(domain, "kubernetes.io") || is_within_domain(domain, "k8s.io");
+    is_reserved
         && !KUBELET_LABELS.contains(&key)
-        && !KUBELET_LABEL_PREFIXES.iter().any(|prefix| within(prefix))
+        && !KUBELET_LABEL_PREFIXES.iter().any(|prefix| is_within_domain(domain, prefix))
+}
+
+fn is_within_domain(domain: &str, parent: &str) -> bool {
+    domain == parent || domain.strip_suffix(parent).is_some_and(|rest| rest.ends_with('.'))
 }
 
 fn admit_pvc_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
@@ -342,21 +357,8 @@ fn admit_pvc_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), Ap
     else {
         return deny(request, format_args!("unexpected operation {:?}", request.operation.as_str()));
     };
-    let strip = |pvc: &Value| {
-        let mut pvc = pvc.clone();
-        meta::metadata_mut(&mut pvc).remove("managedFields");
-        meta::metadata_mut(&mut pvc).remove("resourceVersion");
-        if let Some(status) = pvc.get_mut("status").and_then(Value::as_object_mut) {
-            status.retain(|key, _| {
-                !matches!(
-                    key.as_str(),
-                    "capacity" | "conditions" | "allocatedResources" | "allocatedResourceStatuses"
-                )
-            });
-        }
-        pvc
-    };
-    if strip(new) != strip(old) {
+
+    if without_node_writable_fields(new) != without_node_writable_fields(old) {
         let why = format!(
             "node {node:?} is not allowed to update fields other than status.quantity and status.conditions"
         );
@@ -365,19 +367,34 @@ fn admit_pvc_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), Ap
     Ok(())
 }
 
+/// Drops the fields of a PVC that upstream's `admitPVCStatus` does not compare.
+fn without_node_writable_fields(pvc: &Value) -> Value {
+    const EXPANSION_FIELDS: [&str; 4] =
+        ["capacity", "conditions", "allocatedResources", "allocatedResourceStatuses"];
+
+    let mut pvc = pvc.clone();
+    meta::metadata_mut(&mut pvc).remove("managedFields");
+    // An unconditional update has none.
+    meta::metadata_mut(&mut pvc).remove("resourceVersion");
+    if let Some(Value::Object(status)) = pvc.get_mut("status") {
+        status.retain(|key, _| !EXPANSION_FIELDS.contains(&key.as_str()));
+    }
+    pvc
+}
+
 /// Whether the node is explicitly granted `verb` on a synthetic resource, for a service account.
 async fn is_granted(
     authorizer: &Authorizer,
     request: &AdmissionRequest<'_>,
     verb: &str,
-    what: &str,
+    resource: &str,
     account: &str,
 ) -> Result<bool, ApiError> {
     let info = RequestInfo {
         verb: verb.to_owned(),
         api_group: request.resource.group.to_string(),
         api_version: request.resource.version.to_string(),
-        resource: what.to_owned(),
+        resource: resource.to_owned(),
         namespace: request.info.namespace.clone(),
         name: account.to_owned(),
         is_resource: true,
@@ -393,18 +410,18 @@ async fn admit_token_request(
     node: &str,
     request: &AdmissionRequest<'_>,
 ) -> Result<(), ApiError> {
-    let reference = request.object.as_deref().and_then(|token| token.pointer("/spec/boundObjectRef"));
-    let field =
-        |name: &str| reference.and_then(|reference| reference.get(name)?.as_str()).unwrap_or_default();
-    if field("apiVersion") != "v1" || field("kind") != "Pod" || field("name").is_empty() {
+    let reference = &request.object.as_deref().unwrap_or(&Value::Null)["spec"]["boundObjectRef"];
+    let pod_name = reference.str_field("name");
+    if reference["apiVersion"] != "v1" || reference["kind"] != "Pod" || pod_name.is_empty() {
         return deny(request, "node requested token not bound to a pod");
     }
-    let uid = field("uid");
+    let uid = reference.str_field("uid");
     if uid.is_empty() {
         return deny(request, "node requested token with a pod binding without a uid");
     }
-    let Some(pod) = lookup.get("", "pods", &request.info.namespace, field("name")).await? else {
-        return Err(ApiError::not_found("", "pods", field("name")));
+
+    let Some(pod) = lookup.get("", "pods", &request.info.namespace, pod_name).await? else {
+        return Err(ApiError::not_found("", "pods", pod_name));
     };
     if meta::uid(&pod) != uid {
         let why = format!(
@@ -412,6 +429,7 @@ async fn admit_token_request(
         );
         return deny(request, why);
     }
+
     if references::node_name(&pod) != node {
         return deny(request, "node requested token bound to a pod scheduled on a different node");
     }
@@ -432,6 +450,7 @@ async fn validate_token_audience(
         [audience] => audience,
         _ => return deny(request, "node may only request 0 or 1 audiences"),
     };
+
     let verb = "request-serviceaccounts-token-audience";
     let account = &request.info.name;
     if token_audience::is_needed_by_pod(lookup, pod, audience).await?
@@ -439,6 +458,7 @@ async fn validate_token_audience(
     {
         return Ok(());
     }
+
     let user = &request.user.name;
     let why = format!(
         "audience {audience:?} not found in pod spec volume, {user} is not authorized to request tokens for this audience"
@@ -488,6 +508,7 @@ async fn admit_pod_certificate_request(
         );
         return deny(request, why);
     }
+
     let name = spec.str_field("podName");
     let account = spec.str_field("serviceAccountName");
     let pod = lookup.get("", "pods", namespace, name).await?;
@@ -508,6 +529,7 @@ async fn admit_pod_certificate_request(
         );
         return deny(request, why);
     }
+
     for (plural, in_namespace, name, field) in [
         ("nodes", "", node, "/nodeUID"),
         ("pods", namespace, name, "/podUID"),
@@ -524,6 +546,7 @@ async fn admit_pod_certificate_request(
             return deny(request, why);
         }
     }
+
     validate_signer(authorizer, request, &pod, &pod_key, spec.str_field("signerName")).await
 }
 
@@ -540,6 +563,7 @@ async fn validate_signer(
         .iter()
         .flat_map(|volume| volume.array_at("/projected/sources"))
         .any(|source| source.str_at("/podCertificate/signerName") == signer);
+
     let account = pod.str_at("/spec/serviceAccountName");
     let verb = "request-serviceaccounts-podcertificate-signer";
     // As in the names of trust bundles, which have no slashes either.
@@ -547,6 +571,7 @@ async fn validate_signer(
     if is_mounted || is_granted(authorizer, request, verb, &resource, account).await? {
         return Ok(());
     }
+
     let why =
         format!("pod {pod_key:?} does not mount a podCertificate projected volume for signer {signer:?}");
     deny(request, why)

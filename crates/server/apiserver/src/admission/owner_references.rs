@@ -44,8 +44,9 @@ async fn validate_blocking(
     request: &AdmissionRequest<'_>,
     reference: &Value,
 ) -> Result<(), ApiError> {
-    let [api_version, kind, name] =
-        ["apiVersion", "kind", "name"].map(|field| reference[field].as_str().unwrap_or_default());
+    let api_version = reference.str_field("apiVersion");
+    let kind = reference.str_field("kind");
+    let name = reference.str_field("name");
 
     // Whoever may finalize everything can also name a kind that is not served yet.
     let mut finalize = RequestInfo {

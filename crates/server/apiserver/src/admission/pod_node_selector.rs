@@ -19,13 +19,20 @@ pub type NodeSelectors = BTreeMap<String, Map<String, Value>>;
 
 /// Parses `a=b,c=d`.
 pub fn parse(selector: &str) -> anyhow::Result<Map<String, Value>> {
-    let label = |item: &str| {
-        let (key, value) = item.split_once('=').map(|(key, value)| (key.trim(), value.trim()))?;
-        let is_plain = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c));
-        (!key.is_empty() && is_plain(key) && is_plain(value)).then(|| (key.to_owned(), value.into()))
-    };
-    let labels: Option<_> = selector.trim().split_terminator(',').map(label).collect();
+    let labels: Option<_> = selector.trim().split_terminator(',').map(parse_label).collect();
     labels.ok_or_else(|| anyhow::anyhow!("invalid node selector {selector:?}: expected key=value,key=value"))
+}
+
+fn parse_label(label: &str) -> Option<(String, Value)> {
+    let (key, value) = label.split_once('=').map(|(key, value)| (key.trim(), value.trim()))?;
+    if key.is_empty() || !has_only_label_characters(key) || !has_only_label_characters(value) {
+        return None;
+    }
+    Some((key.to_owned(), value.into()))
+}
+
+fn has_only_label_characters(text: &str) -> bool {
+    text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c))
 }
 
 pub async fn admit(
@@ -34,8 +41,10 @@ pub async fn admit(
     request: &mut AdmissionRequest<'_>,
 ) -> Result<(), ApiError> {
     let Some(merged) = merge_selectors(lookup, selectors, request).await? else { return Ok(()) };
-    let spec = request.object.as_deref_mut().and_then(|pod| pod.get_mut("spec")?.as_object_mut());
-    if let Some(spec) = spec.filter(|_| !merged.is_empty()) {
+    if !merged.is_empty()
+        && let Some(pod) = request.object.as_deref_mut()
+        && let Some(Value::Object(spec)) = pod.get_mut("spec")
+    {
         spec.insert("nodeSelector".to_owned(), merged.into());
     }
     Ok(())
@@ -47,8 +56,9 @@ pub async fn validate(
     request: &AdmissionRequest<'_>,
 ) -> Result<(), ApiError> {
     let Some(merged) = merge_selectors(lookup, selectors, request).await? else { return Ok(()) };
-    let allowed = selectors.get(&request.info.namespace).filter(|allowed| !allowed.is_empty());
-    if allowed.is_some_and(|allowed| merged.iter().any(|(key, value)| allowed.get(key) != Some(value))) {
+    let Some(allowed) = selectors.get(&request.info.namespace) else { return Ok(()) };
+
+    if !allowed.is_empty() && merged.iter().any(|(key, value)| allowed.get(key) != Some(value)) {
         return Err(forbidden(
             request,
             "pod node label selector labels conflict with its namespace whitelist",
@@ -63,8 +73,11 @@ async fn merge_selectors(
     selectors: &NodeSelectors,
     request: &AdmissionRequest<'_>,
 ) -> Result<Option<Map<String, Value>>, ApiError> {
-    let is_new = request.operation == Operation::Create && is_core_resource(request, "pods", "");
-    let Some(pod) = request.object.as_deref().filter(|_| is_new) else { return Ok(None) };
+    if request.operation != Operation::Create || !is_core_resource(request, "pods", "") {
+        return Ok(None);
+    }
+    let Some(pod) = request.object.as_deref() else { return Ok(None) };
+
     let name = &request.info.namespace;
     let namespace = lookup.get("", "namespaces", "", name).await?;
     let namespace = namespace.ok_or_else(|| ApiError::not_found("", "namespaces", name))?;
@@ -74,6 +87,7 @@ async fn merge_selectors(
         }
         None => selectors.get(CLUSTER_DEFAULT).cloned().unwrap_or_default(),
     };
+
     for (key, value) in spec(pod)["nodeSelector"].as_object().into_iter().flatten() {
         if merged.insert(key.clone(), value.clone()).is_some_and(|required| required != *value) {
             return Err(forbidden(

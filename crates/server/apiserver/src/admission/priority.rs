@@ -19,24 +19,28 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
     if !is_core_resource(request, "pods", "") {
         return Ok(());
     }
+
     match request.operation {
         Operation::Create => admit_new_pod(lookup, request).await,
         Operation::Update => {
-            let old = request.old;
-            let Some(spec) = request.object.as_deref_mut().and_then(|pod| pod.get_mut("spec")) else {
-                return Ok(());
-            };
-            for field in ["priority", "preemptionPolicy"] {
-                let stored = old.and_then(|old| old.get("spec")?.get(field)).filter(|value| !value.is_null());
-                if spec.get(field).is_none_or(Value::is_null)
-                    && let Some(stored) = stored
-                {
-                    spec[field] = stored.clone();
-                }
+            if let (Some(pod), Some(old)) = (request.object.as_deref_mut(), request.old) {
+                preserve_priority(pod, old);
             }
             Ok(())
         }
         Operation::Delete | Operation::Connect => Ok(()),
+    }
+}
+
+/// Admission sets these fields and they are immutable, so a client that omits them would fail validation. Upstream's
+/// `admitPod` restores them too.
+fn preserve_priority(pod: &mut Value, old: &Value) {
+    let Some(spec) = pod.get_mut("spec") else { return };
+    for field in ["priority", "preemptionPolicy"] {
+        let stored = &old["spec"][field];
+        if spec[field].is_null() && !stored.is_null() {
+            spec[field] = stored.clone();
+        }
     }
 }
 
@@ -51,12 +55,11 @@ async fn admit_new_pod(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) 
     let requested = spec.str_field("priorityClassName").to_owned();
     let given = spec.get("priority").and_then(Value::as_i64);
     let given_policy = spec.get("preemptionPolicy").and_then(Value::as_str).map(str::to_owned);
-    let resolved = match resolve_priority(lookup, &requested).await? {
-        Some(resolved) => resolved,
-        None => {
-            return Err(forbidden(request, format_args!("no PriorityClass with name {requested} was found")));
-        }
+
+    let Some(resolved) = resolve_priority(lookup, &requested).await? else {
+        return Err(forbidden(request, format_args!("no PriorityClass with name {requested} was found")));
     };
+
     if let Some(given) = given.filter(|given| *given != resolved.priority) {
         return Err(forbidden(
             request,
@@ -75,6 +78,7 @@ async fn admit_new_pod(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) 
             ),
         ));
     }
+
     let Some(spec) = request.object.as_deref_mut().and_then(|pod| pod.get_mut("spec")) else { return Ok(()) };
     if !resolved.name.is_empty() {
         spec["priorityClassName"] = resolved.name.into();
@@ -101,6 +105,7 @@ async fn resolve_priority(
     let Some(class) = class else {
         return Ok(Some(ResolvedPriority { name: String::new(), priority: 0, policy: PREEMPT.to_owned() }));
     };
+
     let policy = class.str_field("preemptionPolicy");
     Ok(Some(ResolvedPriority {
         name: meta::name(&class).to_owned(),
@@ -109,7 +114,7 @@ async fn resolve_priority(
     }))
 }
 
-/// The default class. If a race created several, the one with the lowest value.
+/// The default class. If a race created several, the one with the lowest value, as in upstream's `getDefaultPriorityClass`.
 async fn default_class(lookup: &dyn Lookup) -> Result<Option<std::sync::Arc<Value>>, ApiError> {
     let classes = lookup.scan(GROUP, CLASSES, None, "\"globalDefault\":true").await?;
     let defaults = classes.flatten().filter(|class| class.get("globalDefault") == Some(&Value::Bool(true)));
@@ -118,30 +123,28 @@ async fn default_class(lookup: &dyn Lookup) -> Result<Option<std::sync::Arc<Valu
 
 /// There is one default class at most, and the system's are not deleted.
 pub async fn validate(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
-    let is_class = request.resource.group == GROUP && request.resource.plural == CLASSES;
-    let deleted = request.old.filter(|_| is_class && request.operation == Operation::Delete);
-    if deleted.is_some_and(|class| SYSTEM_CLASSES.contains(&meta::name(class))) {
-        return Err(forbidden(request, "this is a system priority class and cannot be deleted"));
-    }
-    let is_write = matches!(request.operation, Operation::Create | Operation::Update);
-    let is_default =
-        request.object.as_deref().is_some_and(|class| class.get("globalDefault") == Some(&Value::Bool(true)));
-    if !is_class || !is_write || !is_default {
+    if request.resource.group != GROUP || request.resource.plural != CLASSES {
         return Ok(());
     }
-    match default_class(lookup).await? {
-        Some(other)
-            if request.operation == Operation::Create
-                || meta::name(&other) != super::object_name(request) =>
-        {
-            let why = format!(
-                "PriorityClass {} is already marked as default. Only one default can exist",
-                meta::name(&other)
-            );
-            Err(forbidden(request, why))
-        }
-        _ => Ok(()),
+
+    let is_system_class = request.old.is_some_and(|class| SYSTEM_CLASSES.contains(&meta::name(class)));
+    if request.operation == Operation::Delete && is_system_class {
+        return Err(forbidden(request, "this is a system priority class and cannot be deleted"));
     }
+
+    let is_write = matches!(request.operation, Operation::Create | Operation::Update);
+    let is_default = request.object.as_deref().is_some_and(|class| class["globalDefault"] == true);
+    if !is_write || !is_default {
+        return Ok(());
+    }
+
+    let Some(current) = default_class(lookup).await? else { return Ok(()) };
+    let name = meta::name(&current);
+    if request.operation == Operation::Update && name == super::object_name(request) {
+        return Ok(());
+    }
+    let why = format!("PriorityClass {name} is already marked as default. Only one default can exist");
+    Err(forbidden(request, why))
 }
 
 #[cfg(test)]

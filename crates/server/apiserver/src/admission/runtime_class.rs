@@ -21,9 +21,11 @@ async fn class_of(
     if request.operation != Operation::Create || !is_core_resource(request, "pods", "") || name.is_empty() {
         return Ok(None);
     }
-    let found = lookup.get("node.k8s.io", "runtimeclasses", "", name).await?;
-    let missing = || forbidden(request, format_args!("pod rejected: RuntimeClass {name:?} not found"));
-    found.ok_or_else(missing).map(Some)
+
+    match lookup.get("node.k8s.io", "runtimeclasses", "", name).await? {
+        Some(class) => Ok(Some(class)),
+        None => Err(forbidden(request, format_args!("pod rejected: RuntimeClass {name:?} not found"))),
+    }
 }
 
 fn class_overhead(class: &Value) -> Option<&Value> {
@@ -39,20 +41,21 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
     let Some(spec) = object_to_create(request, "pods").and_then(|pod| pod.get_mut("spec")) else {
         return Ok(());
     };
-    let mut refusal = None;
+
     if let Some(overhead) = class_overhead(&class) {
-        match spec
-            .get("overhead")
-            .filter(|of_pod| of_pod.as_object().is_some_and(|of_pod| !of_pod.is_empty()))
-        {
-            Some(of_pod) if !is_same_overhead(of_pod, overhead) => {
-                refusal = Some(OVERHEAD_MISMATCH.to_owned())
-            }
-            _ => spec["overhead"] = overhead.clone(),
+        let has_overhead = spec["overhead"].as_object().is_some_and(|amounts| !amounts.is_empty());
+        if has_overhead && !is_same_overhead(&spec["overhead"], overhead) {
+            return Err(forbidden(request, OVERHEAD_MISMATCH));
         }
+        spec["overhead"] = overhead.clone();
     }
-    let refusal = refusal.or_else(|| merge_scheduling(spec, class.get("scheduling")?));
-    refusal.map_or(Ok(()), |why| Err(forbidden(request, why)))
+
+    if let Some(scheduling) = class.get("scheduling")
+        && let Some(conflict) = merge_scheduling(spec, scheduling)
+    {
+        return Err(forbidden(request, conflict));
+    }
+    Ok(())
 }
 
 /// Merges the class's node selector and tolerations into the pod's, and reports conflicts.
@@ -62,17 +65,18 @@ fn merge_scheduling(spec: &mut Value, scheduling: &Value) -> Option<String> {
         spec["nodeSelector"] = json!({});
     }
     for (key, value) in of_class.into_iter().flatten() {
-        let of_pod = spec["nodeSelector"].get(key).cloned();
-        if let Some(of_pod) = of_pod.filter(|of_pod| of_pod != value) {
-            let shown = |value: &Value| value.str_or_empty().to_owned();
+        if let Some(of_pod) = spec["nodeSelector"].get(key)
+            && of_pod != value
+        {
             return Some(format!(
                 "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {}; pod.spec.nodeSelector[{key}] = {}",
-                shown(value),
-                shown(&of_pod)
+                value.str_or_empty(),
+                of_pod.str_or_empty()
             ));
         }
         spec["nodeSelector"][key] = value.clone();
     }
+
     let tolerations = spec.array_field("tolerations").iter().chain(scheduling.array_field("tolerations"));
     let merged = without_redundant(&tolerations.collect::<Vec<_>>());
     if !merged.is_empty() {
@@ -81,7 +85,7 @@ fn merge_scheduling(spec: &mut Value, scheduling: &Value) -> Option<String> {
     None
 }
 
-/// Drops the tolerations that another one covers. Of equal ones, the first stays.
+/// Drops the tolerations that another one covers. Of equal ones, the first stays, as in upstream's `MergeTolerations`.
 fn without_redundant(tolerations: &[&Value]) -> Vec<Value> {
     let mut kept: Vec<Value> = Vec::new();
     for (position, toleration) in tolerations.iter().copied().enumerate() {
@@ -101,10 +105,13 @@ fn covers(wide: &Value, narrow: &Value) -> bool {
     let any_value = wide["operator"] == "Exists";
     let covers_key = is_same("/key") || (any_value && wide.str_field("key").is_empty());
     let covers_effect = is_same("/effect") || wide.str_field("effect").is_empty();
+
     let is_equality = matches!(wide.str_field("operator"), "" | "Equal") && narrow["operator"] == "Equal";
     let covers_value = any_value || (is_equality && is_same("/value"));
+
     let seconds = |toleration: &Value| toleration["tolerationSeconds"].as_i64().unwrap_or(i64::MAX);
     let covers_time = wide["effect"] != "NoExecute" || seconds(wide) >= seconds(narrow);
+
     wide == narrow || (covers_key && covers_effect && covers_value && covers_time)
 }
 
@@ -113,9 +120,11 @@ pub async fn validate(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Re
     if request.operation != Operation::Create || !is_core_resource(request, "pods", "") {
         return Ok(());
     }
+
     let class = class_of(lookup, request).await?;
     let of_pod = request.object.as_deref().and_then(|pod| pod.pointer("/spec/overhead"));
     let of_pod = of_pod.filter(|of_pod| of_pod.is_object());
+
     let why = match (class.as_deref().and_then(class_overhead), of_pod) {
         (Some(of_class), of_pod) if !of_pod.is_some_and(|of_pod| is_same_overhead(of_pod, of_class)) => {
             OVERHEAD_MISMATCH

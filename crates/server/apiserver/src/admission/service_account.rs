@@ -30,43 +30,48 @@ pub async fn admit(
 ) -> Result<(), ApiError> {
     let namespace = request.info.namespace.clone();
     let Some(pod) = object_to_create(request, "pods") else { return Ok(()) };
-    // As upstream, what `check` refuses is refused before validation too.
+    // A mirror pod must stay equal to its static pod, so it is only validated. As upstream, that happens in this phase too.
     if references::is_mirror(pod) {
         return validate(lookup, request).await;
     }
     if !pod["spec"].is_object() {
         return Ok(());
     }
+
     let spec = &mut pod["spec"];
-    if spec.str_field("serviceAccountName").is_empty() {
-        let deprecated_name = spec.str_field("serviceAccount");
-        let name = if deprecated_name.is_empty() { DEFAULT } else { deprecated_name }.to_owned();
-        spec["serviceAccount"] = name.as_str().into();
-        spec["serviceAccountName"] = name.into();
-    }
+    default_account_name(spec);
     let name = spec.str_field("serviceAccountName").to_owned();
     let Some(account) = wait_for_account(lookup, &namespace, &name).await? else {
         return Err(missing_account_error(request, &namespace, &name));
     };
+
     let Some(pod) = object_to_create(request, "pods") else { return Ok(()) };
     let spec = &mut pod["spec"];
     let automount = |object: &Value| object.get("automountServiceAccountToken").and_then(Value::as_bool);
     if automount(spec).or_else(|| automount(&account)).unwrap_or(true) {
         mount_token(spec, entropy);
     }
-    let pull_secrets = account
-        .get("imagePullSecrets")
-        .filter(|secrets| secrets.as_array().is_some_and(|list| !list.is_empty()));
-    if let Some(pull_secrets) = pull_secrets
-        && spec.array_field("imagePullSecrets").is_empty()
-    {
-        spec["imagePullSecrets"] = pull_secrets.clone();
+    let pull_secrets = account.array_field("imagePullSecrets");
+    if !pull_secrets.is_empty() && spec.array_field("imagePullSecrets").is_empty() {
+        spec["imagePullSecrets"] = pull_secrets.into();
     }
+
     if meta::annotation(&account, ENFORCE_MOUNTABLE_SECRETS).is_some() {
         validate(lookup, request).await
     } else {
         Ok(())
     }
+}
+
+fn default_account_name(spec: &mut Value) {
+    if !spec.str_field("serviceAccountName").is_empty() {
+        return;
+    }
+
+    let deprecated_name = spec.str_field("serviceAccount");
+    let name = if deprecated_name.is_empty() { DEFAULT } else { deprecated_name }.to_owned();
+    spec["serviceAccount"] = name.as_str().into();
+    spec["serviceAccountName"] = name.into();
 }
 
 async fn wait_for_account(
@@ -104,25 +109,21 @@ fn mount_token(spec: &mut Value, entropy: &Entropy) {
         Some(name) => (name.to_owned(), false),
         None => (format!("{TOKEN_VOLUME_PREFIX}{}", entropy.suffix(5)), true),
     };
-    let mut used = false;
+
+    let mut is_mounted = false;
     for field in &CONTAINERS[..2] {
-        let containers = spec.get_mut(*field).and_then(Value::as_array_mut);
-        for container in containers.into_iter().flatten() {
-            if container
-                .array_field("volumeMounts")
-                .iter()
-                .any(|mount| mount.str_field("mountPath") == TOKEN_MOUNT_PATH)
-            {
-                continue;
-            }
-            if let Some(mounts) = list_mut(container, "volumeMounts") {
+        let Some(Value::Array(containers)) = spec.get_mut(*field) else { continue };
+        for container in containers {
+            let Some(mounts) = list_mut(container, "volumeMounts") else { continue };
+            if !mounts.iter().any(|mount| mount["mountPath"] == TOKEN_MOUNT_PATH) {
                 mounts.push(json!({"name": name, "readOnly": true, "mountPath": TOKEN_MOUNT_PATH}));
-                used = true;
+                is_mounted = true;
             }
         }
     }
+
     if is_new
-        && used
+        && is_mounted
         && let Some(volumes) = list_mut(spec, "volumes")
     {
         volumes.push(token_volume(&name));
@@ -144,12 +145,14 @@ pub async fn validate(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Re
     let creates_pod = request.operation == Operation::Create && is_core_resource(request, "pods", "");
     let adds_ephemeral =
         request.operation == Operation::Update && is_core_resource(request, "pods", "ephemeralcontainers");
-    let Some(pod) = request.object.as_deref().filter(|_| creates_pod || adds_ephemeral) else {
+    if !creates_pod && !adds_ephemeral {
         return Ok(());
-    };
+    }
+    let Some(pod) = request.object.as_deref() else { return Ok(()) };
     if creates_pod && references::is_mirror(pod) {
         return validate_mirror_pod(request, pod);
     }
+
     let name = pod.str_at("/spec/serviceAccountName");
     let namespace = &request.info.namespace;
     if name.is_empty() {
@@ -162,7 +165,8 @@ pub async fn validate(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Re
     let Some(account) = lookup.get("", "serviceaccounts", namespace, name).await? else {
         return Err(missing_account_error(request, namespace, name));
     };
-    // `strconv.ParseBool` of upstream.
+
+    // Upstream parses the annotation with Go's `strconv.ParseBool`.
     let enforced = matches!(
         meta::annotation(&account, ENFORCE_MOUNTABLE_SECRETS),
         Some("1" | "t" | "T" | "true" | "TRUE" | "True")
@@ -170,6 +174,7 @@ pub async fn validate(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Re
     if !enforced {
         return Ok(());
     }
+
     let refused = if adds_ephemeral {
         environment_secret_denial(&account, pod, &CONTAINERS[2..])
     } else {
@@ -179,11 +184,12 @@ pub async fn validate(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Re
 }
 
 fn validate_mirror_pod(request: &AdmissionRequest<'_>, pod: &Value) -> Result<(), ApiError> {
-    let projects_token = pod.array_at("/spec/volumes").iter().any(|volume| {
-        volume.get("projected").is_some_and(|projected| {
-            projected.array_field("sources").iter().any(|source| source.get("serviceAccountToken").is_some())
-        })
-    });
+    let projects_token = pod
+        .array_at("/spec/volumes")
+        .iter()
+        .flat_map(|volume| volume["projected"].array_field("sources"))
+        .any(|source| source.get("serviceAccountToken").is_some());
+
     let why = if !pod.str_at("/spec/serviceAccountName").is_empty() {
         "a mirror pod may not reference service accounts"
     } else if !references::secrets(pod).is_empty() {
@@ -219,17 +225,20 @@ fn secret_denial(account: &Value, pod: &Value) -> Option<String> {
             }
         }
     }
+
     if let Some(why) = environment_secret_denial(account, pod, &CONTAINERS) {
         return Some(why);
     }
-    pod.array_at("/spec/imagePullSecrets").iter().enumerate().find_map(|(index, secret)| {
-        let secret = secret.str_field("name");
-        (!lists_secret(account, "imagePullSecrets", secret)).then(|| {
-            format!(
+
+    for (index, reference) in pod.array_at("/spec/imagePullSecrets").iter().enumerate() {
+        let secret = reference.str_field("name");
+        if !lists_secret(account, "imagePullSecrets", secret) {
+            return Some(format!(
                 "imagePullSecrets[{index}].name={secret:?} is not allowed because service account {account_name} does not reference that imagePullSecret"
-            )
-        })
-    })
+            ));
+        }
+    }
+    None
 }
 
 /// The same for the environment of containers.
@@ -240,6 +249,7 @@ fn environment_secret_denial(account: &Value, pod: &Value, kinds: &[&str]) -> Op
             "referencing secret.secretName={secret:?} is not allowed because service account {account_name} does not reference that secret"
         )
     };
+
     for kind in kinds {
         let container_kind = match *kind {
             "initContainers" => "init container",
@@ -258,6 +268,7 @@ fn environment_secret_denial(account: &Value, pod: &Value, kinds: &[&str]) -> Op
                     ));
                 }
             }
+
             for source in container.array_field("envFrom") {
                 let secret = source.str_at("/secretRef/name");
                 if !secret.is_empty() && !lists_secret(account, "secrets", secret) {

@@ -122,6 +122,14 @@ struct PluginConfiguration {
     pod_node_selector_plugin_config: Option<BTreeMap<String, Option<String>>>,
 }
 
+impl PluginConfiguration {
+    fn require_kind(&self, group: &str, kind: &str) -> Result<()> {
+        let has_group = self.api_version.split_once('/').is_some_and(|(found, _)| found == group);
+        ensure!(has_group && self.kind == kind, "expected kind {kind} of the API group {group}");
+        Ok(())
+    }
+}
+
 impl AdmissionSettings {
     /// Applies the lists of plugins to enable and disable, and reads the configuration file.
     pub fn new(enable: &[String], disable: &[String], file: Option<&Path>) -> Result<Self> {
@@ -136,6 +144,7 @@ impl AdmissionSettings {
                 "{flag}: {name} protects the signers and always runs"
             );
         }
+
         let enabled = enable.iter().filter(|name| OPTIONAL_PLUGINS.contains(&name.as_str()));
         let disabled = disable.iter().filter(|name| PLUGINS.contains(&name.as_str()));
         let mut settings =
@@ -145,6 +154,7 @@ impl AdmissionSettings {
                 .read(path)
                 .with_context(|| format!("--admission-control-config-file: {}", path.display()))?;
         }
+
         if settings.runs("EventRateLimit") && settings.event_limits.is_empty() {
             bail!("the EventRateLimit admission plugin needs limits in --admission-control-config-file");
         }
@@ -158,7 +168,6 @@ impl AdmissionSettings {
 
     fn read(&mut self, path: &Path) -> Result<()> {
         let text = read_text(path)?;
-        let mut seen = BTreeSet::new();
         let file: AdmissionConfiguration = yaml::from_str(&text)?;
         let versions = ["apiserver.config.k8s.io/v1", "apiserver.k8s.io/v1alpha1"];
         ensure!(
@@ -166,17 +175,18 @@ impl AdmissionSettings {
             "expected apiVersion {} and kind AdmissionConfiguration",
             versions[0]
         );
-        for (index, PluginEntry { name, path: plugin_file, configuration }) in
-            file.plugins.into_iter().flatten().enumerate()
-        {
-            let plugin = name;
-            let name = format!("{name:?}");
+
+        let mut seen = BTreeSet::new();
+        for (index, entry) in file.plugins.into_iter().flatten().enumerate() {
+            let PluginEntry { name: plugin, path: plugin_file, configuration } = entry;
+            let name = format!("{plugin:?}");
             ensure!(seen.insert(name.clone()), "plugins[{index}].name: {name} is configured twice");
             if !self.runs(&name) {
                 tracing::warn!(
                     "the configuration of the {name} admission plugin has no effect: it is not enabled"
                 );
             }
+
             let plugin_file = plugin_file.filter(|plugin_file| !plugin_file.as_os_str().is_empty());
             let configured = match (configuration, plugin_file) {
                 (Some(_), Some(_)) => Err(anyhow!("set either path or configuration")),
@@ -203,31 +213,28 @@ impl AdmissionSettings {
     }
 
     fn configure(&mut self, plugin: ConfigurablePlugin, mut file: PluginConfiguration) -> Result<()> {
-        let expect = |group: &str, kind: &str| {
-            let is_right = file.api_version.split_once('/').is_some_and(|(found, _)| found == group)
-                && file.kind == kind;
-            is_right.then_some(()).with_context(|| format!("expected kind {kind} of the API group {group}"))
-        };
         match plugin {
             ConfigurablePlugin::PodSecurity => {
-                expect("pod-security.admission.config.k8s.io", "PodSecurityConfiguration")?;
+                file.require_kind("pod-security.admission.config.k8s.io", "PodSecurityConfiguration")?;
                 let defaults = file.defaults.take();
                 let exemptions = file.exemptions.take();
                 self.pod_security =
                     PodSecuritySettings::new(&defaults.unwrap_or_default(), exemptions.unwrap_or_default());
             }
             ConfigurablePlugin::EventRateLimit => {
-                expect("eventratelimit.admission.k8s.io", "Configuration")?;
+                file.require_kind("eventratelimit.admission.k8s.io", "Configuration")?;
                 self.event_limits = file.limits.take().unwrap_or_default();
             }
             ConfigurablePlugin::ResourceQuota => {
-                expect("resourcequota.admission.k8s.io", "Configuration")
-                    .or_else(|_| expect("apiserver.config.k8s.io", "ResourceQuotaConfiguration"))?;
+                file.require_kind("resourcequota.admission.k8s.io", "Configuration").or_else(|_| {
+                    file.require_kind("apiserver.config.k8s.io", "ResourceQuotaConfiguration")
+                })?;
                 self.limited_resources = file.limited_resources.take().unwrap_or_default();
             }
             ConfigurablePlugin::MutatingAdmissionWebhook | ConfigurablePlugin::ValidatingAdmissionWebhook => {
-                expect("apiserver.config.k8s.io", "WebhookAdmission")
-                    .or_else(|_| expect("apiserver.config.k8s.io", "WebhookAdmissionConfiguration"))?;
+                file.require_kind("apiserver.config.k8s.io", "WebhookAdmission").or_else(|_| {
+                    file.require_kind("apiserver.config.k8s.io", "WebhookAdmissionConfiguration")
+                })?;
                 let path = file.kube_config_file.take().unwrap_or_default();
                 ensure!(path.is_absolute(), "kubeConfigFile: must be an absolute file path");
                 let credentials = CredentialsFile::read(&path).context("kubeConfigFile")?;
@@ -241,6 +248,7 @@ impl AdmissionSettings {
                 }
             }
         }
+
         // The plugin has taken its own fields, so any that remain belong to another.
         let leftovers = [
             ("defaults", file.defaults.is_some()),
@@ -259,9 +267,11 @@ impl AdmissionSettings {
 
 fn read_text(path: &Path) -> Result<String> {
     use std::io::Read as _;
+
     let mut bytes = Vec::new();
-    let read =
-        offload::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
-    ensure!(read.context("cannot read the file")? as u64 <= MAX_FILE_BYTES, "the file is larger than 1 MiB");
+    let length = offload::fs::File::open(path)
+        .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
+        .context("cannot read the file")?;
+    ensure!(length as u64 <= MAX_FILE_BYTES, "the file is larger than 1 MiB");
     Ok(yaml::text(&bytes)?.into_owned())
 }

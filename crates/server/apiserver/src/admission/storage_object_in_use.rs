@@ -18,16 +18,18 @@ pub fn admit(request: &mut AdmissionRequest<'_>) {
         return;
     }
     let resource = request.resource.qualified_plural();
-    for (_, finalizer) in PROTECTED.into_iter().filter(|(held, _)| *held == resource) {
-        let Some(object) = request.object.as_deref_mut() else { continue };
-        if !object["metadata"].is_object() {
-            object["metadata"] = json!({});
-        }
-        if let Some(finalizers) = list_mut(&mut object["metadata"], "finalizers")
-            && !finalizers.iter().any(|one| one == finalizer)
-        {
-            finalizers.push(Value::from(finalizer));
-        }
+    let Some((_, finalizer)) = PROTECTED.into_iter().find(|(protected, _)| *protected == resource) else {
+        return;
+    };
+    let Some(object) = request.object.as_deref_mut() else { return };
+
+    if !object["metadata"].is_object() {
+        object["metadata"] = json!({});
+    }
+    if let Some(finalizers) = list_mut(&mut object["metadata"], "finalizers")
+        && !finalizers.iter().any(|existing| existing == finalizer)
+    {
+        finalizers.push(Value::from(finalizer));
     }
 }
 

@@ -49,6 +49,7 @@ impl<'a> PluginTimer<'a> {
         let operation = self.step.operation;
         let creates_pod = plural == "pods" && operation == Operation::Create && self.subresource.is_empty();
         let updates_pod = plural == "pods" && operation == Operation::Update && self.subresource != "status";
+
         match plugin {
             "NamespaceLifecycle" | "NodeRestriction" => true,
             "LimitRanger" => creates_pod || updates_pod || plural == "persistentvolumeclaims",

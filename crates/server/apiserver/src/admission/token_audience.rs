@@ -19,31 +19,36 @@ const MIGRATED: [(&str, &str); 7] = [
     ("vsphereVolume", "csi.vsphere.vmware.com"),
 ];
 
-/// The driver that mounts what a volume of a pod or the spec of a PersistentVolume describes, or nothing.
+/// The CSI driver of a pod's volume or of a PersistentVolume's spec; empty if it has none.
 fn csi_driver(source: &Value) -> &str {
-    let migrated = MIGRATED.iter().find(|(field, _)| source.get(field).is_some_and(|found| !found.is_null()));
-    migrated.map_or_else(|| source.str_at("/csi/driver"), |(_, driver)| driver)
+    match MIGRATED.iter().find(|(field, _)| !source[*field].is_null()) {
+        Some((_, driver)) => driver,
+        None => source.str_at("/csi/driver"),
+    }
 }
 
 /// Whether a pod needs a token for this audience; an empty one is the API server. Missing objects need none.
 pub async fn is_needed_by_pod(lookup: &dyn Lookup, pod: &Value, audience: &str) -> Result<bool, ApiError> {
-    let volumes = || pod.array_at("/spec/volumes").iter();
-    let sources = volumes().filter_map(|volume| volume.get("projected"));
-    let mut tokens = sources.flat_map(|projected| projected.array_field("sources"));
-    if tokens.any(|source| {
-        source.get("serviceAccountToken").is_some_and(|token| token.str_field("audience") == audience)
-    }) {
+    let volumes = pod.array_at("/spec/volumes");
+    let is_projected = volumes
+        .iter()
+        .flat_map(|volume| volume["projected"].array_field("sources"))
+        .filter_map(|source| source.get("serviceAccountToken"))
+        .any(|token| token.str_field("audience") == audience);
+    if is_projected {
         return Ok(true);
     }
-    let mut drivers: Vec<String> = volumes().map(|volume| csi_driver(volume).to_owned()).collect();
-    for claim in references::pvcs(pod) {
-        let claim = lookup.get("", "persistentvolumeclaims", meta::namespace(pod), &claim).await?;
-        let volume = claim.as_deref().map(|claim| claim.str_at("/spec/volumeName")).unwrap_or_default();
+
+    let mut drivers: Vec<String> = volumes.iter().map(|volume| csi_driver(volume).to_owned()).collect();
+    for pvc_name in references::pvcs(pod) {
+        let pvc = lookup.get("", "persistentvolumeclaims", meta::namespace(pod), &pvc_name).await?;
+        let volume = pvc.as_deref().map(|pvc| pvc.str_at("/spec/volumeName")).unwrap_or_default();
         if let Some(volume) = lookup.get("", "persistentvolumes", "", volume).await? {
             drivers.push(csi_driver(references::spec(&volume)).to_owned());
         }
     }
     drivers.retain(|driver| !driver.is_empty());
+
     for driver in drivers {
         let driver = lookup.get("storage.k8s.io", "csidrivers", "", &driver).await?;
         let spec = driver.as_deref().map_or(&Value::Null, references::spec);

@@ -24,6 +24,7 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
     if name.is_empty() {
         return Ok(());
     }
+
     for label in LABELS {
         if let Some(value) = lookup.node_label(&name, label).await? {
             meta::set_label(object, label, &value);
@@ -32,7 +33,7 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
     Ok(())
 }
 
-/// The labels of a binding are its pod's from then on.
+/// Copies the labels of a Binding to the pod that it binds.
 pub fn copy_to_pod(binding: &Value, pod: &mut Value) {
     for (label, value) in meta::labels(binding).into_iter().flatten() {
         meta::set_label(pod, label, value.str_or_empty());

@@ -46,9 +46,10 @@ pub async fn validate(write: &Write<'_, '_>) -> Result<(), ApiError> {
 
 /// What it takes to read a pod's log, besides `pods/log`. Helm's errors quote values, which may come from Secrets.
 pub fn permission_for_log(pod: &Value) -> Option<RequestInfo> {
-    let is_helms = meta::namespace(pod) == SYSTEM_NAMESPACE && meta::label(pod, CHART_KEY).is_some();
-    is_helms
-        .then(|| RequestInfo { namespace: SYSTEM_NAMESPACE.to_owned(), ..permission("get", "", "secrets") })
+    if meta::namespace(pod) != SYSTEM_NAMESPACE || meta::label(pod, CHART_KEY).is_none() {
+        return None;
+    }
+    Some(RequestInfo { namespace: SYSTEM_NAMESPACE.to_owned(), ..permission("get", "", "secrets") })
 }
 
 fn has_label(write: &Write<'_, '_>) -> bool {
@@ -113,7 +114,7 @@ fn changes_pod(write: &Write<'_, '_>) -> bool {
         return false;
     }
 
-    // The controller would take the chart for installed.
+    // The Helm controller would conclude that the chart is installed.
     let [had_succeeded, has_succeeded] = write.versions().map(|pod| pod["status"]["phase"] == "Succeeded");
     let feigns_success = has_succeeded && !had_succeeded && node_name_of(write.request.user).is_none();
 
@@ -121,7 +122,7 @@ fn changes_pod(write: &Write<'_, '_>) -> bool {
     feigns_success || write.changes_label(CHART_KEY) || write.changes_field("spec")
 }
 
-/// The pod's affinity binds only schedulers that follow it, and its node can read the token.
+/// A custom scheduler can ignore the pod's node affinity, and the pod's node can read the token.
 async fn binds_to_untrusted_node(write: &Write<'_, '_>) -> Result<bool, ApiError> {
     let pod = write.lookup.get("", "pods", SYSTEM_NAMESPACE, object_name(write.request)).await?;
     let account = pod.as_deref().map_or("", |pod| pod.str_at("/spec/serviceAccountName"));

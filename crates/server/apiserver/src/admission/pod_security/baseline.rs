@@ -72,27 +72,19 @@ fn has_forbidden_value(holder: &Value, field: &str, allowed: &[&str]) -> bool {
 
 fn app_armor(pod: &Value, _: u32) -> Option<Violation> {
     let field = "/appArmorProfile/type";
-    let annotations = meta::annotations(pod).into_iter().flatten();
-    let mut reported: Vec<String> = annotations
-        .filter(|(key, _)| key.starts_with(APP_ARMOR))
-        .map(|(key, value)| (key, value.str_or_empty()))
-        .filter(|(_, value)| {
-            !(value.is_empty() || *value == "runtime/default" || value.starts_with("localhost/"))
-        })
-        .map(|(key, value)| format!("{key}={value:?}"))
-        .collect();
-    reported.stable_sort();
-    let by_field = describe_offenders(pod, |holder| has_forbidden_value(holder, field, &PROFILES));
-    let by_annotation =
-        (!reported.is_empty()).then(|| pluralize(reported.len(), "annotation", "annotations").to_owned());
-    let offenders: Vec<String> = by_field.into_iter().chain(by_annotation).collect();
+    let annotations = forbidden_app_armor_annotations(pod);
+
+    let mut offenders =
+        Vec::from_iter(describe_offenders(pod, |holder| has_forbidden_value(holder, field, &PROFILES)));
+    if !annotations.is_empty() {
+        offenders.push(pluralize(annotations.len(), "annotation", "annotations").to_owned());
+    }
     if offenders.is_empty() {
         return None;
     }
-    let forbidden: Vec<&str> = forbidden_values(pod, field, &PROFILES)
-        .into_iter()
-        .chain(reported.iter().map(String::as_str))
-        .collect();
+
+    let mut forbidden = forbidden_values(pod, field, &PROFILES);
+    forbidden.extend(annotations.iter().map(String::as_str));
     let reason = pluralize(forbidden.len(), "forbidden AppArmor profile", "forbidden AppArmor profiles");
     let detail = format!(
         "{} must not set AppArmor profile type to {}",
@@ -100,6 +92,21 @@ fn app_armor(pod: &Value, _: u32) -> Option<Violation> {
         join_quoted(forbidden)
     );
     Some(Violation::new(reason, detail))
+}
+
+/// Sorted, each as `key="value"`.
+fn forbidden_app_armor_annotations(pod: &Value) -> Vec<String> {
+    let mut forbidden = Vec::new();
+    for (key, value) in meta::annotations(pod).into_iter().flatten() {
+        let profile = value.str_or_empty();
+        let is_allowed = matches!(profile, "" | "runtime/default") || profile.starts_with("localhost/");
+        if key.starts_with(APP_ARMOR) && !is_allowed {
+            forbidden.push(format!("{key}={profile:?}"));
+        }
+    }
+
+    forbidden.stable_sort();
+    forbidden
 }
 
 fn capabilities(pod: &Value, _: u32) -> Option<Violation> {
@@ -117,44 +124,49 @@ fn host_namespaces(pod: &Value, _: u32) -> Option<Violation> {
 }
 
 fn host_paths(pod: &Value, _: u32) -> Option<Violation> {
-    let volumes = pod.array_at("/spec/volumes").iter();
-    let of_host = volumes.filter(|volume| volume.get("hostPath").is_some_and(|source| !source.is_null()));
-    let names: Vec<&str> = of_host.map(|volume| volume.str_field("name")).collect();
+    let names: Vec<&str> = pod
+        .array_at("/spec/volumes")
+        .iter()
+        .filter(|volume| !volume["hostPath"].is_null())
+        .map(|volume| volume.str_field("name"))
+        .collect();
+    if names.is_empty() {
+        return None;
+    }
+
     let noun = pluralize(names.len(), "volume", "volumes");
-    (!names.is_empty()).then(|| Violation::new("hostPath volumes", format!("{noun} {}", join_quoted(names))))
+    Some(Violation::new("hostPath volumes", format!("{noun} {}", join_quoted(names))))
 }
 
 fn host_ports(pod: &Value, _: u32) -> Option<Violation> {
-    let ports = |container: &Value| -> Vec<i64> {
-        let ports = container.array_field("ports").iter().filter_map(|port| port.get("hostPort")?.as_i64());
-        ports.filter(|port| *port != 0).collect()
-    };
-    let forbidden = container_names_where(pod, |container| !ports(container).is_empty());
+    let forbidden = container_names_where(pod, |container| !host_ports_of(container).is_empty());
     if forbidden.is_empty() {
         return None;
     }
-    let all: BTreeSet<String> = containers(pod).flat_map(ports).map(|port| port.to_string()).collect_btree();
+
+    let all: BTreeSet<String> =
+        containers(pod).flat_map(host_ports_of).map(|port| port.to_string()).collect_btree();
     let uses = pluralize(forbidden.len(), "uses", "use");
     let noun = pluralize(all.len(), "hostPort", "hostPorts");
     let list = all.into_iter().collect::<Vec<_>>().join(", ");
     Some(Violation::new("hostPort", format!("{} {uses} {noun} {list}", describe_containers(&forbidden))))
 }
 
+fn host_ports_of(container: &Value) -> Vec<i64> {
+    let ports = container.array_field("ports");
+    ports.iter().filter_map(|port| port["hostPort"].as_i64()).filter(|port| *port != 0).collect()
+}
+
 fn probe_hosts(pod: &Value, _: u32) -> Option<Violation> {
-    const PLACES: [&str; 5] =
-        ["/livenessProbe", "/readinessProbe", "/startupProbe", "/lifecycle/postStart", "/lifecycle/preStop"];
-    let hosts = |container: &Value| -> Vec<String> {
-        let handlers = PLACES.iter().filter_map(|place| container.pointer(place));
-        let hosts =
-            handlers.flat_map(|handler| [handler.str_at("/httpGet/host"), handler.str_at("/tcpSocket/host")]);
-        hosts.filter(|host| !host.is_empty()).map(str::to_owned).collect()
-    };
     let forbidden: BTreeSet<&str> =
-        container_names_where(pod, |container| !hosts(container).is_empty()).into_iter().collect_btree();
+        container_names_where(pod, |container| !handler_hosts(container).is_empty())
+            .into_iter()
+            .collect_btree();
     if forbidden.is_empty() {
         return None;
     }
-    let all: BTreeSet<String> = containers(pod).flat_map(hosts).collect_btree();
+
+    let all: BTreeSet<String> = containers(pod).flat_map(handler_hosts).collect_btree();
     let uses = pluralize(forbidden.len(), "uses", "use");
     let reason = "probe or lifecycle host";
     let noun = pluralize(all.len(), reason, "probe or lifecycle hosts");
@@ -165,13 +177,30 @@ fn probe_hosts(pod: &Value, _: u32) -> Option<Violation> {
     ))
 }
 
+/// The hosts that a container's probes and lifecycle hooks would have the kubelet connect to.
+fn handler_hosts(container: &Value) -> Vec<String> {
+    const HANDLERS: [&str; 5] =
+        ["/livenessProbe", "/readinessProbe", "/startupProbe", "/lifecycle/postStart", "/lifecycle/preStop"];
+
+    HANDLERS
+        .iter()
+        .filter_map(|pointer| container.pointer(pointer))
+        .flat_map(|handler| [handler.str_at("/httpGet/host"), handler.str_at("/tcpSocket/host")])
+        .filter(|host| !host.is_empty())
+        .map(str::to_owned)
+        .collect()
+}
+
 fn privileged(pod: &Value, _: u32) -> Option<Violation> {
     let forbidden = container_names_where(pod, |container| {
         security_context_field(container, "/privileged") == Some(&Value::Bool(true))
     });
-    let detail =
-        || format!("{} must not set securityContext.privileged=true", describe_containers(&forbidden));
-    (!forbidden.is_empty()).then(|| Violation::new("privileged", detail()))
+    if forbidden.is_empty() {
+        return None;
+    }
+
+    let detail = format!("{} must not set securityContext.privileged=true", describe_containers(&forbidden));
+    Some(Violation::new("privileged", detail))
 }
 
 fn proc_mount(pod: &Value, minor: u32) -> Option<Violation> {
@@ -183,16 +212,20 @@ pub(super) fn masked_proc(pod: &Value, _: u32) -> Option<Violation> {
     let field = "/procMount";
     let allowed = ["Default"];
     let forbidden = container_names_where(pod, |container| has_forbidden_value(container, field, &allowed));
-    let detail = || {
-        let values = join_quoted(forbidden_values(pod, field, &allowed));
-        format!("{} must not set securityContext.procMount to {values}", describe_containers(&forbidden))
-    };
-    (!forbidden.is_empty()).then(|| Violation::new("procMount", detail()))
+    if forbidden.is_empty() {
+        return None;
+    }
+
+    let values = join_quoted(forbidden_values(pod, field, &allowed));
+    let detail =
+        format!("{} must not set securityContext.procMount to {values}", describe_containers(&forbidden));
+    Some(Violation::new("procMount", detail))
 }
 
 fn se_linux(pod: &Value, minor: u32) -> Option<Violation> {
     const TYPES: [&str; 5] = ["", "container_t", "container_init_t", "container_kvm_t", "container_engine_t"];
     let types = if minor >= 31 { &TYPES[..] } else { &TYPES[..4] };
+
     let sets = |holder: &Value, field: &str| has_forbidden_value(holder, field, &[""]);
     let kind = "/seLinuxOptions/type";
     let user = "/seLinuxOptions/user";
@@ -200,6 +233,7 @@ fn se_linux(pod: &Value, minor: u32) -> Option<Violation> {
     let offenders = describe_offenders(pod, |holder| {
         has_forbidden_value(holder, kind, types) || sets(holder, user) || sets(holder, role)
     })?;
+
     let forbidden = forbidden_values(pod, kind, types);
     let mut problems = Vec::new();
     if !forbidden.is_empty() {
@@ -210,6 +244,7 @@ fn se_linux(pod: &Value, minor: u32) -> Option<Violation> {
             problems.push(violation.to_owned());
         }
     }
+
     let detail = format!("{offenders} set forbidden securityContext.seLinuxOptions: {}", problems.join("; "));
     Some(Violation::new("seLinuxOptions", detail))
 }
@@ -219,22 +254,25 @@ fn seccomp(pod: &Value, minor: u32) -> Option<Violation> {
 }
 
 fn seccomp_annotations(pod: &Value) -> Option<Violation> {
-    let of_containers = containers(pod)
+    let container_keys = containers(pod)
         .map(|container| format!("{}{}", violation::SECCOMP_CONTAINER, container.str_field("name")));
-    let keys = std::iter::once(violation::SECCOMP_POD.to_owned()).chain(of_containers);
-    let reported = keys.filter_map(|key| Some((meta::annotation(pod, &key)?.to_owned(), key)));
-    let forbidden: BTreeSet<String> = reported
-        .filter(|(value, _)| {
-            !(value == "runtime/default" || value == "docker/default" || value.starts_with("localhost/"))
-        })
-        .map(|(value, key)| format!("{key}={value:?}"))
-        .collect_btree();
+    let mut forbidden = BTreeSet::new();
+    for key in std::iter::once(violation::SECCOMP_POD.to_owned()).chain(container_keys) {
+        let Some(profile) = meta::annotation(pod, &key) else { continue };
+        if !matches!(profile, "runtime/default" | "docker/default") && !profile.starts_with("localhost/") {
+            forbidden.insert(format!("{key}={profile:?}"));
+        }
+    }
+    if forbidden.is_empty() {
+        return None;
+    }
+
     let noun = pluralize(forbidden.len(), "annotation", "annotations");
-    let list = forbidden.iter().cloned().collect::<Vec<_>>().join(", ");
-    (!forbidden.is_empty()).then(|| Violation::new("seccompProfile", format!("forbidden {noun} {list}")))
+    let list = Vec::from_iter(forbidden).join(", ");
+    Some(Violation::new("seccompProfile", format!("forbidden {noun} {list}")))
 }
 
-/// Profiles that switch filtering off, or none that is known.
+/// Rejects `Unconfined` and unknown profile types.
 pub(super) fn seccomp_fields(pod: &Value) -> Option<Violation> {
     let field = "/seccompProfile/type";
     let offenders = describe_offenders(pod, |holder| has_forbidden_value(holder, field, &PROFILES))?;
@@ -263,21 +301,22 @@ fn host_process(pod: &Value, _: u32) -> Option<Violation> {
 
 /// Which containers add which capabilities that are not allowed.
 pub(super) fn describe_added_capabilities(pod: &Value, allowed: &[&str]) -> Option<String> {
-    let others = |container: &Value| -> Vec<String> {
-        let added = security_context_field(container, "/capabilities/add")
-            .and_then(Value::as_array)
-            .into_iter()
-            .flatten();
-        let others = added.filter_map(Value::as_str).filter(|name| !allowed.contains(name));
-        others.map(str::to_owned).collect()
-    };
-    let forbidden = container_names_where(pod, |container| !others(container).is_empty());
-    let all: BTreeSet<String> = containers(pod).flat_map(others).collect_btree();
-    let list = join_quoted(all.iter().map(String::as_str));
-    (!forbidden.is_empty()).then(|| {
-        format!(
-            "{} must not include {list} in securityContext.capabilities.add",
-            describe_containers(&forbidden)
-        )
-    })
+    let offenders =
+        container_names_where(pod, |container| !forbidden_capabilities(container, allowed).is_empty());
+    if offenders.is_empty() {
+        return None;
+    }
+
+    let capabilities: BTreeSet<&str> =
+        containers(pod).flat_map(|container| forbidden_capabilities(container, allowed)).collect_btree();
+    let list = join_quoted(capabilities);
+    Some(format!(
+        "{} must not include {list} in securityContext.capabilities.add",
+        describe_containers(&offenders)
+    ))
+}
+
+fn forbidden_capabilities<'a>(container: &'a Value, allowed: &[&str]) -> Vec<&'a str> {
+    let added = container["securityContext"]["capabilities"].array_field("add");
+    added.iter().filter_map(Value::as_str).filter(|name| !allowed.contains(name)).collect()
 }

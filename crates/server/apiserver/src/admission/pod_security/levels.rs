@@ -91,13 +91,14 @@ pub(super) struct Policy {
 }
 
 impl Policy {
-    /// Parses a namespace's labels. An invalid `enforce` label means the strictest level; other invalid labels mean
-    /// none.
+    /// Parses a namespace's labels, like upstream's `PolicyToEvaluate`. An invalid `enforce` label means the strictest level;
+    /// other invalid labels mean none.
     pub(super) fn of(namespace: &Value, defaults: &Policy) -> (Policy, Errors) {
         let mut errors = Errors::new();
         let enforce = ENFORCE.read(namespace, defaults.enforce, &mut errors);
         let audit = AUDIT.read(namespace, defaults.audit, &mut errors);
         let mut warn = WARN.read(namespace, defaults.warn, &mut errors);
+
         // Only pods are rejected, so without a warning a workload would be accepted silently and never get any.
         let has_valid_enforce_label = meta::label(namespace, ENFORCE.level).and_then(level_named).is_some();
         if has_valid_enforce_label
@@ -109,10 +110,11 @@ impl Policy {
                 warn.minor = enforce.minor;
             }
         }
+
         (Policy { enforce, audit, warn }, errors)
     }
 
-    /// What the labels of an exempt namespace ask for in vain. `None` if that is nothing beyond the defaults.
+    /// The levels that an exempt namespace's labels request. `None` if they request nothing beyond the defaults.
     pub(super) fn describe_ignored(&self, namespace: &Value, defaults: &Policy) -> Option<String> {
         let modes = [
             (ENFORCE, self.enforce, defaults.enforce),
@@ -120,13 +122,14 @@ impl Policy {
             (WARN, self.warn, defaults.warn),
         ];
         let is_privileged = |standard: &Standard| standard.level == Level::Privileged;
-        if modes.iter().all(|(_, own, _)| is_privileged(own))
-            || modes
-                .iter()
-                .all(|(_, own, default)| own == default || (is_privileged(own) && is_privileged(default)))
-        {
+        let is_all_privileged = modes.iter().all(|(_, own, _)| is_privileged(own));
+        let is_all_default = modes
+            .iter()
+            .all(|(_, own, default)| own == default || (is_privileged(own) && is_privileged(default)));
+        if is_all_privileged || is_all_default {
             return None;
         }
+
         let mut ignored = Vec::new();
         for (mode, own, _) in modes {
             let is_labelled =
@@ -177,6 +180,7 @@ impl Mode {
             }
             standard.level = known.unwrap_or(self.fallback);
         }
+
         if let Some(value) = meta::label(namespace, self.version) {
             let known = parse_minor_version(value);
             if known.is_none() {
@@ -196,10 +200,13 @@ fn parse_minor_version(version: &str) -> Option<u32> {
     if version == "latest" {
         return Some(LATEST);
     }
+
     let digits = version.strip_prefix("v1.")?;
-    let plain =
-        digits.bytes().all(|byte| byte.is_ascii_digit()) && (digits == "0" || !digits.starts_with('0'));
-    digits.parse().ok().filter(|_| plain)
+    let has_leading_zero = digits != "0" && digits.starts_with('0');
+    if has_leading_zero || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    digits.parse().ok()
 }
 
 fn add_label_error(errors: &mut Errors, label: &str, value: &str, why: &str) {

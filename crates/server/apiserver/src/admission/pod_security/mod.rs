@@ -56,9 +56,11 @@ pub async fn validate(
     if !matches!(request.operation, Operation::Create | Operation::Update) {
         return Ok(Vec::new());
     }
+
     if is_core_resource(request, "namespaces", "") {
         return validate_namespace(lookup, settings, request, object).await;
     }
+
     if resource.group.is_empty() && resource.plural == "pods" {
         let subresource = request.info.subresource.as_str();
         let is_insignificant = request.operation == Operation::Update
@@ -71,17 +73,26 @@ pub async fn validate(
         }
         return validate_pod(&namespace_policy(lookup, settings, request).await?, request, object);
     }
-    let workload =
-        TEMPLATES.iter().find(|(group, plural, _)| resource.group == *group && resource.plural == *plural);
-    let template = workload.and_then(|(_, _, pointer)| object.pointer(pointer));
-    match template.filter(|template| template.is_object() && request.info.subresource.is_empty()) {
-        Some(template) if !is_exempt(settings, request, template) => {
-            let policy = namespace_policy(lookup, settings, request).await?;
-            audit(&policy, request, template);
-            Ok(warn(&policy, request, template))
-        }
-        _ => Ok(Vec::new()),
+
+    // As in upstream's `ValidatePodController`, a workload is never rejected. Its pods are.
+    let Some(template) = pod_template(request, object) else { return Ok(Vec::new()) };
+    if is_exempt(settings, request, template) {
+        return Ok(Vec::new());
     }
+    let policy = namespace_policy(lookup, settings, request).await?;
+    audit(&policy, request, template);
+    Ok(warn(&policy, request, template))
+}
+
+fn pod_template<'a>(request: &AdmissionRequest<'_>, workload: &'a Value) -> Option<&'a Value> {
+    if !request.info.subresource.is_empty() {
+        return None;
+    }
+
+    let resource = request.resource;
+    let (_, _, pointer) =
+        TEMPLATES.iter().find(|(group, plural, _)| resource.group == *group && resource.plural == *plural)?;
+    workload.pointer(pointer).filter(|template| template.is_object())
 }
 
 fn is_exempt(settings: &PodSecuritySettings, request: &AdmissionRequest<'_>, pod: &Value) -> bool {
@@ -111,6 +122,7 @@ async fn namespace_policy(
     let namespace = lookup.get("", "namespaces", "", name).await?;
     let namespace =
         namespace.ok_or_else(|| ApiError::internal(format_args!("failed to lookup namespace {name}")))?;
+
     let (policy, errors) = Policy::of(&namespace, &settings.defaults);
     if !errors.is_empty() {
         let errors = api_machinery::field::aggregate(&errors.into_vec());
@@ -160,46 +172,58 @@ fn describe_violations(standard: &Standard, pod: &Value) -> Option<String> {
 }
 
 fn find_violations(standard: &Standard, pod: &Value) -> Vec<Violation> {
-    let minor = standard.minor;
-    if standard.level == Level::Privileged {
-        return Vec::new();
-    }
-    let restricted = restricted::CHECKS.iter().filter(|_| standard.level == Level::Restricted);
-    let checks = baseline::CHECKS.iter().chain(restricted);
-    // A `baseline` check with a stricter counterpart would report the same field twice.
-    let is_overridden = |id: &str| {
-        standard.level == Level::Restricted
-            && restricted::OVERRIDES.iter().any(|(overridden, since)| *overridden == id && *since <= minor)
+    let restricted_checks: &[_] = match standard.level {
+        Level::Privileged => return Vec::new(),
+        Level::Baseline => &[],
+        Level::Restricted => &restricted::CHECKS,
     };
-    let applicable = checks.filter(|check| check.since <= minor && !is_overridden(check.id));
-    applicable.filter_map(|check| (check.evaluate)(pod, minor)).collect()
+
+    baseline::CHECKS
+        .iter()
+        .chain(restricted_checks)
+        .filter(|check| check.since <= standard.minor && !is_overridden(standard, check.id))
+        .filter_map(|check| (check.evaluate)(pod, standard.minor))
+        .collect()
 }
 
-/// Whether an update changes images, containers or legacy annotations, which the checks read.
+/// A `baseline` check with a stricter counterpart would report the same field twice.
+fn is_overridden(standard: &Standard, check_id: &str) -> bool {
+    standard.level == Level::Restricted
+        && restricted::OVERRIDES.iter().any(|(id, since)| *id == check_id && *since <= standard.minor)
+}
+
+/// Whether an update changes images, containers or legacy annotations. Other updates are not evaluated, so a pod that
+/// predates the policy can still be managed. Compare upstream's `isSignificantPodUpdate`.
 fn is_significant_update(new: &Value, old: &Value) -> bool {
-    let annotation = |key: &str| meta::annotation(new, key) != meta::annotation(old, key);
-    if annotation(violation::SECCOMP_POD) {
+    if changes_annotation(new, old, violation::SECCOMP_POD) {
         return true;
     }
-    let changed = |container: &Value, before: Option<&Value>| {
+
+    let is_changed = |container: &Value, before: &Value| {
         let name = container.str_field("name");
-        before.is_none_or(|before| before.str_field("image") != container.str_field("image"))
-            || annotation(&format!("{}{name}", violation::SECCOMP_CONTAINER))
+        before.str_field("image") != container.str_field("image")
+            || changes_annotation(new, old, &format!("{}{name}", violation::SECCOMP_CONTAINER))
     };
-    let containers_changed = ["containers", "initContainers"].iter().any(|list| {
-        let new: Vec<&Value> = spec(new).array_field(list).iter().collect();
-        let old: Vec<&Value> = spec(old).array_field(list).iter().collect();
-        new.len() != old.len()
-            || new.iter().zip(old).any(|(container, before)| changed(container, Some(before)))
-    });
-    let ephemeral_changed = new.array_at("/spec/ephemeralContainers").iter().any(|container| {
-        let name = container.str_field("name");
-        changed(
-            container,
-            old.array_at("/spec/ephemeralContainers").iter().find(|before| before.str_field("name") == name),
-        )
-    });
-    containers_changed || ephemeral_changed
+    for list in ["containers", "initContainers"] {
+        let containers = spec(new).array_field(list);
+        let old_containers = spec(old).array_field(list);
+        if containers.len() != old_containers.len()
+            || containers.iter().zip(old_containers).any(|(container, before)| is_changed(container, before))
+        {
+            return true;
+        }
+    }
+
+    let old_ephemeral = spec(old).array_field("ephemeralContainers");
+    spec(new).array_field("ephemeralContainers").iter().any(|container| {
+        let before =
+            old_ephemeral.iter().find(|before| before.str_field("name") == container.str_field("name"));
+        before.is_none_or(|before| is_changed(container, before))
+    })
+}
+
+fn changes_annotation(new: &Value, old: &Value, key: &str) -> bool {
+    meta::annotation(new, key) != meta::annotation(old, key)
 }
 
 /// Validates new labels, and warns about existing pods that violate a stricter level.
@@ -211,17 +235,17 @@ async fn validate_namespace(
 ) -> Result<Vec<String>, ApiError> {
     let (new, errors) = Policy::of(namespace, &settings.defaults);
     let before = request.old.map(|old| Policy::of(old, &settings.defaults));
-    let shown = |errors: &Errors| errors.iter().map(ToString::to_string).collect::<Vec<String>>();
-    let known = before.as_ref().map(|(_, errors)| shown(errors)).unwrap_or_default();
-    if !errors.is_empty() && shown(&errors) != known {
-        return Err(ApiError::invalid("", "Namespace", meta::name(namespace), errors));
-    }
     let name = meta::name(namespace);
-    let is_tightened = |old: &Standard| {
-        let is_relaxed = new.enforce.minor == old.minor && new.enforce.level <= old.level;
-        new.enforce.level != Level::Privileged && !is_relaxed
-    };
-    if before.as_ref().is_some_and(|(old, _)| !is_tightened(&old.enforce)) {
+
+    // Labels that were already invalid do not block other updates.
+    let old_errors = before.as_ref().map(|(_, errors)| error_messages(errors)).unwrap_or_default();
+    if !errors.is_empty() && error_messages(&errors) != old_errors {
+        return Err(ApiError::invalid("", "Namespace", name, errors));
+    }
+
+    if let Some((old, _)) = &before
+        && !may_be_stricter(&new.enforce, &old.enforce)
+    {
         return Ok(Vec::new());
     }
     if settings.exempts_namespace(name) {
@@ -232,10 +256,20 @@ async fn validate_namespace(
         });
         return Ok(Vec::from_iter(warning));
     }
+
     if before.is_none() {
         return Ok(Vec::new());
     }
     existing_pod_warnings(name, &new.enforce, settings, lookup.scan("", "pods", Some(name), "").await?)
+}
+
+fn error_messages(errors: &Errors) -> Vec<String> {
+    errors.iter().map(ToString::to_string).collect()
+}
+
+/// Levels can be compared only within one version.
+fn may_be_stricter(new: &Standard, old: &Standard) -> bool {
+    new.level != Level::Privileged && (new.minor != old.minor || new.level > old.level)
 }
 
 /// The warnings about existing pods that violate a new level. One pod at a time is decoded.
@@ -258,6 +292,7 @@ fn existing_pod_warnings(
                 .push(meta::name(&pod).to_owned());
         }
     }
+
     let mut warnings = Vec::new();
     if let (_, Some(unchecked @ 1..)) = pods.size_hint() {
         let all = MAX_CHECKED_PODS + unchecked;
@@ -270,20 +305,21 @@ fn existing_pod_warnings(
             "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{standard}\""
         ));
     }
-    let mut lines: Vec<String> = pods_by_reasons
-        .into_iter()
-        .map(|(reasons, names)| {
-            let first = names.iter().min().map_or("", String::as_str);
-            match names.len() {
-                1 => format!("{first}: {reasons}"),
-                2 => format!("{first} (and 1 other pod): {reasons}"),
-                more => format!("{first} (and {} other pods): {reasons}", more - 1),
-            }
-        })
-        .collect();
+
+    let mut lines: Vec<String> =
+        pods_by_reasons.iter().map(|(reasons, names)| describe_violating_pods(names, reasons)).collect();
     lines.stable_sort();
     warnings.extend(lines);
     Ok(warnings)
+}
+
+fn describe_violating_pods(names: &[String], reasons: &str) -> String {
+    let first = names.iter().min().map_or("", String::as_str);
+    match names.len() {
+        1 => format!("{first}: {reasons}"),
+        2 => format!("{first} (and 1 other pod): {reasons}"),
+        more => format!("{first} (and {} other pods): {reasons}", more - 1),
+    }
 }
 
 #[cfg(test)]

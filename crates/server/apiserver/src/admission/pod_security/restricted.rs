@@ -54,54 +54,67 @@ fn privilege_escalation(pod: &Value, minor: u32) -> Option<Violation> {
     let forbidden = container_names_where(pod, |container| {
         security_context_field(container, "/allowPrivilegeEscalation") != FALSE
     });
-    let detail = || {
-        format!("{} must set securityContext.allowPrivilegeEscalation=false", describe_containers(&forbidden))
-    };
-    let broken = !forbidden.is_empty() && !is_windows(pod, minor);
-    broken.then(|| Violation::new("allowPrivilegeEscalation != false", detail()))
+    if forbidden.is_empty() || is_windows(pod, minor) {
+        return None;
+    }
+
+    let offenders = describe_containers(&forbidden);
+    let detail = format!("{offenders} must set securityContext.allowPrivilegeEscalation=false");
+    Some(Violation::new("allowPrivilegeEscalation != false", detail))
 }
 
 fn capabilities(pod: &Value, minor: u32) -> Option<Violation> {
     if is_windows(pod, minor) {
         return None;
     }
+
     let not_dropping = container_names_where(pod, |container| {
         let dropped = security_context_field(container, "/capabilities/drop").and_then(Value::as_array);
         !dropped.into_iter().flatten().any(|name| name == "ALL")
     });
-    let not_dropping = (!not_dropping.is_empty()).then(|| {
-        format!("{} must set securityContext.capabilities.drop=[\"ALL\"]", describe_containers(&not_dropping))
-    });
-    let details: Vec<String> =
-        not_dropping.into_iter().chain(describe_added_capabilities(pod, &["NET_BIND_SERVICE"])).collect();
+
+    let mut details = Vec::new();
+    if !not_dropping.is_empty() {
+        let offenders = describe_containers(&not_dropping);
+        details.push(format!("{offenders} must set securityContext.capabilities.drop=[\"ALL\"]"));
+    }
+    details.extend(describe_added_capabilities(pod, &["NET_BIND_SERVICE"]));
     (!details.is_empty()).then(|| Violation::new("unrestricted capabilities", details.join("; ")))
 }
 
 fn volumes(pod: &Value, _: u32) -> Option<Violation> {
-    let kind = |volume: &Value| -> String {
-        let sources = volume.as_object().into_iter().flatten();
-        let mut set = sources.filter(|(field, source)| *field != "name" && !source.is_null());
-        set.next().map_or("unknown", |(field, _)| field.as_str()).to_owned()
-    };
-    let allowed = |volume: &&Value| VOLUMES.contains(&kind(volume).as_str());
-    let forbidden: Vec<&Value> =
-        pod.array_at("/spec/volumes").iter().filter(|volume| !allowed(volume)).collect();
+    let forbidden: Vec<&Value> = pod
+        .array_at("/spec/volumes")
+        .iter()
+        .filter(|volume| !VOLUMES.contains(&volume_type(volume)))
+        .collect();
     if forbidden.is_empty() {
         return None;
     }
-    let kinds: BTreeSet<String> = forbidden.iter().map(|volume| kind(volume)).collect_btree();
+
+    let kinds: BTreeSet<&str> = forbidden.iter().map(|volume| volume_type(volume)).collect_btree();
     let noun = pluralize(forbidden.len(), "volume", "volumes");
     let uses = pluralize(forbidden.len(), "uses", "use");
     let types = pluralize(kinds.len(), "restricted volume type", "restricted volume types");
     let names = join_quoted(forbidden.iter().map(|volume| volume.str_field("name")));
-    let kinds = join_quoted(kinds.iter().map(String::as_str));
+    let kinds = join_quoted(kinds);
     Some(Violation::new("restricted volume types", format!("{noun} {names} {uses} {types} {kinds}")))
+}
+
+fn volume_type(volume: &Value) -> &str {
+    for (field, source) in volume.as_object().into_iter().flatten() {
+        if field != "name" && !source.is_null() {
+            return field;
+        }
+    }
+    "unknown"
 }
 
 fn run_as_non_root(pod: &Value, minor: u32) -> Option<Violation> {
     if minor >= 35 && uses_user_namespace(pod) {
         return None;
     }
+
     let field = "/runAsNonRoot";
     let reason = "runAsNonRoot != true";
     if let Some(offenders) = describe_offenders(pod, |holder| security_context_field(holder, field) == FALSE)
@@ -111,19 +124,20 @@ fn run_as_non_root(pod: &Value, minor: u32) -> Option<Violation> {
             format!("{offenders} must not set securityContext.runAsNonRoot=false"),
         ));
     }
-    let is_set_for_pod = security_context_field(spec(pod), field) == TRUE;
-    let unset = container_names_where(pod, |container| {
-        security_context_field(container, field).is_none() && !is_set_for_pod
-    });
-    let detail =
-        || format!("pod or {} must set securityContext.runAsNonRoot=true", describe_containers(&unset));
-    (!unset.is_empty()).then(|| Violation::new(reason, detail()))
+
+    // Containers inherit the pod's value.
+    if security_context_field(spec(pod), field) == TRUE {
+        return None;
+    }
+    let unset = describe_containers_without(pod, field)?;
+    Some(Violation::new(reason, format!("pod or {unset} must set securityContext.runAsNonRoot=true")))
 }
 
 fn run_as_user(pod: &Value, minor: u32) -> Option<Violation> {
     if minor >= 35 && uses_user_namespace(pod) {
         return None;
     }
+
     let offenders = describe_offenders(pod, |holder| {
         security_context_field(holder, "/runAsUser").and_then(Value::as_i64) == Some(0)
     })?;
@@ -137,12 +151,18 @@ fn seccomp(pod: &Value, minor: u32) -> Option<Violation> {
     if let Some(forbidden) = seccomp_fields(pod) {
         return Some(forbidden);
     }
+
     let field = "/seccompProfile";
-    let is_set_for_pod = security_context_field(spec(pod), field).is_some();
-    let unset = container_names_where(pod, |container| {
-        security_context_field(container, field).is_none() && !is_set_for_pod
-    });
+    if security_context_field(spec(pod), field).is_some() {
+        return None;
+    }
+    let unset = describe_containers_without(pod, field)?;
     let wanted = "must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\"";
-    (!unset.is_empty())
-        .then(|| Violation::new("seccompProfile", format!("pod or {} {wanted}", describe_containers(&unset))))
+    Some(Violation::new("seccompProfile", format!("pod or {unset} {wanted}")))
+}
+
+/// Names the containers whose security context lacks a field, if there are any.
+fn describe_containers_without(pod: &Value, field: &str) -> Option<String> {
+    let names = container_names_where(pod, |container| security_context_field(container, field).is_none());
+    if names.is_empty() { None } else { Some(describe_containers(&names)) }
 }

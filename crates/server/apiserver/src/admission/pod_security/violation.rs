@@ -71,12 +71,17 @@ pub(super) fn security_context_field<'a>(holder: &'a Value, field: &str) -> Opti
 }
 
 /// Names where a bad value is set: the pod, containers, or both. `None` if nowhere.
-pub(super) fn describe_offenders(pod: &Value, bad: impl Fn(&Value) -> bool) -> Option<String> {
-    let own = pod.get("spec").is_some_and(&bad).then(|| "pod".to_owned());
-    let containers = container_names_where(pod, &bad);
-    let of_containers = (!containers.is_empty()).then(|| describe_containers(&containers));
-    let all: Vec<String> = own.into_iter().chain(of_containers).collect();
-    (!all.is_empty()).then(|| all.join(" and "))
+pub(super) fn describe_offenders(pod: &Value, is_bad: impl Fn(&Value) -> bool) -> Option<String> {
+    let mut offenders = Vec::new();
+    if pod.get("spec").is_some_and(&is_bad) {
+        offenders.push("pod".to_owned());
+    }
+    let containers = container_names_where(pod, &is_bad);
+    if !containers.is_empty() {
+        offenders.push(describe_containers(&containers));
+    }
+
+    if offenders.is_empty() { None } else { Some(offenders.join(" and ")) }
 }
 
 /// Values that are not allowed, in order, each once, at a field of the security context of the pod and its containers.

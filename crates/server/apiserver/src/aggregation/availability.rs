@@ -80,6 +80,7 @@ pub fn of_service<'a>(
     let namespace = spec.str_at("/service/namespace");
     let name = spec.str_at("/service/name");
     let port = spec["service"]["port"].as_u64().unwrap_or(443);
+
     let Some(service) = service else {
         let message = format!("service/{name} in {namespace:?} is not present");
         return Some(Availability::unavailable("ServiceNotFound", message));
@@ -87,28 +88,36 @@ pub fn of_service<'a>(
     if !matches!(service.str_at("/spec/type"), "ClusterIP" | "") {
         return None;
     }
+
     let mut ports = service.array_at("/spec/ports").iter();
-    let Some(port_name) = ports.find(|one| one["port"] == port).map(|one| one.str_field("name")) else {
+    let Some(service_port) = ports.find(|service_port| service_port["port"] == port) else {
         let message = format!("service/{name} in {namespace:?} is not listening on port {port}");
         return Some(Availability::unavailable("ServicePortError", message));
     };
+
     let mut slices = slices.peekable();
     if slices.peek().is_none() {
         let message = format!("cannot find endpointslices for service/{name} in {namespace:?}");
         return Some(Availability::unavailable("EndpointsNotFound", message));
     }
-    let serves = |slice: &Value| {
-        let ready = |one: &Value| one["conditions"]["ready"] != false;
-        let named = |one: &Value| one.str_field("name") == port_name && one["port"].is_u64();
-        slice.array_field("endpoints").iter().any(ready) && slice.array_field("ports").iter().any(named)
-    };
-    if slices.any(serves) {
+
+    let port_name = service_port.str_field("name");
+    if slices.any(|slice| has_ready_endpoint(slice, port_name)) {
         return None;
     }
     let message = format!(
         "endpointslices for service/{name} in {namespace:?} have no addresses with port name {port_name:?}"
     );
     Some(Availability::unavailable("MissingEndpoints", message))
+}
+
+fn has_ready_endpoint(slice: &Value, port_name: &str) -> bool {
+    // The API defines a missing `ready` as true.
+    slice.array_field("endpoints").iter().any(|endpoint| endpoint["conditions"]["ready"] != false)
+        && slice
+            .array_field("ports")
+            .iter()
+            .any(|port| port.str_field("name") == port_name && port["port"].is_u64())
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ use crate::watch::{CachedObject, ResourceCache, Selection};
 const PATH: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 /// How often an available backend is probed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
-/// As upstream, a backend is available if one of so many requests succeeds.
+/// As upstream, a backend is available if any of this many requests succeeds.
 const PROBE_ATTEMPTS: usize = 5;
 /// Backoff after a failed probe or write.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), PROBE_INTERVAL);
@@ -74,6 +74,14 @@ struct ObservedApiService {
     lacks_condition: bool,
 }
 
+#[derive(PartialEq)]
+enum WriteOutcome {
+    /// Written, or there was nothing to write.
+    Done,
+    /// The APIService was changed or deleted meanwhile, which calls for another pass.
+    Conflict,
+}
+
 impl Controller {
     async fn run(&mut self) {
         let mut backoff = RETRY_BACKOFF;
@@ -82,6 +90,7 @@ impl Controller {
             let (all, mut changes) = self.api_services.list_and_subscribe(&Selection::all(""));
             self.observe(&all);
             self.sync_probes();
+
             match self.reconcile_local().await {
                 // Wait until the cache has the writes before reconciling again.
                 Ok(true) => {
@@ -114,12 +123,14 @@ impl Controller {
     /// Runs one probe task for the current spec of each remote APIService.
     fn sync_probes(&mut self) {
         while self.tasks.try_join_next().is_some() {}
+
         let remotes = self.prober.index.all();
         // A recreated APIService starts without earlier results.
         let still_exists = |probed: &RemoteApiService| {
             remotes.iter().any(|remote| remote.uid == probed.uid && remote.spec == probed.spec)
         };
         self.probes.retain(|_, (probed, _)| still_exists(probed));
+
         for remote in remotes {
             if self.probes.contains_key(&*remote.name) {
                 continue;
@@ -152,6 +163,7 @@ impl Controller {
             };
             writes.push(sent.map(drop));
         }
+
         for (name, known) in &self.known {
             if known.managed && !desired.contains_key(name) {
                 let options = json!({"kind": "DeleteOptions", "apiVersion": "v1"});
@@ -160,6 +172,7 @@ impl Controller {
                 writes.push(self.prober.update_condition(name, Availability::local()).await.map(drop));
             }
         }
+
         let has_written = !writes.is_empty();
         for result in writes {
             result?;
@@ -215,31 +228,31 @@ impl AvailabilityProber {
             Selection::parse(self.slices.resource(), namespace, &format!("{SERVICE_NAME}={name}"), "");
         // A Service without a name has no EndpointSlices either.
         let slices = slices.unwrap_or_else(|_| service.clone());
+
         let mut backoff = RETRY_BACKOFF;
         loop {
             let (found, mut service_changes) = self.services.list_and_subscribe(&service);
             let (slices, mut slice_changes) = self.slices.list_and_subscribe(&slices);
             let verdict = match service_availability(&remote.spec, &found, &slices) {
                 Some(verdict) => {
-                    self.record_discovery(
-                        &remote,
-                        BackendDiscovery { stale: true, ..remote.discovery_state() },
-                    );
+                    self.mark_discovery_stale(&remote);
                     verdict
                 }
                 None => Availability::from_probe(self.probe(&remote).await),
             };
+
             if verdict.available {
                 backoff.reset();
             }
             let mut wait = if verdict.available { PROBE_INTERVAL } else { backoff.next_delay() };
             match self.update_condition(&remote.name, verdict).await {
-                Ok(true) => {}
-                Ok(false) => wait = RETRY_BACKOFF.delay(0),
+                Ok(WriteOutcome::Done) => {}
+                Ok(WriteOutcome::Conflict) => wait = RETRY_BACKOFF.delay(0),
                 Err(error) => {
                     tracing::warn!(name = &*remote.name, %error, "failed to update the Available condition of an APIService");
                 }
             }
+
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 () = service_changes.wait() => backoff.reset(),
@@ -261,12 +274,16 @@ impl AvailabilityProber {
         }
 
         let Ok(list) = response else {
-            self.record_discovery(remote, BackendDiscovery { stale: true, ..remote.discovery_state() });
+            self.mark_discovery_stale(remote);
             return response.map(drop);
         };
         // A backend with an invalid document is still available.
         self.record_discovery(remote, documents::fetch_all(&self.backends, remote, list).await);
         Ok(())
+    }
+
+    fn mark_discovery_stale(&self, remote: &RemoteApiService) {
+        self.record_discovery(remote, BackendDiscovery { stale: true, ..remote.discovery_state() });
     }
 
     fn record_discovery(&self, remote: &RemoteApiService, discovery_state: BackendDiscovery) {
@@ -275,39 +292,43 @@ impl AvailabilityProber {
         }
     }
 
-    /// Updates the `Available` condition if needed. Returns whether it is now current.
-    async fn update_condition(&self, name: &str, verdict: Availability) -> Result<bool, kube::Error> {
+    /// Updates the `Available` condition if needed.
+    async fn update_condition(&self, name: &str, verdict: Availability) -> Result<WriteOutcome, kube::Error> {
         let now = rfc3339(self.context.clock.now());
         let Some(found) = self.api_services.get(name).and_then(|found| found.value()) else {
-            return Ok(true);
+            return Ok(WriteOutcome::Done);
         };
-        let Some(conditions) = verdict.updated_conditions(&found, &now) else { return Ok(true) };
-        let is_lost = !verdict.available && availability::is_available(&found);
+        let Some(conditions) = verdict.updated_conditions(&found, &now) else {
+            return Ok(WriteOutcome::Done);
+        };
+        let was_available = availability::is_available(&found);
+
         let mut found = Arc::unwrap_or_clone(found);
         found["status"]["conditions"] = conditions;
         tracing::info!(name, available = verdict.available, verdict.reason, verdict.message, "an APIService");
-        let written = self.send("PUT", &format!("{PATH}/{name}/status"), &found).await?;
+        let outcome = self.send("PUT", &format!("{PATH}/{name}/status"), &found).await?;
+
         if !verdict.available {
-            UNAVAILABLE_API_SERVICES.with([name, verdict.reason]).add((is_lost && written).into());
+            let became_unavailable = was_available && outcome == WriteOutcome::Done;
+            UNAVAILABLE_API_SERVICES.with([name, verdict.reason]).add(became_unavailable.into());
         }
-        Ok(written)
+        Ok(outcome)
     }
 
-    /// Replaces the spec of an APIService.
-    async fn replace_spec(&self, name: &str, api_service: Value) -> Result<bool, kube::Error> {
+    async fn replace_spec(&self, name: &str, api_service: Value) -> Result<WriteOutcome, kube::Error> {
         let Some(found) = self.api_services.get(name).and_then(|found| found.value()) else {
-            return Ok(true);
+            return Ok(WriteOutcome::Done);
         };
         let mut found = Arc::unwrap_or_clone(found);
         found["spec"] = api_service["spec"].clone();
         self.send("PUT", &format!("{PATH}/{name}"), &found).await
     }
 
-    /// Writes an APIService. Returns `false` after a conflict, which calls for another pass.
-    async fn send(&self, method: &str, path: &str, object: &Value) -> Result<bool, kube::Error> {
+    async fn send(&self, method: &str, path: &str, object: &Value) -> Result<WriteOutcome, kube::Error> {
         match self.context.client.request::<Value>(loopback::json_request(method, path, object)).await {
-            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(false),
-            reply => reply.map(|_| true),
+            Ok(_) => Ok(WriteOutcome::Done),
+            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(WriteOutcome::Conflict),
+            Err(error) => Err(error),
         }
     }
 }

@@ -23,6 +23,7 @@ pub fn merge<'a>(
     for remote in remotes {
         by_group.entry(&remote.group).or_default().push(remote);
     }
+
     let mut all: Vec<(i64, GroupDiscovery)> = Vec::new();
     for group in catalog.groups().into_iter().filter(|group| !group.resources().is_empty()) {
         let local = group_priority(group.name());
@@ -39,15 +40,29 @@ pub fn merge<'a>(
         let highest = aggregated.iter().map(|remote| remote.group_priority).max().unwrap_or_default();
         all.push((highest, merge_group(group, None, &aggregated)));
     }
-    let name = |discovery: &GroupDiscovery| discovery.group.str_field("name").to_owned();
-    // Groups of its own that have the same priority stay in their order.
-    all.stable_sort_by(|(a, first), (b, second)| {
-        let custom = *a <= CRD_GROUP_PRIORITY && *b <= CRD_GROUP_PRIORITY;
-        b.cmp(a).then_with(|| if custom { name(first).cmp(&name(second)) } else { Ordering::Equal })
-    });
-    let (core, named): (Vec<_>, Vec<_>) =
-        all.into_iter().map(|(_, discovery)| discovery).partition(|discovery| name(discovery).is_empty());
+
+    all.stable_sort_by(compare_groups);
+    let (core, named): (Vec<_>, Vec<_>) = all
+        .into_iter()
+        .map(|(_, discovery)| discovery)
+        .partition(|discovery| group_name(discovery).is_empty());
     RootDiscovery::new(&core, &named)
+}
+
+/// Higher priorities come first. Ties go by name, except that built-in groups keep the catalog's order.
+fn compare_groups(
+    (a_priority, a): &(i64, GroupDiscovery),
+    (b_priority, b): &(i64, GroupDiscovery),
+) -> Ordering {
+    if a_priority == b_priority && *a_priority <= CRD_GROUP_PRIORITY {
+        group_name(a).cmp(group_name(b))
+    } else {
+        b_priority.cmp(a_priority)
+    }
+}
+
+fn group_name(discovery: &GroupDiscovery) -> &str {
+    discovery.group.str_field("name")
 }
 
 /// A group that aggregated servers serve in part or entirely. `local` is the local part.
@@ -64,14 +79,18 @@ fn merge_group(
             versions.push((CRD_VERSION_PRIORITY, version.clone()));
         }
     }
-    versions
-        .extend(aggregated.iter().map(|remote| (remote.version_priority, remote_version_discovery(remote))));
-    let version_name = |version: &Value| version.str_field("version").to_owned();
-    versions.stable_sort_by(|(a, first), (b, second)| {
-        b.cmp(a).then_with(|| custom::compare(&version_name(second), &version_name(first)))
+    for remote in aggregated {
+        versions.push((remote.version_priority, remote_version_discovery(remote)));
+    }
+
+    versions.stable_sort_by(|(a_priority, a), (b_priority, b)| {
+        b_priority
+            .cmp(a_priority)
+            .then_with(|| custom::compare(b.str_field("version"), a.str_field("version")))
     });
+
     let versions: Vec<Value> = versions.into_iter().map(|(_, version)| version).collect();
-    let names: Vec<String> = versions.iter().map(version_name).collect();
+    let names: Vec<String> = versions.iter().map(|version| version.str_field("version").to_owned()).collect();
     GroupDiscovery::listing(name, &names.iter().map(String::as_str).collect::<Vec<_>>(), versions)
 }
 
@@ -79,5 +98,6 @@ fn remote_version_discovery(remote: &RemoteApiService) -> Value {
     let discovery_state = remote.discovery_state();
     let freshness =
         if discovery_state.stale || discovery_state.resources.is_none() { "Stale" } else { "Current" };
-    json!({"version": &*remote.version, "resources": discovery_state.resources.unwrap_or_else(|| json!([])), "freshness": freshness})
+    let resources = discovery_state.resources.unwrap_or_else(|| json!([]));
+    json!({"version": &*remote.version, "resources": resources, "freshness": freshness})
 }

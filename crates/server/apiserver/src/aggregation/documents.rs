@@ -1,12 +1,11 @@
 //! Converts and merges the discovery and OpenAPI documents of aggregated API servers.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
-use small_code::CollectBTree;
 
 use super::client::BackendClient;
 use super::remote::{BackendDiscovery, RemoteApiService};
@@ -82,20 +81,22 @@ fn published_resources(remote: &RemoteApiService, groups: &Value) -> Option<Valu
 
 /// The well-typed fields of a resource or subresource in aggregated discovery.
 fn keep_discovery_fields(entry: &Value) -> Value {
-    let kind = |kind: &Value| json!({"group": kind.str_field("group"), "version": kind.str_field("version"), "kind": kind.str_field("kind")});
-
     // Old clients crash on an entry without it.
-    let mut kept = json!({"responseKind": kind(&entry["responseKind"])});
+    let mut kept = json!({"responseKind": keep_kind_fields(&entry["responseKind"])});
     for (field, value) in entry.as_object().into_iter().flatten() {
         kept[field] = match field.as_str() {
             "resource" | "subresource" | "singularResource" | "scope" if value.is_string() => value.clone(),
             "verbs" | "shortNames" | "categories" => keep_strings(value),
             "subresources" => value.array_or_empty().iter().map(keep_discovery_fields).collect(),
-            "acceptedTypes" => value.array_or_empty().iter().map(kind).collect(),
+            "acceptedTypes" => value.array_or_empty().iter().map(keep_kind_fields).collect(),
             _ => continue,
         };
     }
     kept
+}
+
+fn keep_kind_fields(kind: &Value) -> Value {
+    json!({"group": kind.str_field("group"), "version": kind.str_field("version"), "kind": kind.str_field("kind")})
 }
 
 fn keep_strings(list: &Value) -> Value {
@@ -106,41 +107,49 @@ fn keep_strings(list: &Value) -> Value {
 fn to_aggregated_resources(remote: &RemoteApiService, list: &Value) -> Value {
     let mut all: Vec<Value> = Vec::new();
     for entry in list.array_field("resources").iter().take(MAX_RESOURCES) {
-        let field_or = |pointer: &str, other: &str| match entry.str_at(pointer) {
-            "" => other.to_owned(),
-            own => own.to_owned(),
-        };
-        let kind = json!({
-            "group": field_or("/group", &remote.group), "version": field_or("/version", &remote.version), "kind": entry.str_field("kind"),
-        });
+        let group = field_or(entry, "group", &remote.group);
+        let version = field_or(entry, "version", &remote.version);
+        let kind = json!({"group": group, "version": version, "kind": entry.str_field("kind")});
         let scope = if entry["namespaced"] == true { "Namespaced" } else { "Cluster" };
         let (resource, subresource) = match entry.str_field("name").split_once('/') {
             Some((resource, subresource)) => (resource, Some(subresource)),
             None => (entry.str_field("name"), None),
         };
-        let known = all.iter().position(|one| one["resource"] == resource);
-        let at = known.unwrap_or_else(|| {
+
+        // A subresource may be listed before its resource, or without it.
+        let position = all.iter().position(|known| known["resource"] == resource).unwrap_or(all.len());
+        if position == all.len() {
             all.push(json!({"resource": resource, "responseKind": {}, "scope": scope, "verbs": []}));
-            all.len() - 1
-        });
-        let own = &mut all[at];
-        if let Some(subresource) = subresource {
-            let sub = json!({"subresource": subresource, "responseKind": kind, "verbs": keep_strings(&entry["verbs"])});
-            match own["subresources"].as_array_mut() {
-                Some(subs) => subs.push(sub),
-                None => own["subresources"] = json!([sub]),
+        }
+        let converted = &mut all[position];
+
+        if let Some(name) = subresource {
+            let verbs = keep_strings(&entry["verbs"]);
+            let subresource = json!({"subresource": name, "responseKind": kind, "verbs": verbs});
+            match converted["subresources"].as_array_mut() {
+                Some(subresources) => subresources.push(subresource),
+                None => converted["subresources"] = json!([subresource]),
             }
             continue;
         }
-        own["responseKind"] = kind;
-        own["singularResource"] = field_or("/singularName", &entry.str_field("kind").to_lowercase()).into();
+
+        converted["responseKind"] = kind;
+        converted["singularResource"] =
+            field_or(entry, "singularName", &entry.str_field("kind").to_lowercase()).into();
         for field in ["verbs", "shortNames", "categories"] {
             if entry[field].is_array() {
-                own[field] = keep_strings(&entry[field]);
+                converted[field] = keep_strings(&entry[field]);
             }
         }
     }
     all.into()
+}
+
+fn field_or<'a>(entry: &'a Value, field: &str, default: &'a str) -> &'a str {
+    match entry.str_field(field) {
+        "" => default,
+        value => value,
+    }
 }
 
 /// The URL of this version's OpenAPI v3 document, from the backend's index.
@@ -156,12 +165,15 @@ struct OpenApiPart {
 }
 
 fn extract_part(remote: &RemoteApiService, document: &Value) -> OpenApiPart {
-    let own = remote.path();
-    let below = format!("{}/", remote.path());
-    let paths = document["paths"].as_object().into_iter().flatten();
-    let paths = paths.filter(|(path, _)| **path == own || path.starts_with(&below));
-    let mut paths: Map<String, Value> =
-        paths.map(|(path, item)| (path.clone(), item.clone())).collect_btree();
+    let version_path = remote.path();
+    let prefix = format!("{version_path}/");
+    let mut paths = Map::new();
+    for (path, item) in document["paths"].as_object().into_iter().flatten() {
+        if *path == version_path || path.starts_with(&prefix) {
+            paths.insert(path.clone(), item.clone());
+        }
+    }
+
     let mut budget = MAX_INLINED_BYTES;
     for item in paths.values_mut() {
         inline_parameters(item, &document["parameters"], &mut budget);
@@ -170,7 +182,12 @@ fn extract_part(remote: &RemoteApiService, document: &Value) -> OpenApiPart {
         }
     }
 
-    let mut wanted = BTreeSet::new();
+    let definitions = referenced_definitions(&paths, document);
+    OpenApiPart { paths, definitions }
+}
+
+/// The definitions that `paths` refer to, directly or through other definitions.
+fn referenced_definitions(paths: &Map<String, Value>, document: &Value) -> Map<String, Value> {
     let mut unvisited: Vec<&Value> = paths.values().collect();
     let mut definitions = Map::new();
     while let Some(value) = unvisited.pop() {
@@ -178,10 +195,10 @@ fn extract_part(remote: &RemoteApiService, document: &Value) -> OpenApiPart {
             Value::Array(values) => unvisited.extend(values),
             Value::Object(fields) => {
                 unvisited.extend(fields.values());
-                let name =
-                    fields.get("$ref").and_then(Value::as_str).and_then(|at| at.strip_prefix(DEFINITIONS));
-                let Some(name) = name.filter(|name| wanted.insert((*name).to_owned())) else { continue };
-                if let Some(definition) = document["definitions"].get(name) {
+                if let Some(name) = referenced_name(fields)
+                    && !definitions.contains_key(name)
+                    && let Some(definition) = document["definitions"].get(name)
+                {
                     definitions.insert(name.to_owned(), definition.clone());
                     unvisited.push(definition);
                 }
@@ -189,7 +206,11 @@ fn extract_part(remote: &RemoteApiService, document: &Value) -> OpenApiPart {
             _ => {}
         }
     }
-    OpenApiPart { paths, definitions }
+    definitions
+}
+
+fn referenced_name(schema: &Map<String, Value>) -> Option<&str> {
+    schema.get("$ref")?.as_str()?.strip_prefix(DEFINITIONS)
 }
 
 /// Replaces the references of a path or an operation to its document's `shared` parameters, which the merged document lacks.
@@ -211,21 +232,18 @@ const DEFINITIONS: &str = "#/definitions/";
 /// Merges one backend's part. A definition whose name is taken by a different one is renamed.
 fn merge_part(merged: &mut Value, part: OpenApiPart) {
     let OpenApiPart { mut paths, definitions } = part;
-    let renamed: BTreeSet<String> = definitions
-        .iter()
-        .filter(|(name, new)| match merged["definitions"].get(name.as_str()) {
-            Some(known) => known != *new,
+    let mut new_names = BTreeMap::new();
+    for (name, definition) in &definitions {
+        let is_taken = match merged["definitions"].get(name) {
+            Some(known) => known != definition,
             None => is_built_in_definition(name),
-        })
-        .map(|(name, _)| name.clone())
-        .collect_btree();
-    let taken: BTreeSet<String> =
-        merged["definitions"].as_object().into_iter().flatten().map(|(name, _)| name.clone()).collect_btree();
-    let free = |name: &str| {
-        let mut names = (2..).map(|count| format!("{name}_v{count}"));
-        names.find(|name| !taken.contains(name)).unwrap_or_default()
-    };
-    let name_of = |name: &str| if renamed.contains(name) { free(name) } else { name.to_owned() };
+        };
+        if is_taken {
+            new_names.insert(name.clone(), unused_name(&merged["definitions"], name));
+        }
+    }
+
+    let name_of = |name: &str| new_names.get(name).map_or(name, String::as_str).to_owned();
     let target_of = |name: &str| format!("{DEFINITIONS}{}", name_of(name));
     for item in paths.values_mut() {
         rewrite_references(item, &target_of);
@@ -239,6 +257,11 @@ fn merge_part(merged: &mut Value, part: OpenApiPart) {
     }
 }
 
+fn unused_name(definitions: &Value, name: &str) -> String {
+    let mut candidates = (2..).map(|count| format!("{name}_v{count}"));
+    candidates.find(|candidate| definitions.get(candidate).is_none()).unwrap_or_default()
+}
+
 /// Points each reference to a definition at the `target_of` its name.
 pub(super) fn rewrite_references(value: &mut Value, target_of: &dyn Fn(&str) -> String) {
     match value {
@@ -248,8 +271,7 @@ pub(super) fn rewrite_references(value: &mut Value, target_of: &dyn Fn(&str) -> 
             }
         }
         Value::Object(fields) => {
-            let name = fields.get("$ref").and_then(Value::as_str).and_then(|at| at.strip_prefix(DEFINITIONS));
-            if let Some(target) = name.map(target_of) {
+            if let Some(target) = referenced_name(fields).map(target_of) {
                 fields.insert("$ref".to_owned(), target.into());
             }
             for value in fields.values_mut() {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use offload::RwLock;
-use small_code::CollectBTree;
 
 use super::discovery;
 use super::local::{GROUP, PLURAL};
@@ -13,7 +12,7 @@ use super::remote::RemoteApiService;
 use crate::catalog::Catalog;
 use crate::discovery::RootDiscovery;
 use crate::types::RequestInfo;
-use crate::watch::{Cache, CachedObject, ResourceCache, Selection};
+use crate::watch::{Cache, ResourceCache, Selection};
 
 /// By group and version.
 type RemoteApiServices = BTreeMap<(Arc<str>, Arc<str>), Arc<RemoteApiService>>;
@@ -28,8 +27,11 @@ pub struct ApiServiceIndex {
     discovery_generation: AtomicU64,
 }
 
-/// The revision of an APIService, and its backend unless it is local.
-type IndexEntry = (u64, Option<Arc<RemoteApiService>>);
+struct IndexEntry {
+    revision: u64,
+    /// `None` for a local APIService.
+    remote: Option<Arc<RemoteApiService>>,
+}
 
 /// All APIServices at one revision.
 #[derive(Clone, Default)]
@@ -37,8 +39,31 @@ struct Snapshot {
     /// The latest change that it includes.
     changed_at: u64,
     /// All APIServices by name; most are local.
-    read: Arc<BTreeMap<String, IndexEntry>>,
+    by_name: Arc<BTreeMap<String, IndexEntry>>,
     remotes: Arc<RemoteApiServices>,
+}
+
+impl Snapshot {
+    /// Parses only the APIServices that have changed since this snapshot.
+    fn refreshed(&self, cache: &ResourceCache, changed_at: u64) -> Snapshot {
+        let mut by_name = BTreeMap::new();
+        for object in cache.list(&Selection::all("")) {
+            let remote = match self.by_name.get(object.name()) {
+                Some(known) if known.revision == object.revision => known.remote.clone(),
+                outdated => {
+                    let before = outdated.and_then(|entry| entry.remote.as_deref());
+                    object.value().and_then(|value| RemoteApiService::parse(&value, before)).map(Arc::new)
+                }
+            };
+            by_name.insert(object.name().to_owned(), IndexEntry { revision: object.revision, remote });
+        }
+
+        let mut remotes = RemoteApiServices::new();
+        for remote in by_name.values().filter_map(|entry| entry.remote.clone()) {
+            remotes.insert((remote.group.clone(), remote.version.clone()), remote);
+        }
+        Snapshot { changed_at, by_name: Arc::new(by_name), remotes: Arc::new(remotes) }
+    }
 }
 
 /// The merged discovery documents, valid until one of their inputs changes.
@@ -60,29 +85,14 @@ impl ApiServiceIndex {
         if snapshot.changed_at == cache.changed_at() {
             return snapshot;
         }
+
         // Serialized: otherwise two readers could create separate discovery state for one new backend.
         let mut snapshot = self.snapshot.write();
         // Read before the list, so that a concurrent change causes another read.
         let changed_at = cache.changed_at();
-        if snapshot.changed_at == changed_at {
-            return snapshot.clone();
+        if snapshot.changed_at != changed_at {
+            *snapshot = snapshot.refreshed(cache, changed_at);
         }
-        let read = |object: Arc<CachedObject>| {
-            let known = snapshot.read.get(object.name());
-            let remote = match known {
-                Some((revision, remote)) if *revision == object.revision => remote.clone(),
-                _ => {
-                    let before = known.and_then(|(_, remote)| remote.as_deref());
-                    object.value().and_then(|value| RemoteApiService::parse(&value, before)).map(Arc::new)
-                }
-            };
-            (object.name().to_owned(), (object.revision, remote))
-        };
-        let read: BTreeMap<_, _> = cache.list(&Selection::all("")).into_iter().map(read).collect_btree();
-        let remotes = read.values().filter_map(|(_, remote)| remote.clone());
-        let remotes =
-            remotes.map(|remote| ((remote.group.clone(), remote.version.clone()), remote)).collect_btree();
-        *snapshot = Snapshot { changed_at, read: Arc::new(read), remotes: Arc::new(remotes) };
         snapshot.clone()
     }
 
@@ -106,6 +116,7 @@ impl ApiServiceIndex {
         if info.is_resource {
             return self.find(&info.api_group, &info.api_version);
         }
+
         let path: Vec<&str> = info.path.trim_matches('/').split('/').collect();
         match path.as_slice() {
             ["api", version] => self.find("", version),
@@ -125,16 +136,15 @@ impl ApiServiceIndex {
         if snapshot.remotes.is_empty() {
             return catalog.root_discovery().clone();
         }
-        let merged = self.merged.read();
-        let is_current = |known: &&MergedDiscovery| {
-            Arc::ptr_eq(&known.catalog, catalog)
-                && known.changed_at == snapshot.changed_at
-                && known.discovery_generation == discovery_generation
-        };
-        if let Some(known) = merged.as_ref().filter(is_current) {
+
+        if let Some(known) = &*self.merged.read()
+            && Arc::ptr_eq(&known.catalog, catalog)
+            && known.changed_at == snapshot.changed_at
+            && known.discovery_generation == discovery_generation
+        {
             return known.root.clone();
         }
-        drop(merged);
+
         let root = Arc::new(discovery::merge(catalog, snapshot.remotes.values()));
         let catalog = catalog.clone();
         let changed_at = snapshot.changed_at;

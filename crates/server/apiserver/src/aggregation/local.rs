@@ -64,18 +64,17 @@ pub fn group_priority(group: &str) -> i64 {
 pub fn built_in(catalog: &Catalog) -> Vec<Value> {
     let mut all = Vec::new();
     for group in catalog.groups().into_iter().filter(|group| group.name() != GROUP) {
-        let stored = |version: &str| {
-            let mut of_version = group.resources().iter().filter(|resource| resource.version == version);
-            of_version.any(|resource| resource.storage != Storage::Computed)
-        };
-        let own = |version: &&str| is_built_in(group, version) && stored(version);
-        for (rank, version) in group.versions().into_iter().filter(own).enumerate() {
-            let order = match group.name() {
+        let versions = group
+            .versions()
+            .into_iter()
+            .filter(|version| is_built_in(group, version) && is_stored(group, version));
+        for (rank, version) in versions.enumerate() {
+            let priority = match group.name() {
                 "" => 1,
-                // The preferred one comes first.
+                // The preferred version comes first.
                 _ => 15 * i64::try_from(group.versions().len() - rank).unwrap_or(1),
             };
-            all.push(new_api_service(group.name(), version, order, "onstart"));
+            all.push(new_api_service(group.name(), version, priority, "onstart"));
         }
     }
     all
@@ -100,6 +99,13 @@ pub fn crd_api_service(group: &str, version: &str) -> Value {
 fn is_built_in(group: &Group, version: &str) -> bool {
     let mut of_version = group.resources().iter().filter(|resource| resource.version == version);
     of_version.any(|resource| resource.defined.is_none())
+}
+
+fn is_stored(group: &Group, version: &str) -> bool {
+    group
+        .resources()
+        .iter()
+        .any(|resource| resource.version == version && resource.storage != Storage::Computed)
 }
 
 fn new_api_service(group: &str, version: &str, order: i64, managed: &str) -> Value {

@@ -43,9 +43,10 @@ pub async fn forward(
         let message = format!("service unavailable: APIService {:?}: {why}", &*remote.name);
         return Err(ApiError::service_unavailable(message));
     }
+
     let (mut parts, body) = request.into_parts();
     let upgrading = upgrade::requested(&parts.headers).is_some();
-    let client = upgrading.then(|| take_upgrade(&mut parts, &body)).transpose()?;
+    let client = if upgrading { Some(take_upgrade(&mut parts, &body)?) } else { None };
     let mut outgoing = backend_request(backends, parts, body)?;
 
     let is_long_running = upgrading || streams::is_long_running(&info);
@@ -72,6 +73,7 @@ pub async fn forward(
             return Err(ApiError::service_unavailable(unreachable_error(upgrading, &error).message()));
         }
     };
+
     if let (Some(client), Some(backend)) = (client, upgraded) {
         let relaying = relay_upgraded(client, backend, permit, None);
         backends.lifecycle.spawn_until_shutdown(relaying);
@@ -121,6 +123,7 @@ fn check_status(response: &Response<Body>, upgrading: bool) -> Result<(), ApiErr
             status.as_u16()
         )));
     }
+
     if status.is_redirection() && response.headers().contains_key(LOCATION) {
         let message = "the backend attempted to redirect this request, which is not permitted";
         return Err(ApiError::new(Reason::Unknown, message).with_code(StatusCode::BAD_GATEWAY.as_u16()));

@@ -8,7 +8,7 @@ use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use http::Request;
-use http::header::{ACCEPT, HOST, HeaderMap, HeaderValue};
+use http::header::{ACCEPT, HOST, HeaderValue};
 use offload::Mutex;
 use serde_json::Value;
 
@@ -75,6 +75,7 @@ impl RemoteApiService {
                 Arc::new(Backend { endpoint, insecure_skip_verify, discovery_state: Mutex::default() })
             }),
         };
+
         Some(RemoteApiService {
             name: meta::name(api_service).into(),
             uid: meta::uid(api_service).into(),
@@ -89,8 +90,10 @@ impl RemoteApiService {
     }
 
     pub fn discovery_state(&self) -> BackendDiscovery {
-        let discovery_state = |backend: &Arc<Backend>| backend.discovery_state.lock().clone();
-        self.backend.as_ref().map(discovery_state).unwrap_or_default()
+        match &self.backend {
+            Ok(backend) => backend.discovery_state.lock().clone(),
+            Err(_) => BackendDiscovery::default(),
+        }
     }
 
     /// Records what the backend published. Returns whether that changed.
@@ -144,30 +147,30 @@ impl RemoteApiService {
     pub async fn get(&self, client: &BackendClient, path: &str) -> anyhow::Result<Bytes> {
         let url = self.backend.as_ref().map(|backend| backend.endpoint.url.trim_end_matches('/'));
         let url = format!("{}{path}", url.unwrap_or("https://"));
-        let failed = |why: &str| anyhow!("failing or missing response from {url}: {why}");
-        let requesting = async {
-            let mut headers = HeaderMap::new();
-            let media = if path == "/apis" { AGGREGATED_DISCOVERY } else { "application/json" };
-            headers.insert(ACCEPT, HeaderValue::from_static(media));
-            let mut request = Request::new(full(Bytes::new()));
-            *request.uri_mut() = path.parse().map_err(|error| failed(&format!("{error}")))?;
-            *request.headers_mut() = headers;
-            let user = UserInfo::new("system:kube-aggregator", &["system:masters"]);
-            let sent = self.send(client, user, request, DISCOVERY_TIMEOUT).await;
-            let response = sent.map_err(|why| failed(&format!("Get \"{url}\": {why}")))?.response;
-            let status = response.status();
-            if !status.is_success() {
-                return Err(failed(&format!("bad status from {url}: {}", status.as_u16())));
-            }
-            client
-                .routes
-                .responses
-                .read(response.into_body(), MAX_RESPONSE_BYTES)
-                .await
-                .map_err(|error| failed(&error.to_string()))
-        };
-        let outcome = tokio::time::timeout(DISCOVERY_TIMEOUT, requesting).await;
-        outcome.unwrap_or_else(|_| Err(anyhow!("timed out waiting for {url}")))
+
+        match tokio::time::timeout(DISCOVERY_TIMEOUT, self.fetch_document(client, path, &url)).await {
+            Ok(Ok(document)) => Ok(document),
+            Ok(Err(why)) => Err(anyhow!("failing or missing response from {url}: {why}")),
+            Err(_) => Err(anyhow!("timed out waiting for {url}")),
+        }
+    }
+
+    /// `url` is only for messages.
+    async fn fetch_document(&self, client: &BackendClient, path: &str, url: &str) -> anyhow::Result<Bytes> {
+        let media = if path == "/apis" { AGGREGATED_DISCOVERY } else { "application/json" };
+        let mut request = Request::new(full(Bytes::new()));
+        *request.uri_mut() = path.parse()?;
+        request.headers_mut().insert(ACCEPT, HeaderValue::from_static(media));
+
+        let user = UserInfo::new("system:kube-aggregator", &["system:masters"]);
+        let sent = self.send(client, user, request, DISCOVERY_TIMEOUT).await;
+        let response = sent.map_err(|why| anyhow!("Get \"{url}\": {why}"))?.response;
+        if !response.status().is_success() {
+            return Err(anyhow!("bad status from {url}: {}", response.status().as_u16()));
+        }
+
+        let document = client.routes.responses.read(response.into_body(), MAX_RESPONSE_BYTES).await;
+        document.map_err(|error| anyhow!("{error}"))
     }
 }
 

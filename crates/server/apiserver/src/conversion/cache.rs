@@ -41,6 +41,12 @@ struct Slots {
     last_request_id: u64,
 }
 
+impl Slots {
+    fn is_requested_by(&self, key: &ConversionKey, request_id: u64) -> bool {
+        matches!(self.all.get(key), Some(Slot::Requested(owner)) if *owner == request_id)
+    }
+}
+
 /// Conversions that are finished or in progress.
 pub struct ConversionCache {
     max_bytes: usize,
@@ -65,8 +71,7 @@ impl Drop for ConversionGuard<'_> {
     fn drop(&mut self) {
         let mut slots = self.cache.lock();
         for key in &self.keys {
-            if matches!(slots.all.get(key), Some(Slot::Requested(request_id)) if *request_id == self.request_id)
-            {
+            if slots.is_requested_by(key, self.request_id) {
                 slots.all.remove(key);
             }
         }
@@ -102,10 +107,12 @@ impl ConversionCache {
             cache: self,
             objects,
         };
+
         let Assignment { guard, own, others } = batch.assign();
         batch.convert(&own, &send_request).await?;
         // Released before waiting, since this is what wakes the requests that wait for these conversions.
         drop(guard);
+
         self.wait_for_others(&batch.keys, &others).await;
         let left = batch.missing();
         batch.convert(&left, &send_request).await?;
@@ -117,8 +124,7 @@ impl ConversionCache {
         loop {
             // Created before the check, so that no notification in between is lost.
             let changed = self.changed.notified();
-            let is_open = |(index, owner): &(usize, u64)| matches!(self.lock().all.get(&keys[*index]), Some(Slot::Requested(request_id)) if request_id == owner);
-            if !others.iter().any(is_open) {
+            if !others.iter().any(|(index, owner)| self.lock().is_requested_by(&keys[*index], *owner)) {
                 return;
             }
             changed.await;
@@ -131,8 +137,10 @@ impl ConversionCache {
         if matches!(known, Some(Slot::Known(_))) {
             return;
         }
+
         slots.known.push_back(key.clone());
         slots.bytes += key.state.len() + object.size();
+
         while slots.bytes > self.max_bytes {
             let Some(oldest) = slots.known.pop_front() else { return };
             if let Some(Slot::Known(object)) = slots.all.remove(&oldest) {
@@ -167,6 +175,7 @@ impl<'a> Batch<'a> {
         let mut slots = self.cache.lock();
         slots.last_request_id += 1;
         let request_id = slots.last_request_id;
+
         for (index, key) in self.keys.iter().enumerate() {
             match slots.all.get(key) {
                 Some(Slot::Known(object)) => self.found[index] = Some(object.clone()),
@@ -177,6 +186,7 @@ impl<'a> Batch<'a> {
                 }
             }
         }
+
         let keys = own.iter().map(|index| self.keys[*index].clone()).collect();
         let guard = ConversionGuard { cache: self.cache, request_id, keys };
         Assignment { guard, own, others }
@@ -203,6 +213,7 @@ impl<'a> Batch<'a> {
         if indexes.is_empty() {
             return Ok(());
         }
+
         let converted =
             send_request(indexes.iter().map(|index| self.objects[*index].clone()).collect()).await?;
         for (index, object) in indexes.iter().zip(converted) {

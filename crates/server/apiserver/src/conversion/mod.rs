@@ -70,15 +70,13 @@ impl Converter {
         object: &CachedObject,
         value: Arc<Value>,
     ) -> Result<Arc<Value>, ApiError> {
-        match &call.custom {
-            Some(custom) if !custom.is_current(object, &call.resource.api_version()) => {
-                let shown = self
-                    .to_requested_version(call, vec![Arc::new(object.at_revision(object.revision))])
-                    .await?;
-                decode_stored(&shown[0])
-            }
-            _ => Ok(value),
+        if Converter::is_current(call, object) {
+            return Ok(value);
         }
+
+        let stored = Arc::new(object.at_revision(object.revision));
+        let converted = self.to_requested_version(call, vec![stored]).await?;
+        decode_stored(&converted[0])
     }
 
     /// Stored objects in the version of the call, in stored encoding.
@@ -92,11 +90,13 @@ impl Converter {
         let to_convert: Vec<usize> = (0..objects.len())
             .filter(|at| !objects[*at].is_unreadable() && !custom.is_current(&objects[*at], &desired_version))
             .collect();
+
         let mut rest = &to_convert[..];
         while !rest.is_empty() {
             let sizes = rest.iter().take(BATCH_SIZE).map(|at| objects[*at].size());
             let (chunk, later) = rest.split_at(batch_length(sizes, BATCH_BYTES));
             rest = later;
+
             let stored: Vec<_> = chunk.iter().map(|at| objects[*at].clone()).collect();
             let convert = |stored| self.convert_stored(call, custom, stored);
             let converted = match &*custom.conversion {
@@ -127,6 +127,7 @@ impl Converter {
         if !Converter::uses_webhook(call) {
             return Ok(());
         }
+
         let mut rest = &objects[..batch_length(objects.iter().map(|object| object.size()), bytes)];
         while let Some(batch) = next_batch(&mut rest) {
             self.to_requested_version(call, batch.to_vec()).await?;
@@ -144,14 +145,17 @@ impl Converter {
         if !selection.has_deferred_fields() {
             return Ok(objects);
         }
+
         let mut selected = Vec::new();
         let mut rest = &objects[..];
         while let Some(chunk) = next_batch(&mut rest) {
             tokio::task::yield_now().await;
-            let pairs = chunk.iter().zip(self.to_requested_version(call, chunk.to_vec()).await?);
-            let matching =
-                pairs.filter(|(_, converted)| selection.matches_converted(call.cache_resource(), converted));
-            selected.extend(matching.map(|(stored, _)| stored.clone()));
+            let converted = self.to_requested_version(call, chunk.to_vec()).await?;
+            for (stored, converted) in chunk.iter().zip(converted) {
+                if selection.matches_converted(call.cache_resource(), &converted) {
+                    selected.push(stored.clone());
+                }
+            }
         }
         Ok(selected)
     }
@@ -169,11 +173,13 @@ impl Converter {
             custom.apply_current_schema(object, &mut value);
             values.push(value);
         }
+
         let converted = self.convert(call, custom, values, &call.resource).await?;
-        let converted = objects.iter().zip(converted).map(|(object, value)| {
-            Ok(Arc::new(CachedObject::new(&object.key, storage::encode(&value)?, object.revision)))
-        });
-        converted.collect()
+        let mut encoded = Vec::with_capacity(objects.len());
+        for (object, value) in objects.iter().zip(converted) {
+            encoded.push(Arc::new(CachedObject::new(&object.key, storage::encode(&value)?, object.revision)));
+        }
+        Ok(encoded)
     }
 
     /// An object of the call in the version in which it is to be stored.
@@ -197,9 +203,7 @@ impl Converter {
             self.convert(call, custom, vec![object], storage).await?.pop().unwrap_or_default();
 
         // Upstream applies the storage version's defaults on every read. Here, most reads send the stored bytes.
-        if crate::decode::size_of_defaults(storage, &converted, MAX_READ_DEFAULTS_BYTES)
-            > MAX_READ_DEFAULTS_BYTES
-        {
+        if has_oversized_defaults(storage, &converted) {
             return Err(crate::memory::too_many_values(MAX_READ_DEFAULTS_BYTES));
         }
         structural::apply_defaults(&mut converted, storage.schema.view());
@@ -217,6 +221,7 @@ impl Converter {
         if meta::api_version(object) == into.api_version() {
             return Ok(Cow::Borrowed(object));
         }
+
         let mut converted = self.convert(call, custom, vec![object.clone()], into).await?;
         Ok(Cow::Owned(converted.pop().unwrap_or_default()))
     }
@@ -234,6 +239,7 @@ impl Converter {
         if to_convert.is_empty() {
             return Ok(objects);
         }
+
         match &*custom.conversion {
             Conversion::Rename => {
                 for at in &to_convert {
@@ -254,6 +260,7 @@ impl Converter {
                 }
             }
         }
+
         for at in &to_convert {
             prune(&mut objects[*at], into);
         }
@@ -271,11 +278,13 @@ impl Converter {
         let failed = |why: &dyn std::fmt::Display| anyhow!("failed: {why}");
         let endpoint = hook.endpoint.as_ref().map_err(|why| failed(why))?;
         let review = hook.review.ok_or_else(|| failed(&"no supported conversion review versions"))?;
+
         let uid = self.entropy.uuid();
         // Upstream sends an empty response along, which some webhooks fill in.
         let blank = json!({"uid": "", "convertedObjects": null, "result": {"metadata": {}}});
         let body = json!({"kind": REVIEW, "apiVersion": review, "response": blank,
             "request": {"uid": uid, "desiredAPIVersion": desired_version, "objects": objects}});
+
         // A watch lasts for longer than any request.
         let time_left = call.deadline.saturating_duration_since(Instant::now());
         let timeout =
@@ -285,17 +294,20 @@ impl Converter {
         let response =
             webhook::post(&self.routes, endpoint, &options, body.to_string().into_bytes(), timeout).await;
         let response = response.map_err(|error| failed(&error))?;
+
         let converted = parse_review_response(&response, review, &uid).map_err(|why| failed(&why))?;
         if converted.len() != objects.len() {
             bail!("returned {} objects, expected {}", converted.len(), objects.len());
         }
-        let pairs = objects.iter().zip(converted).enumerate();
-        pairs
-            .map(|(at, (before, after))| {
-                restore_metadata(before, after, desired_version)
-                    .map_err(|invalid| anyhow!(invalid.message_at(at)))
-            })
-            .collect()
+
+        let mut restored = Vec::with_capacity(objects.len());
+        for (index, (before, after)) in objects.iter().zip(converted).enumerate() {
+            match restore_metadata(before, after, desired_version) {
+                Ok(object) => restored.push(object),
+                Err(invalid) => bail!(invalid.message_at(index)),
+            }
+        }
+        Ok(restored)
     }
 }
 
@@ -322,14 +334,13 @@ impl Crd {
         if object.revision >= self.since {
             return;
         }
+
         let version = meta::api_version(value).to_owned();
         let mut versions = self.definition.versions.iter().map(|version| &version.resource);
         if let Some(resource) = versions.find(|resource| resource.api_version() == version) {
             prune(value, resource);
             // The object stays readable, so that it can be made smaller or deleted.
-            if crate::decode::size_of_defaults(resource, value, MAX_READ_DEFAULTS_BYTES)
-                > MAX_READ_DEFAULTS_BYTES
-            {
+            if has_oversized_defaults(resource, value) {
                 return tracing::warn!(key = %object.key, "omitted the defaults of a CRD, which are too large for an object");
             }
             structural::apply_defaults(value, resource.schema.view());
@@ -337,11 +348,16 @@ impl Crd {
     }
 }
 
+fn has_oversized_defaults(resource: &Resource, object: &Value) -> bool {
+    crate::decode::size_of_defaults(resource, object, MAX_READ_DEFAULTS_BYTES) > MAX_READ_DEFAULTS_BYTES
+}
+
 /// Prunes without warnings, since no client wrote these fields.
 fn prune(value: &mut Value, resource: &Resource) {
     drop(structural::prune(value, resource.schema.view()));
 }
 
+/// As in upstream's `getConvertedObjectsFromResponse`, only a v1 response must echo the kind and the UID.
 fn parse_review_response(bytes: &[u8], review: &str, uid: &str) -> anyhow::Result<Vec<Value>> {
     let mut reply = webhook::decode_response(bytes)?;
     if !reply.is_object() {
@@ -354,6 +370,7 @@ fn parse_review_response(bytes: &[u8], review: &str, uid: &str) -> anyhow::Resul
             bail!("expected webhook response of {review}, Kind={REVIEW}, got {version}, Kind={kind}");
         }
     }
+
     let response = &mut reply["response"];
     if !response.is_object() {
         bail!("no response provided");
@@ -367,6 +384,7 @@ fn parse_review_response(bytes: &[u8], review: &str, uid: &str) -> anyhow::Resul
         (status, "") => bail!("response.result.status was '{status}', not 'Success'"),
         (_, message) => bail!("{message}"),
     }
+
     match response["convertedObjects"].take() {
         Value::Array(objects) => Ok(objects),
         Value::Null => Ok(Vec::new()),
@@ -394,45 +412,54 @@ impl InvalidConversion {
     }
 }
 
-/// Restores a converted object's metadata, except labels and annotations. Fails if its identity changed.
+/// A conversion must return the same object, in the desired version.
+fn validate_identity(before: &Value, after: &Value, desired_version: &str) -> Result<(), InvalidConversion> {
+    let invalid = |why: String| Err(InvalidConversion::Object(why));
+    if !after.is_object() {
+        return invalid("it is not an object".to_owned());
+    }
+
+    let version = meta::api_version(after);
+    if version != desired_version {
+        return invalid(format!("invalid groupVersion (expected {desired_version}, received {version})"));
+    }
+    let expected = meta::kind(before);
+    let kind = meta::kind(after);
+    if kind != expected {
+        return invalid(format!("invalid kind (expected {expected}, received {kind})"));
+    }
+
+    for (field, old, new) in [
+        ("name", meta::name(before), meta::name(after)),
+        ("namespace", meta::namespace(before), meta::namespace(after)),
+        ("UID", meta::uid(before), meta::uid(after)),
+    ] {
+        if old != new {
+            return invalid(format!("must have the same {field}: {old} != {new}"));
+        }
+    }
+    Ok(())
+}
+
+/// Restores a converted object's metadata, except labels and annotations, like upstream's `restoreObjectMeta`. Fails if
+/// its identity changed.
 fn restore_metadata(
     before: &Value,
     mut after: Value,
     desired_version: &str,
 ) -> Result<Value, InvalidConversion> {
-    let invalid = |why: String| Err(InvalidConversion::Object(why));
-    if !after.is_object() {
-        return invalid("it is not an object".to_owned());
-    }
-    let version = meta::api_version(&after);
-    if version != desired_version {
-        return invalid(format!("invalid groupVersion (expected {desired_version}, received {version})"));
-    }
-    let expected = meta::kind(before);
-    let kind = meta::kind(&after);
-    if kind != expected {
-        return invalid(format!("invalid kind (expected {expected}, received {kind})"));
-    }
-    for (what, of) in
-        [("name", meta::name as fn(&Value) -> &str), ("namespace", meta::namespace), ("UID", meta::uid)]
-    {
-        if of(before) != of(&after) {
-            return invalid(format!("must have the same {what}: {} != {}", of(before), of(&after)));
-        }
-    }
+    validate_identity(before, &after, desired_version)?;
+    let Some(returned) = after.get_mut("metadata") else {
+        return Err(InvalidConversion::Metadata("missing metadata in converted object".to_owned()));
+    };
+    let Value::Object(returned) = returned else {
+        return Err(InvalidConversion::Metadata("invalid metadata in converted object".to_owned()));
+    };
+
     let mut metadata = meta::metadata(before).cloned().unwrap_or_default();
-    match after.get_mut("metadata").map(Value::take) {
-        Some(Value::Object(mut new)) => {
-            for field in ["labels", "annotations"] {
-                let new = new.remove(field).unwrap_or_default();
-                adopt_metadata_map(&mut metadata, field, new)
-                    .map_err(|error| InvalidConversion::Metadata(error.to_string()))?;
-            }
-        }
-        Some(_) => {
-            return Err(InvalidConversion::Metadata("invalid metadata in converted object".to_owned()));
-        }
-        None => return Err(InvalidConversion::Metadata("missing metadata in converted object".to_owned())),
+    for field in ["labels", "annotations"] {
+        adopt_metadata_map(&mut metadata, field, returned.remove(field).unwrap_or_default())
+            .map_err(|error| InvalidConversion::Metadata(error.to_string()))?;
     }
     after["metadata"] = Value::Object(metadata);
     Ok(after)
@@ -448,6 +475,7 @@ fn adopt_metadata_map(metadata: &mut Map<String, Value>, field: &str, new: Value
         Value::Object(new) => new,
         _ => bail!("invalid metadata.{field} in converted object"),
     };
+
     if let Some((key, _)) = new.iter().find(|(_, value)| !value.is_string()) {
         bail!("metadata.{field}[{key}] must be a string in converted object");
     }
@@ -463,6 +491,7 @@ fn adopt_metadata_map(metadata: &mut Map<String, Value>, field: &str, new: Value
             bail!(api_machinery::field::aggregate(&errors));
         }
     }
+
     metadata.insert(field.to_owned(), Value::Object(new));
     Ok(())
 }

@@ -110,7 +110,7 @@ struct CidrRange {
     revision: u64,
 }
 
-/// A snapshot of the ServiceCIDRs, the IPAddresses, and a stock API server's bitmaps.
+/// A snapshot of the ServiceCIDRs, the IPAddresses, and an upstream API server's bitmaps.
 pub(super) struct Addresses {
     ip_addresses: Arc<ResourceCache>,
     pub bitmaps: Bitmaps,
@@ -125,6 +125,7 @@ impl Addresses {
     pub async fn snapshot(allocator: &ServiceAllocator) -> Result<Addresses, ApiError> {
         let (_, bitmaps) =
             futures::future::try_join(allocator.cache.catch_up(), Bitmaps::read(&allocator.backend)).await?;
+
         let objects = required_cache(&allocator.cache, GROUP, "servicecidrs")?;
         let prefix = storage_keys::prefix(objects.resource());
         let mut sources = Vec::new();
@@ -160,25 +161,29 @@ impl Addresses {
         service: &mut Value,
         based_on: &mut BTreeMap<String, u64>,
     ) -> Result<(), ApiError> {
-        let list = |field: &str| -> Vec<String> {
-            let spec = service.get("spec").unwrap_or(&Value::Null);
-            spec.array_field(field).iter().filter_map(Value::as_str).map(str::to_owned).collect()
-        };
-        let mut addresses = list("clusterIPs");
+        let mut addresses = spec_strings(service, "clusterIPs");
         if addresses.first().is_some_and(|first| first == "None") {
             return Ok(());
         }
-        for (index, family) in list("ipFamilies").iter().enumerate() {
+
+        for (index, family) in spec_strings(service, "ipFamilies").iter().enumerate() {
             let source = match addresses.get(index) {
-                Some(chosen) => match chosen.parse() {
-                    Ok(address) if write.before.addresses.contains(&address) => continue,
-                    Ok(address) => self.check_requested(address, write.dry_run),
-                    Err(_) => Err(AddressError::MismatchedNetwork),
+                Some(chosen) => {
+                    let checked = match chosen.parse() {
+                        Ok(address) if write.before.addresses.contains(&address) => continue,
+                        Ok(address) => self.check_requested(address, write.dry_run),
+                        Err(_) => Err(AddressError::MismatchedNetwork),
+                    };
+                    checked.map_err(|why| {
+                        let why = format!("failed to allocate IP {chosen}: {why}");
+                        allocation_error(
+                            service,
+                            &Path::new("spec").child("clusterIPs"),
+                            addresses.clone(),
+                            why,
+                        )
+                    })?
                 }
-                .map_err(|why| {
-                    let why = format!("failed to allocate IP {chosen}: {why}");
-                    allocation_error(service, &Path::new("spec").child("clusterIPs"), addresses.clone(), why)
-                })?,
                 None => {
                     let (address, source) = self
                         .pick_free(family)
@@ -189,6 +194,7 @@ impl Addresses {
             };
             based_on.insert(source.key.clone(), source.revision);
         }
+
         if let Some(first) = addresses.first() {
             service["spec"]["clusterIP"] = first.as_str().into();
             service["spec"]["clusterIPs"] = addresses.into();
@@ -197,16 +203,21 @@ impl Addresses {
     }
 
     fn pick_free(&self, family: &str) -> Option<(IpAddr, &CidrRange)> {
-        let sources = self.sources.iter().filter(|source| source.range.family() == family);
-        sources.into_iter().find_map(|source| {
+        for source in self.sources.iter().filter(|source| source.range.family() == family) {
             let range = &source.range;
-            let free = |offset| {
-                let address = range.nth(offset)?;
-                let free = !self.reserved_addresses.contains(&address) && !self.is_taken(address);
-                free.then_some((address, source))
-            };
-            pick_upper(&self.entropy, allocatable_offsets(range), static_band_size(range), free)
-        })
+            let picked =
+                pick_upper(&self.entropy, allocatable_offsets(range), static_band_size(range), |offset| {
+                    range.nth(offset).filter(|address| self.is_free_to_pick(*address))
+                });
+            if let Some(address) = picked {
+                return Some((address, source));
+            }
+        }
+        None
+    }
+
+    fn is_free_to_pick(&self, address: IpAddr) -> bool {
+        !self.reserved_addresses.contains(&address) && !self.is_taken(address)
     }
 
     /// The range of a requested address, if the address is free. As upstream, a dry run checks only the range, and has a
@@ -232,19 +243,19 @@ impl Addresses {
     /// The revision of an IPAddress, if its parent is `service`.
     pub fn revision_if_owned(&self, address: IpAddr, service: &str) -> Option<u64> {
         let object = self.ip_addresses.get(&address.to_string())?;
-        let held =
-            object.shared_value().is_some_and(|value| parent_service_key(&value).as_deref() == Some(service));
-        held.then_some(object.revision)
+        let parent = parent_service_key(&*object.shared_value()?)?;
+        (parent == service).then_some(object.revision)
     }
 }
 
-fn is_ready(range: &Value) -> bool {
-    let status = range.get("status").unwrap_or(&Value::Null);
-    let mut conditions = status.array_field("conditions").iter();
-    !meta::is_deleting(range)
-        && conditions.any(|condition| {
-            condition.str_field("type") == "Ready" && condition.str_field("status") == "True"
-        })
+fn spec_strings(service: &Value, field: &str) -> Vec<String> {
+    service["spec"].array_field(field).iter().filter_map(Value::as_str).map(str::to_owned).collect()
+}
+
+fn is_ready(service_cidr: &Value) -> bool {
+    let conditions = service_cidr["status"].array_field("conditions");
+    !meta::is_deleting(service_cidr)
+        && conditions.iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
 #[cfg(test)]

@@ -49,20 +49,24 @@ pub(super) struct Assigned {
 
 impl Assigned {
     pub fn of(service: &Value) -> Assigned {
-        let addresses = service.array_at("/spec/clusterIPs").iter();
-        let addresses = addresses.chain(service.pointer("/spec/clusterIP")).filter_map(Value::as_str);
-        let ports = service.array_at("/spec/ports").iter();
-        let ports =
-            ports.filter_map(|port| port.get("nodePort")).chain(service.pointer("/spec/healthCheckNodePort"));
-        Assigned {
-            // This skips `None`, the cluster IP of a headless Service.
-            addresses: addresses.filter_map(|address| address.parse().ok()).collect_btree(),
-            ports: ports
-                .filter_map(Value::as_u64)
-                .filter_map(|port| u16::try_from(port).ok())
-                .filter(|port| *port != 0)
-                .collect_btree(),
-        }
+        // Parsing skips `None`, the cluster IP of a headless Service.
+        let addresses = service
+            .array_at("/spec/clusterIPs")
+            .iter()
+            .chain(service.pointer("/spec/clusterIP"))
+            .filter_map(|address| address.as_str()?.parse().ok())
+            .collect_btree();
+
+        let ports = service
+            .array_at("/spec/ports")
+            .iter()
+            .filter_map(|port| port.get("nodePort"))
+            .chain(service.pointer("/spec/healthCheckNodePort"))
+            .filter_map(|port| u16::try_from(port.as_u64()?).ok())
+            .filter(|port| *port != 0)
+            .collect_btree();
+
+        Assigned { addresses, ports }
     }
 
     pub fn slots(&self) -> BTreeSet<Slot> {

@@ -1,6 +1,6 @@
-//! The bitmaps from which a stock API server allocates node ports and, up to version 1.33, cluster IPs.
+//! The bitmaps from which an upstream API server allocates node ports and, up to version 1.33, cluster IPs.
 //!
-//! They exist only in a store that a stock server has used. Values that are set in them are not allocated, and values that
+//! They exist only in a store that an upstream server has used. Values that are set in them are not allocated, and values that
 //! are allocated here are set, in upstream's order: before the Service is stored, and cleared after it is gone.
 
 use std::net::IpAddr;
@@ -88,6 +88,7 @@ fn parse_range(text: &str) -> Option<(Slot, u128)> {
         let last = last.parse::<u16>().ok()?;
         return Some((Slot::Port(first), u128::from(last.checked_sub(first)?) + 1));
     }
+
     let range: range::Range = text.parse().ok()?;
     let (unusable, largest) = if range.is_v4() { (2, MAX_V4_BITS) } else { (1, MAX_V6_BITS) };
     Some((Slot::Address(range.nth(1)?), range.size().saturating_sub(unusable).min(largest)))
@@ -103,6 +104,7 @@ impl Bitmap {
                 RangeAllocation { range: object["range"].as_str()?.to_owned(), data }
             }
         };
+
         let (first, size) = parse_range(&range)?;
         data.reverse();
         let key = item.key.clone();
@@ -110,7 +112,7 @@ impl Bitmap {
         Some(Bitmap { key, revision, range, first, size, bits: data, is_changed: false })
     }
 
-    /// As JSON, which a stock server reads too.
+    /// As JSON, which an upstream server reads too.
     fn encode(&self) -> String {
         let data: Vec<u8> = self.bits.iter().rev().copied().skip_while(|byte| *byte == 0).collect();
         let range = json!(self.range);
@@ -122,8 +124,11 @@ impl Bitmap {
 
     /// The bit of a value, if it is in the range.
     pub fn offset(&self, slot: Slot) -> Option<usize> {
-        let offset = slot.number().checked_sub(self.first.number());
-        usize::try_from(offset.filter(|offset| slot.is_same_kind(self.first) && *offset < self.size)?).ok()
+        let offset = slot.number().checked_sub(self.first.number())?;
+        if !slot.is_same_kind(self.first) || offset >= self.size {
+            return None;
+        }
+        usize::try_from(offset).ok()
     }
 
     /// The offsets that may be set.
@@ -151,18 +156,19 @@ pub(super) struct Bitmaps(pub Vec<Bitmap>);
 impl Bitmaps {
     pub async fn read(backend: &StorageBackend) -> Result<Bitmaps, ApiError> {
         let listing = backend.store.list(PREFIX, ListOptions::default()).await.map_err(store_error)?;
-        let known =
-            listing.items.iter().filter(|item| NAMES.iter().any(|name| item.key[PREFIX.len()..] == **name));
-        let decode = |item: &Item| {
-            Bitmap::decode(item).ok_or_else(|| {
-                ApiError::internal(format_args!(
+
+        let mut bitmaps = Vec::new();
+        for item in listing.items.iter().filter(|item| NAMES.contains(&&item.key[PREFIX.len()..])) {
+            let Some(bitmap) = Bitmap::decode(item) else {
+                return Err(ApiError::internal(format_args!(
                     "the stored value of {} is not a RangeAllocation; if no kube-apiserver of upstream uses this etcd, \
                      delete that key",
                     item.key
-                ))
-            })
-        };
-        known.map(decode).collect::<Result<_, _>>().map(Bitmaps)
+                )));
+            };
+            bitmaps.push(bitmap);
+        }
+        Ok(Bitmaps(bitmaps))
     }
 
     /// Whether a value is allocated; `None` if no bitmap covers it.
@@ -170,12 +176,14 @@ impl Bitmaps {
         self.0.iter().find_map(|bitmap| Some(bitmap.get(bitmap.offset(slot)?)))
     }
 
-    /// Writes the changed bitmaps, unless they have changed in the store too.
+    /// Writes the changed bitmaps. Returns false, and writes nothing, if one of them has changed in the store too.
     pub async fn write(&self, backend: &StorageBackend) -> Result<bool, ApiError> {
-        let txn = self.0.iter().filter(|bitmap| bitmap.is_changed).fold(Txn::new(), |txn, bitmap| {
-            txn.when(bitmap.key.clone(), Compare::ModRevision(bitmap.revision))
-                .put(bitmap.key.clone(), bitmap.encode())
-        });
+        let mut txn = Txn::new();
+        for bitmap in self.0.iter().filter(|bitmap| bitmap.is_changed) {
+            txn = txn
+                .when(bitmap.key.clone(), Compare::ModRevision(bitmap.revision))
+                .put(bitmap.key.clone(), bitmap.encode());
+        }
         Ok(txn.ops.is_empty() || backend.commit(txn).await? != Committed::Conflict)
     }
 }
@@ -196,6 +204,7 @@ async fn set_bits(backend: &StorageBackend, slots: &[Slot], allocate: bool) -> R
         if allocate && slots.iter().any(|slot| bitmaps.get(*slot) == Some(true)) {
             return Ok(false);
         }
+
         for bitmap in &mut bitmaps.0 {
             for slot in slots {
                 if let Some(offset) = bitmap.offset(*slot) {

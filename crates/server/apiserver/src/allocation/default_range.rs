@@ -27,6 +27,7 @@ pub async fn declare_ready(context: &ControllerContext, wanted: &Value) -> Resul
         what: format!("the status of ServiceCIDR {NAME}"),
         error: error.to_string(),
     };
+
     let mut object: Value =
         context.client.request(json_request("GET", PATH, &Value::Null)).await.map_err(failed)?;
     if !addresses::ranges(&object).eq(addresses::ranges(wanted)) {
@@ -34,11 +35,13 @@ pub async fn declare_ready(context: &ControllerContext, wanted: &Value) -> Resul
         let flags = &wanted["spec"]["cidrs"];
         tracing::warn!(%found, %flags, "the default ServiceCIDR does not match --service-cluster-ip-range; leaving it unchanged");
     }
+
     let has_condition =
         object.array_at("/status/conditions").iter().any(|condition| condition.str_field("type") == "Ready");
     if has_condition || meta::is_deleting(&object) {
         return Ok(());
     }
+
     object["status"] = json!({"conditions": [{
         "type": "Ready", "status": "True", "reason": "", "message": "Kubernetes default Service CIDR is ready",
         "lastTransitionTime": context.clock.now_rfc3339(),

@@ -56,6 +56,7 @@ impl Allocations {
         let Some(mut reservation) = self.reservation.take() else {
             return commit(self.add_to_txn(txn)).await;
         };
+
         let reserved = Box::pin(reservation.reserve(allocator, self.add_to_txn(txn))).await;
         let (result, is_certain) = match reserved {
             Ok(Some(txn)) => {
@@ -67,6 +68,7 @@ impl Allocations {
             Ok(None) => (Ok(Committed::Conflict), true),
             Err(error) => (Err(error), true),
         };
+
         if is_certain {
             Box::pin(reservation.finish(allocator, *result.as_ref().unwrap_or(&Committed::Conflict))).await;
         }
@@ -81,7 +83,10 @@ impl Allocations {
             let key: Arc<str> = key.into();
             txn = txn.when(key.clone(), Compare::Absent).put(key, value);
         }
-        self.release.into_iter().fold(txn, |txn, key| txn.delete(key))
+        for key in self.release {
+            txn = txn.delete(key);
+        }
+        txn
     }
 }
 
@@ -99,6 +104,7 @@ pub fn set_ip_families(
     if !writes_spec(call) {
         return Ok(());
     }
+
     let configured: Vec<&str> = allocator.ranges().map(|range| range.family()).collect();
     let mut errors = Errors::new();
     api_catalog::resolve_ip_families(new, old, &configured, &mut errors);
@@ -149,19 +155,23 @@ async fn plan_service(
     if new.is_none() && write.before == Assigned::default() {
         return Ok(allocations);
     }
+
     let addresses = Addresses::snapshot(allocator).await?;
-    if let Some(service) = new.as_deref_mut().filter(|service| service["spec"]["type"] != "ExternalName") {
+    if let Some(service) = new.as_deref_mut()
+        && service["spec"]["type"] != "ExternalName"
+    {
         addresses.allocate(&write, service, &mut allocations.unchanged)?;
         ports::allocate(allocator, &addresses.bitmaps, &write, service).await?;
     }
+
     let before = write.before;
     let after = new.as_deref().map(Assigned::of).unwrap_or_default();
     let service = new.as_deref().or(old).unwrap_or(&Value::Null);
     let mut reservation = Reservation { owner: service_key(service), ..Reservation::default() };
+
     for address in after.addresses.difference(&before.addresses) {
-        allocations
-            .allocate
-            .push((addresses::key(*address), addresses::encode_ip_address(allocator, *address, service)?));
+        let ip_address = addresses::encode_ip_address(allocator, *address, service)?;
+        allocations.allocate.push((addresses::key(*address), ip_address));
     }
     // An IPAddress with another parent is left alone.
     for address in before.addresses.difference(&after.addresses) {
@@ -170,6 +180,8 @@ async fn plan_service(
             allocations.release.push(addresses::key(*address));
         }
     }
+
+    // Ports stay in the reservation only if there are too many for the Service's own transaction.
     reservation.new_ports = after.ports.difference(&before.ports).copied().collect();
     if reservation.new_ports.len() <= MAX_INLINE_PORTS {
         for port in reservation.new_ports.drain(..) {
@@ -180,12 +192,16 @@ async fn plan_service(
     if reservation.old_ports.len() <= MAX_INLINE_PORTS {
         allocations.release.extend(reservation.old_ports.drain(..).map(ports::key));
     }
-    let before = before.slots();
-    let after = after.slots();
+
+    let old_slots = before.slots();
+    let new_slots = after.slots();
     let is_covered = |slot: &bitmaps::Slot| addresses.bitmaps.get(*slot).is_some();
-    reservation.new_bits = after.difference(&before).copied().filter(is_covered).collect();
-    reservation.old_bits = before.difference(&after).copied().filter(is_covered).collect();
-    allocations.reservation = (!reservation.is_empty()).then(|| Box::new(reservation));
+    reservation.new_bits = new_slots.difference(&old_slots).copied().filter(is_covered).collect();
+    reservation.old_bits = old_slots.difference(&new_slots).copied().filter(is_covered).collect();
+
+    if !reservation.is_empty() {
+        allocations.reservation = Some(Box::new(reservation));
+    }
     Ok(allocations)
 }
 
@@ -206,6 +222,7 @@ pub async fn preview(
     if !writes_spec(request.call) {
         return Ok(None);
     }
+
     let kind = service.str_at("/spec/type");
     let allocating = async {
         let write = ServiceWrite::new(request.old, request.dry_run);
@@ -219,6 +236,7 @@ pub async fn preview(
         }
         Ok::<Value, ApiError>(service)
     };
+
     match Box::pin(allocating).await {
         Err(error) if error.reason() == Reason::Invalid => Err(error),
         allocated => Ok(allocated.ok()),

@@ -30,34 +30,39 @@ pub(super) fn key(port: u16) -> String {
     format!("{PREFIX}{port}")
 }
 
-pub(super) fn port_of(claim: &Item) -> Option<u16> {
-    claim.key.strip_prefix(PREFIX)?.parse().ok()
+pub(super) fn port_of(allocation: &Item) -> Option<u16> {
+    allocation.key.strip_prefix(PREFIX)?.parse().ok()
 }
 
 pub(super) async fn list_allocations(allocator: &ServiceAllocator) -> Result<Vec<Item>, ApiError> {
-    let mut claims: Vec<Item> = Vec::new();
+    let mut allocations: Vec<Item> = Vec::new();
     loop {
-        let after: Option<Arc<str>> = claims.last().map(|claim| claim.key.clone());
+        let after: Option<Arc<str>> = allocations.last().map(|allocation| allocation.key.clone());
         let options = ListOptions { at: None, limit: PAGE_SIZE, after: after.as_deref() };
         let page = allocator.backend.store.list(PREFIX, options).await.map_err(store_error)?;
-        claims.extend(page.items);
+        allocations.extend(page.items);
         if !page.more {
-            return Ok(claims);
+            return Ok(allocations);
         }
     }
 }
 
 /// Removes an allocation, unless the Service that it names uses the port or is unreadable. Returns whether it did.
-pub(super) async fn remove_if_leaked(allocator: &ServiceAllocator, claim: &Item) -> Result<bool, ApiError> {
-    let owner = String::from_utf8_lossy(&claim.value);
+pub(super) async fn remove_if_leaked(
+    allocator: &ServiceAllocator,
+    allocation: &Item,
+) -> Result<bool, ApiError> {
+    let owner = String::from_utf8_lossy(&allocation.value);
     let service = required_cache(&allocator.cache, "", "services")?.get(&owner);
-    let uses =
-        |service: &Value| port_of(claim).is_some_and(|port| Assigned::of(service).ports.contains(&port));
-    if service.as_ref().is_some_and(|service| service.shared_value().is_none_or(|service| uses(&service))) {
-        return Ok(false);
+    if let Some(service) = &service {
+        let Some(service) = service.shared_value() else { return Ok(false) };
+        if port_of(allocation).is_some_and(|port| Assigned::of(&service).ports.contains(&port)) {
+            return Ok(false);
+        }
     }
+
     let unchanged = service.map_or(Compare::Absent, |service| Compare::ModRevision(service.revision));
-    let txn = storage::delete_txn(&claim.key, claim.mod_revision)
+    let txn = storage::delete_txn(&allocation.key, allocation.mod_revision)
         .when(format!("{}{owner}", prefix_of("", "services")), unchanged)
         .put(REPAIR_KEY, "");
     Ok(allocator.backend.commit(txn).await? != Committed::Conflict)
@@ -90,25 +95,32 @@ struct PortAllocation<'a> {
 impl PortAllocation<'_> {
     async fn is_taken(&mut self, port: u16) -> Result<bool, ApiError> {
         if self.lookups <= MAX_LOOKUPS && !self.taken.contains(&port) {
-            self.lookups += 1;
-            let allocator = self.allocator;
-            let (ports, claims) = if self.lookups > MAX_LOOKUPS {
-                (allocator.node_ports.clone(), list_allocations(allocator).await?)
-            } else {
-                let claim = allocator.backend.store.get(&key(port)).await.map_err(store_error)?;
-                (port..=port, Vec::from_iter(claim))
-            };
-            let in_bitmap = |port: u16| self.bitmaps.get(Slot::Port(port));
-            self.taken.extend(ports.filter(|port| in_bitmap(*port) == Some(true)));
-            for claim in claims {
-                let Some(port) = port_of(&claim) else { continue };
-                // A stock server that deletes a Service clears only its bitmap.
-                if in_bitmap(port) != Some(false) || !remove_if_leaked(allocator, &claim).await? {
-                    self.taken.insert(port);
-                }
-            }
+            self.look_up(port).await?;
         }
         Ok(self.taken.contains(&port))
+    }
+
+    /// Updates `taken` from the store: for this port or, after too many lookups, for all.
+    async fn look_up(&mut self, port: u16) -> Result<(), ApiError> {
+        self.lookups += 1;
+        let allocator = self.allocator;
+        let (ports, allocations) = if self.lookups > MAX_LOOKUPS {
+            (allocator.node_ports.clone(), list_allocations(allocator).await?)
+        } else {
+            let allocation = allocator.backend.store.get(&key(port)).await.map_err(store_error)?;
+            (port..=port, Vec::from_iter(allocation))
+        };
+
+        let in_bitmap = |port: u16| self.bitmaps.get(Slot::Port(port));
+        self.taken.extend(ports.filter(|port| in_bitmap(*port) == Some(true)));
+        for allocation in allocations {
+            let Some(port) = port_of(&allocation) else { continue };
+            // An upstream server that deletes a Service clears only its bitmap.
+            if in_bitmap(port) != Some(false) || !remove_if_leaked(allocator, &allocation).await? {
+                self.taken.insert(port);
+            }
+        }
+        Ok(())
     }
 
     /// Takes a free port. As upstream, a dry run returns a placeholder: the number after the highest one so far.
@@ -118,6 +130,7 @@ impl PortAllocation<'_> {
             self.allocated.insert(port);
             return Ok(Some(port));
         }
+
         while let Some(port) = self.pick() {
             if !self.is_taken(port).await? {
                 self.own.insert(port);
@@ -134,6 +147,7 @@ impl PortAllocation<'_> {
         let first = u128::from(*range.start());
         let size = range.len() as u128;
         let reserved = if size <= 16 { 0 } else { (size / 32).clamp(16, 128) };
+
         pick_upper(&self.allocator.entropy, first..first + size, reserved, |port| {
             // A range may begin at 0, which in a Service means that there is no node port.
             u16::try_from(port)
@@ -154,6 +168,7 @@ impl PortAllocation<'_> {
         if is_taken || self.allocated.contains(&port) {
             return Ok(Some(PortError::Allocated));
         }
+
         self.allocated.insert(port);
         Ok(None)
     }
@@ -172,11 +187,13 @@ impl PortAllocation<'_> {
         // The first request for each port number.
         let requested: BTreeMap<i64, i64> =
             ports.iter().rev().copied().filter(|(_, node_port)| *node_port != 0).collect_btree();
+
         let mut shared: BTreeMap<i64, i64> = BTreeMap::new();
         for (index, (number, sent)) in ports.into_iter().enumerate() {
             if sent == 0 && !fills_missing {
                 continue;
             }
+
             let first = shared.get(&number).copied();
             let mut port = if sent == 0 && !write.is_update {
                 first.or(requested.get(&number).copied()).unwrap_or(0)
@@ -188,19 +205,17 @@ impl PortAllocation<'_> {
             } else {
                 first == Some(port)
             };
+
             if port == 0 {
                 let full = || ApiError::internal("failed to allocate a nodePort: range is full");
                 port = self.take_free().await?.ok_or_else(full)?;
             } else if !is_allocated && let Some(why) = self.take_requested(port).await? {
-                let why = why.to_string();
                 let spec = Path::new("spec");
-                return Err(allocation_error(
-                    service,
-                    &spec.child("ports").index(index).child("nodePort"),
-                    port,
-                    why,
-                ));
+                let ports = spec.child("ports");
+                let entry = ports.index(index);
+                return Err(allocation_error(service, &entry.child("nodePort"), port, why.to_string()));
             }
+
             shared.entry(number).or_insert(port);
             service["spec"]["ports"][index]["nodePort"] = port.into();
         }
@@ -229,6 +244,7 @@ pub(super) async fn allocate(
     let needs_health_check =
         kind == "LoadBalancer" && service.str_at("/spec/externalTrafficPolicy") == "Local";
     let health_port = service.pointer("/spec/healthCheckNodePort").and_then(Value::as_i64).unwrap_or(0);
+
     let mut own = Assigned::of(service).ports;
     own.extend(&write.before.ports);
     let mut allocation = PortAllocation {
@@ -241,6 +257,7 @@ pub(super) async fn allocate(
         allocated: BTreeSet::new(),
     };
     allocation.allocate_service_ports(write, service, fills_missing).await?;
+
     if health_port == 0 && needs_health_check {
         let full = || ApiError::internal("failed to allocate a HealthCheck NodePort 0: range is full");
         let port = allocation.take_free().await?.ok_or_else(full)?;

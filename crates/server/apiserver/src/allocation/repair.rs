@@ -1,5 +1,5 @@
 //! Repairs IPAddresses and node port allocations. Users can delete an IPAddress, other tools can write Services
-//! directly, and stock API servers on the same store allocate in several steps and may crash between them.
+//! directly, and upstream API servers on the same store allocate in several steps and may crash between them.
 //!
 //! Services are the source of truth. An address that two Services share stays with the one that its IPAddress names,
 //! and the other gets an Event.
@@ -29,7 +29,7 @@ use crate::watch::{CachedObject, Event, NextEvents, ResourceCache, Selection};
 
 /// The interval between full comparisons, as upstream.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(180);
-/// A stock API server creates an IPAddress before its Service. As upstream, one is not leaked until it is this old.
+/// An upstream API server creates an IPAddress before its Service. As upstream, one is not leaked until it is this old.
 const ADDRESS_GRACE: jiff::SignedDuration = jiff::SignedDuration::from_secs(60);
 /// A bit is set before its Service is stored, so it is cleared only when comparisons have found it unused for this long.
 const BIT_GRACE: Duration = Duration::from_secs(300);
@@ -87,20 +87,23 @@ impl Repair {
         let ip_addresses = required_cache(&allocator.cache, GROUP, "ipaddresses")?;
         let services = required_cache(&allocator.cache, "", "services")?;
         let service_cidrs = required_cache(&allocator.cache, GROUP, "servicecidrs")?;
+
         // Later deletions are handled below.
         let deletions = ip_addresses.subscribe(&Selection::all(""), None);
         let mut deletions = deletions.map_err(|_| ApiError::internal("failed to watch IPAddresses"))?;
+
         let mut known = [&ip_addresses, &services, &service_cidrs].map(|cache| cache.changed_at());
         if compared != Some(known) {
             self.compare_ports(&services).await?;
-            let beside_stock = self.compare_bitmaps(&services).await?;
-            let has_young =
-                self.compare_addresses(&ip_addresses, &services, &service_cidrs, beside_stock).await?;
-            if has_young || !self.unused_bits.is_empty() {
+            let beside_upstream = self.compare_bitmaps(&services).await?;
+            let has_recent_orphan =
+                self.compare_addresses(&ip_addresses, &services, &service_cidrs, beside_upstream).await?;
+            if has_recent_orphan || !self.unused_bits.is_empty() {
                 // What may be leaked is compared again, even if nothing changes.
                 known = Revisions::default();
             }
         }
+
         loop {
             tokio::select! {
                 () = sleep_until(deadline) => return Ok(known),
@@ -123,8 +126,11 @@ impl Repair {
         let Some(object) = event.object.shared_value().filter(|object| is_managed(object)) else {
             return Ok(());
         };
-        let service = parent_service_key(&object).and_then(|service| services.get(&service));
-        let Some((service, address)) = service.zip(event.object.name().parse().ok()) else { return Ok(()) };
+        let Some(service) = parent_service_key(&object).and_then(|key| services.get(&key)) else {
+            return Ok(());
+        };
+        let Ok(address) = event.object.name().parse() else { return Ok(()) };
+
         let value = service.shared_value().unwrap_or_default();
         if Assigned::of(&value).addresses.contains(&address) {
             self.restore(address, &Holder { service }).await?;
@@ -145,7 +151,7 @@ impl Repair {
         Ok(())
     }
 
-    /// Repairs a stock API server's bitmaps, and returns whether there are any.
+    /// Repairs an upstream API server's bitmaps, and returns whether there are any.
     async fn compare_bitmaps(&mut self, services: &ResourceCache) -> Result<bool, ApiError> {
         let allocator = &*self.allocator;
         let mut bitmaps = Bitmaps::read(&allocator.backend).await?;
@@ -154,6 +160,7 @@ impl Repair {
         if bitmaps.0.is_empty() {
             return Ok(false);
         }
+
         allocator.cache.catch_up().await?;
         let services = allocator.cache.snapshot(services, &Selection::all(""), usize::MAX).await?.objects;
         let mut used = BTreeSet::new();
@@ -164,13 +171,19 @@ impl Repair {
                 None => all_readable = false,
             }
         }
+
         for bitmap in &mut bitmaps.0 {
             let used: BTreeSet<usize> = used.iter().filter_map(|slot| bitmap.offset(*slot)).collect_btree();
             for offset in &used {
                 bitmap.set(*offset, true);
             }
-            for offset in bitmap.offsets().filter(|offset| all_readable && !used.contains(offset)) {
-                if bitmap.get(offset) {
+
+            // Any bit may belong to an unreadable Service.
+            if !all_readable {
+                continue;
+            }
+            for offset in bitmap.offsets() {
+                if bitmap.get(offset) && !used.contains(&offset) {
                     let bit = (bitmap.key.clone(), offset);
                     let since = before.get(&bit).copied().unwrap_or(now);
                     bitmap.set(offset, now - since < BIT_GRACE);
@@ -178,6 +191,7 @@ impl Repair {
                 }
             }
         }
+
         // A conflict means that a Service is changing, and the next round compares again.
         if bitmaps.write(&allocator.backend).await? {
             self.unused_bits.retain(|_, since| now - *since < BIT_GRACE);
@@ -186,19 +200,20 @@ impl Repair {
     }
 
     /// Repairs leaked, missing and misattributed IPAddresses, and reports duplicate addresses. Returns whether an
-    /// IPAddress without a Service was kept because a stock API server may be about to store that.
+    /// IPAddress without a Service was kept because an upstream API server may be about to store that.
     async fn compare_addresses(
         &self,
         ip_addresses: &ResourceCache,
         services: &ResourceCache,
         service_cidrs: &ResourceCache,
-        beside_stock: bool,
+        beside_upstream: bool,
     ) -> Result<bool, ApiError> {
         let allocator = &*self.allocator;
         let everything = Selection::all("");
         // In this order: an address that is seen here was stored together with its Service, which is then seen, too.
         let ip_addresses = allocator.cache.snapshot(ip_addresses, &everything, usize::MAX).await?.objects;
         let services = allocator.cache.snapshot(services, &everything, usize::MAX).await?.objects;
+
         let service_cidrs = service_cidrs.list(&everything);
         let service_cidrs: Vec<_> = service_cidrs.iter().filter_map(|source| source.shared_value()).collect();
         let ranges: Vec<Range> = service_cidrs.iter().flat_map(|source| addresses::ranges(source)).collect();
@@ -207,39 +222,50 @@ impl Repair {
             .filter_map(|object| Some((object.name().parse().ok()?, object)))
             .collect_btree();
         let holders = services_by_value(&services, |held| held.addresses);
-        let mut has_young = false;
+
+        let mut has_recent_orphan = false;
         for (address, object) in ip_addresses.iter().filter(|(address, _)| !holders.contains_key(address)) {
-            let may_be_held = |object: &Value| {
-                parent_service_key(object).is_some_and(|key| is_unreadable(&services, key.as_bytes()))
-            };
-            let Some(value) =
-                object.shared_value().filter(|object| is_managed(object) && !may_be_held(object))
-            else {
+            let Some(value) = object.shared_value() else { continue };
+            if !is_managed(&value) || has_unreadable_parent(&value, &services) {
                 continue;
-            };
+            }
+
             let age =
                 meta::creation_timestamp(&value).map(|created| allocator.clock.now().duration_since(created));
-            if beside_stock && age.is_some_and(|age| age < ADDRESS_GRACE) {
-                has_young = true;
+            if beside_upstream && age.is_some_and(|age| age < ADDRESS_GRACE) {
+                has_recent_orphan = true;
             } else {
                 self.remove(&addresses::key(*address), object.revision).await?;
             }
         }
+
         for (address, sharing) in &holders {
-            let object = ip_addresses.get(address);
-            let named = object.and_then(|object| object.shared_value()).filter(|object| is_managed(object));
-            let named = named.and_then(|object| parent_service_key(&object));
-            let owner_index =
-                sharing.iter().position(|holder| Some(&*holder.service.key) == named.as_deref());
-            if owner_index.is_none() {
-                if let Some(object) = object {
-                    self.remove(&addresses::key(*address), object.revision).await?;
-                }
-                self.restore(*address, &sharing[0]).await?;
-            }
-            self.report_unrepairable(*address, sharing, owner_index.unwrap_or(0), &ranges).await;
+            let owner_index = self.ensure_owner(*address, ip_addresses.get(address), sharing).await?;
+            self.report_unrepairable(*address, sharing, owner_index, &ranges).await;
         }
-        Ok(has_young)
+        Ok(has_recent_orphan)
+    }
+
+    /// The index of the Service that an IPAddress names. If it names none of them, it is recreated for the first.
+    async fn ensure_owner(
+        &self,
+        address: IpAddr,
+        ip_address: Option<&Arc<CachedObject>>,
+        sharing: &[Holder],
+    ) -> Result<usize, ApiError> {
+        if let Some(object) = ip_address {
+            if let Some(value) = object.shared_value()
+                && is_managed(&value)
+                && let Some(parent) = parent_service_key(&value)
+                && let Some(index) = sharing.iter().position(|holder| *holder.service.key == *parent)
+            {
+                return Ok(index);
+            }
+            self.remove(&addresses::key(address), object.revision).await?;
+        }
+
+        self.restore(address, &sharing[0]).await?;
+        Ok(0)
     }
 
     /// Emits Events for problems that only the user can fix.
@@ -270,19 +296,23 @@ impl Repair {
 
     async fn compare_ports(&self, services: &ResourceCache) -> Result<(), ApiError> {
         let allocator = &*self.allocator;
-        let claims = ports::list_allocations(allocator).await?;
+        let allocations = ports::list_allocations(allocator).await?;
         // The Services of all these allocations are then in the cache.
         allocator.cache.catch_up().await?;
         let services = allocator.cache.snapshot(services, &Selection::all(""), usize::MAX).await?.objects;
+
         let mut holders = services_by_value(&services, |held| held.ports);
-        for claim in claims {
-            let Some(port) = ports::port_of(&claim) else { continue };
+        for allocation in allocations {
+            let Some(port) = ports::port_of(&allocation) else { continue };
             let sharing = holders.remove(&port).unwrap_or_default();
-            let is_right = sharing.iter().any(|holder| holder.service.key.as_bytes() == &claim.value[..]);
-            if !is_right && ports::remove_if_leaked(allocator, &claim).await? && !sharing.is_empty() {
+            let is_right =
+                sharing.iter().any(|holder| holder.service.key.as_bytes() == &allocation.value[..]);
+            if !is_right && ports::remove_if_leaked(allocator, &allocation).await? && !sharing.is_empty() {
                 holders.insert(port, sharing);
             }
         }
+
+        // The ports that remain have no allocation.
         for (port, sharing) in holders {
             let key = ports::key(port);
             let service = &sharing[0].service;
@@ -303,6 +333,7 @@ impl Repair {
         let namespace = meta::namespace(service);
         let name = meta::name(service);
         tracing::warn!(namespace, name, note, "inconsistent cluster IP allocation");
+
         let bits = match address {
             IpAddr::V4(address) => u128::from(address.to_bits()),
             IpAddr::V6(address) => address.to_bits(),
@@ -317,6 +348,7 @@ impl Repair {
                 "apiVersion": "v1", "kind": "Service", "namespace": namespace, "name": name, "uid": meta::uid(service),
             },
         });
+
         let path = format!("/apis/events.k8s.io/v1/namespaces/{namespace}/events");
         match self.client.request::<Value>(json_request("POST", &path, &event)).await {
             Ok(_) => {}
@@ -327,9 +359,10 @@ impl Repair {
     }
 }
 
-/// Whether the Service with this key exists but cannot be read. It keeps its addresses and ports.
-fn is_unreadable(services: &[Arc<CachedObject>], key: &[u8]) -> bool {
-    let found = services.binary_search_by(|service| service.key.as_bytes().cmp(key));
+/// Whether an IPAddress's Service exists but cannot be read. Such a Service keeps its addresses.
+fn has_unreadable_parent(ip_address: &Value, services: &[Arc<CachedObject>]) -> bool {
+    let Some(key) = parent_service_key(ip_address) else { return false };
+    let found = services.binary_search_by(|service| service.key.as_bytes().cmp(key.as_bytes()));
     found.is_ok_and(|index| services[index].shared_value().is_none())
 }
 

@@ -1,4 +1,4 @@
-//! The allocations that cannot be part of a Service's own transaction: the bits in a stock API server's bitmaps, and the
+//! The allocations that cannot be part of a Service's own transaction: the bits in an upstream API server's bitmaps, and the
 //! node ports of a Service with more than etcd's limit on operations allows.
 //!
 //! They are reserved before the Service is stored, and released after it. A crash in between leaks them until the next
@@ -45,23 +45,28 @@ impl Reservation {
     ) -> Result<Option<Txn>, ApiError> {
         let backend = &*allocator.backend;
         let _turn = allocator.reserving.lock().await;
+
         if !self.new_bits.is_empty() {
             self.has_bits = bitmaps::allocate(backend, &self.new_bits).await?;
             if !self.has_bits {
                 return Ok(None);
             }
         }
+
         if !self.new_ports.is_empty() {
             // To a repair, reserved ports look leaked. The Service is stored only if no repair has removed any.
             let repaired = backend.store.get(ports::REPAIR_KEY).await.map_err(store_error)?;
             let unchanged = repaired.map_or(Compare::Absent, |item| Compare::ModRevision(item.mod_revision));
             txn = txn.when(ports::REPAIR_KEY, unchanged);
         }
+
         for batch in self.new_ports.chunks(BATCH_PORTS) {
             let keys = batch.iter().map(|port| ports::key(*port));
-            let claim = |txn: Txn, key: String| txn.when(&*key, Compare::Absent).put(key, self.owner.clone());
-            let Committed::Done(revision) = backend.commit(keys.clone().fold(Txn::new(), claim)).await?
-            else {
+            let mut batch_txn = Txn::new();
+            for key in keys.clone() {
+                batch_txn = batch_txn.when(&*key, Compare::Absent).put(key, self.owner.clone());
+            }
+            let Committed::Done(revision) = backend.commit(batch_txn).await? else {
                 return Ok(None);
             };
             self.written.extend(keys.map(|key| (key, revision)));
@@ -83,12 +88,13 @@ impl Reservation {
             }
             Committed::Done(revision) => (self.old_keys(allocator, revision).await?, &self.old_bits[..]),
         };
+
         while !keys.is_empty() {
-            let batch = &keys[..keys.len().min(BATCH_PORTS)];
-            let txn = batch.iter().fold(Txn::new(), |txn, (key, revision)| {
-                txn.when(&**key, Compare::ModRevision(*revision)).delete(&**key)
-            });
-            let count = batch.len();
+            let count = keys.len().min(BATCH_PORTS);
+            let mut txn = Txn::new();
+            for (key, revision) in &keys[..count] {
+                txn = txn.when(&**key, Compare::ModRevision(*revision)).delete(&**key);
+            }
             match allocator.backend.commit_with_outcome(txn).await? {
                 Outcome::Committed { .. } => {
                     keys.drain(..count);
@@ -97,6 +103,7 @@ impl Reservation {
                 Outcome::Conflict { key: changed, .. } => keys.retain(|(key, _)| **key != *changed),
             }
         }
+
         if !bits.is_empty() {
             let _turn = allocator.reserving.lock().await;
             bitmaps::release(&allocator.backend, bits).await?;
@@ -113,11 +120,12 @@ impl Reservation {
         if self.old_ports.is_empty() {
             return Ok(Vec::new());
         }
-        let claims = ports::list_allocations(allocator).await?.into_iter().filter(|claim| {
+
+        let allocations = ports::list_allocations(allocator).await?.into_iter().filter(|allocation| {
             let is_old =
-                ports::port_of(claim).is_some_and(|port| self.old_ports.binary_search(&port).is_ok());
-            is_old && claim.mod_revision < revision && claim.value == self.owner
+                ports::port_of(allocation).is_some_and(|port| self.old_ports.binary_search(&port).is_ok());
+            is_old && allocation.mod_revision < revision && allocation.value == self.owner
         });
-        Ok(claims.map(|claim| (claim.key.to_string(), claim.mod_revision)).collect())
+        Ok(allocations.map(|allocation| (allocation.key.to_string(), allocation.mod_revision)).collect())
     }
 }

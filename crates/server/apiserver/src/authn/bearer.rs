@@ -80,9 +80,8 @@ pub async fn authenticate(
 /// Fills in the status of a TokenReview.
 pub async fn review_token(authenticator: &Authenticator, review: &mut Value) -> Result<(), ApiError> {
     let token = review.str_at("/spec/token");
-    let listed = review.pointer("/spec/audiences").and_then(Value::as_array);
     let listed: Vec<String> =
-        listed.into_iter().flatten().filter_map(|audience| audience.as_str().map(str::to_owned)).collect();
+        review.array_at("/spec/audiences").iter().filter_map(Value::as_str).map(str::to_owned).collect();
     let server_audiences = authenticator.tokens.audiences();
     let wanted: &[String] = if listed.is_empty() { server_audiences } else { &listed };
     let result = verify_token(authenticator, token, wanted).await;

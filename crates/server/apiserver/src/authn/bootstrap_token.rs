@@ -18,10 +18,14 @@ const TYPE: &str = "bootstrap.kubernetes.io/token";
 
 /// The two parts of a token; `None` if it is no bootstrap token.
 pub fn parse(token: &str) -> Option<(&str, &str)> {
-    let plain = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase());
-    token
-        .split_once('.')
-        .filter(|(id, secret)| id.len() == 6 && secret.len() == 16 && plain(id) && plain(secret))
+    let (id, secret) = token.split_once('.')?;
+    let is_valid =
+        id.len() == 6 && secret.len() == 16 && id.bytes().chain(secret.bytes()).all(is_lower_alphanumeric);
+    is_valid.then_some((id, secret))
+}
+
+fn is_lower_alphanumeric(byte: u8) -> bool {
+    byte.is_ascii_digit() || byte.is_ascii_lowercase()
 }
 
 /// The user of a token. The reason for a rejection is logged, not returned.
@@ -36,6 +40,7 @@ pub async fn authenticate(
         Some(stored) => validate_secret(stored, id, secret, authenticator.clock.now()),
         None => Err(anyhow!("there is no such token")),
     };
+
     if let Err(error) = &checked {
         tracing::info!(token = id, reason = error.to_string(), "rejected a bootstrap token");
     }
@@ -49,23 +54,22 @@ fn validate_secret(stored: &Value, id: &str, secret: &str, now: Timestamp) -> an
     if stored["type"] != TYPE {
         bail!("the Secret is not a bootstrap token");
     }
-    let entry = |key: &str| -> String {
-        let encoded = stored.pointer(&format!("/data/{key}")).and_then(Value::as_str).unwrap_or_default();
-        let bytes = STANDARD.decode(encoded).unwrap_or_default();
-        String::from_utf8(bytes).unwrap_or_default()
-    };
-    if !constant_time_eq(entry("token-secret").as_bytes(), secret.as_bytes()) || entry("token-id") != id {
+
+    if !constant_time_eq(data_entry(stored, "token-secret").as_bytes(), secret.as_bytes())
+        || data_entry(stored, "token-id") != id
+    {
         bail!("the token secret does not match");
     }
-    let expiration = entry("expiration");
+    let expiration = data_entry(stored, "expiration");
     if !expiration.is_empty() && api_machinery::clock::parse(&expiration).is_none_or(|end| end <= now) {
         bail!("the token has expired");
     }
-    if entry("usage-bootstrap-authentication") != "true" {
+    if data_entry(stored, "usage-bootstrap-authentication") != "true" {
         bail!("the token is not enabled for authentication");
     }
+
     let mut groups = vec![BOOTSTRAPPERS.to_owned()];
-    let extra = entry("auth-extra-groups");
+    let extra = data_entry(stored, "auth-extra-groups");
     for group in extra.split(',').map(str::trim).filter(|group| !group.is_empty()) {
         if !is_bootstrap_group(group) {
             bail!("{group:?} is not a group for bootstrap tokens");
@@ -75,16 +79,22 @@ fn validate_secret(stored: &Value, id: &str, secret: &str, now: Timestamp) -> an
     groups.stable_sort();
     groups.dedup();
     groups.push(AUTHENTICATED.to_owned());
+
     Ok(UserInfo { name: format!("system:bootstrap:{id}"), groups, ..UserInfo::default() })
 }
 
-/// `system:bootstrappers:` and a name after it.
+/// Empty if the entry is missing or is not text.
+fn data_entry(secret: &Value, key: &str) -> String {
+    let bytes = STANDARD.decode(secret["data"][key].as_str().unwrap_or_default()).unwrap_or_default();
+    String::from_utf8(bytes).unwrap_or_default()
+}
+
+/// The required prefix keeps the author of a Secret from joining arbitrary groups.
 fn is_bootstrap_group(group: &str) -> bool {
     let Some(name) = group.strip_prefix("system:bootstrappers:") else { return false };
-    let letter = |byte: u8| byte.is_ascii_digit() || byte.is_ascii_lowercase();
     name.len() <= 256
-        && name.bytes().all(|byte| letter(byte) || byte == b':' || byte == b'-')
-        && name.bytes().last().is_some_and(letter)
+        && name.bytes().all(|byte| is_lower_alphanumeric(byte) || byte == b':' || byte == b'-')
+        && name.bytes().last().is_some_and(is_lower_alphanumeric)
 }
 
 #[cfg(test)]

@@ -108,39 +108,43 @@ pub fn authenticate(
     now: Timestamp,
 ) -> Result<Option<UserInfo>, ApiError> {
     let FrontProxy { certificate, rules } = proxy;
-    let names = |names: &[String]| names.iter().filter_map(|name| name.parse::<HeaderName>().ok()).collect();
-    let users: Vec<_> = names(&rules.username_headers);
-    let uids: Vec<_> = names(&rules.uid_headers);
-    let groups: Vec<_> = names(&rules.group_headers);
-    let first = |names: &[HeaderName]| {
-        let mut values = names.iter().filter_map(|name| header_text(headers.get(name)?));
-        values.find(|value| !value.is_empty()).unwrap_or_default().to_owned()
-    };
-    let name = first(&users);
+    let name = first_header_value(headers, &rules.username_headers).to_owned();
     if name.is_empty() {
         return Ok(None);
     }
-    let own = &certificate.user(now)?.name;
-    if !rules.allowed_names.is_empty() && !rules.allowed_names.contains(own) {
-        tracing::debug!(name = %own, "the front proxy's name is not in --requestheader-allowed-names");
+
+    let proxy_name = &certificate.user(now)?.name;
+    if !rules.allowed_names.is_empty() && !rules.allowed_names.contains(proxy_name) {
+        tracing::debug!(name = %proxy_name, "the front proxy's name is not in --requestheader-allowed-names");
         return Err(ApiError::unauthorized());
     }
-    let mut user = UserInfo { name, uid: first(&uids), ..UserInfo::default() };
-    for value in groups.iter().flat_map(|name| headers.get_all(name)) {
+
+    let uid = first_header_value(headers, &rules.uid_headers).to_owned();
+    let mut user = UserInfo { name, uid, ..UserInfo::default() };
+    for value in rules.group_headers.iter().flat_map(|name| headers.get_all(name)) {
         user.groups.extend(header_text(value).filter(|group| !group.is_empty()).map(str::to_owned));
     }
     for (name, value) in headers {
-        let prefix = rules.extra_prefixes.iter().map(|prefix| prefix.to_ascii_lowercase());
-        let mut keys = prefix.filter_map(|prefix| name.as_str().strip_prefix(prefix.as_str()));
-        if let Some(key) = keys.next()
+        if let Some(key) = extra_key(name, &rules.extra_prefixes)
             && let Some(value) = header_text(value)
         {
             let key = percent_decode_str(key).decode_utf8_lossy().into_owned();
             user.extra.entry(key).or_default().push(value.to_owned());
         }
     }
+
     add_authenticated_group(&user.name, &mut user.groups);
     Ok(Some(user))
+}
+
+/// The value of the first of these headers that is not empty.
+fn first_header_value<'a>(headers: &'a HeaderMap, names: &[String]) -> &'a str {
+    let mut values = names.iter().filter_map(|name| header_text(headers.get(name)?));
+    values.find(|value| !value.is_empty()).unwrap_or_default()
+}
+
+fn extra_key<'a>(header: &'a HeaderName, prefixes: &[String]) -> Option<&'a str> {
+    prefixes.iter().find_map(|prefix| header.as_str().strip_prefix(prefix.to_ascii_lowercase().as_str()))
 }
 
 /// Writes the user into front proxy headers. Fails if a value is not valid in a header.
@@ -151,6 +155,7 @@ pub fn set_user_headers(user: &UserInfo, headers: &mut HeaderMap) -> Result<(), 
         headers.append(name, value.parse().map_err(|_| bad())?);
         Ok::<(), ApiError>(())
     };
+
     put(USER, &user.name)?;
     if !user.uid.is_empty() {
         put(UID, &user.uid)?;

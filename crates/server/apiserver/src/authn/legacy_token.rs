@@ -36,6 +36,7 @@ pub(super) async fn check(
     if !constant_time_eq(&STANDARD.decode(stored_token).unwrap_or_default(), token.as_bytes()) {
         return Err(TokenFailure::rejected("Token does not match server's copy"));
     }
+
     let account = meta::annotation(&secret, "kubernetes.io/service-account.name").unwrap_or_default();
     crate::telemetry::annotate(
         "authentication.k8s.io/legacy-token",
@@ -44,6 +45,7 @@ pub(super) async fn check(
     if !is_use_recorded(&secret, now) {
         authenticator.used.add(namespace, name);
     }
+
     if meta::label(&secret, INVALID_SINCE).is_some_and(|since| !since.is_empty()) {
         let reason = format!("the token in secret {namespace}/{name} has been marked invalid");
         return Err(TokenFailure::Rejected { reason });

@@ -37,21 +37,22 @@ pub(super) static STALE_TOKENS: Counter<0> = Counter::new(
 pub fn record(outcome: &Result<UserInfo, ApiError>, has_token: bool, duration: Duration) {
     let result = match outcome {
         Ok(user) => {
-            let name = match user.name.as_str() {
-                name @ ("admin"
-                | "client"
-                | "kube_proxy"
-                | "kubelet"
-                | "system:serviceaccount:kube-system:default") => name,
-                name if name.contains('@') => "email_id",
-                _ => "other",
-            };
-            USERS.with([name]).inc();
+            USERS.with([username_label(&user.name)]).inc();
             "success"
         }
         Err(_) if has_token => "error",
         Err(_) => "failure",
     };
+
     ATTEMPTS.with([result]).inc();
     DURATION.with([result]).observe_duration(duration);
+}
+
+/// Like upstream's `compressUsername`, keeps user names out of the metrics and the number of series small.
+fn username_label(name: &str) -> &str {
+    match name {
+        "admin" | "client" | "kube_proxy" | "kubelet" | "system:serviceaccount:kube-system:default" => name,
+        _ if name.contains('@') => "email_id",
+        _ => "other",
+    }
 }

@@ -25,6 +25,7 @@ pub async fn require(gate: &dyn Gate, user: &UserInfo, info: &RequestInfo) -> Re
     let started = Instant::now();
     let decision = gate.authorize(user, info).await;
     telemetry::record_authorization(&decision);
+
     let (result, outcome) = match decision {
         Ok(Decision::Allow) => ("allowed", Ok(())),
         Ok(Decision::Deny(reason)) => ("no-opinion", Err(forbidden(user, info, &reason))),
@@ -52,6 +53,7 @@ pub fn forbidden(user: &UserInfo, info: &RequestInfo, reason: &str) -> ApiError 
     } else {
         why.push_str(&format!(" path {:?}", info.path));
     }
+
     if !reason.is_empty() {
         why.push_str(": ");
         why.push_str(reason);

@@ -214,23 +214,12 @@ impl NodeAuthorizer {
                 let pod = self.lookup.get("", "pods", namespace, name).await?;
                 Ok(pod.is_some_and(|pod| references::node_name(&pod) == node))
             }
-            "secrets" => {
-                let by_pod = self
-                    .any_pod_matches(node, namespace, name, |pod| references::secrets(pod).contains(&name))
-                    .await?;
-                Ok(by_pod || self.used_by_csi_volume(node, namespace, name).await?)
-            }
-            "configmaps" => {
-                self.any_pod_matches(node, namespace, name, |pod| {
-                    references::config_maps(pod).contains(&name)
-                })
-                .await
-            }
+            "secrets" => Ok(self.is_named_by_pod(node, info, references::secrets).await?
+                || self.used_by_csi_volume(node, namespace, name).await?),
+            "configmaps" => self.is_named_by_pod(node, info, references::config_maps).await,
             "serviceaccounts" => {
-                self.any_pod_matches(node, namespace, name, |pod| {
-                    pod.str_at("/spec/serviceAccountName") == name
-                })
-                .await
+                let runs_as_account = |pod: &Value| pod.str_at("/spec/serviceAccountName") == name;
+                self.any_pod_matches(node, namespace, name, runs_as_account).await
             }
             "persistentvolumeclaims" => self.uses_pvc(node, namespace, name).await,
             "persistentvolumes" => {
@@ -241,15 +230,10 @@ impl NodeAuthorizer {
                     return Ok(true);
                 }
 
-                let claim = volume.str_at("/spec/claimRef/name");
-                self.uses_pvc(node, volume.str_at("/spec/claimRef/namespace"), claim).await
+                let pvc_name = volume.str_at("/spec/claimRef/name");
+                self.uses_pvc(node, volume.str_at("/spec/claimRef/namespace"), pvc_name).await
             }
-            "resourceclaims" => {
-                self.any_pod_matches(node, namespace, name, |pod| {
-                    references::resource_claims(pod).contains(&name)
-                })
-                .await
-            }
+            "resourceclaims" => self.is_named_by_pod(node, info, references::resource_claims).await,
             plural @ ("volumeattachments" | "resourceslices" | "podcertificaterequests") => {
                 let found = self.lookup.get(&info.api_group, plural, namespace, name).await?;
                 Ok(found.is_some_and(|found| references::node_name(&found) == node))
@@ -258,13 +242,23 @@ impl NodeAuthorizer {
         }
     }
 
+    async fn is_named_by_pod(
+        &self,
+        node: &str,
+        info: &RequestInfo,
+        names_in: fn(&Value) -> Vec<&str>,
+    ) -> Result<bool, ApiError> {
+        let name = info.name.as_str();
+        self.any_pod_matches(node, &info.namespace, name, |pod| names_in(pod).contains(&name)).await
+    }
+
     /// Whether the kubelet must pass this Secret to the CSI driver of a PV that one of its pods uses. The Secrets of a
     /// driver's controller do not count.
     async fn used_by_csi_volume(&self, node: &str, namespace: &str, name: &str) -> Result<bool, ApiError> {
         for pod in self.granting_pods(node, "", "").await? {
             let pod_namespace = pod.str_at("/metadata/namespace");
-            for claim in references::pvcs(&pod) {
-                let pvc = self.lookup.get("", "persistentvolumeclaims", pod_namespace, &claim).await?;
+            for pvc_name in references::pvcs(&pod) {
+                let pvc = self.lookup.get("", "persistentvolumeclaims", pod_namespace, &pvc_name).await?;
                 let volume = pvc.as_deref().map_or("", |pvc| pvc.str_at("/spec/volumeName"));
                 if volume.is_empty() {
                     continue;
@@ -273,14 +267,10 @@ impl NodeAuthorizer {
                     continue;
                 };
 
-                let refers = |reference: &Value, namespace: &str, name: &str| {
-                    reference["namespace"] == namespace && reference["name"] == name
-                };
                 // A PVC can name any PV: only the PV's `claimRef` shows that they are bound.
-                if refers(&volume["spec"]["claimRef"], pod_namespace, &claim)
-                    && NODE_SECRET_FIELDS
-                        .iter()
-                        .any(|field| refers(&volume["spec"]["csi"][*field], namespace, name))
+                let is_bound = refers_to(&volume["spec"]["claimRef"], pod_namespace, &pvc_name);
+                let csi = &volume["spec"]["csi"];
+                if is_bound && NODE_SECRET_FIELDS.iter().any(|field| refers_to(&csi[*field], namespace, name))
                 {
                     return Ok(true);
                 }
@@ -289,10 +279,10 @@ impl NodeAuthorizer {
         Ok(false)
     }
 
-    async fn uses_pvc(&self, node: &str, namespace: &str, claim: &str) -> Result<bool, ApiError> {
-        let uses = |pod: &Value| references::pvcs(pod).iter().any(|name| name == claim);
+    async fn uses_pvc(&self, node: &str, namespace: &str, pvc_name: &str) -> Result<bool, ApiError> {
+        let uses = |pod: &Value| references::pvcs(pod).iter().any(|name| name == pvc_name);
         // The PVC of an ephemeral volume is not named in its pod.
-        Ok(self.any_pod_matches(node, namespace, claim, uses).await?
+        Ok(self.any_pod_matches(node, namespace, pvc_name, uses).await?
             || self.any_pod_matches(node, namespace, "\"ephemeral\":", uses).await?)
     }
 
@@ -322,6 +312,10 @@ impl NodeAuthorizer {
         let pods = self.lookup.pods_on(node, namespace, text).await?;
         Ok(pods.flatten().filter(|pod| !references::is_mirror(pod)))
     }
+}
+
+fn refers_to(reference: &Value, namespace: &str, name: &str) -> bool {
+    reference["namespace"] == namespace && reference["name"] == name
 }
 
 /// Whether a field selector restricts the request to the objects of this node.

@@ -28,6 +28,7 @@ pub async fn check(
         "validatingadmissionpolicybindings" => ("paramRef", Some("validatingadmissionpolicies")),
         _ => return Ok(()),
     };
+
     let spec = &object["spec"];
     let is_unchanged = request.old.is_some_and(|old| {
         old["spec"][field] == spec[field] && old["spec"]["policyName"] == spec["policyName"]
@@ -35,11 +36,13 @@ pub async fn check(
     if spec[field].is_null() || is_unchanged {
         return Ok(());
     }
+
     let refusal = match policies {
         None => policy_refusal(authorizer, lookup, request.user, &spec[field]).await?,
         Some(policies) => binding_refusal(authorizer, lookup, request.user, policies, spec).await?,
     };
     let Some(why) = refusal else { return Ok(()) };
+
     let mut errors = Errors::new();
     errors.forbidden(&Path::new("spec").child(field), why);
     Err(ApiError::invalid(GROUP, &request.resource.kind, meta::name(object), errors))
@@ -60,6 +63,7 @@ async fn policy_refusal(
     if authorizer.allows(user, &info).await? {
         return Ok(None);
     }
+
     Ok(Some(format!(
         "user {} must have \"get\" permission on all objects of the referenced paramKind (kind={}, apiVersion={})",
         go_user(user),
@@ -80,6 +84,7 @@ async fn binding_refusal(
     let reference = &spec["paramRef"];
     let policy = lookup.get(GROUP, policies, "", policy_name).await?;
     let param_kind = policy.as_ref().map(|policy| policy["spec"]["paramKind"].clone()).unwrap_or_default();
+
     let verb = if reference.str_field("name").is_empty() { "list" } else { "get" };
     let info = RequestInfo {
         namespace: reference.str_field("namespace").to_owned(),
@@ -89,6 +94,7 @@ async fn binding_refusal(
     if authorizer.allows(user, &info).await? {
         return Ok(None);
     }
+
     let lacking = format!("user {} does not have \"{verb}\" permission", go_user(user));
     let failed_step = if policy.is_none() {
         format!("get policy {policy_name}")

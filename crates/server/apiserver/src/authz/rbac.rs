@@ -135,18 +135,19 @@ impl Table {
 
     fn remove_binding(&mut self, key: &ObjectKey) {
         let Some(subjects) = self.bindings.remove(key) else { return };
-        let Some(by_kind) = self.grants.get_mut(&key.0) else { return };
+        let (namespace, name) = key;
+        let Some(by_kind) = self.grants.get_mut(namespace) else { return };
 
         for (kind, subject) in subjects {
             let Some(grants) = by_kind[kind as usize].get_mut(&subject) else { continue };
-            grants.retain(|grant| grant.binding != key.1);
+            grants.retain(|grant| grant.binding != *name);
             if grants.is_empty() {
                 by_kind[kind as usize].remove(&subject);
             }
         }
 
         if by_kind.iter().all(BTreeMap::is_empty) {
-            self.grants.remove(&key.0);
+            self.grants.remove(namespace);
         }
     }
 
@@ -181,13 +182,17 @@ impl Table {
 
     /// Every grant to the user, those for the whole cluster first.
     fn grants_to<'a>(&'a self, user: &'a UserInfo, namespace: &'a str) -> impl Iterator<Item = &'a Grant> {
-        let namespaces = std::iter::once("").chain((!namespace.is_empty()).then_some(namespace));
-        namespaces.filter_map(|namespace| name_index::get(&self.grants, namespace)).flat_map(
-            |[users, groups]| {
-                let of_groups = user.groups.iter().filter_map(|group| groups.get(group));
-                users.get(&user.name).into_iter().chain(of_groups).flatten()
-            },
-        )
+        let cluster_wide = name_index::get(&self.grants, "");
+        // Lazy, because a request that a cluster-wide grant allows needs no second lookup.
+        let namespaced = std::iter::once_with(move || match namespace {
+            "" => None,
+            _ => name_index::get(&self.grants, namespace),
+        });
+
+        cluster_wide.into_iter().chain(namespaced.flatten()).flat_map(|[users, groups]| {
+            let group_grants = user.groups.iter().filter_map(|group| groups.get(group));
+            users.get(&user.name).into_iter().chain(group_grants).flatten()
+        })
     }
 
     /// The rules of a role, or why there are none.
@@ -306,12 +311,11 @@ impl Rbac {
     /// Brings the table up to date with the cache.
     async fn update(&self) -> Result<(), ApiError> {
         let lookup = &*self.lookup;
-        let write = || self.table.write();
         let revisions = Some(changed_at(lookup));
         if self.table().revisions == revisions {
             return Ok(());
         }
-        if write().catch_up(lookup) {
+        if self.table.write().catch_up(lookup) {
             return Ok(());
         }
 
@@ -323,7 +327,7 @@ impl Rbac {
             }
         }
 
-        let mut table = write();
+        let mut table = self.table.write();
         *table = rebuilt;
         // Another request may have seen later changes already. If they are not known, the next one rebuilds.
         table.catch_up(lookup);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::field::go_quote;
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Map, Value};
 use small_code::CollectBTree;
 
@@ -26,8 +27,7 @@ pub struct Rule {
 impl Rule {
     pub fn from_value(rule: &Value) -> Rule {
         let list = |field: &str| -> Vec<String> {
-            let list = rule.get(field).and_then(Value::as_array);
-            list.into_iter().flatten().filter_map(|item| item.as_str().map(str::to_owned)).collect()
+            rule.array_field(field).iter().filter_map(Value::as_str).map(str::to_owned).collect()
         };
         Rule {
             verbs: list("verbs"),
@@ -48,11 +48,10 @@ impl Rule {
     }
 
     pub fn of_role(role: &Value) -> Vec<Rule> {
-        let rules = role.get("rules").and_then(Value::as_array);
-        rules.into_iter().flatten().map(Rule::from_value).collect()
+        role.array_field("rules").iter().map(Rule::from_value).collect()
     }
 
-    /// As JSON, without what is empty.
+    /// As JSON. Empty lists are omitted, except for the required `verbs`.
     pub fn to_value(&self) -> Value {
         let mut rule = Map::new();
         for (field, list) in self.fields() {
@@ -87,11 +86,14 @@ impl Rule {
 
     /// Names may contain slashes, since some permissions are for signers or other non-resources.
     fn allows_resource(&self, resource: &str, subresource: &str) -> bool {
-        let is_of = |first: &str| first == resource || first == ALL;
+        let covers_parent = |parent: &str| parent == resource || parent == ALL;
         self.resources.iter().any(|allowed| match subresource {
             _ if allowed == ALL => true,
             "" => allowed == resource,
-            _ => allowed.strip_suffix(subresource).and_then(|rest| rest.strip_suffix('/')).is_some_and(is_of),
+            _ => allowed
+                .strip_suffix(subresource)
+                .and_then(|rest| rest.strip_suffix('/'))
+                .is_some_and(covers_parent),
         })
     }
 
@@ -113,24 +115,25 @@ impl Rule {
         objects.saturating_add(self.urls.len()).saturating_mul(self.verbs.len())
     }
 
-    /// Splits the rule into rules of one verb and one target each.
+    /// Splits the rule into rules of one verb and one target each, like upstream's `BreakdownRule`.
     fn split(&self) -> Vec<Rule> {
-        let mut split = Vec::new();
         let one = |text: &String| vec![text.clone()];
         let names: Vec<Vec<String>> =
             if self.names.is_empty() { vec![Vec::new()] } else { self.names.iter().map(one).collect() };
+
+        let mut split = Vec::new();
         for verb in &self.verbs {
-            for (group, resource) in
-                self.groups.iter().flat_map(|g| self.resources.iter().map(move |r| (g, r)))
-            {
-                for names in &names {
-                    split.push(Rule {
-                        verbs: one(verb),
-                        groups: one(group),
-                        resources: one(resource),
-                        names: names.clone(),
-                        urls: Vec::new(),
-                    });
+            for group in &self.groups {
+                for resource in &self.resources {
+                    for names in &names {
+                        split.push(Rule {
+                            verbs: one(verb),
+                            groups: one(group),
+                            resources: one(resource),
+                            names: names.clone(),
+                            urls: Vec::new(),
+                        });
+                    }
                 }
             }
             for url in &self.urls {
@@ -142,18 +145,16 @@ impl Rule {
 
     /// Whether everything that `part` allows is allowed by this rule.
     pub fn covers(&self, part: &Rule) -> bool {
-        let lists = |granted: &Vec<String>, requested: &Vec<String>| {
-            requested.iter().all(|item| contains_or_wildcard(granted, item))
-        };
-        lists(&self.verbs, &part.verbs)
-            && lists(&self.groups, &part.groups)
+        part.verbs.iter().all(|verb| contains_or_wildcard(&self.verbs, verb))
+            && part.groups.iter().all(|group| contains_or_wildcard(&self.groups, group))
             && part.resources.iter().all(|resource| self.covers_resource(resource))
-            && (self.names.is_empty()
-                || !part.names.is_empty() && part.names.iter().all(|n| self.names.contains(n)))
-            && part
-                .urls
-                .iter()
-                .all(|url| self.urls.iter().any(|granted| granted == url || url_covers(granted, url)))
+            && self.covers_names(&part.names)
+            && part.urls.iter().all(|url| self.urls.iter().any(|granted| url_covers(granted, url)))
+    }
+
+    /// An empty list means all names, so only another empty list covers it.
+    fn covers_names(&self, names: &[String]) -> bool {
+        self.names.is_empty() || (!names.is_empty() && names.iter().all(|name| self.names.contains(name)))
     }
 
     fn covers_resource(&self, resource: &str) -> bool {
@@ -183,17 +184,20 @@ pub fn go_list<T: AsRef<str>>(list: &[T]) -> String {
 
 /// Describes, in order, the permissions in `wanted` that `held` lacks; empty if all are covered.
 pub fn missing_permissions<'a>(held: impl Iterator<Item = &'a Rule> + Clone, wanted: &[Rule]) -> Vec<String> {
-    let mut verbs: BTreeMap<[Vec<String>; 4], Vec<String>> = BTreeMap::new();
+    let mut verbs_by_target: BTreeMap<[Vec<String>; 4], Vec<String>> = BTreeMap::new();
     for part in wanted.iter().flat_map(Rule::split) {
-        if !held.clone().any(|rule| rule.covers(&part)) {
-            let missing_verbs =
-                verbs.entry([part.groups, part.resources, part.names, part.urls]).or_default();
-            missing_verbs.extend(
-                part.verbs.into_iter().filter(|verb| !missing_verbs.contains(verb)).collect::<Vec<_>>(),
-            );
+        if held.clone().any(|rule| rule.covers(&part)) {
+            continue;
+        }
+        let verbs = verbs_by_target.entry([part.groups, part.resources, part.names, part.urls]).or_default();
+        for verb in part.verbs {
+            if !verbs.contains(&verb) {
+                verbs.push(verb);
+            }
         }
     }
-    let described: BTreeSet<String> = verbs
+
+    let described: BTreeSet<String> = verbs_by_target
         .into_iter()
         .map(|([groups, resources, names, urls], verbs)| {
             Rule { verbs, groups, resources, names, urls }.describe()

@@ -52,17 +52,18 @@ pub async fn evaluate(
 }
 
 fn reviewed_user(review: &Value) -> UserInfo {
-    let spec = review.get("spec").unwrap_or(&Value::Null);
-    let texts = |value: &Value| -> Vec<String> {
-        value.array_or_empty().iter().filter_map(|item| item.as_str().map(str::to_owned)).collect()
-    };
-    let extra = spec.get("extra").and_then(Value::as_object);
+    let spec = &review["spec"];
+    let extra = spec["extra"].as_object().into_iter().flatten();
     UserInfo {
         name: spec.str_field("user").to_owned(),
         uid: spec.str_field("uid").to_owned(),
-        groups: spec.get("groups").map(texts).unwrap_or_default(),
-        extra: extra.into_iter().flatten().map(|(key, values)| (key.clone(), texts(values))).collect_btree(),
+        groups: string_list(&spec["groups"]),
+        extra: extra.map(|(key, values)| (key.clone(), string_list(values))).collect_btree(),
     }
+}
+
+fn string_list(list: &Value) -> Vec<String> {
+    list.array_or_empty().iter().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
 fn reviewed_request(review: &Value) -> RequestInfo {
@@ -73,14 +74,16 @@ fn reviewed_request(review: &Value) -> RequestInfo {
             ..RequestInfo::default()
         };
     }
+
     let attributes = review.pointer("/spec/resourceAttributes").unwrap_or(&Value::Null);
     let attribute = |field: &str| attributes.str_field(field).to_owned();
     RequestInfo {
         verb: attribute("verb"),
         api_group: attribute("group"),
-        api_version: Some(attribute("version"))
-            .filter(|version| !version.is_empty())
-            .unwrap_or_else(|| "*".to_owned()),
+        api_version: match attributes.str_field("version") {
+            "" => "*".to_owned(),
+            version => version.to_owned(),
+        },
         resource: attribute("resource"),
         subresource: attribute("subresource"),
         namespace: attribute("namespace"),
@@ -94,54 +97,59 @@ fn reviewed_request(review: &Value) -> RequestInfo {
 
 /// The string form of a review's field selector. Leaving out an unusable requirement can only broaden the request.
 fn field_selector(selector: &Value) -> String {
-    let Some(requirements) = selector["requirements"].as_array().filter(|list| !list.is_empty()) else {
-        return selector.str_field("rawSelector").to_owned();
-    };
-    let term = |requirement: &Value| {
-        let field = requirement.str_field("key");
-        let operator = requirement.str_field("operator");
-        let [Value::String(value)] = &requirement["values"].as_array()?[..] else { return None };
-        let is_usable = matches!(operator, "In" | "NotIn") && !field.contains([',', '=', '!', '\\']);
-        is_usable.then(|| FieldTerm {
-            field: field.to_owned(),
-            negated: operator == "NotIn",
-            value: value.clone(),
-        })
-    };
-    requirements.iter().filter_map(term).collect::<FieldSelector>().to_string()
+    match selector.array_field("requirements") {
+        [] => selector.str_field("rawSelector").to_owned(),
+        requirements => requirements.iter().filter_map(field_term).collect::<FieldSelector>().to_string(),
+    }
+}
+
+fn field_term(requirement: &Value) -> Option<FieldTerm> {
+    let field = requirement.str_field("key");
+    let operator = requirement.str_field("operator");
+    let [Value::String(value)] = requirement.array_field("values") else { return None };
+    if !matches!(operator, "In" | "NotIn") || field.contains([',', '=', '!', '\\']) {
+        return None;
+    }
+    Some(FieldTerm { field: field.to_owned(), negated: operator == "NotIn", value: value.clone() })
 }
 
 /// Like [`field_selector`].
 fn label_selector(selector: &Value) -> String {
-    let Some(requirements) = selector["requirements"].as_array().filter(|list| !list.is_empty()) else {
+    let requirements = selector.array_field("requirements");
+    if requirements.is_empty() {
         return selector.str_field("rawSelector").to_owned();
-    };
-    let convert = |requirement: &Value| {
-        LabelSelector::from_object(Some(&json!({"matchExpressions": [requirement]}))).ok()
-    };
-    requirements.iter().filter_map(convert).map(|one| one.to_string()).collect::<Vec<_>>().join(",")
+    }
+
+    let mut terms = Vec::new();
+    for requirement in requirements {
+        if let Ok(term) = LabelSelector::from_object(Some(&json!({"matchExpressions": [requirement]}))) {
+            terms.push(term.to_string());
+        }
+    }
+    terms.join(",")
 }
 
 async fn review_access(authorizer: &Authorizer, user: &UserInfo, review: &mut Value) -> Result<(), ApiError> {
-    let (allowed, denied, reason, error) = match authorizer.explain(user, &reviewed_request(review)).await? {
-        Verdict::Allow(reason) => (true, false, reason, None),
-        Verdict::NoOpinion(reason) => (false, false, reason, None),
-        Verdict::Deny(reason) => (false, true, reason, None),
-        Verdict::Failed { denied, reason, error } => (false, denied, reason, Some(error)),
-    };
-    let mut status = json!({"allowed": allowed});
-    if denied {
+    let verdict = authorizer.explain(user, &reviewed_request(review)).await?;
+    let mut status = json!({"allowed": matches!(verdict, Verdict::Allow(_))});
+    if matches!(verdict, Verdict::Deny(_) | Verdict::Failed { denied: true, .. }) {
         status["denied"] = true.into();
     }
+
+    let (reason, mut errors) = match verdict {
+        Verdict::Allow(reason) | Verdict::NoOpinion(reason) | Verdict::Deny(reason) => (reason, Vec::new()),
+        Verdict::Failed { reason, error, .. } => (reason, vec![error]),
+    };
     if !reason.is_empty() {
         status["reason"] = reason.into();
     }
-    let selectors =
-        ["fieldSelector", "labelSelector"].into_iter().filter_map(|name| selector_error(review, name));
-    let errors: Vec<String> = error.into_iter().chain(selectors).collect();
+
+    errors.extend(selector_error(review, "fieldSelector"));
+    errors.extend(selector_error(review, "labelSelector"));
     if !errors.is_empty() {
         status["evaluationError"] = errors.join("; ").into();
     }
+
     review["status"] = status;
     Ok(())
 }
@@ -151,31 +159,35 @@ fn selector_error(review: &Value, name: &str) -> Option<String> {
     let selector = review["spec"]["resourceAttributes"].get(name)?;
     let raw = selector.str_field("rawSelector");
     let is_label_selector = name == "labelSelector";
+
     let requirements = selector.array_field("requirements");
     let is_usable = |requirement: &&Value| match requirement.str_field("operator") {
-        "In" | "NotIn" => {
-            is_label_selector || requirement["values"].as_array().is_some_and(|values| values.len() == 1)
-        }
+        "In" | "NotIn" => is_label_selector || requirement.array_field("values").len() == 1,
         "Exists" | "DoesNotExist" => is_label_selector,
         _ => false,
     };
     let usable = requirements.iter().filter(is_usable).count();
     let parses =
         if is_label_selector { LabelSelector::parse(raw).is_ok() } else { FieldSelector::parse(raw).is_ok() };
+    if parses && usable == requirements.len() {
+        return None;
+    }
+
     let extent = if usable > 0 { "partially " } else { "" };
-    (!parses || usable < requirements.len())
-        .then(|| format!("spec.resourceAttributes.{name} {extent}ignored due to parse error"))
+    Some(format!("spec.resourceAttributes.{name} {extent}ignored due to parse error"))
 }
 
 async fn review_rules(authorizer: &Authorizer, user: &UserInfo, review: &mut Value) -> Result<(), ApiError> {
     let namespace = review.str_at("/spec/namespace").to_owned();
     let (found, errors) = authorizer.rules(user, &namespace).await?;
+
     let mut resources = Vec::new();
     let mut non_resources = Vec::new();
     for rule in &found {
         let value = rule_value(rule);
         if rule.urls.is_empty() { resources.push(value) } else { non_resources.push(value) }
     }
+
     let mut status = json!({
         "resourceRules": resources, "nonResourceRules": non_resources, "incomplete": !errors.is_empty(),
     });

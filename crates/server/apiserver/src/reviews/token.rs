@@ -14,6 +14,7 @@ use crate::references::node_name;
 use crate::tokens::{Claims, KubernetesClaim, Reference, Tokens};
 use crate::types::{DEFAULT_TOKEN_SECONDS, Lookup};
 
+const GROUP: &str = "authentication.k8s.io";
 const MIN_SECONDS: i64 = 600;
 const MAX_SECONDS: i64 = 1 << 32;
 const MAX_AUDIENCES: usize = 64;
@@ -26,18 +27,12 @@ pub async fn issue(
     request: &mut Value,
 ) -> Result<(), ApiError> {
     check_names(account, request)?;
-    let wanted = meta::uid(request);
-    let uid = meta::uid(account);
-    if !wanted.is_empty() && wanted != uid {
-        let why = format!(
-            "the UID in the token request ({wanted}) does not match the UID of the service account ({uid})"
-        );
-        return Err(ApiError::conflict("authentication.k8s.io", "TokenRequest", meta::name(account), why));
-    }
+    check_uid(account, request)?;
     let seconds = tokens.lifetime(expiration_seconds(request)?);
     let audiences = requested_audiences(request)?;
     let audiences = if audiences.is_empty() { tokens.audiences().to_vec() } else { audiences };
     let mut kubernetes = resolve_bindings(lookup, account, request).await?;
+
     let now = clock.now();
     let expiry = now.checked_add(SignedDuration::from_secs(seconds)).unwrap_or(Timestamp::MAX);
     // The response still has the requested expiry, so the kubelet renews an extended token within the hour.
@@ -46,7 +41,8 @@ pub async fn issue(
         kubernetes.warnafter = Some(expiry.as_second());
         valid_until = now.as_second() + tokens.extended_seconds();
     }
-    let token = tokens.issue(Claims {
+
+    let claims = Claims {
         aud: audiences.clone(),
         exp: valid_until,
         iat: now.as_second(),
@@ -54,10 +50,12 @@ pub async fn issue(
         sub: format!("system:serviceaccount:{}:{}", meta::namespace(account), meta::name(account)),
         kubernetes,
         ..Claims::default()
-    });
-    let token = token
+    };
+    let token = tokens
+        .issue(claims)
         .await
         .map_err(|error| ApiError::internal(format_args!("failed to generate token: {error:#}")))?;
+
     if !request["spec"].is_object() {
         request["spec"] = json!({});
     }
@@ -77,15 +75,23 @@ fn check_names(account: &Value, request: &Value) -> Result<(), ApiError> {
             let mut errors = Errors::new();
             let detail = format!("must match the service account {field} if specified");
             errors.invalid(&Path::new("metadata").child(field), given, &detail);
-            return Err(ApiError::invalid(
-                "authentication.k8s.io",
-                "TokenRequest",
-                meta::name(account),
-                errors,
-            ));
+            return Err(ApiError::invalid(GROUP, "TokenRequest", meta::name(account), errors));
         }
     }
     Ok(())
+}
+
+fn check_uid(account: &Value, request: &Value) -> Result<(), ApiError> {
+    let wanted = meta::uid(request);
+    let uid = meta::uid(account);
+    if wanted.is_empty() || wanted == uid {
+        return Ok(());
+    }
+
+    let why = format!(
+        "the UID in the token request ({wanted}) does not match the UID of the service account ({uid})"
+    );
+    Err(ApiError::conflict(GROUP, "TokenRequest", meta::name(account), why))
 }
 
 fn expiration_seconds(request: &Value) -> Result<i64, ApiError> {
@@ -94,27 +100,15 @@ fn expiration_seconds(request: &Value) -> Result<i64, ApiError> {
     };
     let seconds =
         given.as_i64().ok_or_else(|| ApiError::bad_request("spec.expirationSeconds must be an integer"))?;
-    let spec = Path::new("spec");
+
+    let detail = match seconds {
+        MIN_SECONDS..=MAX_SECONDS => return Ok(seconds),
+        ..MIN_SECONDS => "may not specify a duration less than 10 minutes",
+        _ => "may not specify a duration larger than 2^32 seconds",
+    };
     let mut errors = Errors::new();
-    if seconds < MIN_SECONDS {
-        errors.invalid(
-            &spec.child("expirationSeconds"),
-            seconds,
-            "may not specify a duration less than 10 minutes",
-        );
-    }
-    if seconds > MAX_SECONDS {
-        errors.invalid(
-            &spec.child("expirationSeconds"),
-            seconds,
-            "may not specify a duration larger than 2^32 seconds",
-        );
-    }
-    if errors.is_empty() {
-        Ok(seconds)
-    } else {
-        Err(ApiError::invalid("authentication.k8s.io", "TokenRequest", "", errors))
-    }
+    errors.invalid(&Path::new("spec").child("expirationSeconds"), seconds, detail);
+    Err(ApiError::invalid(GROUP, "TokenRequest", "", errors))
 }
 
 fn requested_audiences(request: &Value) -> Result<Vec<String>, ApiError> {
@@ -147,6 +141,7 @@ async fn resolve_bindings(
     let Some(wanted) = request.pointer("/spec/boundObjectRef").filter(|wanted| !wanted.is_null()) else {
         return Ok(bound);
     };
+
     let version = wanted.str_field("apiVersion");
     let kind = wanted.str_field("kind");
     let name = wanted.str_field("name");
@@ -154,6 +149,7 @@ async fn resolve_bindings(
         let found = lookup.get("", plural, namespace, name).await?;
         found.ok_or_else(|| ApiError::not_found("", plural, name))
     };
+
     // Only the group counts, so `apiVersion` may be left out.
     let group = version.split_once('/').map_or("", |(group, _)| group);
     let object = match (group, kind) {
@@ -167,12 +163,7 @@ async fn resolve_bindings(
                 )));
             }
             bound.pod = Some(reference(&pod));
-            let node = node_name(&pod);
-            if !node.is_empty() {
-                let found = lookup.get("", "nodes", "", node).await?;
-                let unknown = Reference { name: node.to_owned(), uid: String::new() };
-                bound.node = Some(found.map_or(unknown, |node| reference(&node)));
-            }
+            bound.node = node_of_pod(lookup, &pod).await?;
             pod
         }
         ("", "Secret") => {
@@ -190,6 +181,7 @@ async fn resolve_bindings(
             return Err(ApiError::bad_request(format!("cannot bind token to object of type {what}")));
         }
     };
+
     let uid = wanted.str_field("uid");
     if !uid.is_empty() && uid != meta::uid(&object) {
         let why = format!(
@@ -198,4 +190,17 @@ async fn resolve_bindings(
         return Err(ApiError::conflict("", kind, name, why));
     }
     Ok(bound)
+}
+
+/// The node in a pod's token is informational, so it is named even if its Node object is gone.
+async fn node_of_pod(lookup: &dyn Lookup, pod: &Value) -> Result<Option<Reference>, ApiError> {
+    let name = node_name(pod);
+    if name.is_empty() {
+        return Ok(None);
+    }
+
+    Ok(Some(match lookup.get("", "nodes", "", name).await? {
+        Some(node) => reference(&node),
+        None => Reference { name: name.to_owned(), uid: String::new() },
+    }))
 }

@@ -86,6 +86,7 @@ impl Claims {
         if iss != LEGACY_ISSUER {
             return None;
         }
+
         let Legacy { sub, namespace, secret, account, uid } = serde_json::from_slice(json).ok()?;
         let kubernetes = KubernetesClaim {
             namespace,
@@ -96,9 +97,11 @@ impl Claims {
         Some(Claims { iss, sub, kubernetes, aud: audiences.to_owned(), exp: i64::MAX, ..Claims::default() })
     }
 
-    /// The Secret that has to hold this very token, for one that upstream's controller signed.
+    /// For a legacy token, the Secret that must still hold it.
     pub fn legacy_secret_name(&self) -> Option<&str> {
-        let secret = self.kubernetes.secret.as_ref().filter(|_| self.iss == LEGACY_ISSUER);
-        secret.map(|secret| secret.name.as_str())
+        if self.iss != LEGACY_ISSUER {
+            return None;
+        }
+        Some(&self.kubernetes.secret.as_ref()?.name)
     }
 }

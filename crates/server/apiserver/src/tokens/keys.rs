@@ -14,7 +14,7 @@ use rustls_pki_types::pem::{PemObject, SectionKind};
 use serde_json::{Value, json};
 use x509_parser::oid_registry::{OID_EC_P256, OID_NIST_EC_P384, OID_NIST_EC_P521};
 use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo};
-use x509_parser::public_key::PublicKey;
+use x509_parser::public_key::{PublicKey, RSAPublicKey};
 
 use super::TokenError;
 
@@ -31,6 +31,63 @@ pub(super) fn parse_private_key(der: &[u8]) -> Result<(JwtSigner, Verifier), Tok
     let signer = JwtSigner::from_pkcs8(der).map_err(|_| invalid_key(SUPPORTED))?;
     let verifier = Verifier::new(signer.public_key_info())?;
     Ok((signer, verifier))
+}
+
+/// What follows from the type of a public key.
+struct KeyScheme {
+    algorithm: &'static str,
+    verification: Option<&'static dyn VerificationAlgorithm>,
+    /// The fields of its JWK that describe the key itself.
+    jwk: Value,
+}
+
+impl KeyScheme {
+    /// `None` if the key is not supported.
+    fn of(info: &SubjectPublicKeyInfo<'_>) -> Option<KeyScheme> {
+        match info.parsed().ok()? {
+            PublicKey::RSA(key) if key.key_size() >= MIN_RSA_BITS => Some(KeyScheme::rsa(&key)),
+            PublicKey::EC(point) => KeyScheme::ecdsa(info, point.data()),
+            _ => None,
+        }
+    }
+
+    fn rsa(key: &RSAPublicKey<'_>) -> KeyScheme {
+        let jwk = json!({"kty": "RSA", "n": encode_integer(key.modulus), "e": encode_integer(key.exponent)});
+        KeyScheme { algorithm: "RS256", verification: Some(&RSA_PKCS1_2048_8192_SHA256), jwk }
+    }
+
+    fn ecdsa(info: &SubjectPublicKeyInfo<'_>, point: &[u8]) -> Option<KeyScheme> {
+        let curve = info.algorithm.parameters.as_ref()?.as_oid().ok()?;
+        if curve == OID_EC_P256 {
+            let jwk = ecdsa_jwk("P-256", 32, point)?;
+            Some(KeyScheme { algorithm: "ES256", verification: Some(&ECDSA_P256_SHA256_FIXED), jwk })
+        } else if curve == OID_NIST_EC_P384 {
+            let jwk = ecdsa_jwk("P-384", 48, point)?;
+            Some(KeyScheme { algorithm: "ES384", verification: Some(&ECDSA_P384_SHA384_FIXED), jwk })
+        } else if curve == OID_NIST_EC_P521 {
+            let jwk = ecdsa_jwk("P-521", 66, point)?;
+            Some(KeyScheme { algorithm: "ES512", verification: None, jwk })
+        } else {
+            None
+        }
+    }
+}
+
+/// A JWK's integers have no leading zeros, which DER adds for the sign.
+fn encode_integer(big_endian: &[u8]) -> String {
+    let zeros = big_endian.iter().take_while(|byte| **byte == 0).count();
+    URL_SAFE_NO_PAD.encode(&big_endian[zeros..])
+}
+
+fn ecdsa_jwk(curve: &str, coordinate_bytes: usize, point: &[u8]) -> Option<Value> {
+    // Uncompressed: a marker, then both coordinates.
+    let [4, coordinates @ ..] = point else { return None };
+    if coordinates.len() != 2 * coordinate_bytes {
+        return None;
+    }
+
+    let (x, y) = coordinates.split_at(coordinate_bytes);
+    Some(json!({"kty": "EC", "crv": curve, "x": URL_SAFE_NO_PAD.encode(x), "y": URL_SAFE_NO_PAD.encode(y)}))
 }
 
 /// A key that signatures are checked with.
@@ -65,6 +122,7 @@ impl Verifier {
                 _ => return Err(invalid_key(SUPPORTED)),
             });
         }
+
         if found.is_empty() { Err(invalid_key("no key found")) } else { Ok(found) }
     }
 
@@ -78,50 +136,13 @@ impl Verifier {
         if !rest.is_empty() {
             return Err(unsupported());
         }
-        let curve = info.algorithm.parameters.as_ref().and_then(|parameters| parameters.as_oid().ok());
-        let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
-        let (algorithm, verification, mut jwk): (_, Option<&'static dyn VerificationAlgorithm>, _) =
-            match info.parsed() {
-                Ok(PublicKey::RSA(key)) if key.key_size() >= MIN_RSA_BITS => {
-                    let number =
-                        |bytes: &[u8]| encode(&bytes[bytes.iter().take_while(|byte| **byte == 0).count()..]);
-                    let jwk = json!({"kty": "RSA", "n": number(key.modulus), "e": number(key.exponent)});
-                    ("RS256", Some(&RSA_PKCS1_2048_8192_SHA256), jwk)
-                }
-                Ok(PublicKey::EC(point)) => {
-                    let (algorithm, verification, name, length): (
-                        _,
-                        Option<&'static dyn VerificationAlgorithm>,
-                        _,
-                        _,
-                    ) = match curve {
-                        Some(curve) if curve == OID_EC_P256 => {
-                            ("ES256", Some(&ECDSA_P256_SHA256_FIXED), "P-256", 32)
-                        }
-                        Some(curve) if curve == OID_NIST_EC_P384 => {
-                            ("ES384", Some(&ECDSA_P384_SHA384_FIXED), "P-384", 48)
-                        }
-                        Some(curve) if curve == OID_NIST_EC_P521 => ("ES512", None, "P-521", 66),
-                        _ => return Err(unsupported()),
-                    };
-                    // Uncompressed: a marker, then both coordinates.
-                    let [4, coordinates @ ..] = point.data() else { return Err(unsupported()) };
-                    if coordinates.len() != 2 * length {
-                        return Err(unsupported());
-                    }
-                    let (x, y) = coordinates.split_at(length);
-                    (
-                        algorithm,
-                        verification,
-                        json!({"kty": "EC", "crv": name, "x": encode(x), "y": encode(y)}),
-                    )
-                }
-                _ => return Err(unsupported()),
-            };
+        let KeyScheme { algorithm, verification, mut jwk } = KeyScheme::of(&info).ok_or_else(unsupported)?;
+
         let kid = key_id(der);
         for (field, value) in [("use", "sig"), ("kid", &kid), ("alg", algorithm)] {
             jwk[field] = value.into();
         }
+
         let key = info.subject_public_key.data.to_vec();
         Ok(Verifier { kid, algorithm, jwk, is_published: true, verification, key, info: der.to_owned() })
     }
@@ -130,6 +151,7 @@ impl Verifier {
         if algorithm != self.algorithm {
             return false;
         }
+
         match self.verification {
             Some(verification) => {
                 UnparsedPublicKey::new(verification, &self.key).verify(text.as_bytes(), signature).is_ok()

@@ -301,14 +301,13 @@ impl Tokens {
         for pem in &options.keys {
             self.trust(pem)?;
         }
+
         if !options.issuers.is_empty() {
             self.issuers.clone_from(&options.issuers);
         }
-        self.audiences.clone_from(if options.audiences.is_empty() {
-            &self.issuers
-        } else {
-            &options.audiences
-        });
+        let audiences = if options.audiences.is_empty() { &self.issuers } else { &options.audiences };
+        self.audiences.clone_from(audiences);
+
         Ok(Tokens {
             jwks_uri: options.jwks_uri.clone(),
             max_seconds: options.max_seconds,
@@ -392,6 +391,7 @@ impl Tokens {
         now: Timestamp,
     ) -> Result<Arc<Claims>, TokenError> {
         let claims = self.verify_signature_cached(token).ok_or(TokenError::Invalid)?;
+
         let now = now.as_second();
         if now - LEEWAY_SECONDS > claims.exp {
             return Err(TokenError::Expired);
@@ -410,15 +410,16 @@ impl Tokens {
         if token.len() > MAX_TOKEN_BYTES {
             return None;
         }
+
         let digest = ring::digest::digest(&ring::digest::SHA256, token.as_bytes());
         let digest = <[u8; 32]>::try_from(digest.as_ref()).ok()?;
         let keys = self.keys.get();
-        let signed = || keys.signed.lock();
-        if let Some(claims) = signed().find(&digest) {
+        if let Some(claims) = keys.signed.lock().find(&digest) {
             return Some(claims);
         }
+
         let claims = Arc::new(self.verify_signature(&keys, token)?);
-        signed().add(digest, claims.clone());
+        keys.signed.lock().add(digest, claims.clone());
         Some(claims)
     }
 
@@ -430,6 +431,7 @@ impl Tokens {
         if header.crit.is_some() {
             return None;
         }
+
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
         // Other issuers may use other key IDs; all keys are tried then.
         let named = self.verifiers(keys).find(|verifier| verifier.kid == header.kid);
@@ -441,6 +443,7 @@ impl Tokens {
         if !is_signed {
             return None;
         }
+
         Claims::read(&URL_SAFE_NO_PAD.decode(claims).ok()?, &self.issuers, &self.audiences)
     }
 
@@ -461,6 +464,7 @@ impl Tokens {
         let keys = self.keys.get();
         let algorithms: BTreeSet<&str> =
             self.verifiers(&keys).filter(|key| key.is_published).map(|key| key.algorithm).collect_btree();
+
         json!({
             "issuer": self.issuer(),
             "jwks_uri": self.jwks_uri.clone().unwrap_or_else(|| format!("{}/openid/v1/jwks", self.issuer())),

@@ -25,6 +25,10 @@ fn metadata(name: &str) -> Value {
     })
 }
 
+fn cluster_role(name: &str, rules: Value) -> Value {
+    json!({"apiVersion": format!("{GROUP}/v1"), "kind": "ClusterRole", "metadata": metadata(name), "rules": rules})
+}
+
 fn cluster_role_binding(name: &str, role: &str, subject: Subject) -> Value {
     json!({
         "apiVersion": format!("{GROUP}/v1"), "kind": "ClusterRoleBinding", "metadata": metadata(name),
@@ -34,55 +38,13 @@ fn cluster_role_binding(name: &str, role: &str, subject: Subject) -> Value {
 }
 
 pub fn objects() -> Vec<Value> {
-    let rule = |resource: &str, names: &[&str]| {
-        let mut rule = json!({"apiGroups": [""], "resources": [resource], "verbs": ["get"]});
-        if !names.is_empty() {
-            rule["resourceNames"] = json!(names);
-        }
-        rule
-    };
-    let info = "kubeadm:bootstrap-signer-clusterinfo";
-    let mut role = json!({
-        "apiVersion": format!("{GROUP}/v1"), "kind": "Role", "metadata": metadata(info),
-        "rules": [rule("configmaps", &["cluster-info"])],
-    });
-    role["metadata"]["namespace"] = "kube-public".into();
-    let mut binding = json!({
-        "apiVersion": format!("{GROUP}/v1"), "kind": "RoleBinding", "metadata": metadata(info),
-        "roleRef": {"apiGroup": GROUP, "kind": "Role", "name": info},
-        "subjects": [{"apiGroup": GROUP, "kind": "User", "name": crate::types::ANONYMOUS}],
-    });
-    binding["metadata"]["namespace"] = "kube-public".into();
-    let nodes = json!({
-        "apiVersion": format!("{GROUP}/v1"), "kind": "ClusterRole", "metadata": metadata("kubeadm:get-nodes"),
-        "rules": [rule("nodes", &[])],
-    });
-    let watch_rule = |group: &str, resources: &[&str]| json!({"apiGroups": [group], "resources": resources, "verbs": ["list", "watch"]});
-    let network = json!({
-        "apiVersion": format!("{GROUP}/v1"), "kind": "ClusterRole", "metadata": metadata("skiff:node-network"),
-        "rules": [
-            watch_rule("", &["endpoints", "nodes", "services"]),
-            watch_rule("discovery.k8s.io", &["endpointslices"]),
-            watch_rule("networking.k8s.io", &["servicecidrs"]),
-            json!({
-                "apiGroups": ["", "events.k8s.io"], "resources": ["events"], "verbs": ["create", "patch", "update"],
-            }),
-        ],
-    });
-    // Beyond what upstream's approver may.
-    let signers = ["kubernetes.io/kube-apiserver-client", "kubernetes.io/kubelet-serving"];
-    let approver = json!({
-        "apiVersion": format!("{GROUP}/v1"), "kind": "ClusterRole", "metadata": metadata("skiff:node-approver"),
-        "rules": [{
-            "apiGroups": ["certificates.k8s.io"], "resources": ["signers"], "resourceNames": signers,
-            "verbs": ["approve"],
-        }],
-    });
-    vec![
-        role,
-        binding,
-        nodes,
-        // Whether the name is taken.
+    let mut objects = Vec::from(cluster_info_access());
+    objects.extend([
+        // A joining node checks whether its name is taken.
+        cluster_role(
+            "kubeadm:get-nodes",
+            json!([{"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]}]),
+        ),
         cluster_role_binding("kubeadm:get-nodes", "kubeadm:get-nodes", BOOTSTRAPPERS),
         cluster_role_binding("kubeadm:kubelet-bootstrap", "system:node-bootstrapper", BOOTSTRAPPERS),
         cluster_role_binding(
@@ -95,9 +57,50 @@ pub fn objects() -> Vec<Value> {
             &format!("{SIGNING}:selfnodeclient"),
             NODES,
         ),
-        network,
+        cluster_role("skiff:node-network", network_rules()),
         cluster_role_binding("skiff:node-network", "skiff:node-network", NETWORK),
-        approver,
+        cluster_role("skiff:node-approver", approver_rules()),
         cluster_role_binding("skiff:node-approver", "skiff:node-approver", CONTROLLER_MANAGER),
-    ]
+    ]);
+    objects
+}
+
+/// The Role and RoleBinding that let anonymous clients read `cluster-info`.
+fn cluster_info_access() -> [Value; 2] {
+    let name = "kubeadm:bootstrap-signer-clusterinfo";
+    let mut metadata = metadata(name);
+    metadata["namespace"] = "kube-public".into();
+
+    let role = json!({
+        "apiVersion": format!("{GROUP}/v1"), "kind": "Role", "metadata": metadata,
+        "rules": [{"apiGroups": [""], "resources": ["configmaps"], "verbs": ["get"], "resourceNames": ["cluster-info"]}],
+    });
+    let binding = json!({
+        "apiVersion": format!("{GROUP}/v1"), "kind": "RoleBinding", "metadata": metadata,
+        "roleRef": {"apiGroup": GROUP, "kind": "Role", "name": name},
+        "subjects": [{"apiGroup": GROUP, "kind": "User", "name": crate::types::ANONYMOUS}],
+    });
+    [role, binding]
+}
+
+fn network_rules() -> Value {
+    json!([
+        watch_rule("", &["endpoints", "nodes", "services"]),
+        watch_rule("discovery.k8s.io", &["endpointslices"]),
+        watch_rule("networking.k8s.io", &["servicecidrs"]),
+        {"apiGroups": ["", "events.k8s.io"], "resources": ["events"], "verbs": ["create", "patch", "update"]},
+    ])
+}
+
+fn watch_rule(group: &str, resources: &[&str]) -> Value {
+    json!({"apiGroups": [group], "resources": resources, "verbs": ["list", "watch"]})
+}
+
+/// Upstream's approver has no permission for these signers.
+fn approver_rules() -> Value {
+    let signers = ["kubernetes.io/kube-apiserver-client", "kubernetes.io/kubelet-serving"];
+    json!([{
+        "apiGroups": ["certificates.k8s.io"], "resources": ["signers"], "resourceNames": signers,
+        "verbs": ["approve"],
+    }])
 }

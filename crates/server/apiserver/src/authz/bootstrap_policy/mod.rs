@@ -29,7 +29,6 @@ pub fn node_rules() -> Vec<Rule> {
 
 /// Everything that must exist before the first request is served.
 pub fn objects() -> Vec<Value> {
-    let mut objects = Vec::new();
     let mut entries = table::cluster_roles();
     fill_aggregated_roles(&mut entries);
     let controllers = table::controller_roles();
@@ -39,9 +38,13 @@ pub fn objects() -> Vec<Value> {
         rules: union(controllers.iter().flat_map(|entry| &entry.rules)),
         ..RoleEntry::default()
     };
+
+    let mut objects = Vec::new();
     for entry in entries.iter().chain(&controllers).chain([&all]).chain(&table::namespace_roles()) {
         objects.push(build_role(entry));
-        objects.extend(entry.subjects.as_ref().map(|subjects| build_binding(entry, subjects)));
+        if let Some(subjects) = &entry.subjects {
+            objects.push(build_binding(entry, subjects));
+        }
     }
     objects.extend(join::objects());
     objects.extend(priority_classes());
@@ -93,6 +96,7 @@ fn build_role(entry: &RoleEntry) -> Value {
     let mut role = json!({
         "apiVersion": format!("{GROUP}/v1"), "kind": kind, "metadata": metadata(entry, &entry.name), "rules": rules,
     });
+
     if let Some(aggregated_role) = &entry.aggregation_label {
         role["aggregationRule"] =
             json!({"clusterRoleSelectors": [{"matchLabels": {aggregate_to_label(aggregated_role): "true"}}]});
@@ -140,6 +144,7 @@ pub fn reconcile(desired: &Value, existing: &Value) -> Option<Value> {
     {
         return None;
     }
+
     let mut updated = existing.clone();
     for (key, value) in meta::labels(desired).into_iter().flatten() {
         meta::set_label(&mut updated, key, value.str_or_empty());
@@ -149,6 +154,7 @@ pub fn reconcile(desired: &Value, existing: &Value) -> Option<Value> {
             meta::set_annotation(&mut updated, key, value.str_or_empty());
         }
     }
+
     if desired.get("roleRef").is_some() {
         // A binding that refers to another role belongs to the user.
         if ["kind", "name"].iter().any(|field| desired["roleRef"][*field] != existing["roleRef"][*field]) {
@@ -161,16 +167,21 @@ pub fn reconcile(desired: &Value, existing: &Value) -> Option<Value> {
             crate::authz::rules::missing_permissions(held.iter(), &[Rule::from_value(want)]).is_empty()
         });
     }
+
     (updated != *existing).then_some(updated)
 }
 
 /// Appends the desired items that no existing one covers.
-fn add_missing(updated: &mut Value, desired: &Value, field: &str, same: impl Fn(&Value, &Value) -> bool) {
-    let list = |object: &Value| object.get(field).and_then(Value::as_array).cloned().unwrap_or_default();
-    let mut items = list(updated);
-    let before = items.clone();
-    items.extend(list(desired).into_iter().filter(|want| !before.iter().any(|have| same(have, want))));
-    if items != before {
+fn add_missing(updated: &mut Value, desired: &Value, field: &str, covers: impl Fn(&Value, &Value) -> bool) {
+    let existing = updated.array_field(field);
+    let mut items = existing.to_vec();
+    for want in desired.array_field(field) {
+        if !existing.iter().any(|have| covers(have, want)) {
+            items.push(want.clone());
+        }
+    }
+
+    if items.len() > existing.len() {
         updated[field] = items.into();
     }
 }

@@ -79,12 +79,13 @@ fn parse(text: &str) -> Vec<RoleEntry> {
             entries.push(parse_entry(line, &words));
             continue;
         }
+
         let last = entries.last_mut().unwrap_or_else(|| panic!("a rule before the first role: {line}"));
         match (*first, &words[1..]) {
             ("to", ["nobody"]) => last.subjects = Some(Vec::new()),
             ("to", subjects) => {
-                let subjects = subjects.iter().map(|word| Subject::parse(word));
-                let subjects: Option<Vec<Subject>> = subjects.collect();
+                let subjects: Option<Vec<Subject>> =
+                    subjects.iter().map(|word| Subject::parse(word)).collect();
                 last.subjects = Some(subjects.unwrap_or_else(|| panic!("not a subject: {line}")));
             }
             _ => last.rules.push(parse_rule(line)),
@@ -98,6 +99,7 @@ fn parse_entry(line: &str, words: &[&str]) -> RoleEntry {
         [kind, name, ..] => (*kind, *name),
         _ => panic!("a role without a name: {line}"),
     };
+
     let mut entry = RoleEntry { name: name.to_owned(), ..RoleEntry::default() };
     if kind == "controller" {
         entry.name = format!("system:controller:{name}");
@@ -110,6 +112,7 @@ fn parse_entry(line: &str, words: &[&str]) -> RoleEntry {
         }
         return entry;
     }
+
     if let Some((namespace, name)) = name.split_once('/') {
         entry.namespace = Some(namespace.to_owned());
         entry.name = name.to_owned();
@@ -127,9 +130,6 @@ fn parse_entry(line: &str, words: &[&str]) -> RoleEntry {
 
 fn parse_rule(line: &str) -> Rule {
     let words: Vec<&str> = line.split_whitespace().collect();
-    let list = |word: &str| -> Vec<String> {
-        word.split(',').map(|item| if item == "core" { String::new() } else { item.to_owned() }).collect()
-    };
     let (verbs, rest) = words.split_first().unwrap_or_else(|| panic!("an empty rule"));
     let verbs = verbs
         .split(',')
@@ -140,18 +140,24 @@ fn parse_rule(line: &str) -> Rule {
         })
         .map(str::to_owned)
         .collect();
+
     match rest {
-        ["url", urls] => Rule { verbs, urls: list(urls), ..Rule::default() },
+        ["url", urls] => Rule { verbs, urls: parse_list(urls), ..Rule::default() },
         [groups, resources] => {
-            Rule { verbs, groups: list(groups), resources: list(resources), ..Rule::default() }
+            Rule { verbs, groups: parse_list(groups), resources: parse_list(resources), ..Rule::default() }
         }
         [groups, resources, names] => Rule {
             verbs,
-            groups: list(groups),
-            resources: list(resources),
-            names: list(names),
+            groups: parse_list(groups),
+            resources: parse_list(resources),
+            names: parse_list(names),
             urls: Vec::new(),
         },
         _ => panic!("not a rule: {line}"),
     }
+}
+
+/// `core` stands for the empty API group.
+fn parse_list(word: &str) -> Vec<String> {
+    word.split(',').map(|item| if item == "core" { String::new() } else { item.to_owned() }).collect()
 }

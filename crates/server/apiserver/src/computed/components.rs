@@ -33,10 +33,8 @@ pub(super) async fn statuses(components: &ComponentStatuses) -> Result<Vec<Value
     let mut all = vec![component_status("etcd-0", store)];
     for (name, leader) in ELECTED_COMPONENTS {
         let lease = components.cache.get("coordination.k8s.io", "leases", "kube-system", leader).await?;
-        all.push(component_status(
-            name,
-            check_leader_lease(lease.as_deref(), components.runs_components, components.clock.now()),
-        ));
+        let health = check_leader_lease(lease.as_deref(), components.runs_components, components.clock.now());
+        all.push(component_status(name, health));
     }
     Ok(all)
 }
@@ -56,11 +54,13 @@ fn check_leader_lease(lease: Option<&Value>, runs_here: bool, now: Timestamp) ->
     if runs_here {
         return Ok(());
     }
+
     let Some(lease) = lease else { bail!("no leader election Lease exists") };
     let holder = lease.str_at("/spec/holderIdentity");
     if holder.is_empty() {
         bail!("no instance holds the leader election Lease");
     }
+
     let renew_time = lease.str_at("/spec/renewTime");
     let duration = SignedDuration::from_secs(lease["spec"]["leaseDurationSeconds"].as_i64().unwrap_or(0));
     let expiry = clock::parse(renew_time).and_then(|renewed| renewed.checked_add(duration).ok());

@@ -19,7 +19,7 @@ use crate::turns::FairTurns;
 use crate::types::{Body, BoxError, UserInfo};
 
 /// The requests that may be computed or wait before each user is held to a share.
-const PLACES: usize = 8;
+const QUEUE_CAPACITY: usize = 8;
 
 /// Explains objects.
 pub trait Explain: Debug + Send + Sync {
@@ -42,7 +42,7 @@ pub(crate) struct Explanations {
 
 impl Explanations {
     pub fn new(hook: Arc<dyn Explain>, max_bytes: usize) -> Explanations {
-        Explanations { hook, max_bytes, turns: FairTurns::new("explanations", PLACES) }
+        Explanations { hook, max_bytes, turns: FairTurns::new("explanations", QUEUE_CAPACITY) }
     }
 
     pub async fn explain(
@@ -66,7 +66,12 @@ impl Explanations {
             self.hook.explain(metered_client(client, self.max_bytes, exceeded.clone()), namespace, name);
         // A panic outside the rules for one object fails only this request.
         let explaining = AssertUnwindSafe(explaining).catch_unwind();
-        let explained = exceeded.run_until_cancelled(explaining).await.filter(|_| !exceeded.is_cancelled());
+        let mut explained = exceeded.run_until_cancelled(explaining).await;
+        // It may have finished with a truncated response.
+        if exceeded.is_cancelled() {
+            explained = None;
+        }
+
         match explained {
             Some(Ok(outcome)) => outcome,
             Some(Err(_)) => Err(ApiError::internal("the explanation has panicked")),
@@ -93,6 +98,7 @@ fn metered_client(client: kube::Client, max_bytes: usize, exceeded: Cancellation
             }
             data
         };
+
         async move {
             let (parts, body) = client.send(request).await?.into_parts();
             let body: Body =

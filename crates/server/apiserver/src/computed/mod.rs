@@ -82,14 +82,15 @@ pub(crate) async fn read(
     if is_list {
         ListOptions::for_list(&call.query)?;
     }
+
     let tenant = Tenant::of(&call.user);
     let mut objects = Vec::new();
-    let _memory = match group {
-        "metrics.k8s.io" => {
-            Some(sources.memory.reserve(tenant, sources.metrics.bytes_for(plural, &selection)).await?)
-        }
-        _ => None,
+    let _memory = if group == "metrics.k8s.io" {
+        Some(sources.memory.reserve(tenant, sources.metrics.bytes_for(plural, &selection)).await?)
+    } else {
+        None
     };
+
     for value in computation(&ComputeRequest { sources, client, call, selection: &selection }).await? {
         let key = storage_keys::key(meta::namespace(&value), meta::name(&value));
         let object = CachedObject::new(&key, encode(&value)?, 0);
@@ -98,6 +99,7 @@ pub(crate) async fn read(
         }
     }
     objects.stable_sort_by(|a, b| a.key.cmp(&b.key));
+
     if is_list {
         let bytes = objects.iter().map(|object| object.size() + size_of::<CachedObject>()).sum();
         let claim = Some(sources.memory.open_stream(tenant, bytes)?);

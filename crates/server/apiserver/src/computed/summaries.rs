@@ -69,7 +69,7 @@ pub(super) struct ResourceStats {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Cpu {
     pub time: String,
-    /// Billionths of a CPU, over the time before that.
+    /// The average over the window that ends at `time`, in billionths of a CPU.
     pub usage_nano_cores: Option<u64>,
 }
 
@@ -91,7 +91,8 @@ impl SummaryCache {
         let now = Instant::now();
         let mut known = self.0.lock();
         known.retain(|_, (fetched_at, _)| now.duration_since(*fetched_at) < CACHE_TTL);
-        known.entry(node.to_owned()).or_insert_with(|| (now, CachedSummary::default())).1.clone()
+        let (_, summary) = known.entry(node.to_owned()).or_insert_with(|| (now, CachedSummary::default()));
+        summary.clone()
     }
 
     /// The summaries of these nodes, omitting those that do not respond.
@@ -132,11 +133,13 @@ async fn fetch(kubelets: &KubeletClient, node: &str) -> anyhow::Result<Summary> 
     let kubelet = kubelets.of_node(node).await?;
     let request = Request::get(PATH).header(HOST, &kubelet.node).header(ACCEPT, "application/json");
     let request = request.body(full(Bytes::new()))?;
+
     let sent = kubelets.send(&kubelet, request).await;
     let (parts, body) = sent?.response.into_parts();
     if !parts.status.is_success() {
         bail!("it responded with {}", parts.status);
     }
+
     let body = webhook::read_unbudgeted(body, MAX_RESPONSE_BYTES).await?;
     Ok(serde_json::from_slice(&body)?)
 }

@@ -70,6 +70,7 @@ pub(super) async fn list_node_metrics(
     let nodes = select_objects(&metrics.cache, "nodes", selection).await?;
     let names = nodes.iter().map(|node| meta::name(node).to_owned()).collect_btree();
     let summaries = metrics.summaries.get_all(&metrics.kubelets, names).await;
+
     let now = metrics.clock.now();
     let measured = nodes.iter().filter_map(|node| node_metrics(node, summaries.get(meta::name(node))?, now));
     Ok(measured.collect())
@@ -79,10 +80,9 @@ pub(super) async fn list_pod_metrics(
     metrics: &ResourceMetrics,
     selection: &Selection,
 ) -> Result<Vec<Value>, ApiError> {
-    let pods = select_objects(&metrics.cache, "pods", selection).await?;
-    let running = |pod: &&Arc<Value>| pod.pointer("/status/phase").is_some_and(|phase| phase == "Running");
-    let nodes: BTreeSet<String> =
-        pods.iter().filter(running).map(|pod| node_name(pod).to_owned()).collect_btree();
+    let mut pods = select_objects(&metrics.cache, "pods", selection).await?;
+    pods.retain(|pod| pod["status"]["phase"] == "Running");
+    let nodes: BTreeSet<String> = pods.iter().map(|pod| node_name(pod).to_owned()).collect_btree();
     let summaries = metrics.summaries.get_all(&metrics.kubelets, nodes).await;
 
     // A kubelet is believed only about the pods on its own node. Otherwise it could steer any autoscaler.
@@ -96,12 +96,11 @@ pub(super) async fn list_pod_metrics(
     let now = metrics.clock.now();
     let measured = pods
         .iter()
-        .filter(running)
         .filter_map(|pod| pod_metrics(pod, pod_stats.get(&[node_name(pod), meta::uid(pod)])?, now));
     Ok(measured.collect())
 }
 
-/// Amounts as metrics have them, and when they were measured; `None` if something is missing.
+/// The `usage` field of a metrics object, and when it was measured; `None` if the stats are incomplete.
 fn measured_usage(stats: &ResourceStats) -> Option<(Value, Timestamp)> {
     let cpu = stats.cpu.as_ref()?;
     let memory = stats.memory.as_ref()?.working_set_bytes?;
@@ -138,6 +137,7 @@ fn pod_metrics(pod: &Value, measured: &PodStats, now: Timestamp) -> Option<Value
         since = Some(since.map_or(measured_at, |earliest| earliest.min(measured_at)));
         containers.push(json!({"name": container.name, "usage": usage}));
     }
+
     Some(json!({
         "apiVersion": API_VERSION, "kind": "PodMetrics", "metadata": metadata(pod, now),
         "timestamp": rfc3339(since?), "window": WINDOW, "containers": containers,

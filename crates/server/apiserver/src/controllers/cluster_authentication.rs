@@ -49,6 +49,7 @@ async fn publish(context: &ControllerContext, own: Authentication, retired: Stri
     let Some(cache) = context.cache.by_name("", "configmaps") else { return };
     let mut backoff = RETRY_BACKOFF;
     let mut removal_backoff = REMOVAL_BACKOFF;
+
     loop {
         let (found, mut changes) = cache.list_and_subscribe(&Selection::one(NAMESPACE, NAME));
         let found = found.first().and_then(|found| found.value());
@@ -61,20 +62,7 @@ async fn publish(context: &ControllerContext, own: Authentication, retired: Stri
             continue;
         };
 
-        let request = match found {
-            Some(found) => {
-                let mut found = Arc::unwrap_or_clone(found);
-                found["data"] = data.into();
-                loopback::json_request("PUT", &format!("{PATH}/{NAME}"), &found)
-            }
-            None => {
-                let metadata = json!({"name": NAME, "namespace": NAMESPACE});
-                let object =
-                    json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data});
-                loopback::json_request("POST", PATH, &object)
-            }
-        };
-        match context.client.request::<Value>(request).await {
+        match context.client.request::<Value>(write_request(found, data)).await {
             Ok(written) => {
                 tracing::debug!(revision = meta::resource_version(&written), "{NAME} was written");
                 if removes_cas {
@@ -90,10 +78,23 @@ async fn publish(context: &ControllerContext, own: Authentication, retired: Stri
                 backoff.wait().await;
             }
         }
+
         if let Err(error) = context.cache.catch_up().await {
             tracing::warn!(%error, "the watch cache did not catch up after ConfigMap {NAME} was written");
         }
     }
+}
+
+fn write_request(existing: Option<Arc<Value>>, data: Map<String, Value>) -> http::Request<Vec<u8>> {
+    let Some(existing) = existing else {
+        let metadata = json!({"name": NAME, "namespace": NAMESPACE});
+        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data});
+        return loopback::json_request("POST", PATH, &object);
+    };
+
+    let mut updated = Arc::unwrap_or_clone(existing);
+    updated["data"] = data.into();
+    loopback::json_request("PUT", &format!("{PATH}/{NAME}"), &updated)
 }
 
 /// The data without some CAs; `None` if it has none of them.
@@ -125,6 +126,7 @@ fn merge_settings(
             data.insert(key.to_owned(), value.into());
         }
     };
+
     put("client-ca-file", merge_ca_bundles(text("client-ca-file"), &own.client_ca, now));
     if let Some(rules) = &own.request_header {
         let key = "requestheader-client-ca-file";
@@ -140,6 +142,7 @@ fn merge_settings(
             put(key, merge_json_lists(text(key), own));
         }
     }
+
     (Some(&data) != published && !data.is_empty()).then_some(data)
 }
 
@@ -153,6 +156,7 @@ fn merge_ca_bundles(published: &str, own: &str, now: Timestamp) -> String {
             all.push(block);
         }
     }
+
     let lines = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
     all.iter().map(|block| pem::encode_config(block, lines)).collect()
 }

@@ -126,6 +126,7 @@ impl EndpointReconciler {
         let cache =
             |object: &Value| resolve_kind(&bootstrap.context.cache, object).map(|(_, cache)| cache.clone());
         let [endpoints, slice] = kubernetes_endpoints(&[address], port);
+
         Ok(EndpointReconciler {
             leases: cache(&json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease"}))?,
             endpoint_caches: [cache(&endpoints)?, cache(&slice)?],
@@ -157,6 +158,7 @@ impl EndpointReconciler {
         let all = Selection::all("kube-system");
         let kubernetes_service = Selection::one("default", "kubernetes");
         let mut backoff = transport::retry::Backoff::new(RETRY_DELAY, RENEW_INTERVAL);
+
         loop {
             // Any later change wakes the wait below.
             let (leases, mut changed) = self.leases.list_and_subscribe(&all);
@@ -169,17 +171,16 @@ impl EndpointReconciler {
 
             let outcome = self.reconcile(observed_at).await;
             self.servers.allow_for_slow_write(observed_at.elapsed(), Instant::now());
-            let retry_at = match outcome {
-                Ok(()) => None,
+            let deadline = match outcome {
+                Ok(()) => self.next_deadline(),
+                // After a failure the other deadlines may already have passed.
                 Err(error) => {
                     tracing::warn!(%error, "failed to reconcile the endpoints of the kubernetes Service");
-                    Some(Instant::now() + backoff.next_delay())
+                    Instant::now() + backoff.next_delay()
                 }
             };
-            // After a failure the other deadlines may already have passed.
-            let next =
-                retry_at.or_else(|| self.servers.next_expiry(&self.name).map(|at| at.min(self.renew_at)));
-            let next = next.unwrap_or(self.renew_at).max(Instant::now());
+            let next = deadline.max(Instant::now());
+
             tokio::select! {
                 () = changed.wait() => {}
                 () = endpoints.wait() => {}
@@ -189,38 +190,47 @@ impl EndpointReconciler {
         }
     }
 
+    /// When this server's Lease is due for renewal, or another server's expires.
+    fn next_deadline(&self) -> Instant {
+        self.servers.next_expiry(&self.name).map_or(self.renew_at, |expiry| expiry.min(self.renew_at))
+    }
+
     /// Renews this server's Lease, deletes expired ones, and updates the endpoints.
     async fn reconcile(&mut self, observed_at: Instant) -> Result<(), StartError> {
         if Instant::now() >= self.renew_at || !self.servers.0.contains_key(&self.name) {
             self.renew_lease().await?;
         }
+
         // The others may have renewed theirs during that write.
         for (name, revision) in self.servers.expired_leases(&self.name, observed_at) {
             tracing::info!(lease = name, "deleting the expired Lease of an API server");
             let options = json!({"preconditions": {"resourceVersion": revision}});
             self.write(json_request("DELETE", &format!("{LEASES}/{name}"), &options), &[404, 409]).await?;
         }
+
         self.write_endpoints(self.servers.addresses(self.address)).await
     }
 
     async fn renew_lease(&mut self) -> Result<(), StartError> {
-        let lease = self.lease();
-        let path = format!("{LEASES}/{}", self.name);
         let began = Instant::now();
-        let renewing = async {
-            // A patch, because an update of a Lease needs its resourceVersion.
-            if !self.write(merge_patch(&path, &lease), &[404]).await? {
-                self.write(json_request("POST", LEASES, &lease), &[409]).await?;
-            }
-            Ok(())
-        };
-        let outcome = renewing.await;
+        let outcome = self.write_lease().await;
+
         if outcome.is_ok() && self.failing {
             self.servers.restart_timeouts(Instant::now());
         }
         self.failing = outcome.is_err();
         self.renew_at = began + if outcome.is_ok() { RENEW_INTERVAL } else { RETRY_DELAY };
         outcome
+    }
+
+    async fn write_lease(&self) -> Result<(), StartError> {
+        let lease = self.lease();
+        // A patch, because an update of a Lease needs its resourceVersion.
+        let exists = self.write(merge_patch(&format!("{LEASES}/{}", self.name), &lease), &[404]).await?;
+        if !exists {
+            self.write(json_request("POST", LEASES, &lease), &[409]).await?;
+        }
+        Ok(())
     }
 
     fn lease(&self) -> Value {
@@ -252,24 +262,34 @@ impl EndpointReconciler {
         for object in slices.iter().chain([&endpoints]) {
             ensure(&self.bootstrap, object).await?;
         }
+
         let wanted: Vec<String> = slices.iter().map(|slice| meta::name(slice).to_owned()).collect();
         if wanted == self.slices {
             return Ok(());
         }
-        let existing = self.endpoint_caches[1].list(&Selection::all("default"));
-        let existing = existing.iter().filter_map(|slice| slice.shared_value());
-        let existing = existing
-            .filter(|slice| slice["metadata"]["labels"]["kubernetes.io/service-name"] == "kubernetes");
-        let mut names: Vec<String> = existing.map(|slice| meta::name(&slice).to_owned()).collect();
-        names.extend(self.slices.iter().cloned());
-        let is_ours =
-            |name: &str| name.strip_prefix("kubernetes-").is_some_and(|port| port.parse::<u16>().is_ok());
-        names.retain(|name| is_ours(name) && !wanted.contains(name));
-        for name in names {
+        for name in self.obsolete_slices(&wanted) {
             self.write(json_request("DELETE", &format!("{SLICES}/{name}"), &json!({})), &[404]).await?;
         }
         self.slices = wanted;
         Ok(())
+    }
+
+    /// The EndpointSlices of ports that no server uses any more.
+    fn obsolete_slices(&self, wanted: &[String]) -> Vec<String> {
+        let [_, slice_cache] = &self.endpoint_caches;
+        let mut names = Vec::new();
+        for slice in slice_cache.list(&Selection::all("default")) {
+            if let Some(slice) = slice.shared_value()
+                && meta::label(&slice, "kubernetes.io/service-name") == Some("kubernetes")
+            {
+                names.push(meta::name(&slice).to_owned());
+            }
+        }
+        // The cache may not have these yet.
+        names.extend_from_slice(&self.slices);
+
+        names.retain(|name| is_per_port_slice(name) && !wanted.contains(name));
+        names
     }
 
     /// Returns whether the write happened. The status codes in `ignored_codes` mean that it was not needed.
@@ -296,6 +316,7 @@ fn endpoints_by_port(servers: &[SocketAddr]) -> (Value, Vec<Value>) {
     for server in servers {
         by_port.entry(server.port()).or_default().push(server.ip());
     }
+
     let mut endpoints = json!({});
     let mut subsets = Vec::new();
     let mut slices = Vec::new();
@@ -310,6 +331,10 @@ fn endpoints_by_port(servers: &[SocketAddr]) -> (Value, Vec<Value>) {
     }
     endpoints["subsets"] = subsets.into();
     (endpoints, slices)
+}
+
+fn is_per_port_slice(name: &str) -> bool {
+    name.strip_prefix("kubernetes-").is_some_and(|port| port.parse::<u16>().is_ok())
 }
 
 fn lease_name(address: IpAddr) -> String {
@@ -327,6 +352,7 @@ fn parse_lease(lease: &Value, own_port: u16) -> Option<ServerLease> {
     if lease["metadata"]["labels"][IDENTITY_LABEL] != IDENTITY {
         return None;
     }
+
     let port = lease["metadata"]["annotations"][PORT_ANNOTATION].as_str().and_then(|port| port.parse().ok());
     let port = port.filter(|port| *port > 0).unwrap_or(own_port);
     let address = SocketAddr::new(lease["spec"]["holderIdentity"].as_str()?.parse().ok()?, port);

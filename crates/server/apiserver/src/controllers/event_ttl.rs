@@ -35,7 +35,8 @@ impl Sweeps {
     fn begin(&mut self, now: Instant, revision: u64, ttl: Duration) -> u64 {
         self.0.retain(|(time, _)| now - *time < ttl);
         self.0.push_back((now, revision));
-        self.0[0].1
+        let (_, oldest_revision) = self.0[0];
+        oldest_revision
     }
 }
 
@@ -54,14 +55,16 @@ async fn sweep(context: &ControllerContext, backend: &StorageBackend, ttl: Durat
     let Some(cache) = context.cache.by_name("", "events") else { return };
     let prefix = storage_keys::prefix(cache.resource());
     let now = context.clock.now();
-    let mut old = Vec::new();
+
+    let mut expired = Vec::new();
     for event in cache.list(&Selection::all("")).into_iter().filter(|event| event.revision <= until) {
         tokio::task::coop::consume_budget().await;
         if is_expired(&event, ttl, now) {
-            old.push(event);
+            expired.push(event);
         }
     }
-    let removals = old.into_iter().map(|event| {
+
+    let removals = expired.into_iter().map(|event| {
         let txn = storage::delete_txn(&format!("{prefix}{}", event.key), event.revision);
         async move { backend.commit(txn).await }
     });

@@ -49,19 +49,19 @@ impl StoredConfiguration {
             let (objects, changes) = cache.list_and_subscribe(&Selection::all(""));
             Some((objects.iter().filter_map(|object| object.shared_value()).collect(), changes))
         };
-        let (schemas, first) = load(Resource::Schemas)?;
-        let (levels, second) = load(Resource::Levels)?;
-        Some(StoredConfiguration { schemas, levels, changes: [first, second] })
+        let (schemas, schema_changes) = load(Resource::Schemas)?;
+        let (levels, level_changes) = load(Resource::Levels)?;
+        Some(StoredConfiguration { schemas, levels, changes: [schema_changes, level_changes] })
     }
 
     /// Returns at the next change, or at `deadline`.
     async fn changed(self, deadline: Option<Instant>) {
-        let StoredConfiguration { schemas, levels, changes: [mut first, mut second] } = self;
+        let StoredConfiguration { schemas, levels, changes: [mut schema_changes, mut level_changes] } = self;
         drop((schemas, levels));
         tokio::select! {
             biased;
-            () = first.wait() => {}
-            () = second.wait() => {}
+            () = schema_changes.wait() => {}
+            () = level_changes.wait() => {}
             () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
         }
     }
@@ -72,6 +72,7 @@ pub async fn start(context: ControllerContext, dispatcher: Arc<Dispatcher>) {
     let lifecycle = context.lifecycle.clone();
     let settled = Arc::new(Notify::new());
     lifecycle.spawn_until_shutdown(dispatcher.clone().run());
+
     let signal = settled.clone();
     lifecycle.spawn_until_shutdown(async move {
         // One task, so that an older configuration cannot be applied after a newer one.
@@ -81,6 +82,7 @@ pub async fn start(context: ControllerContext, dispatcher: Arc<Dispatcher>) {
         )
         .await;
     });
+
     if timeout(START_TIMEOUT, settled.notified()).await.is_err() {
         tracing::warn!(
             "the default FlowSchemas and priority levels are not written yet; starting without them"
@@ -100,28 +102,32 @@ async fn maintain_defaults(context: &ControllerContext, dispatcher: &Dispatcher,
     let mut restore_at = Some(Instant::now());
     let mut backoff = RETRY_BACKOFF;
     let mut written = BTreeSet::new();
+
     while let Some(stored) = StoredConfiguration::load(context) {
         // A client that sees the condition may rely on the configuration.
         dispatcher.configure(&stored.schemas, &stored.levels);
+
         let now = Instant::now();
         let (mut requests, delay) = restorations(&stored);
-        restore_at = delay.map(|delay| restore_at.map_or(now + delay, |at| at.min(now + delay)));
-        if restore_at.take_if(|at| *at <= now).is_none() {
-            let time = context.clock.now_rfc3339();
-            let statuses = stored
-                .schemas
-                .iter()
-                .filter_map(|schema| ensure::dangling_status(schema, &stored.levels, &time));
-            requests = statuses.map(|status| apply_status(&status)).collect();
+        restore_at = match (restore_at, delay) {
+            (_, None) => None,
+            (None, Some(delay)) => Some(now + delay),
+            (Some(scheduled), Some(delay)) => Some(scheduled.min(now + delay)),
+        };
+        let is_restore_due = restore_at.take_if(|at| *at <= now).is_some();
+        if !is_restore_due {
+            requests = status_updates(&stored, &context.clock.now_rfc3339());
         }
-        let previous =
-            std::mem::replace(&mut written, requests.iter().map(|one| one.uri().to_string()).collect_btree());
+
+        let targets = requests.iter().map(|request| request.uri().to_string()).collect_btree();
+        let previous = std::mem::replace(&mut written, targets);
         if requests.is_empty() {
             backoff = RETRY_BACKOFF;
             settled.notify_one();
             stored.changed(restore_at).await;
             continue;
         }
+
         drop(stored);
         let writes = stream::iter(requests)
             .for_each_concurrent(MAX_CONCURRENT_WRITES, |request| write(context, request));
@@ -129,6 +135,8 @@ async fn maintain_defaults(context: &ControllerContext, dispatcher: &Dispatcher,
         if let Err(error) = context.cache.catch_up().await {
             tracing::warn!(%error, "the watch cache did not catch up after the flow control configuration was written");
         }
+
+        // A write that is needed twice in a row is being refused or undone.
         if !previous.is_disjoint(&written) {
             settled.notify_one();
             backoff.wait().await;
@@ -163,6 +171,16 @@ fn restorations(stored: &StoredConfiguration) -> (Vec<Request<Vec<u8>>>, Option<
         }
     }
     (requests, delays.into_iter().min())
+}
+
+/// The requests that correct the `Dangling` conditions.
+fn status_updates(stored: &StoredConfiguration, now: &str) -> Vec<Request<Vec<u8>>> {
+    stored
+        .schemas
+        .iter()
+        .filter_map(|schema| ensure::dangling_status(schema, &stored.levels, now))
+        .map(|status| apply_status(&status))
+        .collect()
 }
 
 fn apply_status(status: &Value) -> Request<Vec<u8>> {

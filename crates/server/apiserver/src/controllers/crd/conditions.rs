@@ -26,7 +26,7 @@ pub struct CrdSummary {
     pub requested_names: Value,
     pub accepted_names: Value,
     pub conditions: Value,
-    /// The `api-approved.kubernetes.io` annotation.
+    /// The `api-approved.kubernetes.io` annotation; `None` if the group needs no approval.
     pub approval: Option<String>,
     pub is_deleting: bool,
     /// Whether its custom resources are due for deletion. That waits for `Terminating`, which keeps new ones out.
@@ -49,12 +49,10 @@ impl CrdSummary {
         let spec = &crd["spec"];
         let status = &crd["status"];
         let group = spec.str_field("group").to_owned();
-        let annotation = crd["metadata"]["annotations"][APPROVAL].as_str().map(str::to_owned);
-        let is_protected = ["k8s.io", "kubernetes.io"].iter().any(|owner| {
-            group.strip_suffix(owner).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
-        });
+        let annotation = crd["metadata"]["annotations"].str_field(APPROVAL);
+
         CrdSummary {
-            approval: is_protected.then(|| annotation.unwrap_or_default()),
+            approval: is_protected_group(&group).then(|| annotation.to_owned()),
             requested_names: spec["names"].clone(),
             accepted_names: status["acceptedNames"].clone(),
             conditions: status["conditions"].clone(),
@@ -75,11 +73,16 @@ impl CrdSummary {
     }
 
     fn is_condition_true(&self, kind: &str) -> bool {
-        let conditions = self.conditions.array_or_empty().iter();
-        conditions
-            .filter(|condition| condition["type"] == kind)
-            .any(|condition| condition["status"] == "True")
+        let conditions = self.conditions.array_or_empty();
+        conditions.iter().any(|condition| condition["type"] == kind && condition["status"] == "True")
     }
+}
+
+/// Whether the group belongs to the Kubernetes project (upstream's `IsProtectedCommunityGroup`).
+fn is_protected_group(group: &str) -> bool {
+    matches!(group, "k8s.io" | "kubernetes.io")
+        || group.ends_with(".k8s.io")
+        || group.ends_with(".kubernetes.io")
 }
 
 /// The status that a CRD should have, given the others of its group; `None` if it is unchanged.
@@ -92,29 +95,22 @@ pub fn desired_status<'a>(
     let mut conditions = Conditions { all: summary.conditions.array_or_empty().to_vec(), now };
     match &conflict {
         None => conditions.set("NamesAccepted", true, "NoConflicts", "no conflicts found"),
-        Some((reason, message)) => conditions.set("NamesAccepted", false, reason, message),
+        Some(NameConflict { reason, message }) => conditions.set("NamesAccepted", false, reason, message),
     }
-    match (conflict.is_none(), summary.is_condition_true("Established")) {
-        (true, false) if !summary.valid_ca_bundle => {
-            conditions.set(
-                "Established",
-                false,
-                "InvalidCABundle",
-                "The conversion webhook CABundle is invalid",
-            );
+
+    // An established CRD stays so: after a name conflict it is served under the names accepted before.
+    if !summary.is_condition_true("Established") {
+        if conflict.is_some() {
+            conditions.set("Established", false, "NotAccepted", "not all names are accepted");
+        } else if !summary.valid_ca_bundle {
+            let message = "The conversion webhook CABundle is invalid";
+            conditions.set("Established", false, "InvalidCABundle", message);
+        } else {
+            let message = "the initial names have been accepted";
+            conditions.set("Established", true, "InitialNamesAccepted", message);
         }
-        (true, false) => {
-            conditions.set(
-                "Established",
-                true,
-                "InitialNamesAccepted",
-                "the initial names have been accepted",
-            );
-        }
-        (false, false) => conditions.set("Established", false, "NotAccepted", "not all names are accepted"),
-        // An established CRD stays so: after a name conflict it is served under the names accepted before.
-        (_, true) => {}
     }
+
     if let Some(approval) = &summary.approval {
         let Approval { is_approved, reason, message } = evaluate_approval(approval);
         conditions.set("KubernetesAPIApprovalPolicyConformant", is_approved, reason, &message);
@@ -130,6 +126,7 @@ pub fn desired_status<'a>(
     if is_current {
         return None;
     }
+
     for condition in &mut conditions.all {
         if OWN_CONDITIONS.contains(&condition.str_field("type")) {
             condition["observedGeneration"] = summary.generation.into();
@@ -142,26 +139,31 @@ pub fn desired_status<'a>(
     })
 }
 
-/// The accepted names of a CRD, and the conflict if there is one.
+struct NameConflict {
+    reason: &'static str,
+    message: String,
+}
+
+/// The accepted names of a CRD, and the last conflict. As in upstream's `calculateNamesAndConditions`, each field is
+/// accepted or refused on its own.
 fn accept_names<'a>(
     summary: &CrdSummary,
     others: impl Iterator<Item = &'a CrdSummary>,
-) -> (Value, Option<(&'static str, String)>) {
-    let resources_of = |names: &'a Value| names_in(names, &["plural", "singular", "shortNames"]);
-    let kinds_of = |names: &'a Value| names_in(names, &["kind", "listKind"]);
+) -> (Value, Option<NameConflict>) {
     let requested: BTreeSet<&str> =
         names_in(&summary.requested_names, &["plural", "singular", "shortNames", "kind", "listKind"])
             .collect_btree();
     let mut resources = BTreeSet::new();
     let mut kinds = BTreeSet::new();
     for taken in others.map(|other| &other.accepted_names) {
-        resources.extend(resources_of(taken).filter(|name| requested.contains(name)));
-        kinds.extend(kinds_of(taken).filter(|name| requested.contains(name)));
+        let resource_names = names_in(taken, &["plural", "singular", "shortNames"]);
+        resources.extend(resource_names.filter(|name| requested.contains(name)));
+        kinds.extend(names_in(taken, &["kind", "listKind"]).filter(|name| requested.contains(name)));
     }
+
     let mut accepted_names =
         if summary.accepted_names.is_object() { summary.accepted_names.clone() } else { json!({}) };
     let mut conflict = None;
-    let in_use = |name: &str| format!("{} is already in use", go_quote(name));
     for (field, taken, reason) in [
         ("plural", &resources, "PluralConflict"),
         ("singular", &resources, "SingularConflict"),
@@ -170,41 +172,34 @@ fn accept_names<'a>(
         ("listKind", &kinds, "ListKindConflict"),
     ] {
         let requested_names = &summary.requested_names[field];
-        let many = requested_names.array_or_empty().iter().filter_map(Value::as_str);
-        // Names that were accepted before stay accepted.
-        let was_accepted = |name: &str| match &summary.accepted_names[field] {
-            Value::Array(names) => names.iter().any(|known| known == name),
-            known => known == name,
-        };
-        let conflicting: Vec<&str> = requested_names
-            .as_str()
-            .into_iter()
-            .chain(many)
-            .filter(|name| !was_accepted(name) && taken.contains(name))
-            .collect();
-        if conflicting.is_empty() {
-            set_or_remove(&mut accepted_names, field, requested_names);
-            continue;
+        match describe_conflicts(requested_names, &summary.accepted_names[field], taken) {
+            Some(message) => conflict = Some(NameConflict { reason, message }),
+            None => set_or_remove(&mut accepted_names, field, requested_names),
         }
-        let message = match requested_names {
-            Value::Array(_) => {
-                let all: Vec<String> = conflicting.iter().map(|name| in_use(name)).collect();
-                if all.len() == 1 { all[0].clone() } else { format!("[{}]", all.join(", ")) }
-            }
-            _ => in_use(conflicting[0]),
-        };
-        conflict = Some((reason, message));
     }
+
     set_or_remove(&mut accepted_names, "categories", &summary.requested_names["categories"]);
     (accepted_names, conflict)
 }
 
-/// The texts of these fields, each of which is one or a list of them.
+/// Describes the names of one field that other CRDs have taken. Names that were accepted before stay accepted.
+fn describe_conflicts(requested: &Value, accepted: &Value, taken: &BTreeSet<&str>) -> Option<String> {
+    let mut conflicts = Vec::new();
+    for name in string_or_list(requested) {
+        if taken.contains(name) && !string_or_list(accepted).any(|known| known == name) {
+            conflicts.push(format!("{} is already in use", go_quote(name)));
+        }
+    }
+
+    if conflicts.len() > 1 { Some(format!("[{}]", conflicts.join(", "))) } else { conflicts.pop() }
+}
+
 fn names_in<'a>(names: &'a Value, fields: &'static [&'static str]) -> impl Iterator<Item = &'a str> {
-    let all = fields.iter().map(|field| &names[field]);
-    all.flat_map(|field| {
-        field.as_str().into_iter().chain(field.array_or_empty().iter().filter_map(Value::as_str))
-    })
+    fields.iter().flat_map(|field| string_or_list(&names[field]))
+}
+
+fn string_or_list(field: &Value) -> impl Iterator<Item = &str> {
+    field.as_str().into_iter().chain(field.array_or_empty().iter().filter_map(Value::as_str))
 }
 
 fn set_or_remove(names: &mut Value, field: &str, requested_names: &Value) {
@@ -226,10 +221,11 @@ struct Approval {
 
 fn evaluate_approval(annotation: &str) -> Approval {
     let unapproved = |reason, message| Approval { is_approved: false, reason, message };
-    let requested_names = format!("protected groups must have approval annotation \"{APPROVAL}\"");
+    let requirement = format!("protected groups must have approval annotation \"{APPROVAL}\"");
     let review = "see https://github.com/kubernetes/enhancements/pull/1111";
+
     if annotation.is_empty() {
-        unapproved("MissingAnnotation", format!("{requested_names}, {review}"))
+        unapproved("MissingAnnotation", format!("{requirement}, {review}"))
     } else if annotation.starts_with("unapproved") {
         unapproved("UnapprovedAnnotation", format!("not approved: {}", go_quote(annotation)))
     } else if annotation.contains("://") {
@@ -240,7 +236,7 @@ fn evaluate_approval(annotation: &str) -> Approval {
         }
     } else {
         let detail = "with either a URL or a reason starting with \"unapproved\"";
-        unapproved("InvalidAnnotation", format!("{requested_names} {detail}, {review}"))
+        unapproved("InvalidAnnotation", format!("{requirement} {detail}, {review}"))
     }
 }
 
@@ -252,23 +248,20 @@ struct Conditions<'a> {
 impl Conditions<'_> {
     fn set(&mut self, kind: &str, is_true: bool, reason: &str, message: &str) {
         let status = if is_true { "True" } else { "False" };
-        let new = json!({"type": kind, "status": status, "reason": reason, "message": message});
-        let same = |old: &Value| ["status", "reason", "message"].iter().all(|field| old[field] == new[field]);
-        let known = self.all.iter_mut().find(|condition| condition["type"] == kind);
-        let mut new = new.clone();
-        match known {
-            Some(old) if same(old) => {}
-            Some(old) => {
-                let since =
-                    if old["status"] == status { old["lastTransitionTime"].clone() } else { self.now.into() };
-                new["lastTransitionTime"] = since;
-                *old = new;
+        let mut new = json!({"type": kind, "status": status, "reason": reason, "message": message});
+        new["lastTransitionTime"] = self.now.into();
+        let Some(old) = self.all.iter_mut().find(|condition| condition["type"] == kind) else {
+            self.all.push(new);
+            return;
+        };
+
+        if old["status"] == status {
+            if old["reason"] == reason && old["message"] == message {
+                return;
             }
-            None => {
-                new["lastTransitionTime"] = self.now.into();
-                self.all.push(new);
-            }
+            new["lastTransitionTime"] = old["lastTransitionTime"].clone();
         }
+        *old = new;
     }
 }
 

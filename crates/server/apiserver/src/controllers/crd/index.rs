@@ -25,28 +25,33 @@ pub struct CrdIndex(BTreeMap<String, ObservedCrd>);
 impl CrdIndex {
     pub fn observe(&mut self, all: &[Arc<CachedObject>]) {
         let names: BTreeSet<&str> = all.iter().map(|cached| cached.name()).collect_btree();
-        let mut groups = BTreeSet::new();
+        let mut changed_groups = BTreeSet::new();
         self.0.retain(|name, known| {
             let stays = names.contains(name.as_str());
             if !stays {
-                groups.insert(known.summary.group.clone());
+                changed_groups.insert(known.summary.group.clone());
             }
             stays
         });
+
         for cached in all {
             let is_known = self.0.get(cached.name()).is_some_and(|known| known.revision == cached.revision);
             if !is_known && let Some(crd) = cached.shared_value() {
                 let summary = CrdSummary::of(&crd);
-                groups.insert(summary.group.clone());
+                changed_groups.insert(summary.group.clone());
                 let known = ObservedCrd { revision: cached.revision, summary, is_reconciled: false };
                 self.0.insert(cached.name().to_owned(), known);
             }
         }
-        if groups.is_empty() {
+        if changed_groups.is_empty() {
             return;
         }
-        for known in self.0.values_mut().filter(|known| known.is_reconciled) {
-            known.is_reconciled = !(known.summary.lacks_names() && groups.contains(&known.summary.group));
+
+        // A change in its group may have freed the name that a CRD is waiting for.
+        for known in self.0.values_mut() {
+            if changed_groups.contains(&known.summary.group) && known.summary.lacks_names() {
+                known.is_reconciled = false;
+            }
         }
     }
 

@@ -96,23 +96,25 @@ impl Controller {
         let now = rfc3339(self.context.clock.now());
         let by_name: BTreeMap<&str, &Arc<CachedObject>> =
             all.iter().map(|cached| (cached.name(), cached)).collect_btree();
+
         for cached in all {
             if self.crds.needs_cleanup(cached.name()) {
                 self.start_finalizer(cached);
             }
         }
+
         let mut written = false;
         let mut failed = None;
         for name in self.crds.unreconciled() {
             let status = self.crds.desired_status(&name, &now);
-            let definition = by_name.get(name.as_str()).and_then(|cached| cached.value());
-            if let Some((status, definition)) = status.as_ref().zip(definition) {
-                let mut definition = Arc::unwrap_or_clone(definition);
-                definition["status"]["acceptedNames"] = status.accepted_names.clone();
-                definition["status"]["conditions"] = status.conditions.clone();
-                definition["status"]["observedGeneration"] = status.observed_generation.into();
+            let crd = by_name.get(name.as_str()).and_then(|cached| cached.value());
+            if let (Some(status), Some(crd)) = (&status, crd) {
+                let mut crd = Arc::unwrap_or_clone(crd);
+                crd["status"]["acceptedNames"] = status.accepted_names.clone();
+                crd["status"]["conditions"] = status.conditions.clone();
+                crd["status"]["observedGeneration"] = status.observed_generation.into();
                 // A CRD whose status is refused does not hold up the others.
-                if let Err(error) = self.put(&format!("{PATH}/{name}/status"), &definition).await {
+                if let Err(error) = self.put(&format!("{PATH}/{name}/status"), &crd).await {
                     failed = Some(error);
                     continue;
                 }
@@ -120,29 +122,34 @@ impl Controller {
             }
             self.crds.mark_reconciled(&name, status);
         }
-        failed.map_or(Ok(written), |error| Err(error.into()))
+
+        match failed {
+            Some(error) => Err(error.into()),
+            None => Ok(written),
+        }
     }
 
     /// Replaces a CRD, ignoring conflicts.
-    async fn put(&self, path: &str, definition: &Value) -> Result<(), kube::Error> {
-        match self.context.client.request::<Value>(loopback::json_request("PUT", path, definition)).await {
+    async fn put(&self, path: &str, crd: &Value) -> Result<(), kube::Error> {
+        match self.context.client.request::<Value>(loopback::json_request("PUT", path, crd)).await {
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
             reply => reply.map(drop),
         }
     }
 
     /// Starts the finalizer of a CRD, once.
-    fn start_finalizer(&mut self, definition: &CachedObject) {
-        let Some(value) = definition.shared_value() else { return };
+    fn start_finalizer(&mut self, crd: &CachedObject) {
+        let Some(value) = crd.shared_value() else { return };
         if !self.finalizing.insert(meta::uid(&value).to_owned()) {
             return;
         }
+
         let finalizing = CrdFinalizer {
             context: self.context.clone(),
             registry: self.registry.clone(),
             request_timeout: self.request_timeout,
             crd_cache: self.cache.clone(),
-            name: definition.name().to_owned(),
+            name: crd.name().to_owned(),
             uid: meta::uid(&value).to_owned(),
         };
         self.context.lifecycle.spawn_until_shutdown(finalizing.run());
@@ -170,27 +177,24 @@ impl CrdFinalizer {
 
     async fn finalize(&self) -> Result<(), SyncError> {
         self.delete_custom_resources().await?;
+
         loop {
-            let Some(definition) = self.crd_cache.get(&self.name).and_then(|found| found.value()) else {
+            let Some(crd) = self.crd_cache.get(&self.name).and_then(|found| found.value()) else {
                 return Ok(());
             };
-            let mut definition = Value::clone(&definition);
-            let remaining: Vec<String> = meta::finalizers(&definition)
+            let mut crd = Value::clone(&crd);
+            let remaining: Vec<String> = meta::finalizers(&crd)
                 .into_iter()
                 .filter(|finalizer| *finalizer != CLEANUP_FINALIZER)
                 .map(str::to_owned)
                 .collect();
-            if meta::uid(&definition) != self.uid || remaining.len() == meta::finalizers(&definition).len() {
+            if meta::uid(&crd) != self.uid || remaining.len() == meta::finalizers(&crd).len() {
                 return Ok(());
             }
-            meta::set_finalizers(&mut definition, remaining);
-            let path = format!("{PATH}/{}", self.name);
-            match self
-                .context
-                .client
-                .request::<Value>(loopback::json_request("PUT", &path, &definition))
-                .await
-            {
+
+            meta::set_finalizers(&mut crd, remaining);
+            let request = loopback::json_request("PUT", &format!("{PATH}/{}", self.name), &crd);
+            match self.context.client.request::<Value>(request).await {
                 Err(kube::Error::Api(status)) if status.code == 409 => self.context.cache.catch_up().await?,
                 Err(kube::Error::Api(status)) if status.code == 404 => return Ok(()),
                 reply => return Ok(reply.map(drop)?),
@@ -203,12 +207,14 @@ impl CrdFinalizer {
         let Some((plural, group)) = self.name.split_once('.') else { return Ok(()) };
         let Some(custom) = self.context.cache.catalog().crd(group, plural).cloned() else { return Ok(()) };
         let Some(cache) = self.context.cache.resource(&custom.cached) else { return Ok(()) };
+
         let call = self.delete_call(&custom);
         loop {
             let (remaining, mut changes) = cache.list_and_subscribe(&Selection::all(""));
             if remaining.is_empty() {
                 return Ok(());
             }
+
             for object in &remaining {
                 let target = call.for_object(object.namespace(), object.name());
                 match delete_object(&self.registry, &target, &DeleteOptions::default(), &mut Vec::new()).await
@@ -243,6 +249,7 @@ impl CrdFinalizer {
             user: loopback::identity(),
             deadline: Instant::now() + self.request_timeout,
         };
+
         ResourceCall {
             call,
             stored: resource.clone(),

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use api_machinery::field::{Errors, Path};
 use api_machinery::meta;
 use api_machinery::resource::{Resource, ScalePaths};
 use api_machinery::selector::LabelSelector;
@@ -15,7 +16,7 @@ pub enum Lens {
     Main,
     Status,
     Scale(ScalePaths),
-    /// A subresource by which a part of the object is changed, by its name.
+    /// A named subresource that changes one part of the object, such as `resize`.
     Part(&'static str),
 }
 
@@ -52,6 +53,7 @@ impl Lens {
     /// Converts an applied view into a partial object. For a scale that is the number of replicas.
     pub fn to_applied_object(&self, view: &Value, resource: &Resource) -> Value {
         let Lens::Scale(paths) = self else { return view.clone() };
+
         let mut object = json!({"apiVersion": resource.api_version(), "kind": resource.kind, "metadata": {}});
         for field in ["name", "namespace", "uid", "resourceVersion", "managedFields"] {
             if let Some(value) = view.get("metadata").and_then(|metadata| metadata.get(field)) {
@@ -94,6 +96,7 @@ fn scale_of(object: &Value, paths: &ScalePaths) -> Value {
             metadata.insert(field.to_owned(), value.clone());
         }
     }
+
     let spec = match number(&paths.spec_replicas) {
         0 => json!({}),
         replicas => json!({"replicas": replicas}),
@@ -103,6 +106,7 @@ fn scale_of(object: &Value, paths: &ScalePaths) -> Value {
         "spec": spec,
         "status": {"replicas": number(&paths.status_replicas)},
     });
+
     let selector = paths.selector.as_ref().and_then(|pointer| object.pointer(pointer));
     if let Some(selector) = selector.and_then(selector_text) {
         scale["status"]["selector"] = selector.into();
@@ -115,6 +119,7 @@ fn selector_text(selector: &Value) -> Option<String> {
     if let Some(text) = selector.as_str().filter(|text| !text.is_empty()) {
         return Some(text.to_owned());
     }
+
     let fields = selector.as_object()?;
     if fields.contains_key("matchLabels") || fields.contains_key("matchExpressions") {
         return LabelSelector::from_object(Some(selector)).ok().map(|selector| selector.to_string());
@@ -122,28 +127,23 @@ fn selector_text(selector: &Value) -> Option<String> {
     Some(LabelSelector::from_set(fields).to_string())
 }
 
-fn with_scale(scale: &Value, old: &Value, paths: &ScalePaths) -> Result<Value, ApiError> {
-    let invalid = |detail: String| {
-        let mut errors = api_machinery::field::Errors::new();
-        let spec = api_machinery::field::Path::new("spec");
-        let value = scale.pointer("/spec/replicas").cloned().unwrap_or_default();
-        errors.invalid(&spec.child("replicas"), value, detail);
-        ApiError::invalid("autoscaling", "Scale", meta::name(old), errors)
-    };
-    let kind = (meta::api_version(scale), meta::kind(scale));
-    if !matches!(kind, ("autoscaling/v1" | "", "Scale" | "")) {
+/// Validates a Scale and returns its replicas.
+fn requested_replicas(scale: &Value, old: &Value, paths: &ScalePaths) -> Result<i64, ApiError> {
+    let api_version = meta::api_version(scale);
+    if !matches!((api_version, meta::kind(scale)), ("autoscaling/v1" | "", "Scale" | "")) {
         return Err(ApiError::bad_request(format!(
-            "the API version in the data ({}) does not match the expected API version (autoscaling/v1)",
-            kind.0
+            "the API version in the data ({api_version}) does not match the expected API version (autoscaling/v1)"
         )));
     }
+
     let replicas = match scale.pointer("/spec/replicas") {
         None | Some(Value::Null) => 0,
         Some(value) => value
             .as_i64()
             .filter(|replicas| i32::try_from(*replicas).is_ok())
-            .ok_or_else(|| invalid("must be a 32-bit integer".to_owned()))?,
+            .ok_or_else(|| invalid_replicas(scale, old, "must be a 32-bit integer"))?,
     };
+
     // Upstream marks the missing replicas of a custom resource with this number.
     if replicas == i64::from(i32::MIN) && !is_built_in(old) {
         let field = paths.spec_replicas.replace('/', ".");
@@ -151,9 +151,22 @@ fn with_scale(scale: &Value, old: &Value, paths: &ScalePaths) -> Result<Value, A
     }
     // The validation of a custom resource reports this at its own path.
     if replicas < 0 && is_built_in(old) {
-        return Err(invalid("must be greater than or equal to 0".to_owned()));
+        return Err(invalid_replicas(scale, old, "must be greater than or equal to 0"));
     }
+    Ok(replicas)
+}
+
+fn invalid_replicas(scale: &Value, old: &Value, detail: &str) -> ApiError {
+    let mut errors = Errors::new();
+    errors.invalid(&Path::new("spec").child("replicas"), scale["spec"]["replicas"].clone(), detail);
+    ApiError::invalid("autoscaling", "Scale", meta::name(old), errors)
+}
+
+fn with_scale(scale: &Value, old: &Value, paths: &ScalePaths) -> Result<Value, ApiError> {
+    let replicas = requested_replicas(scale, old, paths)?;
+
     let mut new = old.clone();
+
     meta::set_text(&mut new, "resourceVersion", meta::resource_version(scale));
     // The update refuses these if they are not the object's own.
     for field in ["name", "namespace", "uid"] {

@@ -88,23 +88,23 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
     let header = join_header_values(headers, &ACCEPT_ENCODING);
     header.split(',').any(|coding| {
         let mut parts = coding.split(';').map(str::trim);
+        // A quality of zero, however it is written, refuses the coding.
         parts.next() == Some("gzip") && parts.all(|part| part.trim_end_matches(['0', '.']) != "q=")
     })
 }
 
 /// Whether the client lists aggregated discovery before any plain media type.
 pub fn prefers_aggregated_discovery(headers: &HeaderMap) -> bool {
+    const AGGREGATED: [&str; 4] =
+        ["application/json", "as=APIGroupDiscoveryList", "g=apidiscovery.k8s.io", "v=v2"];
+
     let header = join_header_values(headers, &ACCEPT);
     for clause in header.split(',') {
         let parts: Vec<&str> = clause.split(';').map(str::trim).collect();
-        let has = |wanted: &str| parts.contains(&wanted);
-        if has("application/json")
-            && has("as=APIGroupDiscoveryList")
-            && has("g=apidiscovery.k8s.io")
-            && has("v=v2")
-        {
+        if AGGREGATED.iter().all(|part| parts.contains(part)) {
             return true;
         }
+
         let plain = matches!(parts.as_slice(), ["application/json" | "*/*" | "application/*", ..]);
         if plain && !parts.iter().any(|part| part.starts_with("as=")) {
             return false;

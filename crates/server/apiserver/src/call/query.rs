@@ -35,6 +35,7 @@ impl Query {
         if raw.len() > MAX_QUERY_BYTES {
             return Err(uri_too_long());
         }
+
         let mut pairs = Vec::new();
         for pair in raw.split('&').filter(|pair| !pair.is_empty()) {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -155,6 +156,7 @@ impl ListOptions {
             bookmarks: query.flag("allowWatchBookmarks"),
             send_initial_events: query.optional_flag("sendInitialEvents"),
         };
+
         // As upstream, a watch may carry the token of the list before it.
         if !is_watch
             && options.continue_token.is_some()
@@ -172,19 +174,23 @@ fn page_size(query: &Query) -> Result<Option<usize>, ApiError> {
     Ok(query.integer("limit")?.and_then(|limit| usize::try_from(limit).ok()).filter(|limit| *limit > 0))
 }
 
-/// A resource version out of a query: a number without sign, or nothing.
+/// Parses the `resourceVersion` parameter, which is empty or an unsigned number.
 pub fn parse_resource_version(text: &str) -> Result<Option<u64>, ApiError> {
     if text.is_empty() {
         return Ok(None);
     }
-    let number = if text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse().ok() } else { None };
-    number.map(Some).ok_or_else(|| {
-        ApiError::bad_request(format!(
-            "invalid resource version: resourceVersion: Invalid value: {text:?}: strconv.ParseUint: parsing {text:?}: invalid syntax"
-        ))
-    })
+    // `parse` alone would accept a leading `+`.
+    if text.bytes().all(|byte| byte.is_ascii_digit())
+        && let Ok(number) = text.parse()
+    {
+        return Ok(Some(number));
+    }
+    Err(ApiError::bad_request(format!(
+        "invalid resource version: resourceVersion: Invalid value: {text:?}: strconv.ParseUint: parsing {text:?}: invalid syntax"
+    )))
 }
 
+/// Rejects combinations of parameters that have no defined meaning, like upstream's `ValidateListOptions`.
 fn parse_version_match(
     query: &Query,
     version: &str,
@@ -195,6 +201,7 @@ fn parse_version_match(
     let field = Path::new("resourceVersionMatch");
     let text = query.get("resourceVersionMatch").unwrap_or_default();
     let initial = query.optional_flag("sendInitialEvents");
+
     if !is_watch && initial.is_some() {
         errors.forbidden(&Path::new("sendInitialEvents"), "sendInitialEvents is forbidden for list");
     }
@@ -207,6 +214,7 @@ fn parse_version_match(
             "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided",
         );
     }
+
     if !is_watch && !text.is_empty() {
         if version.is_empty() {
             errors.forbidden(&field, "resourceVersionMatch is forbidden unless resourceVersion is provided");
@@ -218,6 +226,7 @@ fn parse_version_match(
             errors.forbidden(&field, "resourceVersionMatch \"exact\" is forbidden for resourceVersion \"0\"");
         }
     }
+
     let parsed = match text {
         "" => ResourceVersionMatch::Default,
         "Exact" => ResourceVersionMatch::Exact,
@@ -237,7 +246,7 @@ fn parse_version_match(
 /// `CreateOptions`, `UpdateOptions` and `PatchOptions`: they differ in name only.
 #[derive(Clone, Debug)]
 pub struct WriteOptions {
-    /// Go through everything, store nothing.
+    /// Runs admission and validation, but stores nothing.
     pub dry_run: bool,
     /// How to treat unknown and duplicate fields.
     pub field_validation: FieldValidation,
@@ -282,23 +291,24 @@ impl WriteOptions {
         let manager = query.get("fieldManager").unwrap_or_default();
         validate_field_manager(manager, &mut errors);
         let dry_run = parse_dry_run(query.all("dryRun"), &mut errors);
+
         let requested = query.get("fieldValidation").unwrap_or_default();
         let field_validation = FieldValidation::parse(requested).unwrap_or_else(|| {
             let path = Path::new("fieldValidation");
             errors.not_supported(&path, requested, &["", "Ignore", "Strict", "Warn"]);
             FieldValidation::Warn
         });
-        if errors.is_empty() {
-            Ok(WriteOptions {
-                dry_run,
-                field_validation,
-                requested_validation: requested.to_owned(),
-                manager: manager.to_owned(),
-                force,
-            })
-        } else {
-            Err(ApiError::invalid("meta.k8s.io", kind, "", errors))
+        if !errors.is_empty() {
+            return Err(ApiError::invalid("meta.k8s.io", kind, "", errors));
         }
+
+        Ok(WriteOptions {
+            dry_run,
+            field_validation,
+            requested_validation: requested.to_owned(),
+            manager: manager.to_owned(),
+            force,
+        })
     }
 
     /// A patch is a create or an update to admission, which never sees `PatchOptions`.
@@ -308,10 +318,12 @@ impl WriteOptions {
         fn empty(kind: &str) -> Value {
             json!({"kind": kind, "apiVersion": "meta.k8s.io/v1"})
         }
+
         let is_empty = !self.dry_run && self.manager.is_empty() && self.requested_validation.is_empty();
-        if let Some(position) = KINDS.iter().position(|known| is_empty && *known == kind) {
+        if is_empty && let Some(position) = KINDS.iter().position(|known| *known == kind) {
             return Cow::Borrowed(&EMPTY[position]);
         }
+
         let mut value = empty(kind);
         if self.dry_run {
             value["dryRun"] = json!(["All"]);

@@ -55,30 +55,37 @@ pub async fn accept(
     if parts.method != Method::GET {
         return Err(ApiError::method_not_allowed());
     }
-    let certificate = parts.extensions.get::<PeerCertificate>();
-    let expiry = certificate.map(|peer| peer.0.not_after());
-    let expiry =
-        expiry.ok_or_else(|| forbidden(user, info, "a tunnel requires the node's client certificate"))?;
+
+    let Some(PeerCertificate(certificate)) = parts.extensions.get() else {
+        return Err(forbidden(user, info, "a tunnel requires the node's client certificate"));
+    };
+    let expiry = certificate.not_after();
     let offered = parts.headers.get(UPGRADE).is_some_and(|offered| offered == PROTOCOL);
     let upgrade = parts.extensions.remove::<OnUpgrade>();
     let (true, Some(upgrade), Some(trust)) = (offered, upgrade, parts.extensions.remove::<TrustCheck>())
     else {
         return Err(ApiError::bad_request(format!("Upgrade request required: {PROTOCOL} over HTTP/1.1")));
     };
-    let node_not_found = || ApiError::not_found("", "nodes", name);
-    acceptor.cache.get("", "nodes", "", name).await?.ok_or_else(node_not_found)?;
-    let nodes = acceptor.cache.by_name("", "nodes");
-    let (found, changes) = nodes.ok_or_else(node_not_found)?.list_and_subscribe(&Selection::one("", name));
-    if found.is_empty() {
-        return Err(node_not_found());
-    }
+
+    let changes = watch_existing_node(&acceptor.cache, name).await?;
     let serving = serve_tunnel(acceptor.clone(), name.to_owned(), upgrade, changes, expiry, trust);
     drop(acceptor.lifecycle.tasks.spawn_isolated(serving));
+
     let mut response = Response::new(Empty::new().map_err(|never| match never {}).boxed_unsync());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     response.headers_mut().insert(UPGRADE, HeaderValue::from_static(PROTOCOL));
     Ok(response)
+}
+
+async fn watch_existing_node(cache: &Cache, name: &str) -> Result<Subscription, ApiError> {
+    let not_found = || ApiError::not_found("", "nodes", name);
+    cache.get("", "nodes", "", name).await?.ok_or_else(not_found)?;
+
+    // It may have been deleted before the subscription began.
+    let nodes = cache.by_name("", "nodes").ok_or_else(not_found)?;
+    let (found, changes) = nodes.list_and_subscribe(&Selection::one("", name));
+    if found.is_empty() { Err(not_found()) } else { Ok(changes) }
 }
 
 /// Serves a tunnel until it closes, its certificate is no longer trusted or its node is deleted.
@@ -99,9 +106,11 @@ async fn serve_tunnel(
         Ok(Err(error)) => return tracing::warn!(node, %error, "tunnel handshake failed"),
         Err(_) => return tracing::warn!(node, "tunnel handshake timed out"),
     };
+
     let tunnel = Arc::new(tunnel);
     acceptor.routes.tunnels.add(&node, tunnel.clone());
     tracing::info!(node, "tunnel opened");
+
     let retired = async {
         wait_for_distrust(&acceptor.clock, &trust).await;
         acceptor.routes.tunnels.remove(&node, &tunnel);
@@ -119,6 +128,7 @@ async fn serve_tunnel(
         () = wait_for_deletion(&mut changes) => "the node was deleted".to_owned(),
         () = retired => "the node's certificate has expired, or is no longer trusted".to_owned(),
     };
+
     acceptor.routes.tunnels.remove(&node, &tunnel);
     tracing::info!(node, why, "tunnel closed");
 }

@@ -146,10 +146,12 @@ impl Routes {
     ) -> Result<(Stream, SocketAddr), ServiceError> {
         let found = service::resolve_endpoints(&*self.lookup, namespace, name, port, trust).await;
         let all = found.map_err(ServiceError::Unresolved)?;
+
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         let mut attempts =
             all.iter().cycle().skip(turn % all.len()).take(MAX_ENDPOINT_ATTEMPTS.min(all.len()));
         let mut destination = attempts.next().expect("a resolved Service has at least one endpoint");
+
         loop {
             match self.dial(destination).await {
                 Ok(stream) => return Ok((stream, destination.address())),
@@ -194,20 +196,29 @@ impl Routes {
             Destination::Kubelet { node, .. } if self.mode >= Mode::Agent => self.tunnels.of_node(node),
             Destination::Pod { node, .. } if self.mode >= Mode::Pod => self.tunnels.of_node(node),
             Destination::Address(address) if self.mode >= Mode::Pod && !self.tunnels.is_empty() => {
-                let address = address.ip();
-                if self.mode >= Mode::Cluster && self.services.is_some_and(|range| range.contains(address)) {
-                    // Every node can route to every Service.
-                    return self.tunnels.any();
-                }
-                let nodes = self.lookup.scan("", "nodes", None, "").await.inspect_err(|error| {
-                    tracing::warn!(message = error.message(), "failed to list nodes; dialing directly");
-                });
-                let node =
-                    nodes.ok().and_then(|nodes| nodes.flatten().find(|node| node_has_address(node, address)));
-                node.map(|node| self.tunnels.of_node(api_machinery::meta::name(&node))).unwrap_or_default()
+                self.tunnels_to_address(address.ip()).await
             }
             _ => Vec::new(),
         }
+    }
+
+    async fn tunnels_to_address(&self, address: IpAddr) -> Vec<Arc<Tunnel>> {
+        if self.mode >= Mode::Cluster && self.services.is_some_and(|range| range.contains(address)) {
+            // Every node can route to every Service.
+            return self.tunnels.any();
+        }
+
+        let nodes = match self.lookup.scan("", "nodes", None, "").await {
+            Ok(nodes) => nodes,
+            Err(error) => {
+                tracing::warn!(message = error.message(), "failed to list nodes; dialing directly");
+                return Vec::new();
+            }
+        };
+        let Some(node) = nodes.flatten().find(|node| node_has_address(node, address)) else {
+            return Vec::new();
+        };
+        self.tunnels.of_node(api_machinery::meta::name(&node))
     }
 
     async fn dial_tunnels(
@@ -233,12 +244,14 @@ impl Egress for Routes {
     async fn dial(&self, destination: &Destination) -> Result<Stream, EgressError> {
         let address = destination.address();
         let timeout = |_| EgressError { address, why: TIMEOUT.to_owned() };
+
         let tunnels = self.tunnels_to(destination).await;
         if !tunnels.is_empty() {
             return tokio::time::timeout(DIAL_TIMEOUT, self.dial_tunnels(&tunnels, address))
                 .await
                 .map_err(timeout)?;
         }
+
         match tokio::time::timeout(DIAL_TIMEOUT, transport::tcp::connect(address)).await.map_err(timeout)? {
             Ok(stream) => Ok(Box::new(stream)),
             Err(error) => Err(EgressError { address, why: dial_error(&error) }),
@@ -248,10 +261,9 @@ impl Egress for Routes {
 
 /// Whether an address is one of a node's pods, or the node's own.
 fn node_has_address(node: &Value, address: IpAddr) -> bool {
-    let status = node.get("status").unwrap_or(&Value::Null);
-    let mut own =
-        status.array_field("addresses").iter().filter_map(|entry| entry.str_field("address").parse().ok());
-    pod_ranges(node).any(|range| range.contains(address)) || own.any(|own: IpAddr| own == address)
+    let own_addresses = node["status"].array_field("addresses");
+    pod_ranges(node).any(|range| range.contains(address))
+        || own_addresses.iter().any(|entry| entry.str_field("address").parse() == Ok(address))
 }
 
 fn pod_ranges(node: &Value) -> impl Iterator<Item = Range> + '_ {

@@ -54,6 +54,7 @@ pub(super) async fn resolve_endpoints(
             ApiError::service_unavailable(format!("no service port {number} found for service {name:?}"))
         })?,
     };
+
     let mut found = find_endpoints(lookup, namespace, name, port_name, trust, is_ready).await?;
     if found.is_empty() {
         // The cache may lag behind what the caller just wrote.
@@ -88,6 +89,7 @@ async fn find_endpoints(
 ) -> Result<Vec<Destination>, ApiError> {
     let slices =
         lookup.list_by_label("discovery.k8s.io", "endpointslices", namespace, SERVICE_NAME, name).await?;
+
     let mut found = Vec::new();
     for slice in &slices {
         let Some(port) = slice_port(slice, port) else { continue };
@@ -98,18 +100,18 @@ async fn find_endpoints(
     Ok(found)
 }
 
-/// The name of the port with a number; others than TCP are not reached from here.
+/// The name of the TCP port with this number.
 fn port_name(service: &Value, number: u16) -> Option<&str> {
-    let ports = service.array_at("/spec/ports").iter();
-    let mut ports = ports.filter(|port| is_tcp(port) && port["port"].as_u64() == Some(number.into()));
-    ports.next().map(|port| port.str_field("name"))
+    let ports = service.array_at("/spec/ports");
+    let port = ports.iter().find(|port| is_tcp(port) && port["port"] == number)?;
+    Some(port.str_field("name"))
 }
 
 fn is_tcp(port: &Value) -> bool {
     matches!(port.str_field("protocol"), "" | "TCP")
 }
 
-/// The port at which a slice's endpoints serve the one of this name.
+/// The target port of the Service port with this name.
 fn slice_port(slice: &Value, name: &str) -> Option<u16> {
     let port =
         slice.array_field("ports").iter().find(|port| is_tcp(port) && port.str_field("name") == name)?;
@@ -133,15 +135,19 @@ async fn destination(
     port: u16,
     trust: Trust,
 ) -> Result<Option<Destination>, ApiError> {
-    let address = endpoint.array_field("addresses").first().and_then(Value::as_str);
-    let address = address.and_then(|address| address.parse().ok()).filter(|address| is_dialable(*address));
-    let Some(address) = address else { return Ok(None) };
+    let Ok(address) = endpoint["addresses"][0].str_or_empty().parse() else { return Ok(None) };
+    if !is_dialable(address) {
+        return Ok(None);
+    }
     let socket = SocketAddr::new(address, port);
-    let target_ref = endpoint.get("targetRef").filter(|target_ref| target_ref.str_field("kind") == "Pod");
-    let pod = match target_ref.filter(|target_ref| target_ref.str_field("namespace") == namespace) {
-        Some(target_ref) => lookup.get("", "pods", namespace, target_ref.str_field("name")).await?,
-        None => None,
+
+    let target_ref = &endpoint["targetRef"];
+    let pod = if target_ref["kind"] == "Pod" && target_ref.str_field("namespace") == namespace {
+        lookup.get("", "pods", namespace, target_ref.str_field("name")).await?
+    } else {
+        None
     };
+
     // The pod is authoritative about its node.
     let pod = pod.filter(|pod| pod_addresses(pod).any(|own| own == address));
     Ok(match (pod.as_deref().map(node_name), trust) {

@@ -4,7 +4,9 @@
 //! All of its tasks stop when `end` is cancelled, so no stream outlives the tunnel.
 
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use api_machinery::tunnel::{CONNECTION_BYTES, STREAM_BYTES, STREAMS};
@@ -32,6 +34,7 @@ const MAX_RESPONSE_BYTES: usize = 16 << 10;
 /// A failure to open a stream.
 #[derive(Debug)]
 pub enum DialError {
+    /// The tunnel itself failed, so another one may succeed.
     Gone(String),
     /// The node failed or refused to connect.
     Refused(String),
@@ -67,6 +70,7 @@ impl Tunnel {
             .keep_alive_while_idle(true)
             .handshake(TokioIo::new(stream))
             .await?;
+
         let stream_permits = Arc::new(Semaphore::new(STREAMS as usize));
         Ok((Tunnel { sender, stream_permits, end, expires }, connection))
     }
@@ -92,24 +96,29 @@ impl Tunnel {
         let permit = self.stream_permits.clone().try_acquire_owned().map_err(|_| {
             DialError::Refused(format!("the node's tunnel is at its limit of {STREAMS} connections"))
         })?;
+
         let mut sender = self.sender.clone();
         sender.ready().await.map_err(gone)?;
         let request = Request::connect(address.to_string()).body(Full::default());
         let request = request.map_err(|error| DialError::Refused(error.to_string()))?;
         let response = sender.send_request(request).await.map_err(gone)?;
-        if response.status() == StatusCode::OK {
-            let upgraded = hyper::upgrade::on(response).await.map_err(gone)?;
-            return Ok(Box::new(CountedStream { stream: TokioIo::new(upgraded), _permit: permit }));
+        if response.status() != StatusCode::OK {
+            return Err(DialError::Refused(describe_refusal(response).await));
         }
-        let code = response.status();
-        let text = Limited::new(response.into_body(), MAX_ERROR_BYTES).collect().await;
-        let text = text.map(|body| body.to_bytes()).unwrap_or_default();
-        let text = String::from_utf8_lossy(&text).trim().to_owned();
-        Err(DialError::Refused(if text.is_empty() {
-            format!("the node responded with {code}")
-        } else {
-            text
-        }))
+
+        let upgraded = hyper::upgrade::on(response).await.map_err(gone)?;
+        Ok(Box::new(CountedStream { stream: TokioIo::new(upgraded), _permit: permit }))
+    }
+}
+
+async fn describe_refusal(response: Response<hyper::body::Incoming>) -> String {
+    let code = response.status();
+    let body = Limited::new(response.into_body(), MAX_ERROR_BYTES).collect().await;
+    let bytes = body.map(|body| body.to_bytes()).unwrap_or_default();
+
+    match String::from_utf8_lossy(&bytes).trim() {
+        "" => format!("the node responded with {code}"),
+        message => message.to_owned(),
     }
 }
 
@@ -137,34 +146,28 @@ struct CountedStream {
 
 impl tokio::io::AsyncRead for CountedStream {
     fn poll_read(
-        mut self: std::pin::Pin<&mut Self>,
-        context: &mut std::task::Context<'_>,
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
         buffer: &mut tokio::io::ReadBuf<'_>,
-    ) -> std::task::Poll<std::io::Result<()>> {
-        std::pin::Pin::new(&mut self.stream).poll_read(context, buffer)
+    ) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(context, buffer)
     }
 }
 
 impl tokio::io::AsyncWrite for CountedStream {
     fn poll_write(
-        mut self: std::pin::Pin<&mut Self>,
-        context: &mut std::task::Context<'_>,
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
         bytes: &[u8],
-    ) -> std::task::Poll<std::io::Result<usize>> {
-        std::pin::Pin::new(&mut self.stream).poll_write(context, bytes)
+    ) -> Poll<std::io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
-    fn poll_flush(
-        mut self: std::pin::Pin<&mut Self>,
-        context: &mut std::task::Context<'_>,
-    ) -> std::task::Poll<std::io::Result<()>> {
-        std::pin::Pin::new(&mut self.stream).poll_flush(context)
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
     }
 
-    fn poll_shutdown(
-        mut self: std::pin::Pin<&mut Self>,
-        context: &mut std::task::Context<'_>,
-    ) -> std::task::Poll<std::io::Result<()>> {
-        std::pin::Pin::new(&mut self.stream).poll_shutdown(context)
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

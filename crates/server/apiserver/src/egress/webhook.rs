@@ -254,12 +254,13 @@ impl ResponseBudget {
         if read_into(&mut bytes, &mut body, UNCHARGED_BYTES.min(limit)).await? {
             return Ok(bytes.freeze());
         }
+
         let kib = announced.unwrap_or(limit).min(limit).div_ceil(1024).min(self.capacity);
-        let share = self.free.clone().acquire_many_owned(kib as u32).await;
-        let mut share = share.map_err(|error| ReadError::Broken(error.to_string()))?;
+        let mut share = self.free.clone().acquire_many_owned(kib as u32).await.map_err(broken)?;
         if !read_into(&mut bytes, &mut body, limit).await? {
             return Err(ReadError::TooLarge);
         }
+
         // Release what was reserved beyond the actual length.
         let unused_kib = kib.saturating_sub(bytes.len().div_ceil(1024));
         drop(share.split(unused_kib));
@@ -332,7 +333,7 @@ pub fn decode_response(bytes: &[u8]) -> Result<serde_json::Value, decode::Decode
 async fn read_into(bytes: &mut BytesMut, body: &mut Body, limit: usize) -> Result<bool, ReadError> {
     while bytes.len() <= limit {
         let Some(frame) = body.frame().await else { return Ok(true) };
-        if let Ok(data) = frame.map_err(|error| ReadError::Broken(error.to_string()))?.into_data() {
+        if let Ok(data) = frame.map_err(broken)?.into_data() {
             bytes.extend_from_slice(&data);
         }
     }

@@ -41,6 +41,7 @@ fn drop_hop_by_hop(headers: &mut HeaderMap) {
         // Transfer-Encoding overrides Content-Length.
         headers.remove(CONTENT_LENGTH);
     }
+
     let named: Vec<HeaderName> =
         upgrade::connection_options(headers).filter_map(|option| option.parse().ok()).collect();
     for name in HOP_BY_HOP.iter().chain(&named) {
@@ -58,12 +59,13 @@ fn put_upgrade(headers: &mut HeaderMap, protocol: Option<HeaderValue>) {
 pub fn forward_request_headers(mut headers: HeaderMap, client: Option<IpAddr>, path: &str) -> HeaderMap {
     let protocol = upgrade::requested(&headers).cloned();
     drop_hop_by_hop(&mut headers);
-    let identity = |name: &HeaderName| IDENTITY.iter().any(|prefix| name.as_str().starts_with(prefix));
-    let identity: Vec<HeaderName> = headers.keys().filter(|name| identity(name)).cloned().collect();
+
+    let identity: Vec<HeaderName> = headers.keys().filter(|name| asserts_identity(name)).cloned().collect();
     for name in identity.iter().chain(&[AUTHORIZATION, EXPECT]) {
         headers.remove(name);
     }
     drop_token(&mut headers);
+
     join_cookies(&mut headers);
     if let Some(client) = client {
         let before = headers.get_all(FORWARDED_FOR).into_iter().filter_map(|line| line.to_str().ok());
@@ -73,6 +75,10 @@ pub fn forward_request_headers(mut headers: HeaderMap, client: Option<IpAddr>, p
     set_or_remove(&mut headers, FORWARDED_URI, path);
     put_upgrade(&mut headers, protocol);
     headers
+}
+
+fn asserts_identity(name: &HeaderName) -> bool {
+    IDENTITY.iter().any(|prefix| name.as_str().starts_with(prefix))
 }
 
 /// HTTP/2 may send cookies one by one, HTTP/1.1 may not.
@@ -99,21 +105,23 @@ fn set_or_remove(headers: &mut HeaderMap, name: HeaderName, value: &str) {
 
 /// Removes a bearer token from the WebSocket subprotocols.
 fn drop_token(headers: &mut HeaderMap) {
-    let offered: Vec<&str> = upgrade::websocket_protocols(headers).collect();
-    if offered.iter().any(|protocol| protocol.starts_with(upgrade::WEBSOCKET_TOKEN)) {
-        let others: Vec<&str> =
-            offered.into_iter().filter(|protocol| !protocol.starts_with(upgrade::WEBSOCKET_TOKEN)).collect();
-        let others = others.join(", ");
-        headers.remove(SEC_WEBSOCKET_PROTOCOL);
-        if !others.is_empty() {
-            set_or_remove(headers, SEC_WEBSOCKET_PROTOCOL, &others);
-        }
+    let (tokens, others): (Vec<&str>, Vec<&str>) = upgrade::websocket_protocols(headers)
+        .partition(|protocol| protocol.starts_with(upgrade::WEBSOCKET_TOKEN));
+    if tokens.is_empty() {
+        return;
+    }
+
+    let others = others.join(", ");
+    headers.remove(SEC_WEBSOCKET_PROTOCOL);
+    if !others.is_empty() {
+        set_or_remove(headers, SEC_WEBSOCKET_PROTOCOL, &others);
     }
 }
 
 /// The headers of a response, as they are forwarded.
 pub fn forward_response_headers(mut headers: HeaderMap, status: StatusCode) -> HeaderMap {
-    let protocol = headers.get(UPGRADE).cloned().filter(|_| status == StatusCode::SWITCHING_PROTOCOLS);
+    let protocol =
+        if status == StatusCode::SWITCHING_PROTOCOLS { headers.get(UPGRADE).cloned() } else { None };
     drop_hop_by_hop(&mut headers);
     for name in CORS {
         headers.remove(name);
@@ -145,26 +153,32 @@ impl Redirects<'_> {
 
     /// The URL below the prefix, or `None` if it needs no change.
     pub fn location(&self, location: &str) -> Option<String> {
-        let end = location.find(['?', '#']).unwrap_or(location.len());
-        let start = location[..end].find("//").filter(|at| *at == 0 || location[..*at].ends_with(':'));
-        let (host, path) = match start {
-            Some(at) => {
-                let rest = &location[at + 2..];
-                let slash = rest[..end - at - 2].find('/')?;
-                (&rest[..slash], &rest[slash..])
-            }
-            None => ("", location),
-        };
+        let (host, path) = split_host(location)?;
+
         let is_this_backend = host.is_empty() || host == self.backend || host == self.host;
         if !is_this_backend || !path.starts_with('/') {
             return None;
         }
-        if path == self.prefix
-            || path.strip_prefix(self.prefix).is_some_and(|rest| rest.starts_with(['/', '?']))
-        {
+
+        let has_prefix = path
+            .strip_prefix(self.prefix)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '?']));
+        if has_prefix {
             return (host == self.backend).then(|| path.to_owned());
         }
         Some(format!("{}{path}", self.prefix))
+    }
+}
+
+/// The host of a URL, empty if it is relative, and all that follows. `None` if there is a host but no path.
+fn split_host(url: &str) -> Option<(&str, &str)> {
+    let before_query = &url[..url.find(['?', '#']).unwrap_or(url.len())];
+    match before_query.split_once("//") {
+        Some((scheme, rest)) if scheme.is_empty() || scheme.ends_with(':') => {
+            let host_start = scheme.len() + "//".len();
+            Some(url[host_start..].split_at(rest.find('/')?))
+        }
+        _ => Some(("", url)),
     }
 }
 

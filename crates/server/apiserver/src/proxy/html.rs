@@ -60,22 +60,26 @@ pub async fn rewrite_links(
     {
         return Ok(response);
     }
+
     let (mut parts, mut body) = response.into_parts();
     let mut received = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| super::unreachable_error(false, &error))?;
         received.extend_from_slice(&frame.into_data().unwrap_or_default());
         if received.len() > MAX_PAGE_BYTES {
+            // Passes on what was read so far, and then the rest.
             let start = futures::stream::iter([Ok(Frame::data(received.freeze()))]);
             let whole = StreamBody::new(start.chain(BodyStream::new(body)));
             return Ok(Response::from_parts(parts, whole.boxed_unsync()));
         }
     }
+
     let received = received.freeze();
     let encoding = parts.headers.get(CONTENT_ENCODING).map_or(&b""[..], |value| value.as_bytes());
     let Some(page) = decompress(&received, encoding).and_then(|page| rewrite(&page, links)) else {
         return Ok(Response::from_parts(parts, full(received)));
     };
+
     parts.headers.remove(CONTENT_ENCODING);
     parts.headers.remove(CONTENT_LENGTH);
     Ok(Response::from_parts(parts, full(page)))
@@ -88,6 +92,7 @@ fn decompress(received: &Bytes, encoding: &[u8]) -> Option<Bytes> {
         b"deflate" => Box::new(DeflateDecoder::new(&received[..])),
         _ => return None,
     };
+
     let mut page = Vec::new();
     decoder.take(MAX_PAGE_BYTES as u64 + 1).read_to_end(&mut page).ok()?;
     (page.len() <= MAX_PAGE_BYTES).then(|| page.into())
@@ -98,10 +103,9 @@ fn rewrite(page: &[u8], links: &Redirects<'_>) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     let mut copied = 0;
     for range in (Scanner { page, position: 0 }).urls() {
-        let Some(url) = std::str::from_utf8(&page[range.clone()]).ok().and_then(|url| links.location(url))
-        else {
-            continue;
-        };
+        let Ok(original) = std::str::from_utf8(&page[range.clone()]) else { continue };
+        let Some(url) = links.location(original) else { continue };
+
         out.extend_from_slice(&page[copied..range.start]);
         out.extend_from_slice(url.as_bytes());
         copied = range.end;
@@ -109,6 +113,7 @@ fn rewrite(page: &[u8], links: &Redirects<'_>) -> Option<Vec<u8>> {
             return None;
         }
     }
+
     if copied == 0 {
         return None;
     }
@@ -154,10 +159,12 @@ impl Scanner<'_> {
             return None;
         }
         self.position += 1;
+
         self.take_while(|byte| byte.is_ascii_whitespace());
         let Some(quote) = self.peek().filter(|byte| matches!(byte, b'"' | b'\'')) else {
             return Some(self.take_while(|byte| !byte.is_ascii_whitespace() && byte != b'>'));
         };
+
         self.position += 1;
         let value = self.take_while(|byte| byte != quote);
         self.skip_past(&[quote]).then_some(value)
@@ -190,6 +197,7 @@ impl Scanner<'_> {
                 urls.push(value);
             }
         }
+
         if RAW_TEXT.contains(&element.as_str()) {
             self.skip_past(format!("</{element}").as_bytes());
         }

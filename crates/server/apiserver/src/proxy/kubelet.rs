@@ -7,6 +7,7 @@ use std::sync::Arc;
 use api_machinery::meta;
 use api_machinery::status::{ApiError, Reason};
 use api_machinery::tunnel::is_dialable;
+use api_machinery::value_ext::ValueExt;
 use async_trait::async_trait;
 use http::{Request, StatusCode};
 use rustls::ClientConfig;
@@ -119,27 +120,28 @@ impl KubeletClient {
     /// nor to a cloud metadata service.
     fn address(&self, node: &Value) -> Result<KubeletAddress, ApiError> {
         let name = meta::name(node);
-        let list = node.pointer("/status/addresses").and_then(Value::as_array);
-        let address_of_type = |kind: &str| {
-            let mut entries = list.into_iter().flatten();
-            entries.find(|entry| entry["type"] == kind).and_then(|entry| entry["address"].as_str())
-        };
-        let mut addresses = self.address_types.iter().filter_map(|kind| address_of_type(kind)?.parse().ok());
-        let address: Option<IpAddr> = addresses.next();
-        let address = address.ok_or_else(|| {
+        let Some(address) = self.address_types.iter().find_map(|kind| address_of_type(node, kind)) else {
             let kinds = self.address_types.join(", ");
-            ApiError::bad_request(format!("node {name} has no IP address of these types: {kinds}"))
-        })?;
-        let loopback = address.is_loopback() && self.allow_loopback;
-        if !is_dialable(address) && !loopback {
+            return Err(ApiError::bad_request(format!(
+                "node {name} has no IP address of these types: {kinds}"
+            )));
+        };
+        let is_allowed_loopback = address.is_loopback() && self.allow_loopback;
+        if !is_dialable(address) && !is_allowed_loopback {
             return Err(ApiError::bad_request(format!(
                 "address {address} of node {name} is not allowed as a proxy target"
             )));
         }
-        let port = node.pointer("/status/daemonEndpoints/kubeletEndpoint/Port").and_then(Value::as_u64);
-        let port = u16::try_from(port.filter(|port| *port != 0).unwrap_or(KUBELET_PORT));
-        let port =
-            port.map_err(|_| ApiError::bad_request(format!("node {name} has an invalid kubelet port")))?;
+
+        let reported = node["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].as_u64();
+        let Ok(port) = u16::try_from(reported.filter(|port| *port != 0).unwrap_or(KUBELET_PORT)) else {
+            return Err(ApiError::bad_request(format!("node {name} has an invalid kubelet port")));
+        };
         Ok(KubeletAddress { node: name.to_owned(), address, port })
     }
+}
+
+fn address_of_type(node: &Value, kind: &str) -> Option<IpAddr> {
+    let entry = node.array_at("/status/addresses").iter().find(|entry| entry["type"] == kind)?;
+    entry.str_field("address").parse().ok()
 }

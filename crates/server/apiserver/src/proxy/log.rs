@@ -7,6 +7,7 @@ use api_client::path::escape;
 use api_machinery::field::{Errors, Path};
 use api_machinery::meta;
 use api_machinery::status::{ApiError, Details, Reason};
+use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_TYPE, HOST, HeaderValue};
 use http::{Request, Response, StatusCode};
@@ -34,19 +35,7 @@ pub(crate) async fn log(
     call: &ResourceCall,
 ) -> Result<Reply, ApiError> {
     let options = log_options(call)?;
-    let pod = match backend.store.get(&call.store_key()).await {
-        Ok(found) => {
-            found.map(|item| Arc::new(CachedObject::new(&call.key(), item.value, item.mod_revision)))
-        }
-        // The log itself is current: it comes from the kubelet.
-        Err(error) => {
-            kubelets.cache.fall_back_to_stale(error, &call.user)?;
-            kubelets.cache.resource(&call.stored).and_then(|pods| pods.get(&call.key()))
-        }
-    };
-    let pod = pod.ok_or_else(|| call.not_found())?;
-    pod.require_readable(&call.stored)?;
-    let pod = pod.value().ok_or_else(|| call.not_found())?;
+    let pod = read_pod(backend, kubelets, call).await?;
     if let Some(permission) = authority::permission_for_log(&pod) {
         authz::require(gate, &call.user, &permission).await?;
     }
@@ -56,6 +45,7 @@ pub(crate) async fn log(
         let empty = http::Response::new(full(Bytes::new()));
         return Ok(Reply::whole(empty).with_code(StatusCode::NO_CONTENT));
     }
+
     let kubelet = kubelets.of_pod(&pod).await?;
     let path = format!(
         "/containerLogs/{}/{}/{}{options}",
@@ -65,11 +55,31 @@ pub(crate) async fn log(
     );
     let request = Request::get(&path).header(HOST, &kubelet.node).header(ACCEPT, "*/*");
     let request = request.body(full(Bytes::new())).map_err(ApiError::internal)?;
+
     let response = kubelets.send(&kubelet, request).await.map_err(|error| {
         let text = format!("Get \"https://{}{path}\": {error}", kubelet.socket());
         ApiError::new(Reason::Unknown, text).with_code(StatusCode::INTERNAL_SERVER_ERROR.as_u16())
     })?;
     forward_response(&kubelet, &call.info.name, response.response).await.map(Reply::whole)
+}
+
+async fn read_pod(
+    backend: &StorageBackend,
+    kubelets: &KubeletClient,
+    call: &ResourceCall,
+) -> Result<Arc<Value>, ApiError> {
+    let found = match backend.store.get(&call.store_key()).await {
+        Ok(item) => item.map(|item| Arc::new(CachedObject::new(&call.key(), item.value, item.mod_revision))),
+        // A stale pod will do, since the log itself comes from the kubelet.
+        Err(error) => {
+            kubelets.cache.fall_back_to_stale(error, &call.user)?;
+            kubelets.cache.resource(&call.stored).and_then(|pods| pods.get(&call.key()))
+        }
+    };
+
+    let pod = found.ok_or_else(|| call.not_found())?;
+    pod.require_readable(&call.stored)?;
+    pod.value().ok_or_else(|| call.not_found())
 }
 
 /// Forwards a kubelet's response. Redirects are refused, and errors become a `Status`.
@@ -85,6 +95,7 @@ async fn forward_response(
     if !parts.status.is_success() {
         return Err(kubelet_error(pod, parts.status, &read_error_body(body).await));
     }
+
     let mut response = Response::new(body);
     let plain = HeaderValue::from_static("text/plain");
     let media = parts.headers.get(CONTENT_TYPE).cloned().unwrap_or(plain);
@@ -126,20 +137,24 @@ async fn read_error_body(mut body: Body) -> String {
     if reading.await.is_err() {
         tracing::debug!("timed out reading the error response of a kubelet");
     }
+
     text.truncate(MAX_ERROR_BYTES);
     String::from_utf8_lossy(&text).trim().to_owned()
 }
 
+/// Validates the options, like upstream's `ValidatePodLogOptions`, and returns the query for the kubelet.
 fn log_options(call: &ResourceCall) -> Result<String, ApiError> {
     let query = &call.query;
     let mut errors = Errors::new();
     let mut pairs: Vec<(&str, String)> = Vec::new();
+
     // `sockets` is Skiff's own: the kubelet responds with the pod's listening sockets instead of the log.
     for flag in ["follow", "previous", "timestamps", "sockets"] {
         if query.flag(flag) {
             pairs.push((flag, "true".to_owned()));
         }
     }
+
     for (field, minimum) in [("tailLines", 0), ("limitBytes", 1), ("sinceSeconds", 1)] {
         let Some(number) = query.integer(field)? else { continue };
         if number < minimum {
@@ -149,6 +164,7 @@ fn log_options(call: &ResourceCall) -> Result<String, ApiError> {
         }
         pairs.push((field, number.to_string()));
     }
+
     if let Some(time) = query.get("sinceTime").filter(|time| !time.is_empty()) {
         if api_machinery::clock::parse(time).is_none() {
             return Err(ApiError::bad_request(format!("sinceTime: {time:?} is not a time in RFC 3339 form")));
@@ -159,12 +175,14 @@ fn log_options(call: &ResourceCall) -> Result<String, ApiError> {
         }
         pairs.push(("sinceTime", time.to_owned()));
     }
+
     if let Some(stream) = query.get("stream").filter(|stream| !stream.is_empty()) {
         if !matches!(stream, "All" | "Stdout" | "Stderr") {
             errors.not_supported(&Path::new("stream"), stream, &["All", "Stderr", "Stdout"]);
         }
         pairs.push(("stream", stream.to_owned()));
     }
+
     if !errors.is_empty() {
         return Err(ApiError::invalid("", "PodLogOptions", &call.info.name, errors));
     }
@@ -179,8 +197,7 @@ pub fn query_of(pairs: &[(&str, String)]) -> String {
 }
 
 fn container_names<'a>(pod: &'a Value, field: &str) -> Vec<&'a str> {
-    let list = pod.get("spec").and_then(|spec| spec.get(field)).and_then(Value::as_array);
-    list.into_iter().flatten().filter_map(|container| container.get("name")?.as_str()).collect()
+    pod["spec"].array_field(field).iter().filter_map(|container| container["name"].as_str()).collect()
 }
 
 /// The requested container, or the only one.
@@ -189,29 +206,25 @@ pub fn select_container(call: &ResourceCall, pod: &Value) -> Result<String, ApiE
     let init = container_names(pod, "initContainers");
     let ephemeral = container_names(pod, "ephemeralContainers");
     let pod_name = meta::name(pod);
-    match call.query.get("container").filter(|name| !name.is_empty()) {
-        Some(name) => {
-            let known = containers.iter().chain(&init).chain(&ephemeral).any(|other| *other == name);
-            if known {
-                return Ok(name.to_owned());
-            }
-            Err(ApiError::bad_request(format!("container {name} is not valid for pod {pod_name}")))
+
+    if let Some(name) = call.query.get("container").filter(|name| !name.is_empty()) {
+        if containers.contains(&name) || init.contains(&name) || ephemeral.contains(&name) {
+            return Ok(name.to_owned());
         }
-        None => match containers.as_slice() {
-            [only] => Ok((*only).to_owned()),
-            several => {
-                let mut text = format!(
-                    "a container name must be specified for pod {pod_name}, choose one of: [{}]",
-                    several.join(" ")
-                );
-                if !init.is_empty() {
-                    text.push_str(&format!(" or one of the init containers: [{}]", init.join(" ")));
-                }
-                if !ephemeral.is_empty() {
-                    text.push_str(&format!(" or one of the ephemeral containers: [{}]", ephemeral.join(" ")));
-                }
-                Err(ApiError::bad_request(text))
-            }
-        },
+        return Err(ApiError::bad_request(format!("container {name} is not valid for pod {pod_name}")));
     }
+    if let [only] = containers[..] {
+        return Ok(only.to_owned());
+    }
+
+    let choices = containers.join(" ");
+    let mut text =
+        format!("a container name must be specified for pod {pod_name}, choose one of: [{choices}]");
+    if !init.is_empty() {
+        text.push_str(&format!(" or one of the init containers: [{}]", init.join(" ")));
+    }
+    if !ephemeral.is_empty() {
+        text.push_str(&format!(" or one of the ephemeral containers: [{}]", ephemeral.join(" ")));
+    }
+    Err(ApiError::bad_request(text))
 }

@@ -75,30 +75,27 @@ pub(crate) async fn forward(
 ) -> Result<Response<Body>, ApiError> {
     let ProxyRequest { mut call, tail, mut parts, body, permit } = proxied;
     let upgrading = upgrade::requested(&parts.headers).is_some();
-    let stream = streams::is_stream(&call.info.subresource);
-    if stream {
+    let is_stream = streams::is_stream(&call.info.subresource);
+
+    if is_stream {
         streams::authorize(&*proxy.gate, &call).await?;
     }
     let backend_path = admit(&proxy.admission, &mut call, &tail, warnings).await?;
-    let target::BackendRequest { target, path_and_query } = if stream {
+
+    let target::BackendRequest { target, path_and_query } = if is_stream {
         streams::resolve(&proxy.cache, &proxy.kubelets, &call).await?
     } else {
-        target::resolve(
-            &proxy.cache,
-            &proxy.kubelets,
-            &call,
-            &backend_path,
-            parts.uri.query().unwrap_or_default(),
-        )
-        .await?
+        let query = parts.uri.query().unwrap_or_default();
+        target::resolve(&proxy.cache, &proxy.kubelets, &call, &backend_path, query).await?
     };
-    if !upgrading && stream {
+    if !upgrading && is_stream {
         return Err(ApiError::bad_request("Upgrade request required"));
     }
     if !upgrading && tail.is_empty() && matches!(parts.method, Method::GET | Method::HEAD) {
         return Ok(redirect_to_slash(&parts));
     }
-    let client = upgrading.then(|| take_upgrade(&mut parts, &body)).transpose()?;
+
+    let client = if upgrading { Some(take_upgrade(&mut parts, &body)?) } else { None };
     let host = requested_host(&parts);
     let requested = Streams::of(|name| call.query.flag(name));
     let translation = Translation::of(&call.info.subresource, requested, &parts)?;
@@ -106,6 +103,7 @@ pub(crate) async fn forward(
     if let Some(translation) = &translation {
         translation.rewrite_request(&mut outgoing);
     }
+
     let (exchanged, backend) = send(&proxy.kubelets, &target, outgoing, upgrading).await?;
     let Exchanged { mut response, upgraded } = exchanged;
     let status = response.status();
@@ -117,6 +115,7 @@ pub(crate) async fn forward(
         proxy.lifecycle.spawn_until_shutdown(relaying);
         return Ok(client_response(response, warnings, None));
     }
+
     check_backend_status(&target, status, upgrading)?;
     let path = call.info.path.as_str();
     let redirects = headers::Redirects {
@@ -124,7 +123,7 @@ pub(crate) async fn forward(
         host: host.as_ref().and_then(|host| host.to_str().ok()).unwrap_or_default(),
         prefix: path.strip_suffix(&tail).unwrap_or(path),
     };
-    if !stream && parts.method != Method::HEAD {
+    if !is_stream && parts.method != Method::HEAD {
         response = html::rewrite_links(response, &redirects).await?;
     }
     Ok(client_response(response, warnings, Some(redirects)).map(|body| with_guard(body, permit)))
@@ -151,6 +150,7 @@ async fn admit(
         // Decoded, or a policy about a path could be evaded by escaping a letter.
         json!({"kind": kind, "apiVersion": "v1", "path": percent_decode_str(tail).decode_utf8_lossy()})
     };
+
     let admission = AdmissionAttributes {
         call,
         operation: Operation::Connect,
@@ -204,6 +204,7 @@ fn backend_request(
         path_and_query.parse().map_err(|error| ApiError::bad_request(format!("the path: {error}")))?;
     *request.headers_mut() =
         headers::forward_request_headers(parts.headers.clone(), client, parts.uri.path());
+
     let backend_host = match target {
         Target::Kubelet(kubelet) => kubelet.node.clone(),
         Target::Pod { to, .. } => to.address().to_string(),
@@ -233,16 +234,14 @@ async fn send(
         }
         Target::Service { namespace, name, port, tls } => {
             let port = port.parse().map_or(ServicePort::Name(port), ServicePort::Number);
-            let (stream, address) = routes
-                .connect_service(namespace, name, port, Trust::Pods)
-                .await
-                .map_err(|error| match error {
-                    ServiceError::Unresolved(error) => error,
-                    ServiceError::Unreachable(error) => unreachable_error(upgrading, &error),
-                })?;
-            (stream, address, *tls)
+            match routes.connect_service(namespace, name, port, Trust::Pods).await {
+                Ok((stream, address)) => (stream, address, *tls),
+                Err(ServiceError::Unresolved(error)) => return Err(error),
+                Err(ServiceError::Unreachable(error)) => return Err(unreachable_error(upgrading, &error)),
+            }
         }
     };
+
     let failed = |error: ExchangeError| unreachable_error(upgrading, &error);
     let stream = if tls {
         let config = kubelets.transport.tls_with_pods();
@@ -290,6 +289,7 @@ pub(crate) fn client_response(
     if let Some(redirects) = redirects {
         redirects.rewrite(&mut parts.headers);
     }
+
     let mut response = Response::from_parts(parts, body);
     add_warnings(&mut response, warnings);
     response
@@ -306,6 +306,7 @@ pub(crate) async fn relay_upgraded(
         Ok(client) => TokioIo::new(client),
         Err(error) => return tracing::debug!(%error, "client disconnected before the upgrade"),
     };
+
     if let Some(translation) = translation {
         translation.relay(Box::new(client), backend).await;
     } else if let Err(error) = relay(client, backend).await {

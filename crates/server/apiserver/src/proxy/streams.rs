@@ -14,6 +14,10 @@ use crate::call::query::Query;
 use crate::types::{Gate, Lookup, RequestInfo};
 use crate::watch::Cache;
 
+/// The options of `exec` and `attach`, each with its name in the kubelet's API.
+const KUBELET_FLAGS: [(&str, &str); 4] =
+    [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")];
+
 pub fn is_stream(subresource: &str) -> bool {
     matches!(subresource, "exec" | "attach" | "portforward")
 }
@@ -45,6 +49,7 @@ pub fn options(call: &ResourceCall, kind: &str) -> Result<Value, ApiError> {
         }
         return Ok(options);
     }
+
     for field in ["stdin", "stdout", "stderr", "tty"] {
         if query.flag(field) {
             options[field] = true.into();
@@ -86,6 +91,7 @@ pub(super) async fn resolve(
     let pod = pod.ok_or_else(|| ApiError::not_found("", "pods", name))?;
     let namespace = escape(meta::namespace(&pod));
     let name = escape(meta::name(&pod));
+
     let query = &call.query;
     let mut pairs: Vec<(&str, String)> = Vec::new();
     let path = if call.info.subresource == "portforward" {
@@ -93,9 +99,7 @@ pub(super) async fn resolve(
         format!("/portForward/{namespace}/{name}")
     } else {
         let container = escape(&select_container(call, &pod)?).into_owned();
-        for (field, parameter) in
-            [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")]
-        {
+        for (field, parameter) in KUBELET_FLAGS {
             if query.flag(field) {
                 pairs.push((parameter, "1".to_owned()));
             }
@@ -105,6 +109,7 @@ pub(super) async fn resolve(
         }
         format!("/{}/{namespace}/{name}/{container}", call.info.subresource)
     };
+
     let kubelet = kubelets.of_pod(&pod).await?;
     Ok(BackendRequest {
         target: Target::Kubelet(kubelet),

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use api_machinery::status::ApiError;
 use api_machinery::tunnel::is_dialable;
 use api_machinery::value_ext::ValueExt;
+use serde_json::Value;
 
 use super::kubelet::{KubeletAddress, KubeletClient};
 use crate::call::ResourceCall;
@@ -52,14 +53,13 @@ struct TargetName<'a> {
 impl<'a> TargetName<'a> {
     fn parse(text: &'a str) -> Option<TargetName<'a>> {
         let parts: Vec<&str> = text.split(':').collect();
-        let (scheme, name, port) = match parts.as_slice() {
-            [name] => ("", *name, ""),
-            [name, port] => ("", *name, *port),
-            [scheme, name, port] => (*scheme, *name, *port),
+        let (tls, name, port) = match parts[..] {
+            [name] => (false, name, ""),
+            [name, port] | ["" | "http", name, port] => (false, name, port),
+            ["https", name, port] => (true, name, port),
             _ => return None,
         };
-        let known = matches!(scheme, "" | "http" | "https") && !name.is_empty();
-        known.then_some(TargetName { tls: scheme == "https", name, port })
+        if name.is_empty() { None } else { Some(TargetName { tls, name, port }) }
     }
 
     /// The port number, defaulting to `default` and then to that of the scheme.
@@ -85,11 +85,16 @@ pub async fn resolve(
         "pods" => resolve_pod(cache, call, id("pod")?).await?.ok_or_else(|| invalid("pod"))?,
         "services" => {
             let TargetName { tls, name, port } = id("service")?;
-            let [namespace, name, port] = [&call.namespace, name, port].map(str::to_owned);
-            Target::Service { namespace, name, port, tls }
+            Target::Service {
+                namespace: call.namespace.clone(),
+                name: name.to_owned(),
+                port: port.to_owned(),
+                tls,
+            }
         }
         _ => resolve_node(kubelets, id("node")?).await?.ok_or_else(|| invalid("node"))?,
     };
+
     let question = if query.is_empty() { "" } else { "?" };
     let slash = if tail.is_empty() { "/" } else { "" };
     Ok(BackendRequest { target, path_and_query: format!("{slash}{tail}{question}{query}") })
@@ -105,16 +110,16 @@ async fn resolve_pod(
     let pod = pod.ok_or_else(|| ApiError::not_found("", "pods", id.name))?;
     let address =
         pod_addresses(&pod).next().filter(|address| is_dialable(*address)).ok_or_else(not_allowed)?;
-    let spec = crate::references::spec(&pod);
-    let declared =
-        spec.array_field("containers").iter().find_map(|container| container.array_field("ports").first());
-    let declared = declared.and_then(|port| port["containerPort"].as_u64());
-    let declared = declared.and_then(|port| u16::try_from(port).ok());
-    Ok(id.number(declared).map(|port| {
-        let to =
-            Destination::Pod { node: node_name(&pod).to_owned(), address: SocketAddr::new(address, port) };
-        Target::Pod { to, tls: id.tls }
-    }))
+    let Some(port) = id.number(first_declared_port(&pod)) else { return Ok(None) };
+
+    let to = Destination::Pod { node: node_name(&pod).to_owned(), address: SocketAddr::new(address, port) };
+    Ok(Some(Target::Pod { to, tls: id.tls }))
+}
+
+fn first_declared_port(pod: &Value) -> Option<u16> {
+    let containers = pod["spec"].array_field("containers");
+    let port = containers.iter().find_map(|container| container.array_field("ports").first())?;
+    u16::try_from(port["containerPort"].as_u64()?).ok()
 }
 
 /// The kubelet of a node, or another port of the node.
@@ -124,6 +129,7 @@ async fn resolve_node(kubelets: &KubeletClient, id: TargetName<'_>) -> Result<Op
     if port == kubelet.port {
         return Ok(Some(Target::Kubelet(kubelet)));
     }
+
     // Only a kubelet, which is authenticated, may be at a loopback address.
     if !is_dialable(kubelet.address) {
         return Err(not_allowed());

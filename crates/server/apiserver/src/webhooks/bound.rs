@@ -51,6 +51,17 @@ pub enum Action {
     Audit,
 }
 
+impl Action {
+    fn parse(action: &Value) -> Option<Action> {
+        match action.as_str()? {
+            "Deny" => Some(Action::Deny),
+            "Warn" => Some(Action::Warn),
+            "Audit" => Some(Action::Audit),
+            _ => None,
+        }
+    }
+}
+
 pub fn compile([policies, bindings]: [Vec<Arc<Value>>; 2]) -> Vec<BoundPolicy> {
     let mut bound = Vec::new();
     for policy in &policies {
@@ -122,6 +133,7 @@ impl BoundPolicy {
         let spec = &policy["spec"];
         let mut errors = Errors::new();
         let compiled = Policy::compile(spec, &Path::new("spec"), &mut errors);
+
         BoundPolicy {
             name: meta::name(policy).to_owned(),
             ignores_failure: spec["failurePolicy"] == "Ignore",
@@ -139,18 +151,12 @@ impl Binding {
     fn of(binding: &Value) -> Binding {
         let spec = &binding["spec"];
         let resources = spec.get("matchResources").filter(|resources| resources.is_object());
-        let actions =
-            spec.array_field("validationActions").iter().filter_map(|action| match action.as_str()? {
-                "Deny" => Some(Action::Deny),
-                "Warn" => Some(Action::Warn),
-                "Audit" => Some(Action::Audit),
-                _ => None,
-            });
+
         Binding {
             name: meta::name(binding).to_owned(),
             matching: resources.map(MatchCriteria::of_resources),
             param_ref: spec["paramRef"].clone(),
-            actions: actions.collect(),
+            actions: spec.array_field("validationActions").iter().filter_map(Action::parse).collect(),
         }
     }
 }

@@ -50,6 +50,7 @@ impl<'a> CelInput<'a> {
             name: subject.name().to_owned(),
             ..Attributes::default()
         };
+
         let [object, old] = subject.convert_new_and_old(converter, matched_resource, object).await?;
         Ok(CelInput {
             request: Value::Object(subject.request(matched_resource)),
@@ -93,6 +94,7 @@ pub async fn evaluate<T>(
         if resolved.len() >= MAX_AUTHORIZER_CHECKS {
             return Err(ApiError::internal("too many authorization checks in one expression"));
         }
+
         let decision = authorize_check(gate, input.user, &attributes).await;
         resolved.push((attributes, decision));
     }
@@ -123,6 +125,7 @@ impl CelInput<'_> {
         fn object(object: Option<&Value>) -> CelValue<'_> {
             object.map_or(CelValue::Null, |object| CelValue::from_json(object, None))
         }
+
         Variables(vec![
             ("object", object(self.object.as_deref())),
             ("oldObject", object(self.old.as_deref())),
@@ -151,6 +154,7 @@ async fn authorize_check(gate: &dyn Gate, user: &UserInfo, attributes: &Attribut
         label_selector: attributes.label_selector.clone(),
         field_selector: attributes.field_selector.clone(),
     };
+
     match gate.authorize(account.as_ref().unwrap_or(user), &info).await {
         Ok(types::Decision::Allow) => Decision { allowed: true, ..Decision::default() },
         Ok(types::Decision::Deny(reason)) => Decision { reason, ..Decision::default() },

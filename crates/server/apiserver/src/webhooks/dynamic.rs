@@ -56,6 +56,7 @@ impl DynamicAdmission {
         let webhooks =
             |plural| Compiled::new(&cache, [plural], |[all]: [Vec<Arc<Value>>; 1]| hook::compile(all));
         let policies = |plurals| Compiled::new(&cache, plurals, bound::compile);
+
         DynamicAdmission {
             mutating: webhooks("mutatingwebhookconfigurations")
                 .only_if(gate.runs_plugin("MutatingAdmissionWebhook")),
@@ -112,12 +113,13 @@ impl DynamicAdmission {
         if mutating.is_none() && validating.is_none() && mutations.is_none() && policies.is_none() {
             return false;
         }
+
         let catalog = self.cache.catalog();
         let subject = Subject::new(admission, object);
-        let hook_matches = |hook: &Hook| hook.matching.has_rule_for(&catalog, &subject);
-        let policy_matches = |policy: &BoundPolicy| policy.has_rule_for(&catalog, &subject);
-        mutating.iter().chain(&validating).any(|hooks| hooks.iter().any(hook_matches))
-            || mutations.iter().chain(&policies).any(|policies| policies.iter().any(policy_matches))
+        let mut all_hooks = mutating.iter().chain(&validating).flat_map(|hooks| hooks.iter());
+        let mut all_policies = mutations.iter().chain(&policies).flat_map(|policies| policies.iter());
+        all_hooks.any(|hook| hook.matching.has_rule_for(&catalog, &subject))
+            || all_policies.any(|policy| policy.has_rule_for(&catalog, &subject))
     }
 }
 
@@ -134,6 +136,7 @@ pub async fn replace_object(
         let checked = decode::prune_and_check(matched_resource, new, validation, &mut Vec::new());
         new = checked.map_err(|error| ApiError::internal(error.message()))?;
     }
+
     let mut new = subject.convert_back(converter, matched_resource, new, object).await?;
     if subject.shows_objects() {
         if decode::size_of_defaults(subject.stored(), &new, MAX_DECODED_BYTES) > MAX_DECODED_BYTES {
@@ -141,6 +144,7 @@ pub async fn replace_object(
         }
         decode::apply_defaults(subject.stored(), &mut new);
     }
+
     let changed = new != *object;
     *object = new;
     Ok(changed)
@@ -159,6 +163,7 @@ pub fn add_warning(warnings: &mut Vec<String>, text: &str) {
     if text.is_empty() || warnings.len() >= decode::MAX_WARNINGS {
         return;
     }
+
     let before: usize = warnings.iter().map(|warning| warning.chars().count()).sum();
     let available = if before + text.chars().count() > MAX_WARNING_CHARS {
         TRUNCATED_WARNING_CHARS

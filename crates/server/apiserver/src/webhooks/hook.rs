@@ -53,10 +53,12 @@ impl Hook {
     fn of(configuration: &str, webhook: &Value) -> Hook {
         let seconds = webhook["timeoutSeconds"].as_u64().unwrap_or(10).clamp(1, 30);
         let endpoint = Endpoint::from_client_config(&webhook["clientConfig"]);
+
         let mut errors = Errors::new();
         let path = Path::new("matchConditions");
         let conditions =
             Conditions::compile(&webhook["matchConditions"], &conditions::environment(), &path, &mut errors);
+
         Hook {
             name: webhook.str_field("name").to_owned(),
             configuration: configuration.to_owned(),

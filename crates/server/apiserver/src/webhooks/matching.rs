@@ -67,32 +67,36 @@ impl Rule {
 
     /// Whether the rule matches the request as one for `resource`.
     fn matches(&self, subject: &Subject<'_>, resource: &Resource) -> bool {
-        // Namespaces are in no namespace, although their requests name one.
-        let is_namespaced = !subject.namespace().is_empty() && !subject.is_about_namespaces();
-        let scope = match self.scope {
-            Scope::All => true,
-            Scope::Namespaced => is_namespaced,
-            Scope::Cluster => !is_namespaced,
-        };
-        let resources = || {
-            self.resources.iter().any(|(plural, subresource)| {
-                (plural == "*" || *plural == resource.plural)
-                    && (subresource == "*" || subresource == subject.subresource())
-            })
-        };
-        scope
+        self.matches_scope(subject)
             && contains_or_wildcard(&self.operations, subject.operation().as_str())
             && contains_or_wildcard(&self.groups, &resource.group)
             && contains_or_wildcard(&self.versions, &resource.version)
-            && resources()
+            && self.matches_resource(subject, resource)
             && (self.names.is_empty() || self.names.iter().any(|name| name == subject.name()))
+    }
+
+    fn matches_scope(&self, subject: &Subject<'_>) -> bool {
+        // Namespaces are cluster-scoped, although their requests name a namespace.
+        let is_namespaced = !subject.namespace().is_empty() && !subject.is_about_namespaces();
+        match self.scope {
+            Scope::All => true,
+            Scope::Namespaced => is_namespaced,
+            Scope::Cluster => !is_namespaced,
+        }
+    }
+
+    fn matches_resource(&self, subject: &Subject<'_>, resource: &Resource) -> bool {
+        self.resources.iter().any(|(plural, subresource)| {
+            (plural == "*" || *plural == resource.plural)
+                && (subresource == "*" || subresource == subject.subresource())
+        })
     }
 }
 
 /// The match criteria of a webhook, policy or binding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MatchCriteria {
-    /// Without rules it is about everything.
+    /// `None` matches every request.
     rules: Option<Vec<Rule>>,
     exclude_rules: Vec<Rule>,
     /// `matchPolicy: Exact`.
@@ -129,6 +133,7 @@ impl MatchCriteria {
         };
         let namespace_selector = selector("namespaceSelector");
         let object_selector = selector("objectSelector");
+
         let exact = object["matchPolicy"] == "Exact";
         MatchCriteria { rules, exclude_rules, exact, namespace_selector, object_selector, selector_error }
     }
@@ -140,14 +145,14 @@ impl MatchCriteria {
         subject: &Subject<'_>,
         object: Option<&Value>,
     ) -> Result<Option<Arc<Resource>>, ApiError> {
-        let matched_resource =
-            self.match_rules(&cache.catalog(), subject).filter(|_| self.selects_object(subject, object));
-        if matched_resource.is_none() || !self.selects_namespace(cache, subject, object).await? {
+        let Some(matched_resource) = self.match_rules(&cache.catalog(), subject) else { return Ok(None) };
+        if !self.selects_object(subject, object) || !self.selects_namespace(cache, subject, object).await? {
             return Ok(None);
         }
+
         match &self.selector_error {
             Some(error) => Err(ApiError::internal(error)),
-            None => Ok(matched_resource),
+            None => Ok(Some(matched_resource)),
         }
     }
 
@@ -180,19 +185,25 @@ impl MatchCriteria {
         if self.exact || rules.is_empty() {
             return None;
         }
+
         let equivalents = subject.equivalent_resources(catalog);
         rules.iter().find_map(|rule| equivalents.iter().find(|other| rule.matches(subject, other))).cloned()
     }
 
     /// Whether the object, as it was or as it would be, is selected.
     fn selects_object(&self, subject: &Subject<'_>, object: Option<&Value>) -> bool {
+        if self.object_selector.is_empty() {
+            return true;
+        }
         // The options of an exec or a proxy request cannot have labels, so not even `DoesNotExist` selects them.
-        let can_have_labels = subject.operation() != Operation::Connect;
-        let is_selected =
-            |object: &Value| can_have_labels && self.object_selector.matches(subject.labels(object));
-        self.object_selector.is_empty()
-            || object.is_some_and(is_selected)
-            || subject.old().is_some_and(is_selected)
+        if subject.operation() == Operation::Connect {
+            return false;
+        }
+
+        object
+            .into_iter()
+            .chain(subject.old())
+            .any(|object| self.object_selector.matches(subject.labels(object)))
     }
 
     async fn selects_namespace(
@@ -205,9 +216,12 @@ impl MatchCriteria {
         if self.namespace_selector.is_empty() || (name.is_empty() && !subject.is_about_namespaces()) {
             return Ok(true);
         }
-        if let Some(namespace) = object.filter(|_| carries_namespace_labels(subject)) {
+        if carries_namespace_labels(subject)
+            && let Some(namespace) = object
+        {
             return Ok(self.namespace_selector.matches(meta::labels(namespace)));
         }
+
         let namespace = cache.get("", "namespaces", "", name).await?;
         let namespace = namespace.ok_or_else(|| ApiError::not_found("", "namespaces", name))?;
         Ok(self.namespace_selector.matches(meta::labels(&namespace)))
@@ -229,7 +243,8 @@ pub fn is_exempt_from_policies(resource: &Resource) -> bool {
     }
 }
 
-/// Whether the labels of the namespace in a request count, and not those that are stored.
+/// Whether the request writes a Namespace. Its new labels are not stored yet, so they come from the request, as in
+/// upstream's `GetNamespaceLabels`.
 fn carries_namespace_labels(subject: &Subject<'_>) -> bool {
     subject.is_about_namespaces()
         && subject.subresource().is_empty()

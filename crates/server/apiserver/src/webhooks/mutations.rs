@@ -96,6 +96,15 @@ impl<'p> Failure<'p> {
         };
         Failure { bound, message, reason }
     }
+
+    fn misconfigured(
+        bound: &'p BoundPolicy,
+        binding: Option<&str>,
+        error: &ConfigurationError,
+    ) -> Failure<'p> {
+        let what = if binding.is_some() { "binding" } else { "policy" };
+        Failure::of(bound, binding, &format!("failed to configure {what}: {error}"), None)
+    }
 }
 
 impl MutatingPolicies {
@@ -111,12 +120,15 @@ impl MutatingPolicies {
         object: &mut Option<&mut Value>,
         is_reinvocation: bool,
     ) -> Result<bool, ApiError> {
-        let Some(object) = object.as_deref_mut().filter(|_| admission.operation != Operation::Delete) else {
+        if admission.operation == Operation::Delete {
             return Ok(false);
-        };
+        }
+        let Some(object) = object.as_deref_mut() else { return Ok(false) };
+
         let policies = self.policies.clone();
         let subject = Subject::new(admission, Some(object));
         let (invocations, mut failures) = plan_invocations(dynamic, &policies, &subject, object).await;
+
         let before = object.clone();
         let mut reinvocable = std::mem::take(&mut self.reinvocable);
         for invocation in &invocations {
@@ -124,6 +136,7 @@ impl MutatingPolicies {
             if is_reinvocation && !reinvocable.contains(&key) {
                 continue;
             }
+
             check_deadline(admission.call)?;
             match match_conditions(dynamic, &subject, invocation, object).await? {
                 MatchResult::Matches => {}
@@ -134,6 +147,7 @@ impl MutatingPolicies {
                     continue;
                 }
             }
+
             let errors = invoke(dynamic, &subject, invocation, object).await?;
             failures.extend(errors.iter().map(|message| invocation.failure(message)));
             if invocation.bound.reinvoke {
@@ -141,6 +155,7 @@ impl MutatingPolicies {
             }
         }
         self.reinvocable = reinvocable;
+
         deny_on_failure(&subject, object, &failures)?;
         self.changed = *object != before;
         self.output = Some(object.clone());
@@ -162,19 +177,17 @@ async fn plan_invocations<'p>(
 ) -> (Vec<Invocation<'p>>, Vec<Failure<'p>>) {
     let mut all = Vec::new();
     let mut failures = Vec::new();
-    let failed = |bound, binding: Option<&str>, message: &ConfigurationError| {
-        let what = if binding.is_some() { "binding" } else { "policy" };
-        Failure::of(bound, binding, &format!("failed to configure {what}: {message}"), None)
-    };
+
     for bound in policies {
         let matched_resource = match bound.matching_resource(&dynamic.cache, subject, Some(object)).await {
             Ok(Some(matched_resource)) => matched_resource,
             Ok(None) => continue,
-            Err(message) => {
-                failures.push(failed(bound, None, &message));
+            Err(error) => {
+                failures.push(Failure::misconfigured(bound, None, &error));
                 continue;
             }
         };
+
         for binding in &bound.bindings {
             let invocation_with = |params| Invocation {
                 bound,
@@ -184,7 +197,7 @@ async fn plan_invocations<'p>(
             };
             match bound.params(&dynamic.cache, &dynamic.converter, subject, Some(object), binding).await {
                 Ok(params) => all.extend(params.into_iter().map(invocation_with)),
-                Err(message) => failures.push(failed(bound, Some(&binding.name), &message)),
+                Err(error) => failures.push(Failure::misconfigured(bound, Some(&binding.name), &error)),
             }
         }
     }
@@ -221,6 +234,7 @@ async fn invoke(
             let mutate = |checks: &AuthorizerChecks| policy.mutate(index, &input.variables(checks));
             conditions::evaluate(&*dynamic.gate, &input, mutate).await?
         };
+
         match change {
             Ok(change) => {
                 let outcome =
@@ -253,6 +267,7 @@ async fn apply_mutation(
 ) -> Result<MutationOutcome, ApiError> {
     let failed = |message: String| Ok(MutationOutcome::Failed { message });
     let shown = subject.convert_to(&dynamic.converter, matched_resource, object).await?;
+
     let (new, validation) = match change {
         Change::Merge(mut applied) => {
             for field in ["apiVersion", "kind"] {
@@ -277,12 +292,14 @@ async fn apply_mutation(
             }
         }
     };
+
     // Unknown fields of custom resources are dropped silently.
     let validation = if matched_resource.defined.is_some() { FieldValidation::Ignore } else { validation };
     let keeps_type = ["apiVersion", "kind"].iter().all(|field| new.get(field) == shown.get(field));
     if !keeps_type {
         return failed("the policy changed the apiVersion or kind of the object".to_owned());
     }
+
     drop(shown);
     replace_object(&dynamic.converter, subject, matched_resource, new, validation, object).await?;
     Ok(MutationOutcome::Done)
@@ -292,6 +309,7 @@ async fn apply_mutation(
 fn deny_on_failure(subject: &Subject<'_>, object: &Value, failures: &[Failure<'_>]) -> Result<(), ApiError> {
     let mut reported = failures.iter().filter(|failure| !failure.bound.ignores_failure).peekable();
     let Some(first) = reported.peek() else { return Ok(()) };
+
     let forbidden = subject.forbidden(Some(object), "admission request denied by policy");
     let reason = first.reason.unwrap_or_else(|| forbidden.reason());
     let mut error = ApiError::new(reason, first.message.clone()).with_code(forbidden.code());

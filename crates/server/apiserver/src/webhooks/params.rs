@@ -82,27 +82,41 @@ pub async fn select(
         (true, "", of_request) => of_request,
         (true, named, _) => named,
     };
+
     let name = param_ref.str_field("name");
     let stored = if name.is_empty() {
-        let selector =
-            LabelSelector::from_object(param_ref.get("selector")).map_err(ConfigurationError::Selector)?;
-        let within = resource.namespaced().then_some(namespace);
-        let is_selected = |param: &Result<Arc<Value>, ApiError>| {
-            param.as_ref().ok().is_none_or(|param| selector.matches(meta::labels(param)))
-        };
-        let candidates = cache.scan(&resource.group, &resource.plural, within, "").await;
-        candidates.and_then(|candidates| within_limit(candidates.filter(is_selected)))
+        select_by_labels(cache, resource, namespace, param_ref).await?
     } else {
         let found = cache.get(&resource.group, &resource.plural, namespace, name).await;
-        found.map(|found| found.into_iter().collect())
+        Vec::from_iter(found.map_err(ConfigurationError::Lookup)?)
     };
-    let stored = stored.map_err(ConfigurationError::Lookup)?;
+
     let params =
         as_served(cache, converter, subject, resource, stored).await.map_err(ConfigurationError::Lookup)?;
     if params.is_empty() && param_ref["parameterNotFoundAction"] == "Deny" {
         return Err(ConfigurationError::NoParams);
     }
     Ok(params)
+}
+
+async fn select_by_labels(
+    cache: &Cache,
+    resource: &Resource,
+    namespace: &str,
+    param_ref: &Value,
+) -> Result<Vec<Arc<Value>>, ConfigurationError> {
+    let selector =
+        LabelSelector::from_object(param_ref.get("selector")).map_err(ConfigurationError::Selector)?;
+    let scope = resource.namespaced().then_some(namespace);
+    let candidates =
+        cache.scan(&resource.group, &resource.plural, scope, "").await.map_err(ConfigurationError::Lookup)?;
+
+    let selected = candidates.filter(|param| match param {
+        Ok(param) => selector.matches(meta::labels(param)),
+        // An unreadable object may have any labels.
+        Err(_) => true,
+    });
+    within_limit(selected).map_err(ConfigurationError::Lookup)
 }
 
 /// Stored objects as a client of `resource` reads them: in its version, and with the current defaults of its CRD.
@@ -118,16 +132,19 @@ async fn as_served(
             (view.from_stored)(Arc::make_mut(param));
         }
     }
+
     let custom = cache.catalog().crd(&resource.group, &resource.plural).cloned();
     if custom.is_none() {
         return Ok(params);
     }
+
     let call = ResourceCall {
         resource: resource.clone(),
         stored: resource.clone(),
         custom,
         ..subject.call().clone()
     };
+
     let cache = cache.by_name(&resource.group, &resource.plural);
     let mut served = Vec::new();
     for param in params {
@@ -145,17 +162,19 @@ fn within_limit(
     params: impl Iterator<Item = Result<Arc<Value>, ApiError>>,
 ) -> Result<Vec<Arc<Value>>, ApiError> {
     let mut bytes = 0;
-    let counted = params.map(|param| {
-        bytes += param.as_deref().map_or(0, estimate::value);
+    let mut collected = Vec::new();
+    for param in params {
+        let param = param?;
+        bytes += estimate::value(&param);
         if bytes > MAX_PARAMS_BYTES {
             return Err(ApiError::too_large(format_args!(
                 "the params that paramRef.selector selects take more than {} MiB when decoded",
                 MAX_PARAMS_BYTES >> 20
             )));
         }
-        param
-    });
-    counted.collect()
+        collected.push(param);
+    }
+    Ok(collected)
 }
 
 #[cfg(test)]

@@ -51,12 +51,13 @@ pub async fn validate(
         evaluation.evaluate_policy(object).await?;
         evaluation.annotations.publish(&bound.name);
     }
+
     let Some(Denial { message, reason }) = denial else { return Ok(()) };
     let forbidden = subject.forbidden(object, &message);
     let reason = Reason::parse(&reason).unwrap_or(Reason::Invalid);
-    let error = ApiError::new(reason, forbidden.message());
-    let error = error.with_details(forbidden.details().cloned().unwrap_or_default());
-    Err(error.with_cause(Cause { message, ..Cause::default() }))
+    Err(ApiError::new(reason, forbidden.message())
+        .with_details(forbidden.details().cloned().unwrap_or_default())
+        .with_cause(Cause { message, ..Cause::default() }))
 }
 
 impl PolicyEvaluation<'_, '_> {
@@ -67,10 +68,11 @@ impl PolicyEvaluation<'_, '_> {
             Ok(Some(matched_resource)) => matched_resource,
             Ok(None) => return Ok(()),
             Err(error) => {
-                self.misconfigured(None, &error);
+                self.deny_as_misconfigured(None, &error);
                 return Ok(());
             }
         };
+
         // Prepared once a binding applies: until then, a failed conversion or a missing namespace denies nothing.
         let mut prepared = None;
         for binding in &bound.bindings {
@@ -79,10 +81,11 @@ impl PolicyEvaluation<'_, '_> {
                     Ok(params) if params.is_empty() => continue,
                     Ok(params) => params,
                     Err(error) => {
-                        self.misconfigured(Some(binding), &error);
+                        self.deny_as_misconfigured(Some(binding), &error);
                         continue;
                     }
                 };
+
             let mut input = match prepared.take() {
                 Some(input) => input,
                 None => match CelInput::new(&dynamic.converter, subject, &matched_resource, object).await {
@@ -91,11 +94,12 @@ impl PolicyEvaluation<'_, '_> {
                         input
                     }
                     Err(error) => {
-                        self.misconfigured(Some(binding), &ConfigurationError::Conversion(error));
+                        self.deny_as_misconfigured(Some(binding), &ConfigurationError::Conversion(error));
                         continue;
                     }
                 },
             };
+
             for param in params {
                 input.params = param;
                 self.evaluate_binding(binding, &input).await?;
@@ -117,10 +121,12 @@ impl PolicyEvaluation<'_, '_> {
             }
             return Ok(());
         }
+
         let evaluate = |checks: &AuthorizerChecks| bound.policy.evaluate(&input.variables(checks));
         let Some(findings) = conditions::evaluate(&*self.dynamic.gate, input, evaluate).await? else {
             return Ok(());
         };
+
         for failure in &findings.complaints {
             if !(failure.failed && bound.ignores_failure) {
                 self.apply_actions(binding, failure);
@@ -155,7 +161,7 @@ impl PolicyEvaluation<'_, '_> {
         }
     }
 
-    fn misconfigured(&mut self, binding: Option<&Binding>, message: &ConfigurationError) {
+    fn deny_as_misconfigured(&mut self, binding: Option<&Binding>, message: &ConfigurationError) {
         if self.bound.ignores_failure {
             return;
         }

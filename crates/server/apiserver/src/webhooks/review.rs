@@ -1,15 +1,17 @@
 //! Encodes `AdmissionReview` requests and decodes responses, which are untrusted input.
 
+use std::collections::BTreeMap;
+
 use api_machinery::field::go_quote;
 use api_machinery::patch::json::Patch;
 use api_machinery::resource::group_version;
 use api_machinery::status::{ApiError, Cause, Details, Reason};
+use api_machinery::value_ext::ValueExt;
 use api_machinery::{decode, unmarshal};
 use base64::Engine;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use std::collections::BTreeMap;
 
 use crate::egress::webhook::decode_response;
 
@@ -156,30 +158,19 @@ pub fn parse_response(
     };
     let value = decode_response(bytes).map_err(|error| malformed(&error))?;
     let received: Received = serde_json::from_value(value).map_err(|error| malformed(&error))?;
-    let Some(response) = received.response else { return invalid("webhook response was absent") };
-    let expected = group_version(GROUP, version.as_str());
+
+    // As in upstream's `VerifyAdmissionResponse`, a v1beta1 response is not checked, and its patch is always a JSONPatch.
     if version == Version::V1 {
-        let response_uid = response.uid.as_deref().unwrap_or_default();
-        if response_uid != uid {
-            return invalid(format!(
-                "expected response.uid={}, got {}",
-                go_quote(uid),
-                go_quote(response_uid)
-            ));
-        }
-        if received.api_version != expected || received.kind != "AdmissionReview" {
-            return invalid(format!(
-                "expected webhook response of {expected}, Kind=AdmissionReview, got {}, Kind={}",
-                received.api_version, received.kind
-            ));
-        }
+        check_v1_envelope(&received, uid)?;
     }
+    let Some(response) = received.response else { return invalid("webhook response was absent") };
     let patch = decode_patch_field(response.patch)?;
-    // A v1beta1 response has no type but JSONPatch.
-    let patch_type = response.patch_type.as_deref().filter(|_| version == Version::V1);
+    let mut patch_type = None;
     if version == Version::V1 {
+        patch_type = response.patch_type.as_deref();
         check_patch_fields(&patch, patch_type, mutating)?;
     }
+
     // The patch of a denial is not read, so a fault in it cannot turn the denial into an ignored failure.
     let verdict = match response.allowed {
         Some(true) if mutating => Ok(usable_patch(patch, patch_type)?),
@@ -197,6 +188,24 @@ pub fn parse_response(
         warnings: response.warnings.unwrap_or_default().into_iter().flatten().collect(),
         verdict,
     })
+}
+
+/// A v1 response must echo the UID and the type of its request.
+fn check_v1_envelope(received: &Received, uid: &str) -> Result<(), InvalidResponse> {
+    let Some(response) = &received.response else { return Ok(()) };
+    let response_uid = response.uid.as_deref().unwrap_or_default();
+    if response_uid != uid {
+        return invalid(format!("expected response.uid={}, got {}", go_quote(uid), go_quote(response_uid)));
+    }
+
+    let expected = group_version(GROUP, Version::V1.as_str());
+    if received.api_version != expected || received.kind != "AdmissionReview" {
+        return invalid(format!(
+            "expected webhook response of {expected}, Kind=AdmissionReview, got {}, Kind={}",
+            received.api_version, received.kind
+        ));
+    }
+    Ok(())
 }
 
 /// Reads `response.patch` as Go reads bytes: from base64, which may have line breaks, or from an array of numbers, which
@@ -242,6 +251,7 @@ fn usable_patch(patch: Vec<u8>, patch_type: Option<&str>) -> Result<Vec<u8>, Inv
     if patch.is_empty() {
         return Ok(patch);
     }
+
     let decoded =
         decode::json(&patch, None).map_err(|error| InvalidResponse::UndecodablePatch(error.to_string()))?;
     let unexpected = |found: &Value, go_type: &str| {
@@ -256,6 +266,7 @@ fn usable_patch(patch: Vec<u8>, patch_type: Option<&str>) -> Result<Vec<u8>, Inv
     if let Some(other) = operations.iter().find(|operation| !operation.is_object() && !operation.is_null()) {
         return Err(unexpected(other, "jsonpatch.Operation"));
     }
+
     match patch_type {
         _ if operations.is_empty() => Ok(Vec::new()),
         None | Some("JSONPatch") => Ok(patch),
@@ -264,46 +275,46 @@ fn usable_patch(patch: Vec<u8>, patch_type: Option<&str>) -> Result<Vec<u8>, Inv
 }
 
 fn denial_error(name: &str, result: ResponseStatus) -> ApiError {
-    let text = |text: Option<String>| text.filter(|text| !text.is_empty());
-    let message = text(result.message);
-    let reason = text(result.reason);
+    let message = result.message.filter(|message| !message.is_empty());
+    let reason = result.reason.filter(|reason| !reason.is_empty());
     let denied = format!("admission webhook {} denied the request", go_quote(name));
     let message = match message.or_else(|| reason.clone()) {
         Some(why) => format!("{denied}: {why}"),
         None => format!("{denied} without explanation"),
     };
+
+    // As in upstream's `ToStatusErr`, a denial never gets a code that means success.
     let code = result.code.unwrap_or(0).max(400);
     let code = u16::try_from(code).ok().filter(|code| *code < 1000).unwrap_or(500);
+
     let mut error = ApiError::new(Reason::Unknown, message).with_code(code);
     if let Some(reason) = reason {
         error = error.with_reason(&reason[..reason.floor_char_boundary(MAX_REASON_BYTES)]);
     }
-    match result.details.as_ref().and_then(Value::as_object) {
-        Some(result) => error.with_details(parse_details(result)),
-        None => error,
+    match result.details {
+        Some(details) if details.is_object() => error.with_details(parse_details(&details)),
+        _ => error,
     }
 }
 
-fn parse_details(result: &Map<String, Value>) -> Details {
-    let text = |object: &Map<String, Value>, field: &str| {
-        object.get(field).and_then(Value::as_str).unwrap_or_default().to_owned()
-    };
-    let causes = result.get("causes").and_then(Value::as_array).into_iter().flatten();
-    let retry = result.get("retryAfterSeconds").and_then(Value::as_u64).unwrap_or(0);
+fn parse_details(details: &Value) -> Details {
+    let causes = details.array_field("causes").iter().filter(|cause| cause.is_object());
+    let retry_after = details["retryAfterSeconds"].as_u64().unwrap_or(0);
     Details {
-        name: text(result, "name"),
-        group: text(result, "group"),
-        kind: text(result, "kind"),
-        uid: text(result, "uid"),
-        causes: causes
-            .filter_map(Value::as_object)
-            .map(|cause| Cause {
-                reason: text(cause, "reason"),
-                message: text(cause, "message"),
-                field: text(cause, "field"),
-            })
-            .collect(),
-        retry_after_seconds: u32::try_from(retry).unwrap_or(u32::MAX),
+        name: details.str_field("name").to_owned(),
+        group: details.str_field("group").to_owned(),
+        kind: details.str_field("kind").to_owned(),
+        uid: details.str_field("uid").to_owned(),
+        causes: causes.map(parse_cause).collect(),
+        retry_after_seconds: u32::try_from(retry_after).unwrap_or(u32::MAX),
+    }
+}
+
+fn parse_cause(cause: &Value) -> Cause {
+    Cause {
+        reason: cause.str_field("reason").to_owned(),
+        message: cause.str_field("message").to_owned(),
+        field: cause.str_field("field").to_owned(),
     }
 }
 
@@ -322,6 +333,7 @@ pub fn apply_patch(name: &str, patch: &[u8], object: Option<&Value>) -> Result<O
             go_quote(name)
         )));
     };
+
     let mut new = patch.try_apply(object).map_err(ApiError::internal)?;
     // A webhook that derives its patch from a typed object may drop these.
     for field in ["apiVersion", "kind"] {
@@ -331,6 +343,7 @@ pub fn apply_patch(name: &str, patch: &[u8], object: Option<&Value>) -> Result<O
             fields.entry(field).or_insert_with(|| original.clone());
         }
     }
+
     let keeps_type = ["apiVersion", "kind"].iter().all(|field| new.get(field) == object.get(field));
     if !new.is_object() || !keeps_type {
         return Err(ApiError::internal(format_args!(

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use api_machinery::field::Errors;
+use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
 use api_machinery::structural::{self, Checks};
 use offload::RwLock;
@@ -44,15 +45,19 @@ impl<T, const N: usize> Compiled<T, N> {
         // Read before the lists, so that a concurrent change causes another compilation.
         let revisions =
             self.caches.each_ref().map(|cache| cache.as_ref().map_or(0, |cache| cache.changed_at()));
+
         let (compiled_at, mut result) = self.result.read().clone();
         if compiled_at != revisions {
             let mut objects: [Vec<Arc<Value>>; N] = std::array::from_fn(|_| Vec::new());
             for (list, cache) in objects.iter_mut().zip(&self.caches) {
-                *list = cache.as_deref().map_or(Ok(Vec::new()), configurations)?;
+                if let Some(cache) = cache {
+                    *list = configurations(cache)?;
+                }
             }
             result = (self.compile)(objects).into();
             *self.result.write() = (revisions, result.clone());
         }
+
         Ok((!result.is_empty()).then_some(result))
     }
 }
@@ -60,16 +65,20 @@ impl<T, const N: usize> Compiled<T, N> {
 /// All objects of an admission resource. One that is unreadable might reject any request, so admission fails closed.
 fn configurations(cache: &ResourceCache) -> Result<Vec<Arc<Value>>, ApiError> {
     let resource = cache.resource();
-    let is_well_typed = |value: &Arc<Value>| {
-        let mut errors = Errors::new();
-        for field in ["spec", "webhooks"] {
-            structural::validate_field(value, resource.schema.view(), field, Checks::STORED, &mut errors);
+    let mut values = Vec::new();
+    for object in cache.list(&Selection::all("")) {
+        match object.value() {
+            Some(value) if is_well_typed(resource, &value) => values.push(value),
+            _ => return Err(object.read_error(resource)),
         }
-        errors.is_empty()
-    };
-    let objects = cache.list(&Selection::all(""));
-    objects
-        .iter()
-        .map(|object| object.value().filter(is_well_typed).ok_or_else(|| object.read_error(resource)))
-        .collect()
+    }
+    Ok(values)
+}
+
+fn is_well_typed(resource: &Resource, value: &Value) -> bool {
+    let mut errors = Errors::new();
+    for field in ["spec", "webhooks"] {
+        structural::validate_field(value, resource.schema.view(), field, Checks::STORED, &mut errors);
+    }
+    errors.is_empty()
 }

@@ -37,6 +37,7 @@ impl<'a> Subject<'a> {
         };
         let about_namespaces = stored.group.is_empty() && stored.plural == "namespaces";
         let namespace = if about_namespaces { name } else { &info.namespace };
+
         Subject {
             lens: if is_update { Lens::of(stored, &info.subresource).ok() } else { None },
             name: name.to_owned(),
@@ -60,24 +61,27 @@ impl<'a> Subject<'a> {
 
     /// Other resources with the same objects and the same subresource.
     pub fn equivalent_resources(&self, catalog: &Catalog) -> &[Arc<Resource>] {
-        let requested = self.resource();
+        self.equivalents.get_or_init(|| self.find_equivalents(catalog))
+    }
+
+    fn find_equivalents(&self, catalog: &Catalog) -> Vec<Arc<Resource>> {
         let stored = self.stored();
+        let versions: Vec<&Arc<Resource>> = if self.admission.call.custom.is_some() {
+            catalog.every_version(&stored.group, &stored.plural).collect()
+        } else {
+            let view = api_catalog::catalog().view_of(stored);
+            let served = view.and_then(|view| catalog.find(&view.group, &view.version, &view.plural));
+            served.into_iter().chain([stored]).collect()
+        };
+
+        let requested = self.resource();
         let subresource = self.subresource();
-        self.equivalents.get_or_init(|| {
-            let versions: Vec<&Arc<Resource>> = match self.admission.call.custom {
-                Some(_) => catalog.every_version(&stored.group, &stored.plural).collect(),
-                None => {
-                    let view = api_catalog::catalog().view_of(stored);
-                    let served = view.and_then(|view| catalog.find(&view.group, &view.version, &view.plural));
-                    served.into_iter().chain([stored]).collect()
-                }
-            };
-            let is_other =
-                |other: &Resource| (&other.group, &other.version) != (&requested.group, &requested.version);
-            let has_subresource =
-                |other: &Resource| subresource.is_empty() || other.has_subresource(subresource);
-            versions.into_iter().filter(|other| is_other(other) && has_subresource(other)).cloned().collect()
-        })
+        versions
+            .into_iter()
+            .filter(|other| other.group != requested.group || other.version != requested.version)
+            .filter(|other| subresource.is_empty() || other.has_subresource(subresource))
+            .cloned()
+            .collect()
     }
 
     pub fn subresource(&self) -> &str {
@@ -118,7 +122,7 @@ impl<'a> Subject<'a> {
 
     /// The labels of an object as the request shows it. A Scale has none of its object's.
     pub fn labels<'b>(&self, object: &'b Value) -> Option<&'b Map<String, Value>> {
-        meta::labels(object).filter(|_| self.lens.as_ref().is_none_or(Lens::is_whole))
+        if self.lens.as_ref().is_none_or(Lens::is_whole) { meta::labels(object) } else { None }
     }
 
     pub fn call(&self) -> &'a ResourceCall {
@@ -189,6 +193,7 @@ impl<'a> Subject<'a> {
             }
             _ => {}
         }
+
         match &self.lens {
             Some(lens) => lens.write_back(shown, object),
             None => Ok(shown),
@@ -225,10 +230,12 @@ impl<'a> Subject<'a> {
         let mut set = |field: &str, value: Value| {
             request.insert(field.to_owned(), value);
         };
+
         set("kind", self.kind(matched_resource));
         set("resource", resource(matched_resource));
         set("requestKind", self.kind(self.resource()));
         set("requestResource", resource(self.resource()));
+
         for (field, text) in [
             ("subResource", self.subresource()),
             ("requestSubResource", self.subresource()),
@@ -239,6 +246,7 @@ impl<'a> Subject<'a> {
                 set(field, text.into());
             }
         }
+
         set("operation", self.operation().as_str().into());
         set("userInfo", user_value(&self.admission.call.user));
         set("dryRun", self.is_dry_run().into());
@@ -248,16 +256,17 @@ impl<'a> Subject<'a> {
 
     fn options(&self) -> Value {
         let mut options = self.admission.options.clone();
-        let kind = match self.operation() {
-            Operation::Delete => "DeleteOptions",
+        match self.operation() {
+            Operation::Create | Operation::Update => return options,
             Operation::Connect => return Value::Null,
-            _ => return options,
-        };
+            Operation::Delete => {}
+        }
+
         if !options.is_object() {
             options = json!({});
         }
         // Clients may omit the kind of their options.
-        options["kind"] = kind.into();
+        options["kind"] = "DeleteOptions".into();
         options["apiVersion"] = "meta.k8s.io/v1".into();
         options
     }

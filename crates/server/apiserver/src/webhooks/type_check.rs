@@ -32,6 +32,7 @@ pub fn update_status(catalog: &Catalog, resource: &Resource, object: &mut Value,
     if !is_policy || !object.is_object() || old.is_some_and(|old| old["spec"] == object["spec"]) {
         return;
     }
+
     let warnings = expression_warnings(catalog, &object["spec"]);
     if !object["status"].is_object() {
         object["status"] = json!({});
@@ -43,11 +44,11 @@ pub fn update_status(catalog: &Catalog, resource: &Resource, object: &mut Value,
 
 /// One `ExpressionWarning` for each expression that does not fit one of the kinds.
 fn expression_warnings(catalog: &Catalog, spec: &Value) -> Vec<Value> {
-    let param_kind = |field: &str| spec["paramKind"][field].str_or_empty();
-    let params =
-        catalog.of_kind(param_kind("apiVersion"), param_kind("kind")).map(|params| cel_schema(params));
-    let expressions: usize =
-        ["validations", "variables"].iter().map(|list| spec[list].as_array().map_or(0, Vec::len)).sum();
+    let param_kind = &spec["paramKind"];
+    let param_resource = catalog.of_kind(param_kind.str_field("apiVersion"), param_kind.str_field("kind"));
+    let params = param_resource.map(|resource| cel_schema(resource));
+    let expressions = spec.array_field("validations").len() + spec.array_field("variables").len();
+
     let mut warnings: BTreeMap<(usize, &str), Vec<String>> = BTreeMap::new();
     for resource in matched_kinds(catalog, spec).into_iter().take(MAX_CHECKS / expressions.max(1)) {
         let Resource { group, version, kind, .. } = resource;
@@ -56,6 +57,7 @@ fn expression_warnings(catalog: &Catalog, spec: &Value) -> Vec<Value> {
             warnings.entry((validation, field)).or_default().push(warning);
         }
     }
+
     let warnings = warnings.into_iter().map(|((index, field), texts)| {
         json!({"fieldRef": format!("spec.validations[{index}].{field}"), "warning": texts.join("\n")})
     });
@@ -71,6 +73,7 @@ fn matched_kinds<'a>(catalog: &'a Catalog, spec: &Value) -> Vec<&'a Resource> {
         };
         let versions = strings_of("apiVersions");
         let plurals = strings_of("resources");
+
         let groups = strings_of("apiGroups").into_iter().filter_map(|group| catalog.group(group));
         for resource in groups.flat_map(|group| group.resources()) {
             if versions.contains(&*resource.version) && plurals.contains(&*resource.plural) {
@@ -97,6 +100,7 @@ impl Types {
         if let Some(known) = self.0.get(&view.id) {
             return known.clone();
         }
+
         let schema = Arc::new(self.build(view, name, depth));
         self.0.insert(view.id, schema.clone());
         schema

@@ -76,14 +76,17 @@ pub fn value(value: &Value) -> usize {
             OBJECT_BYTES + members(fields.len()) + inner
         }
         Value::Array(items) if !items.is_empty() => {
-            let is_unset =
-                |item: &Value| item.is_null() || item.as_object().is_some_and(|fields| fields.is_empty());
-            let item = |item: &Value| if is_unset(item) { OBJECT_BYTES } else { self::value(item) };
-            LIST_BYTES + members(items.len()) + items.iter().map(item).sum::<usize>()
+            LIST_BYTES + members(items.len()) + items.iter().map(list_item).sum::<usize>()
         }
         Value::String(text) => text.len(),
         _ => 0,
     }
+}
+
+/// An empty or null item becomes an object when it gets its defaults.
+fn list_item(item: &Value) -> usize {
+    let is_unset = item.is_null() || item.as_object().is_some_and(|fields| fields.is_empty());
+    if is_unset { OBJECT_BYTES } else { value(item) }
 }
 
 fn count(bytes: &[u8], wanted: u8) -> usize {

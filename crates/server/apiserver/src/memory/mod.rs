@@ -86,6 +86,7 @@ impl MemoryBudgets {
         if is_small && tenant.is_system {
             return Ok(Reservation::default());
         }
+
         let pool = if is_small { &self.small } else { &self.large };
         let permit =
             pool.acquire(tenant, bytes).await.ok_or_else(|| budget_exhausted("decoding requests"))?;
@@ -107,8 +108,8 @@ impl MemoryBudgets {
     /// Lets one thread at a time decode a stored object that is very large as a value.
     pub fn lock_large_decode(&self, json: &store::Packed) -> Option<MutexGuard<'_, ()>> {
         let limit = self.share(64);
-        (estimate::may_exceed(json.size(), limit) && estimate::exceeds(&json.bytes(), limit))
-            .then(|| self.decoding.lock())
+        let is_large = estimate::may_exceed(json.size(), limit) && estimate::exceeds(&json.bytes(), limit);
+        if is_large { Some(self.decoding.lock()) } else { None }
     }
 
     /// Refuses to store an object that later requests could not decode, or that the process has no memory to keep. `old`
@@ -118,6 +119,7 @@ impl MemoryBudgets {
         if estimate::exceeds(new, limit) && estimate::json(new) > estimate::json(old) {
             return Err(too_many_values(limit));
         }
+
         let growth = new.len().saturating_sub(old.len());
         let is_guarded = old.is_empty() || (growth > MAX_UNGUARDED_GROWTH && !is_status);
         if is_guarded && !self.resident.admits(growth) {

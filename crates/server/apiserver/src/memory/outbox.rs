@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Weak};
-use std::task::{Poll, ready};
+use std::task::ready;
 use std::time::Duration;
 
 use api_machinery::status::ApiError;
@@ -82,6 +82,7 @@ impl Outbox {
             drained: Notify::new(),
             evicted: CancellationToken::new(),
         });
+
         let mut connections = self.connections.lock();
         if connections.len() == connections.capacity() {
             connections.retain(|known| known.strong_count() > 0);
@@ -114,9 +115,14 @@ impl Outbox {
             while self.total() <= self.limit {
                 self.over_limit.notified().await;
             }
-            let open = self.connections.lock().iter().filter_map(Weak::upgrade).collect::<Vec<_>>();
-            let mut open: Vec<_> =
-                open.into_iter().map(|account| (account.queued.load(Relaxed), account)).collect();
+
+            // A connection is stalled if it does not send what it has queued by now.
+            let mut open: Vec<_> = self
+                .open_connections()
+                .into_iter()
+                .map(|account| (account.queued.load(Relaxed), account))
+                .collect();
+
             let overflow = async {
                 while self.total() <= 4 * self.limit {
                     self.overflowing.notified().await;
@@ -128,15 +134,40 @@ impl Outbox {
                 open.retain(|(queued, account)| account.sent.load(Relaxed) < *queued);
                 evict(open.iter().map(|(_, account)| &**account));
             }
+
             // Closing takes a moment.
             sleep(RECHECK_INTERVAL).await;
         }
     }
 
+    fn open_connections(&self) -> Vec<Arc<ConnectionAccount>> {
+        self.connections.lock().iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Returns how many responses now hold this large frame.
+    fn add_holder(&self, frame: &Bytes) -> usize {
+        let mut frames = self.large_frames.lock();
+        let holders = frames.entry((frame.as_ptr().addr(), frame.len())).or_default();
+        *holders += 1;
+        *holders
+    }
+
+    /// Returns how many responses still hold this large frame.
+    fn remove_holder(&self, frame: &Bytes) -> usize {
+        let mut frames = self.large_frames.lock();
+        let key = (frame.as_ptr().addr(), frame.len());
+        let others = frames.remove(&key).map_or(0, |holders| holders - 1);
+        if others > 0 {
+            frames.insert(key, others);
+        }
+        others
+    }
+
     /// There is no time to find out which connections are stalled.
     fn evict_largest(&self) {
-        let mut open: Vec<_> = self.connections.lock().iter().filter_map(Weak::upgrade).collect();
+        let mut open = self.open_connections();
         open.stable_sort_by_cached_key(|account| std::cmp::Reverse(account.unsent()));
+
         let mut excess = self.total().saturating_sub(2 * self.limit) as u64;
         evict(open.iter().map(|account| &**account).take_while(|account| {
             let needed = excess > 0 && account.unsent() > 0;
@@ -179,7 +210,8 @@ impl ConnectionAccount {
             Some(_) => body.frame().now_or_never().flatten(),
             None => None,
         };
-        let first = first.map(|frame| frame.map(|frame| frame.map_data(|data| self.charge(tenant, data))));
+        let first = first.map(|frame| Ok(frame?.map_data(|data| self.charge(tenant, data))));
+
         let mut paused: Option<BoxFuture<'static, ()>> = None;
         intercepted_after(first, body, move |body, context| {
             if paused.is_none() && !self.may_encode(tenant) && !body.is_end_stream() {
@@ -189,10 +221,8 @@ impl ConnectionAccount {
                 ready!(resuming.poll_unpin(context));
                 paused = None;
             }
-            let frame = ready!(body.poll_frame(context));
-            Poll::Ready(
-                frame.map(|frame| frame.map(|frame| frame.map_data(|data| self.charge(tenant, data)))),
-            )
+
+            body.poll_frame(context).map_ok(|frame| frame.map_data(|data| self.charge(tenant, data)))
         })
     }
 
@@ -221,12 +251,8 @@ impl ConnectionAccount {
         let size = data.len();
         self.queued.fetch_add(size as u64, Relaxed);
         outbox.by_user[tenant.stripe()].fetch_add(size, Relaxed);
-        let is_new = size < MIN_LARGE_BYTES || {
-            let mut frames = outbox.large_frames.lock();
-            let holders = frames.entry((data.as_ptr().addr(), size)).or_default();
-            *holders += 1;
-            *holders == 1
-        };
+
+        let is_new = size < MIN_LARGE_BYTES || outbox.add_holder(&data) == 1;
         if is_new {
             let total = outbox.total.fetch_add(size, Relaxed) + size;
             if total > outbox.limit {
@@ -236,6 +262,7 @@ impl ConnectionAccount {
                 outbox.overflowing.notify_one();
             }
         }
+
         Bytes::from_owner(UnsentFrame { data, account: self.clone(), tenant })
     }
 }
@@ -258,20 +285,14 @@ impl Drop for UnsentFrame {
         let account = &self.account;
         let size = self.data.len();
         let outbox = &account.outbox;
-        let was_last = size < MIN_LARGE_BYTES || {
-            let mut frames = outbox.large_frames.lock();
-            let key = (self.data.as_ptr().addr(), size);
-            let others = frames.remove(&key).map_or(0, |holders| holders - 1);
-            if others > 0 {
-                frames.insert(key, others);
-            }
-            others == 0
-        };
+
+        let was_last = size < MIN_LARGE_BYTES || outbox.remove_holder(&self.data) == 0;
         if was_last {
             outbox.total.fetch_sub(size, Relaxed);
         }
         outbox.by_user[self.tenant.stripe()].fetch_sub(size, Relaxed);
         account.sent.fetch_add(size as u64, Relaxed);
+
         if outbox.total() + size > outbox.limit && account.unsent() == 0 {
             account.drained.notify_waiters();
         }

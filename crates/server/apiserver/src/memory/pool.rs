@@ -32,6 +32,7 @@ impl FairPool {
         if let Ok(permit) = self.free.clone().try_acquire_many_owned(units) {
             return Some(permit);
         }
+
         let waiting = async {
             let _turn = self.turns[tenant.stripe()].lock().await;
             self.free.clone().acquire_many_owned(units).await.ok()

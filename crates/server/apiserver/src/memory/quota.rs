@@ -57,6 +57,7 @@ impl Claim {
         if !fits || own > self.quota.max_per_user {
             return false;
         }
+
         if amount > 0 {
             usage.by_user.insert(self.tenant.id, own);
             usage.total += amount;
@@ -71,6 +72,7 @@ impl Drop for Claim {
         if self.amount == 0 {
             return;
         }
+
         let mut usage = self.quota.lock();
         usage.total -= self.amount;
         let left = usage.by_user.remove(&self.tenant.id).map_or(0, |held| held - self.amount);

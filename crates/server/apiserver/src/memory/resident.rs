@@ -30,6 +30,7 @@ impl ResidentGuard {
         {
             return true;
         }
+
         self.unsampled.store(0, Relaxed);
         let resident = (self.measure)().unwrap_or(0);
         let is_exceeded = resident > self.max_bytes;

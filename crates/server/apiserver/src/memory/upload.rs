@@ -59,13 +59,15 @@ impl Uploads {
                 Some(since) => Box::pin(self.next_unless_aborted(&mut body, since)).await?,
             };
             let Some(data) = data else { return Ok((buffer.bytes.into(), buffer.claim)) };
+
             let needed = buffer.bytes.len() + data.len();
             if needed > limit {
                 return Err(ApiError::body_too_large(limit));
             }
+
             if needed > buffer.bytes.capacity() {
-                let most = if announced >= needed { announced } else { limit };
-                let capacity = needed.max(2 * buffer.bytes.len()).min(most);
+                let max_capacity = if announced >= needed { announced } else { limit };
+                let capacity = needed.max(2 * buffer.bytes.len()).min(max_capacity);
                 if capacity > MAX_UNCHARGED_BYTES
                     && !Box::pin(self.claim(tenant, &mut buffer, capacity)).await
                 {
@@ -98,6 +100,7 @@ impl Uploads {
     async fn claim(&self, tenant: Tenant, buffer: &mut Buffer, capacity: usize) -> bool {
         buffer.since.get_or_insert_with(Instant::now);
         let claim = buffer.claim.get_or_insert_with(|| self.quota.account(tenant));
+
         for _ in 0..ATTEMPTS {
             if claim.grow(capacity - buffer.claimed) {
                 buffer.claimed = capacity;

@@ -46,11 +46,10 @@ pub async fn bind(
 ) -> Result<Reply, ApiError> {
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
     let mut binding = decode::untyped(body, warnings)?;
-    let kind = (meta::api_version(&binding), meta::kind(&binding));
-    if !matches!(kind, ("v1" | "", "Binding" | "")) {
+    let api_version = meta::api_version(&binding);
+    if !matches!((api_version, meta::kind(&binding)), ("v1" | "", "Binding" | "")) {
         return Err(ApiError::bad_request(format!(
-            "the API version in the data ({}) does not match the expected API version (v1)",
-            kind.0
+            "the API version in the data ({api_version}) does not match the expected API version (v1)"
         )));
     }
     warnings.extend(owner_references::deduplicate(&mut binding, Stage::Request));

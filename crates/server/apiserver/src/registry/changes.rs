@@ -10,6 +10,7 @@ use http::header::USER_AGENT;
 use serde_json::Value;
 
 use super::context::Registry;
+use super::equality::is_equal_except;
 use super::reply::Reply;
 use crate::authn::UNAUTHENTICATED;
 use crate::authz::node::NODES_GROUP;
@@ -37,9 +38,11 @@ fn is_one_of(resources: &[(&str, &str)], call: &ResourceCall) -> bool {
 
 /// Whether the writes of this request are recorded.
 pub fn is_recorded(registry: &Registry, call: &ResourceCall) -> bool {
-    let is_churn =
-        || is_one_of(&NEVER_RECORDED, call) || (is_one_of(&DERIVED, call) && limits::is_system(&call.user));
-    registry.history.is_some() && !is_churn()
+    registry.history.is_some() && !is_churn(call)
+}
+
+fn is_churn(call: &ResourceCall) -> bool {
+    is_one_of(&NEVER_RECORDED, call) || (is_one_of(&DERIVED, call) && limits::is_system(&call.user))
 }
 
 /// Whether an update changes anything but the status and the bookkeeping of the server.
@@ -49,15 +52,10 @@ pub fn is_notable(call: &ResourceCall, new: &Value, old: &Value) -> bool {
         return true;
     }
 
-    let metadata = |object| {
-        let fields = meta::metadata(object).into_iter().flatten();
-        fields.filter(|(key, _)| !matches!(key.as_str(), "managedFields" | "generation"))
-    };
-    let rest = |object| {
-        let fields = Value::as_object(object).into_iter().flatten();
-        fields.filter(|(key, _)| !matches!(key.as_str(), "metadata" | "status"))
-    };
-    metadata(new).ne(metadata(old)) || (call.info.subresource != "status" && rest(new).ne(rest(old)))
+    if !is_equal_except(&new["metadata"], &old["metadata"], &["managedFields", "generation"]) {
+        return true;
+    }
+    call.info.subresource != "status" && !is_equal_except(new, old, &["metadata", "status"])
 }
 
 /// Records a committed write of the object with this key in the store.
@@ -69,7 +67,11 @@ pub fn record(
     before: Option<&CachedObject>,
     after: Option<&Bytes>,
 ) {
-    let Some(history) = registry.history.as_ref().filter(|_| is_recorded(registry, call)) else { return };
+    let Some(history) = &registry.history else { return };
+    if is_churn(call) {
+        return;
+    }
+
     let program = || call.headers.get(USER_AGENT)?.to_str().ok()?.split('/').next();
     let manager = call.query.get("fieldManager").or_else(program).unwrap_or_default();
     history.record(ObjectChange {

@@ -141,7 +141,7 @@ async fn create_prepared(
             prepared;
 
         if registry.admission.mutate_tracked(&admission, &mut object, &mut managed_fields, warnings).await? {
-            // A patch is applied to JSON, which omits them.
+            // A webhook's patch applies to JSON, which omits the fields that were sent empty.
             empty = EmptyFields::default();
             has_revision |= names_revision(&object);
             warnings.extend(owner_references::deduplicate(&mut object, Stage::Admission));

@@ -205,7 +205,8 @@ async fn mark_and_remove(
     if let Committed::Done(removed) =
         registry.backend.commit(storage::delete_txn(&store_key, revision)).await?
     {
-        (revision, after) = (removed, None);
+        revision = removed;
+        after = None;
     }
 
     changes::record(registry, call, &store_key, revision, Some(stored), after);
@@ -257,10 +258,11 @@ fn plan_deletion(call: &ResourceCall, old: &Value, options: &DeleteOptions, now:
             }
 
             if is_shortened {
-                let shortened_by = SignedDuration::from_secs(old_grace - grace);
-                // The deadline of a huge grace period was capped, so subtracting can overshoot.
-                let deadline = deadline.checked_sub(shortened_by).ok().filter(timestamp::is_in_range);
-                mark_terminating(&mut new, deadline.unwrap_or(now), grace);
+                mark_terminating(
+                    &mut new,
+                    earlier_deadline(deadline, old_grace - grace).unwrap_or(now),
+                    grace,
+                );
             }
 
             let remaining_grace = if is_shortened { grace } else { old_grace };
@@ -274,9 +276,9 @@ fn plan_deletion(call: &ResourceCall, old: &Value, options: &DeleteOptions, now:
         }
         // The first deletion of a CRD or a namespace sets neither a grace period nor a new generation.
         None if rules.cleanup.is_some() || has_spec_finalizers(old) => {
-            if rules.cleanup.is_some() {
+            if let Some(cleanup) = rules.cleanup {
                 new.clone_from(old);
-                add_cleanup_finalizer(&mut new, rules.cleanup);
+                add_cleanup_finalizer(&mut new, cleanup);
             } else {
                 new["status"]["phase"] = "Terminating".into();
                 // For a namespace, `orphanDependents: false` means foreground deletion.
@@ -302,6 +304,11 @@ fn plan_deletion(call: &ResourceCall, old: &Value, options: &DeleteOptions, now:
     }
 }
 
+/// `None` if the subtraction overshoots, as it can when the deadline of a huge grace period was capped.
+fn earlier_deadline(deadline: Timestamp, seconds: i64) -> Option<Timestamp> {
+    deadline.checked_sub(SignedDuration::from_secs(seconds)).ok().filter(timestamp::is_in_range)
+}
+
 fn mark_terminating(object: &mut Value, deadline: Timestamp, grace: i64) {
     let metadata = meta::metadata_mut(object);
     metadata.insert("deletionTimestamp".to_owned(), rfc3339(deadline).into());
@@ -309,11 +316,9 @@ fn mark_terminating(object: &mut Value, deadline: Timestamp, grace: i64) {
 }
 
 /// Adds the finalizer under which the object's contents are deleted first.
-fn add_cleanup_finalizer(object: &mut Value, cleanup: Option<&str>) {
+fn add_cleanup_finalizer(object: &mut Value, cleanup: &str) {
     let mut finalizers: Vec<String> = meta::finalizers(object).into_iter().map(str::to_owned).collect();
-    if let Some(cleanup) = cleanup
-        && !finalizers.iter().any(|known| known == cleanup)
-    {
+    if !finalizers.iter().any(|known| known == cleanup) {
         finalizers.push(cleanup.to_owned());
         meta::set_finalizers(object, finalizers);
     }

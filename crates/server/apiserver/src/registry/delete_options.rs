@@ -3,6 +3,7 @@
 use api_machinery::field::{Errors, Path};
 use api_machinery::meta;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use crate::call::{ResourceCall, query};
@@ -27,11 +28,11 @@ pub struct DeleteOptions {
 /// `propagationPolicy`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PropagationPolicy {
-    /// They lose their owner.
+    /// Dependents are kept, and lose their owner reference.
     Orphan,
-    /// They go after the object.
+    /// Dependents are deleted after the object.
     Background,
-    /// They go before the object.
+    /// Dependents are deleted before the object.
     Foreground,
 }
 
@@ -45,6 +46,7 @@ impl DeleteOptions {
         if body.bytes.is_empty() {
             return DeleteOptions::from_value(&from_query(call)?);
         }
+
         let value = decode::untyped(body, warnings)?;
         if !matches!(meta::kind(&value), "" | "DeleteOptions") {
             return Err(ApiError::bad_request(format!(
@@ -62,12 +64,12 @@ impl DeleteOptions {
         let text = |pointer: &str| value.pointer(pointer).and_then(Value::as_str).map(str::to_owned);
         let orphan = value.get("orphanDependents").and_then(Value::as_bool);
         let policy = parse_propagation_policy(text("/propagationPolicy"), orphan, &mut errors);
-        let dry_run_values =
-            value.get("dryRun").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
+        let dry_run_values = value.array_field("dryRun").iter().filter_map(Value::as_str);
         let dry_run = query::parse_dry_run(dry_run_values, &mut errors);
         if !errors.is_empty() {
             return Err(ApiError::invalid("meta.k8s.io", "DeleteOptions", "", errors));
         }
+
         Ok(DeleteOptions {
             grace: value["gracePeriodSeconds"].as_i64(),
             policy,
@@ -81,36 +83,30 @@ impl DeleteOptions {
     }
 
     pub(super) fn check_preconditions(&self, call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
-        let (group, plural) = call.group_and_plural();
-        let conflict = |field: &str, expected: &str, found: &str, hint: &str| {
-            // Upstream deletes namespaces and CRDs with code of their own.
-            let (resource, why) = if call.stored.rules.cleanup.is_some()
-                || (group, plural) == ("", "namespaces")
-            {
-                (
-                    plural,
-                    format!(
-                        "Precondition failed: {field} in precondition: {expected}, {field} in object meta: {found}"
-                    ),
-                )
-            } else {
-                let why = format!(
-                    "the {field} in the precondition ({expected}) does not match the {field} in record ({found}). \
-                     The object might have been {hint}"
-                );
-                (&*call.stored.kind, why)
-            };
-            Err(ApiError::conflict(group, resource, meta::name(object), why))
-        };
-        match (&self.uid, &self.resource_version) {
+        let (field, expected, found, hint) = match (&self.uid, &self.resource_version) {
             (Some(uid), _) if uid != meta::uid(object) => {
-                conflict("UID", uid, meta::uid(object), "deleted and then recreated")
+                ("UID", uid, meta::uid(object), "deleted and then recreated")
             }
             (_, Some(version)) if version != meta::resource_version(object) => {
-                conflict("ResourceVersion", version, meta::resource_version(object), "modified")
+                ("ResourceVersion", version, meta::resource_version(object), "modified")
             }
-            _ => Ok(()),
+            _ => return Ok(()),
+        };
+
+        // Upstream deletes namespaces and CRDs with code of their own, which has another message.
+        let (group, plural) = call.group_and_plural();
+        if call.stored.rules.cleanup.is_some() || (group, plural) == ("", "namespaces") {
+            let why = format!(
+                "Precondition failed: {field} in precondition: {expected}, {field} in object meta: {found}"
+            );
+            return Err(ApiError::conflict(group, plural, meta::name(object), why));
         }
+
+        let why = format!(
+            "the {field} in the precondition ({expected}) does not match the {field} in record ({found}). \
+             The object might have been {hint}"
+        );
+        Err(ApiError::conflict(group, &call.stored.kind, meta::name(object), why))
     }
 }
 
@@ -146,6 +142,7 @@ fn parse_propagation_policy(
     if text.is_some() && orphan.is_some() {
         errors.invalid(&path, text.clone(), "orphanDependents and deletionPropagation cannot be both set");
     }
+
     match text.as_deref() {
         None => orphan
             .map(|orphan| if orphan { PropagationPolicy::Orphan } else { PropagationPolicy::Background }),
@@ -170,11 +167,13 @@ fn from_query(call: &ResourceCall) -> Result<Value, ApiError> {
     if let Some(orphan) = call.query.optional_flag("orphanDependents") {
         value["orphanDependents"] = orphan.into();
     }
+
     for precondition in ["uid", "resourceVersion"] {
         if let Some(expected) = call.query.get(precondition).filter(|expected| !expected.is_empty()) {
             value["preconditions"][precondition] = expected.into();
         }
     }
+
     let dry_run_values: Vec<&str> = call.query.all("dryRun").collect();
     if !dry_run_values.is_empty() {
         value["dryRun"] = dry_run_values.into();

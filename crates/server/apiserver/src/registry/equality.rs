@@ -1,7 +1,7 @@
 //! Decides whether an update changes an object, and whether it changes its generation.
 
+use api_machinery::normalize;
 use api_machinery::resource::Resource;
-use api_machinery::{meta, normalize};
 use bytes::Bytes;
 use serde_json::Value;
 
@@ -17,15 +17,17 @@ pub fn is_stored_as(stored: &CachedObject, bytes: &Bytes) -> bool {
 
 /// Whether two objects are equal apart from `managedFields`.
 pub fn is_same(new: &Value, old: &Value) -> bool {
-    let rest = |object| {
+    is_equal_except(new, old, &["metadata"])
+        && is_equal_except(&new["metadata"], &old["metadata"], &["managedFields"])
+}
+
+/// Compares the fields of two JSON objects, without copying them. Any other value counts as an empty object.
+pub fn is_equal_except(new: &Value, old: &Value, ignored: &[&str]) -> bool {
+    let compared_fields = |object| {
         let fields = Value::as_object(object).into_iter().flatten();
-        fields.filter(|(key, _)| *key != "metadata")
+        fields.filter(|(key, _)| !ignored.contains(&key.as_str()))
     };
-    let metadata = |object| {
-        let fields = meta::metadata(object).into_iter().flatten();
-        fields.filter(|(key, _)| *key != "managedFields")
-    };
-    rest(new).eq(rest(old)) && metadata(new).eq(metadata(old))
+    compared_fields(new).eq(compared_fields(old))
 }
 
 /// Whether anything but metadata and status differs. The status counts for a CRD without a status subresource.

@@ -39,18 +39,12 @@ impl<'a> FieldManager<'a> {
     pub fn new(registry: &Registry, call: &'a ResourceCall, lens: &Lens, manager: &str) -> FieldManager<'a> {
         let manager = if manager.is_empty() { default_manager(call) } else { manager.to_owned() };
         let stored = &call.stored;
-        let part = match lens {
-            Lens::Status if stored.rules.status_resets.is_empty() => OwnableFields::Status,
-            Lens::Status => OwnableFields::StatusExcept(stored.rules.status_resets),
-            Lens::Main if !stored.rules.managed_spec => OwnableFields::Metadata,
-            Lens::Main | Lens::Part("finalize") if stored.subresources.status => OwnableFields::ButStatus,
-            _ => OwnableFields::Whole,
-        };
         let (requested, other) = if call.is_view() {
             (&call.resource, Some(stored))
         } else {
             (stored, api_catalog::catalog().view_of(stored))
         };
+
         FieldManager {
             call,
             manager,
@@ -58,7 +52,7 @@ impl<'a> FieldManager<'a> {
             api_version: requested.api_version(),
             versions: registry.cache.catalog().versions_of(&requested.group, &requested.plural),
             other: other.map(|other| (&**other, other.api_version())),
-            part,
+            part: ownable_fields(stored, lens),
             now: registry.clock.now(),
         }
     }
@@ -115,13 +109,33 @@ impl<'a> FieldManager<'a> {
     }
 }
 
+fn ownable_fields(stored: &Resource, lens: &Lens) -> OwnableFields {
+    match lens {
+        Lens::Status if stored.rules.status_resets.is_empty() => OwnableFields::Status,
+        Lens::Status => OwnableFields::StatusExcept(stored.rules.status_resets),
+        Lens::Main if !stored.rules.managed_spec => OwnableFields::Metadata,
+        Lens::Main | Lens::Part("finalize") if stored.subresources.status => OwnableFields::ButStatus,
+        _ => OwnableFields::Whole,
+    }
+}
+
 /// The default manager: the first part of the user agent, or else the user name.
 fn default_manager(call: &ResourceCall) -> String {
-    let agent = call.headers.get(USER_AGENT).map(|agent| String::from_utf8_lossy(agent.as_bytes()));
-    let name = agent.as_deref().map(|agent| agent.split('/').next().unwrap_or_default()).unwrap_or_default();
+    let agent = call
+        .headers
+        .get(USER_AGENT)
+        .map(|agent| String::from_utf8_lossy(agent.as_bytes()))
+        .unwrap_or_default();
+    let program = agent.split('/').next().unwrap_or_default();
     let user = call.user.name.strip_prefix("system:").unwrap_or(&call.user.name);
-    let names = [name, user, UNKNOWN_MANAGER].into_iter().map(sanitize_manager);
-    names.into_iter().find(|name| !name.is_empty()).unwrap_or_default()
+
+    for candidate in [program, user] {
+        let name = sanitize_manager(candidate);
+        if !name.is_empty() {
+            return name;
+        }
+    }
+    UNKNOWN_MANAGER.to_owned()
 }
 
 /// A name without unprintable characters, truncated to the limit.

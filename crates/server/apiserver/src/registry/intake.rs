@@ -33,16 +33,22 @@ pub async fn receive(
     } else {
         registry.cache.resource(&call.stored).and_then(|cache| cache.get(&call.key()))
     };
+
     // YAML aliases and the `copy` operation of a JSON patch can turn a short body into a large object.
     let can_multiply = body.media.ends_with("yaml") || body.media.ends_with("json-patch+json");
     let length = body.bytes.len() + stored.as_ref().map_or(0, |object| object.size());
     if tenant.is_system && !can_multiply && length <= MAX_UNMEASURED_BYTES {
         return Ok(body);
     }
-    let sent = estimate::body(&body.media, &body.bytes);
-    body.max_decoded_bytes = Some(memory.max_decoded_bytes()).filter(|limit| sent > *limit / 4);
-    let stored = stored.map_or(0, |object| estimate::json(&object.bytes()));
-    let needed = BASE_BYTES + sent.saturating_mul(SENT_COPIES).saturating_add(stored * STORED_COPIES);
+
+    let sent_bytes = estimate::body(&body.media, &body.bytes);
+    if sent_bytes > memory.max_decoded_bytes() / 4 {
+        body.max_decoded_bytes = Some(memory.max_decoded_bytes());
+    }
+
+    let stored_bytes = stored.map_or(0, |object| estimate::json(&object.bytes()));
+    let needed =
+        BASE_BYTES + sent_bytes.saturating_mul(SENT_COPIES).saturating_add(stored_bytes * STORED_COPIES);
     body.reservation = memory.reserve(tenant, needed).await?;
     Ok(body)
 }

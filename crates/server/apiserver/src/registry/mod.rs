@@ -60,6 +60,7 @@ pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
 
 async fn get(registry: &Registry, call: &ResourceCall, lens: &Lens) -> Result<Reply, ApiError> {
     let requested = query::parse_resource_version(call.query.get("resourceVersion").unwrap_or_default())?;
+
     let mut freshness = Freshness::Newest;
     let _span = crate::telemetry::span("Store get");
     let object = match (requested, registry.cache.resource(&call.stored)) {
@@ -69,18 +70,19 @@ async fn get(registry: &Registry, call: &ResourceCall, lens: &Lens) -> Result<Re
             cache.get(&call.key())
         }
         (_, cache) => {
-            match (registry.cache.get_consistent(&call.stored, &call.key(), &call.store_key()).await, cache) {
-                (Ok(found), _) => found,
-                (Err(error), Some(cache)) => {
+            match registry.cache.get_consistent(&call.stored, &call.key(), &call.store_key()).await {
+                Ok(found) => found,
+                Err(error) => {
+                    let Some(cache) = cache else { return Err(store_error(error)) };
                     freshness = registry.cache.fall_back_to_stale(error, &call.user)?;
                     cache.get(&call.key())
                 }
-                (Err(error), None) => return Err(store_error(error)),
             }
         }
     };
     let object = object.ok_or_else(|| call.not_found())?;
     object.require_readable(&call.stored)?;
+
     if lens.is_whole() {
         return Ok(Reply::object(object).with_warnings(freshness.warnings()));
     }
@@ -100,9 +102,11 @@ pub async fn write(
     if call.resource.storage == Storage::Review {
         return Box::pin(review::review(registry, call, body, warnings)).await;
     }
+
     if let store::Space::Low(why) = registry.backend.store.space() {
         warnings.push(format!("the store is nearly full: {why}"));
     }
+
     match (call.info.subresource.as_str(), call.info.verb.as_str()) {
         ("binding", "create") => binding::bind(registry, call, body, warnings).await,
         ("eviction", "create") => Box::pin(eviction::evict(registry, call, body, warnings)).await,

@@ -13,12 +13,13 @@ pub enum Stage {
     Admission,
 }
 
-/// Keeps the first of equal owner references. Returns a warning if there were others.
+/// Keeps the first of equal owner references, like upstream's `dedupOwnerReferences`. Returns a warning if there were others.
 pub fn deduplicate(object: &mut Value, stage: Stage) -> Option<String> {
     let references = object.get_mut("metadata")?.get_mut("ownerReferences")?.as_array_mut()?;
     if references.len() < 2 {
         return None;
     }
+
     let mut seen = BTreeSet::new();
     let mut uids = Vec::new();
     references.retain(|reference| {
@@ -28,15 +29,17 @@ pub fn deduplicate(object: &mut Value, stage: Stage) -> Option<String> {
         }
         first
     });
+    if uids.is_empty() {
+        return None;
+    }
+
     let when = match stage {
         Stage::Request => "",
         Stage::Admission => " after mutating admission happens",
     };
-    (!uids.is_empty()).then(|| {
-        format!(
-            ".metadata.ownerReferences contains duplicate entries{when}; API server dedups owner references in 1.20+, \
-             and may reject such requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {}",
-            uids.join(", ")
-        )
-    })
+    Some(format!(
+        ".metadata.ownerReferences contains duplicate entries{when}; API server dedups owner references in 1.20+, \
+         and may reject such requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {}",
+        uids.join(", ")
+    ))
 }

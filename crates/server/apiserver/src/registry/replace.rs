@@ -36,10 +36,12 @@ pub async fn replace(
 ) -> Result<Reply, ApiError> {
     let options = WriteOptions::parse(&call.query, "UpdateOptions")?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
+
     // An audit record of the level `Request` needs the whole decoded body.
     let is_reducible = lens.is_whole() && body.is_json() && !telemetry::audits_at(audit::Level::Request);
     let sent = if is_reducible { Outline::of(&body.bytes, call.stored.rules.section) } else { None };
     let replacement = Replacement { call, lens: &lens, body, validation: options.field_validation, sent };
+
     let field_manager = FieldManager::new(registry, call, &lens, &options.manager);
     let change = Update {
         call,
@@ -76,6 +78,13 @@ pub async fn replace(
 }
 
 impl Replacement<'_> {
+    /// An outline of the body that withholds what it has in common with `stored`; `None` if that is nothing.
+    fn common_outline(&self, stored: Option<&Outline>) -> Option<Outline> {
+        let mut common = self.sent.clone()?;
+        common.intersect(stored?);
+        if common.is_whole() { None } else { Some(common) }
+    }
+
     /// The sent object, without the parts that it has in common with what `stored` withholds.
     fn decode(
         &self,
@@ -83,11 +92,7 @@ impl Replacement<'_> {
         stored: Option<&Outline>,
         warnings: &mut Vec<String>,
     ) -> Result<(Value, EmptyFields), ApiError> {
-        let common = self.sent.clone().zip(stored).map(|(mut sent, stored)| {
-            sent.intersect(stored);
-            sent
-        });
-        let (object, empty) = match common.filter(|common| !common.is_whole()) {
+        let (object, empty) = match self.common_outline(stored) {
             // With any finding the update is repeated with the whole body, which reports it as requested.
             Some(common) => {
                 let reduced = self.body.with_bytes(common.reduced().into());
@@ -102,6 +107,7 @@ impl Replacement<'_> {
                 (scale, EmptyFields::default())
             }
         };
+
         check_name(self.call, &object)?;
         Ok((object, empty))
     }
@@ -113,6 +119,7 @@ impl Edit for Replacement<'_> {
         if *self.lens != Lens::Main {
             return Outline::of(stored, section);
         }
+
         let sent = self.sent.as_ref()?;
         let mut outline = Outline::of(stored, section)?;
         if sent.managed_fields().is_some_and(|list| Some(list) != outline.managed_fields()) {

@@ -1,4 +1,4 @@
-//! Reviews and token requests, which are answered by the gate and not stored.
+//! Reviews and token requests, which the gate evaluates and which are not stored.
 
 use api_machinery::field::Errors;
 use api_machinery::meta;
@@ -25,6 +25,7 @@ pub async fn review(
     if call.resource.group.is_empty() && call.resource.plural == "bindings" {
         return super::binding::bind(registry, call, body, warnings).await;
     }
+
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
     let (mut object, _) = decode::object(call, body, None, options.field_validation, warnings)?;
     warnings.extend(owner_references::deduplicate(&mut object, Stage::Request));
@@ -32,20 +33,13 @@ pub async fn review(
     let managed_fields =
         FieldManager::new(registry, call, &Lens::Main, &options.manager).track(None, &object);
     decode::apply_defaults(&call.stored, &mut object);
+
     let create_options = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &create_options);
     registry.admission.mutate(&admission, Some(&mut object), warnings).await?;
-    let mut errors = Errors::new();
-    (call.resource.rules.validate)(&object, &mut errors);
-    if !errors.is_empty() {
-        return Err(ApiError::invalid(
-            &call.resource.group,
-            &call.resource.kind,
-            meta::name(&object),
-            errors,
-        ));
-    }
+    validate_review(call, &object)?;
     registry.admission.validate(&admission, Some(&mut object), warnings).await?;
+
     registry.gate.review(&call.user, &call.resource, &call.namespace, &mut object).await?;
     // These two return a new object that has only the status.
     match &*call.resource.kind {
@@ -61,6 +55,15 @@ pub async fn review(
     Ok(Reply::value(object).with_code(StatusCode::CREATED))
 }
 
+fn validate_review(call: &ResourceCall, review: &Value) -> Result<(), ApiError> {
+    let mut errors = Errors::new();
+    (call.resource.rules.validate)(review, &mut errors);
+    if errors.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::invalid(&call.resource.group, &call.resource.kind, meta::name(review), errors))
+}
+
 pub async fn create_token(
     registry: &Registry,
     call: &ResourceCall,
@@ -69,27 +72,31 @@ pub async fn create_token(
 ) -> Result<Reply, ApiError> {
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
     let mut request = decode::untyped(body, warnings)?;
-    let kind = (meta::api_version(&request), meta::kind(&request));
-    if !matches!(kind, ("authentication.k8s.io/v1" | "", "TokenRequest" | "")) {
+    let api_version = meta::api_version(&request);
+    if !matches!((api_version, meta::kind(&request)), ("authentication.k8s.io/v1" | "", "TokenRequest" | ""))
+    {
         return Err(ApiError::bad_request(format!(
-            "the API version in the data ({}) does not match the expected API version (authentication.k8s.io/v1)",
-            kind.0
+            "the API version in the data ({api_version}) does not match the expected API version (authentication.k8s.io/v1)"
         )));
     }
     request["apiVersion"] = "authentication.k8s.io/v1".into();
     request["kind"] = "TokenRequest".into();
+
     let create_options = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &create_options);
     let stored = read_from_store(&registry.backend, call).await?.ok_or_else(|| call.not_found())?;
     let account = stored.value().ok_or_else(|| ApiError::internal("failed to decode the stored object"))?;
+
     // Policies that limit tokens read these fields, so they are defaulted first, each at upstream's stage.
     default_field(&mut request, "metadata", "namespace", call.namespace.as_str().into());
     default_field(&mut request, "spec", "expirationSeconds", DEFAULT_TOKEN_SECONDS.into());
     registry.admission.mutate(&admission, Some(&mut request), warnings).await?;
+
     default_field(&mut request, "metadata", "name", meta::name(&account).into());
     default_field(&mut request, "metadata", "uid", meta::uid(&account).into());
     default_field(&mut request, "spec", "audiences", registry.gate.default_token_audiences().into());
     registry.admission.validate(&admission, Some(&mut request), warnings).await?;
+
     let requested_seconds = request["spec"]["expirationSeconds"].as_i64();
     registry.gate.issue_token(&call.user, &account, &mut request).await?;
     if let Some(requested) = requested_seconds
@@ -98,6 +105,7 @@ pub async fn create_token(
     {
         warnings.push(format!("requested expiration of {requested} seconds shortened to {granted} seconds"));
     }
+
     meta::set_name(&mut request, meta::name(&account));
     meta::set_namespace(&mut request, meta::namespace(&account));
     let now = registry.clock.now_rfc3339();
@@ -111,11 +119,9 @@ fn default_field(request: &mut Value, section: &str, field: &str, default: Value
     if !section.is_object() {
         *section = json!({});
     }
-    let create_options = &mut section[field];
-    if create_options.is_null()
-        || create_options.as_str() == Some("")
-        || create_options.as_array().is_some_and(Vec::is_empty)
-    {
-        *create_options = default;
+
+    let value = &mut section[field];
+    if value.is_null() || *value == "" || value.as_array().is_some_and(Vec::is_empty) {
+        *value = default;
     }
 }

@@ -11,12 +11,16 @@ use serde_json::Value;
 
 /// Checks the schemas of all versions of a CRD. Does nothing if `kind` is the schema of another kind.
 pub fn validate(object: &Value, kind: View<'_>, errors: &mut Errors) {
-    let props = || kind.field("spec")?.field("versions")?.items()?.field("schema")?.field("openAPIV3Schema");
-    let Some(props) = props() else { return };
+    let Some(props) = json_schema_props(kind) else { return };
     for (index, version) in object.array_at("/spec/versions").iter().enumerate() {
         let path = format!("spec.versions[{index}].schema.openAPIV3Schema");
         validate_schema(&version["schema"]["openAPIV3Schema"], props, &Path::new(&path), errors);
     }
+}
+
+/// The schema of `JSONSchemaProps`, within that of a CRD.
+fn json_schema_props(crd: View<'_>) -> Option<View<'_>> {
+    crd.field("spec")?.field("versions")?.items()?.field("schema")?.field("openAPIV3Schema")
 }
 
 fn validate_schema(schema: &Value, props: View<'_>, path: &Path<'_>, errors: &mut Errors) {

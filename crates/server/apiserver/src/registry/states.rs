@@ -34,6 +34,7 @@ impl<'a> StateReader<'a> {
         let cached = if self.may_use_cache { self.cached() } else { None };
         self.may_use_cache = false;
         self.is_from_cache = cached.is_some();
+
         match cached.or_else(|| self.newer.take()) {
             Some(stored) => Ok(stored),
             None => {
@@ -47,7 +48,8 @@ impl<'a> StateReader<'a> {
         (!object.is_unreadable()).then(|| CachedObject::new(&object.key, object.bytes(), object.revision))
     }
 
-    /// Whether the outcome of an attempt on `stored` stands. That is the object's revision afterwards, or the error.
+    /// Whether the outcome of an attempt on `stored` can be reported, because `stored` was current. `outcome` is the object's
+    /// revision after the attempt, or the error.
     pub async fn is_final(
         &mut self,
         stored: &CachedObject,
@@ -60,6 +62,7 @@ impl<'a> StateReader<'a> {
         if may_have_committed || !self.is_from_cache {
             return Ok(true);
         }
+
         let newest = self.read().await?;
         let is_same = newest.revision == stored.revision;
         self.newer = Some(newest);

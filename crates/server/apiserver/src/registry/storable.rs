@@ -4,7 +4,8 @@
 //! An update may keep a defect that the stored object already has, so that its finalizers can still be removed.
 
 use api_machinery::decode::{MAX_DEPTH, brackets_too_deep};
-use api_machinery::field::Errors;
+use api_machinery::field::{Errors, FieldError};
+use api_machinery::schema::View;
 use api_machinery::status::ApiError;
 use api_machinery::structural::{self, Checks};
 use api_machinery::{meta, timestamp};
@@ -21,27 +22,33 @@ pub fn complete_and_check(call: &ResourceCall, new: &mut Value, old: Option<&Val
     if call.stored.defined.is_some() {
         return Ok(());
     }
+
     let schema = call.stored.schema.view();
     if let Some(status) = new.get_mut("status")
         && let Some(schema) = schema.field("status")
     {
         timestamp::fill_required(status, schema);
     }
-    let defects = |object: &Value| {
-        let mut errors = Errors::new();
-        structural::validate(object, schema, Checks::STORED, &mut errors);
-        schema_types::validate(object, schema, &mut errors);
-        errors.into_vec()
-    };
-    let mut errors = defects(new);
-    if let Some(old) = old.filter(|_| !errors.is_empty()) {
-        let known = defects(old);
+
+    let mut errors = type_errors(new, schema);
+    if !errors.is_empty()
+        && let Some(old) = old
+    {
+        let known = type_errors(old, schema);
         errors.retain(|error| error.is_omission() || !known.iter().any(|known| known.field == error.field));
     }
+
     if errors.is_empty() {
         return Ok(());
     }
     Err(ApiError::invalid(&call.resource.group, &call.resource.kind, meta::name(new), errors))
+}
+
+fn type_errors(object: &Value, schema: View<'_>) -> Vec<FieldError> {
+    let mut errors = Errors::new();
+    structural::validate(object, schema, Checks::STORED, &mut errors);
+    schema_types::validate(object, schema, &mut errors);
+    errors.into_vec()
 }
 
 /// Checks the size and depth of an encoded object. `old` is empty for a new object.

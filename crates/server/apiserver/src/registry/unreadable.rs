@@ -29,8 +29,10 @@ pub async fn delete(
     if object.value().is_some() || options.uid.is_some() || options.resource_version.is_some() {
         return Err(read_error);
     }
+
     let info = RequestInfo { verb: UNSAFE_DELETE.to_owned(), ..call.info.clone() };
     authz::require(&*registry.gate, &call.user, &info).await?;
+
     if !options.dry_run {
         if registry.backend.commit(storage::delete_txn(&key, object.revision)).await? == Committed::Conflict {
             let (group, plural) = call.group_and_plural();
@@ -38,6 +40,7 @@ pub async fn delete(
         }
         tracing::warn!(key, user = call.user.name, "deleted an unreadable object");
     }
+
     let warning = "the object is unreadable, so its deletion skips finalizers and admission".to_owned();
     Ok(Reply::value(status::success(read_error.details())).with_warnings(vec![warning]))
 }
@@ -51,6 +54,7 @@ pub fn check_registration(caches: &Cache, info: &RequestInfo) -> Result<(), ApiE
     {
         return Ok(());
     }
+
     for (registry, plural, prefix) in [
         ("apiextensions.k8s.io", "customresourcedefinitions", &info.resource),
         ("apiregistration.k8s.io", "apiservices", &info.api_version),

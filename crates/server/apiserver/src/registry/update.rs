@@ -516,7 +516,7 @@ impl Update<'_> {
         if self.admit {
             let admission = self.admission(base, old);
             if registry.admission.mutate_tracked(&admission, new, managed_fields, warnings).await? {
-                // A patch is applied to JSON, which omits them.
+                // A webhook's patch applies to JSON, which omits the fields that were sent empty.
                 *empty = EmptyFields::default();
             }
             if !base.built_in_only {

@@ -250,14 +250,15 @@ fn without_known(mut errors: Vec<FieldError>, known: impl FnOnce() -> Vec<FieldE
 
 /// Whether an update of an object that is being deleted changes nothing but its finalizers.
 fn only_finalizes(new: &Value, old: &Value) -> bool {
-    let rest = |object: &Value| {
-        let mut object = object.clone();
-        meta::metadata_mut(&mut object).retain(|field, _| field != "finalizers" && field != "managedFields");
-        // Clients cannot change it through the main resource, but defaulting can.
-        object["status"] = Value::Null;
-        object
-    };
     meta::is_deleting(old)
         && meta::finalizers(new).len() < meta::finalizers(old).len()
-        && rest(new) == rest(old)
+        && without_finalizers_and_status(new) == without_finalizers_and_status(old)
+}
+
+fn without_finalizers_and_status(object: &Value) -> Value {
+    let mut object = object.clone();
+    meta::metadata_mut(&mut object).retain(|field, _| field != "finalizers" && field != "managedFields");
+    // Clients cannot change the status through the main resource, but defaulting can.
+    object["status"] = Value::Null;
+    object
 }

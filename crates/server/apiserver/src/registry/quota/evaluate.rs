@@ -46,17 +46,13 @@ impl Cost {
     pub(super) fn of(kind: Evaluator, object: &Value, old: Option<&Value>, now: Timestamp) -> Cost {
         let total = kind.usage(object, now);
         let before = old.map(|old| kind.usage(old, now)).unwrap_or_default();
-        let increase = |(name, amount): (&String, &Quantity)| {
-            let increase = amount.minus(before.get(name).copied().unwrap_or(Quantity::ZERO));
-            (name.clone(), if increase.is_negative() { Quantity::ZERO } else { increase })
-        };
-        Cost {
-            increase: total.iter().map(increase).collect_btree(),
-            object: object.clone(),
-            kind,
-            old: old.cloned(),
-            total,
+
+        let mut increase = Amounts::new();
+        for (name, amount) in &total {
+            let change = amount.minus(before.get(name).copied().unwrap_or(Quantity::ZERO));
+            increase.insert(name.clone(), if change.is_negative() { Quantity::ZERO } else { change });
         }
+        Cost { increase, object: object.clone(), kind, old: old.cloned(), total }
     }
 
     /// Adds usage of a new object that depends on other objects.
@@ -74,6 +70,7 @@ impl Cost {
         if self.increase.values().all(|amount| amount.is_zero()) {
             return Ok(());
         }
+
         let Cost { kind, object, total, .. } = self;
         let names: BTreeSet<&str> = limited
             .iter()
@@ -82,19 +79,21 @@ impl Cost {
         if !names.is_empty() {
             return Err(Uncovered::Resources(names.into_iter().map(str::to_owned).collect()));
         }
+
         let scopes = limited.iter().flat_map(|entry| entry.uncovered_scopes(kind, object, quotas));
         let scopes: Vec<String> = scopes.map(ToString::to_string).collect();
         if scopes.is_empty() { Ok(()) } else { Err(Uncovered::Scopes(scopes)) }
     }
 
-    /// The quota's usage after the write; `None` if the quota does not apply.
+    /// The quota's usage after the write; `None` if the quota does not apply. Compare upstream's `CheckRequest`.
     pub(super) fn usage_after(&self, quota: &Quota) -> Result<Option<Amounts>, QuotaError> {
         let counted = || quota.hard.keys().map(String::as_str).filter(|name| self.kind.counts_toward(name));
         if counted().next().is_none() || !quota.matches_scopes(&self.kind, &self.object) {
             return Ok(None);
         }
-        if let Some(detail) =
-            missing_requests(&self.object, counted()).filter(|_| self.kind == Evaluator::Pod)
+
+        if self.kind == Evaluator::Pod
+            && let Some(detail) = missing_requests(&self.object, counted())
         {
             return Err(QuotaError::MissingRequests { quota: quota.name.clone(), detail });
         }
@@ -111,6 +110,7 @@ impl Cost {
         if !negative.is_empty() {
             return Err(QuotaError::NegativeUsage { resources: negative.join(",") });
         }
+
         // An object that enters the quota's scope is charged in full; one that was in it only for its increase.
         let was_in_scope = self.old.as_ref().is_some_and(|old| quota.matches_scopes(&self.kind, old));
         let mut requested = if was_in_scope { self.increase.clone() } else { self.total.clone() };
@@ -118,25 +118,28 @@ impl Cost {
         if requested.is_empty() {
             return Ok(None);
         }
+
         let mut used = quota.used.clone();
         amounts::add(&mut used, &requested);
-        requested.retain(|name, _| used[name] > quota.hard[name]);
-        if requested.is_empty() {
+        let exceeded: Vec<&String> =
+            requested.keys().filter(|name| used[*name] > quota.hard[*name]).collect();
+        if exceeded.is_empty() {
             return Ok(Some(used));
         }
-        let describe = |from: &Amounts| {
-            let shown = requested
-                .keys()
-                .map(|name| format!("{name}={}", from.get(name).copied().unwrap_or(Quantity::ZERO)));
-            shown.collect::<Vec<_>>().join(",")
-        };
+
         Err(QuotaError::Exceeded {
             quota: quota.name.clone(),
-            requested: describe(&requested),
-            used: describe(&quota.used),
-            limited: describe(&quota.hard),
+            requested: describe_amounts(&requested, &exceeded),
+            used: describe_amounts(&quota.used, &exceeded),
+            limited: describe_amounts(&quota.hard, &exceeded),
         })
     }
+}
+
+/// Such as `cpu=1,pods=3`.
+fn describe_amounts(amounts: &Amounts, names: &[&String]) -> String {
+    let pairs = names.iter().map(|name| format!("{name}={}", amounts.get(*name).unwrap_or(&Quantity::ZERO)));
+    pairs.collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]

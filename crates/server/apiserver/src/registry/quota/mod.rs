@@ -28,6 +28,7 @@ use crate::watch::{CachedObject, Selection};
 
 /// Attempts while other servers or the controller update the same quotas.
 const MAX_ATTEMPTS: usize = 64;
+
 /// The quota updates that are committed together with an object.
 pub struct Charge<'a>(Option<PendingCharge<'a>>);
 
@@ -55,6 +56,7 @@ fn counted_kind(admission: &AdmissionAttributes<'_>, object: &Value) -> Option<E
     if call.namespace.is_empty() {
         return None;
     }
+
     let kind = Evaluator::of(&call.stored.group, &call.stored.plural)?;
     let is_counted = match (&kind, call.info.subresource.as_str()) {
         (Evaluator::Service | Evaluator::Claim, "") => {
@@ -81,22 +83,26 @@ pub async fn charge<'a>(
     admission: &AdmissionAttributes<'_>,
     object: &Value,
 ) -> Result<Charge<'a>, ApiError> {
-    let no_charge = Ok(Charge::nothing());
-    let Some(kind) = counted_kind(admission, object) else { return no_charge };
-    let cache = registry.cache.by_name("", "resourcequotas").filter(|cache| cache.object_count() > 0);
-    let found = cache.map(|cache| cache.list(&Selection::all(&call.namespace))).unwrap_or_default();
+    let Some(kind) = counted_kind(admission, object) else { return Ok(Charge::nothing()) };
+    let found = match registry.cache.by_name("", "resourcequotas") {
+        Some(cache) if cache.object_count() > 0 => cache.list(&Selection::all(&call.namespace)),
+        _ => Vec::new(),
+    };
     let has_rules = !found.is_empty() || !registry.gate.limited_resources().is_empty();
     if !has_rules || !registry.gate.runs_plugin("ResourceQuota") {
-        return no_charge;
+        return Ok(Charge::nothing());
     }
+
     let is_resource_claim = kind == Evaluator::ResourceClaim;
     let mut cost = Cost::of(kind, object, admission.old, registry.clock.now());
     if is_resource_claim {
         cost.add(&extended_resource_usage(registry, &call.namespace, object).await?);
     }
     if found.is_empty() {
-        return check_coverage(registry, call, &cost, &[]).and(no_charge);
+        check_coverage(registry, call, &cost, &[])?;
+        return Ok(Charge::nothing());
     }
+
     let mut pending = PendingCharge {
         registry,
         call,
@@ -159,6 +165,7 @@ impl Charge<'_> {
 
     pub async fn commit(self, backend: &StorageBackend, txn: Txn) -> Result<Committed, ApiError> {
         let Some(mut pending) = self.0 else { return backend.commit(txn).await };
+
         for _ in 0..MAX_ATTEMPTS {
             let mut with_quotas = txn.clone();
             for quota in &pending.charged {
@@ -166,6 +173,7 @@ impl Charge<'_> {
                     .when(quota.key.clone(), Compare::ModRevision(quota.revision))
                     .put(quota.key.clone(), quota.bytes.clone());
             }
+
             match backend.commit_with_outcome(with_quotas).await? {
                 Outcome::Committed { revision } => return Ok(Committed::Done(revision)),
                 // A quota has changed, which calls for a new evaluation but not for another round of admission.
@@ -198,6 +206,7 @@ impl PendingCharge<'_> {
             let Some(item) = found else { continue };
             let stored = CachedObject::new(&target.key(), item.value, item.mod_revision);
             let old = stored.value().ok_or_else(|| stored.read_error(&target.stored))?;
+
             let quota = Quota::of(&old);
             if let Some(used) = self.cost.usage_after(&quota).map_err(|error| self.forbidden(error))? {
                 let bytes = self.charged_bytes(&target, &old, &used)?;
@@ -205,6 +214,7 @@ impl PendingCharge<'_> {
             }
             quotas.push(quota);
         }
+
         check_coverage(self.registry, self.call, &self.cost, &quotas)?;
         self.charged = charged;
         Ok(())
@@ -216,6 +226,7 @@ impl PendingCharge<'_> {
             new["status"] = json!({});
         }
         new["status"]["used"] = amounts::write(used);
+
         let field_manager = FieldManager::new(self.registry, target, &Lens::Status, SERVER_FIELD_MANAGER);
         let managed_fields = field_manager.track(Some(old), &new);
         meta::metadata_mut(&mut new).remove("managedFields");

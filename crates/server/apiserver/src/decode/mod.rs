@@ -84,6 +84,7 @@ pub async fn read_charged(
     if announced > limit {
         return Err(ApiError::body_too_large(limit));
     }
+
     let media = header(headers, &CONTENT_TYPE).split(';').next().unwrap_or_default();
     let media = media.trim().to_ascii_lowercase();
     let (bytes, claim) = uploads.read(tenant, body, announced, limit).await?;
@@ -112,6 +113,7 @@ pub fn object(
         let quoted = (!redact::is_secret(resource)).then_some(&*body.bytes);
         unmarshal::unrecognized(&resource.kind, quoted, error)
     };
+
     let schema = Some(resource.schema.view());
     let Decoded { mut value, findings } = match body.media.as_str() {
         PROTOBUF => {
@@ -125,17 +127,20 @@ pub fn object(
         _ if body_format(body)? == Format::Json => decode::json(&body.bytes, schema).map_err(unrecognized)?,
         _ => decode::yaml(&body.bytes, schema).map_err(|error| redact::syntax_error(resource, error))?,
     };
+
     body.check_size(&value)?;
     if !value.is_object() {
         return Err(unrecognized(DecodeError::Malformed(unmarshal::not_an_object(&value, GO_TYPE_META))));
     }
     check_kind(resource, &mut value)?;
+
     let kind = &resource.kind;
     let version = &resource.version;
     let (value, empty) = unmarshal_typed(resource, value, old).map_err(|why| {
         ApiError::bad_request(format!("{kind} in version {version:?} cannot be handled as a {kind}: {why}"))
     })?;
     warnings.extend(validation.evaluate(findings, kind, version)?);
+
     telemetry::request_object(&value, &|object| {
         // No memory is reserved for larger defaults yet.
         if size_of_defaults(resource, object, SMALL_DEFAULTS_BYTES) <= SMALL_DEFAULTS_BYTES {
@@ -157,6 +162,7 @@ pub fn unmarshal_typed(
     old: Option<&Value>,
 ) -> anyhow::Result<(Value, EmptyFields)> {
     let empty = normalize::decoded(resource, &mut value);
+
     let conversion_error = resource.rules.conversion_error;
     // An earlier release may have stored what does not convert.
     let is_new = |why: &String| old.and_then(conversion_error).as_ref() != Some(why);
@@ -191,6 +197,7 @@ pub fn prune_and_check(
 /// Prunes unknown fields, and returns them as findings.
 pub fn prune_unknown(resource: &Resource, mut value: Value) -> Result<(Value, Vec<String>), ApiError> {
     must_be_object(&value)?;
+
     // The managedFields of an object that an older version stored may be too deep. They are checked before the commit.
     let managed_fields =
         value.get_mut("metadata").and_then(|metadata| metadata.get_mut("managedFields")).map(Value::take);
@@ -200,6 +207,7 @@ pub fn prune_unknown(resource: &Resource, mut value: Value) -> Result<(Value, Ve
     if let Some(managed_fields) = managed_fields {
         value["metadata"]["managedFields"] = managed_fields;
     }
+
     let findings = structural::prune(&mut value, resource.schema.view());
     Ok((value, findings))
 }
@@ -238,6 +246,7 @@ pub fn untyped(body: &Body, warnings: &mut Vec<String>) -> Result<Value, ApiErro
         }
         _ => decode::decode(body_format(body)?, &body.bytes, None)?.value,
     };
+
     must_be_object(&value)?;
     body.check_size(&value)?;
     telemetry::request_object(&value, &|_| {});
@@ -276,6 +285,7 @@ fn check_kind(resource: &Resource, value: &mut Value) -> Result<(), ApiError> {
     let expected = resource.api_version();
     let version = meta::api_version(value);
     let kind = meta::kind(value);
+
     // Clients that join the group and version write the core group as `/v1`.
     let is_expected = version == expected || (version == "/v1" && expected == "v1");
     if !version.is_empty() && !is_expected {
@@ -289,6 +299,7 @@ fn check_kind(resource: &Resource, value: &mut Value) -> Result<(), ApiError> {
             resource.version, resource.kind
         )));
     }
+
     value["apiVersion"] = expected.into();
     value["kind"] = resource.kind.as_ref().into();
     Ok(())
@@ -302,6 +313,7 @@ fn check_types(resource: &Resource, value: &Value) -> Result<(), ApiError> {
         Some(_) => structural::validate_field(value, schema, "metadata", Checks::BUILT_IN, &mut errors),
         None => structural::validate(value, schema, Checks::BUILT_IN, &mut errors),
     }
+
     if errors.is_empty() {
         return Ok(());
     }

@@ -15,8 +15,11 @@ use crate::types::Body;
 /// The document, or 304 if the client has this version.
 pub fn respond(document: &TaggedDocument, call: &Call, media: &'static str) -> Response<Body> {
     let tag = format!("\"{}\"", document.tag());
-    let known = call.headers.get(IF_NONE_MATCH).and_then(|value| value.to_str().ok());
-    let mut response = if known.is_some_and(|known| known.split(',').any(|one| one.trim() == tag)) {
+    let cached_tags =
+        call.headers.get(IF_NONE_MATCH).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let is_cached = cached_tags.split(',').any(|cached| cached.trim() == tag);
+
+    let mut response = if is_cached {
         let mut response = Response::new(full(Bytes::new()));
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         response
@@ -26,6 +29,7 @@ pub fn respond(document: &TaggedDocument, call: &Call, media: &'static str) -> R
         let accept = Accept { format: Media::Json, indent: false, ..accept };
         encode::bytes_response(document.bytes.clone(), accept)
     };
+
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media));
     if let Ok(value) = HeaderValue::from_str(&tag) {
         response.headers_mut().insert(ETAG, value);

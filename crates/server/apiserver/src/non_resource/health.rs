@@ -53,6 +53,16 @@ struct Check {
     failure: Option<String>,
 }
 
+impl Check {
+    fn passed(name: &'static str) -> Check {
+        Check { name, failure: None }
+    }
+
+    fn passed_if(name: &'static str, passes: bool, failure: &str) -> Check {
+        Check { name, failure: if passes { None } else { Some(failure.to_owned()) } }
+    }
+}
+
 /// Why the store is unhealthy, if it is.
 async fn store_failure(health: &HealthChecks) -> Option<String> {
     if !health.backend.is_writable() {
@@ -64,29 +74,31 @@ async fn store_failure(health: &HealthChecks) -> Option<String> {
 /// Why lists and watches are stale, if the watch cache does not catch up with the store.
 async fn cache_lag(health: &HealthChecks) -> Option<String> {
     let newest = health.backend.store.current_revision();
-    health.cache.wait_for_revision(newest).await.err()?;
+    if health.cache.wait_for_revision(newest).await.is_ok() {
+        return None;
+    }
     Some(format!("the watch cache is at revision {}, the store at {newest}", health.cache.revision()))
 }
 
 async fn run_checks(health: &HealthChecks, endpoint: &str) -> Vec<Check> {
-    let check = |name, passes: bool, why: &str| Check { name, failure: (!passes).then(|| why.to_owned()) };
-    // Restarting this server does not help while the store is down.
-    let store = if endpoint == "livez" { None } else { store_failure(health).await };
+    // Restarting this server does not help while it is starting, or while the store is down.
+    let is_liveness = endpoint == "livez";
+    let store = if is_liveness { None } else { store_failure(health).await };
+    let is_bootstrapped = health.lifecycle.is_ready() || is_liveness;
     let mut checks = vec![
-        check("ping", true, ""),
-        check("log", true, ""),
+        Check::passed("ping"),
+        Check::passed("log"),
         Check { name: "etcd", failure: store.clone() },
-        check(
-            "poststarthook/bootstrap-objects",
-            health.lifecycle.is_ready() || endpoint == "livez",
-            "not finished",
-        ),
+        Check::passed_if("poststarthook/bootstrap-objects", is_bootstrapped, "not finished"),
     ];
+
     // Like upstream's hooks, these stay finished while the server stops.
-    let started =
-        health.lifecycle.is_ready() || health.lifecycle.shutdown.is_cancelled() || endpoint == "livez";
-    checks.extend(STARTUP_CHECKS.map(|name| check(name, started, "not finished")));
-    if let Some(plugins) = health.backend.store.encryption_health().filter(|_| endpoint != "livez") {
+    let has_started = is_bootstrapped || health.lifecycle.shutdown.is_cancelled();
+    checks.extend(STARTUP_CHECKS.map(|name| Check::passed_if(name, has_started, "not finished")));
+
+    if let Some(plugins) = health.backend.store.encryption_health()
+        && !is_liveness
+    {
         checks.push(Check { name: "kms-providers", failure: plugins.err() });
     }
     // Not part of readiness: a server must stay in service for the deletes that free space.
@@ -98,8 +110,10 @@ async fn run_checks(health: &HealthChecks, endpoint: &str) -> Vec<Check> {
         let lag = if store.is_none() { cache_lag(health).await } else { None };
         checks.push(Check { name: "etcd-readiness", failure: store });
         checks.push(Check { name: "informer-sync", failure: lag });
-        checks.push(check("shutdown", !health.lifecycle.shutdown.is_cancelled(), "the server is stopping"));
+        let is_stopping = health.lifecycle.shutdown.is_cancelled();
+        checks.push(Check::passed_if("shutdown", !is_stopping, "the server is stopping"));
     }
+
     for check in &checks {
         Component::ApiServer.record_health_check(endpoint, check.name, check.failure.is_none());
     }
@@ -117,19 +131,10 @@ pub async fn run_all(health: &HealthChecks) {
 pub async fn serve(health: &HealthChecks, call: &Call, segments: &[&str]) -> Response<Body> {
     let endpoint = segments[0];
     let checks = run_checks(health, endpoint).await;
-    if let [_, name @ ..] = segments
-        && !name.is_empty()
-    {
-        let name = name.join("/");
-        return match checks.iter().find(|check| check.name == name) {
-            Some(Check { failure: None, .. }) => encode::text_response(StatusCode::OK, "ok"),
-            Some(Check { failure: Some(why), .. }) => encode::text_response(
-                StatusCode::INTERNAL_SERVER_ERROR,
-                format!("internal server error: {why}"),
-            ),
-            None => encode::text_response(StatusCode::NOT_FOUND, "404 page not found\n"),
-        };
+    if segments.len() > 1 {
+        return single_check_response(&checks, &segments[1..].join("/"));
     }
+
     let excluded: Vec<&str> = call.query.all("exclude").collect();
     let mut text = String::new();
     let mut failed = false;
@@ -144,6 +149,7 @@ pub async fn serve(health: &HealthChecks, call: &Call, segments: &[&str]) -> Res
         };
         text.push_str(&line);
     }
+
     if failed {
         text.push_str(&format!("{endpoint} check failed\n"));
         return encode::text_response(StatusCode::INTERNAL_SERVER_ERROR, text);
@@ -151,16 +157,34 @@ pub async fn serve(health: &HealthChecks, call: &Call, segments: &[&str]) -> Res
     if call.query.get("verbose").is_none() {
         return encode::text_response(StatusCode::OK, "ok");
     }
+
+    append_warnings(health, &mut text);
+    text.push_str(&format!("{endpoint} check passed\n"));
+    encode::text_response(StatusCode::OK, text)
+}
+
+fn single_check_response(checks: &[Check], name: &str) -> Response<Body> {
+    let Some(check) = checks.iter().find(|check| check.name == name) else {
+        return encode::text_response(StatusCode::NOT_FOUND, "404 page not found\n");
+    };
+    match &check.failure {
+        None => encode::text_response(StatusCode::OK, "ok"),
+        Some(why) => {
+            encode::text_response(StatusCode::INTERNAL_SERVER_ERROR, format!("internal server error: {why}"))
+        }
+    }
+}
+
+fn append_warnings(health: &HealthChecks, text: &mut String) {
     // Not a failure: all servers share the object, and one must stay in service to delete it.
     let unreadable = health.cache.unreadable_count();
     if unreadable > 0 {
         text.push_str(&format!("warn: unreadable stored objects: {unreadable}; the server log names them\n"));
     }
+
     match health.backend.store.space() {
         Space::Ample => {}
         Space::Low(why) => text.push_str(&format!("warn: the store is nearly full: {why}\n")),
         Space::Exhausted(why) => text.push_str(&format!("warn: the store is full: {why}\n")),
     }
-    text.push_str(&format!("{endpoint} check passed\n"));
-    encode::text_response(StatusCode::OK, text)
 }

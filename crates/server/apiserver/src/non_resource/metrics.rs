@@ -17,12 +17,14 @@ use crate::watch::{Cache, Selection};
 pub fn serve(cache: &Cache, version: &str) -> Response<Body> {
     crate::metrics::create_series();
     cache.remove_stale_metrics();
+
     let mut page = Page::default();
     write_build_info(&mut page, version);
     let help = "The newest revision that the watch cache holds.";
     page.family("skiff_store_revision", Kind::Gauge, help).add(&[], cache.revision() as f64, None);
     write_object_counts(cache, &mut page);
     write_api_services(cache, &mut page);
+
     let frames = API_SERVER
         .chunks()
         .chain([page])
@@ -48,6 +50,7 @@ fn write_object_counts(cache: &Cache, page: &mut Page) {
     for (resource, count) in &counts {
         page.add(&[("group", &resource.group), ("resource", &resource.plural)], *count as f64, None);
     }
+
     page.family("apiserver_storage_objects", Kind::Gauge, "[STABLE] Stored objects, by resource.");
     for (resource, count) in &counts {
         let name = format!("{}.{}", resource.plural, resource.group);
@@ -62,6 +65,7 @@ fn write_api_services(cache: &Cache, page: &mut Page) {
         Kind::Gauge,
         "[ALPHA] 1 if an APIService is unavailable.",
     );
+
     for service in services.list(&Selection::all("")) {
         let is_available =
             service.shared_value().is_some_and(|content| crate::aggregation::is_available(&content));

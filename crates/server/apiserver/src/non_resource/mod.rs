@@ -46,10 +46,12 @@ pub async fn serve(handler: &NonResourceHandler, call: &Call) -> Result<Response
     if !matches!(call.method, Method::GET | Method::HEAD) {
         return Err(ApiError::method_not_allowed());
     }
+
     let path = call.info.path.trim_matches('/');
     let segments: Vec<&str> = path.split('/').collect();
     let catalog = handler.cache.catalog();
     let discovery = handler.aggregation.root_discovery(&catalog);
+
     match segments.as_slice() {
         [""] => respond_indented(call, &discovery.root, true),
         ["version"] => respond_indented(call, &version_info(&handler.openapi.git_version), true),
@@ -112,6 +114,7 @@ fn version_info(text: &str) -> Value {
     let mut numbers = text.trim_start_matches('v').split('.');
     let major = numbers.next().unwrap_or_default();
     let minor = numbers.next().unwrap_or_default();
+
     json!({
         "major": major, "minor": minor,
         "emulationMajor": major, "emulationMinor": minor,

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use http::header::{ACCEPT, CACHE_CONTROL, HeaderValue};
 use http::{Request, Response};
 use serde_json::{Map, Value, json};
-use small_code::CollectBTree;
 use tokio::sync::Mutex;
 
 use super::etag;
@@ -68,23 +67,22 @@ enum Spec {
 
 pub async fn serve(openapi: &OpenApi, call: &Call, rest: &[&str]) -> Result<Response<Body>, ApiError> {
     match rest {
-        ["v2"] => {
-            let accept = call.headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
-            let (spec, media) = if accept.trim_start().starts_with(PROTOBUF_ACCEPT) {
-                (Spec::V2Protobuf, PROTOBUF)
-            } else {
-                (Spec::V2, JSON)
-            };
-            let _one_at_a_time = openapi.last.0.lock().await;
-            let aggregated =
-                aggregation::merge_openapi_v2(&openapi.aggregation.all()).map_err(ApiError::internal)?;
-            Ok(etag::respond(&generate_one(openapi, aggregated, spec).await?, call, media))
-        }
+        ["v2"] => serve_v2(openapi, call).await,
         ["v3"] => serve_v3_index(openapi, call).await,
         ["v3", "api", version] => serve_v3(openapi, call, "", version).await,
         ["v3", "apis", group, version] => serve_v3(openapi, call, group, version).await,
         _ => Err(ApiError::no_such_path()),
     }
+}
+
+async fn serve_v2(openapi: &OpenApi, call: &Call) -> Result<Response<Body>, ApiError> {
+    let accept = call.headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let wants_protobuf = accept.trim_start().starts_with(PROTOBUF_ACCEPT);
+    let (spec, media) = if wants_protobuf { (Spec::V2Protobuf, PROTOBUF) } else { (Spec::V2, JSON) };
+
+    let _one_at_a_time = openapi.last.0.lock().await;
+    let aggregated = aggregation::merge_openapi_v2(&openapi.aggregation.all()).map_err(ApiError::internal)?;
+    Ok(etag::respond(&generate_one(openapi, aggregated, spec).await?, call, media))
 }
 
 async fn serve_v3(
@@ -96,9 +94,14 @@ async fn serve_v3(
     if let Some(remote) = openapi.aggregation.find(group, version) {
         return proxy_v3(openapi, call, &remote).await;
     }
+
     let catalog = openapi.cache.catalog();
-    let found = catalog.group(group).filter(|_| catalog.has_version(group, version));
-    let document = cached_v3_document(openapi, found.ok_or_else(ApiError::no_such_path)?, version).await?;
+    if !catalog.has_version(group, version) {
+        return Err(ApiError::no_such_path());
+    }
+    let group = catalog.group(group).ok_or_else(ApiError::no_such_path)?;
+
+    let document = cached_v3_document(openapi, group, version).await?;
     let mut response = etag::respond(&document, call, JSON);
     if call.query.get("hash") == Some(document.tag()) {
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static(CACHE_FOREVER));
@@ -137,31 +140,10 @@ async fn proxy_v3(
 async fn serve_v3_index(openapi: &OpenApi, call: &Call) -> Result<Response<Body>, ApiError> {
     let one_at_a_time = openapi.last.0.lock().await;
     let catalog = openapi.cache.catalog();
-    let unknown = |group: &&&Arc<Group>| group.discovery().hashes.get().is_none();
     let groups = catalog.groups();
-    let specs: Vec<Spec> = groups
-        .iter()
-        .filter(unknown)
-        .flat_map(|group| group.versions().into_iter().map(|version| (group.name(), version)))
-        .map(|(group, version)| Spec::V3 { group: group.to_owned(), version: version.to_owned() })
-        .collect();
-    let generated = if specs.is_empty() {
-        Vec::new()
-    } else {
-        generate(openapi, Value::Null, specs, |spec, bytes| {
-            (spec.clone(), TaggedDocument::new(bytes).tag().to_owned())
-        })
-        .await?
-    };
-    for group in groups.iter().filter(unknown) {
-        let hashes = generated.iter().filter_map(|(spec, tag)| match spec {
-            Spec::V3 { group: name, version } if name == group.name() => Some((version.clone(), tag.clone())),
-            _ => None,
-        });
-        let hashes: BTreeMap<String, String> = hashes.collect_btree();
-        group.discovery().hashes.get_or_init(|| hashes);
-    }
+    compute_missing_hashes(openapi, &groups).await?;
     drop(one_at_a_time);
+
     let mut paths = Map::new();
     for group in groups {
         for (version, tag) in group.discovery().hashes.get().into_iter().flatten() {
@@ -170,6 +152,7 @@ async fn serve_v3_index(openapi: &OpenApi, call: &Call) -> Result<Response<Body>
             paths.insert(path, json!({"serverRelativeURL": url}));
         }
     }
+
     for remote in openapi.aggregation.all() {
         let path = Documents::v3_path(&remote.group, &remote.version);
         let published = remote.discovery_state();
@@ -180,7 +163,35 @@ async fn serve_v3_index(openapi: &OpenApi, call: &Call) -> Result<Response<Body>
             None => paths.remove(&path),
         };
     }
+
     Ok(etag::respond(&TaggedDocument::new(json!({"paths": paths}).to_string()), call, JSON))
+}
+
+async fn compute_missing_hashes(openapi: &OpenApi, groups: &[&Arc<Group>]) -> Result<(), ApiError> {
+    let unhashed: Vec<_> = groups.iter().filter(|group| group.discovery().hashes.get().is_none()).collect();
+    let mut specs = Vec::new();
+    for group in &unhashed {
+        for version in group.versions() {
+            specs.push(Spec::V3 { group: group.name().to_owned(), version: version.to_owned() });
+        }
+    }
+
+    let keep_tag = |spec: &Spec, bytes| (spec.clone(), TaggedDocument::new(bytes).tag().to_owned());
+    let tags =
+        if specs.is_empty() { Vec::new() } else { generate(openapi, Value::Null, specs, keep_tag).await? };
+
+    for group in unhashed {
+        let mut hashes = BTreeMap::new();
+        for (spec, tag) in &tags {
+            if let Spec::V3 { group: name, version } = spec
+                && name == group.name()
+            {
+                hashes.insert(version.clone(), tag.clone());
+            }
+        }
+        group.discovery().hashes.get_or_init(|| hashes);
+    }
+    Ok(())
 }
 
 /// The document of a version, generated unless it is the cached one.
@@ -193,6 +204,7 @@ async fn cached_v3_document(
     if let Some(known) = last.as_ref().filter(|last| last.is_of(group, version)) {
         return Ok(known.document.clone());
     }
+
     let spec = Spec::V3 { group: group.name().to_owned(), version: version.to_owned() };
     let document = Arc::new(generate_one(openapi, Value::Null, spec).await?);
     let group = Arc::downgrade(group);
@@ -227,6 +239,7 @@ async fn generate<T: Send + 'static>(
         };
         specs.iter().map(|spec| keep(spec, render(spec))).collect()
     };
+
     let generated = small_code::spawn_blocking(work).await;
     generated
         .map_err(|error| ApiError::internal(format_args!("failed to generate an OpenAPI document: {error}")))

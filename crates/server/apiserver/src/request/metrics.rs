@@ -135,41 +135,23 @@ impl RequestMetrics {
     ) {
         self.is_anonymous = user.name == ANONYMOUS;
         if !info.is_resource {
-            let covers = |path: &&str| {
-                info.path.strip_prefix(*path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-            };
-            self.subresource = PATHS.into_iter().find(covers).unwrap_or_default().into();
+            self.subresource = path_label(&info.path).into();
             return;
         }
-        self.scope = if !info.name.is_empty() || info.verb == "create" {
-            "resource"
-        } else if !info.namespace.is_empty() {
-            "namespace"
-        } else {
-            "cluster"
-        };
-        let is_apply = || {
-            let media = parts.headers.get(CONTENT_TYPE);
-            media.is_some_and(|media| media.as_bytes().starts_with(b"application/apply-patch"))
-        };
+
+        self.scope = scope_label(info);
         self.verb = match info.verb.as_str() {
             _ if CONNECT_SUBRESOURCES.contains(&info.subresource.as_str()) => "CONNECT",
             "watch" => "WATCH",
             "list" if self.scope != "resource" => "LIST",
             "get" | "list" => "GET",
-            "patch" if is_apply() => "APPLY",
+            "patch" if is_apply(parts) => "APPLY",
             _ => self.verb,
         };
         self.is_dry_run = query.get("dryRun") == Some("All");
+
         let Some(resource) = catalog.find(&info.api_group, &info.api_version, &info.resource) else { return };
-        self.subresource = match info.subresource.as_str() {
-            "status" => "status".into(),
-            "scale" => "scale".into(),
-            name => {
-                let known = resource.subresources.others.iter().find(|other| other.name == name);
-                known.map(|other| other.name.clone()).unwrap_or_default()
-            }
-        };
+        self.subresource = subresource_label(resource, &info.subresource);
         self.is_deprecated = super::route::deprecation_warning(catalog, resource).is_some();
         self.resource = Some(resource.clone());
     }
@@ -202,16 +184,19 @@ impl RequestMetrics {
             self.subresource = Text::default();
             self.is_dry_run = false;
         }
+
         if is_shed || status == StatusCode::GATEWAY_TIMEOUT {
             let [component, group, resource, scope, subresource, verb, version] = self.labels();
             let labels = [status.as_str(), component, group, resource, scope, subresource, verb, version];
             TERMINATIONS.inc(self.lifetime(), labels);
         }
+
         let seconds = elapsed.as_secs_f64();
         let values = [seconds, (seconds - self.excluded.as_secs_f64()).max(0.0), response_bytes as f64];
         if self.lifetime() == Lifetime::OfResource {
             return self.record_custom_resource(status, values);
         }
+
         let series = self.cached_series(status);
         series.requests.inc();
         for (histogram, value) in series.histograms.into_iter().zip(values) {
@@ -231,6 +216,7 @@ impl RequestMetrics {
         let lifetime = Lifetime::OfResource;
         let [has_duration, has_sli_duration, has_size] = self.histograms();
         let request_labels @ [_, duration_labels @ ..] = self.request_labels(&status);
+
         REQUESTS.inc(lifetime, request_labels);
         if has_duration {
             DURATION.observe(lifetime, duration_labels, duration);
@@ -264,6 +250,7 @@ impl RequestMetrics {
         let slot =
             (address / 64 + verb + self.scope.len() + self.subresource.len() + usize::from(status.as_u16()))
                 % CACHE_SLOTS;
+
         let find = |cache: &RefCell<Vec<Option<CacheEntry>>>| {
             let mut cache = cache.borrow_mut();
             cache.resize_with(CACHE_SLOTS, || None);
@@ -277,6 +264,7 @@ impl RequestMetrics {
             };
             entry.get_or_insert_with(fill).series
         };
+
         // A request can end while its thread exits.
         CACHE.try_with(find).unwrap_or_else(|_| self.series(status))
     }
@@ -304,12 +292,54 @@ impl RequestMetrics {
     /// The values of component, group, resource, scope, subresource, verb and version.
     fn labels(&self) -> [&str; 7] {
         let component = if self.scope.is_empty() { "" } else { "apiserver" };
-        let (group, plural, version) = self
-            .resource
-            .as_deref()
-            .map_or(("", "", ""), |found| (&*found.group, &*found.plural, &*found.version));
-        [component, group, plural, self.scope, &self.subresource, self.verb, version]
+        let Some(resource) = &self.resource else {
+            return [component, "", "", self.scope, &self.subresource, self.verb, ""];
+        };
+        [
+            component,
+            &resource.group,
+            &resource.plural,
+            self.scope,
+            &self.subresource,
+            self.verb,
+            &resource.version,
+        ]
     }
+}
+
+fn path_label(path: &str) -> &'static str {
+    let covers =
+        |root: &&str| path.strip_prefix(*root).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+    PATHS.into_iter().find(covers).unwrap_or_default()
+}
+
+/// As in upstream's `CleanScope`, a create is about one object although its path names none.
+fn scope_label(info: &RequestInfo) -> &'static str {
+    if !info.name.is_empty() || info.verb == "create" {
+        "resource"
+    } else if !info.namespace.is_empty() {
+        "namespace"
+    } else {
+        "cluster"
+    }
+}
+
+fn subresource_label(resource: &Resource, name: &str) -> Text {
+    match name {
+        "status" => "status".into(),
+        "scale" => "scale".into(),
+        _ => {
+            let known = resource.subresources.others.iter().find(|other| other.name == name);
+            known.map(|other| other.name.clone()).unwrap_or_default()
+        }
+    }
+}
+
+fn is_apply(parts: &Parts) -> bool {
+    parts
+        .headers
+        .get(CONTENT_TYPE)
+        .is_some_and(|media| media.as_bytes().starts_with(b"application/apply-patch"))
 }
 
 fn method_label(method: &Method) -> &'static str {
@@ -327,9 +357,10 @@ impl ClientMetrics {
             "system:kube-scheduler" => Some(Component::Scheduler),
             "system:cloud-controller-manager" => Some(Component::CloudControllerManager),
             "system:kube-controller-manager" => Some(Component::ControllerManager),
-            name => {
-                name.starts_with("system:serviceaccount:kube-system:").then_some(Component::ControllerManager)
+            name if name.starts_with("system:serviceaccount:kube-system:") => {
+                Some(Component::ControllerManager)
             }
+            _ => None,
         })
     }
 

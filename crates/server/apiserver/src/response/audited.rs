@@ -31,6 +31,7 @@ pub fn record_object(clock: &Clock, call: &ResourceCall, object: &CachedObject) 
             let rows = table::item_renderer(clock, call);
             return record.set_response_list(&head, rows.field, &mut std::iter::once(rows.value(object)));
         }
+
         // The response fails for an unreadable object, and its error is recorded.
         let Ok(value) = table::decode_as_requested(call, object) else { return };
         record.set_response_object(match call.accept.transform {
@@ -61,10 +62,12 @@ pub async fn record_list(
         telemetry::audit(Level::RequestResponse, Record::mark_truncated);
         return Ok(());
     }
+
     let objects = converter.to_requested_version(call, page.objects.clone()).await?;
     telemetry::audit(Level::RequestResponse, |record| {
         let head = table::without_items(clock, call, page);
         let items = table::item_renderer(clock, call);
+
         // As upstream, the items of a built-in list do not repeat their type.
         let is_untyped = call.custom.is_none() && call.accept.transform == Transform::None;
         let mut values = objects.iter().map(|object| {

@@ -26,11 +26,11 @@ struct BufferPool(Vec<BytesMut>);
 impl BufferPool {
     /// An empty buffer with capacity for a chunk.
     fn take(&mut self) -> BytesMut {
-        let free = self.0.iter_mut().position(|buffer| buffer.try_reclaim(CHUNK_BYTES + CHUNK_SLACK_BYTES));
-        free.map_or_else(
-            || BytesMut::with_capacity(CHUNK_BYTES + CHUNK_SLACK_BYTES),
-            |at| self.0.swap_remove(at),
-        )
+        let capacity = CHUNK_BYTES + CHUNK_SLACK_BYTES;
+        match self.0.iter_mut().position(|buffer| buffer.try_reclaim(capacity)) {
+            Some(free) => self.0.swap_remove(free),
+            None => BytesMut::with_capacity(capacity),
+        }
     }
 
     /// Splits off the written chunk. The buffer is reusable once the chunk is dropped.
@@ -120,11 +120,15 @@ impl ListEncoder {
             self.is_first = false;
             return encoded;
         }
-        if (self.is_copy() || self.protobuf.is_some()) && (CHUNK_BYTES / 2..=CHUNK_BYTES).contains(&stored) {
+
+        // A pooled buffer suits only a chunk that fills most of it.
+        let is_size_predictable = self.is_copy() || self.protobuf.is_some();
+        if is_size_predictable && (CHUNK_BYTES / 2..=CHUNK_BYTES).contains(&stored) {
             let mut out = self.buffers.take();
             self.write_all(objects, &mut out)?;
             return Ok(self.buffers.chunk(out));
         }
+
         let mut out = BytesMut::new();
         self.write_all(objects, &mut out)?;
         Ok(shared::compact(out))

@@ -51,7 +51,7 @@ fn serialize(value: &Value, format: Media) -> Result<Bytes, ApiError> {
     })
 }
 
-/// A body in one piece, compressed when that pays.
+/// A body in one piece, compressed if it is large and the client accepts gzip.
 pub fn bytes_response(bytes: Bytes, accept: Accept) -> Response<Body> {
     if accept.indent {
         let mut response = new_response(accept.format, full(bytes));
@@ -68,13 +68,14 @@ pub fn bytes_response(bytes: Bytes, accept: Accept) -> Response<Body> {
     new_response(accept.format, full(bytes))
 }
 
-/// A response with this body, and nothing else decided.
+/// A 200 response with the headers that every API response has.
 pub fn new_response(format: Media, body: Body) -> Response<Body> {
     let media = match format {
         Media::Json => "application/json",
         Media::Yaml => "application/yaml",
         Media::Protobuf => PROTOBUF,
     };
+
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media));
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
@@ -95,6 +96,7 @@ pub fn error_response(error: &ApiError, format: Media) -> Response<Body> {
         Ok(bytes) => (format, bytes),
         Err(_) => (Media::Json, status.to_string().into()),
     };
+
     let mut response = new_response(format, full(bytes));
     *response.status_mut() = StatusCode::from_u16(error.code()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     if let Some(seconds) = error.retry_after() {

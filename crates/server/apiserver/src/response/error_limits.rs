@@ -15,20 +15,25 @@ pub fn bounded_status(error: &ApiError) -> Value {
     shorten(status.get_mut("message"), MAX_MESSAGE_BYTES);
     shorten(status.pointer_mut("/details/name"), MAX_CAUSE_BYTES);
     if let Some(causes) = status.pointer_mut("/details/causes").and_then(Value::as_array_mut) {
-        let all = causes.len();
-        let mut total = 0;
-        causes.truncate(MAX_CAUSES);
-        causes.retain_mut(|cause| {
-            total += shorten(cause.get_mut("message"), MAX_CAUSE_BYTES)
-                + shorten(cause.get_mut("field"), MAX_CAUSE_BYTES);
-            total <= MAX_TOTAL_CAUSE_BYTES
-        });
-        if causes.len() < all {
-            let message = format!("Too many: only the first {} errors are listed", causes.len());
-            causes.push(serde_json::json!({"reason": "FieldValueTooMany", "message": message}));
-        }
+        limit_causes(causes);
     }
     status
+}
+
+fn limit_causes(causes: &mut Vec<Value>) {
+    let original_count = causes.len();
+    let mut total = 0;
+    causes.truncate(MAX_CAUSES);
+    causes.retain_mut(|cause| {
+        total += shorten(cause.get_mut("message"), MAX_CAUSE_BYTES)
+            + shorten(cause.get_mut("field"), MAX_CAUSE_BYTES);
+        total <= MAX_TOTAL_CAUSE_BYTES
+    });
+
+    if causes.len() < original_count {
+        let message = format!("Too many: only the first {} errors are listed", causes.len());
+        causes.push(serde_json::json!({"reason": "FieldValueTooMany", "message": message}));
+    }
 }
 
 /// Removes the middle of a long text, since the reason follows a quoted value. Returns the new length.

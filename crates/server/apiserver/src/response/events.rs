@@ -48,14 +48,18 @@ impl EventRenderer {
         if self.is_copy() {
             return self.write_line(kind, object, out);
         }
+
         let _decoding = self.memory.lock_large_decode(&object.packed);
         if self.call.accept.format == Media::Json {
             return self.write_line(kind, object, out);
         }
-        if self.protobuf.as_ref().and_then(|protobuf| protobuf.write_event(kind, object, live, out)).is_some()
+        if let Some(protobuf) = &self.protobuf
+            && protobuf.write_event(kind, object, live, out).is_some()
         {
             return;
         }
+
+        // What cannot be transcoded directly goes through JSON.
         let mut line = BytesMut::new();
         self.write_line(kind, object, &mut line);
         out.extend_from_slice(&self.frame(line.freeze()));
@@ -65,6 +69,7 @@ impl EventRenderer {
         out.extend_from_slice(b"{\"type\":\"");
         out.extend_from_slice(kind.as_bytes());
         out.extend_from_slice(b"\",\"object\":");
+
         if is_plain(&self.call) {
             out.reserve(object.size() + EVENT_OVERHEAD_BYTES / 2 + 4);
             object.write_json(out);
@@ -82,12 +87,16 @@ impl EventRenderer {
         } else {
             out.extend_from_slice(self.transform(object).to_string().as_bytes());
         }
+
         out.extend_from_slice(b"}\n");
     }
 
     /// The row of a table that is not the first.
     fn later_row(&self, object: &CachedObject) -> Option<Vec<u8>> {
-        let rows = self.rows.as_ref().filter(|_| self.sent_columns.load(Ordering::Relaxed))?;
+        let rows = self.rows.as_ref()?;
+        if !self.sent_columns.load(Ordering::Relaxed) {
+            return None;
+        }
         table::stored_row(rows, &self.call.resource, object, self.clock.now())
     }
 
@@ -115,6 +124,7 @@ impl EventRenderer {
         if !is_worth_sharing || (self.is_table() && !self.sent_columns.load(Ordering::Relaxed)) {
             return None;
         }
+
         let time = if self.is_table() { self.clock.now().as_second() } else { 0 };
         let mut encode = |out: &mut BytesMut| {
             self.write(kind, object, live, out);
@@ -159,15 +169,12 @@ impl Render for EventRenderer {
 
     fn bookmark(&self, revision: u64, initial_end: bool) -> Value {
         let resource = &self.call.resource;
-        let kind = "PartialObjectMetadata";
         match self.call.accept.transform {
             Transform::None => bookmark(&resource.api_version(), &resource.kind, revision, initial_end),
-            Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => bookmark(
-                &format!("meta.k8s.io/{}", self.call.accept.meta_version),
-                kind,
-                revision,
-                initial_end,
-            ),
+            Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => {
+                let api_version = format!("meta.k8s.io/{}", self.call.accept.meta_version);
+                bookmark(&api_version, "PartialObjectMetadata", revision, initial_end)
+            }
             Transform::Table => {
                 let plain = bookmark(&resource.api_version(), &resource.kind, revision, initial_end);
                 let mut value = table::build_table(&self.clock, &self.call, &[], None);

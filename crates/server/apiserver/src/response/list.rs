@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use http::Response;
 use http::header::{CONTENT_ENCODING, HeaderValue};
 use http_body_util::{BodyExt, StreamBody};
+use serde_json::Value;
 use small_code::SpawnBoxed;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -57,6 +58,7 @@ impl LongListLimiter {
             return Ok(None);
         }
         let permit = self.lists.claim(tenant, 1).ok_or_else(limits::too_many_requests)?;
+
         let ended = CancellationToken::new();
         let shutdown = self.lifecycle.shutdown.clone();
         let deadline = call.deadline;
@@ -85,22 +87,36 @@ pub async fn list(
     if total_bytes > MAX_UNCHUNKED_BYTES {
         return Box::pin(long_list(responder, call, page, encoder, total_bytes)).await;
     }
+
     let list = table::without_items(&responder.clock, call, &page);
     let objects = responder.converter.to_requested_version(call, page.objects).await?;
-    // Only JSON's head does not depend on the items, which can then be written in place.
-    let json_head = (call.accept.format == Media::Json).then(|| encoder.head(&list, 0)).transpose()?;
-    let mut out = BytesMut::with_capacity(
-        json_head.as_ref().map_or(0, Bytes::len) + total_bytes + encoder.tail().len(),
-    );
-    out.extend_from_slice(json_head.as_deref().unwrap_or_default());
-    encoder.write_all(&objects, &mut out)?;
-    let item_bytes = out.len();
-    out.extend_from_slice(encoder.tail());
-    let body = match json_head {
-        Some(_) => shared::compact(out),
-        None => [&encoder.head(&list, item_bytes)?[..], &out[..]].concat().into(),
-    };
+    let body = encode_short_list(encoder, call.accept.format, &list, &objects, total_bytes)?;
     Ok(encode::bytes_response(body, call.accept))
+}
+
+fn encode_short_list(
+    mut encoder: ListEncoder,
+    format: Media,
+    list: &Value,
+    objects: &[Arc<CachedObject>],
+    estimated_bytes: usize,
+) -> Result<Bytes, ApiError> {
+    let tail = encoder.tail();
+
+    // Only JSON's head does not depend on the items, which can then be written in place.
+    if format == Media::Json {
+        let head = encoder.head(list, 0)?;
+        let mut out = BytesMut::with_capacity(head.len() + estimated_bytes + tail.len());
+        out.extend_from_slice(&head);
+        encoder.write_all(objects, &mut out)?;
+        out.extend_from_slice(tail);
+        return Ok(shared::compact(out));
+    }
+
+    let mut items = BytesMut::with_capacity(estimated_bytes);
+    encoder.write_all(objects, &mut items)?;
+    let head = encoder.head(list, items.len())?;
+    Ok([&head[..], &items[..], tail].concat().into())
 }
 
 async fn long_list(
@@ -112,7 +128,8 @@ async fn long_list(
 ) -> Result<Response<Body>, ApiError> {
     let tenant = Tenant::of(&call.user);
     let list = table::without_items(&responder.clock, call, &page);
-    // Objects that are not stored bring their claim. So the result of a collection delete is always sent.
+
+    // Objects that are no longer stored come with their own claim, so the result of a collection delete is never refused.
     let (mut claim, permit) = match page.claim.take() {
         Some(claim) => (claim, None),
         None => {
@@ -121,6 +138,7 @@ async fn long_list(
             (responder.memory.open_stream(tenant, state_bytes)?, permit)
         }
     };
+
     if call.info.verb == "list" && page.revision > 0 {
         let is_table = call.accept.transform == Transform::Table;
         let time = if is_table { responder.clock.now().as_second() } else { 0 };
@@ -131,6 +149,7 @@ async fn long_list(
         Media::Json | Media::Yaml => total_bytes,
     };
     responder.converter.preconvert(call, &page.objects, MAX_PRECONVERTED_BYTES).await?;
+
     // Compression is dropped first when memory is short.
     let compress = call.accept.gzip && total_bytes >= MIN_COMPRESSED_BYTES && claim.grow(GZIP_STATE_BYTES);
     let stream = ListStream {
@@ -142,6 +161,7 @@ async fn long_list(
         chunks: 0,
         _limits: (claim, permit),
     };
+
     let frames = futures::stream::try_unfold(stream, |mut stream| async move {
         Ok::<_, BoxError>(stream.next().await?.map(|chunk| (http_body::Frame::data(chunk), stream)))
     });
@@ -201,17 +221,20 @@ impl ListStream {
             return Ok(Some(head));
         }
         let Some(backlog) = &mut self.backlog else { return Ok(None) };
+
         self.chunks += 1;
         let is_copy = self.encoder.is_copy() && self.gzip.is_none() && self.conversion.is_none();
         if !is_copy || self.chunks.is_multiple_of(COPIES_PER_TURN) {
             tokio::task::yield_now().await;
         }
+
         let by_webhook = self.conversion.as_ref().is_some_and(|(_, call)| Converter::uses_webhook(call));
         let mut objects = backlog.take(if by_webhook { CONVERSION_BATCH_BYTES } else { CHUNK_BYTES })?;
         if objects.is_empty() {
             self.backlog = None;
             return Ok(Some(self.encoder.tail().into()));
         }
+
         if let Some((converter, call)) = &self.conversion {
             objects = converter.to_requested_version(call, objects).await.inspect_err(|error| {
                 tracing::warn!(%error, path = call.info.path, "aborting a list whose objects cannot be converted");

@@ -73,7 +73,6 @@ pub async fn send(
     permit: Permit,
 ) -> Result<Response<Body>, ApiError> {
     let Reply { code, warnings, content } = reply;
-    let mut permit = Some(permit);
     let mut response = match content {
         Content::Object(object) => {
             if object.size() > shared::MAX_COPIED_BYTES {
@@ -96,18 +95,15 @@ pub async fn send(
             Box::pin(list::list(responder, call, page)).await?
         }
         Content::Watch(plan) => watch_response(responder, call, *plan)?,
-        Content::Whole(response) => match permit.take() {
-            Some(permit) => response.map(|body| with_guard(body, permit)),
-            None => response,
-        },
+        Content::Whole(response) => response.map(|body| with_guard(body, permit)),
     };
+
     audited::record_outcome(call, code);
     if code != StatusCode::OK {
         *response.status_mut() = code;
     }
     add_warnings(&mut response, call.deprecation.as_slice());
     add_warnings(&mut response, &warnings);
-    drop(permit);
     Ok(response)
 }
 
@@ -116,16 +112,17 @@ fn object_response(
     call: &ResourceCall,
     object: &Arc<CachedObject>,
 ) -> Result<Response<Body>, ApiError> {
-    let plain = call.accept.transform == Transform::None && !call.is_view();
-    if plain && call.accept.format == Media::Json {
+    if table::is_plain(call) && call.accept.format == Media::Json {
         let mut out = BytesMut::with_capacity(object.size() + 64);
         object.write_json(&mut out);
         return Ok(bytes_response(out.freeze(), call.accept));
     }
+
     let _decoding = responder.memory.lock_large_decode(&object.packed);
     if let Some(bytes) = responder.protobuf(call).and_then(|protobuf| protobuf.response(object)) {
         return Ok(bytes_response(bytes, call.accept));
     }
+
     let value = table::decode_as_requested(call, object)?;
     let value = match call.accept.transform {
         Transform::None => value,
@@ -146,6 +143,7 @@ fn watch_response(
     if format == Media::Yaml {
         return Err(ApiError::not_acceptable(&["application/json", "application/json;stream=watch"]));
     }
+
     // Headers may be large, and would keep the connection's read buffer alive.
     let mut watch_call = call.clone();
     watch_call.call.headers = http::HeaderMap::new();
@@ -160,16 +158,16 @@ fn watch_response(
         rows: table::row_writer(call),
         sent_columns: AtomicBool::new(false),
     });
+
     let state_bytes = WATCH_STATE_BYTES + call.target.query().map_or(0, str::len) * QUERY_GROWTH;
     let admit = |objects: usize| {
         responder.memory.open_stream(Tenant::of(&call.user), state_bytes + objects * size_of::<usize>())
     };
     let request = plan.into_request(responder.cache.clone(), render, responder.lifecycle.shutdown.clone());
     let mut response = new_response(format, watch_body(request, admit)?);
-    if format == Media::Json {
-        return Ok(response);
+    if format == Media::Protobuf {
+        let media = HeaderValue::from_static("application/vnd.kubernetes.protobuf;stream=watch");
+        response.headers_mut().insert(CONTENT_TYPE, media);
     }
-    let media = HeaderValue::from_static("application/vnd.kubernetes.protobuf;stream=watch");
-    response.headers_mut().insert(CONTENT_TYPE, media);
     Ok(response)
 }

@@ -49,6 +49,7 @@ impl ProtobufEncoder {
             }
             _ => return None,
         };
+
         Some(ProtobufEncoder {
             transcoder,
             is_metadata: is_metadata(call),
@@ -88,24 +89,28 @@ impl ProtobufEncoder {
 
     /// The length of what [`ProtobufEncoder::write_item`] appends.
     pub fn item_size(&self, object: &CachedObject) -> Option<usize> {
-        let size = match self.known(object) {
+        let size = match self.cached_message(object) {
             Some(known) => known.size,
             None => self.message(object, true)?.size(),
         };
         Some(api_protobuf::list::item_head(size).len() + size)
     }
 
-    fn known<'a>(&self, object: &'a CachedObject) -> Option<&'a ProtobufMessage> {
-        object.protobuf.get().map(|known| &**known).filter(|_| !self.is_metadata)
+    fn cached_message<'a>(&self, object: &'a CachedObject) -> Option<&'a ProtobufMessage> {
+        if self.is_metadata {
+            return None;
+        }
+        object.protobuf.get().map(Box::as_ref)
     }
 
     fn message(&self, object: &CachedObject, keep: bool) -> Option<Packed> {
-        if let Some((kept, _)) = self.known(object).and_then(|known| known.kept.as_ref()) {
+        if let Some((kept, _)) = self.cached_message(object).and_then(|known| known.kept.as_ref()) {
             return Some(kept.clone());
         }
         if object.is_unreadable() || (self.is_metadata && object.revision == 0) {
             return None;
         }
+
         let mut json = BytesMut::new();
         if self.is_metadata {
             write_metadata(object, &mut json);
@@ -113,6 +118,7 @@ impl ProtobufEncoder {
             object.write_json(&mut json);
         }
         let message = self.transcoder.message(&json)?;
+
         if keep && !self.is_metadata {
             object.protobuf.get_or_init(|| {
                 Box::new(ProtobufMessage { size: message.len(), kept: self.keep(object, &message) })
@@ -125,6 +131,7 @@ impl ProtobufEncoder {
         if message.len() > MAX_COPIED_BYTES || self.kept.bytes.load(Ordering::Relaxed) > self.max_kept_bytes {
             return None;
         }
+
         let key = [self.prefix.as_str(), &*object.key].concat();
         let message = Bytes::copy_from_slice(message);
         let packed = self.kept.packer.lock().pack(&key, message, None);
@@ -186,8 +193,9 @@ mod tests {
             assert_eq!(item, api_protobuf::list::item(&value).expect("encoded"));
             assert_eq!(protobuf.item_size(object), Some(item.len()));
         }
-        let is_kept =
-            |object: &&CachedObject| protobuf.known(object).is_some_and(|known| known.kept.is_some());
+        let is_kept = |object: &&CachedObject| {
+            protobuf.cached_message(object).is_some_and(|known| known.kept.is_some())
+        };
         assert_eq!(objects.iter().filter(is_kept).count(), 3);
         drop(objects);
         assert_eq!(kept.bytes.load(Ordering::Relaxed), 0);

@@ -40,6 +40,20 @@ struct Entries {
     bytes: usize,
 }
 
+impl Entries {
+    fn insert_and_evict(&mut self, key: EncodingKey, encoded: Bytes) {
+        self.bytes += encoded.len() + ENTRY_BYTES;
+        self.all.insert(key.clone(), encoded);
+        self.order.push_back(key);
+
+        while (self.bytes > MAX_CACHE_BYTES || self.order.len() > MAX_ENTRIES)
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.bytes -= self.all.remove(&oldest).map_or(0, |bytes| bytes.len() + ENTRY_BYTES);
+        }
+    }
+}
+
 /// The account of the protobuf messages that objects keep.
 #[derive(Default)]
 pub struct KeptMessages {
@@ -102,21 +116,17 @@ impl Sharing {
         if let Some(known) = self.encodings.lock().all.get(&key) {
             return Ok(known.clone());
         }
+
         let mut out = BytesMut::new();
         encode(&mut out)?;
         let encoded = compact(out);
+
+        // Encoding runs without the lock, so another response may have been faster.
         let mut entries = self.encodings.lock();
         if let Some(known) = entries.all.get(&key) {
             return Ok(known.clone());
         }
-        entries.bytes += encoded.len() + ENTRY_BYTES;
-        entries.all.insert(key.clone(), encoded.clone());
-        entries.order.push_back(key);
-        while (entries.bytes > MAX_CACHE_BYTES || entries.order.len() > MAX_ENTRIES)
-            && let Some(oldest) = entries.order.pop_front()
-        {
-            entries.bytes -= entries.all.remove(&oldest).map_or(0, |bytes| bytes.len() + ENTRY_BYTES);
-        }
+        entries.insert_and_evict(key, encoded.clone());
         Ok(encoded)
     }
 }

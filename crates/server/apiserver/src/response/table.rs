@@ -60,8 +60,10 @@ fn build_row(call: &ResourceCall, object: &Value, now: Timestamp) -> Value {
 
 /// `None` unless the response is a table of objects in their stored version.
 pub fn row_writer(call: &ResourceCall) -> Option<RowWriter> {
-    let is_wanted = call.accept.transform == Transform::Table && !call.is_view();
-    is_wanted.then(|| RowWriter::new(&call.resource.columns, call.accept.meta_version, include_object(call)))
+    if call.accept.transform != Transform::Table || call.is_view() {
+        return None;
+    }
+    Some(RowWriter::new(&call.resource.columns, call.accept.meta_version, include_object(call)))
 }
 
 /// An object's row in JSON, unless that takes the whole decoded object.
@@ -103,6 +105,7 @@ pub fn without_items(clock: &Clock, call: &ResourceCall, page: &Page) -> Value {
             (format!("meta.k8s.io/{}", call.accept.meta_version), "PartialObjectMetadataList")
         }
     };
+
     // `json!` would copy its values.
     Value::from_iter([("apiVersion", version.into()), ("kind", kind.into()), ("metadata", page.metadata())])
 }
@@ -162,6 +165,7 @@ impl ItemRenderer {
         {
             return out.extend_from_slice(&row);
         }
+
         match &self.form {
             ItemForm::Stored if self.is_untyped => object.write_untyped_json(out),
             ItemForm::Stored => object.write_json(out),
@@ -189,6 +193,7 @@ pub fn item_renderer(clock: &Clock, call: &ResourceCall) -> ItemRenderer {
     if is_metadata(call) {
         return ItemRenderer { field: "items", form: ItemForm::Metadata, is_untyped, rows: None };
     }
+
     let call = call.clone();
     let now = clock.now();
     let rows = row_writer(&call).map(|writer| StoredRows { writer, resource: call.resource.clone(), now });
@@ -206,10 +211,12 @@ pub fn item_renderer(clock: &Clock, call: &ResourceCall) -> ItemRenderer {
     ItemRenderer { field, form: ItemForm::Rendered(Box::new(render)), is_untyped, rows }
 }
 
+/// Whether the client gets objects as they are stored.
 pub fn is_plain(call: &ResourceCall) -> bool {
     call.accept.transform == Transform::None && !call.is_view()
 }
 
+/// Whether the client gets `PartialObjectMetadata` that can be cut out of the stored bytes.
 pub fn is_metadata(call: &ResourceCall) -> bool {
     let partial = [Transform::PartialObjectMetadata, Transform::PartialObjectMetadataList];
     partial.contains(&call.accept.transform) && call.accept.meta_version == "v1" && !call.is_view()

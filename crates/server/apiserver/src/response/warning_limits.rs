@@ -17,6 +17,7 @@ pub fn select(warnings: &[String]) -> Vec<&str> {
     if unique.iter().map(|text| text.chars().count()).sum::<usize>() <= MAX_TOTAL_CHARS {
         return unique;
     }
+
     let mut written = 0;
     unique.retain_mut(|text| {
         if let Some((end, _)) = text.char_indices().nth(TRUNCATED_CHARS) {

@@ -48,34 +48,27 @@ pub struct Upgrade {
 impl Upgrade {
     /// `None` unless the request asks for a WebSocket and its response can be sent over one.
     pub fn of(call: &ResourceCall, mut parts: Parts) -> Result<Option<Upgrade>, ApiError> {
+        let Some(client) = parts.extensions.remove::<OnUpgrade>() else { return Ok(None) };
         let is_log = call.info.subresource == "log";
-        let streams = is_log || call.info.verb == "watch" && call.accept.format != Media::Yaml;
-        let wanted = upgrade::requested(&call.headers)
+        let is_stream = is_log || (call.info.verb == "watch" && call.accept.format != Media::Yaml);
+        let wants_websocket = upgrade::requested(&call.headers)
             .is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
-        let Some(client) = parts.extensions.remove::<OnUpgrade>().filter(|_| streams && wanted) else {
+        if !is_stream || !wants_websocket {
             return Ok(None);
-        };
+        }
         let accept = websocket::accept(&parts.method, &call.headers)?;
+
         let offered: Vec<&str> = upgrade::websocket_protocols(&call.headers)
             .filter(|protocol| !protocol.is_empty() && !protocol.starts_with(upgrade::WEBSOCKET_TOKEN))
             .collect();
-        let protocol = offered
-            .iter()
-            .copied()
-            .find(|name| !is_log || matches!(*name, BINARY_PROTOCOL | BASE64_PROTOCOL));
+        let protocol = if is_log { select_log_protocol(&offered)? } else { offered.first().copied() };
         let encoding = match protocol {
             _ if !is_log && call.accept.format == Media::Protobuf => Encoding::Events,
             _ if !is_log => Encoding::Lines,
             Some(BASE64_PROTOCOL) => Encoding::Base64,
-            None if !offered.is_empty() => {
-                let supported = format!("supports [{BINARY_PROTOCOL} {BASE64_PROTOCOL}]");
-                let offered = offered.join(" ");
-                return Err(ApiError::bad_request(format!(
-                    "requested protocol(s) are not supported: [{offered}]; {supported}"
-                )));
-            }
             _ => Encoding::Binary,
         };
+
         let protocol = protocol.map(HeaderValue::from_str).transpose().map_err(ApiError::internal)?;
         let account = parts
             .extensions
@@ -92,7 +85,10 @@ impl Upgrade {
         parts.headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
         parts.headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
         parts.headers.insert(SEC_WEBSOCKET_ACCEPT, self.accept);
-        parts.headers.extend(self.protocol.map(|protocol| (SEC_WEBSOCKET_PROTOCOL, protocol)));
+        if let Some(protocol) = self.protocol {
+            parts.headers.append(SEC_WEBSOCKET_PROTOCOL, protocol);
+        }
+
         let (evicted, body) = match self.account {
             Some((account, tenant)) => (account.evicted.clone(), account.meter(tenant, body)),
             None => (CancellationToken::new(), body),
@@ -101,8 +97,21 @@ impl Upgrade {
         lifecycle.spawn_until_shutdown(async move {
             streaming.await;
         });
+
         Response::from_parts(parts, full(Bytes::new()))
     }
+}
+
+/// A client may offer no subprotocol, but not only unknown ones.
+fn select_log_protocol<'a>(offered: &[&'a str]) -> Result<Option<&'a str>, ApiError> {
+    let selected = offered.iter().copied().find(|name| matches!(*name, BINARY_PROTOCOL | BASE64_PROTOCOL));
+    if selected.is_some() || offered.is_empty() {
+        return Ok(selected);
+    }
+
+    let supported = format!("supports [{BINARY_PROTOCOL} {BASE64_PROTOCOL}]");
+    let offered = offered.join(" ");
+    Err(ApiError::bad_request(format!("requested protocol(s) are not supported: [{offered}]; {supported}")))
 }
 
 async fn serve_websocket(client: OnUpgrade, body: Body, encoding: Encoding) {

@@ -286,7 +286,7 @@ impl Cache {
     ) -> Result<Option<Arc<CachedObject>>, StoreError> {
         let cached = || self.resource(resource)?.get(key).filter(|object| !object.is_unreadable());
 
-        // An encrypted object is read with the keys of now.
+        // An encrypted object is read from the store, so that the current keys apply.
         if self.store.has_shared_barrier()
             && !self.store.is_encrypted(store_key)
             && cached().is_some()

@@ -23,10 +23,10 @@ impl CrdChange {
             // An unreadable CRD is not a deleted one: its last state is still served.
             return None;
         }
-        let known = catalog.crd(group, plural);
-        let read =
-            |(bytes, revision): (&Bytes, u64)| Crd::read(name, bytes, revision, known.map(|known| &**known));
-        match (known, written.and_then(read)) {
+
+        let known = catalog.crd(group, plural).map(Arc::as_ref);
+        let new = written.and_then(|(bytes, revision)| Crd::read(name, bytes, revision, known));
+        match (known, new) {
             (None, None) => None,
             (_, None) => Some(CrdChange { custom: None, reload: false }),
             (Some(known), Some(new)) if known.digest == new.digest => {

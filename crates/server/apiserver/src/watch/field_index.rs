@@ -27,6 +27,10 @@ pub(super) enum Attribute {
 }
 
 impl Attribute {
+    fn is_label(&self) -> bool {
+        matches!(self, Attribute::Label(_))
+    }
+
     fn value_of<'a>(&self, resource: &Resource, object: &'a CachedObject) -> Option<&'a str> {
         match self {
             Attribute::Field(position) => object.selector_index(resource).field(*position),
@@ -57,16 +61,18 @@ impl FieldIndices {
         value: &str,
     ) -> Option<usize> {
         if !self.0.contains_key(attribute) {
-            let is_label = |attribute: &&Attribute| matches!(attribute, Attribute::Label(_));
-            if is_label(&attribute) && self.0.keys().filter(is_label).count() >= MAX_LABEL_INDEXES {
+            let label_indexes = self.0.keys().filter(|indexed| indexed.is_label()).count();
+            if attribute.is_label() && label_indexes >= MAX_LABEL_INDEXES {
                 return None;
             }
+
             let mut index = FieldIndex::default();
             for entry in all {
                 index.insert(attribute.value_of(resource, &entry.0), &entry.0);
             }
             self.0.insert(attribute.clone(), index);
         }
+
         self.0.get_mut(attribute)?.changes_since_use = 0;
         Some(self.find(attribute, value).map_or(0, BTreeSet::len))
     }
@@ -76,7 +82,7 @@ impl FieldIndices {
         self.0.get(attribute)?.by_value.get(value)
     }
 
-    /// One object was `previous` and is `current`. `total` is how many there are.
+    /// Records that an object changed from `previous` to `current`. `total` is the number of objects of the resource.
     pub(super) fn update(
         &mut self,
         resource: &Resource,
@@ -90,12 +96,13 @@ impl FieldIndices {
             if index.changes_since_use > max_unused_changes {
                 return false;
             }
+
             let value = current.and_then(|current| attribute.value_of(resource, current));
-            if let Some(previous) = previous {
-                index.remove(
-                    attribute.value_of(resource, previous).filter(|old| Some(*old) != value),
-                    previous,
-                );
+            if let Some(previous) = previous
+                && let Some(old_value) = attribute.value_of(resource, previous)
+                && Some(old_value) != value
+            {
+                index.remove(old_value, previous);
             }
             if let Some(current) = current {
                 index.insert(value, current);
@@ -124,8 +131,7 @@ impl FieldIndex {
         }
     }
 
-    fn remove(&mut self, value: Option<&str>, object: &CachedObject) {
-        let Some(value) = value else { return };
+    fn remove(&mut self, value: &str, object: &CachedObject) {
         let Some(entries) = self.by_value.get_mut(value) else { return };
         entries.remove(&*object.key);
         if entries.is_empty() {

@@ -24,10 +24,11 @@ const MAX_RECENT_OBJECT_BYTES: usize = 16 << 10;
 impl Cache {
     /// An object. A miss is confirmed after catching up with the store.
     async fn find(&self, cache: &ResourceCache, key: &str) -> Result<Option<Arc<CachedObject>>, ApiError> {
-        match cache.get(key) {
-            None => self.catch_up().await.map(|()| cache.get(key)),
-            found => Ok(found),
+        if let Some(object) = cache.get(key) {
+            return Ok(Some(object));
         }
+        self.catch_up().await?;
+        Ok(cache.get(key))
     }
 
     /// The selected objects whose JSON contains `text`, and the errors of unreadable ones.
@@ -41,10 +42,8 @@ impl Cache {
         let Some(cache) = self.by_name(group, plural).filter(|cache| cache.object_count() > 0) else {
             return Box::new(std::iter::empty());
         };
-        let objects = cache.list(selection).into_iter().filter(move |object| {
-            let contains = || std::str::from_utf8(&object.bytes()).is_ok_and(|json| json.contains(text));
-            text.is_empty() || object.is_unreadable() || contains()
-        });
+
+        let objects = cache.list(selection).into_iter().filter(move |object| may_contain(object, text));
         Box::new(objects.map(move |object| {
             self.decode_recent(&object).ok_or_else(|| object.read_error(cache.resource()))
         }))
@@ -62,6 +61,12 @@ impl Cache {
         }
         Some(value)
     }
+}
+
+fn may_contain(object: &CachedObject, text: &str) -> bool {
+    text.is_empty()
+        || object.is_unreadable()
+        || std::str::from_utf8(&object.bytes()).is_ok_and(|json| json.contains(text))
 }
 
 #[async_trait]
@@ -123,11 +128,13 @@ impl Lookup for Cache {
     fn changes(&self, group: &str, plural: &str, after: u64) -> Option<Vec<ChangedObject>> {
         let cache = self.by_name(group, plural)?;
         let keys: BTreeSet<Box<str>> = cache.changed_keys(after)?.into_iter().collect_btree();
-        let with_value = |key: Box<str>| {
+
+        let mut changed = Vec::with_capacity(keys.len());
+        for key in keys {
             let value = cache.get(&key).and_then(|object| object.shared_value());
-            (key, value)
-        };
-        Some(keys.into_iter().map(with_value).collect())
+            changed.push((key, value));
+        }
+        Some(changed)
     }
 
     async fn node_label(&self, node: &str, label: &str) -> Result<Option<String>, ApiError> {
@@ -141,8 +148,10 @@ impl Lookup for Cache {
     }
 
     fn changed_at(&self, group: &str, plural: &str) -> u64 {
-        let built_in = self.built_in(group, plural).map(|cache| cache.changed_at());
-        built_in.unwrap_or_else(|| self.by_name(group, plural).map_or(0, |cache| cache.changed_at()))
+        match self.built_in(group, plural) {
+            Some(cache) => cache.changed_at(),
+            None => self.by_name(group, plural).map_or(0, |cache| cache.changed_at()),
+        }
     }
 
     async fn wait_until_fresh(&self) -> Result<(), ApiError> {

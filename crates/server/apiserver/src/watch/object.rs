@@ -40,6 +40,7 @@ impl SelectorIndex {
             text.push_str(part);
             start..end(&text)
         };
+
         let labels = meta::labels(object).into_iter().flatten();
         let labels = labels.filter_map(|(key, value)| Some((add(key), add(value.as_str()?)))).collect();
         let fields = resource.selectable.iter().map(|field| add(&field.value(object))).collect();
@@ -181,6 +182,7 @@ impl CachedObject {
             resource.qualified_plural(),
             self.key
         );
+
         let group = resource.group.to_string();
         let kind = resource.plural.to_string();
         let details = Details { name: self.name().to_owned(), group, kind, ..Details::default() };
@@ -202,9 +204,13 @@ impl CachedObject {
         self.index.get_or_init(|| {
             let fields = resource.selectable.iter().flat_map(|field| &field.pointers);
             let pointers: Vec<&str> = fields.map(|pointer| &**pointer).chain([LABELS]).collect();
-            let read = partial::read(&self.bytes(), &pointers);
-            let read = read.inspect_err(|error| self.log_decode_error(error));
-            Box::new(read.map(|value| SelectorIndex::of(resource, &value)).unwrap_or_default())
+            match partial::read(&self.bytes(), &pointers) {
+                Ok(value) => Box::new(SelectorIndex::of(resource, &value)),
+                Err(error) => {
+                    self.log_decode_error(&error);
+                    Box::default()
+                }
+            }
         })
     }
 
@@ -219,6 +225,7 @@ impl CachedObject {
         if let Some(value) = shared.upgrade() {
             return Some(value);
         }
+
         let value = Arc::new(self.decode(encode::parse_without_managed_fields)?);
         *shared = Arc::downgrade(&value);
         Some(value)
@@ -232,6 +239,7 @@ impl CachedObject {
         if let Some(placeholder) = self.placeholder() {
             return out.extend_from_slice(placeholder.to_string().as_bytes());
         }
+
         // A delta is expanded straight into the response.
         let prefix = encode::PREFIX.as_bytes();
         if !self.packed.starts_with(prefix) {
@@ -249,6 +257,7 @@ impl CachedObject {
         if self.type_members.load(Relaxed) == 0 && !self.packed.starts_with(prefix) {
             return self.write_json(out);
         }
+
         out.reserve(self.size() + encode::MAX_REVISION_BYTES);
         let [first, second] = self.type_members();
         if self.revision == 0 {
@@ -261,20 +270,17 @@ impl CachedObject {
     fn type_members(&self) -> [Range<usize>; 2] {
         let known = self.type_members.load(Relaxed);
         if known != 0 {
-            return [(known >> 32) as u32, known as u32].map(|bits| {
-                let start = (bits >> 8) as usize;
-                start..start + (bits & 0xff) as usize
-            });
+            return [unpack_range((known >> 32) as u32), unpack_range(known as u32)];
         }
+
         let found = encode::type_members(&self.bytes());
-        if found.iter().all(|range| range.start < 1 << 24 && range.len() < 1 << 8) {
-            let bits = |range: &Range<usize>| ((range.start << 8) | range.len()) as u64;
-            self.type_members.store((bits(&found[0]) << 32) | bits(&found[1]), Relaxed);
+        if let (Some(first), Some(second)) = (pack_range(&found[0]), pack_range(&found[1])) {
+            self.type_members.store((u64::from(first) << 32) | u64::from(second), Relaxed);
         }
         found
     }
 
-    /// Appends its metadata as clients see it; only of what is stored.
+    /// Appends its metadata as clients see it. The object must have been stored, and so have a revision.
     pub fn write_metadata(&self, out: &mut BytesMut) {
         if let Some(placeholder) = self.placeholder() {
             return out.extend_from_slice(placeholder["metadata"].to_string().as_bytes());
@@ -306,6 +312,19 @@ impl CachedObject {
         }
         tracing::error!(key = %self.key, revision = self.revision, %error, "failed to decode a stored object");
     }
+}
+
+/// 24 bits of offset and 8 of length; `None` if the range does not fit.
+fn pack_range(range: &Range<usize>) -> Option<u32> {
+    if range.start >= 1 << 24 || range.len() >= 1 << 8 {
+        return None;
+    }
+    Some(((range.start << 8) | range.len()) as u32)
+}
+
+fn unpack_range(bits: u32) -> Range<usize> {
+    let start = (bits >> 8) as usize;
+    start..start + (bits & 0xff) as usize
 }
 
 /// A cached object in a set ordered by key.

@@ -20,7 +20,7 @@ use super::retention::Retention;
 use super::ring::{Capacity, Event, MIN_EVENTS, Ring};
 use super::selection::{Interest, Selection};
 
-/// Up to so many objects are scanned for a label selector, where an index would not pay.
+/// A label selector scans up to this many objects. Only above that is an index worth its cost.
 const MAX_SCANNED_OBJECTS: usize = 256;
 /// The watchers of a ring that has fewer never wait for a batch.
 const MIN_BATCHING_WATCHERS: u32 = 500;
@@ -186,7 +186,7 @@ impl ResourceCache {
         self.list_up_to(selection, usize::MAX).objects
     }
 
-    /// The first so many of them.
+    /// Like [`ResourceCache::list`], for the first `limit` objects.
     pub fn list_up_to(&self, selection: &Selection, limit: usize) -> Listing {
         let mut inner = self.lock();
         let revision = inner.changed;

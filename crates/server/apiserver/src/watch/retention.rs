@@ -110,6 +110,7 @@ impl Retention {
             if self.is_relieved() {
                 return;
             }
+
             let mut unread = backlog.lock();
             let is_retired = |object: &Arc<CachedObject>| object.retained.get().is_some();
             if unread.read_at.elapsed() >= idle && unread.objects.iter().flatten().any(is_retired) {

@@ -33,25 +33,9 @@ impl Selection {
         let fields =
             FieldSelector::parse(fields).map_err(|error| ApiError::bad_request(error.to_string()))?;
         for term in fields.terms() {
-            let is_selectable = match term.field.as_str() {
-                "metadata.name" => true,
-                // Upstream's default for built-in kinds accepts it whatever their scope.
-                "metadata.namespace" => {
-                    resource.namespaced() || (resource.selectable.is_empty() && resource.defined.is_none())
-                }
-                other => resource.selectable.iter().any(|field| field.field == other),
-            };
-            if !is_selectable {
-                return Err(ApiError::bad_request(if resource.selectable.is_empty() {
-                    format!(
-                        "{:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\"",
-                        term.field
-                    )
-                } else {
-                    format!("field label not supported: {}", term.field)
-                }));
-            }
+            check_selectable(resource, &term.field)?;
         }
+
         Ok(Selection {
             namespace: namespace.to_owned(),
             labels,
@@ -74,14 +58,8 @@ impl Selection {
     /// The same with the fields of a view, such as an Event of `events.k8s.io`, under the stored resource's names.
     pub fn stored_as(self, view: &Resource, stored: &Resource) -> Selection {
         let renamed = self.fields.terms().iter().map(|term| {
-            let view_field = view.selectable.iter().find(|field| field.field == term.field);
-            let stored_field = view_field.and_then(|view_field| {
-                stored.selectable.iter().find(|field| field.pointers == view_field.pointers)
-            });
-            FieldTerm {
-                field: stored_field.map_or(&*term.field, |stored_field| &stored_field.field).to_owned(),
-                ..term.clone()
-            }
+            let field = stored_field_name(view, stored, &term.field).unwrap_or(&term.field);
+            FieldTerm { field: field.to_owned(), ..term.clone() }
         });
         Selection { fields: renamed.collect(), ..self }
     }
@@ -143,7 +121,10 @@ impl Selection {
     /// The half-open range of keys that can match, unless all can. A namespace's keys continue with `/`, and `0` is the
     /// next character.
     pub(super) fn key_range(&self) -> Option<[String; 2]> {
-        (!self.namespace.is_empty()).then(|| ["/", "0"].map(|end| format!("{}{end}", self.namespace)))
+        if self.namespace.is_empty() {
+            return None;
+        }
+        Some([format!("{}/", self.namespace), format!("{}0", self.namespace)])
     }
 
     /// The labels that every selected object has.
@@ -159,6 +140,7 @@ impl Selection {
         {
             return Interest::Object(format!("{}{name}", self.key_prefix()));
         }
+
         for (position, field) in resource.selectable.iter().enumerate() {
             if let Some(value) = self.fields.exact(&field.field) {
                 return Interest::Field { position, value: value.to_owned() };
@@ -175,6 +157,7 @@ impl Selection {
         if !self.is_filtered() {
             return true;
         }
+
         if object.is_unreadable() {
             // Its labels and fields are unknown, so only its key can rule it out.
             return self.name().is_none_or(|name| name == object.name())
@@ -183,6 +166,7 @@ impl Selection {
                     .exact("metadata.namespace")
                     .is_none_or(|namespace| namespace == object.namespace());
         }
+
         if !fields_match(&self.fields, resource, object) {
             return false;
         }
@@ -193,6 +177,33 @@ impl Selection {
         let index = object.selector_index(resource);
         self.labels.matches_with(|key| index.label(key))
     }
+}
+
+fn check_selectable(resource: &Resource, field: &str) -> Result<(), ApiError> {
+    let is_selectable = match field {
+        "metadata.name" => true,
+        // Upstream's default for built-in kinds, `DefaultMetaV1FieldSelectorConversion`, accepts it whatever their scope.
+        "metadata.namespace" => {
+            resource.namespaced() || (resource.selectable.is_empty() && resource.defined.is_none())
+        }
+        _ => resource.selectable.iter().any(|selectable| selectable.field == field),
+    };
+    if is_selectable {
+        return Ok(());
+    }
+
+    Err(ApiError::bad_request(if resource.selectable.is_empty() {
+        format!("{field:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\"")
+    } else {
+        format!("field label not supported: {field}")
+    }))
+}
+
+/// The stored resource's name for the selectable field that reads the same data.
+fn stored_field_name<'a>(view: &Resource, stored: &'a Resource, name: &str) -> Option<&'a str> {
+    let view_field = view.selectable.iter().find(|field| field.field == name)?;
+    let stored_field = stored.selectable.iter().find(|field| field.pointers == view_field.pointers)?;
+    Some(&stored_field.field)
 }
 
 fn fields_match(fields: &FieldSelector, resource: &Resource, object: &CachedObject) -> bool {

@@ -66,9 +66,12 @@ impl<F: FnMut(Pin<&mut Body>, &mut Context<'_>) -> PolledFrame + Unpin> http_bod
     }
 
     fn size_hint(&self) -> SizeHint {
-        let first = self.first.iter().flatten().filter_map(Frame::data_ref).map(Bytes::len).sum::<usize>();
-        let rest = self.body.size_hint().exact();
-        rest.map_or_else(SizeHint::default, |rest| SizeHint::with_exact(rest + first as u64))
+        let Some(rest) = self.body.size_hint().exact() else { return SizeHint::default() };
+        let first = match &self.first {
+            Some(Ok(frame)) => frame.data_ref().map_or(0, Bytes::len),
+            _ => 0,
+        };
+        SizeHint::with_exact(rest + first as u64)
     }
 }
 

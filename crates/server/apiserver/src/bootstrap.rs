@@ -47,19 +47,14 @@ pub(crate) async fn run(
     config: &Config,
     service_cidr: Value,
 ) -> Result<(), StartError> {
-    let namespaces = ["default", "kube-system", "kube-public", "kube-node-lease", LOAD_BALANCER_NAMESPACE];
-    let namespaces = namespaces.map(|name| {
-        let mut namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
-        if name == "kube-system" && !config.new_cluster_annotations.is_empty() {
-            namespace["metadata"]["annotations"] = json!(config.new_cluster_annotations);
-        }
-        namespace
-    });
-    // Without a range no Service has an address.
+    // These come first: the other objects need their namespaces, and Services need a range for their addresses.
+    let namespaces = system_namespaces(config);
     ensure_all(bootstrap, namespaces.iter().chain([&service_cidr]).cloned().collect()).await?;
+
     let mut essential = kubernetes_service_objects(config);
     essential.push(service_cidr);
     essential.extend(prepare_dns_service(bootstrap, config).await);
+
     let mut objects = bootstrap.gate.bootstrap_objects();
     objects.extend(aggregation::local::built_in(&bootstrap.context.cache.catalog()));
     objects.extend(essential.clone());
@@ -67,6 +62,7 @@ pub(crate) async fn run(
     essential
         .extend(objects.iter().filter(|object| meta::namespace(object) == LOAD_BALANCER_NAMESPACE).cloned());
     ensure_all(bootstrap, objects).await?;
+
     for object in namespaces.into_iter().chain(essential) {
         let (_, cache) = resolve_kind(&bootstrap.context.cache, &object)?;
         let restoring = restore_when_deleted(bootstrap.clone(), cache, object);
@@ -75,22 +71,30 @@ pub(crate) async fn run(
     Ok(())
 }
 
+fn system_namespaces(config: &Config) -> [Value; 5] {
+    ["default", "kube-system", "kube-public", "kube-node-lease", LOAD_BALANCER_NAMESPACE].map(|name| {
+        let mut namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
+        if name == "kube-system" && !config.new_cluster_annotations.is_empty() {
+            namespace["metadata"]["annotations"] = json!(config.new_cluster_annotations);
+        }
+        namespace
+    })
+}
+
 /// Deletes the built-in DNS Service if it is obsolete, and returns the one to maintain.
 async fn prepare_dns_service(bootstrap: &Bootstrap, config: &Config) -> Option<Value> {
     use dns_service::{NAME, NAMESPACE};
     if config.dns_addresses.is_empty() {
         return None;
     }
+
     let cache = &bootstrap.context.cache;
-    let stored = |group: &str, plural: &str, namespace: &str| -> Vec<Arc<Value>> {
-        let objects = cache.by_name(group, plural).map(|cache| cache.list(&Selection::all(namespace)));
-        objects.iter().flatten().filter_map(|object| object.shared_value()).collect()
-    };
-    let services = stored("", "services", "");
-    let slices = stored("discovery.k8s.io", "endpointslices", NAMESPACE);
-    let [services, slices] =
-        [&services, &slices].map(|all| all.iter().map(Arc::as_ref).collect::<Vec<&Value>>());
+    let services = cached_values(cache, "", "services", "");
+    let slices = cached_values(cache, "discovery.k8s.io", "endpointslices", NAMESPACE);
+    let services: Vec<&Value> = services.iter().map(Arc::as_ref).collect();
+    let slices: Vec<&Value> = slices.iter().map(Arc::as_ref).collect();
     let plan = dns_service::plan(config, &services, &slices);
+
     if plan.delete {
         let request =
             json_request("DELETE", &format!("/api/v1/namespaces/{NAMESPACE}/services/{NAME}"), &json!({}));
@@ -104,14 +108,22 @@ async fn prepare_dns_service(bootstrap: &Bootstrap, config: &Config) -> Option<V
     plan.wanted
 }
 
+fn cached_values(cache: &Cache, group: &str, plural: &str, namespace: &str) -> Vec<Arc<Value>> {
+    let Some(objects) = cache.by_name(group, plural) else { return Vec::new() };
+    objects.list(&Selection::all(namespace)).iter().filter_map(|object| object.shared_value()).collect()
+}
+
 pub(crate) fn resolve_kind(
     cache: &Cache,
     desired: &Value,
 ) -> Result<(Arc<Resource>, Arc<ResourceCache>), StartError> {
     let catalog = cache.catalog();
-    let resource = catalog.of_kind(meta::api_version(desired), meta::kind(desired));
-    let found = resource.and_then(|resource| Some((resource.clone(), cache.resource(resource)?)));
-    found.ok_or_else(|| bootstrap_error(desired, "the kind is not served"))
+    if let Some(resource) = catalog.of_kind(meta::api_version(desired), meta::kind(desired))
+        && let Some(objects) = cache.resource(resource)
+    {
+        return Ok((resource.clone(), objects));
+    }
+    Err(bootstrap_error(desired, "the kind is not served"))
 }
 
 fn bootstrap_error(desired: &Value, error: impl ToString) -> StartError {
@@ -124,6 +136,7 @@ async fn restore_when_deleted(bootstrap: Bootstrap, cache: Arc<ResourceCache>, d
     let key = storage_keys::key(meta::namespace(&desired), meta::name(&desired));
     let selection = Selection::one(meta::namespace(&desired), meta::name(&desired));
     let mut backoff = RETRY_BACKOFF;
+
     loop {
         // Any later change wakes the wait below.
         let (_, mut changes) = cache.list_and_subscribe(&selection);
@@ -143,6 +156,7 @@ async fn ensure_all(bootstrap: &Bootstrap, objects: Vec<Value>) -> Result<(), St
         what: "a bootstrap object".to_owned(),
         error: error.to_string(),
     };
+
     let mut running = JoinSet::new();
     for object in objects {
         if running.len() >= MAX_CONCURRENT_WRITES
@@ -152,6 +166,7 @@ async fn ensure_all(bootstrap: &Bootstrap, objects: Vec<Value>) -> Result<(), St
         }
         running.spawn(ensure_at_start(bootstrap.clone(), object));
     }
+
     while let Some(result) = running.join_next().await {
         result.map_err(panicked)??;
     }
@@ -210,6 +225,7 @@ async fn create_or_update(bootstrap: &Bootstrap, desired: &Value) -> Result<(), 
     let collection = collection_path(&resource, meta::namespace(desired));
     let path = format!("{collection}/{}", escape(meta::name(desired)));
     let key = storage_keys::key(meta::namespace(desired), meta::name(desired));
+
     let existing = cache.get(&key).and_then(|found| found.shared_value());
     let request = match existing {
         None => json_request("POST", &collection, desired),
@@ -221,10 +237,8 @@ async fn create_or_update(bootstrap: &Bootstrap, desired: &Value) -> Result<(), 
             }
         }
     };
-    let error = match bootstrap.context.client.request::<Value>(request).await {
-        Ok(_) => return Ok(()),
-        Err(error) => error,
-    };
+    let Err(error) = bootstrap.context.client.request::<Value>(request).await else { return Ok(()) };
+
     // Another server created it first.
     let taken = [StatusCode::CONFLICT, StatusCode::UNPROCESSABLE_ENTITY].map(|code| code.as_u16());
     if matches!(&error, kube::Error::Api(status) if taken.contains(&status.code))
@@ -251,25 +265,29 @@ fn collection_path(resource: &Resource, namespace: &str) -> String {
 /// Updates the server addresses in endpoints, and adds a second family to the default ServiceCIDR.
 fn reconcile(desired: &Value, existing: &Value) -> Option<Value> {
     let field = match meta::kind(desired) {
-        "ServiceCIDR" => {
-            let ranges = |object: &Value| object.array_at("/spec/cidrs").to_vec();
-            let desired = ranges(desired);
-            let existing_ones = ranges(existing);
-            let adds_family = desired.len() == 2 && existing_ones == desired[..1];
-            let mut updated = existing.clone();
-            updated["spec"]["cidrs"] = desired.into();
-            return adds_family.then_some(updated);
-        }
+        "ServiceCIDR" => return add_secondary_range(desired, existing),
         "Endpoints" => "subsets",
         "EndpointSlice" => "endpoints",
         _ => return None,
     };
+
     let mut updated = existing.clone();
     updated[field] = desired[field].clone();
     if let Some(ports) = desired.get("ports") {
         updated["ports"] = ports.clone();
     }
     (updated != *existing).then_some(updated)
+}
+
+fn add_secondary_range(desired: &Value, existing: &Value) -> Option<Value> {
+    let ranges = desired.array_at("/spec/cidrs");
+    if ranges.len() != 2 || existing.array_at("/spec/cidrs") != &ranges[..1] {
+        return None;
+    }
+
+    let mut updated = existing.clone();
+    updated["spec"]["cidrs"] = ranges.into();
+    Some(updated)
 }
 
 /// The `kubernetes` Service and, without a shared store, its endpoints.
@@ -284,6 +302,7 @@ fn kubernetes_service_objects(config: &Config) -> Vec<Value> {
             "ports": [{"name": "https", "port": 443, "protocol": "TCP", "targetPort": config.port}],
         },
     })];
+
     // Endpoints may not be loopback addresses, and one of them would lead a pod to itself.
     if is_reachable_from_pods(config.advertise_address) && !config.shared_store {
         objects.extend(kubernetes_endpoints(&[config.advertise_address], config.port));
@@ -298,6 +317,7 @@ pub(crate) fn kubernetes_endpoints(addresses: &[IpAddr], port: u16) -> [Value; 2
     let ready = |address: &IpAddr| json!({"addresses": [address.to_string()], "conditions": {"ready": true}});
     let listed: Vec<Value> = addresses.iter().map(ready).collect();
     let ports = json!([{"name": "https", "port": port, "protocol": "TCP"}]);
+
     let endpoints = json!({
         "apiVersion": "v1", "kind": "Endpoints",
         "metadata": {

@@ -58,6 +58,7 @@ impl Group {
             custom::compare(&b.version, &a.version).then_with(|| a.plural.cmp(&b.plural))
         });
         resources.append(&mut defined);
+
         let mut order: Vec<usize> = (0..resources.len()).collect();
         order.stable_sort_by_key(|at| &*resources[*at].version);
         let index = order.into_iter().map(|at| (Box::from(&*resources[at].plural), at)).collect();
@@ -138,13 +139,12 @@ impl Catalog {
                 None => groups.push((Arc::from(&*resource.group), vec![resource])),
             }
         }
-        let group = |(rank, (name, resources)): (usize, (Arc<str>, Vec<Arc<Resource>>))| {
-            (name.clone(), Arc::new(Group::new(name, rank, resources, Crds::default())))
-        };
-        Catalog {
-            groups: groups.into_iter().enumerate().map(group).collect_btree(),
-            root_discovery: OnceLock::new(),
+
+        let mut by_name = BTreeMap::new();
+        for (rank, (name, resources)) in groups.into_iter().enumerate() {
+            by_name.insert(name.clone(), Arc::new(Group::new(name, rank, resources, Crds::default())));
         }
+        Catalog { groups: by_name, root_discovery: OnceLock::new() }
     }
 
     /// A copy with this CRD added, replaced or (for `None`) removed.
@@ -156,11 +156,12 @@ impl Catalog {
                 Group { name: group.into(), rank: usize::MAX, ..Group::default() }.with_crd(plural, custom)
             }
         };
+
         if changed.resources.is_empty() && changed.crds.is_empty() {
-            groups.remove(group)
+            groups.remove(group);
         } else {
-            groups.insert(changed.name.clone(), Arc::new(changed))
-        };
+            groups.insert(changed.name.clone(), Arc::new(changed));
+        }
         Catalog { groups, root_discovery: OnceLock::new() }
     }
 
@@ -226,12 +227,11 @@ impl Catalog {
     /// The stored built-in resources, one entry per group and plural.
     pub fn stored(&self) -> BTreeMap<GroupResource, Arc<Resource>> {
         let mut stored = BTreeMap::new();
-        let is_stored_built_in =
-            |resource: &&Arc<Resource>| resource.storage == Storage::Stored && resource.defined.is_none();
-        for resource in self.all().filter(is_stored_built_in) {
-            stored
-                .entry(GroupResource::new(&resource.group, &resource.plural))
-                .or_insert_with(|| resource.clone());
+        for resource in self.all() {
+            if resource.storage == Storage::Stored && resource.defined.is_none() {
+                let name = GroupResource::new(&resource.group, &resource.plural);
+                stored.entry(name).or_insert_with(|| resource.clone());
+            }
         }
         stored
     }

@@ -44,32 +44,34 @@ impl Crd {
         if !is_condition_true(object, "Established") {
             return None;
         }
+
         let mut effective = object["spec"].clone();
         // On a name conflict, the previously accepted names stay in effect.
         effective["names"] = object["status"]["acceptedNames"].clone();
         let digest = digest(&effective);
         let terminating = is_condition_true(object, "Terminating");
-        if let Some(known) = known.filter(|known| known.digest == digest) {
-            let definition = known.definition.clone();
-            let cached = known.cached.clone();
-            let since = known.since;
-            let conversion = known.conversion.clone();
+
+        if let Some(known) = known
+            && known.digest == digest
+        {
             return Some(Crd {
                 name: name.into(),
-                definition,
-                since,
+                definition: known.definition.clone(),
+                since: known.since,
                 terminating,
-                conversion,
-                cached,
+                conversion: known.conversion.clone(),
+                cached: known.cached.clone(),
                 digest,
             });
         }
-        let definition = define_stored(&serde_json::json!({"spec": effective}), text);
-        let definition = definition
-            .inspect_err(
-                |error| tracing::error!(name, %error, "invalid stored CRD; its resource is not served"),
-            )
-            .ok()?;
+
+        let definition = match define_stored(&serde_json::json!({"spec": effective}), text) {
+            Ok(definition) => definition,
+            Err(error) => {
+                tracing::error!(name, %error, "invalid stored CRD; its resource is not served");
+                return None;
+            }
+        };
         let cached = cache_resource(&definition);
         let conversion = Arc::new(Conversion::of(&effective["conversion"]));
         Some(Crd { name: name.into(), definition, since: revision, terminating, conversion, cached, digest })
@@ -82,9 +84,10 @@ impl Crd {
 }
 
 /// Whether a condition of a CRD is true.
-pub fn is_condition_true(definition: &Value, condition: &str) -> bool {
-    let conditions = definition.array_at("/status/conditions").iter();
-    conditions.filter(|entry| entry["type"] == condition).any(|entry| entry["status"] == "True")
+pub fn is_condition_true(crd: &Value, condition: &str) -> bool {
+    crd.array_at("/status/conditions")
+        .iter()
+        .any(|entry| entry["type"] == condition && entry["status"] == "True")
 }
 
 fn digest(value: &Value) -> [u8; 32] {
@@ -96,17 +99,16 @@ fn digest(value: &Value) -> [u8; 32] {
 
 fn cache_resource(definition: &Definition) -> Arc<Resource> {
     let stored = &definition.storage().resource;
-    let all = definition.versions.iter().flat_map(|version| &version.resource.selectable);
-    let known = |field: &&SelectableField| !stored.selectable.iter().any(|known| known.field == field.field);
     let mut extra_fields: Vec<SelectableField> = Vec::new();
-    for field in all.filter(known) {
-        if !extra_fields.iter().any(|known| known.field == field.field) {
+    for field in definition.versions.iter().flat_map(|version| &version.resource.selectable) {
+        if !stored.selectable.iter().chain(&extra_fields).any(|known| known.field == field.field) {
             extra_fields.push(field.clone());
         }
     }
     if extra_fields.is_empty() {
         return stored.clone();
     }
+
     let mut resource = Resource::clone(stored);
     resource.selectable.extend(extra_fields);
     Arc::new(resource)
@@ -136,9 +138,10 @@ impl Conversion {
         if conversion["strategy"] != "Webhook" {
             return Conversion::Rename;
         }
+
         let webhook = &conversion["webhook"];
-        let versions = webhook["conversionReviewVersions"].as_array();
-        let review = versions.into_iter().flatten().find_map(|version| match version.as_str()? {
+        let versions = webhook.array_field("conversionReviewVersions");
+        let review = versions.iter().find_map(|version| match version.as_str()? {
             "v1" => Some("apiextensions.k8s.io/v1"),
             "v1beta1" => Some("apiextensions.k8s.io/v1beta1"),
             _ => None,

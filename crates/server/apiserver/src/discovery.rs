@@ -115,18 +115,29 @@ fn as_group(item: &Value) -> Value {
 }
 
 fn root_paths(core: &[GroupDiscovery], named: &[GroupDiscovery]) -> Value {
-    let mut paths: Vec<String> =
-        ["/.well-known/openid-configuration", "/api", "/apis", "/healthz", "/livez", "/metrics"]
-            .map(str::to_owned)
-            .into();
-    paths.push("/metrics/slis".to_owned());
-    paths.extend(["/openapi/v2", "/openapi/v3", "/openid/v1/jwks", "/readyz", "/version"].map(str::to_owned));
+    const FIXED_PATHS: [&str; 12] = [
+        "/.well-known/openid-configuration",
+        "/api",
+        "/apis",
+        "/healthz",
+        "/livez",
+        "/metrics",
+        "/metrics/slis",
+        "/openapi/v2",
+        "/openapi/v3",
+        "/openid/v1/jwks",
+        "/readyz",
+        "/version",
+    ];
+
+    let mut paths = Vec::from(FIXED_PATHS.map(str::to_owned));
     paths.extend(core.iter().flat_map(GroupDiscovery::versions).map(|version| format!("/api/{version}")));
     for discovery in named {
         let name = discovery.group.str_field("name");
         paths.push(format!("/apis/{name}"));
         paths.extend(discovery.versions().map(|version| format!("/apis/{name}/{version}")));
     }
+
     paths.stable_sort();
     json!({"paths": paths})
 }
@@ -169,6 +180,7 @@ fn subresources(resource: &Resource) -> Vec<Subresource<'_>> {
             verbs: sub.verbs,
         })
         .collect();
+
     if resource.subresources.scale.is_some() {
         subs.push(Subresource {
             name: "scale",
@@ -187,6 +199,7 @@ fn subresources(resource: &Resource) -> Vec<Subresource<'_>> {
             verbs: Verbs::GET_PATCH_UPDATE,
         });
     }
+
     subs.stable_sort_by_key(|sub| sub.name);
     subs
 }
@@ -206,6 +219,7 @@ fn storage_version_hash(group: &ApiGroup<'_>, resource: &Resource) -> String {
         (None, Some(stored)) => (&*stored.group, &*stored.version),
         (None, None) => (&*resource.group, &*resource.version),
     };
+
     let kind = format!("{group}/{version}/{}", resource.kind);
     STANDARD.encode(&ring::digest::digest(&ring::digest::SHA256, kind.as_bytes()).as_ref()[..8])
 }
@@ -227,16 +241,12 @@ fn resource_list(group: &ApiGroup<'_>, version: &str) -> Value {
             "name": resource.plural, "singularName": resource.singular, "namespaced": resource.namespaced(),
             "kind": resource.kind, "verbs": resource_verbs(resource),
         });
-        if !resource.short_names.is_empty() {
-            entry["shortNames"] = as_strs(&resource.short_names).into();
-        }
-        if !resource.categories.is_empty() {
-            entry["categories"] = as_strs(&resource.categories).into();
-        }
+        add_short_names_and_categories(&mut entry, resource);
         if resource.storage == Storage::Stored {
             entry["storageVersionHash"] = storage_version_hash(group, resource).into();
         }
         list.push(entry);
+
         for sub in subresources(resource) {
             let mut entry = json!({
                 "name": format!("{}/{}", resource.plural, sub.name), "singularName": "",
@@ -249,11 +259,21 @@ fn resource_list(group: &ApiGroup<'_>, version: &str) -> Value {
             list.push(entry);
         }
     }
+
     let mut document = json!({"kind": "APIResourceList", "groupVersion": name, "resources": list});
     if !group.name.is_empty() {
         document["apiVersion"] = "v1".into();
     }
     document
+}
+
+fn add_short_names_and_categories(entry: &mut Value, resource: &Resource) {
+    if !resource.short_names.is_empty() {
+        entry["shortNames"] = as_strs(&resource.short_names).into();
+    }
+    if !resource.categories.is_empty() {
+        entry["categories"] = as_strs(&resource.categories).into();
+    }
 }
 
 /// A version of this server's own in aggregated discovery.
@@ -276,6 +296,8 @@ fn all_aggregated(groups: &[GroupDiscovery]) -> TaggedDocument {
     let head = json!({
         "kind": "APIGroupDiscoveryList", "apiVersion": "apidiscovery.k8s.io/v2", "metadata": {},
     });
+
+    // The groups are already encoded, so they are spliced in before the closing brace.
     let mut document = head.to_string();
     document.pop();
     document.push_str(&format!(",\"items\":[{}]}}", items.join(",")));
@@ -292,12 +314,8 @@ fn aggregated_resource(resource: &Resource) -> Value {
         "singularResource": resource.singular,
         "verbs": resource_verbs(resource),
     });
-    if !resource.short_names.is_empty() {
-        entry["shortNames"] = as_strs(&resource.short_names).into();
-    }
-    if !resource.categories.is_empty() {
-        entry["categories"] = as_strs(&resource.categories).into();
-    }
+    add_short_names_and_categories(&mut entry, resource);
+
     let subs: Vec<Value> = subresources(resource)
         .into_iter()
         .map(|sub| {

@@ -32,6 +32,7 @@ pub(crate) fn plan(config: &Config, services: &[&Value], slices: &[&Value]) -> P
     if addresses.is_empty() || !config.dns_service {
         return Plan { delete: !addresses.is_empty() && stored.is_some(), wanted: None };
     }
+
     let mut others = services.iter().copied().filter(|service| !is_named(service));
     if let Some(other) = others.find(|service| cluster_ips(service).iter().any(|ip| addresses.contains(ip))) {
         let namespace = meta::namespace(other);
@@ -41,11 +42,15 @@ pub(crate) fn plan(config: &Config, services: &[&Value], slices: &[&Value]) -> P
         );
         return Plan { delete: false, wanted: None };
     }
-    let ranges =
-        || [Some(&config.service_cidr), config.secondary_service_cidr.as_ref()].into_iter().flatten();
-    let can_create = addresses.iter().all(|address| ranges().any(|range| range.contains(*address)));
+
+    let can_create = addresses.iter().all(|address| is_in_service_range(config, *address));
     let has_moved = stored.is_some_and(|service| cluster_ips(service) != *addresses);
     Plan { delete: has_moved && can_create, wanted: Some(service(addresses)) }
+}
+
+fn is_in_service_range(config: &Config, address: IpAddr) -> bool {
+    config.service_cidr.contains(address)
+        || config.secondary_service_cidr.is_some_and(|range| range.contains(address))
 }
 
 /// Whether the Service is as a server created it, and so not that of another DNS server.

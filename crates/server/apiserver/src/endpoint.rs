@@ -121,19 +121,27 @@ struct Location {
 }
 
 fn parse_location(client_config: &Value) -> Result<Location, ClientConfigError> {
-    if let Some(url) = client_config["url"].as_str() {
-        let uri = url.parse::<http::Uri>().map_err(|error| ClientConfigError::InvalidUrl {
-            url: url.to_owned(),
-            message: error.to_string(),
-        })?;
-        let authority = uri.authority().ok_or_else(|| ClientConfigError::NoHost { url: url.to_owned() })?;
-        // An IPv6 address has brackets in a URL and nowhere else.
-        let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
-        let target = Target::Url { host, port: authority.port_u16().unwrap_or(443) };
-        let path = if url.ends_with('/') || uri.path() != "/" { uri.path() } else { "" };
-        return Ok(Location { target, authority: authority.as_str().to_owned(), path: path.to_owned() });
+    match client_config["url"].as_str() {
+        Some(url) => parse_url(url),
+        None => parse_service_reference(&client_config["service"]),
     }
-    let service = &client_config["service"];
+}
+
+fn parse_url(url: &str) -> Result<Location, ClientConfigError> {
+    let uri = url
+        .parse::<http::Uri>()
+        .map_err(|error| ClientConfigError::InvalidUrl { url: url.to_owned(), message: error.to_string() })?;
+    let authority = uri.authority().ok_or_else(|| ClientConfigError::NoHost { url: url.to_owned() })?;
+
+    // An IPv6 address has brackets in a URL and nowhere else.
+    let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
+    let target = Target::Url { host, port: authority.port_u16().unwrap_or(443) };
+    // `Uri` reports a missing path as `/`.
+    let path = if url.ends_with('/') || uri.path() != "/" { uri.path() } else { "" };
+    Ok(Location { target, authority: authority.as_str().to_owned(), path: path.to_owned() })
+}
+
+fn parse_service_reference(service: &Value) -> Result<Location, ClientConfigError> {
     let port = service["port"].as_u64().unwrap_or(443);
     let port = u16::try_from(port).map_err(|_| ClientConfigError::InvalidPort(port))?;
     let namespace = service.str_field("namespace").to_owned();
@@ -141,6 +149,7 @@ fn parse_location(client_config: &Value) -> Result<Location, ClientConfigError> 
     if namespace.is_empty() || name.is_empty() {
         return Err(ClientConfigError::NoTarget);
     }
+
     let path = service.str_field("path").trim_start_matches('/');
     let authority = format!("{name}.{namespace}.svc:{port}");
     Ok(Location { target: Target::Service { namespace, name, port }, authority, path: format!("/{path}") })

@@ -1,6 +1,6 @@
-//! Reads objects that a stock kube-apiserver wrote to etcd, in protobuf or in JSON with another field order.
+//! Reads objects that an upstream kube-apiserver wrote to etcd, in protobuf or in JSON with another field order.
 //!
-//! They are translated on read and stored in our format on their next write; the stock server reads both. Values that
+//! They are translated on read and stored in our format on their next write; the upstream server reads both. Values that
 //! it encrypted at rest must be decrypted first.
 
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use crate::catalog::Catalog;
 use crate::decode::{apply_defaults, must_be_object, normalize_and_check, prune_unknown};
 use crate::storage_keys::{self, prefix_of, prefix_splits};
 
-/// The prefix of values that a stock API server encrypted at rest.
+/// The prefix of values that an upstream API server encrypted at rest.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 
 /// Why a stored value cannot be translated.
@@ -39,7 +39,7 @@ enum TranslationError {
     KeyMismatch,
 }
 
-/// Translates values written by a stock API server into our stored format.
+/// Translates values written by an upstream API server into our stored format.
 #[derive(Debug)]
 pub struct Foreign {
     catalog: Catalog,
@@ -77,6 +77,7 @@ impl Foreign {
         if value.starts_with(ENCRYPTED) {
             return Err(TranslationError::Encrypted);
         }
+
         // Only the group of a custom resource puts a dot into an unknown prefix.
         let is_custom = || prefix_splits(key).next().is_some_and(|(prefix, _)| prefix.contains('.'));
         let translated = match prefix_splits(key).find_map(|(prefix, _)| self.resources.get(prefix)) {
@@ -105,8 +106,9 @@ impl Foreign {
             add_dual_stack_fields(&mut object);
         }
         object["apiVersion"] = stored.api_version().into();
+
         let (mut object, _) = prune_unknown(stored, object)?;
-        // The stock server also applies defaults on read.
+        // The upstream server also applies defaults on read.
         apply_defaults(stored, &mut object);
         encode::stored(&normalize_and_check(stored, object)?).map_err(ApiError::internal)
     }
@@ -116,6 +118,7 @@ impl Foreign {
         let (group, version) = version.split_once('/').unwrap_or(("", version));
         let resource = self.catalog.find(group, version, &stored.plural);
         let resource = resource.map_or(stored, |resource| &**resource);
+
         let mut object = api_protobuf::decode_object(bytes, resource)?;
         if let Some(view) = &resource.view_of {
             (view.to_stored)(&mut object);
@@ -124,7 +127,7 @@ impl Foreign {
     }
 }
 
-/// A Service that was last written before Kubernetes 1.20 has only `clusterIP`. The stock server completes it on read.
+/// A Service that was last written before Kubernetes 1.20 has only `clusterIP`. The upstream server completes it on read.
 fn add_dual_stack_fields(service: &mut Value) {
     let Some(spec) = service.get_mut("spec").and_then(Value::as_object_mut) else { return };
     let address = spec.get("clusterIP").and_then(Value::as_str).unwrap_or_default().to_owned();
@@ -153,10 +156,12 @@ fn check_identity(key: &str, value: Bytes) -> Result<Bytes, TranslationError> {
         #[serde(default)]
         namespace: String,
     }
+
     let text = std::str::from_utf8(&value)?;
     // serde's own message may quote the value.
     let Object { metadata } =
         serde_json::from_str(text).map_err(|error| TranslationError::NoName { column: error.column() })?;
+
     let prefix = key.strip_suffix(&storage_keys::key(&metadata.namespace, &metadata.name));
     if prefix.is_some_and(|prefix| prefix.ends_with('/')) {
         return Ok(value);
@@ -177,6 +182,7 @@ fn convert_v1beta1_crd(spec: &mut Value) {
         ("selectableFields", "selectableFields"),
     ];
     let common = common.map(|(old_name, new_name)| (new_name, fields.remove(old_name)));
+
     let versions = fields.get_mut("versions").and_then(Value::as_array_mut);
     for version in versions.into_iter().flatten().filter_map(Value::as_object_mut) {
         for (field, value) in &common {
@@ -189,20 +195,26 @@ fn convert_v1beta1_crd(spec: &mut Value) {
             rename_field(column, "JSONPath", "jsonPath");
         }
     }
-    if let Some(conversion) = fields.get_mut("conversion").and_then(Value::as_object_mut) {
-        let mut webhook = Map::new();
-        let review_versions = conversion.remove("conversionReviewVersions");
-        if let Some(client_config) = conversion.remove("webhookClientConfig") {
-            webhook.insert("clientConfig".to_owned(), client_config);
-            if let Some(versions) = review_versions {
-                webhook.insert("conversionReviewVersions".to_owned(), versions);
-            }
-            conversion.insert("webhook".to_owned(), webhook.into());
-        }
+
+    if let Some(Value::Object(conversion)) = fields.get_mut("conversion") {
+        nest_webhook_fields(conversion);
     }
+
     if fields.get("preserveUnknownFields") == Some(&Value::Bool(false)) {
         fields.remove("preserveUnknownFields");
     }
+}
+
+fn nest_webhook_fields(conversion: &mut Map<String, Value>) {
+    let review_versions = conversion.remove("conversionReviewVersions");
+    let Some(client_config) = conversion.remove("webhookClientConfig") else { return };
+
+    let mut webhook = Map::new();
+    webhook.insert("clientConfig".to_owned(), client_config);
+    if let Some(versions) = review_versions {
+        webhook.insert("conversionReviewVersions".to_owned(), versions);
+    }
+    conversion.insert("webhook".to_owned(), webhook.into());
 }
 
 fn rename_field(fields: &mut Map<String, Value>, old_name: &str, new_name: &str) {

@@ -52,6 +52,7 @@ impl ClusterGate {
         let GateConfig { clock, entropy, tokens, limits } = config;
         let authorizer =
             Arc::new(Authorizer::with_chain(lookup.clone(), methods.sign_in.authorizers.clone()));
+
         methods.sign_in.authentication.start();
         let authenticator = Authenticator {
             lookup: lookup.clone(),
@@ -60,6 +61,7 @@ impl ClusterGate {
             methods,
             used: UsedSecrets::default(),
         };
+
         ClusterGate {
             authenticator,
             admission: Admission { lookup, authorizer: authorizer.clone(), entropy, clock, settings },

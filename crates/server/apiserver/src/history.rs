@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use store::Store;
 
 /// The queries that may run or wait before each user is held to a share. `skiff why` sends eight at once.
-pub(crate) const PLACES: usize = 64;
+pub(crate) const QUEUE_CAPACITY: usize = 64;
 
 /// A committed write. Objects are in stored form.
 #[derive(Clone, Debug)]

@@ -42,10 +42,12 @@ pub(crate) async fn serve(
     if parts.method != Method::POST {
         return Err(ApiError::method_not_allowed());
     }
+
     let body = tokio::time::timeout(BODY_TIMEOUT, decode::read(&parts.headers, body, MAX_BODY_BYTES)).await;
     let body = body.map_err(|_| ApiError::timeout("timed out reading the request body", 1))??;
     let operation = parts.uri.path().strip_prefix(JOIN_PATH).unwrap_or_default();
     let result = handler.handle(client, operation, &body.bytes).await?;
+
     let mut response = encode::text_response(StatusCode::OK, result.to_string());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));

@@ -105,15 +105,22 @@ impl Kubelets for TlsKubelets {
     ) -> Result<Exchanged, KubeletError> {
         let failed = |why: &dyn std::fmt::Display| KubeletError(why.to_string());
         let name = ServerName::try_from(kubelet.node.clone()).map_err(|error| failed(&error))?;
+
         let to = Destination::Kubelet { node: kubelet.node.clone(), address: kubelet.socket() };
         let stream = egress.dial(&to).await.map_err(|error| failed(&error))?;
         let tls = self.tls.read().clone();
         let stream = handshake(stream, tls, name).await.map_err(|error| failed(&error))?;
+
         // A node may have obtained this DNS name before the node of that name joined.
-        let subject = stream.get_ref().1.peer_certificates().and_then(|chain| subject_node(chain.first()?));
-        if let Some(other) = subject.filter(|subject| self.verifies && *subject != kubelet.node) {
+        let (_, session) = stream.get_ref();
+        if self.verifies
+            && let Some([certificate, ..]) = session.peer_certificates()
+            && let Some(other) = subject_node(certificate)
+            && other != kubelet.node
+        {
             return Err(KubeletError(format!("the serving certificate was issued to node {other:?}")));
         }
+
         exchange(Box::new(stream), request, RESPONSE_TIMEOUT).await.map_err(|error| failed(&error))
     }
 

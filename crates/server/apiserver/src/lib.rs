@@ -85,7 +85,7 @@ pub use server::{ApiServer, Dependencies};
 
 /// Decodes the JSON of a static pod as this server decodes a request. An error names the field.
 pub fn normalize_pod(json: &str) -> Result<serde_json::Value, String> {
-    let pods = api_catalog::catalog().get("", "v1", "pods").expect("pods are built in");
+    let pods = pod_resource();
     let decoded = api_machinery::decode::json(json.as_bytes(), Some(pods.schema.view()))
         .map_err(|error| error.to_string())?;
     let (pod, _) = decode::unmarshal_typed(pods, decoded.value, None).map_err(|error| error.to_string())?;
@@ -94,17 +94,18 @@ pub fn normalize_pod(json: &str) -> Result<serde_json::Value, String> {
 
 /// Gives a pod the defaults that it would get from this server, for the kubelet's static pods.
 pub fn default_pod(pod: &mut serde_json::Value) {
-    let pods = api_catalog::catalog().get("", "v1", "pods").expect("pods are built in");
-    decode::apply_defaults(pods, pod);
+    decode::apply_defaults(pod_resource(), pod);
     api_catalog::default_pod_level_resources(pod);
 }
 
 /// Validates a static pod as this server would validate its creation.
 pub fn validate_pod(mut pod: serde_json::Value) -> Result<(), String> {
     use api_machinery::{field::Errors, meta, status::ApiError};
-    let pods = api_catalog::catalog().get("", "v1", "pods").expect("pods are built in");
-    let mut errors = Errors::new();
+
+    let pods = pod_resource();
     decode::apply_defaults(pods, &mut pod);
+
+    let mut errors = Errors::new();
     meta::validate_meta(&pod, true, pods.rules.name, &mut errors);
     (pods.rules.validate)(&pod, &mut errors);
     (pods.rules.validate_create)(&pod, &mut errors);
@@ -113,4 +114,8 @@ pub fn validate_pod(mut pod: serde_json::Value) -> Result<(), String> {
     } else {
         Err(ApiError::invalid("", "Pod", meta::name(&pod), errors).to_string())
     }
+}
+
+fn pod_resource() -> &'static api_machinery::resource::Resource {
+    api_catalog::catalog().get("", "v1", "pods").expect("pods are built in")
 }

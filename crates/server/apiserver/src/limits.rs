@@ -70,7 +70,9 @@ impl Drop for UserPermit {
     fn drop(&mut self) {
         let mut counts = self.counts.lock();
         counts.total -= 1;
-        if let Some((user, held)) = counts.by_user.remove_entry(&self.user).filter(|(_, held)| *held > 1) {
+        if let Some((user, held)) = counts.by_user.remove_entry(&self.user)
+            && held > 1
+        {
             counts.by_user.insert(user, held - 1);
         }
     }
@@ -150,14 +152,13 @@ impl FlowControl {
 
     /// The read-only and the mutating requests of users that execute, and then those that wait.
     pub(crate) fn requests(&self) -> [[u32; 2]; 2] {
-        let read_only = self.readonly.requests();
-        let mutating = self.mutating.requests();
-        [0, 1].map(|phase| [read_only[phase], mutating[phase]])
+        let [reads_executing, reads_waiting] = self.readonly.requests();
+        let [writes_executing, writes_waiting] = self.mutating.requests();
+        [[reads_executing, writes_executing], [reads_waiting, writes_waiting]]
     }
 
     fn limiter(&self, user: &UserInfo, info: &RequestInfo) -> &InflightLimiter {
-        let node = user.in_group(NODES_GROUP);
-        if node && info.resource == "leases" && info.namespace == NODE_LEASE_NAMESPACE {
+        if user.in_group(NODES_GROUP) && info.resource == "leases" && info.namespace == NODE_LEASE_NAMESPACE {
             return &self.leases;
         }
         if is_system(user) {

@@ -16,24 +16,39 @@ pub fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
     CONTAINERS.into_iter().flat_map(|field| spec(pod).array_field(field))
 }
 
-/// Names at one of `environment` pointers in containers, at one of `volumes` pointers in volumes, or at `projected` in
-/// the sources of projected volumes.
-fn referenced_names<'a>(
-    pod: &'a Value,
-    environment: [&str; 2],
-    volumes: &[&str],
-    projected: &str,
-) -> Vec<&'a str> {
+/// Where a pod names objects of one kind, as JSON pointers into the items of its lists.
+struct NamePointers {
+    env: &'static str,
+    env_from: &'static str,
+    volumes: &'static [&'static str],
+    projected_source: &'static str,
+}
+
+const SECRET_NAMES: NamePointers = NamePointers {
+    env: "/valueFrom/secretKeyRef/name",
+    env_from: "/secretRef/name",
+    volumes: &SECRET_VOLUMES,
+    projected_source: "/secret/name",
+};
+const CONFIG_MAP_NAMES: NamePointers = NamePointers {
+    env: "/valueFrom/configMapKeyRef/name",
+    env_from: "/configMapRef/name",
+    volumes: &["/configMap/name"],
+    projected_source: "/configMap/name",
+};
+
+fn referenced_names<'a>(pod: &'a Value, pointers: &NamePointers) -> Vec<&'a str> {
     let mut found = Vec::new();
     for container in containers(pod) {
-        found.extend(container.array_field("env").iter().map(|variable| variable.str_at(environment[0])));
-        found.extend(container.array_field("envFrom").iter().map(|source| source.str_at(environment[1])));
+        found.extend(container.array_field("env").iter().map(|variable| variable.str_at(pointers.env)));
+        found.extend(container.array_field("envFrom").iter().map(|source| source.str_at(pointers.env_from)));
     }
     for volume in pod.array_at("/spec/volumes") {
-        found.extend(volumes.iter().map(|pointer| volume.str_at(pointer)));
+        found.extend(pointers.volumes.iter().map(|pointer| volume.str_at(pointer)));
         let sources = volume.array_at("/projected/sources").iter();
-        found.extend(sources.map(|source| source.str_at(projected)));
+        found.extend(sources.map(|source| source.str_at(pointers.projected_source)));
     }
+
     found.retain(|name| !name.is_empty());
     found
 }
@@ -52,16 +67,14 @@ const SECRET_VOLUMES: [&str; 10] = [
 ];
 
 pub fn secrets(pod: &Value) -> Vec<&str> {
-    let environment = ["/valueFrom/secretKeyRef/name", "/secretRef/name"];
-    let mut found = referenced_names(pod, environment, &SECRET_VOLUMES, "/secret/name");
+    let mut found = referenced_names(pod, &SECRET_NAMES);
     found.extend(pod.array_at("/spec/imagePullSecrets").iter().map(|secret| secret.str_field("name")));
     found.retain(|name| !name.is_empty());
     found
 }
 
 pub fn config_maps(pod: &Value) -> Vec<&str> {
-    let environment = ["/valueFrom/configMapKeyRef/name", "/configMapRef/name"];
-    referenced_names(pod, environment, &["/configMap/name"], "/configMap/name")
+    referenced_names(pod, &CONFIG_MAP_NAMES)
 }
 
 /// The PVCs that a pod uses, including those of its ephemeral volumes.

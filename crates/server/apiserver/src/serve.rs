@@ -32,10 +32,9 @@ use crate::authn::PeerCertificate;
 use crate::config::{Config, Serving};
 use crate::handshakes::HandshakeQueue;
 use crate::server::ApiServer;
+use crate::tls::{CurrentTls, Peer, Tls, TlsError};
 use crate::types::{Body, BoxError, LocalConnection, PeerAddress};
 use crate::unread_body;
-
-use crate::tls::{CurrentTls, Peer, Tls, TlsError};
 
 /// Connections on which no request has authenticated yet, besides one for each node that exists at start.
 const MAX_UNAUTHENTICATED: usize = 1024;
@@ -81,8 +80,10 @@ pub async fn listen_reloading(
     let handshakes = HandshakeQueue::new();
     let mut connections = JoinSet::new();
     let mut stopping = pin!(wait_for_shutdown(&server, shutdown));
+    // Not the caller's token: connections keep serving during the shutdown delay.
     let shutdown = CancellationToken::new();
     let mut restricted = None;
+
     loop {
         let (stream, address, slot) = tokio::select! {
             biased;
@@ -90,6 +91,7 @@ pub async fn listen_reloading(
             accepted = limit.accept(&listener) => accepted,
         };
         while connections.try_join_next().is_some() {}
+
         let tls = match apply_tls_settings(&server.config().serving, current_tls(), &mut restricted) {
             Ok(tls) => tls,
             Err(error) => {
@@ -109,9 +111,14 @@ pub async fn listen_reloading(
         };
         connections.spawn(slot.run(connection.serve(stream)));
     }
+
     shutdown.cancel();
     drop(listener);
     server.end_watches();
+    drain_connections(connections).await;
+}
+
+async fn drain_connections(mut connections: JoinSet<Option<()>>) {
     let drained =
         tokio::time::timeout(DRAIN_TIMEOUT, async { while connections.join_next().await.is_some() {} }).await;
     if drained.is_err() {
@@ -129,6 +136,7 @@ fn connection_limit(config: &Config, nodes: usize) -> FairConnectionLimit {
     let wanted = config.max_connections.min(affordable);
     let files = raise_open_file_limit(wanted as u64 + RESERVED_FILES);
     let total = wanted.min((files - RESERVED_FILES.min(files / 4)) as usize);
+
     if total < wanted.min(2 * MAX_UNAUTHENTICATED) {
         tracing::warn!(
             files,
@@ -155,11 +163,12 @@ fn apply_tls_settings(
     current: Tls,
     last: &mut Option<(Tls, Tls)>,
 ) -> Result<Tls, TlsError> {
-    if let Some((_, result)) =
-        last.as_ref().filter(|(source, _)| Arc::ptr_eq(&source.config, &current.config))
+    if let Some((source, result)) = last
+        && Arc::ptr_eq(&source.config, &current.config)
     {
         return Ok(result.clone());
     }
+
     let result = current.restricted(&serving.tls, serving.only_http1)?;
     *last = Some((current, result.clone()));
     Ok(result)
@@ -184,6 +193,7 @@ impl Connection {
             tracing::debug!(%error, %address, "failed to set TCP_NODELAY");
         }
         let local = stream.local_addr().is_ok_and(|own| own.ip() == address.ip() || own.ip().is_loopback());
+
         let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.handshake(stream));
         let stream = match self.shutdown.run_until_cancelled(handshake).await {
             None => return,
@@ -191,6 +201,7 @@ impl Connection {
             Some(Ok(Err(error))) => return tracing::debug!(%error, %address, "TLS handshake failed"),
             Some(Err(_)) => return tracing::debug!(%address, "TLS handshake timed out"),
         };
+
         let client = Peer::of(&stream, self.current_tls.clone(), self.server.clock().now());
         let http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
         let account = self.server.connection_account();
@@ -299,6 +310,7 @@ impl Service<Request<Incoming>> for Handler {
         let (body, unread) = unread_body::track(&parts, body);
         let reply = self.server.handle(Request::from_parts(parts, body));
         let directives = self.server.config().serving.strict_transport_security.clone();
+
         Box::pin(async move {
             let mut response = reply.await.map(ResponseBody);
             if let Some(unread) = unread {

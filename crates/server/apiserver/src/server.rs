@@ -78,6 +78,7 @@ impl ApiServer {
         let telemetry =
             Telemetry::start(config.audit.as_ref(), config.tracing.as_ref(), &instance, &clock, &entropy);
         let telemetry = telemetry.map_err(|error| StartError::Audit(format!("{error:#}")))?;
+
         let cache = Cache::load(store.clone(), catalog, config.stale_reads_without_quorum).await?;
         let routes = Arc::new(Routes::new(
             config.egress,
@@ -93,10 +94,12 @@ impl ApiServer {
             // A server that pods reach at a loopback address only has its node there too.
             allow_loopback: config.loopback_kubelets || config.advertise_address.is_loopback(),
         };
+
         let gate = gate(cache.clone());
         let registry = build_registry(&config, store, cache, gate, routes, clock, entropy);
         let handler = Arc::new(build_handler(&config, telemetry, Arc::new(registry), Arc::new(kubelets)));
         handler.enable_aggregated_webhooks();
+
         let server = Arc::new(ApiServer { config, handler });
         server.start_controllers().await?;
         server.handler.lifecycle.set_ready(true);
@@ -107,11 +110,14 @@ impl ApiServer {
         let config = &self.config;
         let RequestHandler { registry, lifecycle, aggregation, backends, gate, .. } = &*self.handler;
         let Registry { backend, cache, clock, allocator, .. } = &**registry;
+
+        // Bootstrapping writes through the whole server, so the watch cache must follow the store first.
         lifecycle.tasks.spawn_boxed(cache.clone().follow(lifecycle.shutdown.clone()));
         lifecycle.spawn_until_shutdown(registry.memory.outbox.clone().evict_stalled());
         if let Some(history) = registry.history.clone() {
             lifecycle.spawn_until_shutdown(history.run(backend.store.clone()));
         }
+
         let client = self.client(loopback::identity());
         let context = ControllerContext {
             client,
@@ -129,6 +135,7 @@ impl ApiServer {
                 EndpointReconciler::new(bootstrap, config.advertise_address, config.port)?.run(),
             );
         }
+
         lifecycle.tasks.spawn_boxed(compact_periodically(
             backend.store.clone(),
             config.compact_every,
@@ -148,6 +155,7 @@ impl ApiServer {
             config.authentication_updates.clone(),
         ));
         lifecycle.spawn_until_shutdown(legacy_token_tracking::run(context, gate.clone()));
+
         Ok(())
     }
 
@@ -258,6 +266,7 @@ fn build_registry(
     let dns_egress = (config.dns_service && config.external_network_policy)
         .then(|| DnsEgressCheck { addresses: config.dns_addresses.clone(), lookup: cache.clone() });
     let admission = Arc::new(AdmissionChain { plugins: gate.clone(), dynamic, dns_egress });
+
     let allocator = Arc::new(ServiceAllocator {
         service_cidr: config.service_cidr,
         secondary_service_cidr: config.secondary_service_cidr,
@@ -269,6 +278,7 @@ fn build_registry(
         entropy: entropy.clone(),
         reserving: Default::default(),
     });
+
     let memory = Arc::new(MemoryBudgets::new(config.memory_limit));
     cache.retention().set_limit(memory.share(8));
     Registry {
@@ -282,7 +292,7 @@ fn build_registry(
         sections: Default::default(),
         memory,
         history: config.history.clone(),
-        history_turns: FairTurns::new("queries of the history", crate::history::PLACES),
+        history_turns: FairTurns::new("queries of the history", crate::history::QUEUE_CAPACITY),
         min_watch_seconds: config.min_watch_seconds,
         clock,
         entropy,
@@ -307,6 +317,7 @@ fn build_handler(
         request_timeout: config.request_timeout,
         lifecycle: lifecycle.clone(),
     });
+
     let non_resource = NonResourceHandler {
         dump: config.dump.clone(),
         cache: cache.clone(),
@@ -322,6 +333,7 @@ fn build_handler(
         },
         advertised: SocketAddr::new(config.advertise_address, config.port),
     };
+
     RequestHandler {
         gate: gate.clone(),
         request_header: config.authentication.request_header.clone(),

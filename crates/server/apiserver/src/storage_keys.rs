@@ -7,19 +7,19 @@ pub const REGISTRY: &str = "/registry/";
 
 /// The key prefix of a resource, with a trailing slash. Upstream omits its own groups and uses some legacy names.
 pub fn prefix_of(group: &str, plural: &str) -> String {
-    let (group, between, name) = match (group, plural) {
-        ("", "endpoints") => ("", "", "services/endpoints"),
-        ("", "nodes") => ("", "", "minions"),
-        ("", "replicationcontrollers") => ("", "", "controllers"),
-        ("", "services") => ("", "", "services/specs"),
-        ("networking.k8s.io", "ingresses") => ("", "", "ingress"),
-        (group, plural) if group.is_empty() || BUILT_IN_GROUPS.contains(&group) => ("", "", plural),
-        (group, plural) => (group, "/", plural),
+    let name = match (group, plural) {
+        ("", "endpoints") => "services/endpoints",
+        ("", "nodes") => "minions",
+        ("", "replicationcontrollers") => "controllers",
+        ("", "services") => "services/specs",
+        ("networking.k8s.io", "ingresses") => "ingress",
+        _ if group.is_empty() || BUILT_IN_GROUPS.contains(&group) => plural,
+        _ => return [REGISTRY, group, "/", plural, "/"].concat(),
     };
-    [REGISTRY, group, between, name, "/"].concat()
+    [REGISTRY, name, "/"].concat()
 }
 
-/// Whether the keys of a custom resource would enclose those of something else: Services and Endpoints, or a stock API
+/// Whether the keys of a custom resource would enclose those of something else: Services and Endpoints, or an upstream API
 /// server's own records. That takes a CRD in a built-in group, since those are left out of keys.
 pub fn is_reserved(group: &str, plural: &str) -> bool {
     BUILT_IN_GROUPS.contains(&group)

@@ -13,7 +13,7 @@ use audit::{Attributes, AuditConfig, Auditor, Level, Record};
 use futures::future::BoxFuture;
 use http::header::{HOST, USER_AGENT};
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, Request, Response};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use jiff::Timestamp;
 use offload::Mutex;
 use serde_json::Value;
@@ -65,8 +65,11 @@ impl Telemetry {
         let tracer = tracing.map(|config| {
             Tracer::start(config, Service::ApiServer, instance, clock.clone(), entropy.clone())
         });
-        let is_enabled = auditor.is_some() || tracer.is_some();
-        Ok(is_enabled.then(|| Telemetry { auditor, tracer, clock: clock.clone(), entropy: entropy.clone() }))
+
+        if auditor.is_none() && tracer.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(Telemetry { auditor, tracer, clock: clock.clone(), entropy: entropy.clone() }))
     }
 
     /// Runs `respond` in the request's scope. In the blocking audit modes the response waits for its event.
@@ -76,9 +79,12 @@ impl Telemetry {
         respond: &dyn Fn(Request<RequestBody>) -> BoxFuture<'static, Response<Body>>,
     ) -> BoxFuture<'static, Response<Body>> {
         let (mut parts, body) = request.into_parts();
-        let given = parts.headers.get(AUDIT_ID).and_then(|id| id.to_str().ok());
-        let given = given.filter(|id| (1..=MAX_ID_BYTES).contains(&id.len()));
-        let id = given.map_or_else(|| self.entropy.uuid(), str::to_owned);
+        let given_id = header_text(&parts.headers, AUDIT_ID);
+        let id = if (1..=MAX_ID_BYTES).contains(&given_id.len()) {
+            given_id.to_owned()
+        } else {
+            self.entropy.uuid()
+        };
         let scope = Arc::new(RequestScope {
             record: self.auditor.clone().map(|auditor| Record::new(auditor, &id, &parts, peer_ip(&parts))),
             tracer: self.tracer.clone().map(|tracer| (tracer, self.clock.now())),
@@ -86,13 +92,16 @@ impl Telemetry {
             impersonator: OnceLock::new(),
             allow_reason: Mutex::default(),
         });
+
         let id = HeaderValue::from_str(&id).expect("it was a header value, or is a UUID");
         // An aggregated API server then logs the same ID.
         parts.headers.insert(AUDIT_ID, id.clone());
+
         let responding = in_scope(scope.clone(), respond(Request::from_parts(parts, body)));
         Box::pin(async move {
             let mut response = responding.await;
             response.headers_mut().insert(AUDIT_ID, id);
+
             let code = response.status().as_u16();
             if let Some(span) = scope.span.get() {
                 span.set_number("http.response.status_code", code.into());
@@ -134,9 +143,8 @@ pub fn inherit_scope<T: 'static>(work: BoxFuture<'static, T>) -> BoxFuture<'stat
 
 /// Calls `update` with the request's audit record, if details of `level` are recorded.
 pub fn audit(level: Level, update: impl FnOnce(&Record)) {
-    let scope = current_scope();
-    if let Some(record) =
-        scope.as_ref().and_then(|scope| scope.record.as_ref()).filter(|record| record.wants(level))
+    if let Some(scope) = current_scope()
+        && let Some(record) = scope.record_at(level)
     {
         update(record);
     }
@@ -144,7 +152,7 @@ pub fn audit(level: Level, update: impl FnOnce(&Record)) {
 
 /// Whether the request's audit record takes details of `level`.
 pub fn audits_at(level: Level) -> bool {
-    current_scope().is_some_and(|scope| scope.record.as_ref().is_some_and(|record| record.wants(level)))
+    current_scope().is_some_and(|scope| scope.record_at(level).is_some())
 }
 
 /// Whether [`annotate`] has an effect, so that callers can skip building a value.
@@ -178,6 +186,11 @@ pub async fn record_authentication(
 }
 
 impl RequestScope {
+    /// The audit record, if it takes details of `level`.
+    fn record_at(&self, level: Level) -> Option<&Record> {
+        self.record.as_ref().filter(|record| record.wants(level))
+    }
+
     async fn begin(
         &self,
         parts: &Parts,
@@ -188,6 +201,7 @@ impl RequestScope {
         if let Some(user) = authenticated {
             self.sample(parts, info, user);
         }
+
         let Some(record) = &self.record else { return Ok(()) };
         let attributes = Attributes {
             verb: &info.verb,
@@ -200,10 +214,13 @@ impl RequestScope {
             name: &info.name,
         };
         record.apply_policy(authenticated.map(audit_user), &attributes);
+
         if authenticated.is_some() && !record.emit_request_received().await {
             return Err(ApiError::internal("failed to store audit event"));
         }
-        if let Some(user) = user.filter(|_| self.impersonator.get().is_some()) {
+        if self.impersonator.get().is_some()
+            && let Some(user) = user
+        {
             record.set_impersonated_user(audit_user(user));
         }
         Ok(())
@@ -211,22 +228,25 @@ impl RequestScope {
 
     fn sample(&self, parts: &Parts, info: &RequestInfo, user: &UserInfo) {
         let Some((tracer, arrival)) = &self.tracer else { return };
-        let header = |name: HeaderName| {
-            parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
-        };
+        let parent = TraceContext::parse(header_text(&parts.headers, TRACEPARENT));
         let is_trusted = TRUSTED_GROUPS.iter().any(|group| user.in_group(group));
-        let Some(span) = tracer.sample(TraceContext::parse(header(TRACEPARENT)), is_trusted, *arrival) else {
+        let Some(span) = tracer.sample(parent, is_trusted, *arrival) else {
             return;
         };
+
         span.set_name(&span_name(parts.method.as_str(), info));
         span.set_text("http.request.method", parts.method.as_str());
         span.set_text("url.path", parts.uri.path());
         span.set_text("http.target", parts.uri.path_and_query().map_or("", |target| target.as_str()));
         span.set_text("client.address", &peer_ip(parts).to_string());
-        span.set_text("user_agent.original", header(USER_AGENT));
-        span.set_text("audit-id", header(AUDIT_ID));
+        span.set_text("user_agent.original", header_text(&parts.headers, USER_AGENT));
+        span.set_text("audit-id", header_text(&parts.headers, AUDIT_ID));
         self.span.get_or_init(|| span);
     }
+}
+
+fn header_text(headers: &HeaderMap, name: HeaderName) -> &str {
+    headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
 /// Upstream's name, such as `GET /api/v1/namespaces/{:namespace}/pods/{:name}`.
@@ -234,6 +254,7 @@ fn span_name(method: &str, info: &RequestInfo) -> String {
     if !info.is_resource {
         return method.to_owned();
     }
+
     let segments = [
         if info.api_group.is_empty() { "api" } else { "apis" },
         info.api_group.as_str(),
@@ -270,7 +291,8 @@ pub fn allowed_because(reason: String) {
 /// Records the result of the request's authorization.
 pub fn record_authorization(result: &Result<Decision, ApiError>) {
     let Some(scope) = current_scope() else { return };
-    let Some(record) = scope.record.as_ref().filter(|record| record.wants(Level::Metadata)) else { return };
+    let Some(record) = scope.record_at(Level::Metadata) else { return };
+
     let allow_reason = std::mem::take(&mut *scope.allow_reason.lock());
     let (decision, reason) = match result {
         Ok(Decision::Allow) => (Some("allow"), allow_reason),
@@ -298,7 +320,9 @@ pub fn request_object(object: &Value, complete: &dyn Fn(&mut Value)) {
 /// Records that the request fails with `error`.
 pub fn record_failure(error: &ApiError) {
     let Some(scope) = current_scope() else { return };
-    if let Some(span) = scope.span.get().filter(|_| error.code() >= 500) {
+    if error.code() >= 500
+        && let Some(span) = scope.span.get()
+    {
         span.set_error(error.message());
     }
     audit(Level::Metadata, |record| record.set_status(&error.to_value()));
@@ -312,11 +336,9 @@ pub fn span(name: &str) -> Option<Span> {
 /// Like [`span`], for a request to another server, which gets the trace context.
 pub fn client_span<B>(request: &mut Request<B>) -> Option<Span> {
     let span = current_scope()?.span.get()?.child(&format!("HTTP {}", request.method()), SpanKind::Client);
-    span.set_text(
-        "server.address",
-        request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default(),
-    );
+    span.set_text("server.address", header_text(request.headers(), HOST));
     span.set_text("url.path", request.uri().path());
+
     let context = HeaderValue::from_str(&span.context().to_string()).expect("it has digits and dashes only");
     request.headers_mut().insert(TRACEPARENT, context);
     Some(span)

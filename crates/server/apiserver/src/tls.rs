@@ -17,7 +17,6 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
-use small_code::CollectBTree;
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 use transport::tls::TlsOptions;
@@ -147,6 +146,7 @@ impl Tls {
             [] => Arc::new(Roots::default()),
             authorities => client_verifier(authorities)?,
         };
+
         let provider = Arc::new(trust::crypto_provider());
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
@@ -154,6 +154,7 @@ impl Tls {
             .with_cert_resolver(trust::single_certificate(chain, key)?);
         config.ignore_client_order = trust::prefers_chacha20();
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+
         let authorities = client_authorities.into();
         let connections = Arc::default();
         Ok(Tls { config: Arc::new(config), clients, authorities, proxies: None, connections })
@@ -187,14 +188,19 @@ impl Tls {
     pub fn users_of_other_cas(&self, relevant: &dyn Fn(&str) -> bool) -> Result<BTreeSet<String>, TlsError> {
         let first = client_verifier(&self.authorities[..1])?;
         let connections = self.connections.lock().clone();
-        let user = |connection: &VerifiedConnection| {
-            let name = connection.certificate.upgrade()?.name().to_owned();
-            (relevant(&name)
+
+        let mut users = BTreeSet::new();
+        for connection in &connections {
+            let Some(certificate) = connection.certificate.upgrade() else { continue };
+            let name = certificate.name();
+            if relevant(name)
                 && !connection.is_accepted_by(&first)
-                && connection.is_accepted_by(&self.clients))
-            .then_some(name)
-        };
-        Ok(connections.iter().filter_map(user).collect_btree())
+                && connection.is_accepted_by(&self.clients)
+            {
+                users.insert(name.to_owned());
+            }
+        }
+        Ok(users)
     }
 
     fn remember(&self, connection: VerifiedConnection) {
@@ -213,7 +219,9 @@ impl Tls {
             .with_cert_resolver(self.config.cert_resolver.clone());
         config.ignore_client_order = trust::prefers_chacha20();
         config.alpn_protocols.clone_from(&self.config.alpn_protocols);
-        config.alpn_protocols.retain(|protocol| !only_http1 || protocol != b"h2");
+        if only_http1 {
+            config.alpn_protocols.retain(|protocol| protocol != b"h2");
+        }
         Ok(Tls { config: Arc::new(config), ..self.clone() })
     }
 }

@@ -30,7 +30,7 @@ pub struct FairTurns {
     /// What the work is, in the plural.
     purpose: &'static str,
     /// Beyond so many requests, which hold seats of flow control while they wait, a user may have a quarter as many.
-    places: usize,
+    capacity: usize,
     users: offload::Mutex<BTreeMap<String, UserQueue>>,
     administrators: AtomicUsize,
     /// Held by the user whose turn it is. Each of the others has one request in its queue.
@@ -47,20 +47,20 @@ struct UserQueue {
 }
 
 /// Counts a request of a user until it is dropped.
-struct Place<'a> {
+struct Ticket<'a> {
     turns: &'a FairTurns,
     user: &'a str,
     first: Arc<Mutex<()>>,
 }
 
 /// Counts a request of an administrator until it is dropped.
-struct AdministratorPlace<'a>(&'a AtomicUsize);
+struct AdministratorTicket<'a>(&'a AtomicUsize);
 
 impl FairTurns {
-    pub fn new(purpose: &'static str, places: usize) -> FairTurns {
+    pub fn new(purpose: &'static str, capacity: usize) -> FairTurns {
         FairTurns {
             purpose,
-            places,
+            capacity,
             users: offload::Mutex::default(),
             administrators: AtomicUsize::new(0),
             current_user: Mutex::default(),
@@ -78,13 +78,13 @@ impl FairTurns {
     ) -> Result<T, ApiError> {
         if user.in_group(MASTERS) {
             self.administrators.fetch_add(1, Ordering::Relaxed);
-            let _place = AdministratorPlace(&self.administrators);
+            let _ticket = AdministratorTicket(&self.administrators);
             let _running = self.running.lock().await;
             return work.await;
         }
 
-        let place = self.take_place(share_holder(user))?;
-        let _turn = self.wait_for_turn(&place).await?;
+        let ticket = self.enqueue(share_holder(user))?;
+        let _turn = self.wait_for_turn(&ticket).await?;
         tokio::select! {
             biased;
             outcome = work => outcome,
@@ -92,22 +92,25 @@ impl FairTurns {
         }
     }
 
-    fn take_place<'a>(&'a self, user: &'a str) -> Result<Place<'a>, ApiError> {
+    fn enqueue<'a>(&'a self, user: &'a str) -> Result<Ticket<'a>, ApiError> {
         let mut users = self.users.lock();
         let total: usize = users.values().map(|queue| queue.requests).sum();
         let own = users.get(user).map_or(0, |queue| queue.requests);
-        if total >= self.places && own >= self.places.div_ceil(4) {
+        if total >= self.capacity && own >= self.capacity.div_ceil(4) {
             return Err(self.refusal("you already have your share of those that wait"));
         }
 
         let queue = users.entry(user.to_owned()).or_default();
         queue.requests += 1;
-        Ok(Place { turns: self, user, first: queue.first.clone() })
+        Ok(Ticket { turns: self, user, first: queue.first.clone() })
     }
 
-    async fn wait_for_turn<'a>(&'a self, place: &'a Place<'_>) -> Result<[MutexGuard<'a, ()>; 3], ApiError> {
+    async fn wait_for_turn<'a>(
+        &'a self,
+        ticket: &'a Ticket<'_>,
+    ) -> Result<[MutexGuard<'a, ()>; 3], ApiError> {
         let waiting =
-            async { [place.first.lock().await, self.current_user.lock().await, self.running.lock().await] };
+            async { [ticket.first.lock().await, self.current_user.lock().await, self.running.lock().await] };
         timeout(WAIT_TIMEOUT, waiting)
             .await
             .map_err(|_| self.refusal("this one did not get its turn in time"))
@@ -140,7 +143,7 @@ impl FairTurns {
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         let mut users = self.turns.users.lock();
         let Some(queue) = users.get_mut(self.user) else { return };
@@ -151,7 +154,7 @@ impl Drop for Place<'_> {
     }
 }
 
-impl Drop for AdministratorPlace<'_> {
+impl Drop for AdministratorTicket<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }

@@ -25,7 +25,7 @@ use crate::kubelets::TlsKubelets;
 use crate::tls::Tls;
 use crate::tokens::Tokens;
 
-/// The program, and its stock flags that are not honoured.
+/// The program, and its upstream flags that are not honoured.
 pub static PROGRAM: Program = Program {
     name: "kube-apiserver",
     table: include_str!("flags.txt"),
@@ -141,6 +141,7 @@ fn service_ranges(ranges: &[Range]) -> Result<(Range, Option<Range>)> {
     if let Some(long) = ranges.iter().find(|range| !range.is_v4() && range.prefix() < 64) {
         bail!("{flag}: shortest allowed prefix length for service CIDR is 64, got {}", long.prefix());
     }
+
     match ranges {
         [] => bail!("{flag} must contain at least one valid cidr"),
         [only] => Ok((*only, None)),
@@ -187,15 +188,21 @@ impl KubeApiserverFlags {
             shared_store: !self.etcd_servers.is_empty(),
             stale_reads_without_quorum: self.stale_reads_without_quorum,
             authentication: Authentication {
-                client_ca: match &self.client_ca_file {
-    Some(path) => read_text("--client-ca-file", path)?,
-    None if self.etcd_servers.is_empty() => String::new(),
-    None => bail!("--etcd-servers requires --client-ca-file, by which the server recognizes its cluster's etcd"),
-},
+                client_ca: self.client_ca()?,
                 request_header: self.request_header()?,
             },
             ..crate::Config::default()
         })
+    }
+
+    fn client_ca(&self) -> Result<String> {
+        match &self.client_ca_file {
+            Some(path) => read_text("--client-ca-file", path),
+            None if self.etcd_servers.is_empty() => Ok(String::new()),
+            None => bail!(
+                "--etcd-servers requires --client-ca-file, by which the server recognizes its cluster's etcd"
+            ),
+        }
     }
 
     /// The files of the serving certificate and of its key, each with the flag that selects it.
@@ -216,6 +223,7 @@ impl KubeApiserverFlags {
             Some(path) => read_certificates("--client-ca-file", path)?,
             None => Vec::new(),
         };
+
         let flags = "--tls-cert-file, --tls-private-key-file, --client-ca-file";
         let tls = Tls::new(chain, key, &clients).context(flags)?;
         match self.request_header()? {
@@ -241,9 +249,10 @@ impl KubeApiserverFlags {
 
     /// The client of kubelets. `pods` is the TLS configuration for proxying to pods.
     pub fn kubelets(&self, pods: rustls::ClientConfig) -> Result<TlsKubelets> {
-        let authorities = self.kubelet_certificate_authority.as_deref();
-        let authorities =
-            authorities.map(|path| read_certificates("--kubelet-certificate-authority", path)).transpose()?;
+        let authorities = match &self.kubelet_certificate_authority {
+            Some(path) => Some(read_certificates("--kubelet-certificate-authority", path)?),
+            None => None,
+        };
         let (Some(chain), Some(key)) = (&self.kubelet_client_certificate, &self.kubelet_client_key) else {
             return TlsKubelets::anonymous(authorities.as_deref(), pods)
                 .context("--kubelet-certificate-authority");

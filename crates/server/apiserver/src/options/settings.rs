@@ -162,6 +162,7 @@ impl ApiserverSettings {
             config.shared_store || !self.etcd_compaction_interval.is_zero(),
             "--etcd-compaction-interval: 0s needs etcd; nothing else would compact the embedded store"
         );
+
         let never_if_zero = |time: Duration| if time.is_zero() { Duration::MAX } else { time };
         Ok(crate::Config {
             event_ttl: never_if_zero(self.event_ttl),
@@ -182,15 +183,12 @@ impl ApiserverSettings {
         let tls =
             TlsOptions::new(self.tls_min_version.as_deref().unwrap_or_default(), &self.tls_cipher_suites);
         let directives = &self.strict_transport_security_directives;
-        let is_valid = |directive: &&String| match directive.trim().strip_prefix("max-age=") {
-            Some(seconds) => seconds.parse::<u64>().is_ok(),
-            None => ["includeSubDomains", "preload"].contains(&directive.trim()),
-        };
         let flag = "--strict-transport-security-directives";
-        if let Some(wrong) = directives.iter().find(|directive| !is_valid(directive)) {
+        if let Some(wrong) = directives.iter().find(|directive| !is_hsts_directive(directive.trim())) {
             return Err(anyhow!("{flag}: {wrong:?} is not max-age=SECONDS, includeSubDomains or preload"));
         }
         let header = (!directives.is_empty()).then(|| directives.join("; ").parse());
+
         Ok(Serving {
             tls: tls.map_err(|problem| anyhow!("--tls-min-version, --tls-cipher-suites: {problem}"))?,
             only_http1: self.disable_http2_serving,
@@ -225,13 +223,13 @@ impl ApiserverSettings {
             self.service_account_max_token_expiration.is_zero() || (3600..=1 << 32).contains(&longest),
             "--service-account-max-token-expiration must be between 1h and 2^32 seconds"
         );
+
         let jwks_uri = self.service_account_jwks_uri.clone().filter(|uri| !uri.is_empty());
-        ensure!(
-            jwks_uri
-                .as_ref()
-                .is_none_or(|uri| uri.starts_with("https://") && uri.parse::<http::Uri>().is_ok()),
-            "--service-account-jwks-uri must be an https URL"
-        );
+        if let Some(uri) = &jwks_uri {
+            let is_https = uri.starts_with("https://") && uri.parse::<http::Uri>().is_ok();
+            ensure!(is_https, "--service-account-jwks-uri must be an https URL");
+        }
+
         let mut keys = Vec::new();
         for path in &self.service_account_key_file {
             let flag = "--service-account-key-file";
@@ -239,6 +237,7 @@ impl ApiserverSettings {
             Tokens::check_keys(&pem).with_context(|| format!("{flag}: {}", path.display()))?;
             keys.push(pem);
         }
+
         Ok(TokenOptions {
             issuers: self.service_account_issuer.clone(),
             audiences: self.api_audiences.clone(),
@@ -262,11 +261,19 @@ impl ApiserverSettings {
     }
 }
 
+fn is_hsts_directive(directive: &str) -> bool {
+    match directive.strip_prefix("max-age=") {
+        Some(seconds) => seconds.parse::<u64>().is_ok(),
+        None => matches!(directive, "includeSubDomains" | "preload"),
+    }
+}
+
 /// Checks `GROUP/VERSION[/RESOURCE][=BOOLEAN]` or `api/LEVEL[=BOOLEAN]` against the built-in APIs.
 fn check_runtime_config(entry: &str) -> Result<()> {
     let (key, value) = entry.split_once('=').unwrap_or((entry, ""));
     let enabled =
         value.is_empty() || field_support::flags::parse_bool(value.trim()).map_err(anyhow::Error::msg)?;
+
     let catalog = Catalog::built_in();
     let serves = |group: &str, version: &str, plural: Option<&str>| {
         catalog.all().any(|api| {
@@ -284,6 +291,7 @@ fn check_runtime_config(entry: &str) -> Result<()> {
         [group, version, plural] => serves(group, version, Some(plural)),
         _ => return Err(anyhow!("expected GROUP/VERSION=true or GROUP/VERSION=false")),
     };
+
     ensure!(served || !enabled, "this API is not implemented; only stable versions are served");
     ensure!(enabled || !served, "built-in APIs cannot be disabled");
     Ok(())

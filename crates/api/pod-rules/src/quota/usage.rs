@@ -124,8 +124,9 @@ pub fn missing_requests<'a>(pod: &Value, required: impl Iterator<Item = &'a str>
         return None;
     }
 
-    let is_cpu_or_memory = |name: &&str| matches!(name.rsplit('.').next(), Some("cpu" | "memory"));
-    let required: BTreeSet<&str> = required.filter(is_cpu_or_memory).collect_btree();
+    // Upstream's `validationSet`.
+    let mandatory = ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
+    let required: BTreeSet<&str> = required.filter(|name| mandatory.contains(name)).collect_btree();
 
     let mut missing: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     let containers = pod.array_at("/spec/containers").iter().chain(pod.array_at("/spec/initContainers"));
@@ -256,5 +257,15 @@ mod tests {
             "gold.storageclass.storage.k8s.io/requests.storage": "2Gi",
         });
         assert_eq!(amounts::write(&of_pvc(&claim)), want);
+    }
+
+    #[test]
+    fn an_extended_resource_is_never_mandatory() {
+        let pod = json!({"spec": {"containers": [{"name": "c"}]}});
+        let limited = ["requests.example.com/gpu.memory", "requests.memory"];
+        assert_eq!(
+            missing_requests(&pod, limited.into_iter()).as_deref(),
+            Some("must specify requests.memory for: c")
+        );
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use api_machinery::field::go_quote;
 use api_machinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Pod, ResourceFieldSelector};
 
@@ -59,26 +60,6 @@ fn format_map(map: Option<&std::collections::BTreeMap<String, String>>) -> Strin
     text
 }
 
-/// A string as Go's `%q` prints it.
-fn go_quote(text: &str) -> String {
-    let mut quoted = String::from("\"");
-    for letter in text.chars() {
-        match letter {
-            '"' => quoted.push_str("\\\""),
-            '\\' => quoted.push_str("\\\\"),
-            '\n' => quoted.push_str("\\n"),
-            '\r' => quoted.push_str("\\r"),
-            '\t' => quoted.push_str("\\t"),
-            control if control.is_control() => {
-                write!(quoted, "\\x{:02x}", u32::from(control)).expect("writing to a string");
-            }
-            plain => quoted.push(plain),
-        }
-    }
-    quoted.push('"');
-    quoted
-}
-
 /// The value of a `resourceFieldRef`. `default_container` applies if the selector names none.
 /// Errors: the container or the resource does not exist.
 pub fn resource_field(
@@ -96,9 +77,13 @@ pub fn resource_field(
     let unsupported = || ConfigError::new(format!("unsupported container resource : {}", selector.resource));
     let (list, resource) = selector.resource.split_once('.').ok_or_else(unsupported)?;
     let resources = container.resources.clone().unwrap_or_default();
+    // A limit of zero is none, as in upstream's `MergeContainerResourceLimits`.
+    let is_limit = |limit: &Quantity| limit.nanos() != 0 || resource.starts_with("hugepages-");
     let amount = match list {
         "limits" => quantity(resources.limits.as_ref(), resource)
+            .filter(is_limit)
             .or_else(|| quantity(spec(source.pod).resources.as_ref()?.limits.as_ref(), resource))
+            .filter(is_limit)
             .or_else(|| node_allocatable(source.node, resource))
             .ok_or_else(unsupported)?,
         "requests" => quantity(resources.requests.as_ref(), resource).unwrap_or(Quantity::ZERO),

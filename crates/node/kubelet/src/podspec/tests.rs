@@ -669,3 +669,11 @@ fn a_binary_secret_is_refused_unless_it_is_overridden() {
     let overridden = env_of(json!({"envFrom": all, "env": [{"name": "nul"}, {"name": "raw", "value": "x"}]}));
     assert_eq!(overridden.expect("none is left")["raw"], "x");
 }
+
+#[test]
+fn a_limit_of_zero_is_shown_as_that_of_the_node() {
+    let source = json!({"resourceFieldRef": {"resource": "limits.memory", "divisor": "1Mi"}});
+    let pod =
+        with(&json!({"env": [{"name": "X", "valueFrom": source}], "resources": {"limits": {"memory": "0"}}}));
+    assert_eq!(env(&pod).expect("it works")["X"], "8192");
+}

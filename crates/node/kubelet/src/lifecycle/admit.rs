@@ -4,6 +4,7 @@ use k8s_openapi::api::core::v1::{Pod, Sysctl};
 
 use super::NodeFacts;
 use crate::pod::spec;
+use crate::podspec::sysctl_name;
 
 /// Namespaced sysctls that cannot affect other pods; upstream's `SafeSysctlAllowlist`.
 const SAFE_SYSCTLS: [&str; 14] = [
@@ -33,14 +34,11 @@ pub(super) fn sysctl_rejection(pod: &Pod, node: &NodeFacts) -> Option<String> {
 }
 
 fn why_forbidden(pod: &Pod, node: &NodeFacts, sysctl: &Sysctl) -> Option<String> {
-    // A name may have slashes in place of dots.
-    let name = sysctl.name.replace('/', ".");
-    let allowed = |pattern: &String| match pattern.strip_suffix('*') {
-        Some(prefix) => name.starts_with(prefix),
-        None => *pattern == name,
-    };
+    let name = sysctl_name(&sysctl.name);
 
-    if !SAFE_SYSCTLS.contains(&name.as_str()) && !node.unsafe_sysctls.iter().any(allowed) {
+    if !SAFE_SYSCTLS.contains(&name.as_str())
+        && !node.unsafe_sysctls.iter().any(|pattern| matches_pattern(pattern, &name))
+    {
         Some(format!("{name:?} not allowlisted"))
     } else if name.starts_with("net.") && spec(pod).host_network == Some(true) {
         Some(format!("{name:?} not allowed with host net enabled"))
@@ -48,5 +46,30 @@ fn why_forbidden(pod: &Pod, node: &NodeFacts, sysctl: &Sysctl) -> Option<String>
         Some(format!("{name:?} not allowed with host ipc enabled"))
     } else {
         None
+    }
+}
+
+/// Patterns are normalised like names, as in upstream's `NewAllowlist`. Those for release 0.3 have a dot for every slash.
+fn matches_pattern(pattern: &str, name: &str) -> bool {
+    let pattern = sysctl_name(pattern);
+    [name, &name.replace('/', ".")].iter().any(|name| match pattern.strip_suffix('*') {
+        Some(prefix) => name.starts_with(prefix),
+        None => pattern == *name,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_sysctl_of_a_vlan_interface_can_be_allowed() {
+        let name = sysctl_name("net/ipv4/conf/eth0.100/rp_filter");
+        for pattern in
+            ["net.ipv4.conf.eth0/100.rp_filter", "net/ipv4/conf/*", "net.ipv4.conf.eth0.100.rp_filter"]
+        {
+            assert!(matches_pattern(pattern, &name), "{pattern}");
+        }
+        assert!(!matches_pattern("net/ipv4/conf/eth0/rp_filter", &name));
     }
 }

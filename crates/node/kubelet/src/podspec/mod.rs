@@ -36,7 +36,7 @@ pub(crate) use resources::{
     NodeResources, OomScope, container_limit, container_resources, cpu_shares, overhead_resources, peak_sum,
     pod_limits, qos_class, quantity, sandbox_resources, total_limit, with_cfs_period,
 };
-pub(crate) use sandbox::{check_hostname_length, sandbox_config};
+pub(crate) use sandbox::{check_hostname_length, sandbox_config, sysctl_name};
 pub(crate) use security::{app_armor_profile, selinux_options};
 pub(crate) use security::{security_context, verify_run_as_non_root};
 pub(crate) use swap::SwapLimit;

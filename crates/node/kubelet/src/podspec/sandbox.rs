@@ -129,7 +129,7 @@ fn linux_sandbox_config(pod: &Pod, cluster: &ClusterFacts) -> LinuxPodSandboxCon
 }
 
 /// Runtimes expect dots as separators. In a name that is separated by slashes, dots and slashes swap places.
-fn sysctl_name(name: &str) -> String {
+pub(crate) fn sysctl_name(name: &str) -> String {
     if name.matches(['.', '/']).next() != Some("/") {
         return name.to_owned();
     }

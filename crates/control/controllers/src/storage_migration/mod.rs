@@ -126,8 +126,7 @@ impl Controller {
             for object in &page.items {
                 match self.rewrite(kind, &object.metadata).await {
                     Ok(()) => {}
-                    // The version is no longer served. The retry discovers the new one.
-                    Err(error) if is_not_found(&error) => return Err(error),
+                    Err(error) if is_retriable(&error) => return Err(error),
                     Err(error) => return Ok(Outcome::Failed(message(&error))),
                 }
             }
@@ -155,5 +154,14 @@ impl Controller {
             Err(error) if is_conflict(&error) || is_object_not_found(&error) => Ok(()),
             Err(error) => Err(error),
         }
+    }
+}
+
+/// Whether a failed rewrite is repeated, and does not fail the migration. Upstream has `isRetriableError`.
+fn is_retriable(error: &kube::Error) -> bool {
+    match error {
+        // After a 404 the version is no longer served, and the retry discovers the new one.
+        kube::Error::Api(status) => matches!(status.code, 404 | 429 | 500 | 503 | 504),
+        _ => true,
     }
 }

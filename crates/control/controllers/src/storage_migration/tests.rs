@@ -45,3 +45,11 @@ fn a_resource_may_come_a_little_later_than_its_migration() {
     assert!(plan::may_appear(&object, time("2026-01-01T00:00:59Z")).is_some());
     assert!(plan::may_appear(&object, time("2026-01-01T00:01:00Z")).is_none());
 }
+
+#[test]
+fn an_overloaded_server_does_not_fail_a_migration() {
+    for (code, expected) in [(429, true), (503, true), (422, false)] {
+        let status = serde_json::from_value(serde_json::json!({"code": code})).expect("a Status");
+        assert_eq!(super::is_retriable(&kube::Error::Api(status)), expected, "{code}");
+    }
+}

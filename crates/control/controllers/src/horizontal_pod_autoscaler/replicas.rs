@@ -112,7 +112,8 @@ impl PodTarget {
         match self {
             Self::Usage(target) => *target,
             Self::Utilization { percent: target, requests } => {
-                requests.get(pod).map_or(0, |request| request * i64::from((*target).max(100)) / 100)
+                let request = requests.get(pod).copied().unwrap_or(0);
+                saturate_to_i64(i128::from(request) * i128::from((*target).max(100)) / 100)
             }
         }
     }
@@ -343,4 +344,17 @@ fn container_request(
 
 fn request_millis(requests: Option<&ResourceList>, resource: &str) -> Option<i64> {
     Quantity::parse(&requests?.get(resource)?.0).ok().map(Quantity::millis)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_assumed_usage_of_a_huge_request_does_not_overflow() {
+        let tebibyte = 1000 << 40;
+        let target =
+            PodTarget::Utilization { percent: 10_000, requests: [("p".to_owned(), tebibyte)].into() };
+        assert_eq!(target.fallback_usage("p"), 100 * tebibyte);
+    }
 }

@@ -259,7 +259,7 @@ impl Sender {
 
 /// Sends a close frame with the reason, and gives the client time to read it.
 pub async fn close(from: Receiver, mut to: Sender, ended: Result<(), FrameError>) {
-    tracing::debug!(?ended, "WebSocket closed");
+    tracing::debug!(error = ended.as_ref().err().map(tracing::field::display), "WebSocket closed");
     let (code, why) = match ended {
         Ok(()) => (CloseCode::Normal, ""),
         Err(FrameError::Broken(why)) => (CloseCode::Protocol, why),
@@ -274,7 +274,7 @@ pub async fn close(from: Receiver, mut to: Sender, ended: Result<(), FrameError>
         tokio::io::copy(&mut from.frames.into_inner(), &mut tokio::io::sink()).await
     };
     let closed = tokio::time::timeout(CLOSE_TIMEOUT, closing).await;
-    tracing::trace!(?closed, "client disconnected or timed out");
+    tracing::trace!(timed_out = closed.is_err(), "client disconnected");
 }
 
 #[cfg(test)]

@@ -181,7 +181,7 @@ impl FairConnectionLimit {
         if let Some(Victim { owner, count, id }) = victim
             && let Some(evicted) = state.pool(&owner).remove(&owner, id)
         {
-            tracing::debug!(source = %owner.source, user = ?owner.user, count, "closing a connection at the connection limit");
+            tracing::debug!(source = %owner.source, user = owner.user.as_deref(), count, "closing a connection at the connection limit");
             state.closing += 1;
             evicted.notify_one();
         }

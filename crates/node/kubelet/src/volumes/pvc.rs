@@ -366,7 +366,8 @@ impl VolumeManager {
         }
 
         let note = format!(
-            "mountOptions {options:?} of PersistentVolume {volume} are supported only for CSI, NFS and local volumes"
+            "mountOptions {:?} of PersistentVolume {volume} are supported only for CSI, NFS and local volumes",
+            options.join(",")
         );
         let restricts_access = options
             .iter()

@@ -104,7 +104,11 @@ pub(super) async fn poll_status(store: Weak<EtcdClient>) {
                 let has_alarm = status.errors.iter().any(|error| error.contains("NOSPACE"));
                 client.is_full.store(has_alarm, Ordering::Relaxed);
             }
-            (status, _) => tracing::debug!(member = %member.address, ?status, "failed to read etcd's status"),
+            (Ok(Ok(_)), None) => return,
+            (Ok(Err(error)), _) => {
+                tracing::debug!(member = %member.address, error = error.message(), "failed to read etcd's status")
+            }
+            (Err(_), _) => tracing::debug!(member = %member.address, "timed out reading etcd's status"),
         }
 
         sleep(POLL_INTERVAL).await;

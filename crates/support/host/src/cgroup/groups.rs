@@ -184,9 +184,10 @@ impl Systemd {
 
         match tokio::time::timeout(JOB_TIMEOUT, self.wait_for_result(response.values.first())).await?? {
             Some(Value::Text(result)) if result == "done" => Ok(JobOutcome::Done),
-            result => {
+            Some(Value::Text(result)) => {
                 Err(io::Error::other(format!("systemd job for {method} finished with result {result:?}")))
             }
+            _ => Err(io::Error::other(format!("systemd job for {method} finished without a result"))),
         }
     }
 

@@ -283,8 +283,8 @@ impl KubeletConfiguration {
         Ok(ShutdownSettings::new(&configured)?)
     }
 
-    /// Applies the file, except the serving and eviction settings, which are merged with flags elsewhere.
-    pub fn apply(&self, config: &mut crate::Config) -> Result<()> {
+    /// Applies the fields about the runtime and its pods. `node_settings` has the others.
+    pub(super) fn apply_pod_settings(&self, config: &mut crate::Config) -> Result<()> {
         if let Some(endpoint) = &self.container_runtime_endpoint {
             config.runtime_endpoint = Some(parse_socket(endpoint)?);
         }
@@ -312,7 +312,7 @@ impl KubeletConfiguration {
         config.pod_cidr.clone_from(&self.pod_cidr);
         override_with(&mut config.parallel_pulls, &self.parallel_pulls()?);
         config.shutdown = self.shutdown()?;
-        super::node_settings::apply(self, config)
+        Ok(())
     }
 
     /// `containerLogMaxSize` in bytes.

@@ -14,7 +14,15 @@ use crate::config::{HostSettings, Timing};
 const DEFAULT_EVENT_BURST: u32 = 100;
 const DEFAULT_REGISTRY_BURST: u32 = 10;
 
-pub(super) fn apply(file: &KubeletConfiguration, config: &mut crate::Config) -> Result<()> {
+impl KubeletConfiguration {
+    /// Applies the file, except the serving and eviction settings, which are merged with flags elsewhere.
+    pub fn apply(&self, config: &mut crate::Config) -> Result<()> {
+        self.apply_pod_settings(config)?;
+        apply_node_settings(self, config)
+    }
+}
+
+fn apply_node_settings(file: &KubeletConfiguration, config: &mut crate::Config) -> Result<()> {
     config.host = HostSettings {
         protect_kernel_defaults: file.protect_kernel_defaults,
         fail_swap_on: file.fail_swap_on,

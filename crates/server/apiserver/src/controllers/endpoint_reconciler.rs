@@ -429,4 +429,19 @@ mod tests {
         assert_eq!(of("other", "192.0.2.1"), None);
         assert_eq!(lease_name("2001:db8::1".parse().expect("an address")), "apiserver-2001-db8-0-0-0-0-0-1");
     }
+
+    #[test]
+    fn slow_writes_delay_the_expiry_of_others_but_do_not_prevent_it() {
+        let begin = Instant::now();
+        let own = lease(1, 1).name;
+        let mut servers = Servers::default();
+        servers.observe(vec![lease(2, 2)], begin);
+
+        let write = Duration::from_secs(12);
+        for round in 1..=5 {
+            let now = begin + write * round;
+            servers.allow_for_slow_write(write, now);
+            assert_eq!(servers.expired_leases(&own, now).len(), usize::from(round == 5), "round {round}");
+        }
+    }
 }

@@ -62,6 +62,7 @@ fn slice(number: u32, endpoints: &[Ipv4Addr], revision: u32) -> Value {
             "targetRef": {"kind": "Pod", "namespace": format!("team-{}", number % 100), "name": format!("web-{address}")},
         })
     };
+
     json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "metadata": metadata("slice", number, revision),
         "addressType": "IPv4", "ports": [{"name": "http", "port": TARGET_PORT, "protocol": "TCP"}],
@@ -100,16 +101,19 @@ impl Api {
         let parameter =
             |name: &str| query.split('&').find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
         let is_services = request.uri().path().ends_with("/services");
+
         if parameter("watch") == Some("true") {
             // Services do not change, and one watch of endpoints is enough.
             let receiver = if is_services { None } else { self.receiver.lock().take() };
             return watch_body(receiver);
         }
+
         let objects = if is_services { &self.services } else { &self.slices };
         let number = |name| parameter(name).and_then(|number| number.parse().ok());
         let from = number("continue").unwrap_or(0).min(objects.len());
         let to = number("limit").map_or(objects.len(), |limit| objects.len().min(from + limit));
         let next = if to < objects.len() { to.to_string() } else { String::new() };
+
         let metadata = json!({"resourceVersion": "1", "continue": next});
         let items = objects[from..to].join(",");
         Full::new(Bytes::from(format!("{{\"metadata\":{metadata},\"items\":[{items}]}}"))).boxed()

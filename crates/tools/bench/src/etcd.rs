@@ -33,6 +33,7 @@ pub async fn run(flags: EtcdFlags, shutdown: CancellationToken) -> Result<()> {
     let etcd = BareEtcdClient::new(&flags.endpoint)?;
     let prefix = format!("/skiff-bench/{}/", BaseContext::new(&shutdown).entropy.uuid());
     let value = Bytes::from(vec![b'x'; VALUE_BYTES]);
+
     let measure_creates = async |name: &str| {
         let create = async |_client, number: u32| {
             let key = format!("{prefix}{name}-{number}");
@@ -41,6 +42,7 @@ pub async fn run(flags: EtcdFlags, shutdown: CancellationToken) -> Result<()> {
         };
         measure_rate(name, flags.clients, Duration::from_secs(flags.seconds), create).await
     };
+
     let measure_both = async {
         measure_creates("bare-creates").await?;
         tokio::select! {

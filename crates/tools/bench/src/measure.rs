@@ -21,6 +21,7 @@ pub async fn measure_rate(
     let numbers = &AtomicU32::new(0);
     let cpu_before = process_cpu_time()?;
     let began = Instant::now();
+
     let send_request = &send_request;
     let requesting = stream::iter(0..clients).map(|client| async move {
         let mut times = Vec::new();
@@ -34,6 +35,7 @@ pub async fn measure_rate(
     });
     let times: Vec<Vec<Duration>> = requesting.buffer_unordered(clients.into()).try_collect().await?;
     let mut times = times.concat();
+
     let rate = times.len() as f64 / began.elapsed().as_secs_f64();
     let client_cpu_ms = (process_cpu_time()? - cpu_before).as_secs_f64() * 1000.0 / times.len().max(1) as f64;
     print_figure(name, format!("{rate:.0}"), "requests/s");

@@ -28,6 +28,7 @@ impl NodeCredentials {
             anyhow::Ok(KeyPair::try_from(&der)?)
         };
         let key = parse_key().context("invalid --cluster-signing-key-file")?;
+
         let certificate = pki::rotation::certificates(certificate).into_iter().next();
         let certificate = certificate.context("--cluster-signing-cert-file has no certificate")?;
         Ok(Self(Issuer::from_ca_cert_der(&certificate, key).context("invalid --cluster-signing-cert-file")?))
@@ -45,6 +46,7 @@ impl NodeCredentials {
         params.distinguished_name.push(DnType::CommonName, format!("system:node:{node}"));
         params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+
         let key = KeyPair::generate()?;
         Ok((params.signed_by(&key, &self.0)?.pem(), key.serialize_pem()))
     }

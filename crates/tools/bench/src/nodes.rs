@@ -70,21 +70,18 @@ pub struct NodesFlags {
 }
 
 fn node_script(number: u16) -> NodeScript {
-    let texts = |pairs: &[(&str, String)]| -> BTreeMap<String, String> {
-        pairs.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect_btree()
-    };
     NodeScript {
         name: format!("hollow-{number}"),
-        capacity: texts(&[
-            ("cpu", "32".to_owned()),
-            ("memory", "256Gi".to_owned()),
-            ("pods", "110".to_owned()),
-        ]),
-        labels: texts(&[("topology.kubernetes.io/zone", format!("zone-{}", number % 3))]),
+        capacity: string_map(&[("cpu", "32"), ("memory", "256Gi"), ("pods", "110")]),
+        labels: string_map(&[("topology.kubernetes.io/zone", &format!("zone-{}", number % 3))]),
         start: Duration::ZERO,
         stop: Duration::ZERO,
         number,
     }
+}
+
+fn string_map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+    pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect_btree()
 }
 
 fn pod(number: u32, spread: bool) -> Value {
@@ -106,11 +103,13 @@ fn pod(number: u32, spread: bool) -> Value {
 /// Registers the nodes, and measures scheduling if `--pods` is set.
 pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
     ensure!(flags.proxies <= flags.nodes, "--proxies exceeds the number of nodes");
+
     let traffic = Arc::default();
     let base = BaseContext::new(&shutdown.child_token());
     let tasks = &base.tasks;
     let stop = &base.shutdown;
     let context = base.connect(&flags.kubeconfig)?;
+
     let measuring = async {
         let began = Instant::now();
         let _nodes = start_nodes(&base, &flags, &traffic).await?;
@@ -119,6 +118,7 @@ pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
         let ready = MatchCounter::of(&all, is_schedulable);
         ready.wait_for(usize::from(flags.nodes)).await.context("the nodes did not become ready")?;
         print_figure("nodes-ready", seconds(began.elapsed()), "s");
+
         report_lost_nodes(&all);
         if let Some(pods) = flags.pods {
             measure_scheduling(&context, &flags, pods).await?;
@@ -126,12 +126,14 @@ pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
                 return Ok(());
             }
         }
+
         if flags.proxies > 0 {
             report_proxy_traffic(&traffic).await;
         }
         std::future::pending().await
     };
     let outcome = shutdown.run_until_cancelled(measuring).await.unwrap_or(Ok(()));
+
     stop.cancel();
     tasks.close();
     tasks.wait().await;
@@ -153,21 +155,27 @@ async fn start_nodes(
     flags: &NodesFlags,
     traffic: &Arc<ProxyTraffic>,
 ) -> Result<Vec<HollowNode>> {
-    let ca = flags.cluster_signing_cert_file.as_deref().zip(flags.cluster_signing_key_file.as_deref());
-    let credentials = ca.map(|(certificate, key)| NodeCredentials::read(certificate, key)).transpose()?;
+    let credentials = match (&flags.cluster_signing_cert_file, &flags.cluster_signing_key_file) {
+        (Some(certificate), Some(key)) => Some(NodeCredentials::read(certificate, key)?),
+        _ => None,
+    };
     let endpoint = Kubeconfig::read(&flags.kubeconfig)?.endpoint;
     let scripts: Vec<NodeScript> = (1..=flags.nodes).map(node_script).collect();
+    let nodes_per_connection = if credentials.is_some() { 1 } else { NODES_PER_CONNECTION };
+
     let mut nodes = Vec::new();
-    for scripts in scripts.chunks(if credentials.is_some() { 1 } else { NODES_PER_CONNECTION }) {
+    for scripts in scripts.chunks(nodes_per_connection) {
         let context = match &credentials {
             Some(credentials) => base.context(credentials.connect(&endpoint, &scripts[0].name)?),
             None => base.connect(&flags.kubeconfig)?,
         };
         // Until HTTP/2 is negotiated, every request opens its own connection.
         context.client.apiserver_version().await.context("cannot reach the API server")?;
+
         for _ in scripts.iter().filter(|script| script.number <= flags.proxies) {
             start_hollow_proxy(&context, traffic);
         }
+
         let scripts = scripts.iter().cloned();
         if flags.only_place {
             for script in scripts {
@@ -194,16 +202,13 @@ fn report_lost_nodes(nodes: &Informer<Node>) {
 
 /// Creates the pods, and waits until all are scheduled and, unless `--only-place` is set, running.
 async fn measure_scheduling(context: &Context, flags: &NodesFlags, pods: u32) -> Result<()> {
-    let count_pods = |fields: FieldSelector| {
-        let selection = Selection { labels: Some(LABEL.to_owned()), fields: Some(fields) };
-        let all = Api::all(context.client.clone());
-        MatchCounter::of(
-            &Informer::<PartialPod>::start(&context.tasks, context.shutdown.clone(), all, selection),
-            |_| true,
-        )
+    let bound = count_pods(context, selector::not_equal("spec.nodeName", ""));
+    let running = if flags.only_place {
+        None
+    } else {
+        Some(count_pods(context, selector::equal("status.phase", "Running")))
     };
-    let bound = count_pods(selector::not_equal("spec.nodeName", ""));
-    let running = (!flags.only_place).then(|| count_pods(selector::equal("status.phase", "Running")));
+
     let api: Api<Pod> = Api::namespaced(context.client.clone(), NAMESPACE);
     let api = &api;
     let began = Instant::now();
@@ -216,6 +221,7 @@ async fn measure_scheduling(context: &Context, flags: &NodesFlags, pods: u32) ->
         print_figure("pods-created", rate(began), "pods/s");
         anyhow::Ok(())
     };
+
     let all = usize::try_from(pods)?;
     let scheduling = async {
         bound.wait_for(all).await.context("not all pods were scheduled")?;
@@ -227,6 +233,14 @@ async fn measure_scheduling(context: &Context, flags: &NodesFlags, pods: u32) ->
         anyhow::Ok(())
     };
     tokio::try_join!(creating, scheduling).map(drop)
+}
+
+/// Counts the benchmark's pods that match `fields`.
+fn count_pods(context: &Context, fields: FieldSelector) -> MatchCounter {
+    let selection = Selection { labels: Some(LABEL.to_owned()), fields: Some(fields) };
+    let api = Api::all(context.client.clone());
+    let pods = Informer::<PartialPod>::start(&context.tasks, context.shutdown.clone(), api, selection);
+    MatchCounter::of(&pods, |_| true)
 }
 
 /// Whether a node is Ready and its not-ready taint is gone.
@@ -243,12 +257,13 @@ struct MatchCounter(watch::Receiver<usize>);
 impl MatchCounter {
     fn of<K: api_client::api::Object>(
         objects: &Informer<K>,
-        test: impl Fn(&K) -> bool + Send + Sync + 'static,
+        predicate: impl Fn(&K) -> bool + Send + Sync + 'static,
     ) -> Self {
         let (count, counted) = watch::channel(0);
         objects.on_change(move |change: Change<'_, K>| {
-            let is = |object: Option<&Arc<K>>| object.is_some_and(|object| test(object));
-            match (is(change.old), is(change.new)) {
+            let matched_before = change.old.is_some_and(|object| predicate(object));
+            let matches_now = change.new.is_some_and(|object| predicate(object));
+            match (matched_before, matches_now) {
                 (false, true) => count.send_modify(|count| *count += 1),
                 (true, false) => count.send_modify(|count| *count -= 1),
                 _ => {}

@@ -36,7 +36,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_millis(20);
 const CAPACITY_CLIENTS: u64 = 8;
 const CAPACITY_DURATION: Duration = Duration::from_secs(2);
 const CONNECTIONS: usize = 32;
-/// The tenant's requests in flight: as many as its connections carry on a stock server.
+/// The tenant's requests in flight: as many as its connections carry on an upstream server.
 const MAX_IN_FLIGHT: usize = CONNECTIONS * 100;
 /// How often the tenant sends the requests that are due.
 const TICK: Duration = Duration::from_millis(5);
@@ -89,9 +89,13 @@ impl Load {
                 (Method::PATCH, format!("{CONFIG_MAPS}/{name}?fieldManager=tenant"), JSON, body)
             }
         };
-        let request = Request::builder().method(method).uri(path).header("accept", accept);
-        let request =
-            request.header("content-type", "application/apply-patch+yaml").header("impersonate-user", TENANT);
+
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("accept", accept)
+            .header("content-type", "application/apply-patch+yaml")
+            .header("impersonate-user", TENANT);
         Ok(request.body(body.into_bytes().into())?)
     }
 }
@@ -118,6 +122,7 @@ async fn create(client: &kube::Client, path: &str, object: Value) -> Result<()> 
 
 async fn prepare(admin: &kube::Client) -> Result<()> {
     create(admin, "/api/v1/namespaces", json!({"metadata": {"name": "noisy"}})).await?;
+
     let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/noisy";
     let rules = json!([{"verbs": ["*"], "apiGroups": [""], "resources": ["configmaps"]}]);
     create(admin, &format!("{rbac}/roles"), json!({"metadata": {"name": "tenant"}, "rules": rules})).await?;
@@ -126,9 +131,11 @@ async fn prepare(admin: &kube::Client) -> Result<()> {
         "subjects": [{"kind": "User", "name": TENANT}],
     });
     create(admin, &format!("{rbac}/rolebindings"), binding).await?;
+
     for node in 0..NODES {
         create(admin, LEASES, json!({"metadata": {"name": format!("overload-{node}")}})).await?;
     }
+
     let data: Map<String, Value> =
         (0..20).map(|key| (format!("key-{key}"), "x".repeat(60).into())).collect_btree();
     for number in 0..OBJECTS {
@@ -155,17 +162,19 @@ async fn measure(load: Load, flags: &OverloadFlags, shutdown: &CancellationToken
     let clients = (0..CONNECTIONS).map(|_| connect::from_kubeconfig(&flags.kubeconfig));
     let clients = clients.collect::<Result<Vec<_>, _>>()?;
     let capacity = measure_capacity(load, &clients[0]).await?;
+
     let duration = Duration::from_secs(flags.seconds);
     let kubeconfig = flags.kubeconfig.clone();
     let shutdown = shutdown.clone();
     // On a thread of their own, so that the tenant's client does not delay them.
-    let renewals = small_code::spawn_blocking(move || -> Result<(Vec<Duration>, usize)> {
+    let renewals = small_code::spawn_blocking(move || -> Result<Renewals> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let renewing = shutdown.run_until_cancelled(renew_leases(&kubeconfig, duration));
         runtime.block_on(Box::pin(renewing)).context("interrupted")?
     });
     let flood = Flood::run(load, &clients, capacity * f64::from(flags.factor), duration).await;
-    let (mut latencies, failed) = renewals.await??;
+    let Renewals { mut latencies, failed } = renewals.await??;
+
     let name = load.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
     let report = |what: &str, value: String, unit| print_figure(&format!("{name}-{what}"), value, unit);
     let rate = |count: u64| count as f64 / duration.as_secs_f64();
@@ -192,6 +201,7 @@ async fn measure_capacity(load: Load, client: &kube::Client) -> Result<f64> {
         }
         Ok(count)
     };
+
     let served: u64 = try_join_all((0..CAPACITY_CLIENTS).map(one_client)).await?.into_iter().sum();
     Ok(served as f64 / began.elapsed().as_secs_f64())
 }
@@ -217,12 +227,14 @@ impl Flood {
                 in_flight.push(send(&clients[flood.sent as usize % clients.len()], load.request(flood.sent)));
                 flood.sent += 1;
             }
+
             let next = Instant::now() + TICK;
             while let Ok(Some(result)) = timeout_at(next, in_flight.next()).await {
                 flood.count(result);
             }
             sleep_until(next).await;
         }
+
         let served = flood.served;
         while let Ok(Some(result)) = timeout_at(began + duration + DRAIN_TIMEOUT, in_flight.next()).await {
             flood.count(result);
@@ -241,15 +253,22 @@ impl Flood {
 
 fn lease_renewal_request(number: u64) -> Result<Request<Body>> {
     let node = format!("overload-{}", number % NODES);
-    let request =
-        Request::patch(format!("{LEASES}/{node}")).header("content-type", "application/merge-patch+json");
-    let request = request.header("impersonate-user", format!("system:node:{node}"));
     let patch = json!({"spec": {"leaseTransitions": number}});
-    Ok(request.header("impersonate-group", "system:nodes").body(patch.to_string().into_bytes().into())?)
+    let request = Request::patch(format!("{LEASES}/{node}"))
+        .header("content-type", "application/merge-patch+json")
+        .header("impersonate-user", format!("system:node:{node}"))
+        .header("impersonate-group", "system:nodes");
+    Ok(request.body(patch.to_string().into_bytes().into())?)
 }
 
-/// The latency of each renewal from the time at which it was due, and the number that failed.
-async fn renew_leases(kubeconfig: &Path, duration: Duration) -> Result<(Vec<Duration>, usize)> {
+/// The outcome of the nodes' requests.
+struct Renewals {
+    /// Measured from the time at which each renewal was due.
+    latencies: Vec<Duration>,
+    failed: usize,
+}
+
+async fn renew_leases(kubeconfig: &Path, duration: Duration) -> Result<Renewals> {
     let client = &connect::from_kubeconfig(kubeconfig)?;
     let began = Instant::now();
     let count = duration.div_duration_f64(RENEWAL_INTERVAL) as u32;
@@ -260,7 +279,8 @@ async fn renew_leases(kubeconfig: &Path, duration: Duration) -> Result<(Vec<Dura
             timeout_at(due + DRAIN_TIMEOUT, send(client, lease_renewal_request(number.into()))).await;
         (due.elapsed(), matches!(result, Ok(Ok(status)) if status.is_success()))
     };
+
     let results: Vec<_> = (0..count).map(renew).collect::<FuturesUnordered<_>>().collect().await;
     let failed = results.iter().filter(|(_, succeeded)| !succeeded).count();
-    Ok((results.into_iter().map(|(latency, _)| latency).collect(), failed))
+    Ok(Renewals { latencies: results.into_iter().map(|(latency, _)| latency).collect(), failed })
 }

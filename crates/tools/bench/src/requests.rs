@@ -3,7 +3,6 @@
 //! cluster.
 
 use std::path::PathBuf;
-
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -24,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// Clients that share a connection, as those of one program do.
 const CLIENTS_PER_CONNECTION: usize = 16;
 /// A ConfigMap that every cluster has.
-const READ: &str = "/api/v1/namespaces/default/configmaps/kube-root-ca.crt";
+const ROOT_CA_CONFIG_MAP: &str = "/api/v1/namespaces/default/configmaps/kube-root-ca.crt";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
@@ -160,7 +159,7 @@ impl Load {
         let clients = flags.clients;
         match part {
             Measurement::Gets => {
-                let get = async |client: &Client, _| client.get(READ).await;
+                let get = async |client: &Client, _| client.get(ROOT_CA_CONFIG_MAP).await;
                 self.measure_rate("gets", clients, get).await
             }
             Measurement::ConfigMaps => {
@@ -210,6 +209,7 @@ impl Load {
             size = self.client(0).get(&format!("{CONFIG_MAPS}?limit=6000")).await?.len();
             best = best.min(started_at.elapsed());
         }
+
         print_figure("list-size", format!("{:.1}", size as f64 / 1e6), "MB");
         print_figure("list", milliseconds(best), "ms");
         Ok(())
@@ -217,12 +217,13 @@ impl Load {
 
     async fn measure_watch(&self, watchers: u16) -> Result<()> {
         const CHANGES: usize = 1000;
-        let revision: Value =
+
+        let list: Value =
             serde_json::from_slice(&self.client(0).get(&format!("{CONFIG_MAPS}?limit=1")).await?)?;
         let revision =
-            revision["metadata"]["resourceVersion"].as_str().context("the list has no resourceVersion")?;
-        let path = format!("{CONFIG_MAPS}?watch=true&resourceVersion={revision}");
-        let path = &path;
+            list["metadata"]["resourceVersion"].as_str().context("the list has no resourceVersion")?;
+        let path = &format!("{CONFIG_MAPS}?watch=true&resourceVersion={revision}");
+
         let began = Instant::now();
         let following = stream::iter(0..watchers).map(|watcher| async move {
             let reported = self.client(watcher).count_watch_events(path, CHANGES).await?;
@@ -230,10 +231,12 @@ impl Load {
             Ok(())
         });
         let following = following.buffer_unordered(watchers.into()).try_collect::<()>();
+
         let changing = stream::iter(0..CHANGES).map(|number| async move {
             self.create(CONFIG_MAPS, &json!({"metadata": {"name": format!("told-{number}")}})).await
         });
         let changing = changing.buffer_unordered(CLIENTS_PER_CONNECTION).try_collect::<()>();
+
         timeout(TIMEOUT, async { tokio::try_join!(following, changing) })
             .await
             .context("timed out waiting for watch events")??;
@@ -247,6 +250,7 @@ impl Load {
         let path = format!("{PODS}?watch=true&labelSelector=app%3Dgrows&resourceVersion=0");
         let began = Instant::now();
         self.create(DEPLOYMENTS, &deployment(replicas)).await?;
+
         // A server may close a watch that falls behind; the next one starts with all existing pods.
         let all = async {
             while self.client(0).count_watch_events(&path, replicas as usize).await? < replicas as usize {}

@@ -69,6 +69,7 @@ impl FakeNode {
             .await
             .context("cannot install the routes for the pod and Service CIDRs")?;
         links::apply([Change::ReplaceLocalRoute(ranges.pods.parse()?)]).await?;
+
         Ok(Self {
             pods: reservation::bind_for_service((Ipv4Addr::UNSPECIFIED, TARGET_PORT).into())
                 .context("cannot listen on the endpoint port")?,
@@ -77,13 +78,13 @@ impl FakeNode {
     }
 
     /// Which pod a connection to a Service reaches; none, if it is refused.
-    async fn reached(&self, number: u32) -> Result<Option<Ipv4Addr>> {
-        let to = SocketAddr::from((cluster_ip(number), SERVICE_PORT));
-        let Ok(stream) =
-            timeout(TIMEOUT, TcpStream::connect(to)).await.context("timed out connecting to a Service")?
-        else {
-            return Ok(None);
-        };
+    async fn connect_to_service(&self, number: u32) -> Result<Option<Ipv4Addr>> {
+        let service = SocketAddr::from((cluster_ip(number), SERVICE_PORT));
+        let connected = timeout(TIMEOUT, TcpStream::connect(service))
+            .await
+            .context("timed out connecting to a Service")?;
+        let Ok(stream) = connected else { return Ok(None) };
+
         let (accepted, _) = self.pods.accept().await.context("cannot accept a connection to an endpoint")?;
         // Avoids thousands of sockets in TIME_WAIT.
         stream.set_zero_linger().context("cannot inspect the connection")?;
@@ -94,12 +95,12 @@ impl FakeNode {
     }
 
     /// Waits until connections to a Service reach this pod, checking after each nftables change.
-    async fn until_reached(&mut self, number: u32, pod: Ipv4Addr) -> Result<()> {
+    async fn wait_until_routed(&mut self, number: u32, pod: Ipv4Addr) -> Result<()> {
         let waiting = async {
             loop {
                 self.monitor.next().await.context("cannot monitor nftables")?;
                 for _ in 0..MAX_CONNECTION_ATTEMPTS {
-                    match self.reached(number).await? {
+                    match self.connect_to_service(number).await? {
                         Some(reached) if reached == pod => return Ok(()),
                         Some(_) => {}
                         None => break,
@@ -124,6 +125,7 @@ pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()
     let dns = Ipv4Addr::new(10, 43, 0, 10);
     let mut node = FakeNode::create(&ranges, dns).await?;
     let api = Api::new(flags.services, |number| (cluster_ip(number), endpoints(number)));
+
     let context = BaseContext::new(&shutdown.child_token()).context(api.clone().client());
     let tasks = context.tasks.clone();
     let stop = context.shutdown.clone();
@@ -138,10 +140,12 @@ pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()
         optional_ports: Default::default(),
     };
     let nft = Arc::new(NftProgram::new(tasks.clone()));
+
     let mut proxy = JoinSet::new();
     let cpu_before = process_cpu_time()?;
     let began = Instant::now();
     proxy.spawn(kube_proxy::run(context, config, nft));
+
     let measuring = async {
         measure_initial_sync(&mut node, &flags, cpu_before, began).await?;
         measure_endpoint_changes(&mut node, &flags, &api).await
@@ -153,6 +157,7 @@ pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()
             Err(error) => Err(error).context("kube-proxy"),
         },
     };
+
     stop.cancel();
     while proxy.join_next().await.is_some() {}
     tasks.close();
@@ -169,16 +174,18 @@ async fn measure_initial_sync(
     began: Instant,
 ) -> Result<()> {
     let last = flags.services - 1;
-    node.until_reached(last, endpoints(last)[0]).await?;
+    node.wait_until_routed(last, endpoints(last)[0]).await?;
     let elapsed = began.elapsed();
     let cpu_time = process_cpu_time()?.saturating_sub(cpu_before);
+
     for number in 0..flags.services {
-        let reached = node.reached(number).await?;
+        let reached = node.connect_to_service(number).await?;
         ensure!(
             reached.is_some_and(|pod| endpoints(number).contains(&pod)),
             "Service {number} does not route to its endpoints"
         );
     }
+
     print_figure("programmed", seconds(elapsed), "s");
     print_figure("programmed-cpu", seconds(cpu_time), "s");
     Ok(())
@@ -189,16 +196,18 @@ async fn measure_endpoint_changes(node: &mut FakeNode, flags: &ServicesFlags, ap
     let mut times = Vec::new();
     let cpu_before = process_cpu_time()?;
     for change in 0..flags.changes {
-        // Far from the one before; 7919 is a prime.
+        // A large prime as the stride spreads consecutive changes over the Services.
         let number = u32::try_from(u64::from(change) * 7919 % u64::from(flags.services))?;
         let [stays, _] = endpoints(number);
         let new = pod_ip(2 * flags.services + change);
         node.drain_monitor()?;
+
         let began = Instant::now();
         api.send_endpoint_change(number, &[stays, new], change + 2)?;
-        node.until_reached(number, new).await?;
+        node.wait_until_routed(number, new).await?;
         times.push(began.elapsed());
     }
+
     let cpu_time = process_cpu_time()?.saturating_sub(cpu_before) / flags.changes;
     print_figure("change-median", milliseconds(percentile(&mut times, 50)), "ms");
     print_figure("change-p99", milliseconds(percentile(&mut times, 99)), "ms");

@@ -42,22 +42,19 @@ pub struct WritesFlags {
 }
 
 /// Builds the request with a given sequence number.
-type RequestBuilder = fn(u32) -> (Method, String, Option<Value>);
+type RequestBuilder = fn(u32) -> Result<Request<Body>>;
 
 const KINDS: [(&str, RequestBuilder); 5] = [
-    ("get", |_| (Method::GET, format!("{CONFIG_MAPS}/first"), None)),
+    ("get", |_| request(Method::GET, &format!("{CONFIG_MAPS}/first"), None)),
     ("create-config-map", |number| {
-        (Method::POST, CONFIG_MAPS.to_owned(), Some(config_map(&format!("map-{number}"))))
+        request(Method::POST, CONFIG_MAPS, Some(&config_map(&format!("map-{number}"))))
     }),
-    ("create-pod", |number| (Method::POST, PODS.to_owned(), Some(pod(number)))),
-    ("create-custom-object", |number| (Method::POST, BOATS.to_owned(), Some(boat(number)))),
+    ("create-pod", |number| request(Method::POST, PODS, Some(&pod(number)))),
+    ("create-custom-object", |number| request(Method::POST, BOATS, Some(&boat(number)))),
     ("apply-fifty-fields", |number| {
         let name = format!("applied-{}", number % (REQUESTS / 2));
-        (
-            Method::PATCH,
-            format!("{CONFIG_MAPS}/{name}?fieldManager=bench"),
-            Some(fifty_field_config_map(&name, number / (REQUESTS / 2))),
-        )
+        let object = fifty_field_config_map(&name, number / (REQUESTS / 2));
+        request(Method::PATCH, &format!("{CONFIG_MAPS}/{name}?fieldManager=bench"), Some(&object))
     }),
 ];
 
@@ -74,28 +71,36 @@ async fn measure(server: &Arc<ApiServer>, only: &[String]) -> Result<()> {
     ] {
         send(server, request(Method::POST, path, Some(&object))?).await?;
     }
+
     let defined = Instant::now();
     while send(server, request(Method::GET, BOATS, None)?).await.is_err() {
         ensure!(defined.elapsed() < TIMEOUT, "timed out waiting for the CRD to be served");
         tokio::task::yield_now().await;
     }
-    let wanted = |name: &str| only.is_empty() || only.iter().any(|only| only == name);
-    for (name, requested) in KINDS.into_iter().filter(|(name, _)| wanted(name)) {
+
+    for (name, build) in KINDS {
+        if !only.is_empty() && !only.iter().any(|selected| selected == name) {
+            continue;
+        }
+
         let mut best = Duration::MAX;
         for round in 0..ROUNDS {
-            let requests = (round * REQUESTS..(round + 1) * REQUESTS).map(requested);
-            // Encoding the requests is not the server's cost.
-            let requests: Vec<_> = requests
-                .map(|(method, path, body)| request(method, &path, body.as_ref()))
-                .collect::<Result<_>>()?;
-            let began = process_cpu_time()?;
-            let responses = stream::iter(requests).map(|request| send(server, request));
-            responses.buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
-            best = best.min(process_cpu_time()? - began);
+            best = best.min(measure_round(server, build, round).await?);
         }
         print_figure(name, format!("{:.3}", best.as_secs_f64() * 1000.0 / f64::from(REQUESTS)), "ms/request");
     }
     Ok(())
+}
+
+/// The CPU time of one round of requests.
+async fn measure_round(server: &Arc<ApiServer>, build: RequestBuilder, round: u32) -> Result<Duration> {
+    // Built in advance, because encoding the requests is not the server's cost.
+    let requests: Vec<_> = (round * REQUESTS..(round + 1) * REQUESTS).map(build).collect::<Result<_>>()?;
+
+    let cpu_before = process_cpu_time()?;
+    let responses = stream::iter(requests).map(|request| send(server, request));
+    responses.buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
+    Ok(process_cpu_time()? - cpu_before)
 }
 
 fn request(method: Method, path: &str, body: Option<&Value>) -> Result<Request<Body>> {
@@ -109,6 +114,7 @@ async fn send(server: &Arc<ApiServer>, request: Request<Body>) -> Result<()> {
     let path = request.uri().path().to_owned();
     let response =
         server.call(UserInfo::new("bench", &["system:masters", "system:authenticated"]), request).await;
+
     let status = response.status();
     let reply = response.into_body().collect().await.map_err(anyhow::Error::from_boxed)?.to_bytes();
     ensure!(status.is_success(), "{path}: {}", String::from_utf8_lossy(&reply));
@@ -144,6 +150,7 @@ fn crd() -> Value {
     let rules: Vec<Value> =
         (1..=5).map(|field| json!({"rule": format!("self.field{field} != self.field1{field}")})).collect();
     let spec = json!({"type": "object", "properties": fields, "x-kubernetes-validations": rules});
+
     json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": "boats.bench.skiff.dev"},

@@ -149,6 +149,7 @@ pub async fn write(client: &Client, method: Method, path: &str, body: &Value) ->
         Method::PATCH => "application/merge-patch+json",
         _ => JSON,
     };
+
     // A 429 is also how a PodDisruptionBudget refuses an eviction, which the user should learn.
     let request =
         Request::builder().method(method).uri(path).header(CONTENT_TYPE, content_type).extension(NoRetry);

@@ -43,6 +43,7 @@ pub async fn run(
     shutdown: CancellationToken,
 ) -> Result<()> {
     containment::log_each_panic_once();
+
     let mut session = flags.kubeconfig.connect(flags.namespace.clone(), data_dir)?;
     let is_confined = flags.kubeconfig.names_context() && !flags.all_contexts;
     let (source, reach) = if is_confined {
@@ -56,6 +57,7 @@ pub async fn run(
     let listener =
         forward::listen(flags.port).await.context("failed to start the console; choose another --port")?;
     let address = listener.local_addr()?;
+
     let key = Entropy::from_os().uuid();
     let query = flags.namespace.map(|namespace| format!("?ns={namespace}")).unwrap_or_default();
     // Browsers send a fragment to no server.
@@ -64,6 +66,7 @@ pub async fn run(
         "The console for {} is at\n\n    {link}\n\nThe link acts with your permissions, {reach}: keep it to yourself. Ctrl-C stops the console.\n",
         terminal::escape(format!("{} ({})", session.context, session.address).trim_start())
     ))?;
+
     let launch = if flags.no_browser { None } else { Some(browser::open(&link)) };
     if let Some(Err(error)) = &launch {
         eprintln!("Could not open a browser ({error:#}); open the link yourself.");

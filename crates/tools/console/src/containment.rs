@@ -12,7 +12,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
-/// In about the time that it takes to scan one byte. It is used up in a second or less.
+/// The unit is about the time that it takes to scan one byte. The budget lasts a second or less.
 pub const BUDGET: usize = 1 << 29;
 
 thread_local! {

@@ -25,12 +25,12 @@ pub async fn describe(cluster: &Cluster, query: &Location) -> Result<Markup> {
         schemas.find(|schema| schema.array_field("x-kubernetes-group-version-kind").iter().any(is_wanted));
     let mut schema = found.context("the cluster publishes no schema of this kind")?;
     for name in query.get("path").split_whitespace() {
-        schema = element(&document, &schema["properties"][name]);
+        schema = resolve_element(&document, &schema["properties"][name]);
     }
 
     Ok(html! {
         @for (name, field) in schema["properties"].as_object().into_iter().flatten() {
-            @let inner = element(&document, field);
+            @let inner = resolve_element(&document, field);
             @let children = query.with("path", &format!("{} {name}", query.get("path")));
             details data-fields=[inner["properties"].is_object().then_some(children)] {
                 summary {
@@ -44,7 +44,7 @@ pub async fn describe(cluster: &Cluster, query: &Location) -> Result<Markup> {
 }
 
 /// Follows references, and steps into lists.
-fn element<'a>(document: &'a Value, mut schema: &'a Value) -> &'a Value {
+fn resolve_element<'a>(document: &'a Value, mut schema: &'a Value) -> &'a Value {
     for _ in 0..MAX_INDIRECTIONS {
         let reference = schema["$ref"].as_str().or(schema["allOf"][0]["$ref"].as_str());
         let referenced = reference.and_then(|reference| document.pointer(reference.trim_start_matches('#')));

@@ -54,6 +54,7 @@ impl fmt::Display for Location {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let segments: Vec<_> = self.segments.iter().map(|segment| escape(segment)).collect();
         write!(out, "/{}", segments.join("/"))?;
+
         let mut separator = '?';
         for (name, value) in self.parameters.iter().filter(|(_, value)| !value.is_empty()) {
             write!(out, "{separator}{}={}", escape(name), escape(value))?;

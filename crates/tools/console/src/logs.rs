@@ -57,6 +57,7 @@ pub fn merge(client: &Client, query: &Location) -> Result<BoxStream<'static, Byt
         if search.is_empty() {
             path += &format!("&tailLines={}", TAIL_LINES / sources.len());
         }
+
         let lines = Lines { source: source.to_string(), search: search.clone(), ..Lines::default() };
         let reader = Reader { client: client.clone(), path, body: None, lines, has_ended: false };
         streams.push(stream::unfold(reader, Reader::advance).boxed());
@@ -109,7 +110,7 @@ struct Lines {
     /// In lower case.
     search: String,
     unfinished: Vec<u8>,
-    /// Of the last line that had one, in Unix microseconds.
+    /// The timestamp of the last line that had one, in Unix microseconds.
     time: i64,
     colours: LogColours,
 }

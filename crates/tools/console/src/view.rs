@@ -68,13 +68,8 @@ impl<'a> View<'a> {
     pub fn poll(&self, path: &str) -> Loaded<Value> {
         let client = self.cluster.session.client.clone();
         let url = path.to_owned();
-        self.track(
-            self.cluster.lookups.get(
-                path,
-                Freshness::seconds(10),
-                async move { api::get(&client, &url).await },
-            ),
-        )
+        let read = async move { api::get(&client, &url).await };
+        self.track(self.cluster.lookups.get(path, Freshness::seconds(10), read))
     }
 
     /// Changes with the object; or with time, for a user who may not list it.
@@ -88,6 +83,7 @@ impl<'a> View<'a> {
         let client = self.cluster.session.client.clone();
         let freshness = Freshness::seconds(10).or_change_of(self.version_of(target));
         let target = target.clone();
+
         self.track(self.cluster.lookups.get(&format!("object {}", target.path()), freshness, async move {
             let mut object = api::get(&client, &target.path()).await?;
             api::strip_managed_fields(&mut object);
@@ -119,6 +115,7 @@ impl<'a> View<'a> {
         if let Some(spec) = spec {
             review["spec"] = spec;
         }
+
         self.track(self.cluster.lookups.get(&review.to_string(), Freshness::seconds(30), async move {
             api::write(&client, Method::POST, &path, &review).await
         }))
@@ -133,6 +130,7 @@ impl<'a> View<'a> {
             "verb": verb, "group": group, "resource": plural, "subresource": subresource,
             "namespace": namespace, "name": target.name,
         }});
+
         let review = self.review("authorization.k8s.io", "SelfSubjectAccessReview", Some(spec));
         review.is_ok_and(|review| review["status"]["allowed"] == true)
     }

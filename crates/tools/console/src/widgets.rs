@@ -86,7 +86,7 @@ pub fn object_name(name: &str) -> Markup {
     statement(&why::text!("{}", name))
 }
 
-/// Only a literal that the error begins with counts as Skiff's words. Anything that was formatted may hold those of others.
+/// Only a literal at the start of the error is shown as Skiff's own. Formatted text may hold that of others, and is quoted.
 pub fn error_notice(error: &anyhow::Error) -> Markup {
     let message = format!("{error:#}");
     let literal = error.downcast_ref::<&'static str>().filter(|literal| message.starts_with(**literal));
@@ -239,18 +239,19 @@ pub fn statement(text: &Text) -> Markup {
     }
 }
 
-pub fn cause_tree(view: &View<'_>, namespace: &str, causes: &[Cause]) -> Markup {
-    // Causes name an object as `Kind name` or `Kind namespace/name`.
-    let link = |label: &Text| {
-        if label.parts().iter().any(|(origin, _)| *origin != Origin::Own) {
-            return statement(label);
-        }
+/// A link to an object that a cause names as `Kind name` or `Kind namespace/name`.
+fn subject_link(view: &View<'_>, namespace: &str, label: &Text) -> Markup {
+    if label.parts().iter().any(|(origin, _)| *origin != Origin::Own) {
+        return statement(label);
+    }
 
-        let label = label.verbatim();
-        let (kind, name) = label.split_once(' ').unwrap_or(("", &label));
-        let (namespace, name) = name.split_once('/').unwrap_or((namespace, name));
-        kind_link(view, "", kind, namespace, name)
-    };
+    let label = label.verbatim();
+    let (kind, name) = label.split_once(' ').unwrap_or(("", &label));
+    let (namespace, name) = name.split_once('/').unwrap_or((namespace, name));
+    kind_link(view, "", kind, namespace, name)
+}
+
+pub fn cause_tree(view: &View<'_>, namespace: &str, causes: &[Cause]) -> Markup {
     let mut causes: Vec<&Cause> = causes.iter().collect();
     causes.stable_sort_by_key(|cause| !cause.is_problem());
 
@@ -262,7 +263,7 @@ pub fn cause_tree(view: &View<'_>, namespace: &str, causes: &[Cause]) -> Markup 
                         span.subjects {
                             @for (index, label) in cause.objects.iter().take(MAX_NAMED_OBJECTS).enumerate() {
                                 @if index > 0 { ", " }
-                                (link(label))
+                                (subject_link(view, namespace, label))
                             }
                             (remainder(cause.objects.len(), MAX_NAMED_OBJECTS)) ": "
                         }

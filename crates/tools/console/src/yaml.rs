@@ -23,6 +23,7 @@ fn write_value(value: &Value, depth: usize, out: &mut String) -> Result<(), Fail
         }
         if out.len() > MAX_BYTES { Err(Failure::TooLarge) } else { Ok(()) }
     };
+
     match value {
         Value::Object(fields) if !fields.is_empty() => {
             for (key, field) in fields {

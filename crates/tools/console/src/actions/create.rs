@@ -48,6 +48,7 @@ pub async fn advance(cluster: &Cluster, resource: &Resource, form: &mut Form) ->
         {
             command = command.in_namespace(&form.namespace);
         }
+
         let content = html! {
             @if !unchecked.is_empty() { p.notice { "Not checked, since the namespace is new: " (unchecked.join(", ")) } }
             h3 { "Objects to create, from a dry run" }
@@ -103,6 +104,7 @@ fn parse(cluster: &Cluster, form: &Form) -> Result<Vec<Creation>> {
             );
         }
     }
+
     ensure!(!creations.is_empty(), "the YAML has no object");
     Ok(creations)
 }
@@ -132,6 +134,7 @@ fn locate(cluster: &Cluster, object: &Value, default_namespace: &str) -> Result<
         ensure!(names::is_dns1123_label(namespace).is_empty(), "invalid namespace {namespace:?}");
         label += &format!(" in {namespace}");
     }
+
     Ok(Creation {
         label,
         namespace: namespace.to_owned(),
@@ -146,6 +149,7 @@ fn template(resource: &Resource) -> Value {
     let pod = json!({"containers": [{"name": "example", "image": ""}]});
     let mut object =
         json!({"apiVersion": resource.api_version, "kind": resource.kind, "metadata": {"name": "example"}});
+
     match resource.id.as_str() {
         "pods" => object["spec"] = pod,
         "deployments.apps" | "statefulsets.apps" | "daemonsets.apps" => {

@@ -104,6 +104,7 @@ pub fn confirmation(form: &Form, effects: Markup, commands: &[String]) -> Markup
         h3 { "The same in a terminal" }
         (widgets::commands(commands))
     };
+
     let buttons = html! {
         @if form.takes_input() { button value="Back" { "Back" } }
         button.primary.danger[form.action.is_destructive()] value="Confirm" {

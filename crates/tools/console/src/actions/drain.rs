@@ -28,11 +28,8 @@ pub struct Eviction {
 }
 
 pub async fn list_evictions(client: &Client, node: &str) -> Result<Vec<Eviction>> {
-    let pods = api::get(
-        client,
-        &format!("/api/v1/pods?fieldSelector={}", escape(&selector::on_node(node).to_string())),
-    )
-    .await?;
+    let on_node = selector::on_node(node).to_string();
+    let pods = api::get(client, &format!("/api/v1/pods?fieldSelector={}", escape(&on_node))).await?;
     Ok(pods.array_field("items").iter().filter_map(eviction_of).collect())
 }
 
@@ -62,15 +59,17 @@ pub async fn evict_all(client: &Client, mut remaining: Vec<Eviction>) -> Result<
                 "apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"namespace": namespace, "name": name},
                 "deleteOptions": {"preconditions": {"uid": uid}},
             });
+
             match api::write(client, Method::POST, &path, &eviction).await {
                 Ok(_) => {}
-                // The pod is gone, or its name is a successor's.
+                // The pod is gone, or a new pod has taken its name.
                 Err(error)
                     if error.has_code(404) || (error.has_code(409) && error.to_string().contains("UID")) => {}
                 Err(error) if error.has_code(429) && Instant::now() < deadline => remaining.push(pod),
                 Err(error) => bail!("the node is cordoned, but {namespace}/{name} was not evicted: {error}"),
             }
         }
+
         if remaining.is_empty() {
             return Ok(());
         }

@@ -27,7 +27,7 @@ use crate::widgets;
 
 const TIMEOUT_MINUTES: u64 = 5;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-/// Of each list.
+/// The most items that a list shows.
 const MAX_ITEMS: usize = 10;
 
 /// Runs one forecast at a time, since each holds a copy of a cluster and uses all cores.
@@ -43,7 +43,7 @@ impl Forecaster {
     /// Lines of JSON with the `html` to show. The last one is `done`.
     pub fn forecast(&self, cluster: Arc<Cluster>, form: Form) -> BoxStream<'static, Bytes> {
         let progress = Progress::default();
-        self.stream(Box::pin(try_action(cluster, form, progress.clone())), progress)
+        self.stream(Box::pin(forecast_action(cluster, form, progress.clone())), progress)
     }
 
     fn stream(
@@ -74,7 +74,7 @@ impl Forecaster {
     }
 }
 
-async fn try_action(cluster: Arc<Cluster>, form: Form, progress: Progress) -> Result<Forecast> {
+async fn forecast_action(cluster: Arc<Cluster>, form: Form, progress: Progress) -> Result<Forecast> {
     let change = change_of(&cluster, &form).await?;
 
     // A user who may not list all namespaces still gets a forecast for these.

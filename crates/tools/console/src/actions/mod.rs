@@ -119,6 +119,7 @@ impl Action {
             })
         };
         let may_patch = || view.is_allowed("patch", target, "");
+
         match self {
             Action::Scale => {
                 view.is_allowed("patch", target, "scale") && view.is_allowed("get", target, "scale")
@@ -183,13 +184,13 @@ pub struct Form {
     /// The replicas, the YAML, the time of a restart, a new Job's name, a container, ports, or the revision to revert.
     #[serde(default)]
     input: String,
-    /// Of a debug container.
+    /// The image of a debug container.
     #[serde(default)]
     image: String,
     /// The YAML before the edit.
     #[serde(default)]
     original: String,
-    /// Of the plan that the user saw.
+    /// A hash of the plan that the user saw.
     #[serde(default)]
     fingerprint: String,
 }
@@ -239,6 +240,7 @@ pub fn button(view: &View<'_>, action: Action, target: &ObjectRef, input: &str) 
     if is_disabled || !action.applies_to(target) || !action.is_allowed(view, target) {
         return html! {};
     }
+
     let label = if action == Action::Edit && target.is_secret() { "Reveal and edit" } else { action.label() };
     let form = json!({
         "action": action, "resource": target.resource.id, "namespace": target.namespace, "name": target.name,
@@ -270,6 +272,7 @@ async fn advance(cluster: &Cluster, form: &mut Form) -> Result<Reply> {
     if !form.action.applies_to(&target) {
         bail!("this action does not apply to a {}", resource.kind);
     }
+
     if form.action == Action::Restart && form.step == Step::Open {
         form.input = cluster.clock.now_rfc3339();
     }
@@ -283,15 +286,9 @@ async fn advance(cluster: &Cluster, form: &mut Form) -> Result<Reply> {
 
     let target = target.validated()?;
     if form.action == Action::Reveal {
-        let secret = api::get(&cluster.session.client, &target.path()).await?;
-        // A release that does not decode is shown as it is stored.
-        if secret["type"] == helm::SECRET_TYPE
-            && let Ok(parts) = helm::read(&secret, helm::Release::confidential_parts).await
-        {
-            return Ok(Reply::Dialog(dialogs::release_values(form, &parts)));
-        }
-        return Ok(Reply::Dialog(dialogs::secret_values(form, &secret)));
+        return reveal_secret(cluster, &target, form).await;
     }
+
     if form.step == Step::Open {
         propose_input(cluster, &target, form).await?;
     }
@@ -308,6 +305,18 @@ async fn advance(cluster: &Cluster, form: &mut Form) -> Result<Reply> {
     }
 }
 
+async fn reveal_secret(cluster: &Cluster, target: &ObjectRef, form: &Form) -> Result<Reply> {
+    let secret = api::get(&cluster.session.client, &target.path()).await?;
+
+    // A release that does not decode is shown as it is stored.
+    if secret["type"] == helm::SECRET_TYPE
+        && let Ok(parts) = helm::read(&secret, helm::Release::confidential_parts).await
+    {
+        return Ok(Reply::Dialog(dialogs::release_values(form, &parts)));
+    }
+    Ok(Reply::Dialog(dialogs::secret_values(form, &secret)))
+}
+
 async fn propose_input(cluster: &Cluster, target: &ObjectRef, form: &mut Form) -> Result<()> {
     let client = &cluster.session.client;
     let path = target.path();
@@ -317,9 +326,11 @@ async fn propose_input(cluster: &Cluster, target: &ObjectRef, form: &mut Form) -
             form.input = scale["spec"]["replicas"].as_i64().unwrap_or(0).to_string();
         }
         Action::Edit => {
-            let object = patch::editable_part(api::get(client, &path).await?);
-            form.input =
-                yaml::to_text(&if target.is_secret() { secret_text::decode(object) } else { object })?;
+            let mut object = patch::editable_part(api::get(client, &path).await?);
+            if target.is_secret() {
+                object = secret_text::decode(object);
+            }
+            form.input = yaml::to_text(&object)?;
             form.original = form.input.clone();
         }
         Action::Run => {

@@ -30,12 +30,13 @@ pub fn rebase(old: &Value, new: &Value, current: &Value) -> Result<Vec<Value>> {
     let wanted = why::history::undo(new, old, current).map_err(|conflict| {
         anyhow!("{} has been changed since, and would be overwritten", conflict.path.trim_start_matches('.'))
     })?;
+
     let mut operations = Vec::new();
-    compare("", current, &wanted, &mut operations);
+    append_operations("", current, &wanted, &mut operations);
     Ok(operations)
 }
 
-fn compare(path: &str, old: &Value, new: &Value, operations: &mut Vec<Value>) {
+fn append_operations(path: &str, old: &Value, new: &Value, operations: &mut Vec<Value>) {
     let child = |key: &str| format!("{path}/{}", key.replace('~', "~0").replace('/', "~1"));
     match (old, new) {
         _ if old == new => {}
@@ -45,14 +46,14 @@ fn compare(path: &str, old: &Value, new: &Value, operations: &mut Vec<Value>) {
             }
             for (key, value) in new {
                 match old.get(key) {
-                    Some(previous) => compare(&child(key), previous, value, operations),
+                    Some(previous) => append_operations(&child(key), previous, value, operations),
                     None => operations.push(json!({"op": "add", "path": child(key), "value": value})),
                 }
             }
         }
         (Value::Array(old), Value::Array(new)) if old.len() == new.len() => {
             for (index, value) in new.iter().enumerate() {
-                compare(&format!("{path}/{index}"), &old[index], value, operations);
+                append_operations(&format!("{path}/{index}"), &old[index], value, operations);
             }
         }
         _ => operations.push(json!({"op": "replace", "path": path, "value": new})),

@@ -14,7 +14,7 @@ use super::{Action, Form, MAX_ATTEMPTS, is_conflict, patch, rollback, secret_tex
 use crate::api;
 use crate::cluster::discovery::ObjectRef;
 use crate::cluster::forward::{self, Ports};
-use crate::cluster::shell::{self, ContainerState};
+use crate::cluster::shell::ContainerState;
 use crate::cluster::{Cluster, debug_container};
 use crate::location::Location;
 
@@ -73,6 +73,7 @@ impl Plan {
             if form.action == Action::Scale { format!("{}/scale", target.path()) } else { target.path() };
         let current =
             if form.action == Action::Recreate { Value::Null } else { api::get(client, &path).await? };
+
         let planner = Planner { cluster, target, form, path, current };
         let mut plan = match form.action {
             Action::Scale => planner.scale()?,
@@ -92,6 +93,7 @@ impl Plan {
             Action::Forward => planner.forward().await?,
             Action::Reveal | Action::Create => bail!("this action changes no existing object"),
         };
+
         plan.send(client, target, true).await?;
         let has_effect =
             !matches!(plan.write, Write::Patch(_)) || !plan.fields.is_empty() || !plan.evictions.is_empty();
@@ -111,11 +113,11 @@ impl Plan {
     pub async fn execute(mut self, cluster: &Cluster, target: &ObjectRef) -> Result<Option<Location>> {
         match &self.write {
             Write::Shell { container } => {
-                let id = shell::start(cluster, target, container, ContainerState::Running)?;
+                let id = cluster.start_shell(target, container, ContainerState::Running)?;
                 Ok(Some(Location::new(&["sessions", &id])))
             }
             Write::Forward(ports) => {
-                forward::start(cluster, target, *ports).await?;
+                cluster.start_forward(target, *ports).await?;
                 Ok(Some(Location::new(&["sessions"])))
             }
             _ => {
@@ -123,7 +125,7 @@ impl Plan {
                 drain::evict_all(&cluster.session.client, self.evictions).await?;
 
                 let Some(container) = &self.debug_container else { return Ok(None) };
-                let id = shell::start(cluster, target, container, ContainerState::Starting)?;
+                let id = cluster.start_shell(target, container, ContainerState::Starting)?;
                 Ok(Some(Location::new(&["sessions", &id])))
             }
         }
@@ -134,17 +136,8 @@ impl Plan {
         let metadata = &self.current["metadata"];
         match &self.write {
             Write::Patch(patch) => {
-                // With the version, a write after the plan's read is a conflict.
-                let version = &metadata["resourceVersion"];
-                let mut patch = patch.clone();
-                match patch.as_array_mut() {
-                    Some(operations) => {
-                        operations.push(
-                            json!({"op": "add", "path": "/metadata/resourceVersion", "value": version}),
-                        );
-                    }
-                    None => patch["metadata"] = json!({"resourceVersion": version}),
-                }
+                let patch = with_resource_version(patch, &metadata["resourceVersion"]);
+
                 let url = write_url(&self.path, is_dry_run);
                 self.patched = api::write(client, Method::PATCH, &url, &patch).await?;
                 self.fields = if target.is_secret() && !self.is_confidential {
@@ -176,13 +169,25 @@ impl Plan {
                     namespace: target.namespace.clone(),
                     name: target.name.clone(),
                 };
-                // They repeat fields of the deleted object.
+                // Quoted, because the warnings repeat fields of the deleted object.
                 let warnings = history::create_again(&target, version, is_dry_run).await?;
                 self.warnings = warnings.iter().map(|warning| Quoted::new(warning).into()).collect();
             }
         }
         Ok(())
     }
+}
+
+/// Makes the patch conflict with any write that followed the plan's read.
+fn with_resource_version(patch: &Value, version: &Value) -> Value {
+    let mut patch = patch.clone();
+    match patch.as_array_mut() {
+        Some(operations) => {
+            operations.push(json!({"op": "add", "path": "/metadata/resourceVersion", "value": version}));
+        }
+        None => patch["metadata"] = json!({"resourceVersion": version}),
+    }
+    patch
 }
 
 fn set_unschedulable(is_unschedulable: bool) -> Write {
@@ -243,6 +248,7 @@ impl Planner<'_> {
         let template = &self.current["spec"]["jobTemplate"];
         let mut annotations = template["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
         annotations.entry("cronjob.kubernetes.io/instantiate").or_insert("manual".into());
+
         let owner = json!({
             "apiVersion": "batch/v1", "kind": "CronJob", "name": name, "uid": self.current["metadata"]["uid"],
             "controller": true,
@@ -325,6 +331,7 @@ impl Planner<'_> {
         let evictions = drain::list_evictions(&self.cluster.session.client, &self.target.name).await?;
         let mut flags =
             vec!["--ignore-daemonsets".to_owned(), format!("--timeout={}s", drain::TIMEOUT.as_secs())];
+
         let mut warnings = Vec::new();
         let mut warn = |flag: &str, consequence: &'static str, is_affected: fn(&&Eviction) -> bool| {
             let names: Vec<&str> =
@@ -336,6 +343,7 @@ impl Planner<'_> {
         };
         warn("--force", "These pods have no controller, and will not come back", |pod| pod.is_unmanaged);
         warn("--delete-emptydir-data", "These pods lose their emptyDir data", |pod| pod.has_local_data);
+
         Ok(Plan { evictions, warnings, ..self.plan(set_unschedulable(true), "kubectl drain", &flags) })
     }
 
@@ -362,6 +370,7 @@ impl Planner<'_> {
         if is_confidential || self.target.is_secret() {
             return Plan { is_confidential, ..self.plan(Write::Patch(operations), "kubectl edit", &[]) };
         }
+
         let flags = ["--type=json".to_owned(), "--patch".to_owned(), operations.to_string()];
         self.plan(Write::Patch(operations), "kubectl patch", &flags)
     }
@@ -383,10 +392,13 @@ impl Planner<'_> {
         let revision: u64 = self.form.input.parse().context("invalid revision")?;
         let client = &self.cluster.session.client;
         let page =
-            history::read_page(client, &self.path, revision.saturating_sub(1), revision.saturating_add(1));
-        let page = page.await?.context("the server keeps no history")?;
-        let entry = page.entries.into_iter().find(|entry| entry.revision == revision);
-        let entry = entry.context("this change is no longer in the history")?;
+            history::read_page(client, &self.path, revision.saturating_sub(1), revision.saturating_add(1))
+                .await?
+                .context("the server keeps no history")?;
+        let Some(entry) = page.entries.into_iter().find(|entry| entry.revision == revision) else {
+            bail!("this change is no longer in the history");
+        };
+
         match (self.form.action, entry.before, entry.after) {
             (Action::Recreate, Some(before), None) => {
                 Ok(self.plan(Write::Recreate(before), "skiff history", &[format!("--revert={revision}")]))

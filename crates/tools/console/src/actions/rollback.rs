@@ -26,13 +26,15 @@ pub async fn previous_revision(cluster: &Cluster, target: &ObjectRef, workload: 
     let selector = LabelSelector::from_object(workload.pointer("/spec/selector"))?;
     let path = format!("{collection}?labelSelector={}", escape(&selector.to_string()));
     let list = api::get(&cluster.session.client, &path).await?;
-    let owned = list.array_field("items").iter().filter(|item| {
-        item.array_at("/metadata/ownerReferences")
-            .iter()
-            .any(|owner| owner["uid"] == workload["metadata"]["uid"])
-    });
+
+    let is_workload = |owner: &Value| owner["uid"] == workload["metadata"]["uid"];
+    let owned = list
+        .array_field("items")
+        .iter()
+        .filter(|item| item.array_at("/metadata/ownerReferences").iter().any(is_workload));
     let mut revisions: Vec<Revision> = owned.filter_map(parse_revision).collect();
     revisions.stable_sort_by_key(|revision| revision.number);
+
     let Some(previous) = revisions.into_iter().nth_back(1) else { bail!("there is no earlier revision") };
     Ok(previous)
 }
@@ -44,6 +46,7 @@ fn parse_revision(holder: &Value) -> Option<Revision> {
         template.as_object_mut()?.remove("$patch");
         return Some(Revision { number, template });
     }
+
     let number =
         holder["metadata"]["annotations"].str_field("deployment.kubernetes.io/revision").parse().ok()?;
     let mut template = holder["spec"]["template"].clone();

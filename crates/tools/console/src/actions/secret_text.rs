@@ -15,6 +15,7 @@ pub fn decode(mut secret: Value) -> Value {
     let Some(Value::Object(data)) = secret.as_object_mut().and_then(|fields| fields.remove("data")) else {
         return secret;
     };
+
     for (key, encoded) in data {
         match decode_value(&encoded) {
             Some(text) => secret["stringData"][key] = text.into(),
@@ -24,7 +25,7 @@ pub fn decode(mut secret: Value) -> Value {
     secret
 }
 
-/// Moves them back. The server would only add `stringData`, and so keep a key that the user has removed.
+/// Moves `stringData` back to `data`. The server would only merge it, and so keep a key that the user has removed.
 pub fn encode(mut secret: Value) -> Result<Value> {
     let texts = match secret.as_object_mut().and_then(|fields| fields.remove("stringData")) {
         None | Some(Value::Null) => return Ok(secret),

@@ -42,6 +42,7 @@ pub async fn prepare(cluster: &Cluster, resource: &Arc<Resource>, form: &Form) -
             Err(error) => skipped.push(format!("{target}: {error:#}")),
         }
     }
+
     ensure!(!plans.is_empty(), "{}", skipped.join("\n"));
     Ok(Planned { plans, skipped })
 }
@@ -68,6 +69,7 @@ pub async fn advance(cluster: &Cluster, resource: &Arc<Resource>, form: &mut For
             failures.push(format!("{target}: {error:#}"));
         }
     }
+
     ensure!(
         failures.is_empty(),
         "done for {} of {total}, but not for:\n{}",
@@ -89,6 +91,7 @@ async fn execute(cluster: &Cluster, target: &ObjectRef, form: &Form, mut plan: P
             Err(error) if attempts < MAX_ATTEMPTS && is_conflict(&error) => attempts += 1,
             outcome => return outcome.map(drop),
         }
+
         plan = Plan::prepare(cluster, target, form).await?;
         ensure!(plan.describe() == confirmed, "it changed in the meantime");
     }

@@ -53,12 +53,15 @@ fn earliest_expiry(bundle: &[u8]) -> Result<i64> {
 async fn serving_expiry(endpoint: &Endpoint) -> Result<i64> {
     ensure!(endpoint.verification != Verification::PlainHttp, "the connection has no TLS");
     ensure!(endpoint.proxy_url.is_none() && endpoint.environment_proxy.is_none(), "not read through a proxy");
+
     let url: http::Uri = endpoint.server.parse()?;
     let host = url.host().context("the URL has no host")?.trim_matches(['[', ']']).to_owned();
     let name = ServerName::try_from(endpoint.tls_server_name.clone().unwrap_or_else(|| host.clone()))?;
+
     let stream = TcpStream::connect((host, url.port_u16().unwrap_or(443))).await?;
     let connector = TlsConnector::from(Arc::new(api_client::connect::any_certificate()?));
     let stream = connector.connect(name, stream).await?;
+
     let (_, connection) = stream.get_ref();
     expiry(connection.peer_certificates().and_then(<[_]>::first).context("the server sent none")?)
 }

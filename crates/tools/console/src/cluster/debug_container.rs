@@ -30,7 +30,7 @@ pub fn build(pod: &Value, target: &str, image: &str) -> Result<Value> {
         number += 1;
     }
 
-    // What admitted the target admits the same settings again, and only its own user may read a process's files.
+    // The target's settings have passed admission before, and only the user of a process may read its files.
     let mut security = original["securityContext"].as_object().cloned().unwrap_or_default();
     let effective =
         |field: &str| original["securityContext"].get(field).or(pod["spec"]["securityContext"].get(field));

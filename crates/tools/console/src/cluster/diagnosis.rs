@@ -1,8 +1,7 @@
 //! Runs the rules of `skiff why` on the watched objects.
 //!
-//! The rules list whole collections through a client. Theirs gets the large collections from the watches, and only the
-//! least healthy part of each, which spares the API server and bounds the memory. Other responses are reused for
-//! some seconds.
+//! The rules list whole collections. Their client serves the large ones from the watches, and only the least healthy
+//! part of each, which spares the API server and bounds the memory. Other responses are cached for some seconds.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -40,7 +39,7 @@ pub struct Problems {
 /// The problems in one namespace, or in all if it is empty.
 pub fn problems(cluster: &Arc<Cluster>, namespace: &str) -> Loaded<Problems> {
     let source = cluster.clone();
-    let scope = Some(namespace.to_owned()).filter(|namespace| !namespace.is_empty());
+    let scope = if namespace.is_empty() { None } else { Some(namespace.to_owned()) };
     cluster.lookups.get(&format!("problems {namespace}"), freshness(cluster, namespace), async move {
         let (mut found, unseen) =
             why::explain_problems(&caching_client(source.clone()), scope.as_deref()).await?;
@@ -79,7 +78,10 @@ async fn respond(cluster: Arc<Cluster>, request: Request<Body>) -> Result<Respon
         .iter()
         .filter_map(|id| cluster.resource(id).ok())
         .find(|resource| resource.collection_path(namespace) == uri.path());
-    if let Some(resource) = resource.filter(|_| uri.query().is_none_or(str::is_empty)) {
+
+    if let Some(resource) = resource
+        && uri.query().is_none_or(str::is_empty)
+    {
         // The lookup's timeout bounds this loop.
         loop {
             let listing = cluster.list(&resource.id, namespace);
@@ -112,6 +114,7 @@ fn write_list(resource: &Resource, mut listing: Listing) -> Vec<u8> {
     if listing.entries.len() > MAX_OBJECTS {
         listing.entries.stable_sort_by_key(|entry| (entry.state.health, Reverse(entry.changed)));
     }
+
     let mut list = br#"{"items":["#.to_vec();
     let mut count = 0;
     for entry in listing.entries.iter().filter(|entry| entry.has_json()).take(MAX_OBJECTS) {
@@ -124,6 +127,7 @@ fn write_list(resource: &Resource, mut listing: Listing) -> Vec<u8> {
         list.extend(entry.json());
         count += 1;
     }
+
     let kind = json!(format!("{}List", resource.kind));
     let version = json!(resource.api_version);
     let metadata = json!({"remainingItemCount": listing.entries.len() - count});

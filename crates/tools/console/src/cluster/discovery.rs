@@ -34,23 +34,21 @@ pub struct Resource {
 impl Resource {
     fn parse(group: &str, version: &str, described: &Value) -> Resource {
         let plural = described.str_field("resource");
+        let subresources = described.array_field("subresources");
+        let strings = |field: &str| {
+            described.array_field(field).iter().map(|item| item.str_or_empty().to_owned()).collect()
+        };
+
         Resource {
             id: if group.is_empty() { plural.to_owned() } else { format!("{plural}.{group}") },
             group: group.to_owned(),
             api_version: if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") },
             plural: plural.to_owned(),
             kind: described.str_at("/responseKind/kind").to_owned(),
-            short_names: described
-                .array_field("shortNames")
-                .iter()
-                .map(|name| name.str_or_empty().to_owned())
-                .collect(),
+            short_names: strings("shortNames"),
             is_namespaced: described["scope"] == "Namespaced",
-            is_scalable: described
-                .array_field("subresources")
-                .iter()
-                .any(|one| one["subresource"] == "scale"),
-            verbs: described.array_field("verbs").iter().map(|verb| verb.str_or_empty().to_owned()).collect(),
+            is_scalable: subresources.iter().any(|entry| entry["subresource"] == "scale"),
+            verbs: strings("verbs"),
         }
     }
 
@@ -142,6 +140,7 @@ impl Catalog {
                 catalog.add_group(group);
             }
         }
+
         if catalog.resources.is_empty() {
             return Err(Unavailable::Invalid("the API server has no aggregated discovery".to_owned()));
         }

@@ -26,9 +26,9 @@ const KEPT_WHOLE: [&str; 10] = [
     "leases.coordination.k8s.io",
 ];
 const MAX_CELL_CHARACTERS: usize = 400;
-/// Of one row. A CRD can have any number of printer columns.
+/// The most cells of one row. A CRD can have any number of printer columns.
 pub const MAX_CELLS: usize = 64;
-/// Of one pod.
+/// The most containers that are read of one pod.
 pub const MAX_CONTAINERS: usize = 256;
 /// For [`containment::spend`]: comparing two names, and decoding one byte of JSON.
 pub const COMPARISON_COST: usize = 16;
@@ -71,11 +71,14 @@ impl State {
         if object["metadata"]["deletionTimestamp"].is_string() {
             return State::new(Health::Changing, "Terminating");
         }
+
         let status = &object["status"];
         match resource.id.as_str() {
             "pods" => pod_state(object),
-            "nodes" if condition(object, "Ready") != "True" => State::new(Health::Broken, "Not ready"),
-            "nodes" if node_problems::ALL.iter().any(|problem| condition(object, problem) == "True") => {
+            "nodes" if condition_status(object, "Ready") != "True" => State::new(Health::Broken, "Not ready"),
+            "nodes"
+                if node_problems::ALL.iter().any(|problem| condition_status(object, problem) == "True") =>
+            {
                 State::new(Health::Broken, "Self-test failed")
             }
             "nodes" if object["spec"]["unschedulable"] == true => State::new(Health::Changing, "Cordoned"),
@@ -86,8 +89,10 @@ impl State {
             "daemonsets.apps" => {
                 replica_state(object, &status["numberReady"], &status["desiredNumberScheduled"])
             }
-            "jobs.batch" if condition(object, "Failed") == "True" => State::new(Health::Broken, "Failed"),
-            "jobs.batch" if condition(object, "Complete") == "True" => {
+            "jobs.batch" if condition_status(object, "Failed") == "True" => {
+                State::new(Health::Broken, "Failed")
+            }
+            "jobs.batch" if condition_status(object, "Complete") == "True" => {
                 State::new(Health::Neutral, "Complete")
             }
             "jobs.batch" | "cronjobs.batch" if object["spec"]["suspend"] == true => {
@@ -112,7 +117,7 @@ impl State {
     }
 }
 
-fn condition<'a>(object: &'a Value, kind: &str) -> &'a str {
+fn condition_status<'a>(object: &'a Value, kind: &str) -> &'a str {
     let found = object.array_at("/status/conditions").iter().find(|condition| condition["type"] == kind);
     found.map_or("", |condition| condition.str_field("status"))
 }
@@ -121,8 +126,9 @@ fn replica_state(object: &Value, ready: &Value, desired: &Value) -> State {
     let ready = ready.as_i64().unwrap_or(0);
     let desired = desired.as_i64().unwrap_or(0);
     let has_surplus = object["status"]["replicas"].as_i64().unwrap_or(0) > desired;
+
     let health = match ready {
-        _ if condition(object, "Progressing") == "False" => Health::Broken,
+        _ if condition_status(object, "Progressing") == "False" => Health::Broken,
         0 if desired == 0 => Health::Neutral,
         0 => Health::Broken,
         _ if ready < desired || has_surplus => Health::Changing,
@@ -169,10 +175,13 @@ pub fn pod_state(pod: &Value) -> State {
     match pod.str_at("/status/phase") {
         "Succeeded" => return State::new(Health::Neutral, "Completed"),
         "Failed" => return State::new(Health::Broken, pod["status"]["reason"].as_str().unwrap_or("Failed")),
-        _ if condition(pod, "Ready") == "True" => return State::new(Health::Healthy, "Running"),
-        _ if condition(pod, "PodScheduled") == "False" => return State::new(Health::Broken, "Not scheduled"),
+        _ if condition_status(pod, "Ready") == "True" => return State::new(Health::Healthy, "Running"),
+        _ if condition_status(pod, "PodScheduled") == "False" => {
+            return State::new(Health::Broken, "Not scheduled");
+        }
         _ => {}
     }
+
     let initializers = pod.array_at("/status/initContainerStatuses");
     for container in initializers.iter().chain(pod.array_at("/status/containerStatuses")) {
         let waiting = container.str_at("/state/waiting/reason");
@@ -184,6 +193,7 @@ pub fn pod_state(pod: &Value) -> State {
             return State::new(Health::Broken, terminated["reason"].as_str().unwrap_or("Error"));
         }
     }
+
     State::new(Health::Changing, if pod["status"]["phase"] == "Running" { "Not ready" } else { "Starting" })
 }
 
@@ -258,6 +268,7 @@ impl Entry {
             Ok(Err(problem)) => problem,
             Err(failure) => failure.into(),
         };
+
         let identity: Identity = serde_json::from_slice(json).unwrap_or_default();
         let Identity { namespace, name, .. } = *identity.metadata.unwrap_or_default();
         let state = State::new(Health::Broken, &format!("Unreadable: {problem}"));
@@ -270,6 +281,7 @@ impl Entry {
         let labels: Vec<String> =
             labels.map(|(key, value)| format!("{key}={}", value.str_or_empty())).collect();
         let owners = metadata.array_field("ownerReferences").iter();
+
         let mut entry = Entry {
             namespace: metadata.str_field("namespace").to_owned(),
             name: metadata.str_field("name").to_owned(),
@@ -283,6 +295,7 @@ impl Entry {
             state: State::of(resource, &object),
             ..Entry::default()
         };
+
         match resource.id.as_str() {
             "pods" => {
                 entry.refers_to = object.str_at("/spec/nodeName").to_owned();
@@ -297,6 +310,7 @@ impl Entry {
             }
             _ => {}
         }
+
         if is_kept_whole(resource) {
             api::strip_managed_fields(&mut object);
             let json = serde_json::to_vec(&object).expect("a Value can be written");

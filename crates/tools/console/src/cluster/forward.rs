@@ -20,10 +20,8 @@ use transport::accept::ConnectionLimit;
 use transport::reservation::{self, Listener};
 use why::Quoted;
 
-use super::Cluster;
 use super::discovery::ObjectRef;
 use super::entry::{pod_selector, pod_state};
-use super::sessions::Activity;
 use crate::{api, tunnel};
 
 const DATA: u32 = 3;
@@ -66,23 +64,12 @@ pub async fn listen(port: u16) -> Result<Listener> {
     Ok(listener.attach()?)
 }
 
-pub async fn start(cluster: &Cluster, target: &ObjectRef, ports: Ports) -> Result<()> {
-    let listener = listen(ports.local).await?;
-    let forward = Arc::new(Forward {
-        ports: Ports { local: listener.local_addr()?.port(), ..ports },
-        failure: Mutex::default(),
-        target: target.clone(),
-        client: cluster.session.client.clone(),
-        upgrade_client: cluster.upgrade_client.clone(),
-    });
-
-    let activity = Activity::Forward(forward.clone());
-    cluster.sessions.start(&cluster.background, target, activity, Box::pin(forward.serve(listener)))?;
-    Ok(())
-}
-
 impl Forward {
-    async fn serve(self: Arc<Self>, listener: Listener) {
+    pub fn new(client: Client, upgrade_client: Client, target: ObjectRef, ports: Ports) -> Arc<Forward> {
+        Arc::new(Forward { ports, failure: Mutex::default(), target, client, upgrade_client })
+    }
+
+    pub async fn serve(self: Arc<Self>, listener: Listener) {
         let limit = ConnectionLimit::new(MAX_CONNECTIONS);
         // Stopping the forward drops the set, which closes the connections.
         let mut connections = JoinSet::new();
@@ -101,6 +88,7 @@ impl Forward {
 
     async fn relay(&self, stream: TcpStream) -> Result<()> {
         let Backend { pod, port } = find_backend(&self.client, &self.target, self.ports.remote).await?;
+
         let path = format!(
             "/api/v1/namespaces/{}/pods/{}/portforward",
             escape(&self.target.namespace),
@@ -173,6 +161,7 @@ pub async fn find_backend(client: &Client, target: &ObjectRef, port: u16) -> Res
         escape(&selector.to_string())
     );
     let pods = api::get(client, &path).await?;
+
     let rank = |pod: &&Value| (pod["metadata"]["deletionTimestamp"].is_null(), pod_state(pod).health);
     let pod = pods.array_field("items").iter().max_by_key(rank).context("none of its pods is running")?;
 

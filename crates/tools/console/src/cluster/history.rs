@@ -47,6 +47,7 @@ pub fn read(
     let client = cluster.session.client.clone();
     let resource = resource.clone();
     let freshness = Freshness::seconds(60).or_change_of(version);
+
     cluster.lookups.get(&format!("history {path}"), freshness, async move {
         let page = match history::read_page(&client, &path, 0, u64::MAX).await {
             Ok(page) => page,
@@ -56,25 +57,26 @@ pub fn read(
                 problem => return Err(problem),
             },
         };
+        let Some(page) = page else { return Ok(None) };
+
         let mut remaining_bytes = MAX_FIELD_BYTES;
-        Ok(page.map(|page| Changes {
-            changes: page
-                .entries
-                .iter()
-                .filter_map(|entry| reduce(&resource, entry, page.is_confidential, &mut remaining_bytes))
-                .collect(),
-            may_have_gaps: page.is_shared || !page.is_complete,
-        }))
+        let changes = page
+            .entries
+            .iter()
+            .filter_map(|entry| summarize_entry(&resource, entry, page.is_confidential, &mut remaining_bytes))
+            .collect();
+        Ok(Some(Changes { changes, may_have_gaps: page.is_shared || !page.is_complete }))
     })
 }
 
 fn classify(error: anyhow::Error) -> Unavailable {
-    error
-        .downcast::<why::Error>()
-        .map_or_else(|other| Unavailable::Invalid(other.to_string()), Unavailable::from)
+    match error.downcast::<why::Error>() {
+        Ok(error) => error.into(),
+        Err(other) => Unavailable::Invalid(other.to_string()),
+    }
 }
 
-fn reduce(
+fn summarize_entry(
     resource: &Arc<Resource>,
     entry: &Entry,
     is_confidential: bool,

@@ -83,6 +83,7 @@ impl Lookups {
             let oldest = slots.values().map(|slot| slot.last_used).min();
             slots.retain(|_, slot| Some(slot.last_used) != oldest);
         }
+
         let slot = slots.entry(key.to_owned()).or_insert_with(|| Slot {
             result: Err(Unavailable::Loading),
             version: freshness.version,
@@ -92,6 +93,7 @@ impl Lookups {
             request: None,
         });
         slot.last_used = now;
+
         let is_stale = now >= slot.expires || slot.version != freshness.version;
         if is_stale && now >= slot.not_before && slot.request.as_ref().is_none_or(|task| task.is_finished()) {
             slot.version = freshness.version;
@@ -112,6 +114,7 @@ impl Lookups {
 
         let mut slots = self.slots.lock();
         let Some(slot) = slots.get_mut(&key) else { return };
+
         let is_definite =
             result.as_ref().err().is_none_or(|error| error.has_code(403) || error.has_code(404));
         let lifetime = if is_definite { max_age } else { RETRY_INTERVAL };
@@ -121,6 +124,7 @@ impl Lookups {
         if matches!(result, Err(Unavailable::TooLarge | Unavailable::Contained(_))) {
             slot.not_before = Instant::now() + COSTLY_RETRY_INTERVAL;
         }
+
         if slot.result.is_err() || !result.as_ref().is_err_and(Unavailable::is_outage) {
             slot.result = result;
         }

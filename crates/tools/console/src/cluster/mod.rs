@@ -1,5 +1,6 @@
 //! What the console knows of the cluster. Reading never waits: it starts what is missing in the background.
 
+pub mod activity;
 mod background;
 pub mod certificates;
 pub mod debug_container;
@@ -25,11 +26,14 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use why::Session;
 
+use self::activity::Activity;
 use self::background::Background;
-use self::discovery::{Catalog, Resource};
+use self::discovery::{Catalog, ObjectRef, Resource};
+use self::forward::{Forward, Ports};
 use self::lookups::{Freshness, Loaded, Lookups};
 use self::responses::Responses;
 use self::sessions::Sessions;
+use self::shell::ContainerState;
 use self::usage::UsageHistory;
 use self::watches::{Listing, Watches};
 use crate::api::Unavailable;
@@ -83,6 +87,7 @@ impl Cluster {
             is_read_only,
             background,
         });
+
         cluster.background.spawn(Box::pin(cluster.clone().maintain(sampling)));
         Ok(cluster)
     }
@@ -97,9 +102,11 @@ impl Cluster {
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             }
+
             self.watches.evict_idle();
             self.lookups.evict_idle();
             self.responses.evict_expired();
+
             if is_active {
                 let sampling = self.usage.sample(&self.session.client, self.clock.now().as_second());
                 if let Err(failure) = containment::run_async(Box::pin(sampling)).await {
@@ -108,6 +115,28 @@ impl Cluster {
             }
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
         }
+    }
+
+    /// Returns the ID of the session.
+    pub fn start_shell(
+        &self,
+        pod: &ObjectRef,
+        container: &str,
+        state: ContainerState,
+    ) -> anyhow::Result<String> {
+        let (shell, task) = shell::create(self.upgrade_client.clone(), pod, container, state);
+        self.sessions.start(&self.background, pod, Activity::Shell(shell), task)
+    }
+
+    pub async fn start_forward(&self, target: &ObjectRef, ports: Ports) -> anyhow::Result<()> {
+        let listener = forward::listen(ports.local).await?;
+        let ports = Ports { local: listener.local_addr()?.port(), ..ports };
+        let forward =
+            Forward::new(self.session.client.clone(), self.upgrade_client.clone(), target.clone(), ports);
+
+        let activity = Activity::Forward(forward.clone());
+        self.sessions.start(&self.background, target, activity, Box::pin(forward.serve(listener)))?;
+        Ok(())
     }
 
     pub fn note_viewed(&self) {
@@ -142,6 +171,7 @@ impl Cluster {
             Ok(resource) => resource,
             Err(problem) => return Listing { problem: Some(problem), ..Listing::default() },
         };
+
         let mut listing = self.watches.list(&resource, "");
         if !resource.is_namespaced || namespace.is_empty() {
             return listing;
@@ -149,6 +179,7 @@ impl Cluster {
         if listing.is_forbidden() || listing.is_truncated || listing.problem == Some(Unavailable::TooLarge) {
             return self.watches.list(&resource, namespace);
         }
+
         listing.entries.retain(|entry| entry.namespace == namespace);
         listing
     }

@@ -8,17 +8,11 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::activity::Activity;
 use super::background::Background;
 use super::discovery::ObjectRef;
-use super::forward::Forward;
-use super::shell::Shell;
 
 const MAX_SESSIONS: usize = 16;
-
-pub enum Activity {
-    Shell(Arc<Shell>),
-    Forward(Arc<Forward>),
-}
 
 pub struct Session {
     /// Random, so that input for a shell of another context or run finds none.

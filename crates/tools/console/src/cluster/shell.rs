@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use api_client::path::escape;
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use kube::Client;
 use parking_lot::Mutex;
@@ -18,9 +19,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use why::{Quoted, Text, text};
 
+use super::debug_container;
 use super::discovery::ObjectRef;
-use super::sessions::Activity;
-use super::{Cluster, debug_container};
 use crate::terminal::{self, Emulator};
 use crate::{api, containment, tunnel};
 
@@ -75,14 +75,20 @@ pub enum ContainerState {
     Starting,
 }
 
-/// Returns the ID of the session.
-pub fn start(cluster: &Cluster, pod: &ObjectRef, container: &str, state: ContainerState) -> Result<String> {
+/// Returns a shell, and the task that connects it to the container. `client` must support protocol upgrades.
+pub fn create(
+    client: Client,
+    pod: &ObjectRef,
+    container: &str,
+    state: ContainerState,
+) -> (Arc<Shell>, BoxFuture<'static, ()>) {
     let command = COMMAND.map(|word| format!("&command={}", escape(word))).concat();
     let path = format!(
         "{}/exec?stdin=true&stdout=true&tty=true&container={}{command}",
         pod.path(),
         escape(container)
     );
+
     let (queue, queued) = mpsc::channel(MAX_QUEUED_INPUTS);
     let shell = Arc::new(Shell {
         container: container.to_owned(),
@@ -93,8 +99,7 @@ pub fn start(cluster: &Cluster, pod: &ObjectRef, container: &str, state: Contain
         changes: watch::Sender::new(()),
     });
 
-    let client = cluster.upgrade_client.clone();
-    let activity = Activity::Shell(shell.clone());
+    let handle = shell.clone();
     let pod_path = pod.path();
     let task = async move {
         let session = async {
@@ -105,16 +110,9 @@ pub fn start(cluster: &Cluster, pod: &ObjectRef, container: &str, state: Contain
             shell.run(&client, &path, queued).await
         };
         let outcome = containment::run_async(Box::pin(session)).await;
-        shell.outcome.get_or_init(|| match outcome.unwrap_or_else(|failure| Err(failure.into())) {
-            Ok(()) => "The shell has ended.".into(),
-            Err(error) => {
-                let message = format!("{error:#}");
-                shell.is_missing.store(reports_missing_program(&message), Ordering::Relaxed);
-                text!("The shell has ended: {}", Quoted::new(&message))
-            }
-        });
+        shell.record_outcome(outcome.unwrap_or_else(|failure| Err(failure.into())));
     };
-    cluster.sessions.start(&cluster.background, pod, activity, Box::pin(task))
+    (handle, Box::pin(task))
 }
 
 /// The API has no code for this, but runc, crun and the built-in runtime use these words.
@@ -135,6 +133,17 @@ impl Shell {
             outcome = self.relay_output(receiver) => outcome,
             outcome = self.relay_input(queued, sender) => outcome,
         }
+    }
+
+    fn record_outcome(&self, outcome: Result<()>) {
+        self.outcome.get_or_init(|| match outcome {
+            Ok(()) => "The shell has ended.".into(),
+            Err(error) => {
+                let message = format!("{error:#}");
+                self.is_missing.store(reports_missing_program(&message), Ordering::Relaxed);
+                text!("The shell has ended: {}", Quoted::new(&message))
+            }
+        });
     }
 
     async fn relay_output(&self, mut receiver: tunnel::Receiver) -> Result<()> {
@@ -201,6 +210,7 @@ impl Shell {
     fn apply_to_screen(&self, input: Input) -> Result<Option<Message>> {
         let mut emulator = self.emulator.lock();
         self.changes.send_replace(());
+
         match input {
             Input::Text(text) => {
                 ensure!(

@@ -67,8 +67,11 @@ impl UsageHistory {
         if let Some(samples) = recorded.by_pod.get(&format!("{namespace}/{name}")) {
             return Ok(samples.clone());
         }
-        let problem = recorded.problems.get(namespace).or(recorded.problems.get(""));
-        problem.cloned().map_or(Ok(Vec::new()), Err)
+
+        match recorded.problems.get(namespace).or(recorded.problems.get("")) {
+            Some(problem) => Err(problem.clone()),
+            None => Ok(Vec::new()),
+        }
     }
 
     pub fn current(&self, pod: &Entry, now: i64) -> Option<Compute> {
@@ -99,6 +102,7 @@ impl UsageHistory {
                 problems.insert(String::new(), problem);
             }
         }
+
         let mut recorded = self.0.lock();
         recorded.problems = problems;
         recorded
@@ -112,6 +116,7 @@ impl UsageHistory {
             let pod = api::parse(item.get().as_bytes())?;
             let containers = pod.array_field("containers").iter().map(|one| Compute::parse(&one["usage"]));
             let used = containers.fold(Compute::default(), Compute::plus);
+
             let key = format!("{}/{}", pod.str_at("/metadata/namespace"), pod.str_at("/metadata/name"));
             let by_pod = &mut self.0.lock().by_pod;
             if by_pod.len() < MAX_PODS || by_pod.contains_key(&key) {

@@ -47,6 +47,15 @@ pub struct Column {
     pub is_wide: bool,
 }
 
+impl Column {
+    fn parse(definition: &Value) -> Column {
+        Column {
+            name: definition.str_field("name").to_owned(),
+            is_wide: definition["priority"].as_i64() > Some(0),
+        }
+    }
+}
+
 /// A collection at one moment.
 #[derive(Default)]
 pub struct Listing {
@@ -115,6 +124,7 @@ impl Collection {
     fn insert(&mut self, entry: Entry) {
         let key = Self::key(&entry);
         self.remove(&key);
+
         let size = entry.size();
         let kept_free = if self.is_one_namespace { 0 } else { KEPT_FOR_NAMESPACES_BYTES };
         if self.bytes + size > MAX_COLLECTION_BYTES
@@ -123,6 +133,7 @@ impl Collection {
             self.truncated_in = Some(self.list_number);
             return;
         }
+
         self.bytes += size;
         self.total_bytes.fetch_add(size, Ordering::Relaxed);
         self.entries.insert(key, Stored { entry: Arc::new(entry), list_number: self.list_number });
@@ -134,6 +145,7 @@ impl Collection {
         for key in gone.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             self.remove(&key);
         }
+
         self.truncated_in = self.truncated_in.filter(|list| *list == self.list_number);
         self.problem = None;
     }
@@ -171,8 +183,10 @@ impl Watches {
             let oldest = watches.values().map(|watch| watch.last_used).min();
             watches.retain(|_, watch| Some(watch.last_used) != oldest);
         }
+
         let watch = watches.entry(path).or_insert_with(|| self.start(resource, namespace));
         watch.last_used = Instant::now();
+
         let collection = watch.collection.lock();
         containment::spend(collection.entries.len() * entry::COMPARISON_COST);
         Listing {
@@ -191,6 +205,7 @@ impl Watches {
         collection.is_one_namespace = !namespace.is_empty();
         collection.total_bytes = self.total_bytes.clone();
         let collection = Arc::new(Mutex::new(collection));
+
         let included = if entry::is_kept_whole(resource) { "Object" } else { "Metadata" };
         let reflector = Reflector {
             client: self.client.clone(),
@@ -199,6 +214,7 @@ impl Watches {
             url: format!("{path}?includeObject={included}"),
             collection: collection.clone(),
         };
+
         let task = self.background.spawn(Box::pin(reflector.run()));
         Watch { collection, last_used: Instant::now(), _task: AbortOnDropHandle::new(task) }
     }
@@ -269,6 +285,7 @@ impl Reflector {
                     Err(problem)
                 }
             };
+
             if started.elapsed() > api::REQUEST_TIMEOUT {
                 backoff.reset();
             }
@@ -314,17 +331,15 @@ impl Reflector {
             token = escape(metadata.str_field("continue")).into_owned();
             let mut entries = self.decode_rows(&table.rows.unwrap_or_default());
             entries.extend(table.items.iter().flatten().map(|item| Entry::decode(&self.resource, item, &[])));
-            let columns =
-                table.column_definitions.iter().flatten().take(entry::MAX_CELLS).map(|column| Column {
-                    name: column.str_field("name").to_owned(),
-                    is_wide: column["priority"].as_i64() > Some(0),
-                });
+            let columns = table.column_definitions.iter().flatten().take(entry::MAX_CELLS).map(Column::parse);
+
             let mut collection = self.collection.lock();
             collection.columns = columns.collect();
             for entry in entries {
                 collection.insert(entry);
             }
             self.background.notify();
+
             if token.is_empty() || collection.truncated_in == Some(collection.list_number) {
                 collection.finish_list();
                 return Ok(escape(metadata.str_field("resourceVersion")).into_owned());
@@ -337,14 +352,17 @@ impl Reflector {
             sleep(POLL_INTERVAL).await;
             return Ok(());
         }
+
         let url = format!("{}&watch=true&resourceVersion={version}", self.url);
         let mut body = api::open(&self.client, &url, TABLE).await?;
+
         let mut buffer = Vec::new();
         loop {
             let searched = buffer.len();
             if !api::read_more(&mut body, &mut buffer).await? {
                 return Ok(());
             }
+
             let Some(offset) = buffer[searched..].iter().rposition(|byte| *byte == b'\n') else { continue };
             let end = searched + offset;
             for line in buffer[..end].split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
@@ -360,10 +378,12 @@ impl Reflector {
         if event.r#type == "ERROR" {
             return Err(Unavailable::Invalid(api::parse(json)?.str_field("message").to_owned()));
         }
+
         let entries = match serde_json::from_slice::<Rows<'_>>(json) {
             Ok(table) => self.decode_rows(&table.rows),
             Err(_) => vec![Entry::decode(&self.resource, event.object, &[])],
         };
+
         let mut collection = self.collection.lock();
         for entry in entries {
             match event.r#type.as_str() {

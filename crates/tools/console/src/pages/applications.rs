@@ -35,16 +35,16 @@ pub fn page(view: &View<'_>) -> Page {
         .iter()
         .filter_map(|entry| Some((entry.uid.as_str(), entry.owner_uids.first()?.as_str())))
         .collect_btree();
+
     let pods = view.list("pods", view.namespace);
     let mut pods_by_workload = BTreeMap::<&str, Vec<&Entry>>::new();
     for pod in &pods.entries {
         for owner in &pod.owner_uids {
-            pods_by_workload
-                .entry(owners.get(owner.as_str()).copied().unwrap_or(owner))
-                .or_default()
-                .push(pod);
+            let workload = owners.get(owner.as_str()).copied().unwrap_or(owner);
+            pods_by_workload.entry(workload).or_default().push(pod);
         }
     }
+
     let content = html! {
         div.grid {
             @for (id, entry) in shown {
@@ -61,6 +61,7 @@ pub fn page(view: &View<'_>) -> Page {
         }
         (pager)
     };
+
     let tools = html! { (widgets::search_box(view, "Search applications")) (actions::create_button(view, "deployments.apps")) };
     Page::new("Applications", tools, content)
 }

@@ -24,13 +24,11 @@ const EXPIRY_WARNING_SECONDS: i64 = 30 * 24 * 3600;
 
 pub fn cards(view: &View<'_>) -> Markup {
     let client = view.cluster.session.client.clone();
-    let checks = view.track(
-        view.cluster
-            .lookups
-            .get("health", Freshness::seconds(5), async move { Ok(why::read_health(&client).await?) }),
-    );
+    let read_health = async move { Ok(why::read_health(&client).await?) };
+    let checks = view.track(view.cluster.lookups.get("health", Freshness::seconds(5), read_health));
     let checks = checks.as_deref().map_or("", String::as_str);
     let metrics = read_metrics(view);
+
     html! {
         div #control-plane .columns {
             (widgets::card("Control plane", components(view, checks)))
@@ -53,7 +51,8 @@ fn read_metrics(view: &View<'_>) -> Loaded<Vec<String>> {
 }
 
 fn metric(metrics: &Loaded<Vec<String>>, prefix: &str) -> Option<f64> {
-    metrics.as_ref().ok()?.iter().find(|line| line.starts_with(prefix))?.rsplit(' ').next()?.parse().ok()
+    let line = metrics.as_ref().ok()?.iter().find(|line| line.starts_with(prefix))?;
+    line.rsplit(' ').next()?.parse().ok()
 }
 
 /// Stands for a value that could not be read, or that the cluster does not have.
@@ -82,6 +81,7 @@ fn components(view: &View<'_>, checks: &str) -> Markup {
         0 => State::new(Health::Neutral, "Unknown"),
         _ => State::new(Health::Broken, &widgets::count(failures, "failed check")),
     };
+
     let statuses = view.poll(COMPONENT_STATUSES);
     // Only this namespace: the Leases of nodes change all the time.
     let leases = view.cluster.resource("leases.coordination.k8s.io");
@@ -99,6 +99,7 @@ fn components(view: &View<'_>, checks: &str) -> Markup {
             None => unknown(statuses.as_ref().err()),
         }
     };
+
     html! {
         dl.facts {
             (fact("API server", &api_server))
@@ -117,6 +118,7 @@ fn leader(view: &View<'_>, lease: &Entry) -> Markup {
     if holder.is_empty() || expiry < view.now {
         return html! { (State::new(Health::Broken, "No leader")) };
     }
+
     // An identity is a host name and a random suffix.
     let host = holder.split('_').next().unwrap_or(holder);
     html! { (State::new(Health::Healthy, "Healthy")) small title=(holder) { "leader " (host) } }
@@ -136,6 +138,7 @@ fn etcd_members(view: &View<'_>) -> Vec<Arc<Entry>> {
 fn datastore(view: &View<'_>, checks: &str, metrics: &Loaded<Vec<String>>) -> Markup {
     let members = etcd_members(view);
     let is_embedded = metric(metrics, EMBEDDED_STORE_SIZE).is_some();
+
     // The server's check is a linearizable read, which needs a quorum.
     let quorum = html! {
         @if checks.contains("[+]etcd ok") { (State::new(Health::Healthy, "Available")) }
@@ -149,6 +152,7 @@ fn datastore(view: &View<'_>, checks: &str, metrics: &Loaded<Vec<String>>) -> Ma
         Some(0.0) => html! { "None yet" },
         Some(time) => widgets::time_ago(view, time as i64),
     };
+
     let statuses = view.poll(COMPONENT_STATUSES);
     let endpoints = statuses.iter().flat_map(|list| list.array_field("items"));
     html! {
@@ -171,6 +175,7 @@ fn expiries(view: &View<'_>, metrics: &Loaded<Vec<String>>) -> Markup {
         Ok(found) => found,
         Err(problem) => return widgets::unavailable(&problem),
     };
+
     let state = |not_after: i64| match not_after - view.now {
         ..=0 => State::new(Health::Broken, "Expired"),
         left @ 1..EXPIRY_WARNING_SECONDS => {
@@ -178,6 +183,7 @@ fn expiries(view: &View<'_>, metrics: &Loaded<Vec<String>>) -> Markup {
         }
         left => State::new(Health::Healthy, &format!("Valid for {}", human_duration(left))),
     };
+
     html! {
         dl.facts {
             @for certificate in found.iter() {

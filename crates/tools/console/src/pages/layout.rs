@@ -26,7 +26,7 @@ const SHORTCUTS: [(&str, &[&str]); 4] = [
     ("Data", &["configmaps", "secrets", "persistentvolumeclaims"]),
     ("Cluster", &["nodes", "namespaces", "events"]),
 ];
-/// With more, the namespace is typed.
+/// With more namespaces, a text field replaces the menu.
 const MAX_NAMESPACE_OPTIONS: usize = 500;
 
 pub fn frame(view: &View<'_>, content: Markup) -> Markup {
@@ -34,6 +34,7 @@ pub fn frame(view: &View<'_>, content: Markup) -> Markup {
     let identity = view.review("authentication.k8s.io", "SelfSubjectReview", None);
     let outage =
         version.as_ref().err().filter(|problem| **problem != Unavailable::Loading && !problem.has_code(403));
+
     html! {
         (navigation(view))
         div #content {
@@ -76,6 +77,7 @@ fn navigation(view: &View<'_>) -> Markup {
     let shortcut = segments.get(1).filter(|id| SHORTCUTS.iter().any(|(_, ids)| ids.contains(id)));
     let current = shortcut.or(segments.first()).copied().unwrap_or("");
     let marker = |name: &str| (name == current).then_some("page");
+
     html! {
         nav #sidebar aria-label="Main" {
             a.brand href=(view.link(&[])) { img src="/icon.svg" alt=""; "Skiff" }

@@ -25,6 +25,7 @@ pub fn tab(view: &View<'_>, target: &ObjectRef, object: &Value) -> Markup {
     let mut listing = pod::pods_of(view, target, object);
     listing.entries.stable_sort_by_key(|pod| Reverse(pod.created));
     let pods: Vec<Value> = listing.entries.iter().take(MAX_SOURCES + 1).map(|pod| pod.object()).collect();
+
     html! {
         (widgets::listing_notice(&listing))
         @if !pods.is_empty() {
@@ -67,6 +68,7 @@ fn viewer(view: &View<'_>, target: &ObjectRef, pods: &[Value], default: &str) ->
         .with("sources", &sources.join(","))
         .with("mode", mode)
         .with("search", search);
+
     html! {
         div #log-tools .tools {
             select data-parameter="container" aria-label="Container" {

@@ -55,6 +55,13 @@ struct Edge {
     is_broken: bool,
 }
 
+/// A workload, ReplicaSet or Job that owns pods directly.
+struct PodOwner {
+    uid: String,
+    /// In [`Map::vertices`].
+    position: usize,
+}
+
 struct Map<'a> {
     view: &'a View<'a>,
     namespace: &'a str,
@@ -83,6 +90,7 @@ pub fn picture(view: &View<'_>, target: &ObjectRef, workload: &Value) -> Markup 
         edges: Vec::new(),
         omitted: 0,
     };
+
     let pods = map.add_pods(workload);
     map.add_services(workload, &pods);
     map.add_ingresses(&target.name);
@@ -113,12 +121,14 @@ impl Map<'_> {
             self.omitted += 1;
             return None;
         }
+
         let listing = self.list(resource_id);
         let state = match listing.find(name) {
             Some(entry) => entry.state.clone(),
             None if listing.is_complete() => State::new(Health::Broken, "Missing"),
             None => State::new(Health::Neutral, if listing.is_forbidden() { "No access" } else { "Unknown" }),
         };
+
         let target = ObjectRef::new(&self.view.cluster.resource(resource_id).ok()?, self.namespace, name);
         self.vertices.push(Vertex { column, target, state, detail: String::new() });
         Some(self.vertices.len() - 1)
@@ -134,14 +144,15 @@ impl Map<'_> {
         Some(to)
     }
 
-    /// Adds the ReplicaSets or Jobs. Returns the UID and the position of each owner of pods.
-    fn add_revisions(&mut self, workload: &Value) -> Vec<(String, usize)> {
+    /// Adds the ReplicaSets or Jobs.
+    fn add_revisions(&mut self, workload: &Value) -> Vec<PodOwner> {
         let uid = workload.str_at("/metadata/uid");
         let resource_id = match workload.str_field("kind") {
             "Deployment" => "replicasets.apps",
             "CronJob" => "jobs.batch",
-            _ => return vec![(uid.to_owned(), Self::ROOT)],
+            _ => return vec![PodOwner { uid: uid.to_owned(), position: Self::ROOT }],
         };
+
         let pods = self.list("pods");
         let owners_of_pods: BTreeSet<&String> =
             pods.entries.iter().flat_map(|pod| &pod.owner_uids).collect_btree();
@@ -152,19 +163,22 @@ impl Map<'_> {
         });
         revisions.stable_sort_by_key(|revision| Reverse(revision.created));
         self.omitted += revisions.len().saturating_sub(MAX_REVISIONS);
+
         let mut owners = Vec::new();
         for revision in revisions.iter().take(MAX_REVISIONS) {
             let Some(at) = self.add(Column::Revisions, resource_id, &revision.name) else { continue };
+
             // Every rollout begins with a ReplicaSet that has no ready pod, which is no fault.
             let owned = pods.entries.iter().filter(|pod| pod.is_owned_by(&revision.uid));
             if owned.map(|pod| pod.state.health).min() == Some(Health::Changing) {
                 self.vertices[at].state.health = Health::Changing;
             }
             self.attach(Self::ROOT, Column::Revisions, resource_id, &revision.name);
+
             let object = revision.object();
             let image = pod_template(&object)["spec"]["containers"][0].str_field("image");
             self.vertices[at].detail = image.rsplit('/').next().unwrap_or(image).to_owned();
-            owners.push((revision.uid.clone(), at));
+            owners.push(PodOwner { uid: revision.uid.clone(), position: at });
         }
         owners
     }
@@ -173,18 +187,20 @@ impl Map<'_> {
     fn add_pods(&mut self, workload: &Value) -> Vec<Arc<Entry>> {
         let owners = self.add_revisions(workload);
         let mut pods = self.list("pods").entries.clone();
-        pods.retain(|pod| owners.iter().any(|(uid, _)| pod.is_owned_by(uid)));
+        pods.retain(|pod| owners.iter().any(|owner| pod.is_owned_by(&owner.uid)));
         pods.stable_sort_by_key(|pod| pod.state.health);
         self.omitted += pods.len().saturating_sub(MAX_PODS);
         pods.truncate(MAX_PODS);
+
         // By node, so that lines rarely cross and a pod keeps its place when its state changes.
         pods.stable_sort_by(|a, b| (&a.refers_to, &a.name).cmp(&(&b.refers_to, &b.name)));
         for pod in pods.iter().filter(|pod| !pod.refers_to.is_empty()) {
             self.add(Column::Dependencies, "nodes", &pod.refers_to);
         }
-        for (uid, owner) in &owners {
-            for pod in pods.iter().filter(|pod| pod.is_owned_by(uid)) {
-                let Some(at) = self.attach(*owner, Column::Pods, "pods", &pod.name) else { continue };
+
+        for owner in &owners {
+            for pod in pods.iter().filter(|pod| pod.is_owned_by(&owner.uid)) {
+                let Some(at) = self.attach(owner.position, Column::Pods, "pods", &pod.name) else { continue };
                 if !pod.refers_to.is_empty() {
                     self.vertices[at].detail = format!("on {}", pod.refers_to);
                     self.attach(at, Column::Dependencies, "nodes", &pod.refers_to);
@@ -192,6 +208,7 @@ impl Map<'_> {
                 self.add_dependencies(at, &pod.object());
             }
         }
+
         if pods.is_empty() {
             self.add_dependencies(Self::ROOT, pod_template(workload));
         }
@@ -204,8 +221,12 @@ impl Map<'_> {
             if is_optional && entry.is_none() {
                 continue;
             }
+
             let Some(at) = self.attach(from, Column::Dependencies, resource_id, &name) else { continue };
-            if let Some(pvc) = entry.filter(|_| resource_id == PVCS).map(|entry| entry.object()) {
+            if resource_id == PVCS
+                && let Some(entry) = entry
+            {
+                let pvc = entry.object();
                 self.vertices[at].detail = pvc.str_at("/spec/resources/requests/storage").to_owned();
                 if let Some(volume) = pvc["spec"]["volumeName"].as_str() {
                     self.attach(at, Column::Volumes, "persistentvolumes", volume);
@@ -214,7 +235,8 @@ impl Map<'_> {
         }
     }
 
-    /// The Services that select the pods, and one of the workload's name that selects nothing: it was meant to.
+    /// Adds the Services that select the pods. One with the workload's name that selects nothing was probably meant to,
+    /// so it is shown as broken.
     fn add_services(&mut self, workload: &Value, pods: &[Arc<Entry>]) {
         let labels = &pod_template(workload)["metadata"]["labels"];
         let slices = self.list("endpointslices.discovery.k8s.io");
@@ -223,6 +245,7 @@ impl Map<'_> {
             let Some(selector) = service["spec"]["selector"].as_object().filter(|all| !all.is_empty()) else {
                 continue;
             };
+
             let selects =
                 |pod: &Arc<Entry>| selector.iter().all(|(key, value)| pod.label(key) == value.as_str());
             let is_selected =
@@ -235,6 +258,7 @@ impl Map<'_> {
             } else {
                 continue;
             };
+
             let Some(at) = self.add(Column::Services, "services", &entry.name) else { continue };
             self.edges.push(Edge { from: at, to: Self::ROOT, is_broken: state.health == Health::Broken });
             self.vertices[at].state = state;
@@ -259,6 +283,7 @@ impl Map<'_> {
                 if !is_relevant {
                     continue;
                 }
+
                 let Some(from) = self.add(Column::Ingresses, INGRESSES, &entry.name) else { continue };
                 self.vertices[from].detail = ingress["spec"]["rules"][0].str_field("host").to_owned();
                 if let Some(to) = self.attach(from, Column::Services, "services", name)
@@ -277,6 +302,7 @@ impl Map<'_> {
         let unread =
             self.listings.iter().filter(|(_, listing)| listing.is_forbidden() || listing.is_truncated);
         let unread: Vec<String> = unread.map(|(id, _)| id.clone()).collect();
+
         html! {
             section #map .card aria-label="Map of the application" {
                 div.map {
@@ -322,6 +348,7 @@ fn endpoint_state(slices: &Listing, service: &str) -> State {
         let ready = slice.array_field("endpoints").iter().filter(|one| one["conditions"]["ready"] != false);
         ready_by_family[usize::from(slice["addressType"] == "IPv6")] += ready.count();
     }
+
     match ready_by_family[0].max(ready_by_family[1]) {
         0 if slices.is_complete() => State::new(Health::Broken, "No endpoints"),
         0 => State::default(),
@@ -349,6 +376,7 @@ fn dependencies(pod: &Value) -> Vec<Dependency> {
             });
         }
     };
+
     for volume in spec.array_field("volumes") {
         add("configmaps", &volume["configMap"], "name");
         add("secrets", &volume["secret"], "secretName");
@@ -358,6 +386,7 @@ fn dependencies(pod: &Value) -> Vec<Dependency> {
             add("secrets", &source["secret"], "name");
         }
     }
+
     for container in spec.array_field("initContainers").iter().chain(spec.array_field("containers")) {
         for source in container.array_field("envFrom") {
             add("configmaps", &source["configMapRef"], "name");
@@ -368,9 +397,11 @@ fn dependencies(pod: &Value) -> Vec<Dependency> {
             add("secrets", &variable["valueFrom"]["secretKeyRef"], "name");
         }
     }
+
     for reference in spec.array_field("imagePullSecrets") {
         add("secrets", reference, "name");
     }
+
     // An ephemeral volume's PVC is named after the pod, so a template has none.
     for volume in spec.array_field("volumes").iter().filter(|volume| volume["ephemeral"].is_object()) {
         let name = format!("{}-{}", pod.str_at("/metadata/name"), volume.str_field("name"));

@@ -75,12 +75,14 @@ fn route(view: &View<'_>) -> Result<Page, Unavailable> {
     if !view.namespace.is_empty() && !names::is_dns1123_label(view.namespace).is_empty() {
         return Err(Unavailable::NoSuchPage("This is not a valid name for a namespace."));
     }
+
     let catalog = view.track(view.cluster.catalog())?;
     let resource = |id: &str| {
         view.cluster.resource(id).or_else(|unknown| catalog.find_by_name(id).cloned().ok_or(unknown))
     };
     let target =
         |id: &str, namespace: &str, name: &str| ObjectRef::new(&resource(id)?, namespace, name).validated();
+
     Ok(match view.location.segments()[..] {
         [] => overview::page(view),
         ["applications"] => applications::page(view),

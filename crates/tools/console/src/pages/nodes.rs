@@ -18,6 +18,7 @@ pub fn section(view: &View<'_>) -> Markup {
     let mut nodes = view.list("nodes", "");
     nodes.entries.stable_sort_by_key(|node| node.state.health);
     let (shown, pager) = widgets::paginate(view, &nodes.entries, NODES_PER_PAGE);
+
     html! {
         section #nodes {
             h2 { "Nodes" }
@@ -40,6 +41,7 @@ pub fn cards(view: &View<'_>, nodes: &[Arc<Entry>]) -> Markup {
             on_node.push(pod);
         }
     }
+
     let knows_all_pods =
         !pods.is_truncated && pods.problem.as_ref().is_none_or(|problem| problem.is_outage());
     html! {
@@ -85,6 +87,7 @@ impl Load {
                 span.amount { (value.map_or_else(|| "unknown".to_owned(), format)) }
             }
         };
+
         html! {
             div.gauge {
                 strong { (name) } span.capacity { "of " (format(capacity)) }

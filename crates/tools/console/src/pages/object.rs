@@ -41,6 +41,7 @@ pub fn page(view: &View<'_>, target: &ObjectRef) -> Page {
         _ => &["Details", "YAML", "Timeline"],
     };
     let tab = *tabs.iter().find(|tab| tab.eq_ignore_ascii_case(view.location.get("tab"))).unwrap_or(&tabs[0]);
+
     let object = view.object(target);
     let content = match (tab, &object) {
         ("Timeline", _) => timeline::of_object(view, target),
@@ -58,6 +59,7 @@ pub fn page(view: &View<'_>, target: &ObjectRef) -> Page {
             html! { (contained(&|| explanation(view, target))) (details(view, target, object)) }
         }
     };
+
     let list = view.link(&["resources", &resource.id]);
     let body = html! {
         nav.crumbs aria-label="Breadcrumbs" {
@@ -86,6 +88,7 @@ fn action_buttons(view: &View<'_>, target: &ObjectRef, object: &Value) -> Markup
         Cordon, Debug, Delete, Drain, Edit, Forward, Restart, Resume, Reveal, RollBack, Run, Scale, Shell,
         Suspend, Uncordon,
     };
+
     let cordon = if object["spec"]["unschedulable"] == true { Uncordon } else { Cordon };
     let suspend = if object["spec"]["suspend"] == true { Resume } else { Suspend };
     let offered =
@@ -142,6 +145,7 @@ fn about(view: &View<'_>, target: &ObjectRef, object: &Value) -> Markup {
     let listing = view.list(&target.resource.id, &target.namespace);
     let cells = listing.find(&target.name).map_or(&[][..], |entry| &entry.cells);
     let list = view.link(&["resources", &target.resource.id]);
+
     html! {
         dl.facts.wide {
             (fact("Created", &widgets::time_ago(view, seconds(&metadata["creationTimestamp"]))))
@@ -200,6 +204,7 @@ fn dependents(view: &View<'_>, target: &ObjectRef, object: &Value) -> Markup {
         let is_sibling = !resource.group.is_empty() && resource.group == target.resource.group;
         is_sibling || COMMONLY_OWNED.iter().chain(&WORKLOADS).any(|id| *id == resource.id)
     });
+
     let mut found = Vec::new();
     for resource in candidates.take(MAX_OWNED_RESOURCES) {
         let is_pod_of_node = target.resource.id == "nodes" && resource.id == "pods";
@@ -210,6 +215,7 @@ fn dependents(view: &View<'_>, target: &ObjectRef, object: &Value) -> Markup {
         }
     }
     found.stable_sort_by_key(|(_, entry)| entry.state.health);
+
     let content = html! {
         ul.rows {
             @for (resource, entry) in found.iter().take(MAX_DEPENDENTS) {
@@ -240,6 +246,7 @@ fn highlighted_yaml(object: &Value) -> Markup {
         Ok(text) => text,
         Err(failure) => return widgets::unavailable(&failure.into()),
     };
+
     let key_length = |line: &str| line.find(": ").or(line.strip_suffix(':').map(str::len)).unwrap_or(0);
     html! {
         div #yaml .card {

@@ -43,6 +43,7 @@ fn problems(view: &View<'_>) -> Markup {
             return html! { section #problems .card { h2 { "Health" } (widgets::unavailable(&problem)) } };
         }
     };
+
     let found = &problems.found;
     let scope = if view.namespace.is_empty() { "the cluster" } else { view.namespace };
     html! {
@@ -74,6 +75,7 @@ fn problem(view: &View<'_>, explanation: &Explanation) -> Markup {
     let stored = resource.filter(|resource| resource.supports("watch"));
     let link = stored.map(|resource| view.link_to(&ObjectRef::new(&resource, namespace, name)));
     let name = widgets::statement(&why::text!("{}", name));
+
     html! {
         article.problem {
             div.line {

@@ -62,6 +62,7 @@ pub fn containers(view: &View<'_>, namespace: &str, pod: &Value) -> Markup {
     let main = pod.array_at("/spec/containers").len();
     let initializers = main..main + pod.array_at("/spec/initContainers").len();
     let total = initializers.end + pod.array_at("/spec/ephemeralContainers").len();
+
     html! {
         @for (position, container) in all_containers(pod).enumerate() {
             @let role = if initializers.contains(&position) { "Init container" } else { "Container" };
@@ -208,12 +209,14 @@ fn plot(
     let (Some(first), Some(last)) = (samples.first(), samples.last()) else { return html! {} };
     let peak = samples.iter().map(|sample| amount(sample.used)).fold(0.0, f32::max);
     let span = (last.time - first.time).max(1) as f32;
+
     // In a box of 100 by 100, with a margin above the peak.
     let height = |sample: &Sample| 99.0 - 85.0 * amount(sample.used) / peak.max(f32::EPSILON);
     let point = |sample: &Sample| {
         format!("{:.1},{:.1} ", 100.0 * (sample.time - first.time) as f32 / span, height(sample))
     };
     let points = format!("{}100,{:.1}", samples.iter().map(point).collect::<String>(), height(last));
+
     html! {
         div.line {
             strong.figure { (format(amount(last.used))) }

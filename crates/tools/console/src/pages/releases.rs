@@ -43,7 +43,7 @@ fn reference(view: &View<'_>, secret: &Entry) -> Result<ObjectRef, Unavailable> 
 }
 
 /// What `extract` takes from the release in a Secret. `key` names that in the cache.
-fn read<T: Send + Sync + 'static>(
+fn read_release<T: Send + Sync + 'static>(
     view: &View<'_>,
     secret: &Entry,
     key: &str,
@@ -75,7 +75,7 @@ fn revision_cells(view: &View<'_>, secret: &Entry) -> Markup {
     html! {
         td { (revision(secret)) }
         td { (State::new(health, status)) }
-        @match read(view, secret, "release", Release::summary) {
+        @match read_release(view, secret, "release", Release::summary) {
             Ok(summary) => { td { (summary.chart) } td { (summary.app_version) } }
             Err(problem) => { td.wrap.muted colspan="2" { (problem) } }
         }
@@ -99,6 +99,7 @@ pub fn list(view: &View<'_>) -> Page {
             }
         }
     };
+
     let headings = ["Name", "Namespace", "Revision", "Status", "Chart", "App version", "Updated"];
     let content = html! {
         (widgets::listing_notice(&listing))
@@ -125,12 +126,13 @@ pub fn page(view: &View<'_>, namespace: &str, name: &str) -> Page {
             }
         }
     };
+
     let headings = ["Revision", "Status", "Chart", "App version", "Updated", "Values and notes"];
     let content = html! {
         (widgets::listing_notice(&listing))
         @if let Some(latest) = listing.entries.first() {
             (card("Revisions", html! { (widgets::table("Revisions", &headings, rows)) (pager) }))
-            @if let Ok(found) = read(view, latest, "manifest", Release::objects) {
+            @if let Ok(found) = read_release(view, latest, "manifest", Release::objects) {
                 (card("Objects", objects(view, namespace, Option::as_ref(&found))))
             }
         } @else if listing.is_complete() {

@@ -25,6 +25,7 @@ pub fn index(view: &View<'_>, catalog: &Catalog) -> Page {
         .iter()
         .filter(|resource| resource.has_name(&search) || (!is_short_name && resource.id.contains(&search)))
         .collect();
+
     let content = html! {
         div.kinds {
             @for group in matching.chunk_by(|a, b| a.group == b.group) {
@@ -40,6 +41,7 @@ pub fn index(view: &View<'_>, catalog: &Catalog) -> Page {
         }
         (search::objects(view, catalog, &search))
     };
+
     let tools = html! { (widgets::search_box(view, "Search kinds and objects")) (actions::create_button(view, "configmaps")) };
     Page::new("Resources", tools, content)
 }
@@ -129,6 +131,7 @@ impl SortKey {
         {
             return SortKey::Number(quantity.nanos());
         }
+
         let mut padded = Vec::new();
         for run in text.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()) {
             if run[0].is_ascii_digit() {
@@ -148,6 +151,7 @@ fn columns<'a>(view: &View<'_>, resource: &Resource, listing: &'a Listing) -> Ve
     if resource.is_namespaced && view.namespace.is_empty() {
         columns.push(Column { name: "Namespace", source: Source::Namespace });
     }
+
     for (index, column) in listing.columns.iter().enumerate() {
         let source = match column.name.as_str() {
             name if name == columns[0].name && (index == 0 || resource.kind == "Event") => continue,
@@ -174,6 +178,7 @@ pub fn table(view: &View<'_>, resource: &Arc<Resource>) -> Page {
     let columns = columns(view, resource, &listing);
     let search = view.search();
     let mut rows: Vec<_> = listing.entries.iter().filter(|entry| entry.matches(&search)).collect();
+
     let sorted_by = match view.location.get("sort") {
         "" if resource.kind == "Event" => "Last Seen",
         chosen => chosen,

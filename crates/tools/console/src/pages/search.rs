@@ -46,13 +46,19 @@ pub fn objects(view: &View<'_>, catalog: &Catalog, search: &str) -> Markup {
     let Some(first) = words.first() else { return html! {} };
     let named = catalog.find_by_name(first);
 
-    // Events and metrics repeat the names of other objects.
-    let others =
-        catalog.resources.iter().filter(|resource| resource.supports("watch") && resource.kind != "Event");
-    let others =
-        others.filter(|resource| named.is_none_or(|named| words.len() == 1 && named.id != resource.id));
-    let mut searches = Vec::from_iter(named.map(|resource| (resource, &words[1..])));
-    searches.extend(others.map(|resource| (resource, &words[..])));
+    let mut searches = Vec::new();
+    if let Some(resource) = named {
+        searches.push((resource, &words[1..]));
+    }
+    for resource in &catalog.resources {
+        // Events and metrics repeat the names of other objects.
+        let has_own_names = resource.supports("watch") && resource.kind != "Event";
+        // A single word that names a kind may also be part of another object's name.
+        let is_in_scope = named.is_none_or(|named| words.len() == 1 && named.id != resource.id);
+        if has_own_names && is_in_scope {
+            searches.push((resource, &words[..]));
+        }
+    }
 
     let mut found = Vec::new();
     let mut unseen = Vec::new();

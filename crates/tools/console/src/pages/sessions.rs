@@ -6,8 +6,9 @@ use maud::{Markup, html};
 
 use super::Page;
 use crate::actions::{self, Action};
+use crate::cluster::activity::Activity;
 use crate::cluster::entry::{Health, State};
-use crate::cluster::sessions::{Activity, Session};
+use crate::cluster::sessions::Session;
 use crate::location::Location;
 use crate::view::View;
 use crate::widgets;
@@ -48,14 +49,8 @@ fn row(view: &View<'_>, session: &Session) -> Markup {
             let link = html! {
                 a data-row href={ "http://" (address) } target="_blank" rel="noreferrer" { (address) " → " (forward.ports.remote) }
             };
-            (
-                link,
-                forward
-                    .failure
-                    .lock()
-                    .as_ref()
-                    .map(|failure| why::text!("The last connection failed: {}", failure)),
-            )
+            let failure = forward.failure.lock();
+            (link, failure.as_ref().map(|failure| why::text!("The last connection failed: {}", failure)))
         }
     };
 

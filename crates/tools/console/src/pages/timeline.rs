@@ -55,6 +55,7 @@ pub fn page(view: &View<'_>, catalog: &Catalog) -> Page {
         }
         (widgets::search_box(view, "Search objects"))
     };
+
     let search = view.search();
     let mut events = view.list("events", view.namespace);
     events.entries.retain(|event| event.refers_to.contains(&search));
@@ -77,6 +78,7 @@ fn recent_histories(view: &View<'_>, catalog: &Catalog) -> Vec<History> {
         "" => WORKLOADS.iter().chain(&COMMON_KINDS).any(|id| *id == resource.id),
         kind => resource.id == kind,
     });
+
     let mut objects = Vec::new();
     let mut collections = Vec::new();
     for resource in resources {
@@ -86,6 +88,7 @@ fn recent_histories(view: &View<'_>, catalog: &Catalog) -> Vec<History> {
         objects.extend(matching.map(|entry| (resource, entry)));
     }
     objects.stable_sort_by_key(|(_, entry)| Reverse((entry.changed, entry.version)));
+
     let mut histories = Vec::new();
     for (resource, entry) in objects.iter().take(MAX_OBJECTS) {
         let path = ObjectRef::new(resource, &entry.namespace, &entry.name).path();
@@ -94,6 +97,7 @@ fn recent_histories(view: &View<'_>, catalog: &Catalog) -> Vec<History> {
             return histories;
         }
     }
+
     for (resource, count) in collections {
         let path = resource.collection_path(view.namespace);
         histories.push(view.track(history::read(view.cluster, resource, path, count)));
@@ -107,6 +111,7 @@ pub fn of_object(view: &View<'_>, target: &ObjectRef) -> Markup {
     let mut events = view.list("events", &target.namespace);
     let family = Family::of(view, target);
     events.entries.retain(|event| family.is_subject_of(event));
+
     html! {
         @if !lacks_history(std::slice::from_ref(&history)) {
             div.tools { (widgets::checkbox(view, "controllers", "Include controllers")) }
@@ -130,12 +135,14 @@ fn is_named_after(name: &str, parent: &str) -> bool {
 
 impl<'a> Family<'a> {
     fn of(view: &View<'_>, target: &'a ObjectRef) -> Family<'a> {
-        let is_workload = WORKLOADS.contains(&target.resource.id.as_str());
-        let workloads =
-            WORKLOADS.iter().filter(|_| is_workload).flat_map(|id| view.list(id, &target.namespace).entries);
+        if !WORKLOADS.contains(&target.resource.id.as_str()) {
+            return Family { target, is_workload: false, lookalikes: Vec::new() };
+        }
+
+        let workloads = WORKLOADS.iter().flat_map(|id| view.list(id, &target.namespace).entries);
         let lookalikes = workloads
             .filter(|other| other.owner_uids.is_empty() && is_named_after(&other.name, &target.name));
-        Family { target, is_workload, lookalikes: lookalikes.collect() }
+        Family { target, is_workload: true, lookalikes: lookalikes.collect() }
     }
 
     fn is_subject_of(&self, event: &Entry) -> bool {
@@ -162,14 +169,15 @@ fn changes_and_events(view: &View<'_>, histories: &[History], events: &[Arc<Entr
     let problems: Vec<&Unavailable> = histories.iter().filter_map(|history| history.as_ref().err()).collect();
     if recorded.is_empty() {
         return html! {
-            @if let Some(problem) = problems.first().filter(|_| problems.len() == histories.len()) {
-                (widgets::unavailable(problem))
+            @if problems.len() == histories.len() && !problems.is_empty() {
+                (widgets::unavailable(problems[0]))
             } @else {
                 p.notice.neutral { "This server keeps no history of changes; a Skiff server does. These are the recent events." }
             }
             @if !events.is_empty() { (widgets::card("Events", widgets::event_list(view, events.iter().collect(), MAX_EVENTS_ALONE))) }
         };
     }
+
     let search = view.search();
     let includes_controllers = !view.location.get("controllers").is_empty();
     let mut changes: Vec<&Change> = recorded.iter().flat_map(|history| &history.changes).collect();
@@ -178,6 +186,7 @@ fn changes_and_events(view: &View<'_>, histories: &[History], events: &[Arc<Entr
     });
     changes.stable_sort_by_key(|change| Reverse(change.revision));
     changes.dedup_by_key(|change| change.revision);
+
     let (shown, pager) = widgets::paginate(view, &changes, CHANGES_PER_PAGE);
     let failures = problems.into_iter().filter(|problem| **problem != Unavailable::Loading);
     html! {
@@ -211,16 +220,19 @@ fn row(view: &View<'_>, change: &Change, successor: Option<&Change>, events: &[A
         .filter(|event| (change.time..end).contains(&event.created) && family.is_subject_of(event))
         .collect();
     let total = followed.len();
+
     // Warnings are what the reader is after.
     followed.stable_sort_by_key(|event| (event.state.health, Reverse(event.version)));
     followed.truncate(EVENTS_PER_CHANGE);
     let health = followed.first().map_or(Health::Neutral, |event| event.state.health);
+
     let exists = || view.list(&target.resource.id, &target.namespace).find(&target.name).is_some();
     let undo = match change.verb {
         "updated" => Some(Action::Revert),
         "deleted" if !exists() => Some(Action::Recreate),
         _ => None,
     };
+
     html! {
         div.change.card.(health) {
             div {

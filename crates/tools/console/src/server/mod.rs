@@ -24,7 +24,7 @@ use transport::fair::{ConnectionHandle, FairConnectionLimit};
 use transport::reservation::Listener;
 
 use crate::cluster::Cluster;
-use crate::cluster::sessions::Activity;
+use crate::cluster::activity::Activity;
 use crate::contexts::Contexts;
 use crate::guard::{Guard, SECURITY_HEADERS};
 use crate::location::Location;
@@ -39,7 +39,7 @@ const MAX_HEADER_BYTES: usize = 64 << 10;
 const MAX_BODY_BYTES: usize = 8 << 20;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the first frame waits for data, so that quick responses cause no flicker.
-const FIRST_FRAME_PATIENCE: Duration = Duration::from_millis(200);
+const FIRST_FRAME_TIMEOUT: Duration = Duration::from_millis(200);
 const MIN_FRAME_INTERVAL: Duration = Duration::from_millis(200);
 /// Ages advance, and lookups expire, without any change.
 const MAX_FRAME_INTERVAL: Duration = Duration::from_secs(1);
@@ -70,6 +70,7 @@ pub async fn serve(listener: Listener, guard: Guard, contexts: Contexts) {
             let connection = connection.clone();
             async move { respond(&guard, &contexts, &connection, request).await }
         });
+
         contexts.initial.background.spawn(Box::pin(async move {
             let mut builder = hyper::server::conn::http1::Builder::new();
             builder.timer(TokioTimer::new()).header_read_timeout(READ_TIMEOUT).max_buf_size(MAX_HEADER_BYTES);
@@ -91,11 +92,13 @@ async fn respond(
     if !guard.is_same_origin(request.headers()) {
         return refusal(StatusCode::FORBIDDEN, "The console serves only its own address and origin.");
     }
+
     let uri = request.uri().clone();
     if uri.path().starts_with("/data/") {
         if !guard.has_key(request.headers()) {
             return refusal(StatusCode::UNAUTHORIZED, "Open the link that `skiff console` printed.");
         }
+
         connection.authenticate("browser");
         return match containment::run_async(Box::pin(respond_with_data(contexts, request))).await {
             Ok(Ok(response)) => response,
@@ -107,17 +110,17 @@ async fn respond(
     if request.method() == Method::GET
         && let Some((_, script)) = SCRIPTS.into_iter().find(|(path, _)| *path == uri.path())
     {
-        return complete("text/javascript", script.into());
+        return full_response("text/javascript", script.into());
     }
     match (request.method(), uri.path()) {
         (&Method::GET, "/console.css") => {
-            complete("text/css", include_str!("../../assets/console.css").into())
+            full_response("text/css", include_str!("../../assets/console.css").into())
         }
         (&Method::GET, "/icon.svg") => {
-            complete("image/svg+xml", include_str!("../../assets/icon.svg").into())
+            full_response("image/svg+xml", include_str!("../../assets/icon.svg").into())
         }
         (&Method::GET, _) => {
-            complete("text/html; charset=utf-8", include_str!("../../assets/index.html").into())
+            full_response("text/html; charset=utf-8", include_str!("../../assets/index.html").into())
         }
         _ => refusal(StatusCode::METHOD_NOT_ALLOWED, "This path does not support the method."),
     }
@@ -132,12 +135,12 @@ fn response(content_type: &'static str, body: Body) -> Response {
     response
 }
 
-fn complete(content_type: &'static str, bytes: Bytes) -> Response {
+fn full_response(content_type: &'static str, bytes: Bytes) -> Response {
     response(content_type, Full::new(bytes).map_err(|never| match never {}).boxed_unsync())
 }
 
 fn refusal(status: StatusCode, message: &str) -> Response {
-    let mut response = complete(PLAIN_TEXT, message.to_owned().into());
+    let mut response = full_response(PLAIN_TEXT, message.to_owned().into());
     *response.status_mut() = status;
     response
 }
@@ -160,7 +163,7 @@ async fn respond_with_data(contexts: &Contexts, request: Request<Incoming>) -> R
     Ok(match (&head.method, head.uri.path()) {
         (&Method::GET, "/data/page") => stream_page(contexts, Location::parse(query.get("url"))),
         (&Method::GET, "/data/fields") => {
-            complete(PLAIN_TEXT, fields::describe(&cluster, &query).await?.0.into())
+            full_response(PLAIN_TEXT, fields::describe(&cluster, &query).await?.0.into())
         }
         (&Method::GET, "/data/logs") => json_lines(logs::merge(client, &query)?),
         (&Method::GET, "/data/log") => match api::open(client, &logs::plain_path(&query)?, "*/*").await {
@@ -169,7 +172,7 @@ async fn respond_with_data(contexts: &Contexts, request: Request<Incoming>) -> R
         },
         (&Method::POST, "/data/action") => {
             ensure!(query.get("context").is_empty(), "an action names its context in the form");
-            act(contexts, read_json(body).await?).await?
+            serve_action(contexts, read_json(body).await?).await?
         }
         (&Method::POST, "/data/forecast") if cluster.is_read_only => refuse_as_read_only(),
         (&Method::POST, "/data/forecast") => {
@@ -190,12 +193,12 @@ async fn read_json<T: DeserializeOwned>(body: Incoming) -> Result<T> {
     serde_json::from_slice(&body.to_bytes()).context("The request is invalid")
 }
 
-async fn act(contexts: &Contexts, form: actions::Form) -> Result<Response> {
+async fn serve_action(contexts: &Contexts, form: actions::Form) -> Result<Response> {
     let cluster = contexts.open(&form.context)?;
     if cluster.is_read_only && form.action.is_write() {
         return Ok(refuse_as_read_only());
     }
-    Ok(complete("application/json", actions::submit(&cluster, form).await.to_string().into()))
+    Ok(full_response("application/json", actions::submit(&cluster, form).await.to_string().into()))
 }
 
 /// Shows, feeds or stops a session. Only a confirmed action starts one.
@@ -221,7 +224,7 @@ async fn serve_session(cluster: &Cluster, method: &Method, id: &str, body: Incom
         }
         _ => return Ok(refusal(StatusCode::METHOD_NOT_ALLOWED, "This session does not support the method.")),
     }
-    Ok(complete(PLAIN_TEXT, Bytes::new()))
+    Ok(full_response(PLAIN_TEXT, Bytes::new()))
 }
 
 /// A page as lines of JSON, one for each change. A browser that reads slowly skips states.
@@ -230,7 +233,7 @@ fn stream_page(contexts: &Contexts, location: Location) -> Response {
         Ok(cluster) => cluster,
         Err(error) => {
             let page = pages::unusable_context(&error, contexts.initial.name());
-            return complete("application/x-ndjson", encode_page(&page));
+            return full_response("application/x-ndjson", encode_page(&page));
         }
     };
 
@@ -266,16 +269,19 @@ impl LivePage {
                     () = sleep(MAX_FRAME_INTERVAL) => {}
                 }
             }
+
             let started = Instant::now();
             let view = View::new(&self.cluster, &self.location);
             let page = pages::render(&view);
-            if is_first && view.is_loading() && requested.elapsed() < FIRST_FRAME_PATIENCE {
-                self.pause = FIRST_FRAME_PATIENCE / 10;
+            if is_first && view.is_loading() && requested.elapsed() < FIRST_FRAME_TIMEOUT {
+                self.pause = FIRST_FRAME_TIMEOUT / 10;
                 continue;
             }
+
             // However busy the cluster is, a page that has loaded takes about a tenth of a core.
             let idle_factor = if view.is_loading() { 2 } else { 10 };
             self.pause = MIN_FRAME_INTERVAL.max(started.elapsed() * idle_factor);
+
             let frame = encode_page(&page);
             if frame != self.last_frame {
                 self.last_frame = frame.clone();

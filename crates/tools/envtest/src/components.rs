@@ -89,6 +89,7 @@ impl Components {
             std::fs::read_to_string(serving_chain).context("cannot read the serving certificate")?;
         let config = controllers::Config { root_ca: without_private_keys(root_ca), ..config };
         tasks.spawn_boxed(controllers::run(context_of("system:kube-controller-manager"), config));
+
         if self.nodes == 0 {
             return Ok(());
         }

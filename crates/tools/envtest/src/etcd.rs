@@ -54,6 +54,7 @@ impl Flags {
             if !argument.starts_with('-') {
                 bail!("{argument:?} is not a valid flag");
             }
+
             let flag = argument.trim_start_matches('-');
             let (name, value) = match flag.split_once('=') {
                 Some(parts) => parts,
@@ -98,8 +99,9 @@ pub async fn run(arguments: &[String], shutdown: CancellationToken) -> Result<()
 
     let flags = Flags::parse(arguments)?;
     if !flags.unused.is_empty() {
-        tracing::warn!(flags = ?flags.unused, "these flags have no effect on the stand-in for etcd");
+        tracing::warn!(flags = %flags.unused.join(", "), "these flags have no effect on the stand-in for etcd");
     }
+
     let data_dir = std::path::absolute(&flags.data_dir).context("--data-dir")?;
     host::files::create_dir_if_missing(&data_dir, 0o700)
         .with_context(|| format!("--data-dir: cannot create {}", data_dir.display()))?;

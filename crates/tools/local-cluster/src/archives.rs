@@ -46,6 +46,7 @@ pub fn images_directory(layout: &Layout, node: &str) -> PathBuf {
 pub fn list_files(layout: &Layout, node: &str) -> Result<Vec<String>> {
     let directory = images_directory(layout, node);
     std::fs::create_dir_all(&directory)?;
+
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory)? {
         files.push(entry?.file_name().to_string_lossy().into_owned());
@@ -70,12 +71,15 @@ impl Index {
         let server = &layout.nodes()?[0];
         let files = list_files(layout, server)?;
         index.archives.retain(|archive| files.contains(&archive.file));
+
         for file in files {
             if file.starts_with(STORED_PREFIX) && !index.archives.iter().any(|archive| archive.file == file) {
-                let names = read_archive_names(&images_directory(layout, server).join(&file));
-                let names = names
-                    .inspect_err(|error| progress::note(&format!("warning: cannot read {file}: {error:#}")));
-                index.add(file, names.unwrap_or_default());
+                let archive = images_directory(layout, server).join(&file);
+                let names = read_archive_names(&archive).unwrap_or_else(|error| {
+                    progress::note(&format!("warning: cannot read {file}: {error:#}"));
+                    BTreeSet::new()
+                });
+                index.add(file, names);
             }
         }
         Ok(index)
@@ -124,12 +128,10 @@ impl Index {
                     .with_context(|| format!("cannot remove {file} from {node}"))?;
             }
         }
-        host::files::write_atomic(
-            &layout.directory.join(INDEX_FILE),
-            &serde_json::to_vec_pretty(self)?,
-            0o600,
-        )
-        .context("cannot write images.json")
+
+        let json = serde_json::to_vec_pretty(self)?;
+        host::files::write_atomic(&layout.directory.join(INDEX_FILE), &json, 0o600)
+            .context("cannot write images.json")
     }
 }
 

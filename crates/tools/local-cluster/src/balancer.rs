@@ -31,8 +31,17 @@ enum Health {
     Unreachable,
     /// It responds that it is not ready.
     Unready,
-    /// It is ready.
     Ready,
+}
+
+impl Health {
+    fn as_str(self) -> &'static str {
+        match self {
+            Health::Unreachable => "unreachable",
+            Health::Unready => "unready",
+            Health::Ready => "ready",
+        }
+    }
 }
 
 struct Server {
@@ -52,7 +61,8 @@ impl Server {
         if known.health == new {
             return;
         }
-        tracing::info!(server = %self.address, from = ?known.health, to = ?new, "API server health changed");
+
+        tracing::info!(server = %self.address, from = %known.health.as_str(), to = %new.as_str(), "API server health changed");
         known.health = new;
         if new == Health::Unreachable {
             std::mem::take(&mut known.disconnect).cancel();
@@ -85,6 +95,7 @@ impl Balancer {
         for listener in listeners {
             tasks.spawn_boxed(this.clone().accept_connections(listener));
         }
+
         match tasks.join_next().await {
             Some(ended) => ended.context("a load balancer task panicked")?,
             None => Ok(()),
@@ -138,6 +149,7 @@ async fn check_health(server: Arc<Server>) -> Result<()> {
     let url = format!("https://{}", server.address);
     // Nothing secret is sent, and clients verify the server that they are routed to.
     let client = api_client::connect::unverified(&url).context("cannot create the health check client")?;
+
     let mut missed = false;
     loop {
         let request = http::Request::get("/readyz").body(kube::client::Body::empty())?;
@@ -146,6 +158,7 @@ async fn check_health(server: Arc<Server>) -> Result<()> {
             Ok(Ok(_)) => Health::Unready,
             Ok(Err(_)) | Err(_) => Health::Unreachable,
         };
+
         // One late response of a busy server does not cost its clients their requests.
         let is_first_miss = state == Health::Unreachable && !missed;
         missed = state == Health::Unreachable;

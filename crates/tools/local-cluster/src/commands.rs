@@ -145,6 +145,7 @@ pub fn run(mut flags: ClusterFlags) -> Result<()> {
         ClusterCommand::RunNode { directory, node } => return init::run(directory, node),
         _ => requirements::ensure_system_path()?,
     }
+
     let caller = Caller::detect().filter(|caller| caller.has_clusters(flags.data_dir.as_deref()));
     let root = layout::root(flags.data_dir)?;
 
@@ -154,17 +155,19 @@ pub fn run(mut flags: ClusterFlags) -> Result<()> {
         let name_in_file = update_file.as_ref().and_then(|file| file.cluster_name()).map(str::to_owned);
         flags.name = update.cluster.clone().or(flags.name).or(name_in_file);
     }
+
     let layout = match &flags.command {
         ClusterCommand::List => return list(&root, caller),
         ClusterCommand::Create(create) => return create_cluster(&root, flags.name, create),
-        // It never guesses.
+        // Deletion never falls back to the cluster of the current context.
         ClusterCommand::Delete { cluster } => {
             Layout::new(&root, cluster.as_deref().or(flags.name.as_deref()).unwrap_or(DEFAULT_NAME))?
         }
         _ => selection::select(&root, flags.name.as_deref())?,
     };
+
     if let Some(caller) = caller
-        && !is_own(&layout)
+        && !is_owned_by_user(&layout)
     {
         return caller.take_over();
     }
@@ -180,7 +183,7 @@ pub fn run(mut flags: ClusterFlags) -> Result<()> {
     }
 }
 
-fn is_own(layout: &Layout) -> bool {
+fn is_owned_by_user(layout: &Layout) -> bool {
     layout.directory.stat().is_ok_and(|found| found.uid() == nix::unistd::geteuid().as_raw())
 }
 
@@ -188,8 +191,12 @@ fn create_cluster(root: &Path, name: Option<String>, flags: &CreateFlags) -> Res
     let is_ordinary_user = !user_namespace::is_privileged() && !sudo::has_dropped_root();
     let file = flags.read_file()?;
     let layout = Layout::new(root, flags.cluster_name(name, &file).as_deref().unwrap_or(DEFAULT_NAME))?;
+
     // If root has a cluster of this name, it would hide the caller's from all commands under sudo.
-    if let Some(caller) = Caller::detect().filter(|_| !flags.as_root && !is_own(&layout)) {
+    if let Some(caller) = Caller::detect()
+        && !flags.as_root
+        && !is_owned_by_user(&layout)
+    {
         if caller.can_create()? {
             progress::note(&format!("the cluster will belong to {}, who needs no sudo for it", caller.name));
             return caller.take_over();
@@ -207,18 +214,18 @@ fn delete(layout: &Layout) -> Result<()> {
         progress::note(&format!("nothing was deleted: {}", layout.not_found_message()));
         return process::block_on(remove::remove_cgroups(&layout.cgroup()));
     }
+
     user_namespace::enter(layout)?;
     remove::refuse_other_directory(layout)?;
-    process::block_on(progress::step(
-        &format!("deleting cluster {:?}", layout.name),
-        remove::remove(layout),
-    ))?;
+    let activity = format!("deleting cluster {:?}", layout.name);
+    process::block_on(progress::step(&activity, remove::remove(layout)))?;
     progress::note(&format!("deleted {layout}"));
     Ok(())
 }
 
 fn run_on_cluster(layout: &Layout, command: ClusterCommand) -> Result<()> {
     let description = layout.description()?;
+
     let mut archives = Vec::new();
     // What has to happen outside the cluster's user namespace.
     match &command {
@@ -242,12 +249,13 @@ fn run_on_cluster(layout: &Layout, command: ClusterCommand) -> Result<()> {
         }
         _ => {}
     }
+
     // Failures may be injected at any time. Other commands take turns, or two could each create a user namespace.
-    let is_failure = matches!(
+    let injects_failure = matches!(
         command,
         ClusterCommand::Kill(_) | ClusterCommand::Partition { .. } | ClusterCommand::Heal(_)
     );
-    let _lock = (!is_failure).then(|| layout.lock()).transpose()?;
+    let _lock = if injects_failure { None } else { Some(layout.lock()?) };
     user_namespace::enter(layout)?;
     process::block_on(change_cluster(layout, command, archives))
 }
@@ -290,15 +298,17 @@ async fn set_network(layout: &Layout, is_on: bool) -> Result<()> {
         "an earlier version created this cluster; run `skiff cluster stop --name {}` first, and start it afterwards",
         layout.name
     );
-    // After an interruption, the record must not say "off" for a cluster that has a way out.
+
+    // In this order, an interruption cannot leave "off" in the record of a cluster that has network access.
     if !is_on {
         egress::close(layout, switch).await?;
     }
     description.internet = is_on;
     layout.save(&description)?;
-    if let Some(switch) = switch.filter(|_| is_on) {
+    if is_on && let Some(switch) = switch {
         egress::open(layout, switch).await?;
     }
+
     for node in nodes::list_running(layout)? {
         let init = nodes::require_running(layout, &node)?;
         if is_on && switch.is_some() {
@@ -306,6 +316,7 @@ async fn set_network(layout: &Layout, is_on: bool) -> Result<()> {
         }
         environment::refresh_resolv_conf(&description, init).await?;
     }
+
     println!("{}", create::describe_network(layout, is_on));
     Ok(())
 }
@@ -317,6 +328,7 @@ impl Nodes {
         if self.nodes.is_empty() {
             return Ok(all_nodes);
         }
+
         for node in &self.nodes {
             if let Err(error) = layout::node_index(&all_nodes, node) {
                 bail!("{layout}: {error}; a cluster is selected with --name");
@@ -332,19 +344,25 @@ fn list(root: &Path, caller: Option<Caller>) -> Result<()> {
     if !sudo::has_dropped_root() {
         println!("{:<20} {:<8} {:<10} SERVER", "NAME", "NODES", "RUNNING");
     }
-    for layout in selection::all_clusters(root)?.iter().filter(|layout| is_own(layout)) {
+
+    for layout in selection::all_clusters(root)?.iter().filter(|layout| is_owned_by_user(layout)) {
         let nodes = layout.nodes().unwrap_or_default();
         let running = nodes::count_running(layout, &nodes)?;
         let server = kubeconfig::server_url(layout).unwrap_or_else(|_| "-".to_owned());
         println!("{:<20} {:<8} {running:<10} {server}", layout.name, nodes.len());
     }
-    caller.map_or(Ok(()), |caller| caller.take_over())
+
+    match caller {
+        Some(caller) => caller.take_over(),
+        None => Ok(()),
+    }
 }
 
 fn exec(layout: &Layout, all_nodes: &[String], node: &str, command: &[String]) -> Result<()> {
     layout::node_index(all_nodes, node)?;
     let init = nodes::require_running(layout, node)?;
     user_namespace::enter(layout)?;
+
     let error = host::machines::become_command(&host::machines::command_inside(init, command));
     Err(error).context("cannot run nsenter")
 }
@@ -354,6 +372,7 @@ fn kubectl(layout: &Layout, arguments: &[String]) -> Result<()> {
     if !arguments.iter().any(|word| word == "config" || word == "--client") {
         nodes::require_server(layout)?;
     }
+
     // `skiff kubectl` finds or fetches the program.
     let command =
         host::process::Command::new(std::env::current_exe().context("cannot find the running executable")?)

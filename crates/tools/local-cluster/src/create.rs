@@ -27,6 +27,7 @@ pub fn create(layout: &Layout, plan: Plan, flags: &CreateFlags) -> Result<()> {
         ensure!(flags.dry_run && sudo::has_dropped_root(), exists_message(layout));
         return Ok(());
     }
+
     if !user_namespace::is_privileged() || user_namespace::is_inside() {
         let runtime = description.container_runtime.get_or_insert_with(|| "builtin".to_owned());
         ensure!(runtime == "builtin", "{runtime} needs root; use the built-in runtime, or sudo");
@@ -35,6 +36,7 @@ pub fn create(layout: &Layout, plan: Plan, flags: &CreateFlags) -> Result<()> {
     requirements::check_subordinate_ids()?;
     HostListeners::bind(layout, &description)?;
     warn_of_hidden_network(&description)?;
+
     if flags.dry_run {
         for archive in plan.images.iter().filter(|image| !load::is_image_name(image) && *image != "-") {
             rustix::fs::access(archive, rustix::fs::Access::READ_OK)
@@ -44,11 +46,15 @@ pub fn create(layout: &Layout, plan: Plan, flags: &CreateFlags) -> Result<()> {
         println!("{:#}", json!({"name": layout.name, "images": plan.images, "settings": description}));
         return Ok(());
     }
-    description.volumes.iter().try_for_each(mappings::Volume::create_source)?;
+
+    for volume in &description.volumes {
+        volume.create_source()?;
+    }
     std::fs::create_dir_all(layout.root())
         .with_context(|| format!("cannot create {}", layout.root().display()))?;
     let archives =
         plan.images.iter().map(|image| Archive::open(image, layout.root())).collect::<Result<_>>()?;
+
     // systemd identifies the caller by its user ID, so this comes before the user namespace.
     requirements::request_cgroups(layout);
     user_namespace::enter(layout)?;
@@ -73,6 +79,7 @@ async fn create_or_roll_back(
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => bail!(exists_message(layout)),
         created => created.with_context(|| format!("cannot create {}", layout.directory.display()))?,
     }
+
     let creation = async {
         let _lock = layout.lock()?;
         layout.save(description)?;
@@ -89,23 +96,31 @@ async fn create_or_roll_back(
         progress::step("waiting until they are ready", while_running(layout, &description.nodes, waiting))
             .await
     };
+
     if let Err(error) = interruption.guard(creation).await {
         eprintln!("removing the partially created cluster {:?}", layout.name);
         remove::remove(layout).await.with_context(|| format!("{error:#}; cleanup also failed"))?;
         return Err(error);
     }
-    // Root's kubeconfig is not the one that the caller of sudo uses.
-    let context = if flags.no_context || sudo::Caller::detect().is_some() {
-        Ok(None)
-    } else {
-        context::add(layout).await.map(Some)
-    };
-    let context = context.unwrap_or_else(|error| {
-        progress::note(&format!("warning: no context was added to your kubeconfig: {error:#}"));
-        None
-    });
-    print_summary(layout, description, context);
+
+    print_summary(layout, description, add_context(layout, flags).await);
     Ok(())
+}
+
+/// Returns the name of the context, if one was added. The cluster is usable without it, so a failure is only a warning.
+async fn add_context(layout: &Layout, flags: &CreateFlags) -> Option<String> {
+    // Root's kubeconfig is not the one that the caller of sudo uses.
+    if flags.no_context || sudo::Caller::detect().is_some() {
+        return None;
+    }
+
+    match context::add(layout).await {
+        Ok(name) => Some(name),
+        Err(error) => {
+            progress::note(&format!("warning: no context was added to your kubeconfig: {error:#}"));
+            None
+        }
+    }
 }
 
 async fn start_nodes(layout: &Layout, description: &Description, timeout: Duration) -> Result<()> {
@@ -114,12 +129,14 @@ async fn start_nodes(layout: &Layout, description: &Description, timeout: Durati
     for server in &names[..description.servers] {
         nodes::start_etcd_member(layout, switch, names, server).await?;
     }
+
     let (server, others) = names.split_first().context("a cluster needs at least one node")?;
     nodes::start(layout, switch, names, server).await?;
     // The other machines are prepared while the control plane starts.
     for node in others {
         nodes::power_on(layout, switch, names, node).await?;
     }
+
     let credentials = async {
         kubeconfig::write(layout, server, timeout).await.inspect_err(|_| print_log_tails(layout))?;
         kubeconfig::wait_for_file(&layout.node_token(server), timeout)
@@ -127,6 +144,7 @@ async fn start_nodes(layout: &Layout, description: &Description, timeout: Durati
             .inspect_err(|_| print_log_tails(layout))
     };
     while_running(layout, &names[..1], credentials).await?;
+
     for node in others {
         membership::copy_credentials(layout, server, node)?;
         nodes::start(layout, switch, names, node).await?;
@@ -137,6 +155,7 @@ async fn start_nodes(layout: &Layout, description: &Description, timeout: Durati
 async fn wait_until_usable(layout: &Layout, description: &Description, limit: Duration) -> Result<()> {
     let started = tokio::time::Instant::now();
     wait_until_ready(layout, &description.nodes, limit).await.inspect_err(|_| print_log_tails(layout))?;
+
     let client = api_client::connect::from_kubeconfig(&layout.kubeconfig())?;
     // Pods are refused until it exists.
     let accounts = Api::<ServiceAccount>::namespaced(client, "default");
@@ -145,6 +164,7 @@ async fn wait_until_usable(layout: &Layout, description: &Description, limit: Du
         ensure!(started.elapsed() < limit, "no default ServiceAccount within {limit:?}: {error}");
         backoff.wait().await;
     }
+
     images::synchronize(layout, &description.nodes).await?;
     registry::announce(layout).await
 }
@@ -169,9 +189,9 @@ pub fn describe_mappings(description: &Description) -> Vec<String> {
         let place = volume.node.map_or_else(|| "the nodes".to_owned(), layout::node_name);
         lines.push(format!("{:?} is {:?} on {place}", volume.source, volume.target));
     }
-    lines.extend(
-        description.registry_port.map(|port| format!("push and run images as localhost:{port}/NAME")),
-    );
+    if let Some(port) = description.registry_port {
+        lines.push(format!("push and run images as localhost:{port}/NAME"));
+    }
     lines
 }
 
@@ -197,13 +217,14 @@ fn print_summary(layout: &Layout, description: &Description, context: Option<Str
     lines.extend(describe_mappings(description));
     if sudo::Caller::detect().is_some() {
         lines.push(format!("it belongs to root; for kubectl, save the output of `sudo skiff cluster kubeconfig --name {name}`"));
-    } else {
-        lines.extend(context.map(|context| format!("kubectl's current context is now {context:?}")));
+    } else if let Some(context) = context {
+        lines.push(format!("kubectl's current context is now {context:?}"));
     }
     lines.push(format!(
         "run `skiff cluster kubectl --name {name} get nodes`, or set KUBECONFIG={}",
         api_machinery::shell::quote(&layout.kubeconfig().to_string_lossy())
     ));
+
     // One write, since a reader such as `head -1` may leave after the first.
     let summary = lines.join("\n") + "\n";
     print!("{summary}");

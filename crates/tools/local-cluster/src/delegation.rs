@@ -25,7 +25,7 @@ fn own_cgroup() -> Result<PathBuf> {
     Ok(Path::new(MOUNT_POINT).join(path.unwrap_or_default()))
 }
 
-fn join(group: &Path) -> Result<()> {
+fn join_cgroup(group: &Path) -> Result<()> {
     let joined =
         std::fs::create_dir_all(group).and_then(|()| std::fs::write(group.join("cgroup.procs"), "0"));
     joined.with_context(|| format!("cannot join the cgroup {}", group.display()))
@@ -37,6 +37,7 @@ pub async fn enter_scope(layout: &Layout) -> Result<()> {
         Path::new(MOUNT_POINT).join("cgroup.controllers").exists(),
         "this machine has cgroup v1; boot it with systemd.unified_cgroup_hierarchy=1"
     );
+
     let pid = std::process::id();
     let started = Identity::of(pid.try_into()?).context("cannot read /proc")?.started;
     let unit = format!("skiff-{}-{pid}-{started}.scope", layout.name);
@@ -48,6 +49,7 @@ pub async fn enter_scope(layout: &Layout) -> Result<()> {
     host::process::run("busctl", &call.split_whitespace().collect::<Vec<_>>())
         .await
         .context("you have no systemd user session; install dbus-user-session and log in again")?;
+
     let deadline = tokio::time::Instant::now() + SCOPE_TIMEOUT;
     let mut backoff = Backoff::from_millis(2, 100);
     while !own_cgroup()?.ends_with(&unit) {
@@ -57,6 +59,7 @@ pub async fn enter_scope(layout: &Layout) -> Result<()> {
         );
         backoff.wait().await;
     }
+
     let scope = own_cgroup()?;
     let controllers = std::fs::read_to_string(scope.join("cgroup.controllers"))?;
     for required in ["cpu", "memory", "pids"] {
@@ -66,7 +69,8 @@ pub async fn enter_scope(layout: &Layout) -> Result<()> {
              `sudo systemctl edit user@.service`, and reboot"
         );
     }
-    join(&scope.join(COMMAND_GROUP))?;
+
+    join_cgroup(&scope.join(COMMAND_GROUP))?;
     let enable: String = controllers.split_whitespace().map(|controller| format!("+{controller} ")).collect();
     std::fs::write(scope.join("cgroup.subtree_control"), enable).context("cannot enable cgroup controllers")
 }
@@ -77,10 +81,11 @@ pub fn isolate_node(node: &str) -> Result<bool> {
     if !inherited.ends_with(COMMAND_GROUP) {
         return Ok(false);
     }
+
     let root = inherited.with_file_name(node);
-    join(&root)?;
+    join_cgroup(&root)?;
     unshare(CloneFlags::CLONE_NEWCGROUP).context("cannot create a cgroup namespace")?;
-    join(&root.join(DAEMON_GROUP))?;
+    join_cgroup(&root.join(DAEMON_GROUP))?;
     Ok(true)
 }
 

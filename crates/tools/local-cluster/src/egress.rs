@@ -38,6 +38,7 @@ pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
     if !layout.description()?.is_first_format() {
         relayed.push(format!("ip daddr {}", subnet.host()));
     }
+
     if !user_namespace::is_inside() {
         internet::open(layout, switch).await?;
     } else if let Err(error) = ensure_pasta(layout, switch).await {
@@ -45,6 +46,7 @@ pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
         progress::note(&format!("note: TCP and DNS leave the cluster, but not ping or other UDP: {error:#}"));
         relayed.push(format!("ip daddr != {subnet}"));
     }
+
     let divert =
         |rule| format!("iifname {BRIDGE} {rule} ip protocol tcp dnat to {}:{RELAY_PORT};", subnet.switch());
     let diversions: String = relayed.iter().map(divert).collect();
@@ -57,6 +59,7 @@ pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
          }}"
     );
     replace_rules(switch, &chains).await?;
+
     if !upstreams_file(layout).is_link() {
         std::os::unix::fs::symlink(RESOLVER, upstreams_file(layout))
             .context("cannot enable DNS forwarding")?;
@@ -74,6 +77,7 @@ pub async fn close(layout: &Layout, switch: Option<Identity>) -> Result<()> {
         );
         replace_rules(switch, &chains).await?;
     }
+
     if user_namespace::is_inside() { stop_pasta(layout).await } else { internet::close(layout).await }
 }
 
@@ -92,12 +96,14 @@ async fn ensure_pasta(layout: &Layout, switch: Identity) -> Result<()> {
     if process::has_link(switch, UPLINK)? {
         return Ok(());
     }
+
     // One may be left from an earlier switch.
     stop_pasta(layout).await?;
     let program = host::access::find_program("pasta")
         .with_context(|| format!("pasta is missing ({})", host::distribution::install_command("passt")))?;
     let tun = std::fs::File::options().read(true).write(true).open("/dev/net/tun");
     tun.context("pasta cannot open /dev/net/tun, whose usual mode is 0666")?;
+
     let pid_file = pasta_pid_file(layout);
     let log = layout.directory.join("pasta.log");
     let pasta = Daemon::new(program, &log)
@@ -107,6 +113,7 @@ async fn ensure_pasta(layout: &Layout, switch: Identity) -> Result<()> {
         .args(["--ns-ifname", UPLINK, "--netns", "/proc/self/fd/0", "--no-netns-quit", "--pid"])
         .args([&pid_file])
         .spawn()?;
+
     let deadline = tokio::time::Instant::now() + PASTA_TIMEOUT;
     let mut backoff = Backoff::from_millis(2, 50);
     // It writes its PID when the link is configured.
@@ -130,6 +137,7 @@ async fn stop_pasta(layout: &Layout) -> Result<()> {
 pub async fn relay(client: TcpStream, host_address: Ipv4Addr) -> Result<()> {
     let original = rustix::net::sockopt::ip_original_dst(&client)?;
     ensure!(client.local_addr()? != SocketAddr::V4(original), "the connection was not diverted");
+
     let targets = if *original.ip() == host_address {
         // Development servers that listen on "localhost" often have only one of the two.
         vec![(Ipv4Addr::LOCALHOST, original.port()).into(), (Ipv6Addr::LOCALHOST, original.port()).into()]

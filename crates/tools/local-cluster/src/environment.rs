@@ -82,7 +82,10 @@ pub fn translate_proxy_variables(
         // No proxy can reach into the cluster.
         let inner = description.inner_networks().join(",");
         let own = format!("{},{inner},{HOST_NAME},.svc,.cluster.local", description.subnet);
-        let all = exempt.map_or(own.clone(), |exempt| format!("{exempt},{own}"));
+        let all = match exempt {
+            Some(exempt) => format!("{exempt},{own}"),
+            None => own,
+        };
         variables.extend(["NO_PROXY", "no_proxy"].map(|name| (name.to_owned(), all.clone())));
     }
     variables
@@ -140,7 +143,10 @@ fn write_bundle(bundle: &Path, files: &[PathBuf]) -> Result<()> {
             }
         }
     }
-    bundle.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+
+    if let Some(directory) = bundle.parent() {
+        std::fs::create_dir_all(directory)?;
+    }
     Ok(host::files::write_atomic(bundle, text.as_bytes(), 0o644)?)
 }
 
@@ -148,6 +154,7 @@ fn write_bundle(bundle: &Path, files: &[PathBuf]) -> Result<()> {
 fn read_certificates(file: &Path) -> Result<String> {
     const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
     const END: &str = "-----END CERTIFICATE-----";
+
     let mut bytes = Vec::new();
     let mut input = std::fs::File::open(file)?.take(MAX_CA_FILE_BYTES + 1);
     input.read_to_end(&mut bytes)?;

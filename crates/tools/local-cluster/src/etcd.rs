@@ -32,8 +32,10 @@ pub async fn start(layout: &Layout, init: Identity, all_nodes: &[String], node: 
     if others.iter().any(|other| is_member(&other.arguments())) {
         return Ok(());
     }
+
     let number = layout::node_index(all_nodes, node)?;
     write_certificates(layout, number, node)?;
+
     let log = format!("{DATA_DIR}/etcd.log");
     let words = member_arguments(&layout.name, subnet, &all_nodes[..servers], number);
     let no_proxy = ["NO_PROXY", "no_proxy"].map(|name| (name.to_owned(), "*".to_owned()));
@@ -44,8 +46,12 @@ pub async fn start(layout: &Layout, init: Identity, all_nodes: &[String], node: 
 
 /// Renews the certificates that are due. etcd and the servers read the files for every new connection.
 pub fn renew(layout: &Layout, servers: &[String]) -> Result<()> {
-    let mut members = servers.iter().enumerate().filter(|(_, node)| has_certificates(layout, node));
-    members.try_for_each(|(number, node)| write_certificates(layout, number, node))
+    for (number, node) in servers.iter().enumerate() {
+        if has_certificates(layout, node) {
+            write_certificates(layout, number, node)?;
+        }
+    }
+    Ok(())
 }
 
 fn has_certificates(layout: &Layout, node: &str) -> bool {
@@ -60,14 +66,17 @@ fn write_certificates(layout: &Layout, number: usize, node: &str) -> Result<()> 
     if has_certificates(layout, node) && !directory.join("ca.pem").exists() {
         bail!("{}/ca.pem is missing; restore it from a backup, or delete the cluster", directory.display());
     }
+
     // The switch and `skiff cluster start` both write these files.
     let own = std::fs::File::open(&layout.directory).context("cannot open the cluster's directory")?;
     let _lock = host::lock::acquire_within(own.into(), LOCK_TIMEOUT)
         .context("cannot lock the cluster's directory")?;
+
     let pki = EtcdPki::load_or_create(&directory, &clock, &entropy).context("cannot load etcd's CA")?;
     let address = IpAddr::V4(layout.description()?.subnet.node(number));
     let member = pki.member(node, address).context("cannot issue etcd's member certificate")?;
     let client = pki.client().context("cannot issue etcd's client certificate")?;
+
     let node_dir = layout.data_dir(node).join(ETCD_DIR);
     for (file, text) in [(CA, pki.ca_certificate()), (MEMBER, &member), (CLIENT, &client)] {
         write_if_changed(&node_dir.join(file), text).context("cannot write etcd's certificates")?;
@@ -88,6 +97,7 @@ fn member_arguments(cluster: &str, subnet: Subnet, members: &[String], number: u
         members.iter().enumerate().map(|(number, name)| format!("{name}={}", url(subnet, number, PEER_PORT)));
     let all: Vec<String> = all.collect();
     let clients = format!("{},https://127.0.0.1:{CLIENT_PORT}", url(subnet, number, CLIENT_PORT));
+
     let flags = [
         ("--name", members[number].clone()),
         ("--data-dir", path_in_node("data")),
@@ -107,6 +117,7 @@ fn member_arguments(cluster: &str, subnet: Subnet, members: &[String], number: u
         ("--peer-key-file", path_in_node(MEMBER)),
         ("--peer-trusted-ca-file", path_in_node(CA)),
     ];
+
     let flags = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
     let switches = ["--client-cert-auth", "--peer-client-cert-auth"].map(str::to_owned);
     std::iter::once(PROGRAM.to_owned()).chain(flags).chain(switches).collect()

@@ -68,6 +68,7 @@ pub async fn remove_replaced(layout: &Layout, node: &str, index: &Index) -> Resu
     let Some(runtime) = nodes::find_runtime(layout, node)?.filter(NodeRuntime::is_managed) else {
         return Ok(());
     };
+
     let failed = || format!("cannot remove replaced images from {node}");
     for image in runtime.list_images().await.with_context(failed)? {
         // containerd invents the first kind of digest. The second can be pulled again without network access.
@@ -101,6 +102,7 @@ async fn read_running_nodes(layout: &Layout) -> Result<Vec<NodeImages>> {
             .with_context(|| format!("cannot list the images of {node} in {layout}"))?;
         all.push(NodeImages { node, runtime, images });
     }
+
     ensure!(!all.is_empty(), "{layout} is stopped; run `skiff cluster start --name {}`", layout.name);
     Ok(all)
 }
@@ -160,6 +162,7 @@ pub async fn remove(layout: &Layout, names: &[String]) -> Result<()> {
     for node in layout.nodes()? {
         nodes::require_running(layout, &node)?;
     }
+
     let all = read_running_nodes(layout).await?;
     let images: Vec<&NodeImage> = all.iter().flat_map(|node| &node.images).collect();
     let is_used = |id: &str| images.iter().any(|image| image.id == id && image.is_used);
@@ -189,7 +192,9 @@ pub async fn remove(layout: &Layout, names: &[String]) -> Result<()> {
                 .remove_image(&image.id)
                 .await
                 .with_context(|| format!("cannot remove {label} from {node}"))?;
-            image.names().for_each(|name| index.remove_name(name));
+            for name in image.names() {
+                index.remove_name(name);
+            }
             removed.insert(label);
         }
     }

@@ -29,6 +29,7 @@ pub fn run(directory: &Path, node: &str) -> Result<()> {
     // The mounts may hide the directory's path.
     let handle = File::open(&own).with_context(|| format!("cannot open {}", own.display()))?;
     let switch = layout.description()?.subnet.switch();
+
     let prepared = prepare(&layout, node);
     let report = match &prepared {
         Ok(_) => PREPARED.to_owned(),
@@ -39,6 +40,7 @@ pub fn run(directory: &Path, node: &str) -> Result<()> {
         .context("cannot write the node's state file")?;
     // Through /proc, it would lead out of the node's root.
     drop(handle);
+
     let registry_listener = prepared?;
     process::block_on(async {
         tokio::try_join!(reap_children(), forward_to_registry(registry_listener, switch)).map(drop)
@@ -71,9 +73,11 @@ fn prepare(layout: &Layout, node: &str) -> Result<Option<DetachedListener>> {
     } else {
         node_root::enter(layout, node)?;
     }
+
     // For `mountPropagation`. The mounts were private until now, so nothing propagates to the host.
     host::mount::make_all_shared().context("cannot make the node's mounts shared")?;
     host::machines::set_hostname(node).context("cannot set the node's hostname")?;
+
     let Some(port) = description.registry_port else { return Ok(None) };
     process::block_on(async { Ok(links::apply([Change::SetUp("lo".into())]).await?) })?;
     proxy::listen((Ipv4Addr::LOCALHOST, port).into()).map(Some)
@@ -88,11 +92,14 @@ fn path_of(handle: &File) -> PathBuf {
 fn use_switch_dns(mounts: &LinuxMounts, resolv_conf: &str) -> std::io::Result<()> {
     let generated = Path::new("/run/skiff/resolv.conf");
     std::fs::write(generated, resolv_conf)?;
+
     let mount_point = Path::new(RESOLVER);
     if !mount_point.exists() {
         // It is a symlink into a directory that the node has its own copy of.
         let link_target = Path::new("/etc").join(std::fs::read_link(mount_point)?);
-        link_target.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+        if let Some(directory) = link_target.parent() {
+            std::fs::create_dir_all(directory)?;
+        }
         File::create(link_target)?;
     }
     mounts.bind(generated, mount_point)
@@ -115,17 +122,20 @@ fn mount_over_shared_root(layout: &Layout, node: &str) -> Result<()> {
             .bind(&path_of(&own), Path::new(mount_point))
             .with_context(|| format!("cannot mount {mount_point}"))?;
     }
+
     // The modes of an ordinary machine, which pods with a hostPath volume rely on.
     for (empty, mode) in [("/run", 0o755), ("/tmp", 0o1777)] {
-        let mounted = mounts.tmpfs(Path::new(empty), None);
-        let mounted = mounted.and_then(|()| host::files::set_mode(Path::new(empty), mode));
-        mounted.with_context(|| format!("cannot mount {empty}"))?;
+        let failed = || format!("cannot mount {empty}");
+        mounts.tmpfs(Path::new(empty), None).with_context(failed)?;
+        host::files::set_mode(Path::new(empty), mode).with_context(failed)?;
     }
+
     let program = Path::new(PROGRAM);
     std::fs::create_dir_all(program.parent().unwrap_or(program)).context("cannot create /run/skiff")?;
     File::create(program).with_context(|| format!("cannot create {PROGRAM}"))?;
     // The binary's original path may be hidden by now.
     mounts.bind(Path::new("/proc/self/exe"), program).with_context(|| format!("cannot mount {PROGRAM}"))?;
+
     if description.internet {
         use_switch_dns(&mounts, &resolv_conf).with_context(|| format!("cannot mount {RESOLVER}"))?;
     }

@@ -45,9 +45,11 @@ pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
     if own.is_some_and(|link| link.up) && crate::process::has_link(switch, UPLINK)? {
         return Ok(());
     }
+
     links::apply([Change::DeleteLink(name.clone())]).await?;
     let veth = Uplink::new(name, layout.directory_hash(), &links)?;
     veth.create_veth(switch).await.context("cannot create the switch's uplink")?;
+
     let tables = list_cluster_tables().await?;
     let link_names: BTreeSet<&str> = links.iter().map(|link| link.name.as_str()).collect_btree();
     let forwards = std::fs::read_to_string(FORWARDING).context("cannot read net.ipv4.ip_forward")?;
@@ -70,6 +72,7 @@ pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
 pub async fn close(layout: &Layout) -> Result<()> {
     let name = uplink_name(layout);
     let _lock = lock_egress().await?;
+
     let is_our_command = |words: &[String]| {
         let program = words.first().is_some_and(|program| program == "nft");
         program && words.iter().any(|word| word.contains(&name))
@@ -78,6 +81,7 @@ pub async fn close(layout: &Layout) -> Result<()> {
     for leftover in host::machines::find_processes(is_our_command).context("cannot read /proc")? {
         crate::process::wait_for_exit(leftover, "an egress setup command").await?;
     }
+
     links::apply([Change::DeleteLink(name.clone())]).await.context("cannot delete the uplink")?;
     set_forward_exceptions(&name, false).await?;
 
@@ -123,18 +127,20 @@ async fn set_forward_exceptions(link: &str, is_open: bool) -> Result<()> {
 
 impl Uplink {
     /// Picks an unused /30 in the lower half of 169.254.0.0/16, away from clouds' metadata addresses.
-    fn new(name: String, mark: u64, links: &[links::Link]) -> Result<Uplink> {
+    fn new(name: String, directory_hash: u64, links: &[links::Link]) -> Result<Uplink> {
         let taken: BTreeSet<u32> = links
             .iter()
             .flat_map(|link| &link.addresses)
             .map(|address| u32::from(*address) / 4)
             .collect_btree();
+
         let first = u32::from(Ipv4Addr::new(169, 254, 0, 0)) / 4;
-        let wanted = u32::try_from(mark % u64::from(MAX_UPLINKS)).unwrap_or_default();
+        let wanted = u32::try_from(directory_hash % u64::from(MAX_UPLINKS)).unwrap_or_default();
         let free = (0..MAX_UPLINKS)
             .map(|offset| first + (wanted + offset) % MAX_UPLINKS)
             .find(|subnet| !taken.contains(subnet));
         let subnet = free.context("no free link-local address for the uplink")? * 4;
+
         Ok(Uplink {
             name,
             host_address: Ipv4Addr::from(subnet + 1),
@@ -150,12 +156,10 @@ impl Uplink {
             Change::ReplaceAddress(name.clone(), IpNet::new((*host_address).into(), 30)?),
         ])
         .await?;
+
         let address = Change::ReplaceAddress(UPLINK.into(), IpNet::new((*switch_address).into(), 30)?);
-        Ok(links::apply_in(
-            switch,
-            [Change::SetUp(UPLINK.into()), address, default_route(UPLINK, *host_address)],
-        )
-        .await?)
+        let changes = [Change::SetUp(UPLINK.into()), address, default_route(UPLINK, *host_address)];
+        Ok(links::apply_in(switch, changes).await?)
     }
 
     /// An nftables script that replaces the cluster's table.
@@ -185,6 +189,7 @@ impl Uplink {
         } else {
             format!("iifname {{ {} }} drop", before.join(", "))
         };
+
         format!(
             "table ip {name}; delete table ip {name}
              table ip {name} {{

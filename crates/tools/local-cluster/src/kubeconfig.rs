@@ -59,6 +59,7 @@ pub fn write_credential_files(layout: &Layout, admin_kubeconfig: &str) -> Result
     let authority = decode(&config["clusters"][0]["cluster"]["certificate-authority-data"])?;
     let user = &config["users"][0]["user"];
     let client = decode(&user["client-certificate-data"])? + &decode(&user["client-key-data"])?;
+
     pki::write_if_changed(&layout.directory.join(CA_FILE), &authority)?;
     pki::write_if_changed(&layout.directory.join(CLIENT_FILE), &client)?;
     Ok(())

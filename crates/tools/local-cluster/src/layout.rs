@@ -131,6 +131,7 @@ pub fn list_clusters(root: &Path) -> Result<Vec<String>> {
     if !root.exists() {
         return Ok(names);
     }
+
     for entry in std::fs::read_dir(root).with_context(|| format!("cannot read {}", root.display()))? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
@@ -147,9 +148,12 @@ pub fn node_name(index: usize) -> String {
 
 /// A node's index, from 0. It follows from the name, so that a node keeps its address when another is removed.
 pub fn node_index(known: &[String], node: &str) -> Result<usize> {
-    let is_known = known.iter().any(|known| known == node);
-    let index = (0..MAX_NODES).find(|index| is_known && node_name(*index) == node);
-    index.with_context(|| format!("node {node:?} not found; the nodes are {}", known.join(", ")))
+    if known.iter().any(|known| known == node)
+        && let Some(index) = (0..MAX_NODES).find(|index| node_name(*index) == node)
+    {
+        return Ok(index);
+    }
+    bail!("node {node:?} not found; the nodes are {}", known.join(", "))
 }
 
 /// The same at every start, so that the ARP entries of the others stay valid.
@@ -190,6 +194,7 @@ impl Layout {
             Err(error) if error.kind() == ErrorKind::NotFound => bail!(self.not_found_message()),
             read => read.with_context(|| format!("cannot read {}", path.display()))?,
         };
+
         let damaged = || format!("{} is damaged", path.display());
         let description: Description = serde_json::from_slice(&text).with_context(damaged)?;
         ensure!(description.format <= FORMAT, "cluster {:?} needs a newer version of Skiff", self.name);

@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::io::{IsTerminal, Seek};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -39,21 +39,28 @@ impl Archive {
         } else {
             let mut copy =
                 tempfile::tempfile_in(scratch_directory).context("cannot create a temporary file")?;
-            receive(source, &mut copy)?;
+            copy_source(source, &mut copy)?;
             copy.rewind()?;
             copy
         };
+
         let source = if source == "-" { "standard input" } else { source }.to_owned();
-        let mut start = [0; 262];
-        let length = file.read_at(&mut start, 0)?;
-        let is_compressed =
-            matches!(start, [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [_, 0x2a, 0x4d, 0x18, ..]);
         ensure!(
-            is_compressed || start[..length].ends_with(b"ustar"),
+            has_archive_signature(&file)?,
             "{source} is not an image archive; use the output of `docker save`, plain or compressed with gzip or zstd"
         );
         Ok(Self { source, file })
     }
+}
+
+/// Whether the file begins like a tar archive, gzip, zstd, or a skippable frame of zstd.
+fn has_archive_signature(file: &File) -> std::io::Result<bool> {
+    // A tar header has "ustar" at offset 257.
+    let mut start = [0; 262];
+    let length = file.read_at(&mut start, 0)?;
+    let is_compressed =
+        matches!(start, [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [_, 0x2a, 0x4d, 0x18, ..]);
+    Ok(is_compressed || start[..length].ends_with(b"ustar"))
 }
 
 /// Whether it could name an image in Docker or Podman, as opposed to a file.
@@ -62,7 +69,7 @@ pub fn is_image_name(source: &str) -> bool {
         && !ARCHIVE_SUFFIXES.iter().any(|suffix| source.ends_with(suffix))
 }
 
-fn receive(source: &str, copy: &mut File) -> Result<()> {
+fn copy_source(source: &str, copy: &mut File) -> Result<()> {
     if source == "-" {
         ensure!(
             !std::io::stdin().is_terminal(),
@@ -71,18 +78,24 @@ fn receive(source: &str, copy: &mut File) -> Result<()> {
         progress::note("reading standard input ...");
         return std::io::copy(&mut std::io::stdin(), copy).map(drop).context("cannot store standard input");
     }
-    // A pipe. A directory is not meant: projects often have one with their image's name.
-    if Path::new(source).stat().is_ok_and(|found| std::os::unix::fs::FileTypeExt::is_fifo(&found.file_type()))
-    {
+
+    // Only a pipe. A directory is not an error, since projects often have one with their image's name.
+    if Path::new(source).stat().is_ok_and(|found| found.file_type().is_fifo()) {
         return std::io::copy(&mut File::open(source)?, copy)
             .map(drop)
             .with_context(|| format!("cannot store {source}"));
     }
+
     ensure!(is_image_name(source), "{source} is not an image archive: there is no such file");
+    export_image(source, copy)
+}
+
+fn export_image(source: &str, copy: &mut File) -> Result<()> {
     // Without a tag, Docker would export every tag of the repository.
     let has_tag = source.rsplit('/').next().is_some_and(|last| last.contains(':'));
     let image = if has_tag { source.to_owned() } else { format!("{source}:latest") };
     let engine = process::new_runtime()?.block_on(find_engine(&image))?;
+
     progress::note(&format!("exporting {image} from {engine} ..."));
     let save = Command::new(engine).args(["save", &image]);
     let is_saved = process::run_in_child(copy, || Err(host::machines::become_command(&save).into()))?;
@@ -116,21 +129,28 @@ pub async fn load(layout: &Layout, archive: Archive) -> Result<()> {
         archive.source,
         archive.file.metadata()?.len().div_ceil(1_000_000)
     );
+
     let outcome = progress::step(&activity, import_and_store(layout, &nodes, archive)).await;
     remove_incoming(layout, &nodes)?;
     outcome
 }
 
 fn remove_incoming(layout: &Layout, nodes: &[String]) -> Result<()> {
-    let remove = |node: &String| host::remove::remove_tree(&images_directory(layout, node).join(INCOMING));
-    nodes.iter().try_for_each(remove).context("cannot remove a temporary archive")
+    for node in nodes {
+        host::remove::remove_tree(&images_directory(layout, node).join(INCOMING))
+            .context("cannot remove a temporary archive")?;
+    }
+    Ok(())
 }
 
 async fn import_and_store(layout: &Layout, nodes: &[String], archive: Archive) -> Result<()> {
     let Archive { source, mut file } = archive;
     remove_incoming(layout, nodes)?;
     let directories: Vec<PathBuf> = nodes.iter().map(|node| images_directory(layout, node)).collect();
-    directories.iter().try_for_each(std::fs::create_dir_all)?;
+    for directory in &directories {
+        std::fs::create_dir_all(directory)?;
+    }
+
     let (first, others) = directories.split_first().context("the cluster has no nodes")?;
     let mut copy = File::create_new(first.join(INCOMING))?;
     let copied = small_code::spawn_blocking(move || std::io::copy(&mut file, &mut copy)).await?;
@@ -181,6 +201,7 @@ fn report(layout: &Layout, names: &str, running_count: usize, node_count: usize)
         let rest = if running_count < node_count { "; the others import it when they start" } else { "" };
         progress::note(&format!("{running_count} of {node_count} nodes of {layout} have it{rest}"));
     }
+
     if names.split(", ").any(|name| name.ends_with(":latest")) {
         progress::note(
             "note: pods pull a :latest image again unless they have imagePullPolicy: IfNotPresent",
@@ -199,12 +220,14 @@ async fn import(layout: &Layout, node: &str) -> Result<Option<String>> {
     } else {
         vec!["ctr", "--address", &socket, "--namespace", "k8s.io", "images", "import", &inside]
     };
+
     let output =
         LinuxRunner.output(&host::machines::command_inside(init, words).timeout(IMPORT_TIMEOUT)).await?;
     if !output.success() {
         let message = process::failure_message(&String::from_utf8_lossy(&output.stderr));
         bail!("{node}: {}", message.replace(&inside, "the archive"));
     }
+
     let printed = String::from_utf8_lossy(&output.stdout);
     Ok(printed.trim().strip_prefix("imported ").filter(|names| *names != inside).map(str::to_owned))
 }

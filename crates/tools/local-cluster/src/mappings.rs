@@ -90,9 +90,13 @@ impl PublishedPort {
 
     /// Whether both need the same socket on this machine.
     pub fn conflicts_with(&self, other: &Self) -> bool {
+        self.listen.port() == other.listen.port() && self.shares_address_with(other)
+    }
+
+    /// Whether the two would conflict if they had the same number.
+    pub fn shares_address_with(&self, other: &Self) -> bool {
         let addresses = [self.listen.ip(), other.listen.ip()];
         self.protocol == other.protocol
-            && self.listen.port() == other.listen.port()
             && (addresses[0] == addresses[1] || addresses.iter().any(IpAddr::is_unspecified))
     }
 
@@ -112,18 +116,19 @@ fn parse_range(text: &str) -> Option<RangeInclusive<u16>> {
 
 /// One sentence for each port or range.
 pub fn describe_ports(ports: &[PublishedPort]) -> Vec<String> {
-    let describe = |range: &[PublishedPort]| {
-        let PublishedPort { listen, target, protocol, .. } = range[0];
-        let suffix = protocol.suffix();
-        let mapping = match range {
-            [_, .., last] => {
-                format!("{listen}-{}{suffix} lead to ports {target}-{}", last.listen.port(), last.target)
-            }
-            _ => format!("{listen}{suffix} leads to port {target}"),
-        };
-        mapping + " of a LoadBalancer Service, or else of the nodes"
+    ports.chunk_by(PublishedPort::is_followed_by).map(describe_range).collect()
+}
+
+fn describe_range(range: &[PublishedPort]) -> String {
+    let PublishedPort { listen, target, protocol, .. } = range[0];
+    let suffix = protocol.suffix();
+    let mapping = match range {
+        [_, .., last] => {
+            format!("{listen}-{}{suffix} lead to ports {target}-{}", last.listen.port(), last.target)
+        }
+        _ => format!("{listen}{suffix} leads to port {target}"),
     };
-    ports.chunk_by(PublishedPort::is_followed_by).map(describe).collect()
+    mapping + " of a LoadBalancer Service, or else of the nodes"
 }
 
 /// Parses `[ADDRESS:]PORT`. The default is loopback, so that nothing is exposed to the network unasked.
@@ -173,9 +178,11 @@ impl Volume {
         if !matches!(parts.len(), 1 | 2) || parts.contains(&"") {
             bail!("invalid volume {text:?}: write PATH[:NODE_PATH][:ro], such as ./data:/mnt/data");
         }
+
         let given = resolve_path(parts[0], base);
         let source = resolve_symlinks(&given).with_context(|| format!("cannot share {}", given.display()))?;
         let target = parts.get(1).map_or_else(|| source.clone(), PathBuf::from);
+
         ensure!(
             target.is_absolute() && !target.components().any(|part| part == Component::ParentDir),
             "invalid volume {text:?}: the path on the nodes must be absolute, without \"..\""

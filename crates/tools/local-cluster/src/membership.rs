@@ -24,6 +24,7 @@ pub fn copy_credentials(layout: &Layout, server: &str, node: &str) -> Result<()>
     if layout::node_index(&description.nodes, node)? >= description.servers {
         return copy_private(&layout.node_token(server), &to.join(TOKEN));
     }
+
     let from = layout.data_dir(server);
     SHARED_SERVER_FILES.iter().try_for_each(|file| copy_private(&from.join(file), &to.join(file)))
 }
@@ -41,15 +42,18 @@ pub async fn add_node(layout: &Layout) -> Result<()> {
     let free =
         (0..MAX_NODES).map(layout::node_name).enumerate().find(|(_, name)| !description.nodes.contains(name));
     let (index, node) = free.with_context(|| format!("a cluster has at most {MAX_NODES} nodes"))?;
+
     let mut interruption = Interruption::listen()?;
     description.nodes.insert(index, node.clone());
     layout.save(&description)?;
+
     let joining = async {
         let server = &description.nodes[0];
         copy_credentials(layout, server, &node)?;
         archives::share(layout, server, &node)?;
         let switch = switch::ensure_running(layout).await?;
         nodes::start(layout, switch, &description.nodes, &node).await?;
+
         let names = std::slice::from_ref(&node);
         while_running(layout, names, wait_until_ready(layout, names, JOIN_TIMEOUT)).await?;
         if let Err(error) = images::synchronize(layout, names).await {
@@ -57,12 +61,13 @@ pub async fn add_node(layout: &Layout) -> Result<()> {
         }
         Ok(())
     };
-    if let Err(error) =
-        interruption.guard(progress::step(&format!("starting {node} of {layout}"), joining)).await
-    {
+
+    let activity = format!("starting {node} of {layout}");
+    if let Err(error) = interruption.guard(progress::step(&activity, joining)).await {
         remove_node(layout, &node).await.with_context(|| format!("{error:#}; cleanup also failed"))?;
         return Err(error);
     }
+
     println!("{node} is ready in {layout}");
     Ok(())
 }
@@ -75,6 +80,7 @@ pub async fn remove_node(layout: &Layout, node: &str) -> Result<()> {
         "{node} runs the control plane and cannot be removed; stop it, or delete the cluster"
     );
     nodes::require_server(layout)?;
+
     power::stop(layout, &[node.to_owned()], power::GRACE_SECONDS).await?;
     delete_objects(layout, node)
         .await
@@ -82,6 +88,7 @@ pub async fn remove_node(layout: &Layout, node: &str) -> Result<()> {
     remove::remove_cgroups(&format!("{}/{node}", layout.cgroup())).await?;
     host::remove::remove_tree(&layout.node(node))
         .with_context(|| format!("cannot remove the files of {node}"))?;
+
     description.nodes.retain(|other| other != node);
     layout.save(&description)?;
     println!("removed {node} from {layout}");
@@ -96,7 +103,9 @@ async fn delete_objects(layout: &Layout, node: &str) -> Result<()> {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
         other => other,
     };
+
     ignore_missing(Api::<Node>::all(client.clone()).delete(node, &at_once).await)?;
+
     let on_node = selector::list_params(&selector::on_node(node));
     for pod in Api::<Pod>::all(client.clone()).list(&on_node).await?.items {
         let pods = Api::<Pod>::namespaced(client.clone(), &pod.metadata.namespace.unwrap_or_default());

@@ -56,6 +56,7 @@ const RESTRICTED: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV).union
 pub fn enter(layout: &Layout, node: &str) -> Result<()> {
     let description = layout.description()?;
     let has_own_cgroups = delegation::isolate_node(node)?;
+
     // Symlinks of this machine resolve only while its root is the root.
     let borrowed = find_borrowed_directories();
     let mut files = read_copied_files();
@@ -71,17 +72,19 @@ pub fn enter(layout: &Layout, node: &str) -> Result<()> {
     let node_directory = on_machine(&layout.node(node));
     mount_own_directories(&node_directory)?;
     for directory in &borrowed {
-        borrow(directory, &node_directory)
+        mount_borrowed(directory, &node_directory)
             .with_context(|| format!("cannot mount {}", directory.target.display()))?;
     }
+
     for (path, contents) in files {
         write_unless_equal(&path, &contents).with_context(|| format!("cannot write {}", path.display()))?;
     }
     bind(Path::new("/proc/self/exe"), Path::new(PROGRAM))?;
     make_read_only(Path::new(PROGRAM))?;
     for volume in description.volumes.iter().filter(|volume| volume.node.is_none_or(|only| only == index)) {
-        share(volume).with_context(|| format!("cannot share {}", volume.source.display()))?;
+        mount_volume(volume).with_context(|| format!("cannot share {}", volume.source.display()))?;
     }
+
     rustix::mount::unmount(OLD_ROOT, UnmountFlags::DETACH).context("cannot unmount this machine's root")?;
     Ok(fs::remove_dir(OLD_ROOT)?)
 }
@@ -96,6 +99,7 @@ fn find_borrowed_directories() -> Vec<Volume> {
     if !user_namespace::is_inside() || File::open("/etc/skiff/registries.yaml").is_ok() {
         paths.push("/etc/skiff".into());
     }
+
     // These are often installed outside /usr.
     for program in ["containerd", "crun", "ctr", "etcd", "nft", "runc", "runsc"] {
         let Some(found) = host::access::find_program(program) else { continue };
@@ -105,6 +109,7 @@ fn find_borrowed_directories() -> Vec<Volume> {
             }
         }
     }
+
     let resolve = |target: PathBuf| {
         Some(Volume { source: target.canonicalize().ok()?, target, read_only: true, node: None })
     };
@@ -118,11 +123,16 @@ fn read_copied_files() -> Vec<(PathBuf, Vec<u8>)> {
     paths.filter_map(|path| fs::read(&path).ok().map(|contents| (path, contents))).collect()
 }
 
+fn create_parent(path: &Path) -> std::io::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)
+}
+
 fn write_unless_equal(path: &Path, contents: &[u8]) -> std::io::Result<()> {
     if fs::read(path).is_ok_and(|present| present == contents) {
         return Ok(());
     }
-    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+
+    create_parent(path)?;
     host::remove::remove_tree(path)?;
     fs::write(path, contents)
 }
@@ -131,6 +141,7 @@ fn change_root(root: &Path) -> Result<()> {
     let old_root = root.join(OLD_ROOT.trim_start_matches('/'));
     host::remove::remove_tree(&old_root)?;
     fs::create_dir_all(&old_root)?;
+
     rustix::mount::mount_bind(root, root)?;
     rustix::process::pivot_root(root, &old_root)?;
     Ok(std::env::set_current_dir("/")?)
@@ -149,6 +160,7 @@ fn mount_kernel_file_systems(has_own_cgroups: bool) -> Result<()> {
     if !user_namespace::is_inside() {
         return inherit("/sys");
     }
+
     // Without this machine's cgroups, which the kubelet would try to use.
     mount_new("sysfs", "/sys", RESTRICTED, "")?;
     if has_own_cgroups {
@@ -165,26 +177,30 @@ fn mount_own_directories(node_directory: &Path) -> Result<()> {
     for (path, mode) in [("/run", "mode=755"), ("/tmp", "mode=1777"), ("/dev/shm", "mode=1777")] {
         mount_new("tmpfs", path, MountFlags::NOSUID | MountFlags::NODEV, mode)?;
     }
-    ["/home", "/mnt", "/opt", "/root", "/srv"].into_iter().try_for_each(fs::create_dir_all)?;
+
+    for path in ["/home", "/mnt", "/opt", "/root", "/srv"] {
+        fs::create_dir_all(path)?;
+    }
     host::files::create_dir_if_missing(Path::new("/var/tmp"), 0o1777)?;
     link_if_missing(Path::new("../run"), Path::new("/var/run"))
 }
 
 fn link_if_missing(original: &Path, link: &Path) -> Result<()> {
     if link.symlink_metadata().is_err() {
-        link.parent().map_or(Ok(()), fs::create_dir_all)?;
+        create_parent(link)?;
         std::os::unix::fs::symlink(original, link)?;
     }
     Ok(())
 }
 
 /// Shows a directory of this machine under a writable layer of the node's, or else read-only.
-fn borrow(directory: &Volume, node_directory: &Path) -> Result<()> {
+fn mount_borrowed(directory: &Volume, node_directory: &Path) -> Result<()> {
     if directory.source != directory.target && directory.source.starts_with("/usr") {
         return link_if_missing(&directory.source, &directory.target);
     }
+
     let source = on_machine(&directory.source);
-    // An overlay would not show them.
+    // An overlay would not show the mounts below the directory.
     let has_submounts =
         host::mount::table()?.iter().any(|mount| mount.at != source && mount.at.starts_with(&source));
     if !has_submounts {
@@ -195,7 +211,7 @@ fn borrow(directory: &Volume, node_directory: &Path) -> Result<()> {
             }
         }
     }
-    share(directory)
+    mount_volume(directory)
 }
 
 fn mount_overlay(source: &Path, target: &Path, node_directory: &Path) -> Result<()> {
@@ -203,8 +219,11 @@ fn mount_overlay(source: &Path, target: &Path, node_directory: &Path) -> Result<
     let layer = node_directory.join("overlays").join(target.replace('/', "_"));
     let upper = layer.join("upper");
     if target == "/usr" && !upper.exists() {
-        WRITABLE_IN_USR.iter().try_for_each(|path| fs::create_dir_all(upper.join(path)))?;
+        for path in WRITABLE_IN_USR {
+            fs::create_dir_all(upper.join(path))?;
+        }
     }
+
     let mut options = Vec::new();
     // Descriptors stand for the paths, in which a comma or colon would be syntax.
     let mut handles = Vec::new();
@@ -214,11 +233,14 @@ fn mount_overlay(source: &Path, target: &Path, node_directory: &Path) -> Result<
         options.push(format!("{option}=/proc/self/fd/{}", handle.as_raw_fd()));
         handles.push(handle);
     }
-    options.extend(user_namespace::is_inside().then(|| "userxattr".to_owned()));
+    if user_namespace::is_inside() {
+        options.push("userxattr".to_owned());
+    }
+
     mount_new("overlay", &target, MountFlags::empty(), &options.join(","))
 }
 
-fn share(volume: &Volume) -> Result<()> {
+fn mount_volume(volume: &Volume) -> Result<()> {
     bind(&on_machine(&volume.source), &volume.target)?;
     if volume.read_only {
         make_read_only(&volume.target.canonicalize()?)?;
@@ -230,7 +252,7 @@ fn bind(source: &Path, target: &Path) -> Result<()> {
     if source.stat()?.is_dir() {
         fs::create_dir_all(target)?;
     } else if !target.exists() {
-        target.parent().map_or(Ok(()), fs::create_dir_all)?;
+        create_parent(target)?;
         File::create_new(target)?;
     }
     mount_bind_recursive(source, target).with_context(|| format!("cannot mount {}", target.display()))

@@ -112,6 +112,7 @@ pub async fn power_on(
             start_machine(layout, node).await?
         }
     };
+
     switch::connect(switch, number, init, &layout.description()?).await?;
     host::remove::remove_tree(&partition_marker(layout, node))?;
     Ok(init)
@@ -138,6 +139,7 @@ pub async fn start_etcd_member(
     if servers == 1 || layout::node_index(all_nodes, node)? >= servers {
         return Ok(());
     }
+
     let init = power_on(layout, switch, all_nodes, node).await?;
     etcd::start(layout, init, all_nodes, node).await
 }
@@ -149,11 +151,13 @@ async fn start_machine(layout: &Layout, node: &str) -> Result<Identity> {
     // Pods in user namespaces must be able to search it. Its parent stays private.
     host::files::set_mode(&layout.var_lib(node), 0o755)
         .context("cannot set the mode of the node's /var/lib")?;
+
     let state = node_dir.join(STATE);
     match std::fs::remove_file(&state) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
         _ => {}
     }
+
     let mut watch = Watch::new(&node_dir).context("cannot watch the node's directory")?;
     let program = std::env::current_exe().context("cannot find the running executable")?;
     let words: [OsString; 4] =
@@ -161,6 +165,7 @@ async fn start_machine(layout: &Layout, node: &str) -> Result<Identity> {
     let log = node_dir.join("machine.log");
     let machine =
         host::machines::start(&program, words, &log).context("cannot start the node's init process")?;
+
     let contents = loop {
         if let Ok(contents) = std::fs::read_to_string(&state) {
             break contents;
@@ -169,11 +174,12 @@ async fn start_machine(layout: &Layout, node: &str) -> Result<Identity> {
             seen = watch.changed() => seen.context("cannot watch the node's directory")?,
             ended = machine.exited() => {
                 ended.context("cannot wait for the node's init process")?;
-                let words = std::fs::read_to_string(&log).unwrap_or_default();
-                bail!("node {node} did not start: {}", crate::process::failure_message(&words));
+                let output = std::fs::read_to_string(&log).unwrap_or_default();
+                bail!("node {node} did not start: {}", crate::process::failure_message(&output));
             }
         }
     };
+
     if contents != PREPARED {
         bail!("node {node}: {contents}");
     }
@@ -206,16 +212,21 @@ async fn run_skiff(
         "--pod-network",
         &network,
     ];
-    let words = [PROGRAM.to_owned()].into_iter().chain(role_arguments(description, number));
-    let runtime_flag = description.container_runtime.iter().map(|name| format!("--container-runtime={name}"));
-    let words = words.chain(common_flags.map(str::to_owned)).chain(runtime_flag);
-    let words = words.chain(configured_arguments(description, number)).collect();
-    let log = format!("{DATA_DIR}/{LOG}");
+
+    let mut command = vec![PROGRAM.to_owned()];
+    command.extend(role_arguments(description, number));
+    command.extend(common_flags.map(str::to_owned));
+    if let Some(runtime) = &description.container_runtime {
+        command.push(format!("--container-runtime={runtime}"));
+    }
+    command.extend(configured_arguments(description, number));
 
     let mut variables =
         environment::copy_certificates(layout, node).context("cannot copy this machine's CAs")?;
     variables.extend(environment::translate_proxy_variables(description, environment::read_variable));
-    run_daemon(init, &log, words, variables).await.with_context(|| format!("cannot start Skiff on {node}"))
+
+    let log = format!("{DATA_DIR}/{LOG}");
+    run_daemon(init, &log, command, variables).await.with_context(|| format!("cannot start Skiff on {node}"))
 }
 
 /// The user's flags for a node, and the kubelet defaults that they do not replace.
@@ -226,6 +237,7 @@ pub fn configured_arguments(description: &Description, number: usize) -> Vec<Str
     arguments.extend(description.kubelet_args.iter().map(|flag| format!("--kubelet-arg={flag}")));
     let of_node = description.node_args.iter().filter(|argument| argument.node == number);
     arguments.extend(of_node.map(|argument| format!("--{}", argument.flag)));
+
     for (name, value) in DEFAULT_KUBELET_ARGS {
         let is_given =
             |name| arguments.iter().any(|flag| flag.starts_with(&format!("--kubelet-arg={name}=")));
@@ -244,6 +256,7 @@ fn role_arguments(description: &Description, number: usize) -> Vec<String> {
         let token = format!("{DATA_DIR}/{TOKEN}");
         return ["agent", "--server", &endpoint, "--token-file", &token].map(str::to_owned).into();
     }
+
     let mut words =
         ["server", "--load-balancer-pool", &description.subnet.load_balancers()].map(str::to_owned).to_vec();
     if description.servers > 1 {
@@ -267,9 +280,11 @@ pub async fn stop(layout: &Layout, node: &str) -> Result<()> {
     // The built-in runtime's monitors last as long as their containers, which end with the node.
     let monitors = format!("{DATA_DIR}/agent/runtime/");
     others.retain(|other| !other.arguments().first().is_some_and(|program| program.starts_with(&monitors)));
+
     for other in &others {
         other.terminate().with_context(|| format!("cannot terminate a process of {node}"))?;
     }
+
     let ended = async {
         for other in &others {
             other.exited().await?;

@@ -19,16 +19,17 @@ pub const READY_SECONDS: u32 = 120;
 /// The default limit on the pods' own grace periods.
 pub const GRACE_SECONDS: u32 = 300;
 
-fn describe(layout: &Layout, names: &[String]) -> String {
+fn describe_nodes(layout: &Layout, names: &[String]) -> String {
     format!("{} of {layout}", names.join(", "))
 }
 
 /// Starts nodes. With a timeout, waits until they can run pods.
 pub async fn start(layout: &Layout, chosen: &[String], timeout: Option<Duration>) -> Result<()> {
-    progress::note(&format!("starting {} ...", describe(layout, chosen)));
+    progress::note(&format!("starting {} ...", describe_nodes(layout, chosen)));
     let since = Clock::system().now();
     let running = nodes::list_running(layout)?;
     let booted: Vec<String> = chosen.iter().filter(|node| !running.contains(node)).cloned().collect();
+
     start_processes(layout, chosen).await?;
     for node in chosen.iter().filter(|node| running.contains(node)) {
         // This machine may have joined a VPN since.
@@ -41,10 +42,12 @@ pub async fn start(layout: &Layout, chosen: &[String], timeout: Option<Duration>
     if expected.is_empty() {
         return Ok(());
     }
+
     let waiting = async {
         wait_for_heartbeats(layout, &booted, since, timeout).await?;
         wait_for_api_server(layout, timeout).await?;
         wait_until_ready(layout, &expected, timeout).await?;
+
         // The cluster works without either.
         for outcome in [images::synchronize(layout, &booted).await, registry::announce(layout).await] {
             if let Err(error) = outcome {
@@ -56,7 +59,8 @@ pub async fn start(layout: &Layout, chosen: &[String], timeout: Option<Duration>
     progress::step("waiting until they are ready", while_running(layout, &expected, waiting))
         .await
         .context(layout.to_string())?;
-    progress::note(&format!("ready: {}", describe(layout, &expected)));
+
+    progress::note(&format!("ready: {}", describe_nodes(layout, &expected)));
     Ok(())
 }
 
@@ -93,7 +97,7 @@ fn select_reachable(layout: &Layout, chosen: &[String]) -> Result<Vec<String>> {
     let mut missing_servers = description.nodes[..description.servers].to_vec();
     missing_servers.retain(|server| !connected.contains(server));
     if missing_servers.len() * 2 > description.servers {
-        let missing = describe(layout, &missing_servers);
+        let missing = describe_nodes(layout, &missing_servers);
         progress::note(&format!(
             "no node can be ready while the control plane is down; start or heal {missing}"
         ));
@@ -103,7 +107,7 @@ fn select_reachable(layout: &Layout, chosen: &[String]) -> Result<Vec<String>> {
     let (reachable, cut_off): (Vec<_>, Vec<_>) =
         chosen.iter().cloned().partition(|node| connected.contains(node));
     if !cut_off.is_empty() {
-        progress::note(&format!("still partitioned: {}", describe(layout, &cut_off)));
+        progress::note(&format!("still partitioned: {}", describe_nodes(layout, &cut_off)));
     }
     Ok(reachable)
 }
@@ -114,7 +118,7 @@ fn select_running(layout: &Layout, chosen: &[String]) -> Result<Vec<String>> {
     let (running, stopped): (Vec<_>, Vec<_>) =
         chosen.iter().cloned().partition(|node| all_running.contains(node));
     if !stopped.is_empty() {
-        progress::note(&format!("already stopped: {}", describe(layout, &stopped)));
+        progress::note(&format!("already stopped: {}", describe_nodes(layout, &stopped)));
     }
     Ok(running)
 }
@@ -122,22 +126,20 @@ fn select_running(layout: &Layout, chosen: &[String]) -> Result<Vec<String>> {
 pub async fn heal(layout: &Layout, chosen: &[String]) -> Result<()> {
     let running = select_running(layout, chosen)?;
     ensure!(!running.is_empty(), "the node is not running; run `skiff cluster start --name {}`", layout.name);
+
     let healed: Vec<String> =
         running.iter().filter(|node| nodes::is_partitioned(layout, node)).cloned().collect();
     for node in &running {
         nodes::heal(layout, &layout.nodes()?, node).await?;
     }
-    progress::note(&format!("connected: {}", describe(layout, &running)));
+    progress::note(&format!("connected: {}", describe_nodes(layout, &running)));
 
     if healed.is_empty() {
         return Ok(());
     }
     let expected = select_reachable(layout, &healed)?;
-    progress::step(
-        "waiting until they are ready",
-        wait_until_ready(layout, &expected, Duration::from_secs(READY_SECONDS.into())),
-    )
-    .await
+    let waiting = wait_until_ready(layout, &expected, Duration::from_secs(READY_SECONDS.into()));
+    progress::step("waiting until they are ready", waiting).await
 }
 
 pub async fn kill(layout: &Layout, chosen: &[String]) -> Result<()> {
@@ -153,9 +155,10 @@ pub async fn stop(layout: &Layout, chosen: &[String], grace_seconds: u32) -> Res
     let running = select_running(layout, chosen)?;
     if !running.is_empty() {
         let stopping = stop_pods_and_nodes(layout, &running, Duration::from_secs(grace_seconds.into()));
-        progress::step(&format!("stopping {}", describe(layout, &running)), stopping).await?;
-        progress::note(&format!("stopped {}", describe(layout, &running)));
+        progress::step(&format!("stopping {}", describe_nodes(layout, &running)), stopping).await?;
+        progress::note(&format!("stopped {}", describe_nodes(layout, &running)));
     }
+
     if nodes::list_running(layout)?.is_empty() {
         switch::stop(layout).await?;
     }
@@ -170,6 +173,7 @@ async fn stop_pods_and_nodes(layout: &Layout, running: &[String], grace: Duratio
             progress::note(&format!("warning: any pods on {node} are killed without a signal: {error:#}"));
         }
     }
+
     try_join_all(running.iter().map(|node| nodes::stop(layout, node))).await.map(drop)
 }
 

@@ -51,8 +51,12 @@ impl Interruption {
 pub fn run_in_child(stdout: &File, work: impl FnOnce() -> Result<()>) -> Result<bool> {
     let child = host::containers::setup::fork(|| {
         let outcome = nix::unistd::dup2_stdout(stdout).map_err(Into::into).and_then(|()| work());
-        i32::from(outcome.inspect_err(|error| progress::note(&format!("{error:#}"))).is_err())
+        if let Err(error) = &outcome {
+            progress::note(&format!("{error:#}"));
+        }
+        i32::from(outcome.is_err())
     })?;
+
     let (_, status) = waitpid(Some(child), WaitOptions::empty())?.context("the child process is gone")?;
     if let Some(signal) = status.terminating_signal() {
         bail!("a child process was killed by signal {signal}");
@@ -113,10 +117,12 @@ pub async fn run_daemon(
     };
     let line = format!("umask 022; {start} setsid --fork \"$0\" \"$@\" >>{log} 2>&1 </dev/null");
     let shell = ["sh", "-c", &line].map(str::to_owned);
+
     // A node has its own /run and /tmp, so the directories of the user's session do not exist there.
     let unset =
         host::process::session_variables().chain(["TMPDIR".to_owned()]).map(|name| format!("--unset={name}"));
     let environment = std::iter::once("env".to_owned()).chain(unset);
+
     let mut command = host::machines::command_inside(init, environment.chain(shell).chain(arguments));
     // Not as arguments, where other users could read a proxy's password.
     command.env.extend(variables.into_iter().map(|(name, value)| (name.into(), value.into())));

@@ -47,6 +47,7 @@ pub async fn serve(
     loop {
         let (client, _, slot) = limit.accept(&listener).await;
         while connections.try_join_next().is_some() {}
+
         let connection = handle(client);
         connections.spawn_isolated(async move {
             if let Some(Err(error)) = slot.run(connection).await {
@@ -62,6 +63,7 @@ pub async fn forward(mut client: TcpStream, targets: Vec<SocketAddr>, timeout: D
         let Ok(Ok(mut server)) = tokio::time::timeout(timeout, TcpStream::connect(target)).await else {
             continue;
         };
+
         client.set_nodelay(true)?;
         server.set_nodelay(true)?;
         // A node that is killed does not close its connections.
@@ -69,7 +71,15 @@ pub async fn forward(mut client: TcpStream, targets: Vec<SocketAddr>, timeout: D
         tokio::io::copy_bidirectional(&mut client, &mut server).await?;
         return Ok(());
     }
+
     // A reset, so that the client does not take this for an empty response.
     rustix::net::sockopt::set_socket_linger(&client, Some(Duration::ZERO))?;
-    bail!("nothing accepts connections at {targets:?}")
+    bail!("nothing accepts connections at {}", describe_targets(&targets))
+}
+
+pub fn describe_targets(targets: &[SocketAddr]) -> String {
+    if targets.is_empty() {
+        return "any node".to_owned();
+    }
+    targets.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }

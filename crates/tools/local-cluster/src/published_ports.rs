@@ -44,11 +44,13 @@ pub async fn serve(layout: &Layout, listeners: Vec<Listener>) -> Result<()> {
     if listeners.is_empty() {
         return std::future::pending().await;
     }
+
     kubeconfig::wait_until_exists(&layout.kubeconfig()).await?;
     let api = Api::all(api_client::connect::from_kubeconfig(&layout.kubeconfig())?);
     // Its cache keeps the ports working while the control plane is down.
     let services: Informer<Service> =
         Informer::start(&TaskTracker::new(), CancellationToken::new(), api, Selection::default());
+
     let mut servers: FuturesUnordered<_> =
         listeners.into_iter().map(|listener| serve_port(layout, &services, listener)).collect();
     servers.next().await.unwrap_or(Ok(()))
@@ -96,9 +98,13 @@ fn find_targets(
 
 fn load_balancer_address(service: &Service, port: PublishedPort) -> Option<IpAddr> {
     let mut ports = service.spec.as_ref()?.ports.iter().flatten();
-    ports.find(|entry| {
+    let has_port = ports.any(|entry| {
         entry.port == i32::from(port.target) && entry.protocol.as_deref() == Some(port.protocol.api_name())
-    })?;
+    });
+    if !has_port {
+        return None;
+    }
+
     let ingress = service.status.as_ref()?.load_balancer.as_ref()?.ingress.as_ref()?;
     ingress.iter().find_map(|entry| entry.ip.as_ref()?.parse().ok())
 }

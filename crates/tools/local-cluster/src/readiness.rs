@@ -33,6 +33,7 @@ pub async fn while_running(
         if let Ok(outcome) = tokio::time::timeout(CHECK_INTERVAL, &mut waiting).await {
             return outcome;
         }
+
         for (node, missed) in names.iter().zip(&mut missed_checks) {
             *missed = if nodes::runs_skiff(layout, node)? { 0 } else { *missed + 1 };
             // It may not have started yet, and the log be empty or that of its last run.
@@ -55,6 +56,7 @@ pub async fn wait_for_heartbeats(
 ) -> Result<()> {
     let client = api_client::connect::from_kubeconfig(&layout.kubeconfig())?;
     let deadline = tokio::time::Instant::now() + limit;
+
     for node in names {
         let mut backoff = Backoff::from_millis(20, 200);
         while let Err(error) = check_heartbeat(&client, node, since).await {
@@ -113,16 +115,18 @@ pub async fn wait_until_ready(layout: &Layout, names: &[String], limit: Duration
     let client = api_client::connect::from_kubeconfig(&layout.kubeconfig())?;
     let informer: Informer<Node> =
         Informer::start(&tasks, shutdown.clone(), Api::all(client), Selection::default());
+
     let changed = Arc::new(Notify::new());
     let notify = changed.clone();
     informer.on_change(move |_| notify.notify_one());
-    let all = async {
+    let all_ready = async {
         while !unready_nodes(&informer, names).is_empty() {
             changed.notified().await;
         }
     };
-    let done = tokio::time::timeout(limit, all).await;
+    let done = tokio::time::timeout(limit, all_ready).await;
     let unready = unready_nodes(&informer, names).join("; ");
+
     shutdown.cancel();
     tasks.close();
     tasks.wait().await;

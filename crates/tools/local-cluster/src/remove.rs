@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use crate::layout::Layout;
-use crate::process::{find_of_cluster, kill_all};
-use crate::{context, egress, progress, user_namespace};
 use anyhow::{Context, Result, ensure};
 use host::cgroup::Hierarchy;
 use host::machines::Networks;
 use host::mount::{LinuxMounts, unmount_under};
+
+use crate::layout::Layout;
+use crate::process::{find_of_cluster, kill_all};
+use crate::{context, egress, progress, user_namespace};
 
 /// A cgroup stays busy for a moment after its last process exits.
 const CGROUP_RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -40,6 +41,7 @@ pub async fn remove(layout: &Layout) -> Result<()> {
     first.retain(|process| process.arguments().get(1).is_some_and(|word| word == "cluster"));
     let networks = Networks::of(&first).context("cannot open the nodes' network namespaces")?;
     kill_all(&first).await?;
+
     // A parent may fork between the search and its own end, so search until nothing is left.
     loop {
         let rest = find_of_cluster(layout)?;
@@ -48,9 +50,11 @@ pub async fn remove(layout: &Layout) -> Result<()> {
         }
         kill_all(&rest).await?;
     }
+
     // Commands that were entering a node when their parent was killed.
     kill_all(&networks.into_processes().context("cannot read /proc")?).await?;
     remove_cgroups(&layout.cgroup()).await?;
+
     // Also if cluster.json is damaged.
     let had_egress =
         layout.description_file().exists() && layout.description().map_or(true, |known| known.internet);
@@ -60,13 +64,17 @@ pub async fn remove(layout: &Layout) -> Result<()> {
     if let Err(error) = context::remove(layout).await {
         progress::note(&format!("warning: the cluster's context stays in your kubeconfig: {error:#}"));
     }
+
     unmount_under(&LinuxMounts, &layout.directory)
         .context("cannot unmount the mounts below the cluster's directory")?;
     // The large parts go first, so that what an interruption leaves is still recognised as a cluster.
-    [layout.directory.join("nodes"), layout.directory.join("registry"), layout.directory.clone()]
-        .iter()
-        .try_for_each(|directory| host::remove::remove_tree(directory))
-        .with_context(|| format!("cannot remove {}", layout.directory.display()))
+    for directory in
+        [layout.directory.join("nodes"), layout.directory.join("registry"), layout.directory.clone()]
+    {
+        host::remove::remove_tree(&directory)
+            .with_context(|| format!("cannot remove {}", layout.directory.display()))?;
+    }
+    Ok(())
 }
 
 pub async fn remove_cgroups(group: &str) -> Result<()> {

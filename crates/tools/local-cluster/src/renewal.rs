@@ -34,6 +34,7 @@ fn refresh_kubeconfig(layout: &Layout, servers: &[String]) -> Result<()> {
     let files = servers.iter().map(|server| layout.data_dir(server).join(data_dir::layout::ADMIN_KUBECONFIG));
     let newest = files.filter_map(|file| Some((file.stat().ok()?.modified().ok()?, file))).max();
     let Some((_, file)) = newest else { return Ok(()) };
+
     let current =
         std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
     crate::kubeconfig::write_credential_files(layout, &current)?;

@@ -27,6 +27,7 @@ pub fn ensure_system_path() -> Result<()> {
     {
         return Ok(());
     }
+
     path.push(SYSTEM_PATH);
     let program = std::env::current_exe().context("cannot find the running executable")?;
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
@@ -42,6 +43,7 @@ pub fn check_machine(layout: &Layout, description: &Description) -> Result<()> {
         "Services need a kernel module that only root can load; run `sudo modprobe br_netfilter`, and add it to \
          /etc/modules-load.d for later boots"
     );
+
     let existing = layout.directory.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
     if let Err(error) = host::access::check_writable(existing) {
         bail!("cannot write to {}: {error}; choose another --data-dir", existing.display());
@@ -54,6 +56,7 @@ pub fn check_machine(layout: &Layout, description: &Description) -> Result<()> {
             existing.display()
         );
     }
+
     let space = rustix::fs::statvfs(existing)?;
     let free = space.f_bavail.saturating_mul(space.f_frsize);
     if free < LOW_SPACE_BYTES {
@@ -113,6 +116,7 @@ fn check_programs(description: &Description) -> Result<()> {
         _ => preflight::Runtime::Builtin { oci_programs: Vec::new() },
     };
     let findings = preflight::check_local_cluster(description.servers > 1, runtime);
+
     let failures = findings.iter().filter(|finding| finding.status == Status::Failure);
     let failures: Vec<String> = failures.map(ToString::to_string).collect();
     if !failures.is_empty() {
@@ -126,6 +130,7 @@ fn check_shared_directory(directory: &Path) -> Result<()> {
     let invoker = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse().ok());
     let trusted = |uid| uid == 0 || uid == geteuid().as_raw() || Some(uid) == invoker;
     let below = |path: &&Path| path.parent().is_some_and(|parent| parent.starts_with(SHARED_DIRECTORY));
+
     for path in directory.ancestors().filter(below) {
         let owner = match path.symlink_metadata() {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,

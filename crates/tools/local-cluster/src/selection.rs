@@ -17,6 +17,7 @@ pub(crate) fn select(root: &Path, name: Option<&str>) -> Result<Layout> {
     if name.is_some() || named.directory.exists() {
         return Ok(named);
     }
+
     let clusters = all_clusters(root)?;
     let is_only_one = clusters.len() == 1;
     Ok(clusters
@@ -48,7 +49,9 @@ pub fn explain_if_stopped(error: anyhow::Error) -> anyhow::Error {
         kubeconfig::server_url(cluster).is_ok_and(|url| message.contains(&format!("{url}:")))
     };
     let clusters = default_root().and_then(|root| all_clusters(&root)).unwrap_or_default();
-    clusters.iter().find(is_named).and_then(|cluster| nodes::require_server(cluster).err()).unwrap_or(error)
+    let Some(cluster) = clusters.iter().find(is_named) else { return error };
+
+    nodes::require_server(cluster).err().unwrap_or(error)
 }
 
 /// A kubeconfig for the local cluster that this user works with; `None` without one.
@@ -69,6 +72,7 @@ pub fn find_kubeconfig() -> Result<Option<PathBuf>> {
     if name.is_none() && !cluster.directory.exists() {
         return Ok(None);
     }
+
     nodes::require_server(&cluster)?;
     // The user's file has the context's namespace.
     Ok(Some(context::file_if_current(&cluster).unwrap_or_else(|| cluster.kubeconfig())))

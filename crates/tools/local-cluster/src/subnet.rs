@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::Ipv4Addr;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, bail, ensure};
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
@@ -26,12 +26,11 @@ impl fmt::Display for Subnet {
 impl Subnet {
     /// Of a larger network, takes the first /24.
     pub fn parse(text: &str) -> Result<Self> {
-        let network = text.trim().parse::<Ipv4Net>().ok().filter(|network| network.prefix_len() <= 24);
-        let first = network
-            .with_context(|| {
-                format!("invalid subnet {text:?}: write an IPv4 network of size /24, such as 10.99.0.0/24")
-            })?
-            .network();
+        let first = match text.trim().parse::<Ipv4Net>() {
+            Ok(network) if network.prefix_len() <= 24 => network.network(),
+            _ => bail!("invalid subnet {text:?}: write an IPv4 network of size /24, such as 10.99.0.0/24"),
+        };
+
         let is_special = matches!(first.octets()[0], 0 | 127 | 224..) || first.is_link_local();
         ensure!(
             !is_special,
@@ -71,15 +70,19 @@ impl Subnet {
 
     /// A network in the text of /proc/net/route of which this subnet would hide a part.
     pub fn find_hidden_route(self, routes: &str) -> Option<Ipv4Net> {
-        let parse_address =
-            |hex: &str| Some(Ipv4Addr::from(u32::from_str_radix(hex, 16).ok()?.to_ne_bytes()));
-        let mut networks = routes.lines().filter_map(|line| {
-            let fields: Vec<&str> = line.split_whitespace().collect();
-            Ipv4Net::with_netmask(parse_address(fields.get(1)?)?, parse_address(fields.get(7)?)?).ok()
-        });
+        let mut networks = routes.lines().filter_map(parse_route);
         // VPNs split the default route into halves.
         networks.find(|network| network.prefix_len() >= 8 && self.overlaps(*network))
     }
+}
+
+/// The destination of a line in /proc/net/route, whose addresses are hexadecimal in the machine's byte order.
+fn parse_route(line: &str) -> Option<Ipv4Net> {
+    let parse_address = |hex: &str| Some(Ipv4Addr::from(u32::from_str_radix(hex, 16).ok()?.to_ne_bytes()));
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let destination = parse_address(fields.get(1)?)?;
+    let mask = parse_address(fields.get(7)?)?;
+    Ipv4Net::with_netmask(destination, mask).ok()
 }
 
 #[cfg(test)]

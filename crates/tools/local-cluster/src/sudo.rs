@@ -36,6 +36,7 @@ impl Caller {
         if !geteuid().is_root() || uid.is_root() || user_namespace::is_inside() {
             return None;
         }
+
         let home = match std::env::var_os("SUDO_HOME") {
             Some(home) => home.into(),
             None => User::from_uid(uid).ok()??.dir,
@@ -75,11 +76,13 @@ impl Caller {
             ("XDG_RUNTIME_DIR", format!("/run/user/{}", self.uid).into()),
         ];
         command.env.extend(variables.map(|(name, value)| (name.into(), value)));
+
         // The user ID goes last: the other two need root.
         initgroups(&CString::new(self.name.as_str())?, self.gid)
             .and_then(|()| setresgid(self.gid, self.gid, self.gid))
             .and_then(|()| setresuid(self.uid, self.uid, self.uid))
             .with_context(|| format!("cannot become {}", self.name))?;
+
         Err(host::machines::become_command(&command))
             .with_context(|| format!("{} cannot run {}", self.name, program.display()))
     }

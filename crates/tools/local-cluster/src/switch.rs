@@ -49,13 +49,15 @@ async fn start(layout: &Layout) -> Result<Identity> {
     let program = std::env::current_exe().context("cannot find the running executable")?;
     let log = layout.directory.join("switch.log");
     let words = ["cluster".into(), "run-switch".into(), layout.directory.clone().into_os_string()];
+
     // Read before the switch starts: it may write the file before this process runs again.
     let port = layout.port_file();
     let before = file_version(&port);
     let switch = Daemon::new(program, &log).args(words).spawn().context("cannot start the switch")?;
+
     let failed = || {
-        let words = std::fs::read_to_string(&log).unwrap_or_default();
-        format!("the cluster did not start: {}", process::failure_message(&words))
+        let output = std::fs::read_to_string(&log).unwrap_or_default();
+        format!("the cluster did not start: {}", process::failure_message(&output))
     };
     while file_version(&port) == before {
         tokio::select! {
@@ -97,6 +99,7 @@ pub async fn connect(
     let link = link_name(number);
     // The kernel removes the links of a killed node or switch in the background, possibly seconds after its last process.
     links::apply_in(node, [Change::DeleteLink(NODE_LINK.into())]).await.context("cannot unplug the node")?;
+
     let port = [
         Change::DeleteLink(link.clone()),
         Change::AddVeth { name: link.clone(), peer: NODE_LINK.into(), peer_pid: node.pid.try_into()? },
@@ -104,6 +107,7 @@ pub async fn connect(
         Change::SetUp(link),
     ];
     links::apply_in(switch, port).await.context("cannot connect the node to the switch")?;
+
     let address = IpNet::new(subnet.node(number).into(), 24)?;
     let mut changes = vec![
         Change::SetUp("lo".into()),
@@ -111,6 +115,8 @@ pub async fn connect(
         Change::ReplaceAddress(NODE_LINK.into(), address),
         Change::SetUp(NODE_LINK.into()),
     ];
-    changes.extend(description.internet.then(|| internet::default_route(NODE_LINK, subnet.switch())));
+    if description.internet {
+        changes.push(internet::default_route(NODE_LINK, subnet.switch()));
+    }
     links::apply_in(node, changes).await.context("cannot configure the node's address")
 }

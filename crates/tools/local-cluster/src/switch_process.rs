@@ -73,10 +73,12 @@ pub fn run(directory: &Path) -> Result<()> {
     let description = layout.description()?;
     let listeners = HostListeners::bind(&layout, &description)?;
     process::block_on(listeners.wait_until_protected())?;
+
     // This runtime's thread stays in this machine's network namespace, which the main thread then leaves.
     let host_runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let host_runtime = host_runtime.context("cannot start the async runtime")?;
     host::network::isolate().context("cannot create a network namespace")?;
+
     process::block_on(create_bridge(description.subnet))?;
     let _relay = host_runtime.block_on(start_outbound_services(&layout, description.subnet))?;
     process::block_on(serve_inbound(&layout, &description, listeners))
@@ -93,6 +95,7 @@ async fn create_bridge(subnet: Subnet) -> Result<()> {
         Change::SetUp(BRIDGE.into()),
     ];
     links::apply(changes).await.context("cannot create the bridge")?;
+
     std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("cannot set net.ipv4.ip_forward")?;
     // Traffic between nodes must bypass the switch's packet rules.
     let bridged = Path::new("/proc/sys/net/bridge/bridge-nf-call-iptables");
@@ -135,10 +138,12 @@ async fn serve_inbound(layout: &Layout, description: &Description, listeners: Ho
         // So that this machine's kubeconfig also works in the switch.
         reservation::bind((Ipv4Addr::LOCALHOST, port).into()).await.context("cannot listen on loopback")?,
     ];
+
     kubeconfig::set_port(layout, port)?;
     // The command that started the switch waits for this file.
     host::files::write_atomic(&layout.port_file(), port.to_string().as_bytes(), 0o600)
         .context("cannot write the switch's port file")?;
+
     let servers = (0..description.servers).map(|number| IpAddr::V4(subnet.node(number)));
     tokio::select! {
         outcome = Balancer::new(servers, SERVER_PORT).run(api_listeners) => outcome,

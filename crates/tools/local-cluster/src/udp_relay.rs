@@ -33,6 +33,7 @@ pub async fn serve(
     let mut clients: VecDeque<Client> = VecDeque::new();
     let mut sessions = JoinSet::new();
     let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
+
     loop {
         let (length, address) = socket.recv_from(&mut buffer).await?;
         while sessions.try_join_next().is_some() {}
@@ -50,6 +51,7 @@ pub async fn serve(
             });
             Client { address, queue }
         });
+
         if let Err(error) = client.queue.try_send(buffer[..length].to_vec()) {
             tracing::debug!(%error, "dropped a datagram");
         }
@@ -77,7 +79,7 @@ impl Session {
                 outcome => return Ok(outcome?),
             }
         }
-        anyhow::bail!("nothing accepts datagrams at {targets:?}")
+        anyhow::bail!("nothing accepts datagrams at {}", crate::proxy::describe_targets(&targets))
     }
 
     async fn relay_to(&mut self, target: SocketAddr) -> io::Result<()> {

@@ -85,12 +85,15 @@ pub fn run(layout: &Layout, flags: &UpdateFlags, file: Option<ConfigFile>) -> Re
         print_settings(&format!("{layout} is unchanged"), &new);
         return Ok(());
     }
+
     validate_change(layout, &old, &new).with_context(|| format!("{layout} was not changed"))?;
     if !new.is_first_format() {
         new.format = FORMAT;
     }
 
-    new.volumes.iter().filter(|volume| !old.volumes.contains(volume)).try_for_each(Volume::create_source)?;
+    for volume in new.volumes.iter().filter(|volume| !old.volumes.contains(volume)) {
+        volume.create_source()?;
+    }
 
     let running = nodes::list_running(layout)?;
     if !running.is_empty() {
@@ -98,6 +101,7 @@ pub fn run(layout: &Layout, flags: &UpdateFlags, file: Option<ConfigFile>) -> Re
         requirements::request_cgroups(layout);
     }
     user_namespace::enter(layout)?;
+
     process::block_on(async {
         let change = switch_settings(layout, &old, &new, &running, flags);
         let Err(error) = Interruption::listen()?.guard(change).await else { return Ok(()) };
@@ -131,6 +135,7 @@ async fn switch_settings(
             affected.push(node.clone());
         }
     }
+
     power::stop(layout, &affected, flags.grace_period).await?;
     // The switch of an earlier version could not read the new format.
     if from.ports != to.ports || from.api_address != to.api_address || from.format != to.format {
@@ -260,7 +265,7 @@ fn find_flags<'a>(description: &'a Description, name: &str) -> Vec<&'a String> {
     all.filter(|flag| flag.starts_with(name)).collect()
 }
 
-/// Finds what can be found before anything is stopped.
+/// Refuses a change that cannot work, before anything is stopped.
 fn validate_change(layout: &Layout, old: &Description, new: &Description) -> Result<()> {
     options::validate(new)?;
     ensure!(
@@ -270,6 +275,7 @@ fn validate_change(layout: &Layout, old: &Description, new: &Description) -> Res
     for name in FIXED_FLAGS {
         ensure!(find_flags(old, name) == find_flags(new, name), "only a new cluster can have another {name}");
     }
+
     if find_flags(old, "node-taint") != find_flags(new, "node-taint") {
         progress::note(
             "warning: taints apply when a node first joins; for existing ones use `kubectl taint`",

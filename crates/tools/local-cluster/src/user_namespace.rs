@@ -38,6 +38,7 @@ pub fn enter(layout: &Layout) -> Result<()> {
             "skiff cluster needs root with CAP_SYS_ADMIN and CAP_NET_ADMIN, or an ordinary user; run the container as privileged"
         );
     }
+
     let running = process::find_of_cluster(layout)?;
     let namespace = match running.iter().find_map(|process| open_namespace(process.pid).ok()) {
         Some(namespace) => namespace,
@@ -60,19 +61,21 @@ fn create() -> Result<File> {
         let reported = child_end.write_all(&[u8::from(created.is_ok())]);
         i32::from(reported.and_then(|()| child_end.read_exact(&mut [0])).is_err())
     })?;
-    let namespace = configure(holder, &mut parent_end);
+
+    let namespace = map_ids(holder, &mut parent_end);
     rustix::process::kill_process(holder, Signal::KILL)?;
     rustix::process::waitpid(Some(holder), WaitOptions::empty())?;
     namespace
 }
 
-fn configure(holder: Pid, report: &mut UnixStream) -> Result<File> {
+fn map_ids(holder: Pid, report: &mut UnixStream) -> Result<File> {
     let mut is_created = [0];
     report.read_exact(&mut is_created)?;
     if is_created == [0] {
         let remedy = restriction_remedy(|name| host::tunables::sysctl(name).ok());
         bail!("this machine does not let you use user namespaces; {remedy}, or run skiff cluster with sudo");
     }
+
     let pid = holder.as_raw_nonzero().get();
     match SubordinateIds::find() {
         Ok(ids) => {
@@ -130,6 +133,7 @@ impl SubordinateIds {
         // Accounts of a directory service are not in /etc/passwd. newuidmap verifies the name.
         let account = User::from_uid(geteuid()).ok().flatten().map(|user| user.name);
         let name = account.or_else(|| std::env::var("USER").ok()).unwrap_or_else(|| uid.clone());
+
         let range_in = |file: &str| {
             first_range(&std::fs::read_to_string(file).unwrap_or_default(), [&name, &uid]).with_context(
                 || {
@@ -141,6 +145,7 @@ impl SubordinateIds {
             )
         };
         let ids = Self { users: range_in("/etc/subuid")?, groups: range_in("/etc/subgid")? };
+
         for program in ["newuidmap", "newgidmap"] {
             host::access::find_program(program).with_context(|| {
                 format!(
@@ -156,7 +161,9 @@ impl SubordinateIds {
 fn first_range(text: &str, owners: [&str; 2]) -> Option<IdRange> {
     text.lines().find_map(|line| {
         let mut fields = line.trim().split(':');
-        fields.next().filter(|owner| owners.contains(owner))?;
+        if !owners.contains(&fields.next()?) {
+            return None;
+        }
         let range = IdRange { first: fields.next()?.parse().ok()?, count: fields.next()?.parse().ok()? };
         (range.count > 0).then_some(range)
     })

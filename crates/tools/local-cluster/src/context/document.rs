@@ -23,9 +23,11 @@ impl Document {
         if yaml::from_str::<Value>(&text)?.is_null() {
             text.insert_str(0, EMPTY);
         }
+
         let value = api_machinery::decode::yaml(text.as_bytes(), None)?.value;
         let has_lists = LISTS.iter().all(|list| value[list].is_array() || value[list].is_null());
         ensure!(value.is_object() && has_lists, "it is not a kubeconfig");
+
         let line_ending = if text.contains("\r\n") { "\r\n" } else { "\n" };
         Ok(Self { lines: text.lines().map(str::to_owned).collect(), line_ending, value })
     }
@@ -40,11 +42,10 @@ impl Document {
 
     pub fn set_current_context(&mut self, name: &str) {
         self.value["current-context"] = name.into();
+
         let is_plain = yaml::from_str::<Value>(name).is_ok_and(|parsed| parsed == name);
-        self.set_inline_value(
-            "current-context",
-            &if is_plain { name.to_owned() } else { json!(name).to_string() },
-        );
+        let scalar = if is_plain { name.to_owned() } else { json!(name).to_string() };
+        self.set_inline_value("current-context", &scalar);
     }
 
     /// Adds an entry at the start of a list.
@@ -53,6 +54,7 @@ impl Document {
             self.value[list] = json!([]);
             self.set_inline_value(list, "");
         }
+
         let indent = self.item_lines(list).first().map_or(0, |item| indentation(&self.lines[item.start]));
         if let Some(header) = self.key_line(list) {
             self.lines.insert(header + 1, format!("{:indent$}- {entry}", ""));
@@ -101,11 +103,13 @@ impl Document {
     fn item_lines(&self, list: &str) -> Vec<Range<usize>> {
         let mut items: Vec<Range<usize>> = Vec::new();
         let Some(header) = self.key_line(list) else { return items };
+
         for (index, line) in self.lines.iter().enumerate().skip(header + 1) {
             let content = line.trim();
             if content.is_empty() || content.starts_with('#') {
                 continue;
             }
+
             match items.last_mut() {
                 Some(item) if indentation(line) > indentation(&self.lines[item.start]) => {
                     item.end = index + 1

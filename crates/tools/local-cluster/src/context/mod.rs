@@ -92,22 +92,18 @@ pub async fn add(layout: &Layout) -> Result<String> {
         file.with_file_name("cluster.json").exists() || file.ends_with(data_dir::layout::ADMIN_KUBECONFIG);
     ensure!(!is_generated, "KUBECONFIG is {}, which Skiff generates", file.display());
     ensure!(file.is_regular_file() || !file.exists(), "{} is not a regular file", file.display());
+
     let _lock = Lock::acquire(file).await?;
     let documents = files.iter().map(|file| read_document(file)).collect::<Result<Vec<_>>>()?;
-    let is_free = |list: &str, name: &str| {
-        !documents.iter().flat_map(|document| document.entries(list)).any(|entry| entry["name"] == name)
-    };
-    let prefixed = format!("skiff-{}", layout.name);
-    let mut candidates =
-        std::iter::once(prefixed.clone()).chain((2..1000).map(|number| format!("{prefixed}-{number}")));
-    let entry_name =
-        candidates.find(|name| LISTS.iter().all(|list| is_free(list, name))).context("no name is free")?;
-    let context_name = if is_free("contexts", &layout.name) { &layout.name } else { &entry_name };
+    let entry_name = choose_entry_name(layout, &documents)?;
+    let context_name =
+        if is_name_free(&documents, "contexts", &layout.name) { &layout.name } else { &entry_name };
 
     let mut document = read_document(file)?;
     let previous_context = document.current_context().to_owned();
     let record = Record { file: file.clone(), is_new_file: !file.exists(), previous_context };
     host::files::write_atomic(&layout.directory.join(RECORD_FILE), &serde_json::to_vec(&record)?, 0o600)?;
+
     let path = |name| layout.directory.join(name).to_string_lossy().into_owned();
     let cluster = json!({"server": kubeconfig::server_url(layout)?, "certificate-authority": path(CA_FILE)});
     let user = json!({"client-certificate": path(CLIENT_FILE), "client-key": path(CLIENT_FILE)});
@@ -118,8 +114,27 @@ pub async fn add(layout: &Layout) -> Result<String> {
         json!({"name": context_name, "context": {"cluster": entry_name, "user": entry_name}}),
     );
     document.set_current_context(context_name);
+
     write_document(file, &document)?;
     Ok(context_name.clone())
+}
+
+/// `skiff-NAME`, with a number if a cluster, context or user already has that name.
+fn choose_entry_name(layout: &Layout, documents: &[Document]) -> Result<String> {
+    let prefixed = format!("skiff-{}", layout.name);
+    let numbered = (2..1000).map(|number| format!("{prefixed}-{number}"));
+    let mut candidates = std::iter::once(prefixed.clone()).chain(numbered);
+    candidates
+        .find(|name| LISTS.iter().all(|list| is_name_free(documents, list, name)))
+        .context("no name is free")
+}
+
+fn is_name_free(documents: &[Document], list: &str, name: &str) -> bool {
+    !documents.iter().any(|document| has_entry(document, list, name))
+}
+
+fn has_entry(document: &Document, list: &str, name: &str) -> bool {
+    document.entries(list).iter().any(|entry| entry["name"] == name)
 }
 
 /// Follows the API server to another port, which it takes if its own was in use at a start.
@@ -128,6 +143,7 @@ pub async fn update_server(layout: &Layout) -> Result<()> {
     let _lock = Lock::acquire(&file).await?;
     let mut document = read_document(&file)?;
     let Some(mut entry) = find_cluster_entry(layout, &file, &document) else { return Ok(()) };
+
     document.remove("clusters", |other| *other == entry);
     entry["cluster"]["server"] = kubeconfig::server_url(layout)?.into();
     document.insert("clusters", entry);
@@ -141,28 +157,35 @@ pub async fn remove(layout: &Layout) -> Result<()> {
     let _lock = Lock::acquire(file).await?;
     let mut document = read_document(file)?;
     let Some(cluster) = find_cluster_entry(layout, file, &document) else { return Ok(()) };
+
     let was_current = selects_cluster(&document, &cluster);
     document.remove("contexts", |entry| entry["context"]["cluster"] == cluster["name"]);
     document.remove("clusters", |entry| *entry == cluster);
     document.remove("users", |entry| is_ours(layout, file, entry));
+
     if record.is_new_file && LISTS.iter().all(|list| document.entries(list).is_empty()) {
         return Ok(std::fs::remove_file(file)?);
     }
     if was_current {
-        let previous = record.previous_context.as_str();
-        let has_previous =
-            |document: &Document| document.entries("contexts").iter().any(|entry| entry["name"] == previous);
-        let mut other_files = user_files().into_iter().filter(|other| other != file);
-        if has_previous(&document)
-            || other_files.any(|other| read_document(&other).is_ok_and(|found| has_previous(&found)))
-        {
-            progress::note(&format!("the current context is {previous:?} again"));
-            document.set_current_context(previous);
-        } else {
-            document.set_current_context("");
-        }
+        restore_current_context(&mut document, &record);
     }
     write_document(file, &document)
+}
+
+/// Selects the context that was current before the cluster's, if any of the user's files still has it.
+fn restore_current_context(document: &mut Document, record: &Record) {
+    let previous = record.previous_context.as_str();
+    let mut other_files = user_files().into_iter().filter(|other| *other != record.file);
+    let still_exists = has_entry(document, "contexts", previous)
+        || other_files
+            .any(|other| read_document(&other).is_ok_and(|found| has_entry(&found, "contexts", previous)));
+
+    if still_exists {
+        progress::note(&format!("the current context is {previous:?} again"));
+        document.set_current_context(previous);
+    } else {
+        document.set_current_context("");
+    }
 }
 
 fn write_document(file: &Path, document: &Document) -> Result<()> {
@@ -171,6 +194,7 @@ fn write_document(file: &Path, document: &Document) -> Result<()> {
     let original = target.stat().ok();
     let mode = original.as_ref().map_or(0o600, |metadata| metadata.mode() & 0o777);
     ensure!(mode & 0o200 != 0, "{} is read-only", file.display());
+
     let text = match document.to_text() {
         Some(text) => text,
         None => {
@@ -180,6 +204,7 @@ fn write_document(file: &Path, document: &Document) -> Result<()> {
     };
     host::files::write_atomic(&target, text.as_bytes(), mode)
         .with_context(|| format!("cannot write {}", file.display()))?;
+
     // The user's other groups are not mapped in a user namespace.
     if !user_namespace::is_inside() {
         std::os::unix::fs::chown(&target, None, original.map(|metadata| metadata.gid()))?;
@@ -209,7 +234,11 @@ impl Lock {
             let mut paths = file.ancestors().chain(resolved.ancestors());
             ensure!(!paths.any(is_foreign), "{} is controlled by a user other than root", file.display());
         }
-        file.parent().map_or(Ok(()), |directory| host::files::create_dir_if_missing(directory, 0o700))?;
+
+        if let Some(directory) = file.parent() {
+            host::files::create_dir_if_missing(directory, 0o700)?;
+        }
+
         let path = file.with_added_extension("lock");
         let deadline = tokio::time::Instant::now() + LOCK_TIMEOUT;
         let mut backoff = Backoff::from_millis(5, 200);

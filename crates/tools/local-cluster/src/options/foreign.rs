@@ -15,7 +15,7 @@ use crate::{sudo, user_namespace};
 /// Added to a port that only root may listen on, which turns 80 into 8080 and 443 into 8443.
 const UNPRIVILEGED_OFFSET: u16 = 8000;
 const REGISTRY_HINT: &str = "use --registry, or a registries.yaml for mirrors";
-/// By the end of the path of a field without effect.
+/// Advice for a field without effect, by the end of its path.
 const HINTS: [(&str, &str); 11] = [
     ("create.name", "push and run images as localhost:PORT/NAME"),
     ("image", "nodes run this version of Skiff"),
@@ -59,7 +59,8 @@ impl Field {
     pub fn text(&self) -> Result<Option<String>> {
         match &self.value {
             Value::Null => Ok(None),
-            Value::String(text) => Ok(Some(text.trim().to_owned()).filter(|text| !text.is_empty())),
+            Value::String(text) if text.trim().is_empty() => Ok(None),
+            Value::String(text) => Ok(Some(text.trim().to_owned())),
             Value::Array(_) | Value::Object(_) => bail!("{} must be a single value", self.path),
             scalar => Ok(Some(scalar.to_string())),
         }
@@ -71,7 +72,8 @@ impl Field {
 
     pub fn parse<T: FromStr>(&self) -> Result<Option<T>> {
         let Some(text) = self.text()? else { return Ok(None) };
-        text.parse().ok().map(Some).with_context(|| format!("{} cannot be {text:?}", self.path))
+        let Ok(parsed) = text.parse() else { bail!("{} cannot be {text:?}", self.path) };
+        Ok(Some(parsed))
     }
 
     pub fn items(self) -> Result<Vec<Field>> {
@@ -155,12 +157,16 @@ impl ConfigFile {
             }
 
             let is_free = |number: &u16| {
-                !self.ports.iter().any(|other| other.listen.port() == *number && share_sockets(other, port))
+                !self
+                    .ports
+                    .iter()
+                    .any(|other| other.listen.port() == *number && other.shares_address_with(port))
             };
             let Some(substitute) = (wanted.saturating_add(UNPRIVILEGED_OFFSET)..=u16::MAX).find(is_free)
             else {
                 continue;
             };
+
             self.ports[index].listen.set_port(substitute);
             self.warnings.push(format!(
                 "using port {substitute}, since only root may listen on {wanted}; \
@@ -187,13 +193,15 @@ impl ConfigFile {
                 volume.target.display()
             ));
         }
+
         self.volumes.push(Volume { node, ..volume });
         Ok(())
     }
 
     pub(super) fn add_node_flag(&mut self, node: usize, flag: String) -> Result<()> {
-        self.node_args
-            .extend(merge_arguments(&[flag], &[])?.into_iter().map(|flag| NodeArgument { node, flag }));
+        for flag in merge_arguments(&[flag], &[])? {
+            self.node_args.push(NodeArgument { node, flag });
+        }
         Ok(())
     }
 
@@ -210,13 +218,6 @@ impl ConfigFile {
         }
         Ok(())
     }
-}
-
-/// Whether the two would conflict if they had the same number.
-fn share_sockets(first: &PublishedPort, second: &PublishedPort) -> bool {
-    let addresses = [first.listen.ip(), second.listen.ip()];
-    first.protocol == second.protocol
-        && (addresses[0] == addresses[1] || addresses.iter().any(|one| one.is_unspecified()))
 }
 
 pub(super) fn find_lowest_allowed_port() -> i64 {

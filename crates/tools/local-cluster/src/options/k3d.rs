@@ -25,7 +25,9 @@ pub fn translate(root: &mut Field, file: &mut ConfigFile) -> Result<()> {
     file.settings.name = root.take("metadata.name").text()?.or(root.take("name").text()?);
     file.settings.subnet = root.take("subnet").text()?.filter(|subnet| subnet != "auto");
     file.set_api_address(&root.take("kubeAPI.hostIP"), &root.take("kubeAPI.hostPort"))?;
-    file.settings.server_args.extend(root.take("kubeAPI.host").text()?.map(|name| format!("tls-san={name}")));
+    if let Some(name) = root.take("kubeAPI.host").text()? {
+        file.settings.server_args.push(format!("tls-san={name}"));
+    }
 
     let servers: usize = root.take("servers").parse()?.unwrap_or(1);
     let node_count = servers.saturating_add(root.take("agents").parse()?.unwrap_or(0));
@@ -39,6 +41,7 @@ pub fn translate(root: &mut Field, file: &mut ConfigFile) -> Result<()> {
         file.add_port(&entry.path, &port, node)?;
         file.report_unused(entry);
     }
+
     for mut entry in root.take("volumes").items()? {
         let nodes = roles.select(&mut entry)?;
         let volume = entry.take("volume").required_text()?;
@@ -48,10 +51,13 @@ pub fn translate(root: &mut Field, file: &mut ConfigFile) -> Result<()> {
         } else if nodes.len() == node_count {
             file.add_volume(&entry.path, &volume, None)?;
         } else {
-            nodes.into_iter().try_for_each(|node| file.add_volume(&entry.path, &volume, Some(node)))?;
+            for node in nodes {
+                file.add_volume(&entry.path, &volume, Some(node))?;
+            }
         }
         file.report_unused(entry);
     }
+
     translate_registry(root.take("registries.create"), file)?;
     translate_flags(root, &roles, file)?;
 
@@ -130,7 +136,11 @@ fn add_flag(
             nodes.retain(|node| !role.contains(node));
         }
     }
-    nodes.into_iter().try_for_each(|node| file.add_node_flag(node, flag.clone()))
+
+    for node in nodes {
+        file.add_node_flag(node, flag.clone())?;
+    }
+    Ok(())
 }
 
 impl Roles {
@@ -166,6 +176,7 @@ fn select_part(role: Range<usize>, part: &str) -> Option<Range<usize>> {
     if part == "*" {
         return Some(role);
     }
+
     let (first, last) = part.split_once('-').unwrap_or((part, part));
     let start = if first.is_empty() { role.start } else { role.clone().nth(first.parse().ok()?)? };
     let end = if last.is_empty() { role.end } else { role.clone().nth(last.parse().ok()?)? + 1 };
@@ -175,8 +186,16 @@ fn select_part(role: Range<usize>, part: &str) -> Option<Range<usize>> {
 /// k3d replaces `$NAME` and `${NAME}` from its environment.
 fn expand_variables(value: &mut Value, warnings: &mut Vec<String>) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(|item| expand_variables(item, warnings)),
-        Value::Object(map) => map.values_mut().for_each(|item| expand_variables(item, warnings)),
+        Value::Array(items) => {
+            for item in items {
+                expand_variables(item, warnings);
+            }
+        }
+        Value::Object(map) => {
+            for item in map.values_mut() {
+                expand_variables(item, warnings);
+            }
+        }
         Value::String(text) => *text = expand_text(text, warnings),
         _ => {}
     }
@@ -189,6 +208,7 @@ fn expand_text(text: &str, warnings: &mut Vec<String>) -> String {
         let length = part.bytes().take_while(|byte| byte.is_ascii_alphanumeric() || *byte == b'_').count();
         let in_braces = part.strip_prefix('{').and_then(|rest| rest.split_once('}'));
         let (name, rest) = in_braces.unwrap_or(part.split_at(length));
+
         match std::env::var(name) {
             Ok(value) => expanded += &value,
             Err(_) if name.is_empty() => expanded.push('$'),

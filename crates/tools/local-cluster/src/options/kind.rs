@@ -42,6 +42,7 @@ pub fn translate(root: &mut Field, file: &mut ConfigFile) -> Result<()> {
     if servers.is_empty() && !workers.is_empty() {
         bail!("nodes has no control-plane");
     }
+
     let node_count = servers.len().max(1) + workers.len();
     check_size(node_count, 1)?;
     file.set_size(node_count, servers.len().max(1));
@@ -107,6 +108,7 @@ fn translate_node(mut node: Field, index: usize, file: &mut ConfigFile) -> Resul
         mount.accept("propagation", "None");
         file.report_unused(mount);
     }
+
     file.report_unused(node);
     Ok(())
 }
@@ -134,28 +136,38 @@ fn translate_patch(text: Field, nodes: Range<usize>, file: &mut ConfigFile) -> R
                 continue;
             }
             for flag in translate_kubelet_flag(&argument) {
-                registered.clone().try_for_each(|node| file.add_node_flag(node, flag.clone()))?;
+                for node in registered.clone() {
+                    file.add_node_flag(node, flag.clone())?;
+                }
             }
         }
     }
 
     if kind == "ClusterConfiguration" && nodes.start == 0 {
-        for (component, flag) in COMPONENTS {
-            for argument in patch.take(&format!("{component}.extraArgs")).assignments()? {
-                // Monitoring set-ups have it, but these components share the server's process.
-                if argument.starts_with("bind-address=") {
-                    file.warnings
-                        .push(format!("{}.{component}.extraArgs.bind-address has no effect", patch.path));
-                } else {
-                    file.settings.server_args.push(format!("{flag}={argument}"));
-                }
+        translate_component_flags(&mut patch, file)?;
+    }
+
+    file.report_unused(patch);
+    Ok(())
+}
+
+/// Takes the control plane's flags out of a `ClusterConfiguration`.
+fn translate_component_flags(patch: &mut Field, file: &mut ConfigFile) -> Result<()> {
+    for (component, flag) in COMPONENTS {
+        for argument in patch.take(&format!("{component}.extraArgs")).assignments()? {
+            // Monitoring set-ups have it, but these components share the server's process.
+            if argument.starts_with("bind-address=") {
+                file.warnings
+                    .push(format!("{}.{component}.extraArgs.bind-address has no effect", patch.path));
+            } else {
+                file.settings.server_args.push(format!("{flag}={argument}"));
             }
         }
-        for name in patch.take("apiServer.certSANs").items()? {
-            file.settings.server_args.push(format!("tls-san={}", name.required_text()?));
-        }
     }
-    file.report_unused(patch);
+
+    for name in patch.take("apiServer.certSANs").items()? {
+        file.settings.server_args.push(format!("tls-san={}", name.required_text()?));
+    }
     Ok(())
 }
 

@@ -115,7 +115,10 @@ pub struct Plan {
 
 impl CreateFlags {
     pub fn read_file(&self) -> Result<ConfigFile> {
-        self.config.as_deref().map_or_else(|| Ok(ConfigFile::default()), ConfigFile::read)
+        match &self.config {
+            Some(path) => ConfigFile::read(path),
+            None => Ok(ConfigFile::default()),
+        }
     }
 
     /// The name from the argument, from `--name`, or from the file.
@@ -158,6 +161,7 @@ impl ConfigFile {
             file.replace_privileged_ports(foreign::find_lowest_allowed_port());
             return Ok(file);
         }
+
         let settings: Option<Settings> = yaml::from_str(text)?;
         Ok(Self { settings: settings.unwrap_or_default(), ..Self::default() })
     }
@@ -193,20 +197,28 @@ impl ConfigFile {
         let nodes = flags.nodes.or(file.nodes).unwrap_or(3);
         let servers = flags.servers.or(file.servers).unwrap_or(1);
         check_size(nodes, servers)?;
+
         let container_runtime = flags.container_runtime.or(file.container_runtime);
         if let Some(runtime) = container_runtime.as_deref() {
             ensure!(RUNTIMES.contains(&runtime), "invalid runtime {runtime:?}: use builtin or containerd");
         }
         let backend = flags.pod_network.or(file.pod_network).unwrap_or_else(|| "vxlan".to_owned());
-        let pod_network = PodNetwork::from_str(&backend, false)
-            .ok()
-            .with_context(|| format!("invalid pod network {backend:?}: use vxlan, direct or auto"))?;
+        let Ok(pod_network) = PodNetwork::from_str(&backend, false) else {
+            bail!("invalid pod network {backend:?}: use vxlan, direct or auto");
+        };
 
         for text in file.ports.iter().chain(&flags.ports) {
             extend_ports(&mut self.ports, PublishedPort::parse(text)?)?;
         }
-        let file_volumes = file.volumes.iter().map(|volume| Volume::parse(volume, base));
-        let flag_volumes = flags.volumes.iter().map(|volume| Volume::parse(volume, Path::new("")));
+        let api_address = flags.api_port.or(file.api_port).as_deref().map(parse_api_address).transpose()?;
+
+        for text in &file.volumes {
+            self.volumes.push(Volume::parse(text, base)?);
+        }
+        for text in &flags.volumes {
+            self.volumes.push(Volume::parse(text, Path::new(""))?);
+        }
+
         let description = Description {
             format: FORMAT,
             nodes: (0..nodes).map(layout::node_name).collect(),
@@ -214,27 +226,18 @@ impl ConfigFile {
             pod_network,
             internet: file.internet.unwrap_or(internet_by_default),
             container_runtime,
-            api_address: flags.api_port.or(file.api_port).as_deref().map(parse_api_address).transpose()?,
+            api_address,
             ports: self.ports,
-            volumes: self
-                .volumes
-                .into_iter()
-                .map(Ok)
-                .chain(file_volumes)
-                .chain(flag_volumes)
-                .collect::<Result<_>>()?,
+            volumes: self.volumes,
             registry_port: flags.registry.or(file.registry).map(NonZeroU16::get),
             server_args: merge_arguments(&file.server_args, &flags.server_args)?,
             agent_args: merge_arguments(&file.agent_args, &flags.agent_args)?,
             kubelet_args: merge_arguments(&file.kubelet_args, &flags.kubelet_args)?,
             node_args: self.node_args,
-            subnet: flags
-                .subnet
-                .or(file.subnet)
-                .as_deref()
-                .map(Subnet::parse)
-                .transpose()?
-                .unwrap_or_default(),
+            subnet: match flags.subnet.or(file.subnet) {
+                Some(text) => Subnet::parse(&text)?,
+                None => Subnet::default(),
+            },
         };
         validate(&description)?;
 
@@ -275,15 +278,15 @@ fn check_size(nodes: usize, servers: usize) -> Result<()> {
 
 /// Returns each as `NAME` or `NAME=VALUE`, without dashes.
 pub fn merge_arguments(of_file: &[String], of_flags: &[String]) -> Result<Vec<String>> {
-    let normalize = |given: &String| {
-        let argument = given.trim().trim_start_matches('-');
-        let name = argument.split('=').next().unwrap_or_default();
-        let is_name =
-            !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-        ensure!(is_name, "invalid argument {given:?}: write NAME=VALUE, such as max-pods=200");
-        Ok(argument.to_owned())
-    };
-    of_file.iter().chain(of_flags).map(normalize).collect()
+    of_file.iter().chain(of_flags).map(|given| normalize_argument(given)).collect()
+}
+
+fn normalize_argument(given: &str) -> Result<String> {
+    let argument = given.trim().trim_start_matches('-');
+    let name = argument.split('=').next().unwrap_or_default();
+    let is_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    ensure!(is_name, "invalid argument {given:?}: write NAME=VALUE, such as max-pods=200");
+    Ok(argument.to_owned())
 }
 
 fn read_bytes(path: &Path) -> Result<Vec<u8>> {

@@ -50,6 +50,7 @@ pub async fn serve(layout: &Layout, on_host: Option<DetachedListener>) -> Result
     let on_bridge = reservation::bind((layout.description()?.subnet.switch(), BRIDGE_PORT).into())
         .await
         .context("cannot listen on the bridge")?;
+
     let handle = |client| serve_connection(storage.clone(), client).boxed();
     tokio::select! {
         never = proxy::serve(on_host, MAX_CONNECTIONS, handle) => match never {},
@@ -67,10 +68,14 @@ async fn serve_connection(storage: Storage, client: TcpStream) -> Result<()> {
 
 async fn respond(storage: Storage, mut request: Request) -> Response {
     let path = request.uri().path().to_owned();
-    let error = match route(&storage, &path, &mut request).await {
-        Ok(response) => return response,
-        Err(error) => error,
-    };
+    match route(&storage, &path, &mut request).await {
+        Ok(response) => response,
+        Err(error) => error_response(&path, &error),
+    }
+}
+
+/// The distribution API has a code for each kind of failure in each collection.
+fn error_response(path: &str, error: &anyhow::Error) -> Response {
     let collection = path.rsplit('/').nth(1).unwrap_or_default();
     let (status, code) = match (error.downcast_ref::<io::Error>().map(io::Error::kind), collection) {
         (Some(ErrorKind::NotFound), "manifests") => (StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN"),
@@ -83,6 +88,7 @@ async fn respond(storage: Storage, mut request: Request) -> Response {
         (Some(ErrorKind::PermissionDenied), _) => (StatusCode::FORBIDDEN, "DENIED"),
         _ => (StatusCode::INTERNAL_SERVER_ERROR, "UNKNOWN"),
     };
+
     let message = if status == StatusCode::NOT_FOUND { "not found".to_owned() } else { format!("{error:#}") };
     json_response(status, &json!({"errors": [{"code": code, "message": message}]}))
         .expect("the headers are constants")
@@ -90,6 +96,7 @@ async fn respond(storage: Storage, mut request: Request) -> Response {
 
 async fn route(storage: &Storage, path: &str, request: &mut Request) -> Result<Response> {
     ensure!(!may_be_from_web_page(request), io::Error::from(ErrorKind::PermissionDenied));
+
     let segments: Vec<&str> = path.trim_matches('/').split('/').collect();
     let method = request.method().clone();
     match (method.as_str(), &segments[..]) {
@@ -158,6 +165,7 @@ fn send_blob(storage: &Storage, digest: &str, media_type: &str) -> Result<Respon
         .header(CONTENT_LENGTH, file.metadata()?.len())
         .header(CONTENT_TYPE, media_type)
         .header(DIGEST_HEADER, digest);
+
     let chunks = ReaderStream::with_capacity(tokio::fs::File::from_std(file), READ_BUFFER_BYTES);
     Ok(response.body(StreamBody::new(chunks.map_ok(Frame::data)).boxed_unsync())?)
 }
@@ -173,6 +181,7 @@ async fn append_body(storage: &Storage, id: &str, request: &mut Request, limit: 
     let path = storage.upload(id)?;
     let file = std::fs::File::options().append(true).open(&path)?;
     file.try_lock().map_err(|_| invalid("another request is using this upload"))?;
+
     let mut size = file.metadata()?.len();
     let mut file = tokio::fs::File::from_std(file);
     while let Some(frame) = tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, request.body_mut().frame()).await? {
@@ -184,6 +193,7 @@ async fn append_body(storage: &Storage, id: &str, request: &mut Request, limit: 
         }
         file.write_all(&data).await?;
     }
+
     file.flush().await?;
     file.into_std().await.unlock()?;
     Ok(size)
@@ -202,6 +212,7 @@ async fn continue_upload(
             .header("docker-upload-uuid", id);
         Ok(response.body(Body::default())?)
     };
+
     let stored = storage.upload(id)?.stat()?.len();
     if request.method() == http::Method::GET {
         return progress_response(StatusCode::NO_CONTENT, stored);
@@ -209,12 +220,14 @@ async fn continue_upload(
     if header(request, CONTENT_RANGE).is_some_and(|range| !range.starts_with(&format!("{stored}-"))) {
         return progress_response(StatusCode::RANGE_NOT_SATISFIABLE, stored);
     }
+
     let size = append_body(storage, id, request, MAX_BLOB_BYTES).await?;
     let query = request.uri().query().unwrap_or_default();
     let Some(encoded) = query.split('&').find_map(|pair| pair.strip_prefix("digest=")) else {
         ensure!(request.method() != http::Method::PUT, invalid("the digest parameter is missing"));
         return progress_response(StatusCode::ACCEPTED, size);
     };
+
     let expected = percent_encoding::percent_decode_str(encoded).decode_utf8_lossy();
     created_response(repository, "blobs", &storage.commit(id, Some(&expected)).await?)
 }
@@ -228,16 +241,19 @@ async fn put_manifest(
     let media_type = header(request, CONTENT_TYPE).filter(|media_type| media_type.contains("+json"));
     let media_type =
         media_type.ok_or_else(|| invalid("the Content-Type is not that of a manifest"))?.to_owned();
+
     let id = begin_upload(storage)?;
     append_body(storage, &id, request, MAX_MANIFEST_BYTES).await?;
     let digest = storage.commit(&id, reference.contains(':').then_some(reference)).await?;
     let manifest: Value = serde_json::from_slice(&std::fs::read(storage.blob(&digest)?)?)
         .map_err(|error| invalid(format!("the manifest is not JSON: {error}")))?;
+
     // A tag must not move to an image that cannot be pulled.
     let parts = manifest["layers"].as_array().into_iter().flatten().chain([&manifest["config"]]);
     for part in parts.filter_map(|descriptor| descriptor["digest"].as_str()) {
         ensure!(storage.blob(part)?.exists(), invalid(format!("the blob {part} was not pushed")));
     }
+
     let record = ManifestRecord { digest, media_type };
     storage.name_manifest(repository, reference, &record)?;
     created_response(repository, "manifests", &record.digest)

@@ -44,6 +44,7 @@ fn list_names(directory: &Path) -> io::Result<Vec<String>> {
     for entry in std::fs::read_dir(directory)? {
         names.push(entry?.file_name().to_string_lossy().replace('+', "/"));
     }
+
     // Without digests and temporary files.
     names.retain(|name| !name.contains(':') && !name.starts_with('.'));
     names.stable_sort();
@@ -75,6 +76,7 @@ impl Storage {
             let entry = entry?;
             uploads.push((entry.path().lstat()?.modified()?, entry.path()));
         }
+
         if uploads.len() >= MAX_UPLOADS
             && let Some((_, idle)) = uploads.iter().min()
         {
@@ -99,6 +101,7 @@ impl Storage {
             io::Result::Ok((format!("sha256:{:x}", hash.finalize()), file))
         });
         let (digest, _locked) = hashed.await??;
+
         if expected.is_some_and(|expected| expected != digest) {
             std::fs::remove_file(upload)?;
             return Err(invalid(format!("the content does not match its digest; it has {digest}")));

@@ -71,7 +71,8 @@ impl Piece for Change {
                 targets.iter().map(|target| text!("{}/{}", target.resource, target.name)),
             ))
         };
-        let words = match self {
+
+        let phrase = match self {
             Change::Drain(nodes) => text!("draining {}", abbreviate(nodes)),
             Change::UpgradeNodes { nodes, .. } => text!("replacing {}", abbreviate(nodes)),
             Change::Release(release) if release.is_upgrade => text!("upgrading the release {}", release.name),
@@ -84,7 +85,7 @@ impl Piece for Change {
             Change::Delete(targets) => text!("deleting {}", names(targets)),
             Change::Scale(targets, replicas) => text!("scaling {} to {}", names(targets), replicas),
         };
-        words.add_to(text);
+        phrase.add_to(text);
     }
 }
 

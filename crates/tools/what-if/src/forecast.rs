@@ -9,7 +9,7 @@ use why::{Text, text};
 use crate::change::count;
 use crate::finding::{Category, Finding, Outcome};
 
-/// The answer, from the best to the worst.
+/// Whether a change is safe, from the best to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     /// The change completes without harm.
@@ -21,7 +21,7 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// The first words of the answer.
+    /// The first words of the summary.
     pub fn title(self) -> &'static str {
         match self {
             Verdict::Safe => "Safe",
@@ -77,6 +77,7 @@ impl Forecast {
         }
         unknowns.stable_sort();
         unknowns.dedup();
+
         all.stable_sort_by(|a, b| (a.category, &a.subject).cmp(&(b.category, &b.subject)));
         let groups = all.chunk_by(|a, b| a.category == b.category && a.subject == b.subject);
         let findings = Vec::from_iter(groups.map(|group| merge_findings(group, trials)));
@@ -141,6 +142,7 @@ fn merge_findings(group: &[Finding], trials: usize) -> Finding {
     let worst =
         group.iter().rev().max_by_key(|finding| (finding.is_harmful, finding.seconds.unwrap_or(u64::MAX)));
     let mut merged = worst.expect("a group is not empty").clone();
+
     merged.is_certain = group.len() >= trials && group.iter().all(|finding| finding.is_certain);
     if group.len() < trials {
         merged.reasons.push(text!(

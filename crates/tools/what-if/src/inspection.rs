@@ -34,7 +34,7 @@ pub async fn inspect(client: &Client, cluster: &mut PreparedCluster) {
     let deadline = Instant::now() + TIMEOUT;
     for namespace in namespaces {
         let names = import::copy::read_secret_names(client, namespace, MANAGED_BY_HELM);
-        for name in optional(deadline, names).await.unwrap_or_default() {
+        for name in read_or_skip(deadline, names).await.unwrap_or_default() {
             cluster.helm_secrets.push(Subject::new("Secret", namespace, &name));
         }
     }
@@ -61,8 +61,8 @@ async fn read_sockets(client: &Client, namespaces: &[String], precedents: &mut P
             escape(pod.str_at("/spec/containers/0/name"))
         );
         let workload = workload.clone();
-        requests
-            .push(async move { (workload, optional(deadline, why::read_text(client, &path)).await) }.boxed());
+        let request = async move { (workload, read_or_skip(deadline, why::read_text(client, &path)).await) };
+        requests.push(request.boxed());
     }
 
     let mut responses = futures::stream::iter(requests).buffer_unordered(CONCURRENT_REQUESTS);
@@ -79,7 +79,7 @@ async fn read_metrics(client: &Client, namespaces: &[String], precedents: &mut P
     let deadline = Instant::now() + TIMEOUT;
     for namespace in namespaces {
         let path = format!("/apis/metrics.k8s.io/v1beta1/namespaces/{}/pods", escape(namespace));
-        let Some(list) = optional(deadline, why::read_json(client, &path)).await else { continue };
+        let Some(list) = read_or_skip(deadline, why::read_json(client, &path)).await else { continue };
 
         for (workload, pod) in precedents.pods.iter().filter(|(workload, _)| workload.namespace == *namespace)
         {
@@ -92,7 +92,7 @@ async fn read_metrics(client: &Client, namespaces: &[String], precedents: &mut P
     }
 }
 
-async fn optional<T, E: ToString>(
+async fn read_or_skip<T, E: ToString>(
     deadline: Instant,
     request: impl Future<Output = Result<T, E>>,
 ) -> Option<T> {

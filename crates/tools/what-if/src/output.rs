@@ -46,11 +46,9 @@ impl Survey {
         let mut lines = vec![Line::Summary(self.summary()), Line::Gap];
         for (name, forecast) in &self.forecasts {
             lines.push(Line::Heading(survey_heading(name, forecast.verdict)));
-            forecast
-                .findings
-                .iter()
-                .filter(|finding| finding.is_harmful)
-                .for_each(|finding| add_finding(&mut lines, finding));
+            for finding in forecast.findings.iter().filter(|finding| finding.is_harmful) {
+                add_finding(&mut lines, finding);
+            }
         }
         with_basis(lines, &Vec::from_iter(self.forecasts.iter().map(|(_, forecast)| forecast)))
     }
@@ -75,7 +73,9 @@ impl Forecast {
         let mut lines = vec![Line::Summary(self.summary())];
         for group in self.findings.chunk_by(|a, b| a.category == b.category) {
             lines.extend([Line::Gap, Line::Heading(text!("{}:", Text::from(group[0].category.title())))]);
-            group.iter().for_each(|finding| add_finding(&mut lines, finding));
+            for finding in group {
+                add_finding(&mut lines, finding);
+            }
         }
         with_basis(lines, &[self])
     }
@@ -89,6 +89,7 @@ impl Forecast {
                 "harmful": finding.is_harmful, "certain": finding.is_certain,
             })
         });
+
         json!({
             "verdict": verdict_name(self.verdict), "summary": self.summary().verbatim(), "change": self.change.verbatim(),
             "findings": Value::from_iter(findings), "unknowns": verbatim(&self.unknowns), "assumptions": verbatim(&self.assumptions),

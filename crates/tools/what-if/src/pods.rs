@@ -55,6 +55,7 @@ impl PodFacts {
         let disruption = condition(pod, "DisruptionTarget");
         let tolerations = pod.array_at("/spec/tolerations").iter();
         let mounted_pvcs = if is_finished { Vec::new() } else { pvc_names(pod) };
+
         PodFacts {
             uid: meta::uid(pod).to_owned(),
             name: meta::name(pod).to_owned(),
@@ -84,6 +85,7 @@ pub fn workload_of(objects: &Objects, controller: Subject) -> Subject {
     if controller.kind != "ReplicaSet" {
         return controller;
     }
+
     let replica_set =
         objects.get("replicasets.apps", &controller.namespace, &controller.name).unwrap_or_default();
     match meta::controller(&replica_set) {
@@ -94,7 +96,7 @@ pub fn workload_of(objects: &Objects, controller: Subject) -> Subject {
     }
 }
 
-/// The same for a new pod, whose ReplicaSet may be new too. That is named after its Deployment.
+/// [`workload_of`] for a new pod. Its ReplicaSet may be new too, but is named after its Deployment.
 pub fn workload_of_new_pod(pod: &Value, namespace: &str) -> Subject {
     let Some(owner) = meta::controller(pod) else { return Subject::new("Pod", namespace, meta::name(pod)) };
     let name = owner.str_field("name");

@@ -65,13 +65,18 @@ impl Manifests {
             // A release is often named after its chart.
             let chart = self.chart.as_deref()?;
             let names_release = self.objects.iter().any(|object| meta::label(object, INSTANCE).is_some());
-            return (!names_release && count(&installed, (namespace, chart)) > 0).then(|| chart.to_owned());
+            let is_installed = count(&installed, (namespace, chart)) > 0;
+            return if is_installed && !names_release { Some(chart.to_owned()) } else { None };
         };
 
         // A few objects are an edit, but most of a release is probably its next version.
         let kept = count(&existing, release);
         let dropped = count(&installed, release).saturating_sub(kept);
-        (!self.are_rendered_by_helm() && dropped > 0 && kept > dropped).then(|| release.1.to_owned())
+        if self.are_rendered_by_helm() || dropped == 0 || kept <= dropped {
+            return None;
+        }
+        let (_, name) = release;
+        Some(name.to_owned())
     }
 }
 
@@ -135,13 +140,15 @@ impl Release {
                 namespace == self.namespace || !meta::namespace(object).is_empty()
             })
         });
+
         let mut owners = existing.iter().filter_map(release_of);
-        if let Some(first) = owners.next() {
+        if let Some((namespace, name)) = owners.next() {
             ensure!(
-                owners.all(|other| other == first),
+                owners.all(|other| other == (namespace, name)),
                 "the objects belong to several Helm releases; name one with --release, or use --plain"
             );
-            (self.namespace, self.name) = (first.0.to_owned(), first.1.to_owned());
+            self.namespace = namespace.to_owned();
+            self.name = name.to_owned();
             return Ok(());
         }
 

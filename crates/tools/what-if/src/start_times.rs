@@ -49,7 +49,10 @@ impl StartTimes {
                 history.working.insert(pod.revision.clone());
             }
         }
-        times.workloads.values_mut().for_each(|history| history.samples.stable_sort());
+
+        for history in times.workloads.values_mut() {
+            history.samples.stable_sort();
+        }
         times
     }
 

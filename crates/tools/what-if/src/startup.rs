@@ -70,16 +70,20 @@ fn forbidden_root(today: Option<&Value>, pod: &Value, container: &Value) -> Opti
     if *security_setting(pod, container, "runAsNonRoot") != true {
         return None;
     }
-    if let Some(user) = security_setting(pod, container, "runAsUser").as_u64() {
-        return (user == 0).then(|| "has both runAsNonRoot and runAsUser 0".into());
+    match security_setting(pod, container, "runAsUser").as_u64() {
+        Some(0) => return Some("has both runAsNonRoot and runAsUser 0".into()),
+        Some(_) => return None,
+        None => {}
     }
 
     let today = today?;
     let old = same_container(today, container)?;
     let has_user_of_image =
         old["image"] == container["image"] && security_setting(today, old, "runAsUser").is_null();
-    (has_user_of_image && running_user(today, old) == Some(0))
-        .then(|| "has runAsNonRoot, and its image runs as root".into())
+    if has_user_of_image && running_user(today, old) == Some(0) {
+        return Some("has runAsNonRoot, and its image runs as root".into());
+    }
+    None
 }
 
 /// The user ID that the runtime reports for a container.

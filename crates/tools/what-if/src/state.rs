@@ -60,9 +60,9 @@ impl State {
 
         let mut samples = Samples::new();
         for (workload, pod) in best {
-            samples.extend(
-                self.objects.get("pods", &workload.namespace, &pod.name).map(|pod| (workload.clone(), pod)),
-            );
+            if let Some(object) = self.objects.get("pods", &workload.namespace, &pod.name) {
+                samples.insert(workload.clone(), object);
+            }
         }
         for cron_job in self.objects.list(CRON_JOBS).filter(|cron_job| cron_job["spec"]["suspend"] != true) {
             let Some(mut pod) = next_pod(&cron_job) else { continue };

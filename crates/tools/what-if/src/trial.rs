@@ -39,7 +39,9 @@ pub fn simulate<T>(seed: u64, work: LocalBoxFuture<'_, T>) -> Result<T> {
 
     // The components' log would read as if it were about the real cluster.
     let is_debugging = tracing::enabled!(tracing::Level::DEBUG);
-    let _silence = (!is_debugging).then(|| tracing::dispatcher::set_default(&tracing::Dispatch::none()));
+    let _silence =
+        if is_debugging { None } else { Some(tracing::dispatcher::set_default(&tracing::Dispatch::none())) };
+
     let output = small_code::contain_panics(move |panicked| {
         // The requests of the change and the comparison run in `work` itself, and not in a task.
         let work = AssertUnwindSafe(work).catch_unwind();
@@ -108,7 +110,9 @@ async fn try_change(cluster: &Arc<PreparedCluster>, change: &Change, seed: u64) 
 
     checks::run(cluster, &comparison, &control_plane, &mut outcome).await?;
     if !was_settled || !is_settled || (!log.is_complete && log.blockers.is_empty()) {
-        outcome.findings.iter_mut().for_each(|finding| finding.is_certain = false);
+        for finding in &mut outcome.findings {
+            finding.is_certain = false;
+        }
         outcome.unknowns.push("The copy did not settle.".into());
     }
 

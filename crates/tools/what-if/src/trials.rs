@@ -54,6 +54,7 @@ pub async fn forecast(
     progress: &Progress,
 ) -> Result<Forecast> {
     check_nodes(cluster, &change)?;
+
     let pods = cluster.state.pods.len().max(1);
     let wanted =
         cluster.options.trials.map_or((POD_BUDGET / pods).clamp(MIN_TRIALS, MAX_TRIALS), usize::from);

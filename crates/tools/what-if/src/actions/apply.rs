@@ -38,7 +38,7 @@ pub async fn apply(
     namespace: &str,
     log: &mut ActionLog,
 ) -> Result<()> {
-    let Some(path) = locate(server, &mut object, namespace, log)? else { return Ok(()) };
+    let Some(path) = prepare_object(server, &mut object, namespace, log)? else { return Ok(()) };
 
     let existing = get(client, &path).await?;
     let mut takeover_refusal = None;
@@ -63,8 +63,8 @@ pub async fn apply(
         ));
     }
 
-    let [old_replicas, replicas] =
-        [&existing.body, &response.body].map(|object| object["spec"]["replicas"].as_u64());
+    let old_replicas = existing.body["spec"]["replicas"].as_u64();
+    let replicas = response.body["spec"]["replicas"].as_u64();
     if object["spec"]["replicas"].is_null() && replicas == Some(1) && old_replicas > replicas {
         log.unknowns.push(text!(
             "{} falls to one replica, since its manifest no longer has a number.",
@@ -77,7 +77,7 @@ pub async fn apply(
     {
         tokio::time::sleep(CONTROLLER_DELAY).await;
     }
-    if contents(existing.body) != contents(response.body.clone()) {
+    if comparable_part(existing.body) != comparable_part(response.body.clone()) {
         log.written.push(response.body);
     }
     Ok(())
@@ -89,7 +89,7 @@ pub async fn replace(
     mut object: Value,
     log: &mut ActionLog,
 ) -> Result<()> {
-    let Some(path) = locate(server, &mut object, "default", log)? else { return Ok(()) };
+    let Some(path) = prepare_object(server, &mut object, "default", log)? else { return Ok(()) };
 
     // The copy has revisions of its own, and no Secret's UID.
     let existing = get(client, &path).await?.body;
@@ -113,7 +113,7 @@ pub async fn delete(client: &Client, path: &str, log: &mut ActionLog) -> Result<
 }
 
 /// Prepares an object for the copy and returns its path. An unknown kind goes into the log.
-fn locate(
+fn prepare_object(
     server: &ApiServer,
     object: &mut Value,
     default_namespace: &str,
@@ -159,15 +159,8 @@ fn namespace_of<'a>(server: &ApiServer, object: &'a Value, default_namespace: &'
 /// apply in the same way. Returns the reason if the API server refuses.
 async fn take_over_fields(server: &ApiServer, path: &str, existing: &Value) -> Result<Option<String>> {
     let mut entries = existing.array_at("/metadata/managedFields").to_vec();
-    let is_deployer = |entry: &&mut Value| {
-        // Helm's library writes under the name of the program that uses it, such as Terraform's provider.
-        let is_helm =
-            entry["fieldsV1"]["f:metadata"]["f:annotations"][format!("f:{}", release::NAME)].is_object();
-        (is_helm || DEPLOYERS.contains(&entry.str_field("manager"))) && entry["subresource"].is_null()
-    };
-    let Some(entry) =
-        entries.iter_mut().filter(is_deployer).max_by_key(|entry| entry["fieldsV1"].to_string().len())
-    else {
+    let deployers = entries.iter_mut().filter(|entry| is_of_deployer(entry));
+    let Some(entry) = deployers.max_by_key(|entry| entry["fieldsV1"].to_string().len()) else {
         return Ok(None);
     };
     entry["manager"] = MANAGER.into();
@@ -176,11 +169,19 @@ async fn take_over_fields(server: &ApiServer, path: &str, existing: &Value) -> R
     let client = server.client(apiserver::loopback::identity());
     let patch = json!({"metadata": {"managedFields": entries}});
     let response = send(&client, Method::PATCH, path, MERGE_PATCH, &patch).await?;
-    Ok((!response.is_success()).then(|| response.message().to_owned()))
+    Ok(if response.is_success() { None } else { Some(response.message().to_owned()) })
+}
+
+/// Whether an entry of `managedFields` probably comes from the previous version of the manifest.
+fn is_of_deployer(entry: &Value) -> bool {
+    // Helm's library writes under the name of the program that uses it, such as Terraform's provider.
+    let is_helm =
+        entry["fieldsV1"]["f:metadata"]["f:annotations"][format!("f:{}", release::NAME)].is_object();
+    (is_helm || DEPLOYERS.contains(&entry.str_field("manager"))) && entry["subresource"].is_null()
 }
 
 /// An object without what changes at every apply.
-fn contents(mut object: Value) -> Value {
+fn comparable_part(mut object: Value) -> Value {
     object["status"].take();
     let labels = object["metadata"]["labels"].take();
     let mut annotations = meta::annotations(&object).cloned().unwrap_or_default();

@@ -30,9 +30,8 @@ pub fn is_evicted_by_drain(pod: &Value) -> bool {
 pub async fn drain(client: &Client, nodes: &[String], log: &mut ActionLog) -> Result<()> {
     for node in nodes {
         let cordon = json!({"spec": {"unschedulable": true}});
-        let response =
-            send(client, Method::PATCH, &path::object("v1", None, "nodes", node)?, MERGE_PATCH, &cordon)
-                .await?;
+        let path = path::object("v1", None, "nodes", node)?;
+        let response = send(client, Method::PATCH, &path, MERGE_PATCH, &cordon).await?;
         if !response.is_success() {
             let subject = Subject::new("Node", "", node);
             log.blockers.push(
@@ -51,9 +50,8 @@ pub async fn drain(client: &Client, nodes: &[String], log: &mut ActionLog) -> Re
 }
 
 async fn empty_node(client: &Client, node: &str, log: &mut ActionLog) -> Result<()> {
-    let listed =
-        get(client, &format!("/api/v1/pods?fieldSelector={}", escape(&selector::on_node(node).to_string())))
-            .await?;
+    let on_node = selector::on_node(node).to_string();
+    let listed = get(client, &format!("/api/v1/pods?fieldSelector={}", escape(&on_node))).await?;
     ensure!(listed.is_success(), "cannot list the pods of {node}: {}", listed.message());
     let mut refused =
         Vec::from_iter(listed.body.array_field("items").iter().filter(|pod| is_evicted_by_drain(pod)));
@@ -71,13 +69,11 @@ async fn empty_node(client: &Client, node: &str, log: &mut ActionLog) -> Result<
                 refused.push(pod);
             }
         }
+
         for pod in &terminating {
-            let finding = Finding::harm(Category::Blocked, Subject::new("Node", "", node), "never be empty");
-            add_blocker(
-                log,
-                finding.because("its pods stay Terminating while it is down, or while they have a finalizer"),
-                pod,
-            );
+            let finding = Finding::harm(Category::Blocked, Subject::new("Node", "", node), "never be empty")
+                .because("its pods stay Terminating while it is down, or while they have a finalizer");
+            add_blocker(log, finding, pod);
         }
 
         for _ in 0..POLLS_PER_RETRY {
@@ -107,20 +103,13 @@ async fn evict(client: &Client, pod: &Value) -> Result<Response> {
 fn refusal(node: &str, pod: &Value, response: &Response) -> Finding {
     let effect = text!("block the drain of {}", node);
     let cause = response.body.str_at("/details/causes/0/message");
-    match cause.strip_prefix("The disruption budget ").and_then(|rest| rest.split(' ').next()) {
-        Some(budget) => Finding::harm(
-            Category::Blocked,
-            Subject::new("PodDisruptionBudget", meta::namespace(pod), budget),
-            effect,
-        )
-        .because(Quoted::new(cause)),
-        None => Finding::harm(
-            Category::Blocked,
-            Subject::new("Pod", meta::namespace(pod), meta::name(pod)),
-            effect,
-        )
-        .because(Quoted::new(response.message())),
-    }
+    let budget = cause.strip_prefix("The disruption budget ").and_then(|rest| rest.split(' ').next());
+
+    let (subject, reason) = match budget {
+        Some(budget) => (Subject::new("PodDisruptionBudget", meta::namespace(pod), budget), cause),
+        None => (Subject::new("Pod", meta::namespace(pod), meta::name(pod)), response.message()),
+    };
+    Finding::harm(Category::Blocked, subject, effect).because(Quoted::new(reason))
 }
 
 fn add_blocker(log: &mut ActionLog, finding: Finding, pod: &Value) {

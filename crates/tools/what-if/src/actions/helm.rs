@@ -91,13 +91,22 @@ impl Helm<'_> {
         self.log.assumptions.push(
             "Helm installs a new release, with --create-namespace; --release names an existing one.".into(),
         );
+        for crd in &release.crds {
+            self.create_if_missing(crd).await?;
+        }
+
         let namespace =
             json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": release.namespace}});
         let is_in_chart = release.objects.iter().any(|object| Subject::of(object) == Subject::of(&namespace));
-        for object in release.crds.iter().chain((!is_in_chart).then_some(&namespace)) {
-            if self.read(object).await?.is_none() {
-                self.apply(object.clone()).await?;
-            }
+        if !is_in_chart {
+            self.create_if_missing(&namespace).await?;
+        }
+        Ok(())
+    }
+
+    async fn create_if_missing(&mut self, object: &Value) -> Result<()> {
+        if self.read(object).await?.is_none() {
+            self.apply(object.clone()).await?;
         }
         Ok(())
     }
@@ -119,7 +128,7 @@ impl Helm<'_> {
             return Ok(());
         }
 
-        // Of Secrets, the copy has no annotations.
+        // The copy has no annotations of Secrets, so their release is unknown.
         let Some(live) = self.read(object).await?.filter(|live| meta::kind(live) != "Secret") else {
             return Ok(());
         };
@@ -150,6 +159,7 @@ impl Helm<'_> {
             self.delete_hook(hook, "before-hook-creation").await?;
             self.run_hook(hook).await?;
         }
+
         for hook in hooks.iter().rev() {
             self.delete_hook(hook, "hook-succeeded").await?;
         }
@@ -172,6 +182,7 @@ impl Helm<'_> {
         if self.has_failed() {
             return Ok(());
         }
+
         self.wait_for(hook, |live| {
             live["status"]["phase"] == "Succeeded" || condition(live, "Complete")["status"] == "True"
         })

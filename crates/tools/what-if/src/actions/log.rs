@@ -30,14 +30,9 @@ impl ActionLog {
     }
 
     pub fn refuse_kind(&mut self, object: &Value) {
-        self.refuse(
-            object,
-            &format!(
-                "no matches for kind {:?} in version {:?}",
-                meta::kind(object),
-                meta::api_version(object)
-            ),
-        );
+        let kind = meta::kind(object);
+        let version = meta::api_version(object);
+        self.refuse(object, &format!("no matches for kind {kind:?} in version {version:?}"));
     }
 
     pub fn refuse(&mut self, object: &Value, reason: &str) {

@@ -62,6 +62,7 @@ pub async fn perform(
             }
         }
     }
+
     log.is_complete = true;
     Ok(())
 }

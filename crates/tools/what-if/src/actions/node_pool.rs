@@ -46,9 +46,8 @@ pub async fn upgrade(
         }
 
         for node in batch {
-            let response =
-                send(client, Method::DELETE, &path::object("v1", None, "nodes", node)?, JSON, &json!({}))
-                    .await?;
+            let path = path::object("v1", None, "nodes", node)?;
+            let response = send(client, Method::DELETE, &path, JSON, &json!({})).await?;
             if !response.is_success() {
                 log.refuse(&json!({"kind": "Node", "metadata": {"name": node}}), response.message());
             }
@@ -67,6 +66,7 @@ async fn add_replacements(
     log: &mut ActionLog,
 ) -> Result<()> {
     tokio::time::sleep(BOOT_TIME).await;
+
     for old in batch.iter().filter_map(|name| today.get("nodes", "", name)) {
         log.added_nodes += 1;
         let name = format!("replacement-{}", log.added_nodes);
@@ -83,6 +83,7 @@ async fn add_replacements(
             }
         }
     }
+
     tokio::time::sleep(JOIN_TIME).await;
     Ok(())
 }

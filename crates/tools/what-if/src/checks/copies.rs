@@ -34,10 +34,9 @@ impl<'a> Copies<'a> {
         let control_plane = match self.before.take() {
             Some(running) => running,
             None => {
-                ControlPlane::start(self.cluster, self.state_before, 0)
-                    .await
-                    .context("cannot start a second copy")?
-                    .0
+                let starting = ControlPlane::start(self.cluster, self.state_before, 0);
+                let (started, _) = starting.await.context("cannot start a second copy")?;
+                started
             }
         };
         Ok(self.before.insert(control_plane))
@@ -48,7 +47,8 @@ impl<'a> Copies<'a> {
         let shared = Arc::new((self.cluster.clone(), state.clone()));
         let service = tower::service_fn(move |request: Request<Body>| {
             let client = client.clone();
-            let log = kubelet_response(&shared.0, &shared.1, request.uri());
+            let (cluster, state) = &*shared;
+            let log = kubelet_response(cluster, state, request.uri());
             async move {
                 match log {
                     Some(log) => Ok(Response::new(Body::from(log.into_bytes()))),
@@ -67,7 +67,8 @@ fn kubelet_response(cluster: &PreparedCluster, state: &State, uri: &http::Uri) -
     let key = resource_key("pods", namespace, name);
 
     if uri.query().is_some_and(|query| query.contains("sockets=true"))
-        && let Some((facts, pod)) = state.pods.get(key.as_str()).zip(state.objects.at(&key))
+        && let Some(facts) = state.pods.get(key.as_str())
+        && let Some(pod) = state.objects.at(&key)
         && let Some(sockets) = cluster.precedents.sockets_of(&facts.workload, &pod, &state.objects)
     {
         return Some(json!({"kind": "ListeningSockets", "items": sockets}).to_string());

@@ -11,11 +11,11 @@ use super::copies::Copies;
 use crate::change::{abbreviate, count};
 use crate::effects::Comparison;
 use crate::finding::{Category, Finding, Outcome, Subject};
-use crate::objects::{INGRESSES, find, is_custom_resource, mentions};
+use crate::objects::{INGRESSES, find, mentions};
 
-/// Of these, all in the change's namespaces are explained, since they depend on other objects.
+/// These depend on other objects, so all of them in the change's namespaces are explained.
 const DEPENDENT: [&str; 3] = ["services", INGRESSES, "statefulsets.apps"];
-/// Of these, only those that the change writes.
+/// Objects of these kinds are explained only if the change writes them.
 const WRITTEN: [&str; 8] = [
     "CronJob",
     "DaemonSet",
@@ -57,6 +57,7 @@ pub async fn check<'a>(
         connections.insert(workload, survey.connections(pod).await);
     }
     connections.retain(|_, own| !own.is_empty());
+
     note_coverage(comparison, objects.len(), &connections, outcome);
     if troubled.is_empty() && connections.is_empty() {
         return Ok(connections);
@@ -66,8 +67,8 @@ pub async fn check<'a>(
     let client = copies.with_kubelets(client, comparison.before);
     let mut survey = Survey::new(&client, now);
     // What follows from a pod that may start after all, or from what an operator may create, is as uncertain.
-    let is_certain = outcome.findings.iter().all(|finding| finding.is_certain)
-        && !comparison.edits.iter().any(|edit| is_custom_resource(&edit.new) && edit.changes_contents());
+    let is_certain =
+        outcome.findings.iter().all(|finding| finding.is_certain) && !comparison.changes_custom_resource();
 
     let mut findings = Vec::new();
     for (workload, new) in &connections {
@@ -98,6 +99,7 @@ fn affected_objects(comparison: &Comparison<'_>) -> Vec<Value> {
             DEPENDENT.iter().flat_map(|resource| comparison.after.objects.list_in(resource, namespace)),
         );
     }
+
     let written = comparison
         .edits
         .iter()
@@ -132,6 +134,7 @@ fn note_coverage(
     if namespaces.is_empty() {
         return;
     }
+
     outcome.checked.push(text!(
         "`skiff why` on {} in {}, and on {} in the settings of pods, with the listening ports of {}.",
         count(objects, "object"),
@@ -182,13 +185,10 @@ fn new_problem(
     let mut found = problems(&explanation.causes);
     // A closed port among several is a note to `why`, since it may be intended. It is not if it was open.
     if subject.kind == "Service" && old.is_some() {
-        found.extend(
-            explanation
-                .causes
-                .iter()
-                .filter(|cause| !cause.is_problem() && closes_old_port(comparison, object, cause)),
-        );
+        let notes = explanation.causes.iter().filter(|cause| !cause.is_problem());
+        found.extend(notes.filter(|cause| closes_old_port(comparison, object, cause)));
     }
+
     // Connections are compared one by one.
     found.retain(|cause| !is_among(cause, old_causes) && !cause.what.starts_with("it cannot reach "));
     // A Service without a ready endpoint has its own finding, or had none before either.

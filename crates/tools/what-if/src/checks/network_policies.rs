@@ -103,8 +103,8 @@ fn address_rules(policy: &Value) -> Vec<[&Value; 2]> {
     let mut rules = Vec::new();
     for (direction, side) in [("ingress", "from"), ("egress", "to")] {
         for rule in policy["spec"].array_field(direction) {
-            let [peers, ports] =
-                [side, "ports"].map(|field| rule[field].as_array().map_or(ANY, Vec::as_slice));
+            let peers = rule[side].as_array().map_or(ANY, Vec::as_slice);
+            let ports = rule["ports"].as_array().map_or(ANY, Vec::as_slice);
             for peer in
                 peers.iter().filter(|peer| peer["ipBlock"].is_object() || (peer.is_null() && side == "to"))
             {
@@ -146,7 +146,9 @@ impl<'a> Network<'a> {
             let Some(old) = today.get(workload) else { continue };
             let mut pod = pod.clone();
             pod["status"] = old["status"].clone();
-            pods.extend(why::decode_as::<PolicyPod>(&pod).map(|pod| (workload, pod)));
+            if let Some(pod) = why::decode_as::<PolicyPod>(&pod) {
+                pods.insert(workload, pod);
+            }
         }
 
         let dns = state.objects.get("services", "kube-system", "kube-dns").unwrap_or_default();
@@ -182,6 +184,7 @@ impl<'a> Network<'a> {
             Direction::Ingress => Connection { from: other, to: own, port },
             Direction::Egress => Connection { from: own, to: other, port },
         };
+
         let policies = self.isolating(workload, direction);
         policies.is_empty()
             || policies.iter().any(|policy| policy.allows(direction, &connection, &self.namespaces))
@@ -200,6 +203,7 @@ impl Check<'_> {
             return;
         }
 
+        let (_, number) = backend.port;
         let is_cut = |peer| self.is_cut(backend.workload, Direction::Ingress, peer, backend.port);
         let cut_workloads = self.after.pods.keys().filter(|client| is_cut(Peer::Workload(client)));
         let mut cut = Vec::from_iter(cut_workloads.map(|client| text!("{}", client)));
@@ -207,9 +211,8 @@ impl Check<'_> {
             if is_exposed(&backend.service) {
                 let finding =
                     Finding::harm(Category::Outage, service, "be closed to clients outside the cluster");
-                return outcome.add(
-                    finding.because(text!("no NetworkPolicy allows all of them on port {}", backend.port.1)),
-                );
+                return outcome
+                    .add(finding.because(text!("no NetworkPolicy allows all of them on port {}", number)));
             }
             if self.is_behind_ingress(&service) && self.blocks_every_ingress_controller(backend) {
                 let finding = Finding::harm(Category::Outage, service, "be closed to the ingress controller");
@@ -228,7 +231,7 @@ impl Check<'_> {
         if was_isolated || !self.has_only_known_clients(&service) {
             outcome.unknowns.push(text!(
                 "Port {} behind {} would be closed to these, which may use it: {}.",
-                backend.port.1,
+                number,
                 service,
                 abbreviate(&cut)
             ));
@@ -253,16 +256,15 @@ impl Check<'_> {
         let objects = &self.comparison.after.objects;
         let namespace = &backend.workload.namespace;
         let admits_others = |rule: &Value| {
-            rule.array_field("from").is_empty()
-                || rule
-                    .array_field("from")
+            let peers = rule.array_field("from");
+            peers.is_empty()
+                || peers
                     .iter()
                     .any(|peer| peer["ipBlock"].is_object() || peer["namespaceSelector"].is_object())
         };
 
-        !objects
-            .list_in(POLICIES, namespace)
-            .any(|policy| policy.array_at("/spec/ingress").iter().any(admits_others))
+        let mut policies = objects.list_in(POLICIES, namespace);
+        !policies.any(|policy| policy.array_at("/spec/ingress").iter().any(admits_others))
             && !objects.list_in("services", namespace).any(|service| is_exposed(&service))
     }
 
@@ -276,12 +278,11 @@ impl Check<'_> {
         if self.is_behind_ingress(service) {
             let controllers =
                 LabelSelector::parse(why::INGRESS_CONTROLLER_LABELS).expect("the selector is valid");
-            return self
-                .comparison
-                .new_pods
-                .values()
+            let mut pods = self.comparison.new_pods.values();
+            return pods
                 .any(|pod| controllers.matches(meta::labels(pod)) && pod["spec"]["hostNetwork"] != true);
         }
+
         let mut named =
             self.connections.values().flatten().filter_map(|connection| connection.service.as_ref());
         named.any(|(namespace, name)| *namespace == service.namespace && *name == service.name)

@@ -13,7 +13,7 @@ use super::copies::Copies;
 use crate::change::{abbreviate, count};
 use crate::effects::{Comparison, NodeAutoscaler};
 use crate::finding::{Category, Finding, Outcome, Subject};
-use crate::objects::{containers, fields, is_custom_resource, next_pod, pvc_names, same_container};
+use crate::objects::{containers, fields, next_pod, pvc_names, same_container};
 use crate::prepare::{PreparedCluster, runaway};
 use crate::requests::{JSON, MERGE_PATCH, Response, send};
 use crate::sandbox::{ControlPlane, WebhookCalls};
@@ -39,7 +39,7 @@ struct Attempt {
 /// From the mildest to the worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Failure {
-    /// A quota has room for a pod only once another is gone.
+    /// A quota admits a pod only once another is gone.
     QuotaIsFull,
     /// Its pods could restart, but the workload could not be updated.
     WorkloadIsRefused,
@@ -67,6 +67,7 @@ pub async fn check(
     });
     let writes_policy = comparison.writes("ValidatingAdmissionPolicy")
         || comparison.writes("ValidatingAdmissionPolicyBinding");
+
     for workload in workloads {
         let new =
             after.attempt(copies.after, workload, &comparison.new_pods[workload], writes_policy).await?;
@@ -133,8 +134,10 @@ impl Trial<'_> {
         } else {
             failures.extend(self.refusal(workload, &response));
         }
-        failures
-            .extend(self.missing_object(workload, &attempt.pod).map(|reason| (Failure::CannotStart, reason)));
+        if let Some(reason) = self.missing_object(workload, &attempt.pod) {
+            failures.push((Failure::CannotStart, reason));
+        }
+
         // The controller of a DaemonSet adds tolerations, and has already removed its pods from nodes that do not match.
         let is_scheduled = workload.kind != "DaemonSet" && attempt.pod["spec"]["nodeName"].is_null();
         if is_scheduled && !startup::fits_an_empty_node(&attempt.pod, &self.nodes) {
@@ -158,12 +161,13 @@ impl Trial<'_> {
                 failures.push((Failure::WorkloadIsRefused, Quoted::new(response.message()).into()));
             }
         }
+
         attempt.failure = failures.into_iter().max();
         Ok(attempt)
     }
 
     fn refusal(&self, workload: &Subject, response: &Response) -> Option<(Failure, Text)> {
-        // What comes before names a pod that never existed.
+        // The start of the message names a pod that never existed.
         let message =
             response.message().split_once(" is forbidden: ").map_or(response.message(), |(_, reason)| reason);
         let failure = match message.strip_prefix("exceeded quota: ").and_then(|rest| rest.split(',').next()) {
@@ -193,9 +197,8 @@ impl Trial<'_> {
         if let Some(pvc) = pvc_names(pod).into_iter().find(|pvc| is_missing("persistentvolumeclaims", pvc)) {
             return Some(text!("there is no PVC {}", pvc));
         }
-        if let Some(account) = pod["spec"]["serviceAccountName"]
-            .as_str()
-            .filter(|account| is_missing("serviceaccounts", account))
+        if let Some(account) = pod["spec"]["serviceAccountName"].as_str()
+            && is_missing("serviceaccounts", account)
         {
             return Some(text!("there is no ServiceAccount {}", account));
         }
@@ -226,13 +229,14 @@ fn new_failure(
         _ if workload.kind == "CronJob" => "not be able to start its next Job",
         _ => "keep running, but could start no new pod",
     };
+
     let may_be_helped = match failure {
         Failure::FitsNoNode => {
             !comparison.cluster.has_read("nodes", "")
                 || NodeAutoscaler::find(comparison.after)
                     .is_some_and(|autoscaler| autoscaler.could_help(comparison.after, &new.pod))
         }
-        _ => comparison.edits.iter().any(|edit| is_custom_resource(&edit.new) && edit.changes_contents()),
+        _ => comparison.changes_custom_resource(),
     };
     Some(Finding {
         is_certain: !may_be_helped,
@@ -245,8 +249,10 @@ fn needs_surge(workload: &Value) -> bool {
     let rolling_update = &workload["spec"]["strategy"]["rollingUpdate"];
     let replicas = workload["spec"]["replicas"].as_u64().unwrap_or(1);
     let percent = rolling_update.str_field("maxUnavailable").trim_end_matches('%').parse::<u64>();
-    let unavailable =
-        percent.map_or(rolling_update["maxUnavailable"].as_u64(), |percent| Some(replicas * percent / 100));
+    let unavailable = match percent {
+        Ok(percent) => Some(replicas * percent / 100),
+        Err(_) => rolling_update["maxUnavailable"].as_u64(),
+    };
     unavailable == Some(0) && rolling_update["maxSurge"] != 0
 }
 
@@ -274,12 +280,14 @@ fn changed_mutation(
     added.retain(|container| {
         same_container(&old.pod, container).is_none() && same_container(running, container).is_none()
     });
+    if added.is_empty() {
+        return None;
+    }
+
     let names = Vec::from_iter(added.iter().map(|container| container.str_field("name")));
-    (!names.is_empty()).then(|| {
-        text!(
-            "The next pod of {} would get containers with which it has not run: {}.",
-            workload,
-            abbreviate(&names)
-        )
-    })
+    Some(text!(
+        "The next pod of {} would get containers with which it has not run: {}.",
+        workload,
+        abbreviate(&names)
+    ))
 }

@@ -30,7 +30,8 @@ pub fn select_nodes(flags: &NodeFlags, cluster: &PreparedCluster) -> Result<Vec<
     Ok(names)
 }
 
-/// The same for a drain. The nodes of `--add-node` have the labels of those that they replace, and must not be drained with them.
+/// [`select_nodes`] for a drain. The nodes of `--add-node` have the labels of those that they replace, and must not be drained
+/// with them.
 pub fn select_old_nodes(flags: &NodeFlags, cluster: &PreparedCluster) -> Result<Vec<String>> {
     let mut names = select_nodes(flags, cluster)?;
     let is_real = |name: &String| {
@@ -103,6 +104,7 @@ pub fn targets_of_manifests(
             });
         }
     }
+
     ensure!(!targets.is_empty(), "none of the objects exists");
     Ok(targets)
 }

@@ -24,7 +24,7 @@ const HELM_SOURCE: &str = "# Source: ";
 #[derive(Default)]
 struct Reader {
     manifests: Manifests,
-    /// Each after its rank in the order of applying.
+    /// Each with its rank in the order in which they are applied.
     objects: Vec<(u8, Value)>,
 }
 
@@ -36,9 +36,9 @@ pub async fn read(flags: &FileFlags, timeout: Duration) -> Result<Manifests> {
     }
 
     for path in &flags.filename {
-        for file in manifest_files(path, flags.recursive)
-            .with_context(|| format!("cannot read {}", path.display()))?
-        {
+        let files = manifest_files(path, flags.recursive)
+            .with_context(|| format!("cannot read {}", path.display()))?;
+        for file in files {
             let bytes = read_limited(&file).with_context(|| format!("cannot read {}", file.display()))?;
             let hint = match file.file_stem().and_then(|stem| stem.to_str()) {
                 Some("kustomization") => " (for a kustomization, use -k)",
@@ -122,17 +122,21 @@ fn manifest_files(path: &Path, is_recursive: bool) -> Result<Vec<PathBuf>> {
             let entry = entry?;
             let file = entry.path();
             if entry.file_type()?.is_dir() {
-                directories.extend(is_recursive.then_some(file));
-            } else if file
-                .extension()
-                .is_some_and(|extension| ["json", "yaml", "yml"].iter().any(|known| extension == *known))
-            {
+                if is_recursive {
+                    directories.push(file);
+                }
+            } else if has_manifest_extension(&file) {
                 files.push(file);
             }
         }
     }
+
     files.stable_sort();
     Ok(files)
+}
+
+fn has_manifest_extension(file: &Path) -> bool {
+    file.extension().is_some_and(|extension| ["json", "yaml", "yml"].iter().any(|known| extension == *known))
 }
 
 fn read_limited(path: &Path) -> Result<Vec<u8>> {

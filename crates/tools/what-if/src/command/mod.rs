@@ -28,7 +28,7 @@ use flags::{ChangeFlags, Output, Unit};
 pub const CANNOT_TELL: u8 = 2;
 
 /// A report for all formats.
-struct Answer {
+struct Report {
     verdict: Verdict,
     outline: Vec<Line>,
     json: Value,
@@ -38,21 +38,21 @@ struct Answer {
 pub fn run(flags: &WhatIfFlags, data_dir: fn() -> Result<PathBuf>) -> Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let progress = Progress::default();
-    let answer = runtime.block_on(Box::pin(async {
+    let outcome = runtime.block_on(Box::pin(async {
         tokio::select! {
             biased;
             () = small_code::fatal_panic() => Err(anyhow!("a task has panicked; see above")),
-            answer = answer(flags, data_dir, &progress) => answer,
+            outcome = build_report(flags, data_dir, &progress) => outcome,
             never = progress.show() => match never {},
         }
     }));
     runtime.shutdown_background();
     Progress::clear();
 
-    match (&answer, flags.output) {
-        (Ok(answer), Output::Text) => why::command::print(&report::to_text(&answer.outline))?,
-        (Ok(answer), Output::Markdown) => why::command::print(&report::to_markdown(&answer.outline))?,
-        (Ok(answer), Output::Json) => why::command::print(&(terminal::json(&answer.json) + "\n"))?,
+    match (&outcome, flags.output) {
+        (Ok(report), Output::Text) => why::command::print(&report::to_text(&report.outline))?,
+        (Ok(report), Output::Markdown) => why::command::print(&report::to_markdown(&report.outline))?,
+        (Ok(report), Output::Json) => why::command::print(&(terminal::json(&report.json) + "\n"))?,
         (Err(error), Output::Json) => println!("{}", terminal::json(&output::error_json(error))),
         (Err(error), Output::Markdown) => {
             let summary = why::text!("Cannot tell: {}", why::Quoted::new(&format!("{error:#}")));
@@ -60,20 +60,21 @@ pub fn run(flags: &WhatIfFlags, data_dir: fn() -> Result<PathBuf>) -> Result<Exi
         }
         (Err(_), Output::Text) => {}
     }
+
     // An error may repeat what others wrote, which must not begin a line.
-    let answer = answer.map_err(|error| anyhow!(terminal::escape(&format!("{error:#}"))));
-    Ok(match answer?.verdict {
+    let report = outcome.map_err(|error| anyhow!(terminal::escape(&format!("{error:#}"))))?;
+    Ok(match report.verdict {
         Verdict::Safe => ExitCode::SUCCESS,
         Verdict::Unsafe => ExitCode::FAILURE,
         Verdict::Unknown => ExitCode::from(CANNOT_TELL),
     })
 }
 
-async fn answer(
+async fn build_report(
     flags: &WhatIfFlags,
     data_dir: fn() -> Result<PathBuf>,
     progress: &Progress,
-) -> Result<Answer> {
+) -> Result<Report> {
     let manifests = read_arguments(flags).await?;
     let (cluster, namespace) = open_cluster(flags, &manifests.objects, data_dir, progress).await?;
 
@@ -113,20 +114,8 @@ async fn answer(
         },
         ChangeFlags::Lose { nodes, each: None } => Change::Lose(arguments::select_nodes(nodes, &cluster)?),
         ChangeFlags::Lose { nodes, each: Some(unit) } => {
-            let mut survey =
-                Survey { unit: if *unit == Unit::Node { "node" } else { "zone" }, forecasts: Vec::new() };
-            for (name, nodes) in
-                arguments::group_nodes(arguments::select_nodes(nodes, &cluster)?, *unit, &cluster)?
-            {
-                survey
-                    .forecasts
-                    .push((name, forecast(flags, &cluster, Change::Lose(nodes), progress).await?));
-            }
-            return Ok(Answer {
-                verdict: survey.verdict(),
-                outline: survey.outline(),
-                json: survey.to_json(),
-            });
+            let nodes = arguments::select_nodes(nodes, &cluster)?;
+            return survey_losses(flags, &cluster, nodes, *unit, progress).await;
         }
     };
 
@@ -137,7 +126,24 @@ async fn answer(
             name
         ));
     }
-    Ok(Answer { verdict: forecast.verdict, outline: forecast.outline(), json: forecast.to_json() })
+    Ok(Report { verdict: forecast.verdict, outline: forecast.outline(), json: forecast.to_json() })
+}
+
+/// Forecasts the loss of each node or zone by itself.
+async fn survey_losses(
+    flags: &WhatIfFlags,
+    cluster: &Arc<PreparedCluster>,
+    nodes: Vec<String>,
+    unit: Unit,
+    progress: &Progress,
+) -> Result<Report> {
+    let mut forecasts = Vec::new();
+    for (name, group) in arguments::group_nodes(nodes, unit, cluster)? {
+        forecasts.push((name, forecast(flags, cluster, Change::Lose(group), progress).await?));
+    }
+
+    let survey = Survey { unit: if unit == Unit::Node { "node" } else { "zone" }, forecasts };
+    Ok(Report { verdict: survey.verdict(), outline: survey.outline(), json: survey.to_json() })
 }
 
 /// Reads the manifests, if any, and reports mistakes in the arguments before the cluster is read.
@@ -188,12 +194,11 @@ async fn open_cluster(
         }
     }
 
-    let cluster = timeout(flags.timeout, trials::read_cluster(&session.client, options, progress)).await;
-    let cluster = cluster.unwrap_or_else(|_| Err(anyhow!("it takes longer than --timeout")));
-    Ok((
-        cluster.with_context(|| format!("cannot copy the cluster at {}", session.address))?,
-        session.namespace,
-    ))
+    let cluster = timeout(flags.timeout, trials::read_cluster(&session.client, options, progress))
+        .await
+        .unwrap_or_else(|_| Err(anyhow!("it takes longer than --timeout")))
+        .with_context(|| format!("cannot copy the cluster at {}", session.address))?;
+    Ok((cluster, session.namespace))
 }
 
 async fn forecast(

@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::actions::ActionLog;
 use crate::change::Change;
 use crate::finding::Subject;
-use crate::objects::{Location, fields, locate};
+use crate::objects::{Location, fields, is_custom_resource, locate};
 use crate::pods::PodFacts;
 use crate::prepare::PreparedCluster;
 use crate::prepare::isolation::OPERATOR_FINALIZERS;
@@ -57,6 +57,7 @@ impl<'a> Comparison<'a> {
                 pods.stopped.push(pod);
             }
         }
+
         for (key, pod) in &after.pods {
             let pods = workloads.entry(pod.workload.clone()).or_default();
             pods.after.push(pod);
@@ -90,6 +91,11 @@ impl<'a> Comparison<'a> {
 
     pub fn writes(&self, kind: &str) -> bool {
         self.edits.iter().any(|edit| edit.subject.kind == kind)
+    }
+
+    /// If it does, an operator may react in ways that the copy does not show.
+    pub fn changes_custom_resource(&self) -> bool {
+        self.edits.iter().any(|edit| is_custom_resource(&edit.new) && edit.changes_contents())
     }
 
     /// Whether it takes nodes away, or writes something that is not limited to namespaces.

@@ -71,6 +71,7 @@ pub fn describe_stuck_namespaces(comparison: &Comparison<'_>, outcome: &mut Outc
             && comparison.after.objects.contains(API_SERVICES, "", meta::name(api))
     });
     let Some(broken) = broken else { return };
+
     for edit in comparison.edits.iter().filter(|edit| edit.resource == "namespaces" && edit.new.is_null()) {
         let finding =
             Finding::harm(Category::Blocked, edit.subject.clone(), "be emptied, but stay Terminating");
@@ -82,18 +83,12 @@ pub fn describe_stuck_namespaces(comparison: &Comparison<'_>, outcome: &mut Outc
 pub fn describe_local_volumes(comparison: &Comparison<'_>, outcome: &mut Outcome) {
     let Change::UpgradeNodes { nodes, .. } = comparison.change else { return };
     let objects = &comparison.before.objects;
-    let hosts = Vec::from_iter(
-        nodes
-            .iter()
-            .filter_map(|name| Some(objects.get("nodes", "", name)?["metadata"]["labels"][HOSTNAME].take())),
-    );
+    let hostname =
+        |node: &String| Some(objects.get("nodes", "", node)?["metadata"]["labels"][HOSTNAME].take());
+    let hosts = Vec::from_iter(nodes.iter().filter_map(hostname));
 
-    for volume in comparison
-        .after
-        .objects
-        .list("persistentvolumes")
-        .filter(|volume| volume["status"]["phase"] == "Bound")
-    {
+    let volumes = comparison.after.objects.list("persistentvolumes");
+    for volume in volumes.filter(|volume| volume["status"]["phase"] == "Bound") {
         let on_host = node_requirements(&volume).iter().find(|requirement| requirement["key"] == HOSTNAME);
         if let Some([host]) = on_host.map(|requirement| requirement.array_field("values"))
             && hosts.contains(host)

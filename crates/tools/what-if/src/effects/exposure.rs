@@ -37,19 +37,15 @@ pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
     let Comparison { before, after, .. } = comparison;
     for (key, stored) in before.objects.entries("services") {
         if after.objects.0.get(key) != Some(stored) {
-            describe_service(
-                comparison,
-                &Objects::decode(stored),
-                &after.objects.at(key).unwrap_or_default(),
-                outcome,
-            );
+            let new = after.objects.at(key).unwrap_or_default();
+            describe_service(comparison, &Objects::decode(stored), &new, outcome);
         }
     }
 
-    for service in
-        comparison.namespaces().into_iter().flat_map(|namespace| after.objects.list_in("services", namespace))
-    {
-        outcome.unknowns.extend(foreign_backend(comparison, &service));
+    for namespace in comparison.namespaces() {
+        for service in after.objects.list_in("services", namespace) {
+            outcome.unknowns.extend(foreign_backend(comparison, &service));
+        }
     }
 
     let old_callers = callers(&before.objects);
@@ -86,9 +82,8 @@ pub fn callers(objects: &Objects) -> Vec<Caller> {
     }
 
     let isolated = objects.entries(CRDS).chain(objects.entries("apiservices.apiregistration.k8s.io"));
-    for object in
-        isolated.filter(|(_, stored)| mentions(stored, BACKEND)).map(|(_, stored)| Objects::decode(stored))
-    {
+    for (_, stored) in isolated.filter(|(_, stored)| mentions(stored, BACKEND)) {
+        let object = Objects::decode(stored);
         if let Some(Ok(reference)) = meta::annotation(&object, BACKEND).map(serde_json::from_str::<Value>) {
             add(&object, &reference);
         }
@@ -141,11 +136,10 @@ fn describe_service(comparison: &Comparison<'_>, old: &Value, new: &Value, outco
         lost => lost,
     };
     let Some(lost) = lost else {
-        outcome.unknowns.extend(
-            changed_traffic_field(old, new)
-                .or_else(|| untried_target(comparison, old, new))
-                .map(|doubt| text!("{} {}.", subject, doubt)),
-        );
+        if let Some(doubt) = changed_traffic_field(old, new).or_else(|| untried_target(comparison, old, new))
+        {
+            outcome.unknowns.push(text!("{} {}.", subject, doubt));
+        }
         return;
     };
 
@@ -217,6 +211,7 @@ fn foreign_backend(comparison: &Comparison<'_>, service: &Value) -> Option<Text>
         !old.is_empty()
             && !old.iter().any(|(known, other)| known == workload || program_of(other) == program_of(pod))
     })?;
+
     Some(text!(
         "{} would send requests to {}, which runs another image than its pods of today.",
         Subject::of(service),
@@ -232,11 +227,11 @@ fn program_of(pod: &Value) -> Option<&str> {
 fn target_ports<'a>(service: &Value, pods: &'a Samples) -> Vec<(&'a Subject, u64)> {
     let mut targets = Vec::new();
     for (workload, pod) in pods.iter().filter(|(_, pod)| selects(service, pod)) {
-        let numbers = service
-            .array_at("/spec/ports")
-            .iter()
-            .filter_map(|port| port_number(&port["targetPort"], &containers(pod)));
-        targets.extend(numbers.map(|number| (workload, number)));
+        for port in service.array_at("/spec/ports") {
+            if let Some(number) = port_number(&port["targetPort"], &containers(pod)) {
+                targets.push((workload, number));
+            }
+        }
     }
     targets
 }
@@ -258,19 +253,14 @@ fn describe_ingresses(comparison: &Comparison<'_>, outcome: &mut Outcome) {
             }
 
             let url = format!("{}{}", route.host, route.path["path"].as_str().unwrap_or("/"));
-            if !is_routed(&new_ingresses, route.host, route.path, &backend) {
-                outcome.add(Finding::harm(
-                    Category::Outage,
-                    Subject::of(old),
-                    text!("no longer serve {}", url),
-                ));
+            let effect = if !is_routed(&new_ingresses, route.host, route.path, &backend) {
+                text!("no longer serve {}", url)
             } else if has_tls(old, route.host) && !new_ingresses.iter().any(|new| has_tls(new, route.host)) {
-                outcome.add(Finding::harm(
-                    Category::Outage,
-                    Subject::of(old),
-                    text!("lose the certificate of {}", route.host),
-                ));
-            }
+                text!("lose the certificate of {}", route.host)
+            } else {
+                continue;
+            };
+            outcome.add(Finding::harm(Category::Outage, Subject::of(old), effect));
         }
     }
 
@@ -322,9 +312,10 @@ fn describe_class(
     let old = old_ingresses.iter().find(|old| meta::uid(old) == meta::uid(ingress));
 
     if !exists && (existed || !is_used_today) {
-        let reason = class.map_or("it has no class, and there is no default one".into(), |name| {
-            text!("there is no IngressClass {}", name)
-        });
+        let reason = match class {
+            Some(name) => text!("there is no IngressClass {}", name),
+            None => "it has no class, and there is no default one".into(),
+        };
         let finding = Finding::harm(Category::Outage, subject, "have no controller").because(reason);
         outcome.add(Finding {
             is_certain: class.is_some() && comparison.cluster.has_read(CLASSES, ""),

@@ -66,14 +66,8 @@ fn lost_control_plane(comparison: &Comparison<'_>) -> Option<Finding> {
             || api_servers.iter().any(|server| addresses.iter().any(|own| own["address"] == server["ip"]))
     };
 
-    let servers = Vec::from_iter(
-        before
-            .objects
-            .list("nodes")
-            .filter(nodes::is_real)
-            .filter(is_server)
-            .map(|node| meta::name(&node).to_owned()),
-    );
+    let server_nodes = before.objects.list("nodes").filter(nodes::is_real).filter(is_server);
+    let servers = Vec::from_iter(server_nodes.map(|node| meta::name(&node).to_owned()));
     let down = Vec::from_iter(servers.iter().filter(|name| after.down_nodes.contains(*name)));
     let lost = down
         .iter()

@@ -26,13 +26,10 @@ impl Grants {
             .chain(objects.list("rolebindings.rbac.authorization.k8s.io"));
         for binding in bindings {
             let namespace = meta::namespace(&binding);
+            let role_name = binding.str_at("/roleRef/name");
             let role = match binding.str_at("/roleRef/kind") {
-                "Role" => {
-                    objects.get("roles.rbac.authorization.k8s.io", namespace, binding.str_at("/roleRef/name"))
-                }
-                _ => {
-                    objects.get("clusterroles.rbac.authorization.k8s.io", "", binding.str_at("/roleRef/name"))
-                }
+                "Role" => objects.get("roles.rbac.authorization.k8s.io", namespace, role_name),
+                _ => objects.get("clusterroles.rbac.authorization.k8s.io", "", role_name),
             };
             let Some(role) = role else { continue };
 
@@ -80,10 +77,9 @@ pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
     for (subject, old) in old_grants.0.iter().filter(|(subject, _)| subject.kind != "ServiceAccount") {
         outcome.unknowns.extend(describe_loss(&after.objects, subject, old, new_grants.0.get(subject)));
     }
-    if ["Role", "RoleBinding", "ClusterRole", "ClusterRoleBinding", "ServiceAccount"]
-        .iter()
-        .any(|kind| comparison.writes(kind))
-    {
+
+    let rbac_kinds = ["Role", "RoleBinding", "ClusterRole", "ClusterRoleBinding", "ServiceAccount"];
+    if rbac_kinds.iter().any(|kind| comparison.writes(kind)) {
         outcome
             .assumptions
             .push("Nothing outside the cluster uses a ServiceAccount that no pod uses.".into());
@@ -96,9 +92,10 @@ fn account_of(objects: &Objects, pod: &Value) -> Option<Subject> {
     let name = spec["serviceAccountName"].as_str().unwrap_or("default");
     let account = objects.get("serviceaccounts", meta::namespace(pod), name)?;
 
-    let is_automounted =
-        *spec.get("automountServiceAccountToken").unwrap_or(&account["automountServiceAccountToken"])
-            != false;
+    // The pod's setting overrides the ServiceAccount's, as in upstream's `shouldAutomount`.
+    let automount =
+        spec.get("automountServiceAccountToken").unwrap_or(&account["automountServiceAccountToken"]);
+    let is_automounted = *automount != false;
     let mut own_volumes = spec
         .array_field("volumes")
         .iter()

@@ -35,10 +35,8 @@ impl Shortfall {
             "" => running + pending,
             // A node that is down needs none of its pods.
             "DaemonSet" => {
-                running
-                    + pending
-                    + number("/status/desiredNumberScheduled")
-                        .saturating_sub(number("/status/currentNumberScheduled"))
+                let wanted = number("/status/desiredNumberScheduled");
+                running + pending + wanted.saturating_sub(number("/status/currentNumberScheduled"))
             }
             "Job" => desired_of_job(workload),
             _ => number("/spec/replicas"),
@@ -93,14 +91,7 @@ pub fn describe(comparison: &Comparison<'_>, workloads: &Workloads<'_>, outcome:
             continue;
         }
 
-        let stuck = pods
-            .after
-            .iter()
-            .filter(|pod| pod.is_active && !pod.is_ready)
-            .min_by_key(|pod| !pod.node.is_empty());
-        let stuck = stuck
-            .and_then(|pod| comparison.after.objects.get("pods", &subject.namespace, &pod.name))
-            .unwrap_or_default();
+        let stuck = find_stuck_pod(comparison.after, subject, pods).unwrap_or_default();
         let effect = match after.missing.saturating_sub(before.missing) {
             0 => "not finish its rollout".into(),
             missing => text!("lack {}", count(missing, "ready pod")),
@@ -114,9 +105,9 @@ pub fn describe(comparison: &Comparison<'_>, workloads: &Workloads<'_>, outcome:
                 _ => text!("have {} stay Pending", count(after.pending - before.pending, "pod")),
             };
         }
-        finding.reasons.extend(
-            condition(&stuck, "PodScheduled")["message"].as_str().map(|message| Quoted::new(message).into()),
-        );
+        if let Some(message) = condition(&stuck, "PodScheduled")["message"].as_str() {
+            finding.reasons.push(Quoted::new(message).into());
+        }
         finding.reasons.extend(other_reason(comparison, &object, pods));
 
         if let Some((_, refusal)) = refusals.iter().rfind(|(workload, _)| workload == subject) {
@@ -125,6 +116,7 @@ pub fn describe(comparison: &Comparison<'_>, workloads: &Workloads<'_>, outcome:
                 finding.category = Category::Blocked;
             }
         }
+
         let help = stuck_pods::secret_from_operator(comparison, &stuck)
             .or_else(|| stuck_pods::outside_help(comparison.after, &stuck, autoscaler.as_ref()));
         if let Some(unknown) = help {
@@ -135,6 +127,13 @@ pub fn describe(comparison: &Comparison<'_>, workloads: &Workloads<'_>, outcome:
         }
         outcome.add(finding);
     }
+}
+
+/// A pod that is not ready, and preferably one that is not scheduled.
+fn find_stuck_pod(state: &State, workload: &Subject, pods: &Pods<'_>) -> Option<Value> {
+    let unready = pods.after.iter().filter(|pod| pod.is_active && !pod.is_ready);
+    let pod = unready.min_by_key(|pod| !pod.node.is_empty())?;
+    state.objects.get("pods", &workload.namespace, &pod.name)
 }
 
 /// The workloads whose new pods admission has refused, with its messages.
@@ -148,7 +147,7 @@ fn refused_creations(comparison: &Comparison<'_>) -> Vec<(Subject, Text)> {
             involved.str_field("name"),
         );
 
-        // What comes before names a pod that never existed.
+        // The start of the message names a pod that never existed.
         let message = event.str_field("message");
         let message = message.split_once(" is forbidden: ").map_or(message, |(_, reason)| reason);
         refusals.push((workload_of(&comparison.after.objects, controller), Quoted::new(message).into()));
@@ -183,7 +182,8 @@ fn other_reason(comparison: &Comparison<'_>, workload: &Value, pods: &Pods<'_>) 
 
     let is_broken =
         pods.started.iter().any(|pod| comparison.cluster.start_times.is_broken(&pod.workload, &pod.revision));
-    is_broken.then(|| {
-        "none of its pods is ready today, so new ones with the same template are assumed to fail too".into()
-    })
+    if !is_broken {
+        return None;
+    }
+    Some("none of its pods is ready today, so new ones with the same template are assumed to fail too".into())
 }

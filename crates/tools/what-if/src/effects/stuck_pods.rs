@@ -91,7 +91,8 @@ pub fn outside_help(state: &State, pod: &Value, autoscaler: Option<&NodeAutoscal
     Some(text!("may get a new node from the autoscaler {}; try that with --add-node", autoscaler.name))
 }
 
-/// The same for a pod that waits for a Secret, if the change lets something create Secrets. Operators make their certificates so.
+/// Like [`outside_help`], for a pod that waits for a Secret while the change grants the permission to create Secrets.
+/// Operators create their certificates that way.
 pub fn secret_from_operator(comparison: &Comparison<'_>, pod: &Value) -> Option<Text> {
     let needed = [json!({"apiGroups": [""], "resources": ["secrets"], "verbs": ["create"]})];
     let may_create =

@@ -37,6 +37,7 @@ pub fn describe(comparison: &Comparison<'_>, workloads: &Workloads<'_>, outcome:
         };
         outcome.findings.push(with_pods(finding, &stopped));
     }
+
     outcome.assumptions.extend(assumed_times(comparison, workloads));
 }
 
@@ -47,12 +48,9 @@ fn describe_stopped(
     stopped: &[&PodFacts],
 ) -> Finding {
     if subject.kind == "Pod" {
+        let written = &comparison.log.written;
         let is_named = |kind, namespace, name| {
-            comparison
-                .log
-                .written
-                .iter()
-                .any(|object| Subject::of(object) == Subject::new(kind, namespace, name))
+            written.iter().any(|object| Subject::of(object) == Subject::new(kind, namespace, name))
         };
         let is_intended = is_named("Pod", &subject.namespace, &subject.name)
             || is_named("Namespace", "", &subject.namespace);

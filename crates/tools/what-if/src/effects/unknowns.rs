@@ -7,15 +7,14 @@ use why::{Text, text};
 use super::comparison::Comparison;
 use crate::change::{Change, abbreviate};
 use crate::finding::{Category, Finding, Outcome, Subject};
-use crate::objects::is_custom_resource;
+use crate::objects::{has_any, is_custom_resource};
 use crate::prepare::runaway;
 use crate::state::State;
 
 pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
     // A budget may wait only for a pod that the copy cannot start, and an operator may create a missing Secret.
     let has_doubtful_pods = !outcome.unknowns.is_empty();
-    let writes_custom_resource =
-        comparison.edits.iter().any(|edit| is_custom_resource(&edit.new) && edit.changes_contents());
+    let writes_custom_resource = comparison.changes_custom_resource();
     for finding in &mut outcome.findings {
         if finding.subject.kind == "PodDisruptionBudget" && finding.category == Category::Blocked {
             let operator = operator_of_budget(comparison.after, finding);
@@ -50,9 +49,8 @@ pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
             .assumptions
             .push("No deleted object owns a Secret; of Secrets, only the names are read.".into());
     }
-    if ["cronjobs.batch", "jobs.batch"]
-        .iter()
-        .any(|resource| comparison.after.objects.entries(resource).next().is_some())
+    if has_any(&comparison.after.objects, "cronjobs.batch")
+        || has_any(&comparison.after.objects, "jobs.batch")
     {
         outcome.assumptions.push("No CronJob starts and no running Job finishes meanwhile.".into());
     }
@@ -97,6 +95,7 @@ fn describe_pod_autoscalers(comparison: &Comparison<'_>, outcome: &mut Outcome) 
             idle.push(meta::name(&autoscaler).to_owned());
         }
     }
+
     if !idle.is_empty() {
         outcome.assumptions.push(text!("No HorizontalPodAutoscaler reacts to load: {}.", abbreviate(&idle)));
     }

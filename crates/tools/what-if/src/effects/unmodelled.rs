@@ -72,9 +72,9 @@ pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
     for edit in &comparison.edits {
         outcome.unknowns.extend(other_writer(edit));
         let unknown = if is_custom_resource(edit.object()) {
-            of_custom_resource(comparison, edit, outcome)
+            custom_resource_doubt(comparison, edit, outcome)
         } else {
-            of_built_in(comparison, edit, outcome)
+            built_in_doubt(comparison, edit, outcome)
         };
         outcome.unknowns.extend(unknown);
     }
@@ -91,11 +91,12 @@ fn other_writer(edit: &Edit) -> Option<Text> {
             edit.subject
         ));
     }
+
     let addon = meta::annotation(edit.object(), "skiff.dev/addon")?;
     Some(text!("The manifest {} on the servers may undo the change to {}.", addon, edit.subject))
 }
 
-fn of_custom_resource(comparison: &Comparison<'_>, edit: &Edit, outcome: &mut Outcome) -> Option<Text> {
+fn custom_resource_doubt(comparison: &Comparison<'_>, edit: &Edit, outcome: &mut Outcome) -> Option<Text> {
     if edit.resource.strip_suffix(".monitoring.coreos.com").is_some_and(|plural| MONITORS.contains(&plural)) {
         outcome
             .assumptions
@@ -106,27 +107,29 @@ fn of_custom_resource(comparison: &Comparison<'_>, edit: &Edit, outcome: &mut Ou
         return Some(text!("What the operator of {} does is not simulated.", edit.subject));
     }
 
-    for (key, value) in fields(&edit.old["metadata"]["labels"])
-        .filter(|(key, value)| edit.new["metadata"]["labels"][key] != **value)
-    {
-        if let Some(other) =
-            custom_resources_with(&comparison.after.objects, &format!("\"{key}\":{value}")).first()
-        {
+    for (key, value) in fields(&edit.old["metadata"]["labels"]) {
+        if edit.new["metadata"]["labels"][key] == *value {
+            continue;
+        }
+
+        let referrers = custom_resources_with(&comparison.after.objects, &format!("\"{key}\":{value}"));
+        if let Some(other) = referrers.first() {
             return Some(text!("{} may select {} by its label {}.", Subject::of(other), edit.subject, key));
         }
     }
+
     outcome.assumptions.push("Operators do not act on the changed labels of custom resources.".into());
     None
 }
 
-fn of_built_in(comparison: &Comparison<'_>, edit: &Edit, outcome: &mut Outcome) -> Option<Text> {
+fn built_in_doubt(comparison: &Comparison<'_>, edit: &Edit, outcome: &mut Outcome) -> Option<Text> {
     let kind = edit.subject.kind.as_str();
     if MODELLED.contains(&kind) || (edit.old.is_null() && HARMLESS_WHEN_NEW.contains(&kind)) {
         return None;
     }
 
     match kind {
-        "ConfigMap" | "Secret" => of_settings(comparison, edit),
+        "ConfigMap" | "Secret" => settings_doubt(comparison, edit),
         "Service" => changed_annotation(
             edit,
             &["balancer", "metallb", "external-dns", "cloud.google.com/", "ingress."],
@@ -138,9 +141,9 @@ fn of_built_in(comparison: &Comparison<'_>, edit: &Edit, outcome: &mut Outcome) 
         "ServiceAccount" => {
             changed_annotation(edit, &["eks.amazonaws.com/", "iam.gke.io/", "azure.workload.identity/"])
         }
-        "StorageClass" => of_storage_class(comparison, edit),
-        "CustomResourceDefinition" => of_crd(comparison, edit, outcome),
-        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => of_webhooks(comparison, edit),
+        "StorageClass" => storage_class_doubt(comparison, edit),
+        "CustomResourceDefinition" => crd_doubt(comparison, edit, outcome),
+        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => webhook_doubt(comparison, edit),
         // Each workload is tried under the new policies.
         _ if group_of(edit.object()) == "admissionregistration.k8s.io"
             && (kind.starts_with("Validating") || edit.old.is_null()) =>
@@ -156,12 +159,16 @@ fn of_built_in(comparison: &Comparison<'_>, edit: &Edit, outcome: &mut Outcome) 
 
 /// Load balancers, ingress controllers and cloud identities take their settings from annotations with these parts.
 fn changed_annotation(edit: &Edit, parts: &[&str]) -> Option<Text> {
+    if !edit.is_update() {
+        return None;
+    }
+
     let key =
         edit.changed_annotations().into_iter().find(|key| parts.iter().any(|part| key.contains(part)))?;
-    edit.is_update().then(|| text!("What the annotation {} of {} does is not simulated.", key, edit.subject))
+    Some(text!("What the annotation {} of {} does is not simulated.", key, edit.subject))
 }
 
-fn of_settings(comparison: &Comparison<'_>, edit: &Edit) -> Option<Text> {
+fn settings_doubt(comparison: &Comparison<'_>, edit: &Edit) -> Option<Text> {
     let Subject { namespace, name, .. } = &edit.subject;
     if namespace == "kube-system" && edit.changes_contents() {
         return Some(text!("{} may configure the cluster itself, which is not simulated.", edit.subject));
@@ -178,7 +185,7 @@ fn of_settings(comparison: &Comparison<'_>, edit: &Edit) -> Option<Text> {
     Some(text!("{} names {}, and may need it.", Subject::of(referrer), edit.subject))
 }
 
-fn of_storage_class(comparison: &Comparison<'_>, edit: &Edit) -> Option<Text> {
+fn storage_class_doubt(comparison: &Comparison<'_>, edit: &Edit) -> Option<Text> {
     let objects = &comparison.after.objects;
     let is_default = |class: &Value| {
         meta::annotation(class, "storageclass.kubernetes.io/is-default-class") == Some("true")
@@ -198,7 +205,7 @@ fn of_storage_class(comparison: &Comparison<'_>, edit: &Edit) -> Option<Text> {
     Some(text!("{} uses {}, and could not be expanded or created again.", Subject::of(&pvc), edit.subject))
 }
 
-fn of_crd(comparison: &Comparison<'_>, edit: &Edit, outcome: &mut Outcome) -> Option<Text> {
+fn crd_doubt(comparison: &Comparison<'_>, edit: &Edit, outcome: &mut Outcome) -> Option<Text> {
     let named = comparison
         .edits
         .iter()
@@ -208,6 +215,7 @@ fn of_crd(comparison: &Comparison<'_>, edit: &Edit, outcome: &mut Outcome) -> Op
     if objects == 0 {
         return None;
     }
+
     if edit.new.is_null() {
         let effect = text!("be deleted with its {}", count(objects, "object"));
         outcome.findings.retain(|finding| finding.subject != edit.subject);
@@ -261,25 +269,12 @@ fn stricter_field(old: &Value, new: &Value) -> Option<String> {
     })
 }
 
-fn of_webhooks(comparison: &Comparison<'_>, edit: &Edit) -> Option<Text> {
+fn webhook_doubt(comparison: &Comparison<'_>, edit: &Edit) -> Option<Text> {
     // A chart that generates a new CA also writes the certificate.
     let has_new_certificate = comparison.writes("Secret");
-    let is_as_before = |webhook: &Value| {
-        let Some(old) = edit.old.array_field("webhooks").iter().find(|old| old["name"] == webhook["name"])
-        else {
-            return false;
-        };
-        let [old_client, client] = [old, webhook].map(|webhook| &webhook["clientConfig"]);
-        ["rules", "namespaceSelector", "objectSelector", "matchConditions"].iter().all(|field| old[field] == webhook[field])
-            && ["url", "service"].iter().all(|field| old_client[field] == client[field])
-            && (old_client["caBundle"] == client["caBundle"] || has_new_certificate)
-            // A webhook that fails open may be failing today.
-            && (old["failurePolicy"] == webhook["failurePolicy"] || webhook["failurePolicy"] == "Ignore")
-    };
-
     let webhook = edit.new.array_field("webhooks").iter().find(|webhook| {
         !comparison.cluster.options.trusts(&edit.subject.name, webhook.str_field("name"))
-            && !is_as_before(webhook)
+            && !is_webhook_unchanged(&edit.old, webhook, has_new_certificate)
             && covers_existing_objects(comparison, webhook)
     })?;
     Some(text!(
@@ -289,16 +284,39 @@ fn of_webhooks(comparison: &Comparison<'_>, edit: &Edit) -> Option<Text> {
     ))
 }
 
+fn is_webhook_unchanged(old_configuration: &Value, webhook: &Value, has_new_certificate: bool) -> bool {
+    let Some(old) =
+        old_configuration.array_field("webhooks").iter().find(|old| old["name"] == webhook["name"])
+    else {
+        return false;
+    };
+    let old_client = &old["clientConfig"];
+    let client = &webhook["clientConfig"];
+
+    let matches_same_requests = ["rules", "namespaceSelector", "objectSelector", "matchConditions"]
+        .iter()
+        .all(|field| old[field] == webhook[field]);
+    let has_same_backend = ["url", "service"].iter().all(|field| old_client[field] == client[field]);
+    let is_still_trusted = old_client["caBundle"] == client["caBundle"] || has_new_certificate;
+    // A webhook that fails open may be failing today.
+    let is_no_stricter =
+        old["failurePolicy"] == webhook["failurePolicy"] || webhook["failurePolicy"] == "Ignore";
+    matches_same_requests && has_same_backend && is_still_trusted && is_no_stricter
+}
+
 fn covers_existing_objects(comparison: &Comparison<'_>, webhook: &Value) -> bool {
-    webhook.array_field("rules").iter().any(|rule| {
-        rule.array_field("apiGroups").iter().any(|group| {
-            rule.array_field("resources").iter().any(|resource| {
-                let plural = resource.str_or_empty().split('/').next().unwrap_or_default();
+    for rule in webhook.array_field("rules") {
+        for group in rule.array_field("apiGroups") {
+            for entry in rule.array_field("resources") {
+                let plural = entry.str_or_empty().split('/').next().unwrap_or_default();
                 let resource = resource_name(group.str_or_empty(), plural);
-                resource.contains('*') || has_any(&comparison.after.objects, &resource)
-            })
-        })
-    })
+                if resource.contains('*') || has_any(&comparison.after.objects, &resource) {
+                    return true;
+                }
+            }
+        }
+    }
+    false
 }
 
 /// The Secrets with Helm's label that the release's pods need and its chart does not have. They may be another release's.

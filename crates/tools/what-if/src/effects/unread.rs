@@ -57,10 +57,8 @@ pub fn describe(comparison: &Comparison<'_>, workloads: &Workloads<'_>, outcome:
         .iter()
         .any(|edit| edit.new.is_null() && (edit.resource == "namespaces" || edit.resource == CRDS));
     let is_decisive = |resource: &str| {
-        let is_needed = needed
-            .0
-            .iter()
-            .any(|(own, namespace)| *own == resource && !cluster.has_read(resource, namespace));
+        let is_needed =
+            needed.namespaces_of(resource).any(|namespace| !cluster.has_read(resource, namespace));
         resource != "secrets"
             && (is_needed || deletes_container || (depends_on_cluster && concerns_pods(comparison, resource)))
     };
@@ -78,6 +76,7 @@ pub fn describe(comparison: &Comparison<'_>, workloads: &Workloads<'_>, outcome:
             name_resources(&others)
         ));
     }
+
     let Some(first) = decisive.iter().min_by_key(|unread| unread.resource != "nodes") else { return };
     outcome.unknowns.push(text!(
         "Not all of these could be read: {}. One error was: {}",
@@ -96,6 +95,10 @@ struct Needed<'a>(Vec<(&'a str, &'a str)>);
 impl<'a> Needed<'a> {
     fn add(&mut self, resources: &[&'a str], namespace: &'a str) {
         self.0.extend(resources.iter().map(|resource| (*resource, namespace)));
+    }
+
+    fn namespaces_of(&self, resource: &str) -> impl Iterator<Item = &'a str> {
+        self.0.iter().filter(move |(needed, _)| *needed == resource).map(|(_, namespace)| *namespace)
     }
 
     fn add_for_edit(&mut self, edit: &'a Edit) {
@@ -158,20 +161,21 @@ fn takes_the_place_of_old_pods(comparison: &Comparison<'_>, workload: &Subject, 
     let has_same_constraints = ["nodeSelector", "affinity", "tolerations", "topologySpreadConstraints"]
         .iter()
         .all(|field| old["spec"][field] == new["spec"][field]);
-    let excludes_old_pod =
-        new["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
-            .is_array()
-            || containers(new)
-                .iter()
-                .flat_map(|container| container.array_field("ports"))
-                .any(|port| port["hostPort"].is_u64())
-            || !pvc_names(new).is_empty();
     let has_surge = comparison.after.workload(workload)["spec"]["strategy"]["type"] == "RollingUpdate";
 
     pods.started.len() <= pods.stopped.len()
         && larger == requests(old)
         && has_same_constraints
-        && !(has_surge && excludes_old_pod)
+        && !(has_surge && may_exclude_old_pod(new))
+}
+
+/// Whether a pod may be unable to run beside its predecessor.
+fn may_exclude_old_pod(pod: &Value) -> bool {
+    let anti_affinity = &pod["spec"]["affinity"]["podAntiAffinity"];
+    let mut ports = containers(pod).into_iter().flat_map(|container| container.array_field("ports"));
+    anti_affinity["requiredDuringSchedulingIgnoredDuringExecution"].is_array()
+        || ports.any(|port| port["hostPort"].is_u64())
+        || !pvc_names(pod).is_empty()
 }
 
 fn may_be_due_to_unread(comparison: &Comparison<'_>, finding: &Finding) -> bool {

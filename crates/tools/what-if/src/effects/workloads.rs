@@ -47,8 +47,9 @@ pub fn describe(comparison: &Comparison<'_>, workloads: &Workloads<'_>, outcome:
             doubts.extend([
                 versions.lower_memory_limit(old, container),
                 versions.impatient_probe(old, container),
+                versions.untried_pull(old, container),
+                versions.moved_data(old, container),
             ]);
-            doubts.extend([versions.untried_pull(old, container), versions.moved_data(old, container)]);
             // A new image may well have been built for its new settings.
             if old["image"] == container["image"] {
                 doubts.extend([
@@ -130,10 +131,12 @@ impl Versions<'_> {
                 .find(|name| state.objects.contains("secrets", &self.workload.namespace, name))
                 .map(str::to_owned)
         };
+
         let name = existing(self.comparison.before, self.old)?;
-        existing(self.comparison.after, self.new)
-            .is_none()
-            .then(|| text!("may not pull its images without the Secret {}", name))
+        if existing(self.comparison.after, self.new).is_some() {
+            return None;
+        }
+        Some(text!("may not pull its images without the Secret {}", name))
     }
 
     fn dropped_pvc(&self) -> Option<Text> {
@@ -144,29 +147,21 @@ impl Versions<'_> {
     }
 
     fn moved_data(&self, old: &Value, new: &Value) -> Option<Text> {
-        let is_on_pvc = |pod: &Value, mount: &Value| {
-            pod.array_at("/spec/volumes")
-                .iter()
-                .any(|volume| volume["name"] == mount["name"] && volume["persistentVolumeClaim"].is_object())
+        let kept = pvc_mounts(self.new, new);
+        let is_kept = |mount: &Value| {
+            kept.iter().any(|own| {
+                ["mountPath", "subPath", "readOnly"].iter().all(|field| own[field] == mount[field])
+            })
         };
-        let mount = old.array_field("volumeMounts").iter().filter(|mount| is_on_pvc(self.old, mount)).find(
-            |mount| {
-                let mut kept = new.array_field("volumeMounts").iter().filter(|own| is_on_pvc(self.new, own));
-                !kept.any(|own| {
-                    ["mountPath", "subPath", "readOnly"].iter().all(|field| own[field] == mount[field])
-                })
-            },
-        )?;
+        let mount = pvc_mounts(self.old, old).into_iter().find(|mount| !is_kept(mount))?;
         Some(text!("no longer has its data at {} as today", mount.str_field("mountPath")))
     }
 
     fn lost_cluster_dns(&self) -> Option<Text> {
-        let has_it = |pod: &Value| match pod.str_at("/spec/dnsPolicy") {
-            "ClusterFirst" => pod["spec"]["hostNetwork"] != true,
-            policy => policy == "ClusterFirstWithHostNet",
-        };
-        (has_it(self.old) && !has_it(self.new))
-            .then(|| "no longer uses the cluster's DNS, and may need it".into())
+        if !uses_cluster_dns(self.old) || uses_cluster_dns(self.new) {
+            return None;
+        }
+        Some("no longer uses the cluster's DNS, and may need it".into())
     }
 
     fn untried_pull(&self, old: &Value, new: &Value) -> Option<Text> {
@@ -182,30 +177,35 @@ impl Versions<'_> {
             .flat_map(containers)
             .map(|container| container.str_field("image"));
         if new["imagePullPolicy"] == "Never" {
-            return (!running.any(|other| other == image))
-                .then(|| text!("needs the image {} on its nodes, and may not pull it", image));
+            if running.any(|other| other == image) {
+                return None;
+            }
+            return Some(text!("needs the image {} on its nodes, and may not pull it", image));
         }
-        let is_tried = running.any(|other| registry_of(other) == registry_of(image));
-        (!is_tried).then(|| text!("moves to the registry {}, which no pod uses today", registry_of(image)))
+
+        if running.any(|other| registry_of(other) == registry_of(image)) {
+            return None;
+        }
+        Some(text!("moves to the registry {}, which no pod uses today", registry_of(image)))
     }
 
     /// Where the use is known, a limit below it has kept the pod from starting.
     fn lower_memory_limit(&self, old: &Value, new: &Value) -> Option<Text> {
         let limit = memory(new, "limits")?;
         let probable_use = memory(old, "requests").max(memory(old, "limits").map(|limit| limit / 2))?;
-        let is_doubtful =
-            limit < probable_use && memory_usage(self.comparison.cluster, self.workload, new).is_none();
-        is_doubtful.then(|| {
-            text!("gets a memory limit of {} MiB, and there are no metrics of what it uses", limit >> 20)
-        })
+        if limit >= probable_use || memory_usage(self.comparison.cluster, self.workload, new).is_some() {
+            return None;
+        }
+        Some(text!("gets a memory limit of {} MiB, and there are no metrics of what it uses", limit >> 20))
     }
 
     fn impatient_probe(&self, old: &Value, new: &Value) -> Option<Text> {
         let allowed = seconds_to_start(new)?;
         let needed = self.comparison.cluster.start_times.known(self.workload)?.as_secs();
-        let is_doubtful = allowed < needed && seconds_to_start(old).is_none_or(|before| allowed < before);
-        is_doubtful
-            .then(|| text!("took {}s to start, and its probes would restart it after {}s", needed, allowed))
+        if allowed >= needed || seconds_to_start(old).is_some_and(|before| allowed >= before) {
+            return None;
+        }
+        Some(text!("took {}s to start, and its probes would restart it after {}s", needed, allowed))
     }
 
     fn untried_probe(&self, old: &Value, new: &Value) -> Option<Text> {
@@ -217,11 +217,7 @@ impl Versions<'_> {
         let probe = PROBES.into_iter().filter(|probe| new[probe].is_object()).find(|probe| {
             let is_port_open = has_sockets || PROBES.iter().any(|tried| port(old, tried) == port(new, probe));
             let is_request_tried = new[probe]["tcpSocket"].is_object()
-                || PROBES.iter().any(|tried| {
-                    ["/exec", "/grpc/service", "/httpGet/path", "/httpGet/scheme", "/httpGet/host"]
-                        .iter()
-                        .all(|part| old[tried].pointer(part) == new[probe].pointer(part))
-                });
+                || PROBES.iter().any(|tried| is_same_probe_request(&old[tried], &new[probe]));
             !is_port_open || !is_request_tried
         })?;
         Some(text!("gets a {} that its image has not passed yet", probe))
@@ -230,32 +226,49 @@ impl Versions<'_> {
     fn new_restriction(&self, old: &Value, new: &Value) -> Option<Text> {
         let before = |field| security_setting(self.old, old, field);
         let after = |field| security_setting(self.new, new, field);
-        let kept_capabilities = after("capabilities").array_field("add");
+        let changes_user = running_user(self.old, old).is_none_or(|user| *after("runAsUser") != user);
 
         let restrictions = [
             ("runAsNonRoot", *after("runAsNonRoot") == true && after("runAsUser").is_null()),
-            (
-                "runAsUser",
-                *after("runAsUser") != 0
-                    && running_user(self.old, old).is_none_or(|user| *after("runAsUser") != user),
-            ),
+            ("runAsUser", *after("runAsUser") != 0 && changes_user),
             ("readOnlyRootFilesystem", *after("readOnlyRootFilesystem") == true),
             ("privileged", *before("privileged") == true),
-            (
-                "capabilities",
-                before("capabilities")
-                    .array_field("add")
-                    .iter()
-                    .any(|name| !kept_capabilities.contains(name))
-                    || after("capabilities").array_field("drop").len()
-                        > before("capabilities").array_field("drop").len(),
-            ),
+            ("capabilities", loses_capabilities(before("capabilities"), after("capabilities"))),
         ];
         let (field, _) = restrictions
             .into_iter()
             .find(|(field, restricts)| *restricts && before(field) != after(field))?;
         Some(text!("has not run its image with this setting of {}", field))
     }
+}
+
+fn pvc_mounts<'a>(pod: &Value, container: &'a Value) -> Vec<&'a Value> {
+    let volumes = pod.array_at("/spec/volumes");
+    let is_on_pvc = |mount: &&Value| {
+        volumes
+            .iter()
+            .any(|volume| volume["name"] == mount["name"] && volume["persistentVolumeClaim"].is_object())
+    };
+    container.array_field("volumeMounts").iter().filter(is_on_pvc).collect()
+}
+
+/// On the host's network, `ClusterFirst` falls back to the node's resolver; see upstream's `getPodDNSType`.
+fn uses_cluster_dns(pod: &Value) -> bool {
+    match pod.str_at("/spec/dnsPolicy") {
+        "ClusterFirst" => pod["spec"]["hostNetwork"] != true,
+        policy => policy == "ClusterFirstWithHostNet",
+    }
+}
+
+/// Ignores the ports.
+fn is_same_probe_request(old: &Value, new: &Value) -> bool {
+    let parts = ["/exec", "/grpc/service", "/httpGet/path", "/httpGet/scheme", "/httpGet/host"];
+    parts.iter().all(|part| old.pointer(part) == new.pointer(part))
+}
+
+fn loses_capabilities(old: &Value, new: &Value) -> bool {
+    let adds_fewer = old.array_field("add").iter().any(|name| !new.array_field("add").contains(name));
+    adds_fewer || new.array_field("drop").len() > old.array_field("drop").len()
 }
 
 /// When the kubelet restarts a container that has not begun to respond; `None` for never.
@@ -329,17 +342,20 @@ fn autoscaler_fault(state: &State, pods: &Samples, autoscaler: &Value) -> Option
     }
 
     let containers = pods.get(&target)?.array_at("/spec/containers");
-    let utilizations = autoscaler
-        .array_at("/spec/metrics")
-        .iter()
-        .filter(|metric| metric["resource"]["target"]["type"] == "Utilization");
-    utilizations.map(|metric| metric.str_at("/resource/name")).find_map(|resource| {
-        let container =
-            containers.iter().find(|container| container["resources"]["requests"][resource].is_null())?;
-        Some(text!(
-            "container {} has no {} request, so it has no utilization",
-            container.str_field("name"),
-            resource
-        ))
-    })
+    for metric in autoscaler.array_at("/spec/metrics") {
+        if metric["resource"]["target"]["type"] != "Utilization" {
+            continue;
+        }
+
+        let resource = metric.str_at("/resource/name");
+        let lacks_request = |container: &&Value| container["resources"]["requests"][resource].is_null();
+        if let Some(container) = containers.iter().find(lacks_request) {
+            return Some(text!(
+                "container {} has no {} request, so it has no utilization",
+                container.str_field("name"),
+                resource
+            ));
+        }
+    }
+    None
 }

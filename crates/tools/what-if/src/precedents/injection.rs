@@ -41,11 +41,13 @@ impl Injection {
                 .retain(|item| !is_added_by_kubernetes(item) && !own.iter().any(|own| own[key] == item[key]));
             added["spec"][list] = items.into();
         }
+
         for (key, value) in fields(&pod["spec"]["nodeSelector"]) {
             if template["spec"]["nodeSelector"][key].is_null() {
                 added["spec"]["nodeSelector"][key] = value.clone();
             }
         }
+
         // Injectors use labels with a domain. Plain ones, such as a database's `role`, are set later and differ by pod.
         for (key, value) in fields(&why::stable_labels(&pod["metadata"]["labels"])) {
             if key.contains('/')
@@ -119,7 +121,7 @@ fn is_added_by_kubernetes(item: &Value) -> bool {
         || item["persistentVolumeClaim"].is_object()
 }
 
-/// A sidecar may mount volumes that only the pod has from which it was taken.
+/// A sidecar may mount volumes that exist only in the pod that it was taken from.
 fn without_other_mounts(mut container: Value, volumes: &[Value]) -> Value {
     if let Some(Value::Array(mounts)) = container.get_mut("volumeMounts") {
         mounts.retain(|mount| volumes.iter().any(|volume| volume["name"] == mount["name"]));

@@ -44,9 +44,9 @@ impl Precedents {
             Precedents { objects: objects.clone(), pods: state.samples(), ..Precedents::default() };
 
         for (workload, pod) in &precedents.pods {
-            precedents
-                .injections
-                .extend(Injection::of(pod, objects).map(|injection| (workload.clone(), injection)));
+            if let Some(injection) = Injection::of(pod, objects) {
+                precedents.injections.insert(workload.clone(), injection);
+            }
             if condition(pod, "Ready")["status"] == "True" {
                 precedents.gate_domains.extend(readiness_gates(pod).map(|gate| domain_of(gate).to_owned()));
             }

@@ -21,7 +21,7 @@ pub struct WebhookPrecedent {
     pub configuration: String,
     pub name: String,
     pub is_mutating: bool,
-    /// That of its Service; empty if it has a URL.
+    /// The namespace of its Service; empty if it has a URL.
     pub namespace: String,
     /// The sidecars that it adds to every pod that opts in by a label.
     pub sidecars: Option<Injection>,
@@ -72,7 +72,7 @@ pub fn learn(
     precedents
 }
 
-/// Those of the namespace and of the object.
+/// Its `namespaceSelector` and its `objectSelector`.
 fn selectors(webhook: &Value) -> [LabelSelector; 2] {
     ["namespaceSelector", "objectSelector"].map(|field| match webhook.get(field) {
         None => LabelSelector::everything(),

@@ -31,7 +31,7 @@ pub fn isolate(object: &mut Value) {
     match (meta::api_version(object), meta::kind(object)) {
         ("apiregistration.k8s.io/v1", "APIService") => {
             remember_backend(object, "/spec/service");
-            remove(object, "spec", &["service", "caBundle", "insecureSkipTLSVerify"])
+            remove_fields(object, "spec", &["service", "caBundle", "insecureSkipTLSVerify"])
         }
         ("apiextensions.k8s.io/v1", "CustomResourceDefinition") => {
             remember_backend(object, "/spec/conversion/webhook/clientConfig/service");
@@ -40,12 +40,12 @@ pub fn isolate(object: &mut Value) {
             }
         }
         // No pod finishes here, so every Job would reach its deadline.
-        ("batch/v1", "Job") => remove(object, "spec", &["activeDeadlineSeconds"]),
-        // They are half of these objects' size, and matter only to what users apply.
+        ("batch/v1", "Job") => remove_fields(object, "spec", &["activeDeadlineSeconds"]),
+        // Managed fields are half of these objects' size, and matter only to what users apply.
         ("v1", "Pod") | ("apps/v1", "ReplicaSet") | ("discovery.k8s.io/v1", "EndpointSlice")
             if meta::controller(object).is_some() =>
         {
-            remove(object, "metadata", &["managedFields"]);
+            remove_fields(object, "metadata", &["managedFields"]);
         }
         // With it, the built-in local-path provisioner stands in for the one of k3s or kind.
         ("v1", "Node") => meta::set_annotation(object, pod_rules::local_path::DIRECTORY, "/storage"),
@@ -65,7 +65,7 @@ fn remember_backend(object: &mut Value, pointer: &str) {
     }
 }
 
-fn remove(object: &mut Value, section: &str, fields: &[&str]) {
+fn remove_fields(object: &mut Value, section: &str, fields: &[&str]) {
     if let Some(Value::Object(section)) = object.get_mut(section) {
         section.retain(|field, _| !fields.contains(&field.as_str()));
     }

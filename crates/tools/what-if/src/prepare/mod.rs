@@ -60,7 +60,7 @@ pub struct PreparedCluster {
     read_in_own_namespaces: Vec<String>,
     pub(crate) options: Options,
     pub(crate) server_config: apiserver::Config,
-    /// Those that hold for every change.
+    /// The assumptions that hold for every change.
     pub(crate) assumptions: Vec<Text>,
 }
 
@@ -82,6 +82,7 @@ impl PreparedCluster {
             assumptions.push(nodes::add_copies(&mut objects, added)?);
         }
         assumptions.extend(runaway::hold_back(&mut objects)?);
+
         check_webhook_names(&objects, &options.trusted_webhooks)?;
         if !options.trusted_webhooks.is_empty() {
             assumptions.push(text!(
@@ -158,9 +159,9 @@ fn isolate_all(copy: &ClusterCopy, options: &Options) -> Result<Objects> {
     {
         let mut object = objects.at(key).unwrap_or_default();
         let owners = object["metadata"]["ownerReferences"].as_array_mut().into_iter().flatten();
-        owners
-            .filter(|owner| !uids.contains(owner.str_field("uid")))
-            .for_each(|owner| owner["apiVersion"] = UNKNOWN_OWNER.into());
+        for owner in owners.filter(|owner| !uids.contains(owner.str_field("uid"))) {
+            owner["apiVersion"] = UNKNOWN_OWNER.into();
+        }
         objects.insert_at(key.clone(), &object)?;
     }
 

@@ -20,7 +20,7 @@ use crate::state::WORKLOADS;
 pub const QUOTA: &str = "limit.what-if.skiff.dev";
 /// A namespace whose workloads want more new pods than this is held back.
 const MAX_WANTED_PODS: u64 = 1000;
-/// It then gets so many, so that its pods can be replaced.
+/// The further pods that such a namespace gets, so that its pods can be replaced.
 const SPARE_PODS: u64 = 100;
 /// A pod counts once for each so many bytes of its workload.
 const POD_BYTES: u64 = 16 << 10;
@@ -49,6 +49,7 @@ pub fn hold_back(objects: &mut Objects) -> Result<Option<Text>> {
         let existing = pods.get(namespace).copied().unwrap_or(0);
         objects.insert("resourcequotas", &quota(namespace, existing, SPARE_PODS / demand.heaviest))?;
     }
+
     Ok(Some(text!(
         "Namespaces that want over {} further pods get at most {} of them: {}.",
         MAX_WANTED_PODS,
@@ -76,7 +77,8 @@ fn demands(objects: &Objects) -> BTreeMap<String, Demand> {
         let weight = (stored.len() as u64).div_ceil(POD_BYTES);
         let missing = missing_pods(&workload, minimums.get(&key).copied().unwrap_or(0), nodes);
 
-        let demand = demands.entry(key.0).or_default();
+        let (namespace, _) = key;
+        let demand = demands.entry(namespace).or_default();
         demand.wanted = demand.wanted.saturating_add(missing.saturating_mul(weight));
         demand.heaviest = demand.heaviest.max(weight);
     }
@@ -85,7 +87,8 @@ fn demands(objects: &Objects) -> BTreeMap<String, Demand> {
 
 /// `minimum` is that of its autoscaler.
 fn missing_pods(workload: &Value, minimum: u64, nodes: u64) -> u64 {
-    let (spec, status) = (&workload["spec"], &workload["status"]);
+    let spec = &workload["spec"];
+    let status = &workload["status"];
     let (wanted, existing) = match meta::kind(workload) {
         "Job" if status["completionTime"].is_string() || spec["suspend"] == true => return 0,
         "Job" => (

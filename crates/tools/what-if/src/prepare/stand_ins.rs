@@ -96,12 +96,8 @@ fn volume(pvc: &Value) -> Option<Value> {
         // As for nearly all provisioned volumes. A forecast that depends on it says that it is not known.
         "persistentVolumeReclaimPolicy": "Delete",
     });
-    Some(object(
-        "v1",
-        "PersistentVolume",
-        claim["volumeName"].as_str()?,
-        json!({"spec": spec, "status": {"phase": "Bound"}}),
-    ))
+    let contents = json!({"spec": spec, "status": {"phase": "Bound"}});
+    Some(object("v1", "PersistentVolume", claim["volumeName"].as_str()?, contents))
 }
 
 fn priority_class(pod: &Value) -> Option<Value> {
@@ -111,12 +107,8 @@ fn priority_class(pod: &Value) -> Option<Value> {
 }
 
 fn runtime_class(pod: &Value) -> Option<Value> {
-    Some(object(
-        "node.k8s.io/v1",
-        "RuntimeClass",
-        pod["spec"]["runtimeClassName"].as_str()?,
-        json!({"handler": "unknown"}),
-    ))
+    let name = pod["spec"]["runtimeClassName"].as_str()?;
+    Some(object("node.k8s.io/v1", "RuntimeClass", name, json!({"handler": "unknown"})))
 }
 
 /// With it, new pods get today's sidecars, and those unlike today's leave the outcome open. Its URL is never called.

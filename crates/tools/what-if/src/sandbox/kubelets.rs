@@ -31,7 +31,7 @@ pub struct Kubelets {
 }
 
 impl Kubelets {
-    /// Starts those of the nodes that work.
+    /// Starts a hollow node for each working node.
     pub fn start(cluster: &Arc<PreparedCluster>, context: Context) -> Kubelets {
         let mut kubelets = Kubelets {
             cluster: cluster.clone(),

@@ -22,7 +22,7 @@ use super::kubelets::Kubelets;
 use super::outages::{Outages, SLICES};
 use super::provisioner;
 use super::webhooks::Webhooks;
-use crate::objects::mentions;
+use crate::objects::{has_any, mentions};
 use crate::pods::{PodFacts, condition};
 use crate::precedents::readiness_gates;
 use crate::prepare::PreparedCluster;
@@ -115,6 +115,7 @@ impl Observer {
         let horizon = Instant::now() + HORIZON;
         let max_pods = self.state.pods.len() + MAX_NEW_PODS;
         let mut timers_end = Instant::now();
+
         while self.last_change < horizon {
             let deadline = timers_end.max(self.last_change + QUIET_PERIOD);
             if let Ok(event) = timeout_at(deadline, self.changes.next()).await {
@@ -159,7 +160,7 @@ impl Observer {
 
         let has_stuck_pod =
             self.state.pods.values().any(|pod| !pod.is_active && self.state.down_nodes.contains(&pod.node));
-        if has_stuck_pod && objects.entries("resourcequotas").next().is_some() {
+        if has_stuck_pod && has_any(objects, "resourcequotas") {
             longest = longest.max(QUOTA_RELEASE);
         }
 
@@ -179,9 +180,10 @@ impl Observer {
             self.last_change = Instant::now();
             self.writes += 1;
         }
+
         let old_bytes = self.state.objects.0.get(&key).map_or(0, |old| old.len());
-        self.added_bytes =
-            (self.added_bytes + value.as_ref().map_or(0, |new| new.len())).saturating_sub(old_bytes);
+        let new_bytes = value.as_ref().map_or(0, |new| new.len());
+        self.added_bytes = (self.added_bytes + new_bytes).saturating_sub(old_bytes);
 
         let Some(value) = value else {
             self.observe_deletion(&key);

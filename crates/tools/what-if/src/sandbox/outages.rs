@@ -57,7 +57,9 @@ impl Outages {
 
         let service = self.0.entry(service_of(slice)).or_default();
         service.ready_slices.insert(meta::name(slice).to_owned());
-        service.downtime += service.down_since.take().map(|since| since.elapsed()).unwrap_or_default();
+        if let Some(since) = service.down_since.take() {
+            service.downtime += since.elapsed();
+        }
     }
 
     pub fn remove(&mut self, slice: &Value) {

@@ -61,6 +61,7 @@ fn node_affinity(pvc: &Value, model: &Value, objects: &Objects) -> Option<Value>
     for key in node_requirements(model).iter().map(|requirement| requirement.str_field("key")) {
         requirements.push(json!({"key": key, "operator": "In", "values": [meta::label(&node, key)?]}));
     }
+
     if requirements.is_empty() {
         None
     } else {

@@ -47,7 +47,7 @@ impl Webhooks {
         Webhooks { cluster, outages: Mutex::default(), calls: Mutex::default() }
     }
 
-    /// Those since the last time.
+    /// Returns the calls since the last time, and forgets them.
     pub fn take_calls(&self) -> WebhookCalls {
         std::mem::take(&mut self.calls.lock())
     }
@@ -63,7 +63,7 @@ impl Webhooks {
 
     fn is_down(&self, namespace: &str, name: &str) -> bool {
         let service = self.cluster.state.objects.get("services", namespace, name).unwrap_or_default();
-        // Neither of the first two has endpoints in the copy.
+        // Neither an ExternalName nor the `kubernetes` Service has endpoints in the copy.
         service["spec"]["type"] != "ExternalName"
             && (namespace, name) != ("default", "kubernetes")
             && self.cluster.has_read(SLICES, namespace)
@@ -178,14 +178,12 @@ impl WebhookStandIn for Webhooks {
         if creates_pod || user == USER {
             self.record(call, precedent);
         }
+
         match call.object {
             Some(pod) if creates_pod && call.is_mutating => {
                 self.calls.lock().mutating.insert(call.webhook.to_owned());
-                Ok(self.mutate(
-                    &workload_of_new_pod(pod, field(call, "namespace").str_or_empty()),
-                    pod,
-                    precedent,
-                ))
+                let workload = workload_of_new_pod(pod, field(call, "namespace").str_or_empty());
+                Ok(self.mutate(&workload, pod, precedent))
             }
             _ => Ok(Vec::new()),
         }

@@ -55,19 +55,14 @@ impl Address {
             Some((host, port)) if !authority.ends_with(']') => {
                 (host, Some(port.parse().ok().filter(|port| *port > 0)?))
             }
-            _ => (
-                authority,
-                DEFAULT_PORTS
-                    .iter()
-                    .find(|(known, _)| scheme.rsplit(':').next() == Some(known))
-                    .map(|(_, port)| *port),
-            ),
+            _ => (authority, default_port(scheme)),
         };
 
         let host = host.trim_end_matches('.').to_lowercase();
         if let Some(ip) = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
             return Some(Address { host: ip.parse::<std::net::Ipv6Addr>().ok()?.to_string(), port });
         }
+
         // Underscores are a common mistake of those who come from Compose.
         let is_name = host.starts_with(|letter: char| letter.is_ascii_alphabetic())
             && names::is_dns1123_subdomain(&host.replace('_', "-")).is_empty();
@@ -100,6 +95,26 @@ impl Piece for Address {
     }
 }
 
+/// Only the last part of a scheme counts, as in `jdbc:postgresql`.
+fn default_port(scheme: &str) -> Option<u16> {
+    let protocol = scheme.rsplit(':').next()?;
+    DEFAULT_PORTS.iter().find(|(known, _)| *known == protocol).map(|(_, port)| *port)
+}
+
+/// Whether a host is expected after these two words.
+fn precedes_host(previous: &str, word: &str) -> bool {
+    BEFORE_HOST.contains(&word)
+        || word.ends_with("UnknownHostException")
+        || matches!(
+            (previous, word),
+            ("bad", "address")
+                | ("in", "upstream")
+                | ("host", "name")
+                | ("resolve" | "unknown", "host")
+                | ("getent", "hosts")
+        )
+}
+
 /// The addresses in a text.
 pub fn find(text: &str) -> Vec<Address> {
     let words = text.split(|letter: char| letter.is_whitespace() || "\"'`,;()<>|&=".contains(letter));
@@ -115,16 +130,7 @@ pub fn find(text: &str) -> Vec<Address> {
     let mut expects_host = false;
     for (index, word) in words.iter().enumerate() {
         let previous = index.checked_sub(1).map_or("", |index| words[index]);
-        let introduces_host = BEFORE_HOST.contains(word)
-            || word.ends_with("UnknownHostException")
-            || matches!(
-                (previous, *word),
-                ("bad", "address")
-                    | ("in", "upstream")
-                    | ("host", "name")
-                    | ("resolve" | "unknown", "host")
-                    | ("getent", "hosts")
-            );
+        let introduces_host = precedes_host(previous, word);
         let is_flag = word.starts_with(['-', '/']) || word.parse::<u32>().is_ok();
         if introduces_host || is_flag {
             // `nc -l` listens.

@@ -60,15 +60,16 @@ const KNOWN_ERRORS: [KnownError; 9] = [
 
 /// Why the API server rejected an object that a controller tried to create.
 pub fn explain_rejection(message: &str) -> Cause {
-    let known = KNOWN_ERRORS.iter().find(|known| message.contains(known.phrase));
     let api_error = Cause::new(text!("API error: {}", Quoted::new(message.trim())));
-    let webhook =
-        message.split_once("failed calling webhook \"").and_then(|(_, rest)| rest.split('"').next());
-    let webhook = webhook.map(|name| Cause::from(Reference::Webhook(name.to_owned())));
-    match known {
-        Some(KnownError { meaning, fix, .. }) => {
-            Cause::new(*meaning).fix(*fix).because([api_error].into_iter().chain(webhook).collect())
-        }
-        None => api_error,
+    let Some(known) = KNOWN_ERRORS.iter().find(|known| message.contains(known.phrase)) else {
+        return api_error;
+    };
+
+    let mut because = vec![api_error];
+    if let Some((_, rest)) = message.split_once("failed calling webhook \"")
+        && let Some(webhook) = rest.split('"').next()
+    {
+        because.push(Reference::Webhook(webhook.to_owned()).into());
     }
+    Cause::new(known.meaning).fix(known.fix).because(because)
 }

@@ -12,7 +12,8 @@ const FIRST_METRICS_SECONDS: i64 = 90;
 
 pub fn diagnose(snapshot: &ClusterSnapshot, autoscaler: &Value) -> Diagnosis {
     let reference = &autoscaler["spec"]["scaleTargetRef"];
-    let (kind, name) = (reference.str_field("kind"), reference.str_field("name"));
+    let kind = reference.str_field("kind");
+    let name = reference.str_field("name");
     let target = snapshot
         .workloads
         .iter()
@@ -23,13 +24,10 @@ pub fn diagnose(snapshot: &ClusterSnapshot, autoscaler: &Value) -> Diagnosis {
     for condition in autoscaler.array_at("/status/conditions").iter().take(MAX_PARTS) {
         let is_early = snapshot.seconds_since(&condition["lastTransitionTime"]) < FIRST_METRICS_SECONDS;
         causes.extend(match (condition.str_field("reason"), generic::failing_condition(condition)) {
-            ("TooManyReplicas", _) => Some(
-                Cause::new(text!(
-                    "it needs more than its maxReplicas of {}",
-                    autoscaler["spec"]["maxReplicas"]
-                ))
-                .note(),
-            ),
+            ("TooManyReplicas", _) => {
+                let maximum = &autoscaler["spec"]["maxReplicas"];
+                Some(Cause::new(text!("it needs more than its maxReplicas of {}", maximum)).note())
+            }
             _ if !causes.is_empty() && condition.str_field("message").contains("missing request") => None,
             ("ScalingDisabled", cause) => cause.map(Cause::note),
             ("FailedGetResourceMetric" | "FailedGetContainerResourceMetric", cause) if is_early => {
@@ -43,16 +41,16 @@ pub fn diagnose(snapshot: &ClusterSnapshot, autoscaler: &Value) -> Diagnosis {
     }
 
     let group = reference.str_field("apiVersion").rsplit_once('/').map_or("", |(group, _)| group);
-    causes.push(Reference::object(
-        &format!("{kind}.{group}"),
-        autoscaler.str_at("/metadata/namespace"),
-        name,
-    ));
+    let namespace = autoscaler.str_at("/metadata/namespace");
+    causes.push(Reference::object(&format!("{kind}.{group}"), namespace, name));
+
     let intended = snapshot.workloads.iter().find(|workload| {
         let own = workload.str_at("/metadata/name");
         own == name || similar::is_similar(own, name)
     });
-    if let Some(intended) = intended.filter(|_| target.is_none() || group != "apps") {
+    if let Some(intended) = intended
+        && (target.is_none() || group != "apps")
+    {
         let cause = Cause::new(text!(
             "{} {} of apps/v1 was meant",
             intended.str_field("kind"),
@@ -75,6 +73,7 @@ fn missing_request(autoscaler: &Value, target: &Value) -> Option<Cause> {
         ["requests", "limits"].iter().all(|field| container["resources"][field][resource].is_null())
     });
     let names: Vec<&str> = lacking.map(|container| container.str_field("name")).collect();
+
     let cause = Cause::new(text!(
         "it cannot compute a utilization: these containers have no {} request: {}",
         resource,

@@ -21,7 +21,7 @@ use crate::users::is_component;
 const RECENT_SECONDS: i64 = 3600;
 const MAX_FIELDS: usize = 4;
 const MAX_VALUE_CHARACTERS: usize = 100;
-/// They change along with what matters.
+/// Fields that change only as a side effect of other changes.
 const BOOKKEEPING: [&str; 4] =
     ["restartedAt", "pod-template-hash", "last-applied-configuration", "deployment.kubernetes.io/revision"];
 
@@ -34,7 +34,7 @@ struct Change {
 }
 
 /// The changes since an object's creation, newest first. Only Skiff's API server has a history.
-fn read(snapshot: &ClusterSnapshot, resource: &str, namespace: &str, name: &str) -> Vec<Change> {
+fn read_changes(snapshot: &ClusterSnapshot, resource: &str, namespace: &str, name: &str) -> Vec<Change> {
     let page = Request::get(resource, namespace, name)
         .and_then(|request| snapshot.evidence.get(request.with("history", "true")));
     let Some(page) = page.filter(|page| page["kind"] == "History") else { return Vec::new() };
@@ -73,7 +73,8 @@ fn describe(fields: &[FieldChange]) -> Text {
         if field.is_hidden {
             lines.push(text!("{}", path));
         } else {
-            let (before, after) = (field.before.as_ref(), field.after.as_ref());
+            let before = field.before.as_ref();
+            let after = field.after.as_ref();
             lines.push(text!("{}: {} -> {}", path, shorten(before, after), shorten(after, before)));
         }
     }
@@ -114,16 +115,18 @@ pub fn last_change(
     namespace: &str,
     name: &str,
 ) -> Option<Cause> {
-    let change = read(snapshot, resource, namespace, name).into_iter().next()?;
+    let change = read_changes(snapshot, resource, namespace, name).into_iter().next()?;
     if change.seconds_ago > RECENT_SECONDS {
         return None;
     }
 
-    let (user, ago) = (&change.user, format_seconds(change.seconds_ago));
+    let user = &change.user;
+    let ago = format_seconds(change.seconds_ago);
     let what = match change.fields.as_slice() {
         [] => text!("{} {} was deleted {} ago by {}", kind, name, ago, user),
         fields => text!("{} {} was changed {} ago by {}:\n{}", kind, name, ago, user, describe(fields)),
     };
+
     let object = format!("{}/{name}", kind.to_lowercase());
     let revert = ShellCommand::new("skiff history").operand(&object).in_namespace(namespace).flag("--revert");
     Some(Cause::new(what).note().fix("To undo that").command(Effect::MayFix, revert))
@@ -199,15 +202,11 @@ fn failed_rollout(snapshot: &ClusterSnapshot, deployment: &Value) -> Option<Caus
         format_seconds(seconds_ago),
         describe(&fields)
     ));
-    Some(
-        cause
-            .note()
-            .fix("To roll back")
-            .command(if is_available(old) { Effect::Fixes } else { Effect::MayFix }, undo),
-    )
+    let effect = if is_available(old) { Effect::Fixes } else { Effect::MayFix };
+    Some(cause.note().fix("To roll back").command(effect, undo))
 }
 
-/// By its managed fields. That spares reading the history, and with it the values of a Secret.
+/// Goes by the managed fields, which avoids reading the history, and with it the values of a Secret.
 fn seconds_since_update(snapshot: &ClusterSnapshot, namespace: &str, source: &Source<'_>) -> Option<i64> {
     let list = source.kind.list(snapshot, namespace)?;
     let object = list.array_field("items").iter().find(|item| item["metadata"]["name"] == source.name)?;
@@ -225,30 +224,19 @@ pub fn stale_configuration(container: &ContainerSubject<'_>) -> Option<Cause> {
     let mut fixed = sources::of_environment(container.spec);
     for mount in container.mounts() {
         if let Some(key) = mount["subPath"].as_str() {
-            fixed.extend(
-                sources::of_volume(container.volume_of(mount))
-                    .into_iter()
-                    .map(|source| Source { key, ..source }),
-            );
+            let mounted = sources::of_volume(container.volume_of(mount));
+            fixed.extend(mounted.into_iter().map(|source| Source { key, ..source }));
         }
     }
 
     for source in fixed.into_iter().take_while(|_| pod.snapshot.has_time()) {
-        if seconds_since_update(pod.snapshot, pod.namespace(), &source)
-            .is_none_or(|seconds| seconds >= running_seconds)
-        {
+        let updated = seconds_since_update(pod.snapshot, pod.namespace(), &source);
+        if updated.is_none_or(|seconds| seconds >= running_seconds) {
             continue;
         }
-        let changes = read(pod.snapshot, source.kind.resource, pod.namespace(), source.name);
-        let fields = changes
-            .iter()
-            .filter(|change| change.seconds_ago < running_seconds)
-            .flat_map(|change| &change.fields);
-        let keys = fields
-            .filter_map(|field| Some(field.path.strip_prefix("data")?.trim_matches(['.', '[', '"', ']'])));
-        let mut keys: Vec<&str> = keys.filter(|key| source.uses_key(key)).collect();
-        keys.stable_sort();
-        keys.dedup();
+
+        let changes = read_changes(pod.snapshot, source.kind.resource, pod.namespace(), source.name);
+        let keys = keys_changed_within(&changes, &source, running_seconds);
         if keys.is_empty() {
             continue;
         }
@@ -267,4 +255,19 @@ pub fn stale_configuration(container: &ContainerSubject<'_>) -> Option<Cause> {
         return Some(pod.with_restart(cause.pending_change()));
     }
     None
+}
+
+/// The keys that `source` uses and that have changed in the last `seconds`, sorted.
+fn keys_changed_within<'a>(changes: &'a [Change], source: &Source<'_>, seconds: i64) -> Vec<&'a str> {
+    let recent = changes.iter().filter(|change| change.seconds_ago < seconds);
+    let mut keys = Vec::new();
+    for field in recent.flat_map(|change| &change.fields) {
+        let Some(key) = field.path.strip_prefix("data") else { continue };
+        keys.push(key.trim_matches(['.', '[', '"', ']']));
+    }
+
+    keys.retain(|key| source.uses_key(key));
+    keys.stable_sort();
+    keys.dedup();
+    keys
 }

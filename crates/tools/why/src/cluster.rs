@@ -24,23 +24,28 @@ const STORE_CHECK: &str = "etcd ";
 /// Certificates and tokens are valid from five minutes before they are issued.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(4);
 
-/// Each lasting problem with its description and its remedy.
-const LASTING_PROBLEMS: [(Problem, &str, &str); 3] = [
-    (
-        problem::SNAPSHOT_FAILED,
-        "its server cannot take scheduled snapshots",
-        "Free space in the snapshot directory, or change --etcd-snapshot-dir. The server tries again within ten minutes.",
-    ),
-    (
-        problem::SNAPSHOT_UPLOAD_FAILED,
-        "its server cannot upload snapshots or remove old ones",
-        "Check the --etcd-s3-* flags of that server. `skiff snapshot save` tries them at once.",
-    ),
-    (
-        problem::NODE_DELETED,
-        "it was deleted, but its kubelet still runs",
-        "To register it again, restart Skiff on that machine. To retire the machine, run there: skiff uninstall",
-    ),
+struct LastingProblem {
+    problem: Problem,
+    what: &'static str,
+    fix: &'static str,
+}
+
+const LASTING_PROBLEMS: [LastingProblem; 3] = [
+    LastingProblem {
+        problem: problem::SNAPSHOT_FAILED,
+        what: "its server cannot take scheduled snapshots",
+        fix: "Free space in the snapshot directory, or change --etcd-snapshot-dir. The server tries again within ten minutes.",
+    },
+    LastingProblem {
+        problem: problem::SNAPSHOT_UPLOAD_FAILED,
+        what: "its server cannot upload snapshots or remove old ones",
+        fix: "Check the --etcd-s3-* flags of that server. `skiff snapshot save` tries them at once.",
+    },
+    LastingProblem {
+        problem: problem::NODE_DELETED,
+        what: "it was deleted, but its kubelet still runs",
+        fix: "To register it again, restart Skiff on that machine. To retire the machine, run there: skiff uninstall",
+    },
 ];
 
 /// Explains the cluster's own problems. What the user may not read is left out, since most users may not.
@@ -50,6 +55,7 @@ pub async fn problems(client: &Client, unseen: &mut Vec<Unseen>) -> Vec<Explanat
             unseen.push(Unseen::failed(what, &error));
         }
     };
+
     let mut found = Vec::new();
     match reader::read_health(client).await {
         Ok(report) => found.extend(explanation("ComponentStatus", "kube-apiserver", failed_checks(&report))),
@@ -58,6 +64,7 @@ pub async fn problems(client: &Client, unseen: &mut Vec<Unseen>) -> Vec<Explanat
     if is_store_down(&found) {
         return found;
     }
+
     let mut by_node = BTreeMap::<String, Vec<Cause>>::new();
     let now = Clock::system().now();
     for (path, what) in [(NODE_EVENTS, "the events of nodes"), (NODE_LEASES, "the Leases of nodes")] {
@@ -74,6 +81,7 @@ pub async fn problems(client: &Client, unseen: &mut Vec<Unseen>) -> Vec<Explanat
             by_node.entry(node.to_owned()).or_default().push(cause);
         }
     }
+
     found.extend(by_node.into_iter().filter_map(|(node, causes)| explanation("Node", &node, causes)));
     found
 }
@@ -84,7 +92,11 @@ pub fn is_store_down(problems: &[Explanation]) -> bool {
 }
 
 fn explanation(kind: &str, name: &str, causes: Vec<Cause>) -> Option<Explanation> {
-    (!causes.is_empty()).then(|| Explanation {
+    if causes.is_empty() {
+        return None;
+    }
+
+    Some(Explanation {
         api_version: "v1".to_owned(),
         kind: kind.to_owned(),
         name: name.to_owned(),
@@ -96,27 +108,28 @@ fn explanation(kind: &str, name: &str, causes: Vec<Cause>) -> Option<Explanation
 
 /// The failures and warnings in the text of `/healthz?verbose`.
 fn failed_checks(report: &str) -> Vec<Cause> {
-    let cause = |line: &str| {
-        let failure = line.strip_prefix("[-]").or_else(|| line.strip_prefix("warn: "))?;
-        let cause = Cause::new(match failure.strip_prefix(STORE_CHECK) {
-            Some(outcome) => text!("{}{}", Text::from(STORE_CHECK), Quoted::new(outcome)),
-            None => Quoted::new(failure).into(),
-        });
-        Some(if failure.starts_with(STORE_CHECK) {
-            cause.fix(
-                "Nothing can be changed until the store works; the server's log has the cause. etcd needs a quorum, a majority \
-                 of its members. With --cluster-init, `skiff etcd list` shows those that are down. Start them; if they are lost \
-                 for good, run `skiff snapshot save` and `skiff etcd reset`.",
-            )
-        } else if failure.starts_with("storage-space ") || failure.starts_with("the store is ") {
-            cause.fix("Delete objects, free disk space, or raise --store-quota.")
-        } else if failure.starts_with("kms-providers ") {
-            cause.fix("Check that the KMS plugin runs and can reach its key.")
-        } else {
-            cause.fix("Read the server's log.")
-        })
+    report.lines().filter_map(failed_check).collect()
+}
+
+fn failed_check(line: &str) -> Option<Cause> {
+    let failure = line.strip_prefix("[-]").or_else(|| line.strip_prefix("warn: "))?;
+    let cause = Cause::new(match failure.strip_prefix(STORE_CHECK) {
+        Some(outcome) => text!("{}{}", Text::from(STORE_CHECK), Quoted::new(outcome)),
+        None => Quoted::new(failure).into(),
+    });
+
+    let fix = if failure.starts_with(STORE_CHECK) {
+        "Nothing can be changed until the store works; the server's log has the cause. etcd needs a quorum, a majority \
+         of its members. With --cluster-init, `skiff etcd list` shows those that are down. Start them; if they are lost \
+         for good, run `skiff snapshot save` and `skiff etcd reset`."
+    } else if failure.starts_with("storage-space ") || failure.starts_with("the store is ") {
+        "Delete objects, free disk space, or raise --store-quota."
+    } else if failure.starts_with("kms-providers ") {
+        "Check that the KMS plugin runs and can reach its key."
+    } else {
+        "Read the server's log."
     };
-    report.lines().filter_map(cause).collect()
+    Some(cause.fix(fix))
 }
 
 fn timestamp(value: &Value) -> Option<Timestamp> {
@@ -127,28 +140,27 @@ fn timestamp(value: &Value) -> Option<Timestamp> {
 fn lasting_problems(events: &[Value], now: Timestamp) -> Vec<(&str, Cause)> {
     let mut newest = BTreeMap::<(&str, &str), (Timestamp, &Value)>::new();
     for event in events {
-        let key = event["involvedObject"]["name"].as_str().zip(event["reason"].as_str());
-        if let Some((key, time)) = key.zip(timestamp(&event["lastTimestamp"]))
-            && newest.get(&key).is_none_or(|(known, _)| *known < time)
+        if let Some(node) = event["involvedObject"]["name"].as_str()
+            && let Some(reason) = event["reason"].as_str()
+            && let Some(time) = timestamp(&event["lastTimestamp"])
+            && newest.get(&(node, reason)).is_none_or(|(known, _)| *known < time)
         {
-            newest.insert(key, (time, event));
+            newest.insert((node, reason), (time, event));
         }
     }
+
     let mut found = Vec::new();
     for (&(node, reason), (time, event)) in &newest {
-        let Some((problem, what, fix)) =
-            LASTING_PROBLEMS.iter().find(|(problem, ..)| problem.reason == reason)
-        else {
-            continue;
-        };
+        let known = LASTING_PROBLEMS.iter().find(|known| known.problem.reason == reason);
+        let Some(LastingProblem { problem, what, fix }) = known else { continue };
+
         // One repetition may be lost.
         let is_repeated = time.duration_until(now).unsigned_abs() < problem::REPEAT_INTERVAL * 5 / 2;
         let is_resolved =
             newest.get(&(node, problem.resolved_reason)).is_some_and(|(ended, _)| ended >= time);
         if is_repeated && !is_resolved {
-            let message = event["message"].str_or_empty();
-            found
-                .push((node, Cause::new(text!("{}: {}", Text::from(*what), Quoted::new(message))).fix(*fix)));
+            let message = Quoted::new(event["message"].str_or_empty());
+            found.push((node, Cause::new(text!("{}: {}", Text::from(*what), message)).fix(*fix)));
         }
     }
     found
@@ -165,10 +177,14 @@ fn wrong_clock(lease: &Value) -> Option<(&str, Cause)> {
     let managers = lease["metadata"]["managedFields"].as_array()?;
     let renewer = managers.iter().find(|entry| entry["fieldsV1"]["f:spec"].get("f:renewTime").is_some())?;
     let skew = timestamp(&renewer["time"])?.duration_until(by_node);
+    if skew.abs() <= MAX_CLOCK_SKEW {
+        return None;
+    }
+
     let direction = Text::from(if skew.is_positive() { "ahead of" } else { "behind" });
     let cause = Cause::new(text!("its clock is {} s {} the server's", skew.as_secs().abs(), direction))
         .fix("Synchronize the clocks, for example with `timedatectl set-ntp true`. Certificates and tokens depend on them.");
-    Some((lease["metadata"]["name"].as_str()?, cause)).filter(|_| skew.abs() > MAX_CLOCK_SKEW)
+    Some((lease["metadata"]["name"].as_str()?, cause))
 }
 
 #[cfg(test)]

@@ -70,13 +70,14 @@ async fn explain_and_print(flags: WhyFlags, data_dir: fn() -> Result<PathBuf>) -
     } else {
         report_object(&session, &flags).await
     };
-    let output = match output {
+
+    match output {
+        Ok(output) => print(&output),
         Err(error @ Error::Api(kube::Error::Service(_))) => {
             bail!("cannot reach {}: {error}\n{UNREACHABLE_REMEDY}", session.address)
         }
-        output => output?,
-    };
-    print(&output)
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Writes to standard output, which the reader may have closed.
@@ -112,7 +113,7 @@ async fn report_object(session: &Session, flags: &WhyFlags) -> Result<String, Er
 
 async fn report_problems(session: &Session, flags: &WhyFlags) -> Result<String, Error> {
     let client = &session.client;
-    let namespace = (!flags.all_namespaces).then_some(session.namespace.as_str());
+    let namespace = if flags.all_namespaces { None } else { Some(session.namespace.as_str()) };
     let (all, mut unseen) = explain_problems_and_notes(client, namespace).await?;
     let (mut found, notes): (Vec<_>, Vec<_>) = all.into_iter().partition(Explanation::has_problem);
     for explanation in &mut found {
@@ -124,6 +125,7 @@ async fn report_problems(session: &Session, flags: &WhyFlags) -> Result<String, 
     {
         require_namespace(client, namespace).await?;
     }
+
     unseen.retain(|unseen| !found.iter().any(|one| one.unseen.contains(unseen)));
     for unseen in &merge_forbidden(&unseen) {
         eprintln!("Could not list {}.", unseen.line());

@@ -45,17 +45,24 @@ const VOLUME_FIXES: [(&str, &str); 7] = [
 /// What there is to say about one container of a scheduled pod.
 pub fn causes(container: &ContainerSubject<'_>) -> Vec<Cause> {
     let state = &container.status["state"];
-    let cause = if let Some(waiting) = state.get("waiting") {
-        waiting_cause(container, waiting.str_field("reason"), waiting.str_field("message"))
-    } else if let Some(exit) = state.get("terminated") {
+    if let Some(waiting) = state.get("waiting") {
+        return Vec::from_iter(waiting_cause(
+            container,
+            waiting.str_field("reason"),
+            waiting.str_field("message"),
+        ));
+    }
+
+    if let Some(exit) = state.get("terminated") {
         let is_restarted = !container.runs_once() && container.pod.spec()["restartPolicy"] == "Always";
-        (exit["exitCode"] != 0 || is_restarted).then(|| exit_cause(container, exit))
-    } else if let Some(seconds) = container.running_seconds() {
-        return running_causes(container, seconds);
-    } else {
-        None
-    };
-    Vec::from_iter(cause)
+        let has_completed = exit["exitCode"] == 0 && !is_restarted;
+        return if has_completed { Vec::new() } else { vec![exit_cause(container, exit)] };
+    }
+
+    match container.running_seconds() {
+        Some(seconds) => running_causes(container, seconds),
+        None => Vec::new(),
+    }
 }
 
 fn waiting_cause(container: &ContainerSubject<'_>, reason: &str, message: &str) -> Option<Cause> {
@@ -75,10 +82,11 @@ fn waiting_cause(container: &ContainerSubject<'_>, reason: &str, message: &str) 
         }
         "CreateContainerConfigError" => {
             let cause = Cause::new(text!("its configuration cannot be resolved: {}", Quoted::new(message)));
-            match unresolved_sources(container) {
-                because if because.is_empty() => cause
-                    .fix("If a Secret or ConfigMap is missing, create it or mark the reference as optional."),
-                because => cause.because(because),
+            let because = unresolved_sources(container);
+            if because.is_empty() {
+                cause.fix("If a Secret or ConfigMap is missing, create it or mark the reference as optional.")
+            } else {
+                cause.because(because)
             }
         }
         "PodInitializing" | "ContainerCreating" => return setup_cause(container),
@@ -102,10 +110,8 @@ fn setup_cause(container: &ContainerSubject<'_>) -> Option<Cause> {
     let last = container.event("");
     match last.and_then(|event| event.reason.as_deref()) {
         Some("Pulling") => {
-            return Some(
-                Cause::new(text!("its image is being pulled: {}", Quoted::new(last?.message.as_deref()?)))
-                    .note(),
-            );
+            let message = Quoted::new(last?.message.as_deref()?);
+            return Some(Cause::new(text!("its image is being pulled: {}", message)).note());
         }
         Some("Started" | "Created") if container.spec["lifecycle"]["postStart"].is_object() => {
             let cause = Cause::new(text!(
@@ -144,12 +150,16 @@ fn setup_cause(container: &ContainerSubject<'_>) -> Option<Cause> {
 fn tiny_memory_limit(container: &ContainerSubject<'_>) -> Option<Cause> {
     let limit = container.spec.str_at("/resources/limits/memory");
     let bytes = Quantity::parse(limit).ok()?.units();
+    if !(1..1 << 20).contains(&bytes) {
+        return None;
+    }
+
     let cause = Cause::new(text!(
         "its memory limit of {} is only {} bytes: the unit m means thousandths, and no unit means bytes",
         limit,
         bytes
     ));
-    (1..1 << 20).contains(&bytes).then(|| cause.fix("Write mebibytes with the unit Mi."))
+    Some(cause.fix("Write mebibytes with the unit Mi."))
 }
 
 fn start_error(container: &ContainerSubject<'_>, message: &str) -> Cause {
@@ -169,10 +179,9 @@ fn start_error(container: &ContainerSubject<'_>, message: &str) -> Cause {
 
 fn failed_hook(container: &ContainerSubject<'_>) -> Option<Cause> {
     let hook = container.spec["lifecycle"].get("postStart")?;
-    let event = container
-        .pod
-        .snapshot
-        .latest_warning(container.pod.uid(), |reason| reason == "FailedPostStartHook")?;
+    let pod = container.pod;
+    let event = pod.snapshot.latest_warning(pod.uid(), |reason| reason == "FailedPostStartHook")?;
+
     let cause =
         Cause::new(text!("it is killed because its postStart hook {} fails: {}", hook, event_text(event)));
     Some(cause.fix("Correct the hook. It runs at once, and does not wait for the application."))
@@ -195,7 +204,7 @@ fn exit_cause(container: &ContainerSubject<'_>, exit: &Value) -> Cause {
         return probe_cause(container, &probe, &log, "the kubelet kills it because");
     }
 
-    let mut because = evidence(container, &log);
+    let mut because = causes_from_log(container, &log);
     because.extend(hints::malformed_command(container));
     let detail = if message.is_empty() { Text::default() } else { text!(" ({})", Quoted::new(message)) };
     let what = match exit["exitCode"].as_i64().unwrap_or(0) {
@@ -215,9 +224,10 @@ fn exit_cause(container: &ContainerSubject<'_>, exit: &Value) -> Cause {
             detail
         ),
         137 => {
-            because.extend(limit.map(|limit| {
-                Cause::new(text!("a process ran out of memory at its limit of {}", limit)).guess()
-            }));
+            if let Some(limit) = limit {
+                because
+                    .push(Cause::new(text!("a process ran out of memory at its limit of {}", limit)).guess());
+            }
             text!("it exited with code 137 (SIGKILL){}", detail)
         }
         139 => text!("it exited with code 139, a segmentation fault (SIGSEGV){}", detail),
@@ -250,7 +260,7 @@ fn out_of_memory(container: &ContainerSubject<'_>, limit: Option<&str>) -> Cause
 }
 
 /// The key line of a failing container's log, and what in its spec or its surroundings leads to that.
-fn evidence(container: &ContainerSubject<'_>, log: &Log) -> Vec<Cause> {
+fn causes_from_log(container: &ContainerSubject<'_>, log: &Log) -> Vec<Cause> {
     let mut causes = Vec::from_iter(log.quote());
     if let Some(hint) = log.key_line().and_then(|line| hints::explain(container, line)) {
         causes.push(hint);
@@ -267,14 +277,13 @@ fn evidence(container: &ContainerSubject<'_>, log: &Log) -> Vec<Cause> {
 }
 
 fn probe_cause(container: &ContainerSubject<'_>, probe: &Probe<'_>, log: &Log, start: &'static str) -> Cause {
-    let failure = probe
-        .failure()
-        .filter(|failure| !failure.is_empty())
-        .map(|failure| text!(": {}", Quoted::new(failure)))
-        .unwrap_or_default();
+    let failure = match probe.failure() {
+        None | Some("") => Text::default(),
+        Some(failure) => text!(": {}", Quoted::new(failure)),
+    };
     let mistake = probe.mistake();
     let mut because =
-        if mistake.is_none() || log.error().is_some() { evidence(container, log) } else { Vec::new() };
+        if mistake.is_none() || log.error().is_some() { causes_from_log(container, log) } else { Vec::new() };
 
     // What looks like a wrong probe may follow from what the application lacks.
     let has_own_cause = because.len() > usize::from(log.key_line().is_some());
@@ -323,37 +332,30 @@ fn restart_cause(container: &ContainerSubject<'_>, seconds: i64) -> Option<Cause
     let Some(exit) = container.termination() else {
         // Its first run is in its grace period.
         let probe = Probe::fatal(container)?;
-        return Some(probe_cause(
-            container,
-            &probe,
-            &Log::read(container, Part::Current),
-            "the kubelet kills it because",
-        ));
+        let log = Log::read(container, Part::Current);
+        return Some(probe_cause(container, &probe, &log, "the kubelet kills it because"));
     };
 
     let lasted = snapshot
         .seconds_since(&exit["startedAt"])
         .saturating_sub(snapshot.seconds_since(&exit["finishedAt"]));
-    let has_recovered = seconds
-        > (lasted.saturating_add(lasted / 2).saturating_add(RECOVERY_SECONDS)).min(MAX_RECOVERY_SECONDS);
-    // That is how a restart of the node looks.
+    let recovery_seconds = lasted.saturating_add(lasted / 2).saturating_add(RECOVERY_SECONDS);
+    let has_recovered = seconds > recovery_seconds.min(MAX_RECOVERY_SECONDS);
+    // These reasons follow a restart of the node.
     let was_lost = matches!(exit.str_field("reason"), "Unknown" | "ContainerStatusUnknown");
     let was_killed = exit["reason"] == "OOMKilled" || Probe::fatal(container).is_some();
-    if has_recovered
-        || was_lost
-        || (!was_killed && (container.restarts() < 2 || lasted > MAX_RECOVERY_SECONDS))
-    {
+    let is_rare = container.restarts() < 2 || lasted > MAX_RECOVERY_SECONDS;
+    if has_recovered || was_lost || (is_rare && !was_killed) {
         return None;
     }
-    Some(
-        Cause::new(text!("it keeps restarting (restarts: {})", container.restarts()))
-            .because(vec![exit_cause(container, exit)]),
-    )
+
+    let cause = Cause::new(text!("it keeps restarting (restarts: {})", container.restarts()));
+    Some(cause.because(vec![exit_cause(container, exit)]))
 }
 
 fn init_cause(container: &ContainerSubject<'_>, seconds: i64) -> Cause {
     let log = Log::read(container, Part::Current);
-    let mut because = evidence(container, &log);
+    let mut because = causes_from_log(container, &log);
     let is_quiet = !log.ends_with_error();
     if let Some(quote) = because.first_mut()
         && log.key_line().is_some()
@@ -396,9 +398,9 @@ fn hidden_failures(container: &ContainerSubject<'_>) -> Vec<Cause> {
         return causes;
     }
 
-    let mut because = evidence(container, &log);
+    let mut because = causes_from_log(container, &log);
     let quote = because.remove(0);
-    // A web server logs every file that a client asks for in vain.
+    // A web server logs an error for every missing file that a client requests.
     if quote.what.contains("request: ") && log.connection_errors().is_empty() {
         because.clear();
     }

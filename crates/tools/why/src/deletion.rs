@@ -3,13 +3,13 @@
 use api_machinery::shell::ShellCommand;
 use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Pod;
-use pod_rules::{status, volumes};
+use pod_rules::status;
 use serde_json::{Value, json};
 
-use crate::explanation::{Cause, Reference};
+use crate::explanation::{Cause, Reference, merge_causes};
 use crate::helm_charts;
 use crate::remedy::{self, Effect};
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS, decode_as};
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, decode_as, uses_pvc};
 use crate::text::Quoted;
 
 /// A deletion that takes longer is stuck, even if no reason is known.
@@ -49,6 +49,7 @@ pub fn pending_cause(
     if since.is_empty() {
         return None;
     }
+
     let finalizers = object.array_at("/metadata/finalizers").iter().take(MAX_PARTS);
     let mut because: Vec<Cause> = finalizers
         .filter_map(Value::as_str)
@@ -58,7 +59,8 @@ pub fn pending_cause(
         because.extend(remaining_contents(object));
     }
     if because.is_empty()
-        && let Some(pod) = decode_as::<Pod>(object).filter(|_| object.str_at("/kind") == "Pod")
+        && object.str_at("/kind") == "Pod"
+        && let Some(pod) = decode_as::<Pod>(object)
     {
         because.push(pod_termination_cause(snapshot, &pod));
     }
@@ -85,20 +87,9 @@ fn finalizer_cause(
 
     let cause = Cause::new(text!("it waits for its finalizer {}", finalizer));
     if finalizer == "kubernetes.io/pvc-protection" {
-        let uses = |pod: &Pod| {
-            volumes::pvcs_of(pod).iter().any(|used| used.claim == object.str_at("/metadata/name"))
-        };
-        let users = snapshot.pods.iter().filter(|pod| !status::is_terminal(pod) && uses(pod));
-        let users = users.take_while(|_| snapshot.may_examine());
-        let because = users.map(|pod| {
-            let name = pod.metadata.name.as_deref().unwrap_or_default();
-            let terminating = status::is_deleting(pod)
-                .then(|| Reference::object("pods", object.str_at("/metadata/namespace"), name));
-            Cause::new("uses it").about(text!("Pod {}", name)).because(terminating.into_iter().collect())
-        });
-        let because = because.collect();
-        return cause.because(crate::explanation::merge_causes(because)).fix("Delete the pods that use it.");
+        return cause.because(pvc_users(snapshot, object)).fix("Delete the pods that use it.");
     }
+
     if let Some((_, reason)) = STANDARD_FINALIZERS.iter().find(|(known, _)| *known == finalizer) {
         let because = match finalizer {
             "foregroundDeletion" => dependents(),
@@ -126,31 +117,48 @@ fn finalizer_cause(
     cause.command(Effect::Fixes, remedy::patch(object, &patch).flag("--type=json"))
 }
 
+/// The unfinished pods that use a PVC, with the reason why a terminating one is still there.
+fn pvc_users(snapshot: &ClusterSnapshot, pvc: &Value) -> Vec<Cause> {
+    let pvc_name = pvc.str_at("/metadata/name");
+    let users = snapshot.pods.iter().filter(|pod| !status::is_terminal(pod) && uses_pvc(pod, pvc_name));
+
+    let mut causes = Vec::new();
+    for pod in users.take_while(|_| snapshot.may_examine()) {
+        let name = pod.metadata.name.as_deref().unwrap_or_default();
+        let mut cause = Cause::new("uses it").about(text!("Pod {}", name));
+        if status::is_deleting(pod) {
+            cause.because.push(Reference::object("pods", pvc.str_at("/metadata/namespace"), name));
+        }
+        causes.push(cause);
+    }
+    merge_causes(causes)
+}
+
 /// The remaining contents of a namespace, from its conditions.
 fn remaining_contents(namespace: &Value) -> Vec<Cause> {
-    let conditions = namespace.array_at("/status/conditions").iter();
-    let trouble = conditions.filter(|condition| condition["status"] == "True");
     let name = namespace["metadata"]["name"].str_or_empty();
-    let cause = |condition: &Value| {
-        let message = condition["message"].as_str()?;
-        let because = match condition["type"].as_str()? {
-            // "Some resources are remaining: pods. has 1 resource instances, jobs.batch has ..."
-            "NamespaceContentRemaining" => {
-                let counts = message.split_once(": ").map_or("", |(_, counts)| counts).split(", ");
-                counts.filter_map(|count| Some(Reference::all(count.split_once(" has ")?.0, name))).collect()
-            }
-            "NamespaceDeletionDiscoveryFailure" => {
-                vec![Reference::all("apiservices.apiregistration.k8s.io", "")]
-            }
-            _ => Vec::new(),
-        };
-        Some(if condition.str_field("type").ends_with("Failure") {
-            Cause::new(Quoted::new(message)).because(because)
-        } else {
-            Cause::step(Quoted::new(message), because)
-        })
+    let conditions = namespace.array_at("/status/conditions").iter();
+    let active = conditions.filter(|condition| condition["status"] == "True");
+    active.filter_map(|condition| namespace_condition_cause(name, condition)).collect()
+}
+
+fn namespace_condition_cause(namespace: &str, condition: &Value) -> Option<Cause> {
+    let message = condition["message"].as_str()?;
+    let because = match condition["type"].as_str()? {
+        // "Some resources are remaining: pods. has 1 resource instances, jobs.batch has ..."
+        "NamespaceContentRemaining" => {
+            let counts = message.split_once(": ").map_or("", |(_, counts)| counts).split(", ");
+            let resources = counts.filter_map(|count| count.split_once(" has "));
+            resources.map(|(resource, _)| Reference::all(resource, namespace)).collect()
+        }
+        "NamespaceDeletionDiscoveryFailure" => vec![Reference::all("apiservices.apiregistration.k8s.io", "")],
+        _ => Vec::new(),
     };
-    trouble.filter_map(cause).collect()
+
+    if condition.str_field("type").ends_with("Failure") {
+        return Some(Cause::new(Quoted::new(message)).because(because));
+    }
+    Some(Cause::step(Quoted::new(message), because))
 }
 
 fn pod_termination_cause(snapshot: &ClusterSnapshot, pod: &Pod) -> Cause {
@@ -161,22 +169,20 @@ fn pod_termination_cause(snapshot: &ClusterSnapshot, pod: &Pod) -> Cause {
             Cause::new(text!("its node {} no longer exists, so the controller manager deletes the pod", node))
                 .note()
         }
-        Some(node) if crate::nodes::readiness(node) == "Unknown" => Cause::new(text!(
-            "its node {} is unreachable, so the kubelet cannot confirm that the pod has stopped",
-            status::node_name(pod)
-        ))
-        .fix("Bring the node back. If it is permanently off")
-        .command(
-            Effect::MayFix,
-            ShellCommand::new("kubectl delete pod")
+        Some(known) if crate::nodes::readiness(known) == "Unknown" => {
+            let force_delete = ShellCommand::new("kubectl delete pod")
                 .operand(pod.metadata.name.as_deref().unwrap_or_default())
                 .flag("--force")
-                .in_namespace(pod.metadata.namespace.as_deref().unwrap_or_default()),
-        ),
-        _ => Cause::new(text!(
-            "its containers have a grace period of {} seconds",
-            pod.metadata.deletion_grace_period_seconds.unwrap_or_default()
-        ))
-        .note(),
+                .in_namespace(pod.metadata.namespace.as_deref().unwrap_or_default());
+            let cause = Cause::new(text!(
+                "its node {} is unreachable, so the kubelet cannot confirm that the pod has stopped",
+                node
+            ));
+            cause.fix("Bring the node back. If it is permanently off").command(Effect::MayFix, force_delete)
+        }
+        _ => {
+            let seconds = pod.metadata.deletion_grace_period_seconds.unwrap_or_default();
+            Cause::new(text!("its containers have a grace period of {} seconds", seconds)).note()
+        }
     }
 }

@@ -26,7 +26,7 @@ const MAX_EXPANDED_BYTES: usize = 64 << 10;
 /// The most of an environment that is read. References and `envFrom` can multiply it.
 pub const MAX_VARIABLES: usize = 1000;
 const MAX_ENVIRONMENT_BYTES: usize = 1 << 20;
-/// The most addresses among which those are chosen that are followed.
+/// The most addresses that are collected before those to follow are chosen.
 const MAX_CANDIDATES: usize = 1000;
 
 /// How sure it is that the container is affected by what it cannot reach.
@@ -52,7 +52,9 @@ pub fn environment(container: &ContainerSubject<'_>) -> BTreeMap<String, String>
                 break;
             }
             bytes += value.len();
-            variables.extend(source.variable_of(key).map(|name| (name, value.to_owned())));
+            if let Some(name) = source.variable_of(key) {
+                variables.insert(name, value.to_owned());
+            }
         }
     }
 
@@ -88,7 +90,7 @@ fn expand(text: &str, variables: &BTreeMap<String, String>) -> String {
 }
 
 /// The addresses in a container's settings, each with the place where it is set.
-fn configured(container: &ContainerSubject<'_>, symptom: Symptom) -> Vec<(Address, Text)> {
+fn configured_addresses(container: &ContainerSubject<'_>, symptom: Symptom) -> Vec<(Address, Text)> {
     let variables = environment(container);
     let mut found = Vec::new();
     for (name, value) in variables.iter().filter(|(name, _)| !mentions(name, &OTHER_ADDRESSES)) {
@@ -131,7 +133,7 @@ fn configured(container: &ContainerSubject<'_>, symptom: Symptom) -> Vec<(Addres
 
 /// The first addresses in a container's settings, including all lines of its files.
 pub fn all_configured(container: &ContainerSubject<'_>) -> Vec<(Address, Text)> {
-    let mut addresses = configured(container, Symptom::Unexplained);
+    let mut addresses = configured_addresses(container, Symptom::Unexplained);
     addresses.truncate(MAX_PARTS);
     addresses
 }
@@ -140,13 +142,16 @@ pub fn all_configured(container: &ContainerSubject<'_>) -> Vec<(Address, Text)> 
 pub fn failures(container: &ContainerSubject<'_>, log: &Log, symptom: Symptom) -> Vec<Cause> {
     let errors =
         if symptom == Symptom::FailedConnection { log.connection_errors().join("\n") } else { String::new() };
-    let mut candidates = configured(container, symptom);
+    let mut candidates = configured_addresses(container, symptom);
     candidates.extend(addresses::find(&errors).into_iter().map(|address| (address, "from its log".into())));
 
     // If the log names a host, other addresses are beside the point.
-    let is_named = |address: &Address| match address.is_local() {
-        true => mentions(&errors, &["localhost", "127.0.0.1", "::1"]),
-        false => errors.to_lowercase().contains(&address.host),
+    let is_named = |address: &Address| {
+        if address.is_local() {
+            mentions(&errors, &["localhost", "127.0.0.1", "::1"])
+        } else {
+            errors.to_lowercase().contains(&address.host)
+        }
     };
     if candidates.iter().any(|(address, _)| is_named(address) && !address.is_ip()) {
         candidates.retain(|(address, _)| is_named(address));
@@ -208,7 +213,8 @@ fn outdated_address(container: &ContainerSubject<'_>, candidates: &[(Address, Te
                 .any(|(address, _)| address.host.split('.').next() == service["metadata"]["name"].as_str())
     })?;
 
-    let (name, current) = (service.str_at("/metadata/name"), service.str_at("/spec/clusterIP"));
+    let name = service.str_at("/metadata/name");
+    let current = service.str_at("/spec/clusterIP");
     let cause = Cause::new(text!(
         "it still uses the old address {}: Service {} was created again after its start, with {}",
         used.host,

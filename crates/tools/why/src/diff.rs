@@ -40,12 +40,6 @@ pub fn changes(before: &Value, after: &Value, hide: bool) -> Vec<FieldChange> {
 
 /// An object without its confidential values.
 pub fn redact(object: &Value) -> Value {
-    fn hide(value: &mut Value) {
-        match value {
-            Value::Object(fields) => fields.values_mut().for_each(hide),
-            other => *other = HIDDEN.into(),
-        }
-    }
     let mut object = object.clone();
     for (key, value) in object.as_object_mut().into_iter().flatten() {
         match key.as_str() {
@@ -56,13 +50,24 @@ pub fn redact(object: &Value) -> Value {
                 }
                 // `kubectl apply` keeps a copy of the whole object in an annotation.
                 if let Some(annotations) = value.get_mut("annotations") {
-                    hide(annotations);
+                    hide_values(annotations);
                 }
             }
-            _ => hide(value),
+            _ => hide_values(value),
         }
     }
     object
+}
+
+fn hide_values(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            for field in fields.values_mut() {
+                hide_values(field);
+            }
+        }
+        other => *other = HIDDEN.into(),
+    }
 }
 
 struct Differ {
@@ -75,6 +80,7 @@ impl Differ {
         if before == after || IGNORED.contains(&path) {
             return;
         }
+
         let none = Map::new();
         match (before, after) {
             _ if path.len() > MAX_PATH_BYTES => self.report(path, before, after),
@@ -113,8 +119,11 @@ impl Differ {
 
     /// Items are matched by name if they have unique ones and kept their order, and else by position.
     fn compare_items(&mut self, path: &str, old: &[Value], new: &[Value]) {
-        let named = unique_names(old, "name").zip(unique_names(new, "name"));
-        if let Some((old_names, new_names)) = named.filter(|(old, new)| !self.hide && keeps_order(old, new)) {
+        if !self.hide
+            && let Some(old_names) = unique_names(old, "name")
+            && let Some(new_names) = unique_names(new, "name")
+            && keeps_order(&old_names, &new_names)
+        {
             let old_positions = positions(&old_names);
             let new_positions = positions(&new_names);
             let added = new_names.iter().filter(|name| !old_positions.contains_key(*name));

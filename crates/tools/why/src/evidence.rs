@@ -67,10 +67,8 @@ impl Request {
     /// A container's log. The response is a JSON string.
     pub fn log(namespace: &str, pod: &str, container: &str) -> Option<Request> {
         let pod = Request::get("v1/pods", namespace, pod)?;
-        Some(
-            Request { path: format!("{}/log", pod.path), format: Format::Text, ..pod }
-                .with("container", container),
-        )
+        let log = Request { path: format!("{}/log", pod.path), format: Format::Text, ..pod };
+        Some(log.with("container", container))
     }
 
     /// Adds a query parameter.
@@ -164,6 +162,7 @@ impl Evidence {
     pub(crate) async fn gather(&self, client: &Client, wanted: Vec<Request>) {
         let started = Instant::now();
         let deadline = started + TOTAL_TIMEOUT.saturating_sub(self.0.lock().time_spent);
+
         let requests = futures::stream::iter(wanted);
         requests
             .for_each_concurrent(MAX_CONCURRENT_REQUESTS, |request| self.read(client, request, deadline))
@@ -171,20 +170,24 @@ impl Evidence {
         self.0.lock().time_spent += started.elapsed();
     }
 
+    /// Returns whether the request is new and within the limits. It counts as skipped until it has a response.
+    fn try_reserve(&self, request: &Request, deadline: Instant) -> bool {
+        let State { responses, is_of_copy, .. } = &mut *self.0.lock();
+        if responses.contains_key(request) {
+            return false;
+        }
+
+        let skipped = Unseen::because(
+            "the logs and ports of all pods",
+            "there are too many; name a namespace or an object",
+        );
+        responses.insert(request.clone(), Err(Some(skipped)));
+        (responses.len() <= MAX_REQUESTS || *is_of_copy) && Instant::now() < deadline
+    }
+
     async fn read(&self, client: &Client, request: Request, deadline: Instant) {
-        {
-            let State { responses, is_of_copy, .. } = &mut *self.0.lock();
-            if responses.contains_key(&request) {
-                return;
-            }
-            let skipped = Unseen::because(
-                "the logs and ports of all pods",
-                "there are too many; name a namespace or an object",
-            );
-            responses.insert(request.clone(), Err(Some(skipped)));
-            if (responses.len() > MAX_REQUESTS && !*is_of_copy) || Instant::now() >= deadline {
-                return;
-            }
+        if !self.try_reserve(&request, deadline) {
+            return;
         }
 
         let what = request.needed_as.unwrap_or("further evidence");

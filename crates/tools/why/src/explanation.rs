@@ -152,7 +152,7 @@ impl Cause {
         Cause { weight: Weight::Dormant, ..self }
     }
 
-    /// The same for an object that another one depends on.
+    /// The cause as seen by a dependent object, for which whatever is dormant is a problem.
     pub(crate) fn required(self) -> Cause {
         let weight = if self.weight == Weight::Dormant { Weight::Problem } else { self.weight };
         Cause { weight, because: self.because.into_iter().map(Cause::required).collect(), ..self }
@@ -214,6 +214,7 @@ impl Cause {
             "objects": verbatim(&self.objects), "what": self.what.verbatim(), "guess": self.is_guess, "note": !self.is_problem(),
             "fix": self.remedy(), "command": command, "because": self.because.iter().map(Cause::to_value).collect::<Vec<_>>(),
         });
+
         if let Some(fields) = value.as_object_mut() {
             fields.retain(|_, field| !field.is_null() && *field != false && *field != json!([]));
         }
@@ -246,17 +247,21 @@ impl Cause {
 pub(crate) fn merge_causes(causes: Vec<Cause>) -> Vec<Cause> {
     let mut merged: Vec<Cause> = Vec::new();
     for cause in causes {
-        let same = |known: &&mut Cause| {
-            (&known.what, &known.fix, &known.because) == (&cause.what, &cause.fix, &cause.because)
-                && (known.weight, &known.command) == (cause.weight, &cause.command)
-                && !known.objects.is_empty()
-        };
-        match merged.iter_mut().take(MAX_MERGE_CANDIDATES).find(same) {
+        let mut candidates = merged.iter_mut().take(MAX_MERGE_CANDIDATES);
+        match candidates.find(|known| !known.objects.is_empty() && is_same_problem(known, &cause)) {
             Some(known) => known.objects.extend(cause.objects),
             None => merged.push(cause),
         }
     }
     merged
+}
+
+fn is_same_problem(one: &Cause, other: &Cause) -> bool {
+    one.what == other.what
+        && one.fix == other.fix
+        && one.because == other.because
+        && one.weight == other.weight
+        && one.command == other.command
 }
 
 /// The state of an object and the causes of its problems.
@@ -289,10 +294,13 @@ pub(crate) const PROBLEM: &str = "has a problem";
 impl Explanation {
     /// An explanation that only names its object.
     pub(crate) fn about(object: &Value) -> Explanation {
-        let [api_version, kind, namespace, name] =
-            ["/apiVersion", "/kind", "/metadata/namespace", "/metadata/name"]
-                .map(|field| object.str_at(field).to_owned());
-        Explanation { api_version, kind, namespace, name, ..Explanation::default() }
+        Explanation {
+            api_version: object.str_at("/apiVersion").to_owned(),
+            kind: object.str_at("/kind").to_owned(),
+            namespace: object.str_at("/metadata/namespace").to_owned(),
+            name: object.str_at("/metadata/name").to_owned(),
+            ..Explanation::default()
+        }
     }
 
     /// Whether it has more than notes.
@@ -328,26 +336,19 @@ impl Explanation {
 
     /// Converts it to a cause in the explanation of an object in `namespace`.
     pub(crate) fn into_cause(self, namespace: &str) -> Cause {
-        let label = object_label(
-            &self.kind,
-            if self.namespace == namespace { "" } else { &self.namespace },
-            &self.name,
-        );
+        let other_namespace = if self.namespace == namespace { "" } else { &self.namespace };
+        let label = object_label(&self.kind, other_namespace, &self.name);
         Cause::summary(self.state, self.causes).about(label)
     }
 
     /// Converts it to an API object in the requested namespace.
     pub fn to_object(&self, requested: &str) -> Value {
         // Scripts take an empty list of causes for health.
-        let causes = |are_problems| {
-            self.causes
-                .iter()
-                .filter(|cause| cause.is_problem() == are_problems)
-                .map(Cause::to_value)
-                .collect::<Vec<_>>()
-        };
+        let problems = self.causes.iter().filter(|cause| cause.is_problem()).map(Cause::to_value);
+        let notes = self.causes.iter().filter(|cause| !cause.is_problem()).map(Cause::to_value);
         let name = format!("{}.{}", self.kind.to_lowercase(), self.name);
         let unseen = Vec::from_iter(self.unseen.iter().map(Unseen::to_text));
+
         json!({
             "apiVersion": "why.skiff.dev/v1",
             "kind": "Explanation",
@@ -355,8 +356,8 @@ impl Explanation {
             "object": {"apiVersion": self.api_version, "kind": self.kind, "namespace": self.namespace, "name": self.name},
             "state": self.state.verbatim(),
             "severity": if self.has_problem() { self.severity().name() } else { "none" },
-            "causes": causes(true),
-            "notes": causes(false),
+            "causes": Vec::from_iter(problems),
+            "notes": Vec::from_iter(notes),
             "steps": verbatim(&self.steps),
             "unseen": verbatim(&unseen),
             "cells": [text!("{}", name).line(), self.state.line(), self.brief_cause().line()],

@@ -13,6 +13,11 @@ use crate::snapshot::MAX_PARTS;
 use crate::subject::ContainerSubject;
 use crate::{similar, sources};
 
+const MISSING_FILE: [&str; 7] =
+    ["no such file", "not found", "enoent", "cannot find", "can't open", "does not exist", "missing"];
+const INVALID_CONTENTS: [&str; 7] =
+    ["syntax", "pars", "unexpected", "invalid", "unknown", "not allowed", "not terminated"];
+
 /// An error with the path that it names.
 struct FileError<'a> {
     container: &'a ContainerSubject<'a>,
@@ -38,21 +43,15 @@ pub fn explain(container: &ContainerSubject<'_>, line: &str) -> Option<Cause> {
         error.denied()
     } else if mentions(line, &["is a directory", "not a directory", "eisdir"]) {
         misspelled_sub_path(container).or_else(|| error.directory())
-    } else if mentions(
-        line,
-        &["no such file", "not found", "enoent", "cannot find", "can't open", "does not exist", "missing"],
-    ) {
+    } else if mentions(line, &MISSING_FILE) {
         error.not_found()
     } else if mentions(line, &["no space left"]) {
         full_volume(container, path)
-    } else {
+    } else if mentions(line, &INVALID_CONTENTS) {
         let source = sources::of_volume(error.volume()).into_iter().next()?;
-        let cause = Cause::new(text!("{} comes from {}", path, source.label()));
-        mentions(
-            line,
-            &["syntax", "pars", "unexpected", "invalid", "unknown", "not allowed", "not terminated"],
-        )
-        .then(|| cause.fix("Correct it there."))
+        Some(Cause::new(text!("{} comes from {}", path, source.label())).fix("Correct it there."))
+    } else {
+        None
     }
 }
 
@@ -63,11 +62,13 @@ impl FileError<'_> {
 
     fn read_only(&self) -> Option<Cause> {
         let Some(mount) = self.mount else {
+            if self.container.security("readOnlyRootFilesystem") != true {
+                return None;
+            }
             let cause = Cause::new(
                 "its securityContext sets readOnlyRootFilesystem, and no volume is mounted where it writes",
             );
-            return (self.container.security("readOnlyRootFilesystem") == true)
-                .then(|| cause.fix("Mount an emptyDir at that directory."));
+            return Some(cause.fix("Mount an emptyDir at that directory."));
         };
 
         let directory = mount.str_field("mountPath");
@@ -86,35 +87,14 @@ impl FileError<'_> {
     }
 
     fn denied(&self) -> Option<Cause> {
-        let FileError { container, path, .. } = self;
+        let container = self.container;
         let volume = self.volume();
         let user = container.security("runAsUser").as_i64().filter(|user| *user != 0);
 
-        if let Some((field, mode)) = ["configMap", "secret", "projected"]
-            .into_iter()
-            .find_map(|field| Some((field, volume[field]["defaultMode"].as_i64()?)))
-        {
-            let files = text!(
-                "{} is in the volume {}, whose files have defaultMode {}",
-                path,
-                volume.str_field("name"),
-                format!("0{mode:o}")
-            );
-            if let Some(user) = user
-                && mode & 0o004 == 0
-            {
-                let cause = Cause::new(text!("{} and belong to root, but it runs as user {}", files, user));
-                return Some(
-                    cause.fix("Set the pod's fsGroup, or a defaultMode that lets this user read them."),
-                );
+        for field in ["configMap", "secret", "projected"] {
+            if let Some(mode) = volume[field]["defaultMode"].as_i64() {
+                return Some(self.denied_by_mode(field, mode, user));
             }
-            if mode & 0o111 == 0 && container.command_line().iter().any(|word| word.contains(path)) {
-                let cause =
-                    Cause::new(text!("{} and are not executable", files)).fix("Set defaultMode to 0755.");
-                let patch = json!({"volumes": [{"name": volume["name"], field: {"defaultMode": 0o755}}]});
-                return Some(container.pod.with_patch(cause, Effect::Fixes, &patch));
-            }
-            return Some(Cause::new(files));
         }
 
         if let Some(user) = user {
@@ -127,12 +107,39 @@ impl FileError<'_> {
                 None => "Mount an emptyDir where it writes, or use an image that is built for this user.",
             }));
         }
+
         let dropped = container.security("capabilities").get("drop")?;
         Some(
             Cause::new(text!("it needs one of the capabilities that its securityContext drops: {}", dropped))
                 .guess()
                 .fix("Add that capability."),
         )
+    }
+
+    /// `field` is the source of the volume, which has the `defaultMode`. `user` is `None` for root, or if it is not set.
+    fn denied_by_mode(&self, field: &str, mode: i64, user: Option<i64>) -> Cause {
+        let FileError { container, path, .. } = self;
+        let volume = self.volume();
+        let files = text!(
+            "{} is in the volume {}, whose files have defaultMode {}",
+            path,
+            volume.str_field("name"),
+            format!("0{mode:o}")
+        );
+
+        if let Some(user) = user
+            && mode & 0o004 == 0
+        {
+            let cause = Cause::new(text!("{} and belong to root, but it runs as user {}", files, user));
+            return cause.fix("Set the pod's fsGroup, or a defaultMode that lets this user read them.");
+        }
+
+        if mode & 0o111 == 0 && container.command_line().iter().any(|word| word.contains(path)) {
+            let cause = Cause::new(text!("{} and are not executable", files)).fix("Set defaultMode to 0755.");
+            let patch = json!({"volumes": [{"name": volume["name"], field: {"defaultMode": 0o755}}]});
+            return container.pod.with_patch(cause, Effect::Fixes, &patch);
+        }
+        Cause::new(files)
     }
 
     fn directory(&self) -> Option<Cause> {
@@ -142,6 +149,7 @@ impl FileError<'_> {
             .mount
             .or_else(|| mounts.iter().find(looks_like_file))
             .filter(|mount| mount["subPath"].is_null())?;
+
         let cause = Cause::new(text!(
             "the volume {} is mounted as a directory at {}",
             mount.str_field("name"),
@@ -202,28 +210,20 @@ impl FileError<'_> {
             pod.spec().array_field("volumes").iter().take(MAX_PARTS).take_while(|_| pod.snapshot.has_time())
         {
             let name = volume.str_field("name");
-            let mount_in = |container: &ContainerSubject<'_>| {
-                let mount = container.mounts().iter().find(|mount| mount["name"] == name)?;
-                Some(mount.str_field("mountPath").to_owned())
-            };
             let has_file = sources::of_volume(volume).iter().any(|source| {
-                source
-                    .kind
-                    .get(pod.snapshot, pod.namespace(), source.name)
-                    .is_some_and(|object| sources::keys(&object).contains(&file))
+                let object = source.kind.get(pod.snapshot, pod.namespace(), source.name);
+                object.is_some_and(|object| sources::keys(&object).contains(&file))
             });
-            let is_written_by_other = pod.containers().iter().any(|other| {
-                other.name() != self.container.name()
-                    && mount_in(other).is_some_and(|directory| {
-                        other.command_line().join(" ").contains(&format!("{directory}/{file}"))
-                    })
-            });
+            let is_written_by_other = pod
+                .containers()
+                .iter()
+                .any(|other| other.name() != self.container.name() && command_names_file(other, name, file));
 
             if has_file || is_written_by_other {
-                let place = mount_in(self.container).map_or_else(
-                    || "has no volumeMount for it".into(),
-                    |directory| text!("mounts it at {}", directory),
-                );
+                let place = match mount_path(self.container, name) {
+                    Some(directory) => text!("mounts it at {}", directory),
+                    None => "has no volumeMount for it".into(),
+                };
                 return Some(
                     Cause::new(text!("{} is in the volume {}, but the container {}", file, name, place))
                         .fix("Mount it where the application reads it."),
@@ -232,6 +232,17 @@ impl FileError<'_> {
         }
         None
     }
+}
+
+fn mount_path<'a>(container: &'a ContainerSubject<'_>, volume: &str) -> Option<&'a str> {
+    let mount = container.mounts().iter().find(|mount| mount["name"] == volume)?;
+    Some(mount.str_field("mountPath"))
+}
+
+/// Whether a container's command has the path of this file in the volume.
+fn command_names_file(container: &ContainerSubject<'_>, volume: &str, file: &str) -> bool {
+    let Some(directory) = mount_path(container, volume) else { return false };
+    container.command_line().join(" ").contains(&format!("{directory}/{file}"))
 }
 
 /// The kernel reports a script as not found if its interpreter is missing.
@@ -251,10 +262,9 @@ fn missing_interpreter(path: &str, script: &str) -> Option<Cause> {
 }
 
 fn full_volume(container: &ContainerSubject<'_>, path: &str) -> Option<Cause> {
-    let volumes = container.mounts().iter().map(|mount| container.volume_of(mount));
-    if let Some((volume, limit)) =
-        volumes.into_iter().find_map(|volume| Some((volume, volume["emptyDir"]["sizeLimit"].as_str()?)))
-    {
+    for mount in container.mounts() {
+        let volume = container.volume_of(mount);
+        let Some(limit) = volume["emptyDir"]["sizeLimit"].as_str() else { continue };
         let cause = Cause::new(text!(
             "its emptyDir {} has reached its sizeLimit of {}",
             volume.str_field("name"),
@@ -262,8 +272,11 @@ fn full_volume(container: &ContainerSubject<'_>, path: &str) -> Option<Cause> {
         ));
         return Some(cause.guess().fix("Raise the sizeLimit."));
     }
-    path.starts_with("/dev/shm")
-        .then(|| Cause::new("/dev/shm has only 64Mi").fix("Mount an emptyDir with the medium Memory there."))
+
+    if !path.starts_with("/dev/shm") {
+        return None;
+    }
+    Some(Cause::new("/dev/shm has only 64Mi").fix("Mount an emptyDir with the medium Memory there."))
 }
 
 /// A subPath that its ConfigMap lacks. The kubelet mounts an empty directory for it, and reports nothing.

@@ -142,6 +142,7 @@ impl<'a> Follower<'a> {
         // Events of cluster-scoped objects are in the default namespace.
         let namespace =
             namespace.filter(|name| names::is_dns1123_label(name).is_empty()).unwrap_or("default");
+
         if !self.snapshots.contains_key(namespace) {
             let mut snapshot =
                 reader::read_snapshot(self.client, Some(namespace), self.evidence.clone()).await;
@@ -173,7 +174,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// The same for the rules of many objects, whose evidence is read together. The limit on requests ends the loop.
+    /// [`Self::evaluate`] for the rules of many objects, whose evidence is read together. The limit on requests ends the loop.
     pub async fn diagnose(&mut self, objects: &[(&ClusterSnapshot, &Value)]) -> Vec<Explanation> {
         let mut explanations = vec![Explanation::default(); objects.len()];
         let mut stale: Vec<usize> = (0..objects.len()).collect();
@@ -217,6 +218,7 @@ impl<'a> Follower<'a> {
         let mut causes = std::mem::take(&mut explanation.causes);
         let own_size = pruning::size(&causes);
         let is_over_limit = self.costs.get(&explanation.namespace).is_some_and(Cost::is_over_limit);
+
         let mut earlier = BTreeSet::new();
         for _ in 0..MAX_DEPTH {
             let mut level = BTreeSet::new();
@@ -224,6 +226,7 @@ impl<'a> Follower<'a> {
                 level.insert(reference.clone());
                 if earlier.contains(&reference) { Vec::new() } else { vec![reference.into()] }
             });
+
             let mut found = BTreeMap::new();
             for reference in level.difference(&earlier) {
                 let outcome = if is_over_limit {
@@ -232,14 +235,18 @@ impl<'a> Follower<'a> {
                     self.follow(reference).await
                 };
                 match outcome {
-                    Ok(causes) => drop(found.insert(reference, causes)),
+                    Ok(causes) => {
+                        found.insert(reference, causes);
+                    }
                     Err(unseen) if !explanation.unseen.contains(&unseen) => explanation.unseen.push(unseen),
                     Err(_) => {}
                 }
             }
+
             insert_found(&mut causes, &found);
             earlier.extend(level);
         }
+
         // The placeholders beyond the maximum depth are dropped.
         replace_placeholders(&mut causes, &mut |_| Vec::new());
         causes.dedup();
@@ -275,6 +282,7 @@ impl<'a> Follower<'a> {
                         Cause::new(Quoted::new(&invalid.to_string())).fix("Correct the reference."),
                     ]);
                 }
+
                 let resource_path = self.locate(resource, namespace).await?;
                 let path = resource_path.object(namespace, name);
                 let read = match reference {
@@ -300,24 +308,21 @@ impl<'a> Follower<'a> {
                 causes.truncate(MAX_LISTED);
                 Ok(causes)
             }
-            Reference::Webhook(name) => self.webhook(name).await,
+            Reference::Webhook(name) => self.look_up_webhook(name).await,
         }
     }
 
-    async fn webhook(&self, name: &str) -> Result<Vec<Cause>, Error> {
+    async fn look_up_webhook(&self, name: &str) -> Result<Vec<Cause>, Error> {
         let mut causes = Vec::new();
         for resource in WEBHOOK_CONFIGURATIONS {
             for configuration in reader::read_collection(self.client, resource, None).await? {
                 let mut webhooks = configuration["webhooks"].array_or_empty().iter();
                 let Some(webhook) = webhooks.find(|webhook| webhook["name"] == name) else { continue };
-                let cause = Cause::new(text!("has the webhook {}", name)).because(
-                    generic::service_reference(&webhook["clientConfig"]["service"]).into_iter().collect(),
-                );
-                causes.push(cause.about(object_label(
-                    configuration.str_at("/kind"),
-                    "",
-                    configuration.str_at("/metadata/name"),
-                )));
+                let service = generic::service_reference(&webhook["clientConfig"]["service"]);
+                let label =
+                    object_label(configuration.str_at("/kind"), "", configuration.str_at("/metadata/name"));
+                let cause = Cause::new(text!("has the webhook {}", name)).because(Vec::from_iter(service));
+                causes.push(cause.about(label));
             }
         }
         Ok(causes)
@@ -333,16 +338,18 @@ impl<'a> Follower<'a> {
                 }
             }
         }
+
         let mut causes = merge_causes(causes);
         pruning::prune(&mut causes);
         causes
     }
 
-    /// `namespace` comes from an object and goes into a URL.
+    /// Also validates `namespace`, which comes from an object and goes into a URL.
     async fn locate(&mut self, resource: &str, namespace: &str) -> Result<ResourcePath, Error> {
         if !self.resources.contains_key(resource) {
             self.resources.insert(resource.to_owned(), reader::discover(self.client, resource).await?);
         }
+
         let resource_path = self.resources[resource].clone();
         match names::is_dns1123_label(namespace).into_iter().next() {
             Some(problem) if resource_path.is_namespaced => Err(Error::Name(namespace.to_owned(), problem)),

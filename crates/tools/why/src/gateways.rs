@@ -37,7 +37,7 @@ pub fn diagnose_class(snapshot: &ClusterSnapshot, class: &Value) -> Diagnosis {
     if is_pending(&class["status"]) {
         let cause =
             Cause::new(text!("its controller {} has not accepted it", class.str_at("/spec/controllerName")));
-        causes.extend(awaited(snapshot, class, cause));
+        causes.extend(awaiting_controller(snapshot, class, cause));
     }
     summarise(causes)
 }
@@ -56,16 +56,13 @@ pub fn diagnose_gateway(snapshot: &ClusterSnapshot, gateway: &Value) -> Diagnosi
         causes = failing_conditions(status);
     }
     if is_pending(status) {
-        causes.extend(awaited(snapshot, gateway, Cause::new("no controller has accepted it")));
+        causes.extend(awaiting_controller(snapshot, gateway, Cause::new("no controller has accepted it")));
     } else if causes.is_empty() && status.array_field("addresses").is_empty() && !snapshot.is_copy {
         causes.push(Cause::new("it has no address").fix("Check the Service of its controller.").note());
     }
 
-    causes.push(Reference::object(
-        "gatewayclasses.gateway.networking.k8s.io",
-        "",
-        gateway.str_at("/spec/gatewayClassName"),
-    ));
+    let class = gateway.str_at("/spec/gatewayClassName");
+    causes.push(Reference::object("gatewayclasses.gateway.networking.k8s.io", "", class));
     summarise(causes)
 }
 
@@ -180,7 +177,11 @@ fn parent_causes(snapshot: &ClusterSnapshot, route: &Value, parent: &Value) -> V
     }
 
     if status.is_none() {
-        causes.extend(awaited(snapshot, route, Cause::new(text!("Gateway {} has not accepted it", name))));
+        causes.extend(awaiting_controller(
+            snapshot,
+            route,
+            Cause::new(text!("Gateway {} has not accepted it", name)),
+        ));
     }
     causes.push(Reference::object("gateways.gateway.networking.k8s.io", namespace, name));
     causes
@@ -214,7 +215,7 @@ fn is_pending(status: &Value) -> bool {
 }
 
 /// A missing reaction of the controller is no problem yet for a new object, and none at all in a copy.
-fn awaited(snapshot: &ClusterSnapshot, object: &Value, cause: Cause) -> Option<Cause> {
+fn awaiting_controller(snapshot: &ClusterSnapshot, object: &Value, cause: Cause) -> Option<Cause> {
     if snapshot.is_copy {
         None
     } else if snapshot.is_new(object) {

@@ -31,11 +31,16 @@ pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value, dependents: Vec<Caus
         .flat_map(|status| status["conditions"].array_or_empty())
         .filter_map(failing_condition)
         .collect();
+
     // Conditions are current, and a warning may be from before they became true.
-    if object["status"]["conditions"].array_or_empty().is_empty() && causes.is_empty() {
-        let warning = snapshot.latest_warning(object["metadata"]["uid"].str_or_empty(), |_| true);
-        causes.extend(warning.map(|event| Cause::new(event_text(event))));
+    let has_conditions = !object["status"]["conditions"].array_or_empty().is_empty();
+    if !has_conditions
+        && causes.is_empty()
+        && let Some(event) = snapshot.latest_warning(object["metadata"]["uid"].str_or_empty(), |_| true)
+    {
+        causes.push(Cause::new(event_text(event)));
     }
+
     causes.extend(dependents);
     let state = if causes.iter().any(Cause::is_problem) { PROBLEM } else { NO_PROBLEM };
     causes.extend(references(object, !causes.is_empty()));
@@ -47,11 +52,13 @@ pub fn failing_condition(condition: &Value) -> Option<Cause> {
     let status = condition["status"].str_or_empty();
     let fails = (HEALTHY_CONDITIONS.contains(&kind) && status == "False")
         || (FAILURE_CONDITIONS.contains(&kind) && status == "True");
-    let message = [condition["reason"].str_or_empty(), condition["message"].str_or_empty()];
-    let message: Vec<&str> = message.into_iter().filter(|message| !message.is_empty()).collect();
-    fails.then(|| {
-        Cause::new(text!("its condition {} is {}: {}", kind, status, Quoted::new(&message.join(": "))))
-    })
+    if !fails {
+        return None;
+    }
+
+    let mut details = vec![condition["reason"].str_or_empty(), condition["message"].str_or_empty()];
+    details.retain(|detail| !detail.is_empty());
+    Some(Cause::new(text!("its condition {} is {}: {}", kind, status, Quoted::new(&details.join(": ")))))
 }
 
 /// The Service of an APIService or a webhook; `None` if it has a URL instead.
@@ -63,10 +70,9 @@ pub fn service_reference(reference: &Value) -> Option<Cause> {
 fn references(object: &Value, fails: bool) -> Vec<Cause> {
     let spec = &object["spec"];
     let namespace = object["metadata"]["namespace"].str_or_empty();
-    let group = |value: &Value| {
-        value["apiVersion"].str_or_empty().rsplit_once('/').map_or("", |(group, _)| group).to_owned()
-    };
-    match (group(object).as_str(), object["kind"].str_or_empty()) {
+    let group = object["apiVersion"].str_or_empty().rsplit_once('/').map_or("", |(group, _)| group);
+
+    match (group, object["kind"].str_or_empty()) {
         ("apiregistration.k8s.io", "APIService") if fails => {
             service_reference(&spec["service"]).into_iter().collect()
         }

@@ -25,7 +25,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, chart: &Value) -> Diagnosis {
     let message = Quoted::new(ready.str_field("message"));
     let fix = match ready.str_field("reason") {
         "Deployed" => return (text!("is installed: {}", message), Vec::new()),
-        "JobRunning" => return ("waits for Helm".into(), job(chart)),
+        "JobRunning" => return ("waits for Helm".into(), job_reference(chart)),
         "WaitingForNode" => return ("waits for a node".into(), vec![no_trusted_node()]),
         "UntrustedRelease" => {
             "Read each revision with helm get all. Then remove the annotation skiff.dev/written-by from the records, or delete them."
@@ -59,7 +59,7 @@ fn no_trusted_node() -> Cause {
 fn diagnose_foreign(snapshot: &ClusterSnapshot, chart: &Value) -> Diagnosis {
     if chart["status"]["jobName"].is_string() || snapshot.is_new(chart) {
         let (state, mut causes) = generic::diagnose(snapshot, chart, Vec::new());
-        causes.extend(job(chart));
+        causes.extend(job_reference(chart));
         return (state, causes);
     }
 
@@ -72,13 +72,14 @@ fn diagnose_foreign(snapshot: &ClusterSnapshot, chart: &Value) -> Diagnosis {
 
 /// What the finalizer of a deleted chart waits for.
 pub fn pending_uninstall(snapshot: &ClusterSnapshot, chart: &Value) -> Cause {
-    Cause::step("the Helm controller first uninstalls its release", diagnose(snapshot, chart).1).fix(advice!(
+    let (_, because) = diagnose(snapshot, chart);
+    Cause::step("the Helm controller first uninstalls its release", because).fix(advice!(
         "To keep the release, or if the controller is disabled, remove the finalizer {}.",
         Name::new(FINALIZER)
     ))
 }
 
-fn job(chart: &Value) -> Vec<Cause> {
+fn job_reference(chart: &Value) -> Vec<Cause> {
     let status = &chart["status"];
     let namespace = status["jobNamespace"].as_str().unwrap_or(meta::namespace(chart));
     Vec::from_iter(status["jobName"].as_str().map(|name| Reference::object("jobs", namespace, name)))

@@ -6,13 +6,29 @@ use serde_json::json;
 use crate::explanation::Cause;
 use crate::logs::{self, mentions};
 use crate::remedy::Effect;
-use crate::snapshot::MAX_PARTS;
+use crate::snapshot::{MAX_PARTS, uses_pvc};
 use crate::sources::{self, SECRET};
 use crate::subject::ContainerSubject;
 use crate::text::{Quoted, Text};
 use crate::{dependencies, file_errors, permissions, similar, sockets};
 
 const SHELLS: [&str; 5] = ["sh", "bash", "ash", "dash", "zsh"];
+/// Parts of an error about an environment variable that is not set.
+const UNSET_VARIABLE: [&str; 11] = [
+    "not set",
+    "unset",
+    "missing",
+    "required",
+    "must",
+    "keyerror",
+    "defined",
+    "empty",
+    "specif",
+    "placeholder",
+    "variable",
+];
+const FAILED_AUTHENTICATION: [&str; 9] =
+    ["auth", "password", "access denied", "credential", "401", "token", "login", "api key", "header"];
 
 /// The cause of an error in a container's log or in the message of its runtime.
 pub fn explain(container: &ContainerSubject<'_>, error: &str) -> Option<Cause> {
@@ -89,6 +105,7 @@ fn failed_bind(container: &ContainerSubject<'_>, error: &str) -> Option<Cause> {
                 .fix("Use another port, or remove hostNetwork."),
         );
     }
+
     let containers = pod.containers();
     let other = containers
         .iter()
@@ -96,6 +113,7 @@ fn failed_bind(container: &ContainerSubject<'_>, error: &str) -> Option<Cause> {
     let ports: Vec<String> =
         sockets::listening(pod).iter().flatten().map(|(_, port)| port.to_string()).collect();
     let port = if ports.is_empty() { "that port".into() } else { text!("port {}", similar::list(&ports)) };
+
     let cause = Cause::new(text!(
         "the containers of a pod share their ports, and another one ({}) listens on {}",
         other.name(),
@@ -136,11 +154,12 @@ fn unexpanded_reference(container: &ContainerSubject<'_>, error: &str) -> Option
     let mut texts = container.command_line();
     texts.extend(env.iter().map(|variable| variable.str_field("value")));
 
-    error.split('$').skip(1).take(MAX_PARTS).find_map(|rest| {
+    for rest in error.split('$').skip(1).take(MAX_PARTS) {
         let name = variable_name(rest.trim_start_matches(['(', '{']));
         let is_written = |opening: &str| {
             !name.is_empty() && texts.iter().any(|text| text.contains(&format!("${opening}{name}")))
         };
+
         if rest.starts_with('(') && is_written("(") {
             let is_defined = env.iter().any(|variable| variable["name"] == name);
             let reason = Text::from(if is_defined { "is defined later in env" } else { "is not defined" });
@@ -149,15 +168,17 @@ fn unexpanded_reference(container: &ContainerSubject<'_>, error: &str) -> Option
                     .fix("Define it before the entry that uses it."),
             );
         }
-        let cause =
-            Cause::new(text!("${} is not expanded: that is shell syntax", name)).fix("Write it as $(NAME).");
-        (is_written("") || is_written("{")).then_some(cause)
-    })
+        if is_written("") || is_written("{") {
+            let cause = Cause::new(text!("${} is not expanded: that is shell syntax", name));
+            return Some(cause.fix("Write it as $(NAME)."));
+        }
+    }
+    None
 }
 
 /// A variable that refers to a later one. The application need not report that.
 pub fn forward_reference(container: &ContainerSubject<'_>) -> Option<Cause> {
-    // The name may also come from there.
+    // The variable may also be defined through `envFrom`.
     if container.spec["envFrom"].is_array() {
         return None;
     }
@@ -187,18 +208,17 @@ fn named_variable(error: &str) -> Option<&str> {
         .collect();
 
     // Without an underscore, only its place tells it from a word such as ERROR.
-    let is_subject = |name: &&str| {
-        [" is not set", " not set", " must be set", " is unset", ": parameter"]
-            .iter()
-            .any(|rest| error.contains(&format!("{name}{rest}")))
-            || ["variable ", "KeyError: '"].iter().any(|start| error.contains(&format!("{start}{name}")))
-    };
-    names
-        .iter()
-        .copied()
-        .take(MAX_PARTS)
-        .find(is_subject)
-        .or_else(|| names.into_iter().find(|name| name.contains('_')))
+    if let Some(name) = names.iter().take(MAX_PARTS).find(|name| is_subject_of(error, name)) {
+        return Some(name);
+    }
+    names.into_iter().find(|name| name.contains('_'))
+}
+
+fn is_subject_of(error: &str, name: &str) -> bool {
+    let after = [" is not set", " not set", " must be set", " is unset", ": parameter"];
+    let before = ["variable ", "KeyError: '"];
+    after.iter().any(|rest| error.contains(&format!("{name}{rest}")))
+        || before.iter().any(|start| error.contains(&format!("{start}{name}")))
 }
 
 /// A database that finds its files locked, because another pod has the same volume.
@@ -215,8 +235,9 @@ fn locked_volume(container: &ContainerSubject<'_>, error: &str) -> Option<Cause>
     let holder = pod.snapshot.pods.iter().find(|other| {
         other.metadata.name.as_deref() != Some(pod.name())
             && pod_rules::status::is_ready(*other)
-            && pod_rules::volumes::pvcs_of(*other).iter().any(|used| used.claim == claim)
+            && uses_pvc(other, claim)
     })?;
+
     let cause = Cause::new(text!(
         "Pod {} holds that lock: it uses the same PVC {}",
         holder.metadata.name.as_deref()?,
@@ -226,22 +247,7 @@ fn locked_volume(container: &ContainerSubject<'_>, error: &str) -> Option<Cause>
 }
 
 fn unset_variable(container: &ContainerSubject<'_>, error: &str) -> Option<Cause> {
-    if !mentions(
-        error,
-        &[
-            "not set",
-            "unset",
-            "missing",
-            "required",
-            "must",
-            "keyerror",
-            "defined",
-            "empty",
-            "specif",
-            "placeholder",
-            "variable",
-        ],
-    ) {
+    if !mentions(error, &UNSET_VARIABLE) {
         return None;
     }
     let wanted = named_variable(error)?;
@@ -256,6 +262,7 @@ fn unset_variable(container: &ContainerSubject<'_>, error: &str) -> Option<Cause
             }
             continue;
         }
+
         // Without the keys, nothing can be said.
         let object = source.kind.get(pod.snapshot, pod.namespace(), source.name)?;
         let used = sources::entries(&object).into_iter().filter(|(key, _)| source.uses_key(key));
@@ -273,29 +280,25 @@ fn unset_variable(container: &ContainerSubject<'_>, error: &str) -> Option<Cause
     let is_downward = env.any(|variable| variable["name"] == wanted && variable["valueFrom"].is_object())
         && because.is_empty();
     match defined.get(wanted) {
-        Some(value) => {
-            return value
-                .is_empty()
-                .then(|| Cause::new(text!("its environment variable {} is empty", wanted)));
+        Some(value) if value.is_empty() => {
+            return Some(Cause::new(text!("its environment variable {} is empty", wanted)));
         }
+        Some(_) => return None,
         None if is_downward => return None,
         None => {}
     }
+
     let names: Vec<&str> = defined.keys().map(String::as_str).collect();
-    because.extend(
-        similar::closest(wanted, &names)
-            .map(|similar| Cause::new(text!("{} was meant to be it", similar)).guess()),
-    );
+    if let Some(similar) = similar::closest(wanted, &names) {
+        because.push(Cause::new(text!("{} was meant to be it", similar)).guess());
+    }
     let cause = Cause::new(text!("its environment has no {}; it sets: {}", wanted, similar::list(&names)));
     Some(cause.because(because).fix("Set that variable in the container's env."))
 }
 
 /// `echo password | base64` encodes a newline too.
 fn secret_with_newline(container: &ContainerSubject<'_>, error: &str) -> Option<Cause> {
-    if !mentions(
-        error,
-        &["auth", "password", "access denied", "credential", "401", "token", "login", "api key", "header"],
-    ) {
+    if !mentions(error, &FAILED_AUTHENTICATION) {
         return None;
     }
 
@@ -318,8 +321,11 @@ fn secret_with_newline(container: &ContainerSubject<'_>, error: &str) -> Option<
 }
 
 fn wrong_format(_: &ContainerSubject<'_>, error: &str) -> Option<Cause> {
+    if !mentions(error, &["exec format error"]) {
+        return None;
+    }
+
     let cause =
         Cause::new("its program is built for another CPU architecture, or is a script without a #! line");
-    mentions(error, &["exec format error"])
-        .then(|| cause.fix("Build the image for the node's platform, or add that line."))
+    Some(cause.fix("Build the image for the node's platform, or add that line."))
 }

@@ -59,7 +59,7 @@ pub fn pull_cause(container: &ContainerSubject<'_>, reason: &str, message: &str)
 
     let image = container.spec.str_field("image");
     let cause = Cause::new(text!("its image {} is not available: {}", image, Quoted::new(message)))
-        .because(pull_secrets(container.pod, image));
+        .because(unusable_pull_secrets(container.pod, image));
     if reason == "InvalidImageName" {
         return cause.fix(if image.contains(['$', '{', '<']) {
             "Substitute the placeholder before the manifest is applied."
@@ -111,8 +111,8 @@ pub fn pull_cause(container: &ContainerSubject<'_>, reason: &str, message: &str)
     cause
 }
 
-/// The pull Secrets that are missing, or that the kubelet skips without a word.
-fn pull_secrets(pod: &PodSubject<'_>, image: &str) -> Vec<Cause> {
+/// The pull Secrets that are missing, or that the kubelet silently skips.
+fn unusable_pull_secrets(pod: &PodSubject<'_>, image: &str) -> Vec<Cause> {
     let mut causes = Vec::new();
     for reference in pod.spec().array_field("imagePullSecrets").iter().take(MAX_PARTS) {
         let name = reference.str_field("name");
@@ -127,7 +127,9 @@ fn pull_secrets(pod: &PodSubject<'_>, image: &str) -> Vec<Cause> {
         } else {
             Some(text!("has the type {}, and a pull Secret must be a kubernetes.io/dockerconfigjson", kind))
         };
-        causes.extend(problem.map(|problem| Cause::new(problem).about(text!("Secret {}", name))));
+        if let Some(problem) = problem {
+            causes.push(Cause::new(problem).about(text!("Secret {}", name)));
+        }
     }
     causes
 }
@@ -140,10 +142,11 @@ fn lacks_registry<'a>(secret: &Value, image: &'a str) -> Option<&'a str> {
     if file.len() > MAX_DOCKER_CONFIG_BYTES {
         return None;
     }
+
     let config: Value = serde_json::from_slice(&file).ok()?;
     let is_covered =
         config["auths"].as_object()?.keys().any(|host| host.contains(registry) || host.contains('*'));
-    (!is_covered).then_some(registry)
+    if is_covered { None } else { Some(registry) }
 }
 
 /// The tags in the status of the pod's node.

@@ -70,23 +70,20 @@ pub fn diagnose(snapshot: &ClusterSnapshot, ingress: &Value) -> Diagnosis {
     }
 
     for backend in backends(ingress).into_iter().take_while(|_| snapshot.has_time()) {
-        let found = backend_causes(snapshot, ingress, &backend)
-            .into_iter()
-            .chain(path_cause(snapshot, ingress, &backend));
+        let mut found = backend_causes(snapshot, ingress, &backend);
+        found.extend(path_cause(snapshot, ingress, &backend));
         for cause in found {
             if !causes.contains(&cause) {
                 causes.push(cause);
             }
         }
     }
-    causes.extend(
-        ingress
-            .array_at("/spec/tls")
-            .iter()
-            .take(MAX_PARTS)
-            .filter_map(|tls| tls_cause(snapshot, ingress, tls)),
-    );
-    (if has_address { "has an address" } else { "has no address" }.into(), causes)
+    for tls in ingress.array_at("/spec/tls").iter().take(MAX_PARTS) {
+        causes.extend(tls_cause(snapshot, ingress, tls));
+    }
+
+    let state = if has_address { "has an address" } else { "has no address" };
+    (state.into(), causes)
 }
 
 fn no_address(snapshot: &ClusterSnapshot, ingress: &Value) -> Cause {
@@ -107,6 +104,7 @@ fn no_address(snapshot: &ClusterSnapshot, ingress: &Value) -> Cause {
         }
         (None, _) => Cause::new("it has no IngressClass, and there is no default one"),
     };
+
     match classes.as_deref() {
         Some([]) => cause.fix(install),
         Some([only]) => cause
@@ -122,12 +120,10 @@ pub fn backend_causes(snapshot: &ClusterSnapshot, ingress: &Value, backend: &Bac
     let service = snapshot.services.iter().find(|service| service.metadata.name.as_deref() == Some(name));
     let Some(service) = service.and_then(|service| to_json_value(service).ok()) else {
         // With this port name, the AWS controller takes the backend from an annotation.
-        let is_missing =
-            snapshot.has_listed("services") && backend.service["port"]["name"] != "use-annotation";
-        return Vec::from_iter(
-            is_missing
-                .then(|| sources::missing(snapshot, ingress.str_at("/metadata/namespace"), SERVICE, name)),
-        );
+        if !snapshot.has_listed("services") || backend.service["port"]["name"] == "use-annotation" {
+            return Vec::new();
+        }
+        return vec![sources::missing(snapshot, ingress.str_at("/metadata/namespace"), SERVICE, name)];
     };
 
     let mut causes = Vec::new();
@@ -136,23 +132,7 @@ pub fn backend_causes(snapshot: &ClusterSnapshot, ingress: &Value, backend: &Bac
     let ports = service.array_at("/spec/ports");
     let index = ports.iter().position(|port| port["port"] == *wanted || port["name"] == *wanted);
     if index.is_none() && !wanted.is_null() && service["spec"]["type"] != "ExternalName" {
-        let known: Vec<String> = ports.iter().map(|port| port["port"].to_string()).collect();
-        let cause = Cause::new(text!("has no port {}", wanted)).fix(advice!(
-            "Use one of its ports ({}) in the {} backend.",
-            Name::list(&known),
-            Name::new(ingress.str_field("kind"))
-        ));
-        causes.push(match ports {
-            [only] => cause.command(
-                Effect::Fixes,
-                remedy::set_field(
-                    ingress,
-                    &format!("{}/port", backend.pointer),
-                    if port.is_number() { only["port"].clone() } else { json!({"number": only["port"]}) },
-                ),
-            ),
-            _ => cause,
-        });
+        causes.push(unknown_port(ingress, backend, wanted, ports));
     }
 
     let (state, mut because) = services::diagnose_port(snapshot, &service, index);
@@ -163,6 +143,21 @@ pub fn backend_causes(snapshot: &ClusterSnapshot, ingress: &Value, backend: &Bac
         causes.push(Cause::summary(state, because).required());
     }
     causes.into_iter().map(|cause| cause.about(text!("Service {}", name))).collect()
+}
+
+/// A backend names a port that is not among its Service's `ports`.
+fn unknown_port(ingress: &Value, backend: &Backend<'_>, wanted: &Value, ports: &[Value]) -> Cause {
+    let known: Vec<String> = ports.iter().map(|port| port["port"].to_string()).collect();
+    let cause = Cause::new(text!("has no port {}", wanted)).fix(advice!(
+        "Use one of its ports ({}) in the {} backend.",
+        Name::list(&known),
+        Name::new(ingress.str_field("kind"))
+    ));
+    let [only] = ports else { return cause };
+
+    let number = &only["port"];
+    let port = if backend.service["port"].is_number() { number.clone() } else { json!({"number": number}) };
+    cause.command(Effect::Fixes, remedy::set_field(ingress, &format!("{}/port", backend.pointer), port))
 }
 
 /// The ready pods of the cluster's ingress controllers.
@@ -184,24 +179,25 @@ fn blocked_controller(snapshot: &ClusterSnapshot, service: &Value, port: &Value)
     // Of several controllers, one that gets through may be the right one.
     let mut blocks = None;
     for controller in controller_pods(snapshot).into_iter().take_while(|_| snapshot.may_examine()) {
-        blocks = Some(
-            Some(policy_path::blocks(snapshot, &Peer::of(&controller)?, &to, &target))
-                .filter(|found| !found.is_empty())?,
-        );
+        let found = policy_path::blocks(snapshot, &Peer::of(&controller)?, &to, &target);
+        if found.is_empty() {
+            return None;
+        }
+        blocks = Some(found);
     }
     Some(Cause::new("the ingress controller cannot reach its pods").because(blocks?))
+}
+
+/// Annotations turn on regular expressions, canaries, entry points and much else.
+fn has_controller_annotations(ingress: &Value) -> bool {
+    let annotations = ingress["metadata"]["annotations"].as_object();
+    annotations.is_some_and(|all| all.keys().any(|key| key.contains("ingress.kubernetes.io/")))
 }
 
 fn path_cause(snapshot: &ClusterSnapshot, ingress: &Value, backend: &Backend<'_>) -> Option<Cause> {
     let path = backend.path["path"].as_str()?;
     let path_type = backend.path.str_field("pathType");
-    // Annotations turn on regular expressions, canaries, entry points and much else.
-    let has_annotations = |ingress: &Value| {
-        ingress["metadata"]["annotations"]
-            .as_object()
-            .is_some_and(|all| all.keys().any(|key| key.contains("ingress.kubernetes.io/")))
-    };
-    if has_annotations(ingress) {
+    if has_controller_annotations(ingress) {
         return None;
     }
     if path.contains(['*', '(', '$']) && path_type != "ImplementationSpecific" {
@@ -217,18 +213,13 @@ fn path_cause(snapshot: &ClusterSnapshot, ingress: &Value, backend: &Backend<'_>
     let list = ["", own].into_iter().find_map(|namespace| {
         snapshot.evidence.get(Request::list("networking.k8s.io/v1/ingresses", namespace))
     })?;
-    let rival = list.array_field("items").iter().find(|other| {
-        let is_same_rule = |theirs: &Backend<'_>| {
-            (theirs.host, theirs.path.str_field("path"), theirs.path.str_field("pathType"))
-                == (backend.host, path, path_type)
-        };
-        let leads_elsewhere =
-            |theirs: &Backend<'_>| theirs.service != backend.service || other["metadata"]["namespace"] != own;
-        other["spec"].array_field("rules").iter().any(|rule| rule.str_field("host") == backend.host)
-            && class_of(other) == class_of(ingress)
-            && !has_annotations(other)
-            && backends(other).iter().any(|theirs| is_same_rule(theirs) && leads_elsewhere(theirs))
-    })?;
+    let rival = list.array_field("items").iter().find(|other| competes_for_rule(other, ingress, backend))?;
+
+    // Some controllers give each Ingress an address of its own.
+    let awaits_address = snapshot.is_copy && ingress.array_at("/status/loadBalancer/ingress").is_empty();
+    if !awaits_address && rival["status"] != ingress["status"] {
+        return None;
+    }
 
     let name = format!("{}/{}", rival.str_at("/metadata/namespace"), rival.str_at("/metadata/name"));
     let cause = Cause::new(text!(
@@ -237,62 +228,79 @@ fn path_cause(snapshot: &ClusterSnapshot, ingress: &Value, backend: &Backend<'_>
         backend.host,
         path
     ));
-    // Some controllers give each Ingress an address of its own.
-    let awaits_address = snapshot.is_copy && ingress.array_at("/status/loadBalancer/ingress").is_empty();
-    (awaits_address || rival["status"] == ingress["status"])
-        .then(|| cause.fix("Give each rule its own host or path."))
+    Some(cause.fix("Give each rule its own host or path."))
+}
+
+/// Whether `other` routes the host and path of one of the backends of `ingress` to another Service.
+fn competes_for_rule(other: &Value, ingress: &Value, backend: &Backend<'_>) -> bool {
+    let has_host =
+        other["spec"].array_field("rules").iter().any(|rule| rule.str_field("host") == backend.host);
+    if !has_host || class_of(other) != class_of(ingress) || has_controller_annotations(other) {
+        return false;
+    }
+
+    let is_in_other_namespace = other["metadata"]["namespace"] != ingress.str_at("/metadata/namespace");
+    backends(other).iter().any(|theirs| {
+        theirs.host == backend.host
+            && theirs.path.str_field("path") == backend.path.str_field("path")
+            && theirs.path.str_field("pathType") == backend.path.str_field("pathType")
+            && (theirs.service != backend.service || is_in_other_namespace)
+    })
 }
 
 fn tls_cause(snapshot: &ClusterSnapshot, ingress: &Value, tls: &Value) -> Option<Cause> {
-    let namespace = ingress.str_at("/metadata/namespace");
-    if let Some(name) = tls["secretName"].as_str() {
-        if SECRET.is_missing(snapshot, namespace, name) {
-            return Some(
-                Cause::new("it has no TLS certificate")
-                    .because(vec![sources::missing(snapshot, namespace, SECRET, name)]),
-            );
-        }
-
-        // The API server ensures the keys of a Secret of this type, so only others are read.
-        let typed = Request::list(SECRET.resource, namespace)
-            .metadata_only()
-            .with("fieldSelector", "type=kubernetes.io/tls");
-        if snapshot
-            .evidence
-            .get(typed.needed_as("secrets"))
-            .is_some_and(|list| !similar::item_names(&list).contains(&name))
-        {
-            let source =
-                |key| sources::Source { kind: SECRET, name, key, variable: None, is_optional: false };
-            if let Some(cause) = ["tls.crt", "tls.key"]
-                .into_iter()
-                .find_map(|key| sources::unresolved(snapshot, namespace, &source(key)))
-            {
-                return Some(cause.fix("Create it again as a TLS Secret."));
-            }
-        }
+    if let Some(name) = tls["secretName"].as_str()
+        && let Some(cause) = unusable_tls_secret(snapshot, ingress.str_at("/metadata/namespace"), name)
+    {
+        return Some(cause);
     }
 
     let routed: Vec<&str> = backends(ingress).iter().map(|backend| backend.host).collect();
     let hosts: Vec<&str> = tls.array_field("hosts").iter().map(ValueExt::str_or_empty).collect();
     let is_used = |host: &&str| {
-        routed
-            .iter()
-            .any(|routed| routed.is_empty() || matches_host(host, routed) || matches_host(routed, host))
+        routed.iter().any(|rule| rule.is_empty() || matches_host(host, rule) || matches_host(rule, host))
     };
+    if hosts.is_empty() || routed.is_empty() || hosts.iter().any(is_used) {
+        return None;
+    }
+
     let cause = Cause::new(text!(
         "its TLS hosts ({}) are not those of its rules ({})",
         similar::list(&hosts),
         similar::list(&routed)
     ));
-    (!hosts.is_empty() && !routed.is_empty() && !hosts.iter().any(is_used))
-        .then(|| cause.fix("Use the same hosts in both."))
+    Some(cause.fix("Use the same hosts in both."))
+}
+
+fn unusable_tls_secret(snapshot: &ClusterSnapshot, namespace: &str, name: &str) -> Option<Cause> {
+    if SECRET.is_missing(snapshot, namespace, name) {
+        let missing = sources::missing(snapshot, namespace, SECRET, name);
+        return Some(Cause::new("it has no TLS certificate").because(vec![missing]));
+    }
+
+    // Upstream's `ValidateSecret` requires both keys in a Secret of this type, so only others are read.
+    let request = Request::list(SECRET.resource, namespace)
+        .metadata_only()
+        .with("fieldSelector", "type=kubernetes.io/tls");
+    let tls_secrets = snapshot.evidence.get(request.needed_as("secrets"))?;
+    if similar::item_names(&tls_secrets).contains(&name) {
+        return None;
+    }
+
+    for key in ["tls.crt", "tls.key"] {
+        let source = sources::Source { kind: SECRET, name, key, variable: None, is_optional: false };
+        if let Some(cause) = sources::unresolved(snapshot, namespace, &source) {
+            return Some(cause.fix("Create it again as a TLS Secret."));
+        }
+    }
+    None
 }
 
 /// A wildcard stands for one label.
 pub fn matches_host(pattern: &str, host: &str) -> bool {
-    pattern == host
-        || pattern
-            .strip_prefix("*.")
-            .is_some_and(|domain| host.split_once('.').is_some_and(|(_, rest)| rest == domain))
+    if pattern == host {
+        return true;
+    }
+    let Some(domain) = pattern.strip_prefix("*.") else { return false };
+    host.split_once('.').is_some_and(|(_, rest)| rest == domain)
 }

@@ -48,6 +48,7 @@ pub fn diagnose_job(snapshot: &ClusterSnapshot, job: &Value) -> Diagnosis {
         };
         return (state, vec![cause]);
     }
+
     if job["spec"]["suspend"] == true {
         return (state, vec![suspension(job)]);
     }
@@ -59,17 +60,14 @@ pub fn diagnose_job(snapshot: &ClusterSnapshot, job: &Value) -> Diagnosis {
     }
 
     // Retries are what a Job is for, as long as the next attempt gets further.
-    let running: Vec<_> = pods
-        .iter()
-        .filter(|pod| status::phase(*pod) == "Running")
-        .take(1)
-        .map(|pod| PodSubject::new(snapshot, pod))
-        .collect();
-    if running.iter().any(|pod| !pod.is_starting()) {
+    let running =
+        pods.iter().find(|pod| status::phase(*pod) == "Running").map(|pod| PodSubject::new(snapshot, pod));
+    if running.as_ref().is_some_and(|pod| !pod.is_starting()) {
         pods.retain(status::is_active);
     }
+
     let mut causes = pods::problems(snapshot, &pods);
-    causes.extend(running.iter().filter_map(lingering_sidecar));
+    causes.extend(running.as_ref().and_then(lingering_sidecar));
     (state, causes)
 }
 
@@ -80,24 +78,26 @@ fn lingering_sidecar(pod: &PodSubject<'_>) -> Option<Cause> {
         containers.iter().find(|container| container.status["state"]["terminated"]["exitCode"] == 0)?;
     let running = containers.iter().find(|container| container.running_seconds().is_some())?;
 
+    let is_endless =
+        mentions(&running.command_line().join(" "), &["while true", "while :", "tail -f", "infinity"]);
+    if !is_endless && pod.snapshot.seconds_since(&finished.termination()?["finishedAt"]) <= START_SECONDS {
+        return None;
+    }
+
     let cause = Cause::new(text!(
         "it never completes: container {} has finished, but {} keeps running",
         finished.name(),
         running.name()
     ));
-    let cause =
-        cause.guess().fix("If that is a sidecar, move it to initContainers with restartPolicy: Always.");
-    let is_endless =
-        mentions(&running.command_line().join(" "), &["while true", "while :", "tail -f", "infinity"]);
-    (is_endless || pod.snapshot.seconds_since(&finished.termination()?["finishedAt"]) > START_SECONDS)
-        .then_some(cause)
+    Some(cause.guess().fix("If that is a sidecar, move it to initContainers with restartPolicy: Always."))
 }
 
 pub fn diagnose_cron_job(snapshot: &ClusterSnapshot, cron: &Value) -> Diagnosis {
     let last = &cron["status"]["lastScheduleTime"];
-    let state = last
-        .as_str()
-        .map_or_else(|| "has not been scheduled yet".into(), |last| text!("was last scheduled at {}", last));
+    let state = match last.as_str() {
+        Some(time) => text!("was last scheduled at {}", time),
+        None => "has not been scheduled yet".into(),
+    };
     if cron["spec"]["suspend"] == true {
         return (state, vec![suspension(cron)]);
     }
@@ -140,7 +140,10 @@ pub fn diagnose_cron_job(snapshot: &ClusterSnapshot, cron: &Value) -> Diagnosis 
     // Events from before its last run are outdated. A Job that is created by hand causes UnexpectedJob.
     let is_current = |event: &&_| snapshot.event_age(event) <= snapshot.seconds_since(last);
     let warning = snapshot.latest_warning(uid, |reason| reason != "UnexpectedJob").filter(is_current);
-    causes.extend(warning.map(|event| Cause::new(event_text(event))));
+    if let Some(event) = warning {
+        causes.push(Cause::new(event_text(event)));
+    }
+
     let skipped = snapshot
         .latest_event(uid, |event| event.reason.as_deref() == Some("JobAlreadyActive"))
         .filter(is_current);

@@ -89,11 +89,13 @@ impl KubeconfigFlags {
         let Selection { config, namespace: of_context, context, contexts, cluster_flags } =
             self.load(|name| std::env::var_os(name), local)?;
         let client = api_client::connect::from_parsed(&config)?;
+
         let given = namespace.filter(|namespace| !namespace.is_empty());
         let namespace = given.or(of_context).unwrap_or_else(|| "default".to_owned());
         if let Some(problem) = names::is_dns1123_label(&namespace).first() {
             bail!("invalid namespace {namespace:?}: {problem}");
         }
+
         let address = config.endpoint.server.rsplit('@').next().unwrap_or_default().to_owned();
         Ok(Session { client, namespace, address, config, context, contexts, cluster_flags })
     }
@@ -113,16 +115,14 @@ impl KubeconfigFlags {
             (None, None) => default_kubeconfig(variable, local)?,
         };
         ensure!(has_cluster(&config), "{}: the kubeconfig is missing or has no cluster", source.display());
+
         if let Some(context) = &self.context {
             config["current-context"] = context.as_str().into();
         }
-        let mut contexts = config["contexts"].array_or_empty().iter();
-        let current = contexts.find(|context| context["name"] == config["current-context"]);
-        let namespace = current.and_then(|context| context["context"]["namespace"].as_str());
-        let namespace = namespace.filter(|namespace| !namespace.is_empty()).map(str::to_owned);
-        let context =
-            if source == Path::new(SERVICE_ACCOUNT) { "" } else { config.str_field("current-context") }
-                .to_owned();
+
+        let namespace = namespace_of_current_context(&config).map(str::to_owned);
+        let is_in_pod = source == Path::new(SERVICE_ACCOUNT);
+        let context = if is_in_pod { String::new() } else { config.str_field("current-context").to_owned() };
 
         let names = config.array_field("contexts").iter().map(|context| context.str_field("name").to_owned());
         let contexts = Vec::from_iter(BTreeSet::from_iter(names));
@@ -141,6 +141,12 @@ impl KubeconfigFlags {
     }
 }
 
+fn namespace_of_current_context(config: &Value) -> Option<&str> {
+    let mut contexts = config["contexts"].array_or_empty().iter();
+    let current = contexts.find(|context| context["name"] == config["current-context"])?;
+    current["context"]["namespace"].as_str().filter(|namespace| !namespace.is_empty())
+}
+
 /// `~/.kube/config`, a pod's service account, or the local server's kubeconfig.
 fn default_kubeconfig(
     variable: impl Fn(&str) -> Option<OsString>,
@@ -155,6 +161,7 @@ fn default_kubeconfig(
     if let Some(config) = in_cluster(variable) {
         return Ok((SERVICE_ACCOUNT.into(), config));
     }
+
     let path = local()?;
     let config = read(&path).context(
         "found no kubeconfig in KUBECONFIG or ~/.kube/config; pass --kubeconfig, or run this as root on a server",
@@ -167,19 +174,22 @@ fn in_cluster(variable: impl Fn(&str) -> Option<OsString>) -> Option<Value> {
     let host = text("KUBERNETES_SERVICE_HOST")?;
     let port = text("KUBERNETES_SERVICE_PORT")?;
     let host = if host.contains(':') { format!("[{host}]") } else { host };
+
     let file = |name: &str| format!("{SERVICE_ACCOUNT}/{name}");
     let namespace = text("POD_NAMESPACE").or_else(|| std::fs::read_to_string(file("namespace")).ok());
+    if !Path::new(&file("token")).is_regular_file() {
+        return None;
+    }
+
     let cluster =
         json!({"server": format!("https://{host}:{port}"), "certificate-authority": file("ca.crt")});
     let context = json!({"cluster": "pod", "user": "pod", "namespace": namespace.as_deref().map(str::trim)});
-    Path::new(&file("token")).is_regular_file().then(|| {
-        json!({
-            "current-context": "pod",
-            "contexts": [{"name": "pod", "context": context}],
-            "clusters": [{"name": "pod", "cluster": cluster}],
-            "users": [{"name": "pod", "user": {"tokenFile": file("token")}}],
-        })
-    })
+    Some(json!({
+        "current-context": "pod",
+        "contexts": [{"name": "pod", "context": context}],
+        "clusters": [{"name": "pod", "cluster": cluster}],
+        "users": [{"name": "pod", "user": {"tokenFile": file("token")}}],
+    }))
 }
 
 fn has_cluster(config: &Value) -> bool {
@@ -194,6 +204,7 @@ fn merge(paths: impl IntoIterator<Item = PathBuf>) -> Result<Value> {
             files.push(read(&path)?);
         }
     }
+
     let entries = |kind: &str| -> Vec<&Value> {
         files.iter().filter_map(|file| file[kind].as_array()).flatten().collect()
     };
@@ -217,26 +228,31 @@ fn read(path: &Path) -> Result<Value> {
     if bytes.trim_ascii().is_empty() {
         return Ok(Value::Null);
     }
+
     let decoded = decode::yaml::text(&bytes).and_then(|text| decode::yaml(text.as_bytes(), None));
     let mut config = match decoded {
         Ok(decoded) if decoded.value.is_object() || decoded.value.is_null() => decoded.value,
         Ok(_) => bail!("{} is not a kubeconfig", path.display()),
         Err(error) => bail!("{}: {error}", path.display()),
     };
+
     let absolute = std::path::absolute(path).with_context(|| format!("cannot find {}", path.display()))?;
+    resolve_file_fields(&mut config, absolute.parent().unwrap_or(&absolute));
+    Ok(config)
+}
+
+fn resolve_file_fields(config: &mut Value, directory: &Path) {
     for kind in ["clusters", "users"] {
         for entry in config.get_mut(kind).and_then(Value::as_array_mut).into_iter().flatten() {
             for field in FILE_FIELDS {
                 let Some(Value::String(name)) = entry.pointer_mut(field) else { continue };
                 // A bare command is looked up in PATH.
                 if !name.is_empty() && (name.contains('/') || !field.ends_with("command")) {
-                    *name =
-                        absolute.parent().unwrap_or(&absolute).join(&*name).to_string_lossy().into_owned();
+                    *name = directory.join(&*name).to_string_lossy().into_owned();
                 }
             }
         }
     }
-    Ok(config)
 }
 
 #[cfg(test)]

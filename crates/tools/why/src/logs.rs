@@ -100,6 +100,7 @@ impl Log {
         let Some(request) = Request::log(pod.namespace(), pod.name(), container.name()) else {
             return Log::default();
         };
+
         let request = request.with("limitBytes", MAX_LOG_BYTES);
         let read = |request| Some(Log::parse(pod.snapshot.evidence.get(request)?.as_str()?));
         if part == Part::Recent {
@@ -140,13 +141,13 @@ impl Log {
         self.error().or_else(|| self.lines.last().map(|line| line.trim()))
     }
 
-    /// Whether one of its last two lines is an error. If more follows, the application has got over it.
+    /// Whether one of its last two lines is an error. If more follows, the application has recovered.
     pub fn ends_with_error(&self) -> bool {
-        let says_so = |line: &String| score(line) > 0 || mentions(line, &CONNECTION_ERRORS);
         match self.lines.as_slice() {
-            [.., last] if says_so(last) => true,
+            [.., last] if reports_error(last) => true,
             [.., before, last] => {
-                says_so(before) && !mentions(last, &["connected", "ready", "success", "listening", "started"])
+                reports_error(before)
+                    && !mentions(last, &["connected", "ready", "success", "listening", "started"])
             }
             _ => false,
         }
@@ -154,11 +155,7 @@ impl Log {
 
     /// Whether more than one line reports an error.
     pub fn repeats_errors(&self) -> bool {
-        self.lines
-            .iter()
-            .filter(|line| score(line) > 0 || mentions(line, &CONNECTION_ERRORS))
-            .nth(1)
-            .is_some()
+        self.lines.iter().filter(|line| reports_error(line)).nth(1).is_some()
     }
 
     /// The last lines that report a failed connection.
@@ -205,6 +202,10 @@ fn has_word(text: &str, word: &str) -> bool {
         let is_count = is_zero && ["error", "fail"].contains(&word);
         !is_setting && !is_count
     })
+}
+
+fn reports_error(line: &str) -> bool {
+    score(line) > 0 || mentions(line, &CONNECTION_ERRORS)
 }
 
 /// How well a line says what went wrong, from 0 for not at all.

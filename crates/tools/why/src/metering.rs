@@ -35,6 +35,7 @@ pub fn metered(client: &Client, max_bytes: u64) -> Client {
             if request.uri().path().ends_with("/events") { MAX_EVENT_LIST_BYTES } else { max_bytes };
         let mut meter = Meter { own: 0, max_own, total: total.clone(), max_total: max_bytes };
         let client = client.clone();
+
         async move {
             let (parts, body) = client.send(request).await?.into_parts();
             let frames = BodyStream::new(body).map(move |frame| {

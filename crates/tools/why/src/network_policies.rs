@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::discovery::v1::{self as discovery, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use network_policy::pod::{DNS_NAME, DNS_NAMESPACE, DNS_PORT, PolicyPod};
 use network_policy::policy::{Connection, Direction, Endpoint, NamespaceLabels, Policy, Protocol};
@@ -12,7 +13,7 @@ use serde_json::Value;
 use small_code::{CollectBTree, StableSort};
 
 use crate::explanation::Cause;
-use crate::snapshot::{ClusterSnapshot, NetworkView};
+use crate::snapshot::{ClusterSnapshot, NetworkView, service_of_slice};
 use crate::text::Text;
 
 /// The most endpoints of one Service that are evaluated, counting each port.
@@ -44,35 +45,25 @@ fn full_name(metadata: &ObjectMeta) -> String {
 /// For a pod, the Services that it is blocked from; for a Service, the pods that are blocked from it.
 pub(crate) fn causes(snapshot: &ClusterSnapshot, object: &Value) -> Vec<Cause> {
     let view = &snapshot.network;
-    let own = (object.str_at("/metadata/namespace"), object.str_at("/metadata/name"));
+    let own_namespace = object.str_at("/metadata/namespace");
+    let own = (own_namespace, object.str_at("/metadata/name"));
     let is_pod = match object.str_at("/kind") {
         "Pod" => true,
         "Service" => false,
         _ => return Vec::new(),
     };
-    let labels = view.namespaces.iter().map(|namespace| {
-        (
-            namespace_and_name(&namespace.metadata).1.to_owned(),
-            namespace.metadata.labels.clone().unwrap_or_default(),
-        )
-    });
-    let evaluator = Evaluator {
-        view,
-        namespaces: labels.collect_btree(),
-        pods: view
-            .pods
-            .iter()
-            .flat_map(|pod| pod.addresses().iter().map(move |address| (*address, pod)))
-            .collect_btree(),
-        dns: PolicyPod::cluster_dns([0_u8; 4]),
-    };
+
     let mut clients: Vec<_> =
         view.pods.iter().filter(|pod| !is_pod || namespace_and_name(&pod.metadata) == own).collect();
     let mut services: Vec<_> =
         view.services.iter().filter(|one| is_pod || namespace_and_name(&one.metadata) == own).collect();
     // The text names only the first few objects of a cause: start with the object's own namespace.
-    clients.stable_sort_by_key(|pod| pod.namespace() != own.0);
-    services.stable_sort_by_key(|service| namespace_and_name(&service.metadata).0 != own.0);
+    clients.stable_sort_by_key(|pod| pod.namespace() != own_namespace);
+    services.stable_sort_by_key(|service| {
+        service.metadata.namespace.as_deref().unwrap_or_default() != own_namespace
+    });
+
+    let evaluator = Evaluator::new(view);
     let mut causes = Vec::new();
     for service in services.into_iter().take_while(|_| snapshot.has_time()) {
         let backends = evaluator.backends(service);
@@ -83,18 +74,41 @@ pub(crate) fn causes(snapshot: &ClusterSnapshot, object: &Value) -> Vec<Cause> {
                 text!("Pod {}", full_name(&client.metadata))
             };
             for direction in [Direction::Egress, Direction::Ingress] {
-                causes.extend(
-                    evaluator
-                        .blocking_cause(client, &backends, direction)
-                        .map(|cause| cause.about(other.clone())),
-                );
+                if let Some(cause) = evaluator.blocking_cause(client, &backends, direction) {
+                    causes.push(cause.about(other.clone()));
+                }
             }
         }
     }
     causes
 }
 
-impl Evaluator<'_> {
+fn is_slice_of(slice: &EndpointSlice, namespace: &str, service: &str) -> bool {
+    let (own_namespace, _) = namespace_and_name(&slice.metadata);
+    own_namespace == namespace && service_of_slice(slice) == Some(service)
+}
+
+fn is_ready(endpoint: &discovery::Endpoint) -> bool {
+    endpoint.conditions.as_ref().is_none_or(|conditions| conditions.ready != Some(false))
+}
+
+impl<'a> Evaluator<'a> {
+    fn new(view: &'a NetworkView) -> Self {
+        let labels = view.namespaces.iter().map(|namespace| {
+            let (_, name) = namespace_and_name(&namespace.metadata);
+            (name.to_owned(), namespace.metadata.labels.clone().unwrap_or_default())
+        });
+        let addresses =
+            view.pods.iter().flat_map(|pod| pod.addresses().iter().map(move |address| (*address, pod)));
+
+        Evaluator {
+            view,
+            namespaces: labels.collect_btree(),
+            pods: addresses.collect_btree(),
+            dns: PolicyPod::cluster_dns([0_u8; 4]),
+        }
+    }
+
     fn isolating_policies(&self, pod: &PolicyPod, direction: Direction) -> Vec<&Policy> {
         self.view.policies.iter().filter(|policy| policy.isolates(pod, direction)).collect()
     }
@@ -110,34 +124,44 @@ impl Evaluator<'_> {
                 |protocol| Backend { endpoint, port: (protocol, DNS_PORT), ingress_policies: Vec::new() };
             return [Protocol::Udp, Protocol::Tcp].map(backend).into();
         }
-        let slices = self.view.slices.iter().filter(|slice| {
-            let owner = slice.metadata.labels.as_ref().and_then(|all| all.get("kubernetes.io/service-name"));
-            namespace_and_name(&slice.metadata).0 == namespace && owner.is_some_and(|owner| owner == name)
-        });
-        let endpoints =
-            slices.flat_map(|slice| slice.endpoints.iter().flatten().map(move |one| (slice, one)));
-        let ready = endpoints
-            .filter(|(_, one)| one.conditions.as_ref().is_none_or(|state| state.ready != Some(false)));
-        let ports = ready.flat_map(|(slice, one)| slice.ports.iter().flatten().map(move |port| (one, port)));
-        let backends = ports.filter_map(|(endpoint, port)| {
-            let address: IpAddr = endpoint.addresses.first()?.parse().ok()?;
-            let pod = self.pods.get(&address).copied();
-            // Without the pods of that namespace, selectors cannot be evaluated.
-            if pod.is_none()
-                && endpoint.target_ref.is_some()
-                && !self.view.pods.iter().any(|pod| pod.namespace() == namespace)
-            {
-                return None;
+
+        let mut backends = Vec::new();
+        for slice in self.view.slices.iter().filter(|slice| is_slice_of(slice, namespace, name)) {
+            for endpoint in slice.endpoints.iter().flatten().filter(|endpoint| is_ready(endpoint)) {
+                for port in slice.ports.iter().flatten() {
+                    backends.extend(self.backend_at(namespace, endpoint, port));
+                    if backends.len() == MAX_BACKENDS {
+                        return backends;
+                    }
+                }
             }
-            Some(Backend {
-                endpoint: Endpoint { address, pod },
-                port: (Protocol::parse(port.protocol.as_deref())?, u16::try_from(port.port?).ok()?),
-                ingress_policies: pod
-                    .map(|pod| self.isolating_policies(pod, Direction::Ingress))
-                    .unwrap_or_default(),
-            })
-        });
-        backends.take(MAX_BACKENDS).collect()
+        }
+        backends
+    }
+
+    fn backend_at(
+        &self,
+        namespace: &str,
+        endpoint: &discovery::Endpoint,
+        port: &discovery::EndpointPort,
+    ) -> Option<Backend<'_>> {
+        let address: IpAddr = endpoint.addresses.first()?.parse().ok()?;
+        let pod = self.pods.get(&address).copied();
+        // Without the pods of that namespace, selectors cannot be evaluated.
+        if pod.is_none()
+            && endpoint.target_ref.is_some()
+            && !self.view.pods.iter().any(|pod| pod.namespace() == namespace)
+        {
+            return None;
+        }
+
+        Some(Backend {
+            endpoint: Endpoint { address, pod },
+            port: (Protocol::parse(port.protocol.as_deref())?, u16::try_from(port.port?).ok()?),
+            ingress_policies: pod
+                .map(|pod| self.isolating_policies(pod, Direction::Ingress))
+                .unwrap_or_default(),
+        })
     }
 
     fn blocking_cause(
@@ -151,10 +175,12 @@ impl Evaluator<'_> {
         let mut blocked = BTreeSet::new();
         let mut open = BTreeSet::new();
         let mut uncertain = false;
+
         for backend in backends {
             let to = backend.endpoint.address;
             let own = client.addresses().iter().find(|own| own.is_ipv4() == to.is_ipv4() && **own != to);
             let Some(&address) = own else { continue };
+
             let from = Endpoint { address, pod: Some(client) };
             let policies =
                 if direction == Direction::Egress { &egress_policies } else { &backend.ingress_policies };
@@ -165,6 +191,7 @@ impl Evaluator<'_> {
                 open.insert(backend.port);
                 continue;
             }
+
             uncertain |= self.namespaces.is_empty()
                 && policies.iter().any(|one| one.has_namespace_selector(direction));
             names.extend(policies.iter().map(|policy| namespace_and_name(&policy.metadata)));
@@ -173,6 +200,7 @@ impl Evaluator<'_> {
         if blocked.is_empty() {
             return None;
         }
+
         let names: Vec<_> = names.iter().map(|(namespace, name)| format!("{namespace}/{name}")).collect();
         let ports: Vec<_> =
             blocked.iter().map(|(protocol, port)| format!("{port}/{}", protocol.name())).collect();
@@ -189,6 +217,7 @@ impl Evaluator<'_> {
                 "If that is not intended, add an egress rule for the Service's endpoints and that port.",
             ),
         };
+
         let cause = Cause::new(text!(
             "{} to target port {}{} {} blocked by NetworkPolicy {}",
             kind,

@@ -1,6 +1,6 @@
 //! Explains nodes.
 
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use pod_rules::node_problems;
 use serde_json::Value;
 
@@ -41,7 +41,7 @@ fn internal_address(node: &Node) -> Option<std::net::IpAddr> {
     let addresses = node.status.as_ref()?.addresses.as_ref()?;
     let address: std::net::IpAddr =
         addresses.iter().find(|address| address.type_ == "InternalIP")?.address.parse().ok()?;
-    (!address.is_loopback()).then_some(address)
+    if address.is_loopback() { None } else { Some(address) }
 }
 
 pub fn is_cordoned(node: &Node) -> bool {
@@ -56,16 +56,20 @@ pub fn missing_labels(snapshot: &ClusterSnapshot, selector: &Value) -> Vec<Cause
     let mut causes = Vec::new();
     for (key, value) in selector.as_object().into_iter().flatten().take(MAX_PARTS) {
         let value = value.as_str().unwrap_or_default();
-        if !snapshot.has_listed("nodes") || existing.iter().any(|label| label.0 == key && label.1 == value) {
+        let exists = existing.iter().any(|&(own_key, own_value)| own_key == key && own_value == value);
+        if !snapshot.has_listed("nodes") || exists {
             continue;
         }
-        let intended = existing.iter().find(|label| {
-            (label.0 == key && is_similar(label.1, value)) || (label.1 == value && is_similar(label.0, key))
+
+        let mut cause = Cause::new(text!("no node has the label {}={}", key, value));
+        let intended = existing.iter().find(|&&(own_key, own_value)| {
+            (own_key == key && is_similar(own_value, value))
+                || (own_value == value && is_similar(own_key, key))
         });
-        let intended = intended.map(|(key, value)| Cause::new(text!("{}={} was meant", key, value)).guess());
-        causes.push(
-            Cause::new(text!("no node has the label {}={}", key, value)).because(Vec::from_iter(intended)),
-        );
+        if let Some((key, value)) = intended {
+            cause.because.push(Cause::new(text!("{}={} was meant", key, value)).guess());
+        }
+        causes.push(cause);
     }
     causes
 }
@@ -83,26 +87,27 @@ pub fn problems(node: &Node) -> Vec<Cause> {
         "Ready" => condition.status != "True",
         _ => condition.status == "True",
     });
-    let reported = problems.take(MAX_PARTS).map(|condition| {
-        let message = Quoted::new(condition.message.as_deref().unwrap_or_default());
-        match (condition.type_.as_str(), condition.status.as_str()) {
-            ("Ready", "Unknown") => Cause::new(text!("its kubelet has stopped reporting: {}", message))
-                .fix("Check that the machine is on, runs a kubelet and can reach the API server."),
-            ("Ready", _) => Cause::new(text!("Ready: {}", message))
-                .fix("Read the kubelet's log. On a Skiff node, run: skiff check-config"),
-            ("DiskPressure", _) => {
-                Cause::new(text!("DiskPressure: {}", message)).fix("Free disk space on the node.")
-            }
-            (kind @ ("MemoryPressure" | "PIDPressure" | "NetworkUnavailable"), _) => {
-                Cause::new(text!("{}: {}", kind, message))
-            }
-            (kind, _) if node_problems::ALL.contains(&kind) => {
-                Cause::new(text!("its self-test reports {}: {}", kind, message))
-                    .fix("On the node, read the agent's log and run: skiff check-config")
-            }
-            // Any other type could pass for a heading.
-            (kind, _) => Cause::new(text!("{}: {}", Quoted::new(kind), message)),
+    problems.take(MAX_PARTS).map(condition_cause).collect()
+}
+
+fn condition_cause(condition: &NodeCondition) -> Cause {
+    let message = Quoted::new(condition.message.as_deref().unwrap_or_default());
+    match (condition.type_.as_str(), condition.status.as_str()) {
+        ("Ready", "Unknown") => Cause::new(text!("its kubelet has stopped reporting: {}", message))
+            .fix("Check that the machine is on, runs a kubelet and can reach the API server."),
+        ("Ready", _) => Cause::new(text!("Ready: {}", message))
+            .fix("Read the kubelet's log. On a Skiff node, run: skiff check-config"),
+        ("DiskPressure", _) => {
+            Cause::new(text!("DiskPressure: {}", message)).fix("Free disk space on the node.")
         }
-    });
-    reported.collect()
+        (kind @ ("MemoryPressure" | "PIDPressure" | "NetworkUnavailable"), _) => {
+            Cause::new(text!("{}: {}", kind, message))
+        }
+        (kind, _) if node_problems::ALL.contains(&kind) => {
+            Cause::new(text!("its self-test reports {}: {}", kind, message))
+                .fix("On the node, read the agent's log and run: skiff check-config")
+        }
+        // Any other type could pass for a heading.
+        (kind, _) => Cause::new(text!("{}: {}", Quoted::new(kind), message)),
+    }
 }

@@ -17,13 +17,20 @@ const ROLE: Kind = Kind { name: "Role", resource: "rbac.authorization.k8s.io/v1/
 const CLUSTER_ROLE: Kind =
     Kind { name: "ClusterRole", resource: "rbac.authorization.k8s.io/v1/clusterroles" };
 
-/// The kind, namespace and name of a binding's role.
-fn role_of(binding: &Value) -> (Kind, &str, &str) {
+/// The role that a binding grants.
+struct RoleRef<'a> {
+    kind: Kind,
+    /// Empty for a ClusterRole.
+    namespace: &'a str,
+    name: &'a str,
+}
+
+fn role_of(binding: &Value) -> RoleRef<'_> {
     let name = binding.str_at("/roleRef/name");
     if binding["roleRef"]["kind"] == "Role" {
-        (ROLE, binding.str_at("/metadata/namespace"), name)
+        RoleRef { kind: ROLE, namespace: binding.str_at("/metadata/namespace"), name }
     } else {
-        (CLUSTER_ROLE, "", name)
+        RoleRef { kind: CLUSTER_ROLE, namespace: "", name }
     }
 }
 
@@ -44,7 +51,7 @@ pub fn diagnose_binding(snapshot: &ClusterSnapshot, binding: &Value) -> Diagnosi
     }
 
     let mut causes = Vec::new();
-    let (kind, namespace, name) = role_of(binding);
+    let RoleRef { kind, namespace, name } = role_of(binding);
     if kind.is_missing(snapshot, namespace, name) {
         causes.push(
             Cause::new("it grants nothing").because(vec![sources::missing(snapshot, namespace, kind, name)]),
@@ -57,27 +64,28 @@ pub fn diagnose_binding(snapshot: &ClusterSnapshot, binding: &Value) -> Diagnosi
         if !SERVICE_ACCOUNT.is_missing(snapshot, namespace, name) {
             continue;
         }
+
         let accounts = SERVICE_ACCOUNT.list(snapshot, own).unwrap_or_default();
         let accounts = similar::item_names(&accounts);
         let cause = Cause::new(text!("its subject ServiceAccount {}/{} does not exist", namespace, name));
-        causes.push(
-            match if accounts.contains(&name) { Some(name) } else { similar::closest(name, &accounts) } {
-                Some(intended) => cause.fix(advice!(
-                    "Correct the subject: {}/{} was probably meant.",
-                    Name::new(own),
-                    Name::new(intended)
-                )),
-                None => cause.note(),
-            },
-        );
+        let intended = if accounts.contains(&name) { Some(name) } else { similar::closest(name, &accounts) };
+        causes.push(match intended {
+            Some(intended) => cause.fix(advice!(
+                "Correct the subject: {}/{} was probably meant.",
+                Name::new(own),
+                Name::new(intended)
+            )),
+            None => cause.note(),
+        });
     }
-    (if causes.iter().any(Cause::is_problem) { PROBLEM } else { NO_PROBLEM }.into(), causes)
+
+    let state = if causes.iter().any(Cause::is_problem) { PROBLEM } else { NO_PROBLEM };
+    (state.into(), causes)
 }
 
 /// Explains a line of a log in which the API server refuses the pod, or the pod lacks its token.
 pub fn refusal(container: &ContainerSubject<'_>, line: &str) -> Option<Cause> {
     let pod = container.pod;
-    let (snapshot, namespace) = (pod.snapshot, pod.namespace());
     let account = pod.spec()["serviceAccountName"].as_str().unwrap_or("default");
 
     let mut mounts = container.spec.array_field("volumeMounts").iter();
@@ -98,44 +106,47 @@ pub fn refusal(container: &ContainerSubject<'_>, line: &str) -> Option<Cause> {
     if !line.contains("system:serviceaccount:") || !line.contains(" cannot ") {
         return None;
     }
-    let request =
-        Request::list("rbac.authorization.k8s.io/v1/rolebindings", namespace).needed_as("rolebindings");
-    let bindings = snapshot.evidence.get(request);
-    let mut because = Vec::new();
-    for binding in
-        bindings.iter().flat_map(|list| list.array_field("items")).take_while(|_| snapshot.has_time())
-    {
-        let accounts = accounts_of(binding);
-        let label = text!("RoleBinding {}", binding.str_at("/metadata/name"));
-        if accounts.contains(&(namespace, account)) {
-            because.extend(describe_grant(snapshot, binding, line).map(|cause| cause.about(label)));
-        } else if let Some((other, name)) = accounts
-            .iter()
-            .find(|(_, name)| account == "default" || *name == account || similar::is_similar(name, account))
-        {
-            because.push(
-                Cause::new(text!(
-                    "is for ServiceAccount {}/{}, and the pod runs as {}/{}",
-                    other,
-                    name,
-                    namespace,
-                    account
-                ))
-                .about(label),
-            );
-        }
-    }
-    if bindings.is_some() && because.is_empty() {
-        because.push(Cause::new("no RoleBinding of the namespace names it"));
-    }
 
+    let because = related_bindings(pod.snapshot, pod.namespace(), account, line);
     let cause =
         Cause::new(text!("its ServiceAccount {} lacks that RBAC permission", account)).because(because);
     Some(cause.fix("Bind a role with that permission to this account, or set the pod's serviceAccountName to one that has it."))
 }
 
+/// What the RoleBindings of a ServiceAccount grant, and those that were probably meant for it.
+fn related_bindings(snapshot: &ClusterSnapshot, namespace: &str, account: &str, refusal: &str) -> Vec<Cause> {
+    let request =
+        Request::list("rbac.authorization.k8s.io/v1/rolebindings", namespace).needed_as("rolebindings");
+    let Some(bindings) = snapshot.evidence.get(request) else { return Vec::new() };
+    let may_be_intended =
+        |name: &str| account == "default" || name == account || similar::is_similar(name, account);
+
+    let mut causes = Vec::new();
+    for binding in bindings.array_field("items").iter().take_while(|_| snapshot.has_time()) {
+        let accounts = accounts_of(binding);
+        let label = text!("RoleBinding {}", binding.str_at("/metadata/name"));
+        if accounts.contains(&(namespace, account)) {
+            causes.extend(describe_grant(snapshot, binding, refusal).map(|cause| cause.about(label)));
+        } else if let Some((other, name)) = accounts.iter().find(|(_, name)| may_be_intended(name)) {
+            let what = text!(
+                "is for ServiceAccount {}/{}, and the pod runs as {}/{}",
+                other,
+                name,
+                namespace,
+                account
+            );
+            causes.push(Cause::new(what).about(label));
+        }
+    }
+
+    if causes.is_empty() {
+        causes.push(Cause::new("no RoleBinding of the namespace names it"));
+    }
+    causes
+}
+
 fn describe_grant(snapshot: &ClusterSnapshot, binding: &Value, refusal: &str) -> Option<Cause> {
-    let (kind, namespace, name) = role_of(binding);
+    let RoleRef { kind, namespace, name } = role_of(binding);
     if kind.is_missing(snapshot, namespace, name) {
         return Some(sources::missing(snapshot, namespace, kind, name));
     }

@@ -2,7 +2,7 @@
 
 use api_client::api::to_json_value;
 use api_machinery::shell::ShellCommand;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Event, PersistentVolume, PersistentVolumeClaim, Pod};
 use pod_rules::{status, volumes};
 use scheduler::volumes::Conflict;
 use serde_json::json;
@@ -11,7 +11,7 @@ use crate::advice::{Name, advice};
 use crate::explanation::{Cause, Diagnosis, Reference, merge_causes};
 use crate::logs::mentions;
 use crate::remedy::Effect;
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text};
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text, uses_pvc};
 use crate::sources::PVC;
 use crate::text::Text;
 
@@ -31,44 +31,43 @@ fn volume_named<'a>(snapshot: &'a ClusterSnapshot, name: &str) -> Option<&'a Per
 
 /// The PVCs of a pod that keep it from running on any node.
 pub fn blocking_pvcs(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
-    let uid = pod.metadata.uid.as_deref();
-    let namespace = pod.metadata.namespace.as_deref();
-    let causes = volumes::pvcs_of(pod).into_iter().take(MAX_PARTS).filter_map(|used| {
-        let cause = match pvc_named(snapshot, &used.claim) {
-            None if !snapshot.has_listed("persistentvolumeclaims") => return None,
-            None if used.ephemeral => {
-                let failure =
-                    snapshot.latest_warning(uid.unwrap_or_default(), |reason| reason == "FailedBinding");
-                let cause = Cause::new("has not been created for the ephemeral volume yet");
-                match failure {
-                    Some(event) => cause.because(vec![Cause::new(event_text(event))]),
-                    None => cause.note(),
-                }
+    let pvcs = volumes::pvcs_of(pod);
+    pvcs.iter().take(MAX_PARTS).filter_map(|used| blocking_pvc(snapshot, pod, used)).collect()
+}
+
+fn blocking_pvc(snapshot: &ClusterSnapshot, pod: &Pod, used: &volumes::PvcUse) -> Option<Cause> {
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+
+    let cause = match pvc_named(snapshot, &used.claim) {
+        None if !snapshot.has_listed("persistentvolumeclaims") => return None,
+        None if used.ephemeral => {
+            let failure = snapshot.latest_warning(uid, |reason| reason == "FailedBinding");
+            let cause = Cause::new("has not been created for the ephemeral volume yet");
+            match failure {
+                Some(event) => cause.because(vec![Cause::new(event_text(event))]),
+                None => cause.note(),
             }
-            None => {
-                let intended = PVC.find_intended(snapshot, namespace.unwrap_or_default(), &used.claim);
-                let missing = Cause::new(text!("its PVC {} does not exist", used.claim))
-                    .because(Vec::from_iter(intended));
-                return Some(missing.fix("Create it in the pod's namespace, or correct claimName."));
-            }
-            Some(claim) if claim.metadata.deletion_timestamp.is_some() => {
-                let because =
-                    Reference::object("persistentvolumeclaims", namespace.unwrap_or_default(), &used.claim);
-                return Some(
-                    Cause::new(text!("its PVC {} is being deleted", used.claim)).because(vec![because]),
-                );
-            }
-            Some(claim) => match diagnose_pvc(snapshot, claim) {
-                Some((_, causes)) if causes.is_empty() => return None,
-                Some((state, causes)) => Cause::summary(state, causes),
-                None if status::node_name(pod).is_empty() => return None,
-                None => Cause::new("waits for the scheduler, which never sees a pod with spec.nodeName")
-                    .fix("Select the node with a nodeSelector instead."),
-            },
-        };
-        Some(cause.about(text!("PersistentVolumeClaim {}", used.claim)))
-    });
-    causes.collect()
+        }
+        None => {
+            let intended = PVC.find_intended(snapshot, namespace, &used.claim);
+            let missing =
+                Cause::new(text!("its PVC {} does not exist", used.claim)).because(Vec::from_iter(intended));
+            return Some(missing.fix("Create it in the pod's namespace, or correct claimName."));
+        }
+        Some(claim) if claim.metadata.deletion_timestamp.is_some() => {
+            let because = Reference::object("persistentvolumeclaims", namespace, &used.claim);
+            return Some(Cause::new(text!("its PVC {} is being deleted", used.claim)).because(vec![because]));
+        }
+        Some(claim) => match diagnose_pvc(snapshot, claim) {
+            Some((_, causes)) if causes.is_empty() => return None,
+            Some((state, causes)) => Cause::summary(state, causes),
+            None if status::node_name(pod).is_empty() => return None,
+            None => Cause::new("waits for the scheduler, which never sees a pod with spec.nodeName")
+                .fix("Select the node with a nodeSelector instead."),
+        },
+    };
+    Some(cause.about(text!("PersistentVolumeClaim {}", used.claim)))
 }
 
 /// The state of a PVC; `None` if it only waits for a pod to be scheduled.
@@ -86,8 +85,9 @@ pub fn diagnose_pvc(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -
 
 fn unbound_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Option<Cause> {
     if let Some(name) = volumes::volume_name(claim) {
-        return Some(named_volume(snapshot, claim, name));
+        return Some(named_volume_cause(snapshot, claim, name));
     }
+
     let class = volumes::class_of_claim(claim);
     let classes: Vec<&str> =
         snapshot.classes.iter().filter_map(|known| known.metadata.name.as_deref()).collect();
@@ -106,6 +106,7 @@ fn unbound_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> O
             ));
         return Some(cause.because(rejected_volumes(snapshot, claim)));
     }
+
     let known = snapshot.classes.iter().find(|known| known.metadata.name.as_deref() == Some(class));
     if known.is_none() && snapshot.has_listed("storageclasses") {
         // A class that only pairs PVCs with volumes need not exist.
@@ -116,25 +117,22 @@ fn unbound_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> O
             .fix(advice!("Create it, or use another one. The cluster has: {}.", classes));
         return Some(cause.because(rejected_volumes(snapshot, claim)));
     }
-    if let Some(event) = snapshot.latest_warning(claim.metadata.uid.as_deref().unwrap_or_default(), |_| true)
-    {
-        let cause = Cause::new(text!("provisioning failed: {}", event_text(event)));
-        let modes = claim.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
-        return Some(if mentions(&cause.what.verbatim(), &["access mode", "accessmode", "readwriteonce"]) {
-            cause.fix(advice!("The PVC requests {}. Create it with a mode that StorageClass {} supports, or use another class.", Name::list(modes), Name::new(class)))
-        } else {
-            cause
-        });
+
+    let uid = claim.metadata.uid.as_deref().unwrap_or_default();
+    if let Some(event) = snapshot.latest_warning(uid, |_| true) {
+        return Some(provisioning_failure(claim, event));
     }
+
     let Some(known) = known else {
-        // Users of one namespace may not read StorageClasses, but the event tells.
-        let latest = snapshot.latest_event(claim.metadata.uid.as_deref().unwrap_or_default(), |_| true);
+        // Users of one namespace may not read StorageClasses, but an event shows whether it waits for a consumer.
+        let latest = snapshot.latest_event(uid, |_| true);
         if latest.and_then(|event| event.reason.as_ref()).is_some_and(|reason| reason.starts_with("WaitFor"))
         {
             return None;
         }
         return Some(Cause::new(text!("StorageClass {} has no volume for it yet", class)));
     };
+
     let node = volumes::annotation(&claim.metadata, volumes::SELECTED_NODE);
     if volumes::waits_for_consumer(known) && node.is_none() {
         return None;
@@ -142,6 +140,7 @@ fn unbound_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> O
     if known.provisioner == volumes::NO_PROVISIONER {
         return Some(no_volume(snapshot, claim));
     }
+
     let cause = Cause::new(text!("{} has not provisioned a volume yet", known.provisioner))
         .fix("If this persists, check that the provisioner is running.");
     let is_new =
@@ -150,7 +149,21 @@ fn unbound_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> O
     Some(cause.because(node.map(|node| Reference::object("nodes", "", node)).into_iter().collect()))
 }
 
-fn named_volume(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim, name: &str) -> Cause {
+fn provisioning_failure(claim: &PersistentVolumeClaim, event: &Event) -> Cause {
+    let cause = Cause::new(text!("provisioning failed: {}", event_text(event)));
+    if !mentions(&cause.what.verbatim(), &["access mode", "accessmode", "readwriteonce"]) {
+        return cause;
+    }
+
+    let modes = claim.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
+    cause.fix(advice!(
+        "The PVC requests {}. Create it with a mode that StorageClass {} supports, or use another class.",
+        Name::list(modes),
+        Name::new(volumes::class_of_claim(claim))
+    ))
+}
+
+fn named_volume_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim, name: &str) -> Cause {
     let cause = match volume_named(snapshot, name) {
         None if snapshot.has_listed("persistentvolumes") => {
             let missing = Cause::new(text!("its PersistentVolume {} does not exist", name));
@@ -164,41 +177,43 @@ fn named_volume(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim, name:
 }
 
 fn mismatch_cause(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<Cause> {
-    let holder = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-    let Some(holder) = holder.filter(|_| !volumes::is_prebound_to(volume, claim)) else {
-        let reason = volumes::mismatch(claim, volume)?;
-        let [wanted, offered] = [to_json_value(claim).ok()?, to_json_value(volume).ok()?];
-        let field =
-            ["storageClassName", "accessMode", "volumeMode"].into_iter().find(|field| reason.contains(field));
-        let [wanted, offered] = match field {
-            Some("accessMode") => [&wanted, &offered].map(|object| &object["spec"]["accessModes"]),
-            Some(field) => [&wanted, &offered].map(|object| &object["spec"][field]),
-            None if reason.contains("small") => {
-                [&wanted["spec"]["resources"]["requests"]["storage"], &offered["spec"]["capacity"]["storage"]]
-            }
-            None => return Some(Cause::new(reason)),
-        };
-        let offered = if offered.is_null() { "none".into() } else { text!("{}", offered) };
-        return Some(Cause::new(text!(
-            "{}: it has {}, and the PVC requests {}",
-            Text::from(reason),
-            offered,
-            wanted
-        )));
+    let holder = match volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) {
+        Some(holder) if !volumes::is_prebound_to(volume, claim) => holder,
+        _ => return unsuitable_spec(claim, volume),
     };
-    let text = |field: &Option<String>| field.clone().unwrap_or_default();
-    let holder = format!("{}/{}", text(&holder.namespace), text(&holder.name));
-    Some(match volume.status.as_ref().and_then(|status| status.phase.as_deref()) {
-        Some("Released") => Cause::new(text!("is still reserved for the deleted PVC {}", holder))
-            .fix("Remove its spec.claimRef to reuse it with its data.")
-            .command(
-                Effect::MayFix,
-                ShellCommand::new("kubectl patch pv")
-                    .operand(volume.metadata.name.as_deref()?)
-                    .option("-p", r#"{"spec":{"claimRef":null}}"#),
-            ),
-        _ => Cause::new(text!("belongs to the PVC {}", holder)),
-    })
+
+    let namespace = holder.namespace.as_deref().unwrap_or_default();
+    let pvc = format!("{namespace}/{}", holder.name.as_deref().unwrap_or_default());
+    if volume.status.as_ref().and_then(|status| status.phase.as_deref()) != Some("Released") {
+        return Some(Cause::new(text!("belongs to the PVC {}", pvc)));
+    }
+
+    let release = ShellCommand::new("kubectl patch pv")
+        .operand(volume.metadata.name.as_deref()?)
+        .option("-p", r#"{"spec":{"claimRef":null}}"#);
+    let cause = Cause::new(text!("is still reserved for the deleted PVC {}", pvc));
+    Some(cause.fix("Remove its spec.claimRef to reuse it with its data.").command(Effect::MayFix, release))
+}
+
+/// The field in which a free volume differs from what the PVC requests, with both values.
+fn unsuitable_spec(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<Cause> {
+    let reason = volumes::mismatch(claim, volume)?;
+    let claim_spec = &to_json_value(claim).ok()?["spec"];
+    let volume_spec = &to_json_value(volume).ok()?["spec"];
+
+    let field =
+        ["storageClassName", "accessMode", "volumeMode"].into_iter().find(|field| reason.contains(field));
+    let (wanted, offered) = match field {
+        Some("accessMode") => (&claim_spec["accessModes"], &volume_spec["accessModes"]),
+        Some(field) => (&claim_spec[field], &volume_spec[field]),
+        None if reason.contains("small") => {
+            (&claim_spec["resources"]["requests"]["storage"], &volume_spec["capacity"]["storage"])
+        }
+        None => return Some(Cause::new(reason)),
+    };
+
+    let offered = if offered.is_null() { "none".into() } else { text!("{}", offered) };
+    Some(Cause::new(text!("{}: it has {}, and the PVC requests {}", Text::from(reason), offered, wanted)))
 }
 
 /// Why the PersistentVolumes of a PVC's class do not suit it.
@@ -223,40 +238,43 @@ fn no_volume(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Cause
 
 fn node_affinity(volume: &PersistentVolume) -> Option<Cause> {
     let required = volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()?;
-    let terms = required.node_selector_terms.iter().map(|term| {
-        let all = term.match_expressions.iter().chain(&term.match_fields).flatten();
-        let all = all.map(|one| {
-            text!("{} {} {}", one.key, one.operator, one.values.clone().unwrap_or_default().join(","))
-        });
-        Text::join(&Vec::from_iter(all), " and ")
-    });
-    Some(Cause::new(text!("is only on nodes with {}", Text::join(&Vec::from_iter(terms), " or "))))
+
+    let mut terms = Vec::new();
+    for term in &required.node_selector_terms {
+        let mut requirements = Vec::new();
+        for requirement in term.match_expressions.iter().chain(&term.match_fields).flatten() {
+            let values = requirement.values.as_deref().unwrap_or_default().join(",");
+            requirements.push(text!("{} {} {}", requirement.key, requirement.operator, values));
+        }
+        terms.push(Text::join(&requirements, " and "));
+    }
+    Some(Cause::new(text!("is only on nodes with {}", Text::join(&terms, " or "))))
 }
 
 /// The PVCs behind a conflict that the scheduler found on a node.
 pub fn conflicts(snapshot: &ClusterSnapshot, pod: &Pod, conflict: &Conflict) -> Vec<Cause> {
-    let causes = volumes::pvcs_of(pod).into_iter().take(MAX_PARTS).filter_map(|used| {
-        let claim = pvc_named(snapshot, &used.claim)?;
-        let cause = match (conflict, volumes::volume_name(claim)) {
-            (Conflict::Exclusive, _) if volumes::is_read_write_once_pod(claim) => {
-                let holder = snapshot.pods.iter().find(|other| {
-                    !status::node_name(*other).is_empty()
-                        && !status::is_terminal(*other)
-                        && volumes::pvcs_of(*other).iter().any(|theirs| theirs.claim == used.claim)
-                })?;
-                Cause::new(text!("is ReadWriteOncePod, and Pod {} uses it", holder.metadata.name.as_deref()?))
-            }
-            (Conflict::Unreachable, Some(name)) => {
-                let affinity = node_affinity(volume_named(snapshot, name)?)?;
-                Cause::new("is bound").because(vec![affinity.about(text!("PersistentVolume {}", name))])
-            }
-            (Conflict::Gone, Some(name)) if volume_named(snapshot, name).is_none() => {
-                Cause::new("is bound").because(vec![named_volume(snapshot, claim, name)])
-            }
-            (Conflict::NoVolume, None) => Cause::new(NOT_BOUND).because(vec![no_volume(snapshot, claim)]),
-            _ => return None,
-        };
-        Some(cause.about(text!("PersistentVolumeClaim {}", used.claim)))
-    });
-    causes.collect()
+    let pvcs = volumes::pvcs_of(pod);
+    pvcs.iter().take(MAX_PARTS).filter_map(|used| conflicting_pvc(snapshot, &used.claim, conflict)).collect()
+}
+
+fn conflicting_pvc(snapshot: &ClusterSnapshot, pvc: &str, conflict: &Conflict) -> Option<Cause> {
+    let claim = pvc_named(snapshot, pvc)?;
+    let cause = match (conflict, volumes::volume_name(claim)) {
+        (Conflict::Exclusive, _) if volumes::is_read_write_once_pod(claim) => {
+            let holder = snapshot.pods.iter().find(|other| {
+                !status::node_name(*other).is_empty() && !status::is_terminal(*other) && uses_pvc(other, pvc)
+            })?;
+            Cause::new(text!("is ReadWriteOncePod, and Pod {} uses it", holder.metadata.name.as_deref()?))
+        }
+        (Conflict::Unreachable, Some(name)) => {
+            let affinity = node_affinity(volume_named(snapshot, name)?)?;
+            Cause::new("is bound").because(vec![affinity.about(text!("PersistentVolume {}", name))])
+        }
+        (Conflict::Gone, Some(name)) if volume_named(snapshot, name).is_none() => {
+            Cause::new("is bound").because(vec![named_volume_cause(snapshot, claim, name)])
+        }
+        (Conflict::NoVolume, None) => Cause::new(NOT_BOUND).because(vec![no_volume(snapshot, claim)]),
+        _ => return None,
+    };
+    Some(cause.about(text!("PersistentVolumeClaim {}", pvc)))
 }

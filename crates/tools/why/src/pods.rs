@@ -31,6 +31,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, pod: &Pod) -> Diagnosis {
         _ if status::node_name(pod).is_empty() => scheduling::causes(snapshot, pod),
         _ => scheduled_pod_causes(snapshot, pod),
     };
+
     let state = match phase {
         "Succeeded" => "has completed",
         "Failed" => "has failed",
@@ -53,8 +54,10 @@ fn has_running_container(pod: &Pod) -> bool {
 }
 
 fn failure_causes(pod: &PodSubject<'_>) -> Vec<Cause> {
-    let (reason, message) = (pod.object.str_at("/status/reason"), pod.object.str_at("/status/message"));
+    let reason = pod.object.str_at("/status/reason");
+    let message = pod.object.str_at("/status/message");
     let cause = Cause::new(Quoted::new(&[reason, ": ", message.trim()].concat()));
+
     vec![match reason {
         "" => return container_causes(pod),
         "Evicted" if mentions(message, &["emptydir"]) => {
@@ -102,20 +105,15 @@ fn scheduled_pod_causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
         }
         let resize =
             status::condition(pod, "PodResizePending").and_then(|condition| condition.message.as_deref());
-        causes.extend(
-            resize.map(|message| Cause::new(text!("its resize is pending: {}", Quoted::new(message)))),
-        );
+        if let Some(message) = resize {
+            causes.push(Cause::new(text!("its resize is pending: {}", Quoted::new(message))));
+        }
         return causes;
     }
 
     let is_starting = !causes.is_empty() || snapshot.is_new(&subject.object);
-    for gate in subject
-        .spec()
-        .array_field("readinessGates")
-        .iter()
-        .take(MAX_PARTS)
-        .map(|gate| gate.str_field("conditionType"))
-    {
+    for entry in subject.spec().array_field("readinessGates").iter().take(MAX_PARTS) {
+        let gate = entry.str_field("conditionType");
         if status::condition(pod, gate).is_none_or(|condition| condition.status != "True") {
             let cause = Cause::new(text!("its readiness gate {} is not True", gate));
             causes.push(if is_starting {
@@ -128,18 +126,26 @@ fn scheduled_pod_causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
 
     // Some containers of a Job's pod finish before the others.
     if causes.is_empty() && (status::phase(pod) != "Running" || subject.spec()["restartPolicy"] == "Always") {
-        let is_overdue = snapshot.seconds_since(&subject.object["status"]["startTime"]) > MAX_SILENT_SECONDS
-            && !snapshot.is_new(&subject.object);
-        let latest =
-            snapshot.latest_event(subject.uid(), |event| event.reason.as_deref() != Some("FailedScheduling"));
-        let silent = Cause::new("it is starting, with no errors so far");
-        causes.push(match latest.filter(|event| event.type_.as_deref() == Some("Warning")) {
-            Some(warning) => Cause::new(event_text(warning)),
-            None if is_overdue => silent,
-            None => silent.note(),
-        });
+        causes.push(silent_start(&subject));
     }
     causes
+}
+
+/// The cause for a pod that is not ready, although none of its containers reports a problem.
+fn silent_start(pod: &PodSubject<'_>) -> Cause {
+    let snapshot = pod.snapshot;
+    let latest =
+        snapshot.latest_event(pod.uid(), |event| event.reason.as_deref() != Some("FailedScheduling"));
+    if let Some(event) = latest
+        && event.type_.as_deref() == Some("Warning")
+    {
+        return Cause::new(event_text(event));
+    }
+
+    let is_overdue = snapshot.seconds_since(&pod.object["status"]["startTime"]) > MAX_SILENT_SECONDS
+        && !snapshot.is_new(&pod.object);
+    let cause = Cause::new("it is starting, with no errors so far");
+    if is_overdue { cause } else { cause.note() }
 }
 
 /// The causes of its containers, up to the init container for which the rest wait.
@@ -160,7 +166,7 @@ fn container_causes(pod: &PodSubject<'_>) -> Vec<Cause> {
 }
 
 /// Equal for replicas that run and behave alike. Only one of them is examined, which spares reading all their logs.
-fn behaviour(snapshot: &ClusterSnapshot, pod: &Pod) -> Option<String> {
+fn behaviour_key(snapshot: &ClusterSnapshot, pod: &Pod) -> Option<String> {
     let owner = &pod.metadata.owner_references.as_ref()?.first()?.uid;
     let reported = pod.status.as_ref()?;
     let statuses: Vec<&ContainerStatus> =
@@ -185,19 +191,29 @@ pub fn problems(snapshot: &ClusterSnapshot, pods: &[Arc<Pod>]) -> Vec<Cause> {
     let mut groups: Vec<Vec<&Pod>> = Vec::new();
     let mut positions = BTreeMap::new();
     for pod in pods.iter().filter(|pod| !status::is_deleting(pod)) {
-        let position = behaviour(snapshot, pod)
-            .map_or(groups.len(), |key| *positions.entry(key).or_insert(groups.len()));
-        groups.resize_with(groups.len().max(position + 1), Vec::new);
+        let position = match behaviour_key(snapshot, pod) {
+            Some(key) => *positions.entry(key).or_insert(groups.len()),
+            None => groups.len(),
+        };
+        if position == groups.len() {
+            groups.push(Vec::new());
+        }
         groups[position].push(pod);
     }
 
-    let causes = groups.iter().take_while(|_| snapshot.may_examine()).filter_map(|group| {
-        // The oldest has had the most time to show a problem.
-        let oldest =
-            group.iter().min_by_key(|pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0))?;
-        let (state, because) = diagnose(snapshot, oldest);
-        let objects = group.iter().map(|pod| pod_label(pod)).collect();
-        (!because.is_empty()).then(|| Cause { objects, ..Cause::summary(state, merge_causes(because)) })
-    });
-    merge_causes(causes.collect())
+    let examined = groups.iter().take_while(|_| snapshot.may_examine());
+    merge_causes(examined.filter_map(|group| problem_of_replicas(snapshot, group)).collect())
+}
+
+fn problem_of_replicas(snapshot: &ClusterSnapshot, group: &[&Pod]) -> Option<Cause> {
+    // The oldest has had the most time to show a problem.
+    let oldest =
+        group.iter().min_by_key(|pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0))?;
+    let (state, because) = diagnose(snapshot, oldest);
+    if because.is_empty() {
+        return None;
+    }
+
+    let objects = group.iter().map(|pod| pod_label(pod)).collect();
+    Some(Cause { objects, ..Cause::summary(state, merge_causes(because)) })
 }

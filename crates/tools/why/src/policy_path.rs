@@ -50,8 +50,10 @@ impl Peer {
     /// A peer of a policy in `namespace` that selects this one and its replicas.
     fn selector(&self, namespace: &str) -> Value {
         let Some(pod) = &self.pod else {
-            return json!({"ipBlock": {"cidr": format!("{}/{}", self.address, if self.address.is_ipv4() { 32 } else { 128 })}});
+            let prefix_length = if self.address.is_ipv4() { 32 } else { 128 };
+            return json!({"ipBlock": {"cidr": format!("{}/{prefix_length}", self.address)}});
         };
+
         let mut selector =
             json!({"podSelector": {"matchLabels": stable_labels(&json!(pod.metadata.labels))}});
         if pod.namespace() != namespace {
@@ -69,7 +71,11 @@ pub fn stable_labels(labels: &Value) -> Value {
 }
 
 /// The policies that isolate a pod, each also as an object.
-fn isolating(snapshot: &ClusterSnapshot, pod: &PolicyPod, direction: Direction) -> Vec<(Policy, Value)> {
+fn isolating_policies(
+    snapshot: &ClusterSnapshot,
+    pod: &PolicyPod,
+    direction: Direction,
+) -> Vec<(Policy, Value)> {
     let request =
         Request::list("networking.k8s.io/v1/networkpolicies", pod.namespace()).needed_as("networkpolicies");
     let list = snapshot.evidence.get(request).unwrap_or_default();
@@ -77,43 +83,38 @@ fn isolating(snapshot: &ClusterSnapshot, pod: &PolicyPod, direction: Direction) 
     let mut policies = Vec::new();
     for item in list.array_field("items") {
         if let Some(policy) = decode_as::<Policy>(item).filter(|policy| policy.isolates(pod, direction)) {
-            policies.push((
-                policy,
-                json!({"kind": "NetworkPolicy", "metadata": item["metadata"], "spec": item["spec"]}),
-            ));
+            let object = json!({"kind": "NetworkPolicy", "metadata": item["metadata"], "spec": item["spec"]});
+            policies.push((policy, object));
         }
     }
     policies
 }
 
 pub fn has_ingress_policies(snapshot: &ClusterSnapshot, peer: &Peer) -> bool {
-    peer.pod.as_ref().is_some_and(|pod| !isolating(snapshot, pod, Direction::Ingress).is_empty())
+    peer.pod.as_ref().is_some_and(|pod| !isolating_policies(snapshot, pod, Direction::Ingress).is_empty())
 }
 
 /// What blocks a connection, at the client and at the server.
 pub fn blocks(snapshot: &ClusterSnapshot, from: &Peer, to: &Peer, port: &Port) -> Vec<Cause> {
     [Direction::Egress, Direction::Ingress]
         .into_iter()
-        .filter_map(|direction| block(snapshot, from, to, port, direction))
+        .filter_map(|direction| block_in_direction(snapshot, from, to, port, direction))
         .collect()
 }
 
 /// What blocks a pod's DNS queries.
 pub fn blocks_dns(snapshot: &ClusterSnapshot, from: &Peer) -> Option<Cause> {
-    let (_, policy) = isolating(snapshot, from.pod.as_ref()?, Direction::Egress).into_iter().next()?;
+    let (_, policy) =
+        isolating_policies(snapshot, from.pod.as_ref()?, Direction::Egress).into_iter().next()?;
+
     // Without the right to read it, the address is only known not to be public.
     let service = Request::get("v1/services", DNS_NAMESPACE, "kube-dns")
         .and_then(|request| snapshot.evidence.get(request));
     let address =
         service.and_then(|service| service.str_at("/spec/clusterIP").parse().ok()).unwrap_or(from.address);
     let dns = Peer { address, pod: Some(PolicyPod::cluster_dns(address)) };
-    let blocked = block(
-        snapshot,
-        from,
-        &dns,
-        &Port { number: DNS_PORT, protocol: "UDP".to_owned() },
-        Direction::Egress,
-    )?;
+    let port = Port { number: DNS_PORT, protocol: "UDP".to_owned() };
+    let blocked = block_in_direction(snapshot, from, &dns, &port, Direction::Egress)?;
 
     let ports = ["UDP", "TCP"].map(|protocol| json!({"port": DNS_PORT, "protocol": protocol}));
     let rule = json!({"to": [dns.selector(policy.str_at("/metadata/namespace"))], "ports": ports});
@@ -121,7 +122,7 @@ pub fn blocks_dns(snapshot: &ClusterSnapshot, from: &Peer) -> Option<Cause> {
     Some(cause.fix("Allow DNS.").command(Effect::Fixes, add_rule(&policy, "egress", rule)))
 }
 
-fn block(
+fn block_in_direction(
     snapshot: &ClusterSnapshot,
     from: &Peer,
     to: &Peer,
@@ -133,7 +134,7 @@ fn block(
         Direction::Ingress => (to, from, "ingress", "from"),
     };
     let pod = own.pod.as_ref()?;
-    let policies = isolating(snapshot, pod, direction);
+    let policies = isolating_policies(snapshot, pod, direction);
     let is_same_pod = other.pod.as_ref().is_some_and(|other| other.metadata.uid == pod.metadata.uid);
     if policies.is_empty() || is_same_pod {
         return None;
@@ -202,10 +203,11 @@ pub fn blocks_everyone(
     published: &Port,
     target: &Port,
 ) -> Option<Cause> {
-    let policies = isolating(snapshot, Peer::of(pod)?.pod.as_ref()?, Direction::Ingress);
+    let policies = isolating_policies(snapshot, Peer::of(pod)?.pod.as_ref()?, Direction::Ingress);
     if policies.is_empty() {
         return None;
     }
+
     let rules: Vec<&Value> =
         policies.iter().flat_map(|(_, policy)| policy.array_at("/spec/ingress")).collect();
     let open: Vec<&Value> = rules.iter().copied().filter(|rule| may_allow_port(rule, target)).collect();
@@ -219,22 +221,35 @@ pub fn blocks_everyone(
     let mut cause =
         cause.because(policies.iter().map(|(_, policy)| describe_rules(policy, "ingress", "from")).collect());
     if open.is_empty() {
-        return Some(match rules.iter().any(|rule| may_allow_port(rule, published)) {
-            true => cause.fix(advice!(
-                "Allow port {}: policies see the pod's port, not the Service's port {}.",
-                target,
-                published
-            )),
-            false if rules.is_empty() => {
-                cause.fix("If that is not intended, add a NetworkPolicy with an ingress rule.")
-            }
-            false => cause.dormant(),
-        });
+        if rules.is_empty() {
+            return Some(cause.fix("If that is not intended, add a NetworkPolicy with an ingress rule."));
+        }
+        if !rules.iter().any(|rule| may_allow_port(rule, published)) {
+            return Some(cause.dormant());
+        }
+        return Some(cause.fix(advice!(
+            "Allow port {}: policies see the pod's port, not the Service's port {}.",
+            target,
+            published
+        )));
     }
 
-    // A rule for pods that do not exist may be meant for a Job. It is a mistake if other pods nearly match.
+    let labels = intended_client_labels(snapshot, pod, &open)?;
+    cause
+        .because
+        .push(Cause::new(text!("the pods with the labels {} were meant", format_labels(&labels))).guess());
+    Some(cause.fix("Correct the podSelector of that rule."))
+}
+
+/// The labels of pods that nearly match, if these ingress rules select no pod at all. Without such pods, a rule may be meant
+/// for a Job that does not run at the moment.
+fn intended_client_labels(
+    snapshot: &ClusterSnapshot,
+    pod: &PodSubject<'_>,
+    rules: &[&Value],
+) -> Option<Value> {
     let mut near_miss = None;
-    for rule in open {
+    for rule in rules {
         let peers = rule["from"].as_array().filter(|peers| !peers.is_empty())?;
         for peer in peers {
             if !snapshot.has_time() {
@@ -244,15 +259,14 @@ pub fn blocks_everyone(
             if peer.get("namespaceSelector").is_some() || !snapshot.pods_with(wanted).is_empty() {
                 return None;
             }
-            near_miss = near_miss.or_else(|| {
-                misspelled_labels(snapshot, wanted).filter(|labels| *labels != stable_labels(pod.labels()))
-            });
+
+            if near_miss.is_none() {
+                near_miss = misspelled_labels(snapshot, wanted)
+                    .filter(|labels| *labels != stable_labels(pod.labels()));
+            }
         }
     }
-    cause.because.push(
-        Cause::new(text!("the pods with the labels {} were meant", format_labels(&near_miss?))).guess(),
-    );
-    Some(cause.fix("Correct the podSelector of that rule."))
+    near_miss
 }
 
 /// The labels of a pod that has an equal or similar label for each of `wanted`.
@@ -294,19 +308,20 @@ fn policy_name(policy: &Value) -> String {
     format!("{}/{}", policy.str_at("/metadata/namespace"), policy.str_at("/metadata/name"))
 }
 
-fn describe_rules(policy: &Value, field: &str, side: &str) -> Cause {
-    let describe = |rule: &Value| {
-        let peers: Vec<Text> = rule.array_field(side).iter().take(MAX_PARTS).map(describe_peer).collect();
-        let peers = if peers.is_empty() { "anywhere".into() } else { Text::join(&peers, " or ") };
-        let ports: Vec<String> = rule.array_field("ports").iter().map(describe_port).collect();
-        if ports.is_empty() {
-            text!("{} {}", side, peers)
-        } else {
-            text!("{} {} on port {}", side, peers, similar::list(&ports))
-        }
-    };
+fn describe_rule(rule: &Value, side: &str) -> Text {
+    let peers: Vec<Text> = rule.array_field(side).iter().take(MAX_PARTS).map(describe_peer).collect();
+    let peers = if peers.is_empty() { "anywhere".into() } else { Text::join(&peers, " or ") };
+    let ports: Vec<String> = rule.array_field("ports").iter().map(describe_port).collect();
+    if ports.is_empty() {
+        text!("{} {}", side, peers)
+    } else {
+        text!("{} {} on port {}", side, peers, similar::list(&ports))
+    }
+}
 
-    let rules: Vec<Text> = policy["spec"].array_field(field).iter().map(describe).collect();
+fn describe_rules(policy: &Value, field: &str, side: &str) -> Cause {
+    let rules: Vec<Text> =
+        policy["spec"].array_field(field).iter().map(|rule| describe_rule(rule, side)).collect();
     let what = if rules.is_empty() {
         text!("allows no {}", field)
     } else {
@@ -321,19 +336,23 @@ fn describe_port(port: &Value) -> String {
     format!("{first}{range}/{}", port["protocol"].as_str().unwrap_or("TCP"))
 }
 
-fn describe_peer(peer: &Value) -> Text {
-    let describe = |plural: &str, selector: &Value| match format_labels(&selector["matchLabels"]) {
+fn describe_selector(plural: &str, selector: &Value) -> Text {
+    match format_labels(&selector["matchLabels"]) {
         _ if selector["matchExpressions"].is_array() => text!("{} that match {}", plural, selector),
         labels if labels.is_empty() => text!("all {}", plural),
         labels => text!("{} with {}", plural, labels),
-    };
+    }
+}
 
+fn describe_peer(peer: &Value) -> Text {
     if let Some(block) = peer.get("ipBlock") {
         let except = block.get("except").map(|except| text!(" except {}", except)).unwrap_or_default();
         return text!("{}{}", block.str_field("cidr"), except);
     }
-    let namespaces = peer
-        .get("namespaceSelector")
-        .map_or_else(|| "the same namespace".into(), |selector| describe("namespaces", selector));
-    text!("{} in {}", describe("pods", &peer["podSelector"]), namespaces)
+
+    let namespaces = match peer.get("namespaceSelector") {
+        Some(selector) => describe_selector("namespaces", selector),
+        None => "the same namespace".into(),
+    };
+    text!("{} in {}", describe_selector("pods", &peer["podSelector"]), namespaces)
 }

@@ -102,10 +102,14 @@ impl<'a> Probe<'a> {
 
         let failure = self.failure()?;
         let Some((field, request)) = self.request() else {
+            if !mentions(failure, &["executable file not found", ": not found"]) {
+                return None;
+            }
             let cause = Cause::new("the image lacks the probe's program")
                 .fix("Use an httpGet or tcpSocket probe, or a program that the image has.");
-            return mentions(failure, &["executable file not found", ": not found"]).then_some(cause);
+            return Some(cause);
         };
+
         let path = request.str_field("path");
         let cause = if matches!(request.str_field("host"), "localhost" | "127.0.0.1")
             && self.container.pod.spec()["hostNetwork"] != true
@@ -131,7 +135,7 @@ impl<'a> Probe<'a> {
                 &json!({field: {"scheme": "HTTP"}}),
             )
         } else if mentions(failure, &["refused"]) {
-            self.wrong_port(field)?
+            self.wrong_port()?
         } else {
             return None;
         };
@@ -139,21 +143,20 @@ impl<'a> Probe<'a> {
     }
 
     fn unknown_port_name(&self) -> Option<Cause> {
-        let name = self.request()?.1["port"].as_str()?;
-        let names: Vec<&str> = self
-            .container
-            .spec
-            .array_field("ports")
-            .iter()
-            .filter_map(|port| port["name"].as_str())
-            .collect();
+        let (_, request) = self.request()?;
+        let name = request["port"].as_str()?;
+        let ports = self.container.spec.array_field("ports");
+        let names: Vec<&str> = ports.iter().filter_map(|port| port["name"].as_str()).collect();
+        if names.contains(&name) {
+            return None;
+        }
+
         let cause = Cause::new(text!(
             "the container has no port named {}; its named ports are: {}",
             name,
             similar::list(&names)
         ));
-        (!names.contains(&name))
-            .then(|| cause.fix("Use the name or number of one of its ports in the probe."))
+        Some(cause.fix("Use the name or number of one of its ports in the probe."))
     }
 
     fn port(&self) -> Option<Port> {
@@ -163,7 +166,7 @@ impl<'a> Probe<'a> {
         Port::of(request, "port").or_else(|| Port::of(named?, "containerPort"))
     }
 
-    fn wrong_port(&self, field: &str) -> Option<Cause> {
+    fn wrong_port(&self) -> Option<Cause> {
         let pod = self.container.pod;
         let port = self.port()?;
         // Between its runs a container listens nowhere.
@@ -180,23 +183,25 @@ impl<'a> Probe<'a> {
             _ if is_declared && !is_alone => None,
             [only] if is_alone => {
                 let effect = if closed.cause.is_guess { Effect::MayFix } else { Effect::Fixes };
-                let mut patch = json!({});
-                for probe in KINDS
-                    .map(|kind| Probe { kind, ..*self })
-                    .iter()
-                    .filter(|probe| probe.port().as_ref() == Some(&port))
-                {
-                    patch[probe.field()] =
-                        json!({probe.request().map_or(field, |(field, _)| field): {"port": only.number}});
-                }
-                Some(self.container.with_patch(
-                    closed.cause.fix(advice!("Probe port {}.", only)),
-                    effect,
-                    patch,
-                ))
+                let cause = closed.cause.fix(advice!("Probe port {}.", only));
+                Some(self.container.with_patch(cause, effect, self.port_patch(&port, only)))
             }
             _ => Some(closed.cause.fix("Probe the port on which the application listens.")),
         }
+    }
+
+    /// A patch of the container that moves all its probes from one port to another.
+    fn port_patch(&self, from: &Port, to: &Port) -> Value {
+        let mut patch = json!({});
+        for kind in KINDS {
+            let probe = Probe { kind, ..*self };
+            if probe.port().as_ref() == Some(from)
+                && let Some((action, _)) = probe.request()
+            {
+                patch[probe.field()] = json!({action: {"port": to.number}});
+            }
+        }
+        patch
     }
 
     /// Why it fails, if that is not a [`Probe::mistake`] and the log does not say.
@@ -205,9 +210,10 @@ impl<'a> Probe<'a> {
         let limit = self.container.spec.str_at("/resources/limits/cpu");
         let is_throttled = Quantity::parse(limit)
             .is_ok_and(|limit| Quantity::parse(LOW_CPU_LIMIT).is_ok_and(|low| limit <= low));
-        let throttling = Vec::from_iter(
-            is_throttled.then(|| Cause::new(text!("its CPU limit of {} throttles it", limit)).guess()),
-        );
+        let mut throttling = Vec::new();
+        if is_throttled {
+            throttling.push(Cause::new(text!("its CPU limit of {} throttles it", limit)).guess());
+        }
 
         if mentions(failure, &["deadline exceeded", "timeout", "timed out"]) {
             let cause = Cause::new(text!(
@@ -221,6 +227,9 @@ impl<'a> Probe<'a> {
         if self.kind == "Readiness" {
             return Some(sockets::check(self.container.pod, &self.port()?)?.cause);
         }
+        if !mentions(failure, &["refused"]) {
+            return None;
+        }
 
         let allowed = self.allowed_seconds();
         let fix = if self.kind == "Startup" {
@@ -232,7 +241,7 @@ impl<'a> Probe<'a> {
             "it is slower to start than the {} s that the probe allows, or listens on another port",
             allowed
         ));
-        mentions(failure, &["refused"]).then(|| cause.guess().because(throttling).fix(fix))
+        Some(cause.guess().because(throttling).fix(fix))
     }
 
     fn with_patch(&self, cause: Cause, effect: Effect, fields: &Value) -> Cause {

@@ -19,7 +19,8 @@ fn own_size(cause: &Cause) -> usize {
 
 /// Keeps the first causes with all that underlies them, as far as the limit allows.
 pub fn prune(causes: &mut Vec<Cause>) {
-    prune_within(causes, &mut { MAX_EXPLANATION_BYTES });
+    let mut budget = MAX_EXPLANATION_BYTES;
+    prune_within(causes, &mut budget);
 }
 
 fn prune_within(causes: &mut Vec<Cause>, budget: &mut usize) {

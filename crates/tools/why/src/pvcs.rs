@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use pod_rules::{status, volumes};
 
 use crate::explanation::{Cause, Diagnosis, Reference};
-use crate::snapshot::{ClusterSnapshot, event_text};
+use crate::snapshot::{ClusterSnapshot, event_text, uses_pvc};
 use crate::text::Quoted;
 use crate::{pod_volumes, pods};
 
@@ -12,16 +12,16 @@ pub fn diagnose(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Di
     if let Some(diagnosis) = pod_volumes::diagnose_pvc(snapshot, claim) {
         return diagnosis;
     }
+
     let name = claim.metadata.name.as_deref().unwrap_or_default();
     let class = volumes::class_of_claim(claim);
     let users: Vec<_> = snapshot
         .pods
         .iter()
-        .filter(|pod| {
-            !status::is_terminal(pod) && volumes::pvcs_of(pod).iter().any(|used| used.claim == name)
-        })
+        .filter(|pod| !status::is_terminal(pod) && uses_pvc(pod, name))
         .cloned()
         .collect();
+
     let cause = if users.is_empty() {
         Cause::new(text!("StorageClass {} waits for the first consumer, and no pod uses the PVC", class))
             .note()
@@ -39,6 +39,7 @@ pub fn failed_deletion(snapshot: &ClusterSnapshot, object: &serde_json::Value) -
     if object["kind"] != "PersistentVolume" || object["status"]["phase"] != "Released" {
         return None;
     }
+
     let event = snapshot
         .latest_warning(object["metadata"]["uid"].as_str()?, |reason| reason == "VolumeFailedDelete")?;
     Some(Cause::new(event_text(event)))
@@ -46,11 +47,12 @@ pub fn failed_deletion(snapshot: &ClusterSnapshot, object: &serde_json::Value) -
 
 pub fn diagnose_volume(volume: &PersistentVolume) -> Diagnosis {
     let status = volume.status.clone().unwrap_or_default();
-    let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
-    let namespace = claim.namespace.unwrap_or_default();
-    let claim = claim.name.unwrap_or_default();
+    let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
+    let namespace = reference.namespace.unwrap_or_default();
+    let claim = reference.name.unwrap_or_default();
     let phase = status.phase.unwrap_or_else(|| "Pending".to_owned());
     let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
+
     let cause = match phase.as_str() {
         "Failed" => Some(Cause::new(text!(
             "reclaiming it failed: {}",

@@ -108,6 +108,7 @@ async fn read_and_explain(
 ) -> Result<Explanation, Error> {
     let client = &metered(client, MAX_COMMAND_BYTES);
     let object = read_object(client, namespace, query).await?;
+
     let mut follower = Follower::new(client);
     let mut snapshot = (*follower.snapshot_for(&object).await).clone();
     if object["apiVersion"] == "v1" && matches!(object["kind"].as_str(), Some("Pod" | "Service")) {
@@ -116,6 +117,7 @@ async fn read_and_explain(
 
     let explanation = follower.diagnose(&[(&snapshot, &object)]).await.remove(0);
     let mut explanation = follower.complete(explanation).await;
+
     if object["apiVersion"] == "v1" && explanation.kind == "Namespace" && explanation.causes.is_empty() {
         match find_unhealthy(client, Some(&query.name)).await {
             Ok((found, _)) => {
@@ -175,10 +177,11 @@ pub fn explain_problems<'a>(
 pub(crate) async fn explain_problems_and_notes(
     client: &Client,
     namespace: Option<&str>,
-) -> Result<(Vec<Explanation>, Vec<Unseen>), Error> {
+) -> Result<Problems, Error> {
     let client = &metered(client, MAX_COMMAND_BYTES);
     let mut unseen = Vec::new();
     let problems = cluster::problems(client, &mut unseen).await;
+
     let mut found = Vec::new();
     if cluster::is_store_down(&problems) {
         unseen.push(Unseen::new("the workloads while the store is down"));
@@ -187,6 +190,7 @@ pub(crate) async fn explain_problems_and_notes(
         found = troubled;
         unseen.extend(also_unseen);
     }
+
     add_cluster_problems(&mut found, problems);
     Ok((found, unseen))
 }
@@ -202,16 +206,14 @@ fn add_cluster_problems(found: &mut Vec<Explanation>, problems: Vec<Explanation>
 }
 
 /// The explanations of the objects that have a problem or a note, worst first, and what could not be read.
-async fn find_unhealthy(
-    client: &Client,
-    namespace: Option<&str>,
-) -> Result<(Vec<Explanation>, Vec<Unseen>), Error> {
+async fn find_unhealthy(client: &Client, namespace: Option<&str>) -> Result<Problems, Error> {
     let mut all = Vec::new();
     let mut unseen = Vec::new();
     for resource in WORKLOADS {
         all.extend(read_collection(client, resource, namespace).await?);
     }
     let workloads = all.clone();
+
     for resource in REQUIRED {
         all.extend(read_collection(client, resource, namespace).await?);
     }
@@ -237,10 +239,11 @@ async fn find_unhealthy(
     };
     let snapshots = cluster_snapshot.split_by_namespace();
     let shared = cluster_snapshot.cluster_scoped();
+
     let mut objects = Vec::new();
     for (namespace, listed) in top_level_objects(&all, &cluster_snapshot) {
-        objects
-            .extend(listed.into_iter().map(|object| (snapshots.get(namespace).unwrap_or(&shared), object)));
+        let snapshot = snapshots.get(namespace).unwrap_or(&shared);
+        objects.extend(listed.into_iter().map(|object| (snapshot, object)));
     }
 
     let mut found = Vec::new();
@@ -258,10 +261,8 @@ async fn find_unhealthy(
 
     // A Service or an Ingress usually fails because of a workload, so that comes first.
     found.stable_sort_by_key(|explanation| {
-        (
-            Reverse(explanation.severity()),
-            matches!(explanation.kind.as_str(), "Service" | "Ingress" | "HTTPRoute"),
-        )
+        let is_dependent = matches!(explanation.kind.as_str(), "Service" | "Ingress" | "HTTPRoute");
+        (Reverse(explanation.severity()), is_dependent)
     });
     Ok((found, unseen))
 }
@@ -274,6 +275,7 @@ fn top_level_objects<'a>(
     let namespaced = all.iter().filter(|object| object["metadata"]["namespace"].is_string());
     let listed: BTreeSet<&str> =
         namespaced.filter_map(|object| object["metadata"]["uid"].as_str()).collect_btree();
+
     let mut objects = BTreeMap::<&str, Vec<&Value>>::new();
     for object in all {
         let mut owners = object["metadata"]["ownerReferences"].array_or_empty().iter();

@@ -55,6 +55,7 @@ impl Target {
         if !api_machinery::names::is_dns1123_label(namespace).is_empty() {
             return Err(invalid());
         }
+
         let object = read_object(client, namespace, &ObjectQuery::parse(&format!("{kind}/{name}"))?).await?;
         Ok(Target::Object(require_pods(object)?, port.to_owned()))
     }
@@ -100,7 +101,7 @@ pub async fn explain_connection(
     };
 
     let mut route = Route::default();
-    let unseen = follower.evaluate(&mut || route = follow(&near, &far, &source, &target)).await;
+    let unseen = follower.evaluate(&mut || route = follow_connection(&near, &far, &source, &target)).await;
     let mut causes = route.obstacles.into_iter().map(Cause::required).collect();
     pruning::prune(&mut causes);
     let mut explanation =
@@ -140,6 +141,7 @@ fn pod_of<'a>(snapshot: &'a ClusterSnapshot, object: &Value) -> Option<PodSubjec
                 .collect()
         }
     };
+
     pods.retain(|pod| pod.status.as_ref().is_some_and(|status| status.pod_ip.is_some()));
     let pod = pods.iter().max_by_key(|pod| (status::is_active(*pod), status::is_ready(*pod)))?;
     Some(PodSubject::new(snapshot, pod))
@@ -158,12 +160,18 @@ fn without_pod(snapshot: &ClusterSnapshot, object: &Value) -> Route {
             ..Route::default()
         };
     }
+
     let cause =
         Cause::new("no pod runs at this end").because(vec![rules::diagnose(snapshot, object).into_cause("")]);
     Route { obstacles: vec![cause], ..Route::default() }
 }
 
-fn follow(near: &ClusterSnapshot, far: &ClusterSnapshot, source: &Value, target: &Target) -> Route {
+fn follow_connection(
+    near: &ClusterSnapshot,
+    far: &ClusterSnapshot,
+    source: &Value,
+    target: &Target,
+) -> Route {
     let Some(client) = pod_of(near, source) else { return without_pod(near, source) };
     let (object, port) = match target {
         Target::Address(address) => return follow_address(&client, address),
@@ -176,15 +184,13 @@ fn follow(near: &ClusterSnapshot, far: &ClusterSnapshot, source: &Value, target:
     let mut route = Route::default();
     match object.str_field("kind") {
         "Service" => {
-            let named = object
-                .array_at("/spec/ports")
-                .iter()
-                .find(|own| own["name"] == port)
-                .and_then(|own| Port::of(own, "port"));
-            let number = number.or(named.map(|port| port.number));
+            let named = object.array_at("/spec/ports").iter().find(|own| own["name"] == port);
+            let named_port = named.and_then(|own| Port::of(own, "port"));
+            let number = number.or(named_port.map(|port| port.number));
             if number.is_none() && !port.is_empty() {
                 return unknown_port();
             }
+
             let host =
                 format!("{}.{}.svc", object.str_at("/metadata/name"), object.str_at("/metadata/namespace"));
             route = Route::to_address(&client, &Address { host, port: number });
@@ -195,6 +201,7 @@ fn follow(near: &ClusterSnapshot, far: &ClusterSnapshot, source: &Value, target:
             else {
                 return without_pod(far, object);
             };
+
             let declared = sockets::declared(&server)
                 .into_iter()
                 .find(|(name, own)| *name == port || Some(own.number) == number);
@@ -207,7 +214,8 @@ fn follow(near: &ClusterSnapshot, far: &ClusterSnapshot, source: &Value, target:
     }
 
     if source["kind"] == "Ingress" {
-        route.obstacles.extend(ingresses::diagnose(near, source).1);
+        let (_, causes) = ingresses::diagnose(near, source);
+        route.obstacles.extend(causes);
     } else if is_served_by_controller(source) {
         route.obstacles.extend(rules::diagnose(near, source).causes);
     }
@@ -250,7 +258,8 @@ fn list_visible(client: &PodSubject<'_>, resource: &str) -> std::sync::Arc<Value
 
 /// Follows an Ingress, a Gateway or an HTTPRoute.
 fn follow_ingress(route: &mut Route, client: &PodSubject<'_>, ingress: &Value) {
-    let (namespace, name) = (ingress.str_at("/metadata/namespace"), ingress.str_at("/metadata/name"));
+    let namespace = ingress.str_at("/metadata/namespace");
+    let name = ingress.str_at("/metadata/name");
     if let Some(controller) = ingresses::controller_pods(client.snapshot).pop() {
         let http =
             sockets::declared(&controller).into_iter().find(|(name, _)| ["web", "http"].contains(name));
@@ -264,6 +273,7 @@ fn follow_ingress(route: &mut Route, client: &PodSubject<'_>, ingress: &Value) {
         "HTTPRoute" => ("httproutes.gateway.networking.k8s.io", gateways::backends(ingress)),
         _ => ("ingresses.networking.k8s.io", ingresses::backends(ingress)),
     };
+
     for backend in backends {
         let path = backend.path["path"].as_str().unwrap_or(backend.path.str_field("value"));
         let rule = format!("{}{path}", backend.host);

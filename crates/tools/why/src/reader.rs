@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 use kube::api::ListParams;
 use kube::core::NamespaceResourceScope;
+use kube::core::discovery::v2::{APIGroupDiscovery, APIResourceDiscovery, APIVersionDiscovery};
 use pod_rules::status;
 use serde_json::Value;
 
@@ -32,6 +33,25 @@ pub struct ResourcePath {
 }
 
 impl ResourcePath {
+    fn new(
+        group: &APIGroupDiscovery,
+        version: &APIVersionDiscovery,
+        resource: &APIResourceDiscovery,
+    ) -> ResourcePath {
+        let root = match group_name(group) {
+            "" => "/api".to_owned(),
+            name => format!("/apis/{name}"),
+        };
+        let version = version.version.as_deref().unwrap_or_default();
+        let plural = resource.resource.as_deref().unwrap_or_default();
+
+        ResourcePath {
+            path: format!("{root}/{version}/{{}}{plural}"),
+            kind: resource.response_kind.as_ref().and_then(|kind| kind.kind.clone()).unwrap_or_default(),
+            is_namespaced: resource.scope.as_deref() == Some("Namespaced"),
+        }
+    }
+
     /// The path of a collection. `namespace` is ignored for cluster-scoped kinds.
     pub fn collection(&self, namespace: &str) -> String {
         if self.is_namespaced {
@@ -61,8 +81,9 @@ pub async fn read_items(client: &Client, path: &str) -> Result<Vec<Value>, Error
     let version = list["apiVersion"].clone();
     let kind = kind.strip_suffix("List").unwrap_or(kind).to_owned();
     let Some(Value::Array(mut items)) = list.get_mut("items").map(Value::take) else { return Ok(Vec::new()) };
+
     for item in items.iter_mut().filter_map(Value::as_object_mut) {
-        // They are half of an object, and no rule reads them.
+        // Managed fields are half of an object, and no rule reads them from these lists.
         if let Some(Value::Object(metadata)) = item.get_mut("metadata") {
             metadata.remove("managedFields");
         }
@@ -114,40 +135,42 @@ pub const WORKLOADS: [BuiltInResource; 3] = [
     BuiltInResource { prefix: "apis/apps/v1", plural: "daemonsets" },
 ];
 
+/// All API groups, with the core group first.
+async fn list_groups(client: &Client) -> Result<Vec<APIGroupDiscovery>, Error> {
+    let mut groups = client.list_core_api_versions_aggregated().await?.items;
+    groups.append(&mut client.list_api_groups_aggregated().await?.items);
+    Ok(groups)
+}
+
+fn group_name(group: &APIGroupDiscovery) -> &str {
+    group.metadata.as_ref().and_then(|metadata| metadata.name.as_deref()).unwrap_or_default()
+}
+
+/// Whether a name in lower case is the resource's plural, singular, short name or kind.
+fn has_name(resource: &APIResourceDiscovery, name: &str) -> bool {
+    let kind = resource.response_kind.as_ref().and_then(|kind| kind.kind.as_deref());
+    resource.resource.as_deref() == Some(name)
+        || resource.singular_resource.as_deref() == Some(name)
+        || resource.short_names.iter().any(|short| short == name)
+        || kind.is_some_and(|kind| kind.to_lowercase() == name)
+}
+
 /// Finds a resource by any of its names. As in kubectl, the first matching group wins.
 pub async fn discover(client: &Client, wanted: &str) -> Result<ResourcePath, Error> {
     let wanted = wanted.to_lowercase();
-    let (name, group) =
-        wanted.split_once('.').map_or((wanted.as_str(), None), |(name, group)| (name, Some(group)));
-    let core = client.list_core_api_versions_aggregated().await?;
-    let others = client.list_api_groups_aggregated().await?;
-    for known in core.items.iter().chain(&others.items) {
-        let known_group =
-            known.metadata.as_ref().and_then(|metadata| metadata.name.as_deref()).unwrap_or_default();
-        if group.is_some_and(|group| group != known_group) {
+    let (name, wanted_group) = match wanted.split_once('.') {
+        Some((name, group)) => (name, Some(group)),
+        None => (wanted.as_str(), None),
+    };
+
+    for group in &list_groups(client).await? {
+        if wanted_group.is_some_and(|wanted| wanted != group_name(group)) {
             continue;
         }
-        for version in &known.versions {
-            let version_name = version.version.as_deref().unwrap_or_default();
-            let found = version.resources.iter().find(|resource| {
-                let kind = resource.response_kind.as_ref().and_then(|kind| kind.kind.as_deref());
-                let names = [resource.resource.as_deref(), resource.singular_resource.as_deref()];
-                names
-                    .into_iter()
-                    .flatten()
-                    .chain(resource.short_names.iter().map(String::as_str))
-                    .any(|known| known == name)
-                    || kind.is_some_and(|kind| kind.to_lowercase() == name)
-            });
-            let Some(found) = found else { continue };
-            let plural = found.resource.as_deref().unwrap_or_default();
-            let root =
-                if known_group.is_empty() { "/api".to_owned() } else { format!("/apis/{known_group}") };
-            return Ok(ResourcePath {
-                path: format!("{root}/{version_name}/{{}}{plural}"),
-                kind: found.response_kind.as_ref().and_then(|kind| kind.kind.clone()).unwrap_or_default(),
-                is_namespaced: found.scope.as_deref() == Some("Namespaced"),
-            });
+        for version in &group.versions {
+            if let Some(resource) = version.resources.iter().find(|resource| has_name(resource, name)) {
+                return Ok(ResourcePath::new(group, version, resource));
+            }
         }
     }
     Err(Error::NoSuchKind(wanted))
@@ -155,32 +178,17 @@ pub async fn discover(client: &Client, wanted: &str) -> Result<ResourcePath, Err
 
 /// The namespaced resources that can be listed and created, each in its preferred version.
 pub async fn discover_namespaced(client: &Client) -> Result<Vec<ResourcePath>, Error> {
-    let core = client.list_core_api_versions_aggregated().await?;
-    let others = client.list_api_groups_aggregated().await?;
     let mut found = Vec::new();
-    for group in core.items.iter().chain(&others.items) {
-        let root = match group.metadata.as_ref().and_then(|metadata| metadata.name.as_deref()) {
-            None | Some("") => "/api".to_owned(),
-            Some(name) => format!("/apis/{name}"),
-        };
+    for group in &list_groups(client).await? {
         let mut plurals = Vec::new();
         for version in &group.versions {
-            let version_name = version.version.as_deref().unwrap_or_default();
             for resource in &version.resources {
                 let plural = resource.resource.as_deref().unwrap_or_default();
                 let supports = |wanted: &str| resource.verbs.iter().any(|verb| verb == wanted);
                 let is_namespaced = resource.scope.as_deref() == Some("Namespaced");
                 if is_namespaced && supports("list") && supports("create") && !plurals.contains(&plural) {
                     plurals.push(plural);
-                    found.push(ResourcePath {
-                        path: format!("{root}/{version_name}/{{}}{plural}"),
-                        kind: resource
-                            .response_kind
-                            .as_ref()
-                            .and_then(|kind| kind.kind.clone())
-                            .unwrap_or_default(),
-                        is_namespaced,
-                    });
+                    found.push(ResourcePath::new(group, version, resource));
                 }
             }
         }
@@ -224,6 +232,7 @@ pub async fn read_snapshot(
             None => Api::all(client.clone()),
         }
     }
+
     let mut unseen = Vec::new();
     let mut snapshot = ClusterSnapshot {
         pods: into_arcs(list(scoped_api(client, namespace), "pods", &mut unseen).await),
@@ -240,6 +249,7 @@ pub async fn read_snapshot(
         now: Clock::system().now(),
         ..ClusterSnapshot::default()
     };
+
     if snapshot.needs_volumes() {
         snapshot.volumes =
             into_arcs(list(Api::all(client.clone()), "persistentvolumes", &mut snapshot.unseen).await);
@@ -268,6 +278,7 @@ pub async fn read_network(client: &Client, namespace: &str, unseen: &mut Vec<Uns
     if policies.is_empty() {
         return NetworkView::default();
     }
+
     NetworkView {
         policies,
         pods: list_widest(client, namespace, unseen).await,
@@ -283,6 +294,7 @@ async fn read_dra(client: &Client, namespace: Option<&str>, unseen: &mut Vec<Uns
         Some(namespace) => list_widest(client, namespace, unseen).await,
         None => list(Api::all(client.clone()), "resourceclaims", unseen).await,
     };
+
     DraView {
         claims: into_arcs(claims),
         classes: into_arcs(list(Api::all(client.clone()), "deviceclasses", unseen).await),
@@ -298,10 +310,12 @@ async fn read_scheduling_inputs(client: &Client, namespace: Option<&str>, snapsh
     if !snapshot.has_waiting_pods() {
         return;
     }
+
     let unseen = &mut snapshot.unseen;
     if snapshot.pods.iter().any(|pod| status::node_name(pod).is_empty() && may_need_devices(pod)) {
         snapshot.dra = read_dra(client, namespace, unseen).await;
     }
+
     snapshot.namespaces = into_arcs(list(Api::all(client.clone()), "namespaces", unseen).await);
     if let Some(namespace) = namespace {
         let everywhere = list::<Pod>(Api::all(client.clone()), "pods of other namespaces", unseen).await;

@@ -39,32 +39,39 @@ pub(crate) fn may_need_devices(pod: &Pod) -> bool {
 
 /// The ResourceClaims of an unscheduled pod that do not exist.
 pub(crate) fn missing(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let exists = |name: &str| {
         let mut claims = snapshot.dra.claims.iter().map(|claim| &claim.metadata);
         claims.any(|claim| claim.namespace == pod.metadata.namespace && claim.name.as_deref() == Some(name))
     };
-    let causes =
-        resource_claims::entries(pod).iter().filter_map(|entry| match ClaimReference::of(pod, entry) {
+
+    let mut causes = Vec::new();
+    for entry in resource_claims::entries(pod) {
+        match ClaimReference::of(pod, entry) {
             ClaimReference::Pending => {
                 let template = entry.resource_claim_template_name.as_deref().unwrap_or_default();
-                let failure = snapshot.latest_warning(uid, |reason| reason == "FailedResourceClaimCreation");
-                let cause =
-                    Cause::new(text!("no ResourceClaim has been created from the template {}", template));
-                let cause =
-                    cause.because(failure.map(|event| Cause::new(event_text(event))).into_iter().collect());
-                let get = ShellCommand::new("kubectl get resourceclaimtemplate")
-                    .operand(template)
-                    .in_namespace(pod.metadata.namespace.as_deref().unwrap_or_default());
-                Some(cause.fix("Check that the template exists.").command(Effect::Inspects, get))
+                causes.push(not_created(snapshot, pod, template));
             }
-            ClaimReference::Named(name) if !snapshot.dra.is_partial && !exists(name) => Some(
-                Cause::new(text!("its ResourceClaim {} does not exist", name))
-                    .fix("Create it in the pod's namespace."),
-            ),
-            _ => None,
-        });
-    causes.collect()
+            ClaimReference::Named(name) if !snapshot.dra.is_partial && !exists(name) => {
+                let cause = Cause::new(text!("its ResourceClaim {} does not exist", name));
+                causes.push(cause.fix("Create it in the pod's namespace."));
+            }
+            _ => {}
+        }
+    }
+    causes
+}
+
+fn not_created(snapshot: &ClusterSnapshot, pod: &Pod, template: &str) -> Cause {
+    let mut cause = Cause::new(text!("no ResourceClaim has been created from the template {}", template));
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    if let Some(event) = snapshot.latest_warning(uid, |reason| reason == "FailedResourceClaimCreation") {
+        cause.because.push(Cause::new(event_text(event)));
+    }
+
+    let get = ShellCommand::new("kubectl get resourceclaimtemplate")
+        .operand(template)
+        .in_namespace(pod.metadata.namespace.as_deref().unwrap_or_default());
+    cause.fix("Check that the template exists.").command(Effect::Inspects, get)
 }
 
 pub(crate) fn shortfall(shortfall: &Shortfall) -> Cause {

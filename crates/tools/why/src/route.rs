@@ -1,4 +1,4 @@
-//! The way of a connection from a pod: DNS, the Service, its port, its pods, policies on both sides, and the socket.
+//! The path of a connection from a pod: DNS, the Service, its port, its pods, policies on both sides, and the socket.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -67,12 +67,6 @@ fn parse_name<'a>(client: &'a PodSubject<'_>, host: &'a str) -> Option<ServiceNa
     let has_service = |namespace, name| {
         services_in(snapshot, namespace).is_some_and(|list| similar::item_names(&list).contains(&name))
     };
-    let is_namespace = |name| {
-        name == client.namespace()
-            || Request::get("v1/namespaces", "", name)
-                .and_then(|request| snapshot.evidence.get(request))
-                .is_some_and(|found| !found.is_null())
-    };
 
     let (pod, service, namespace) = match labels[..] {
         [service] => (None, service, client.namespace()),
@@ -82,11 +76,27 @@ fn parse_name<'a>(client: &'a PodSubject<'_>, host: &'a str) -> Option<ServiceNa
         [pod, service] if has_service(client.namespace(), service) || has_subdomain(snapshot, service) => {
             (Some(pod), service, client.namespace())
         }
-        [service, namespace] if is_namespace(namespace) => (None, service, namespace),
+        [service, namespace] if namespace == client.namespace() || namespace_exists(snapshot, namespace) => {
+            (None, service, namespace)
+        }
         [pod, service, namespace] if has_service(namespace, service) => (Some(pod), service, namespace),
         _ => return None,
     };
     Some(ServiceName { pod, service, namespace })
+}
+
+fn namespace_exists(snapshot: &ClusterSnapshot, name: &str) -> bool {
+    let Some(request) = Request::get("v1/namespaces", "", name) else { return false };
+    snapshot.evidence.get(request).is_some_and(|found| !found.is_null())
+}
+
+fn is_workload_or_pod(snapshot: &ClusterSnapshot, namespace: &str, name: &str) -> bool {
+    let mut workloads = snapshot.workloads.iter().map(|workload| &workload["metadata"]);
+    let mut pods = snapshot.pods.iter().map(|pod| &pod.metadata);
+    workloads.any(|metadata| metadata["name"] == name && metadata["namespace"] == namespace)
+        || pods.any(|metadata| {
+            metadata.name.as_deref() == Some(name) && metadata.namespace.as_deref() == Some(namespace)
+        })
 }
 
 fn has_subdomain(snapshot: &ClusterSnapshot, name: &str) -> bool {
@@ -142,6 +152,7 @@ impl Route {
         let cause =
             Cause::new(text!("localhost is the pod itself, and nothing in it listens on port {}", port));
         let cause = Cause { is_guess: sockets.is_none(), ..cause };
+
         let services = services_in(client.snapshot, client.namespace()).unwrap_or_default();
         let has_port = |service: &Value| {
             service
@@ -155,6 +166,7 @@ impl Route {
             .filter(|(_, own)| own.protocol == "TCP")
             .map(|(_, own)| own.to_string())
             .collect();
+
         self.obstacles.push(match find_service(&services, &has_port) {
             Some(service) => cause.fix(advice!(
                 "Connect to the Service {}, which has that port.",
@@ -174,10 +186,8 @@ impl Route {
         for namespace in [client.namespace(), ""] {
             let services = Request::list(SERVICE.resource, namespace)
                 .with("fieldSelector", &format!("spec.clusterIP={text}"));
-            if let Some(service) = snapshot
-                .evidence
-                .get(services)
-                .and_then(|list| find_service(&list, &|found| found["spec"]["clusterIP"] == text))
+            if let Some(list) = snapshot.evidence.get(services)
+                && let Some(service) = find_service(&list, &|found| found["spec"]["clusterIP"] == text)
             {
                 return self.follow_service(client, &service, port);
             }
@@ -187,11 +197,8 @@ impl Route {
             let pods = snapshot.evidence.get(pods).unwrap_or_default();
             if let Some(pod) = pods.array_field("items").iter().find(|pod| pod["spec"]["hostNetwork"] != true)
             {
-                return self.follow_pod(
-                    client,
-                    &PodSubject { snapshot, object: pod.clone() },
-                    port.map(Port::tcp),
-                );
+                let pod = PodSubject { snapshot, object: pod.clone() };
+                return self.follow_pod(client, &pod, port.map(Port::tcp));
             }
         }
         self.follow_outside(client, ip, port);
@@ -201,13 +208,11 @@ impl Route {
         self.steps.push(
             "the target is no Service or pod that you may read, so only the client's side is checked".into(),
         );
-        if let Some((from, port)) = Peer::of(client).zip(port) {
-            self.obstacles.extend(policy_path::blocks(
-                client.snapshot,
-                &from,
-                &Peer::outside(ip),
-                &Port::tcp(port),
-            ));
+        if let Some(from) = Peer::of(client)
+            && let Some(port) = port
+        {
+            let to = Peer::outside(ip);
+            self.obstacles.extend(policy_path::blocks(client.snapshot, &from, &to, &Port::tcp(port)));
         }
     }
 
@@ -225,6 +230,7 @@ impl Route {
         else {
             return self.explain_missing_service(snapshot, &name, &services);
         };
+
         self.is_target_known = true;
         self.obstacles.extend(wrong_dns_policy(client));
         if self.obstacles.is_empty() {
@@ -237,11 +243,8 @@ impl Route {
         }
 
         if let Some(hostname) = name.pod {
-            let Some(pod) = Request::get("v1/pods", name.namespace, hostname)
-                .and_then(|request| snapshot.evidence.get(request))
-            else {
-                return;
-            };
+            let Some(request) = Request::get("v1/pods", name.namespace, hostname) else { return };
+            let Some(pod) = snapshot.evidence.get(request) else { return };
             let pod = PodSubject { snapshot, object: (*pod).clone() };
             return match missing_pod_record(&pod, hostname, &service) {
                 Some(cause) => self.obstacles.push(cause),
@@ -291,12 +294,7 @@ impl Route {
         let existing = similar::item_names(services);
         let deletion = changes::last_change(snapshot, SERVICE.name, SERVICE.resource, namespace, service);
         let elsewhere = SERVICE.namespaces_with(snapshot, service);
-        let is_workload = snapshot.workloads.iter().any(|workload| {
-            workload["metadata"]["name"] == service && workload["metadata"]["namespace"] == namespace
-        }) || snapshot.pods.iter().any(|pod| {
-            pod.metadata.name.as_deref() == Some(service)
-                && pod.metadata.namespace.as_deref() == Some(namespace)
-        });
+        let is_workload = is_workload_or_pod(snapshot, namespace, service);
 
         let fix = match (similar::closest(service, &existing), elsewhere.as_slice()) {
             _ if deletion.is_some() => None,
@@ -334,7 +332,8 @@ impl Route {
 
     /// Follows one port of a Service, or all.
     pub fn follow_service(&mut self, client: &PodSubject<'_>, service: &Value, port: Option<u16>) {
-        let (namespace, name) = (service.str_at("/metadata/namespace"), service.str_at("/metadata/name"));
+        let namespace = service.str_at("/metadata/namespace");
+        let name = service.str_at("/metadata/name");
         let label = text!("Service {}/{}", namespace, name);
         self.is_target_known = true;
         self.service = Some((namespace.to_owned(), name.to_owned()));
@@ -349,9 +348,8 @@ impl Route {
         {
             let change =
                 changes::last_change(client.snapshot, SERVICE.name, SERVICE.resource, namespace, name);
-            return self
-                .obstacles
-                .push(missing_port(service, port).because(Vec::from_iter(change)).about(label));
+            self.obstacles.push(missing_port(service, port).because(Vec::from_iter(change)).about(label));
+            return;
         }
 
         let own_problems = Reference::object("services", namespace, name);
@@ -366,15 +364,11 @@ impl Route {
         let Some(first) = pods.first() else { return self.obstacles.push(own_problems) };
 
         if is_headless(service) {
-            self.follow_pod(
-                client,
-                first,
-                indexes.first().and_then(|index| Port::of(&ports[*index], "port")).or(port.map(Port::tcp)),
-            );
-            if let Some(index) = indexes.first()
-                && !self.obstacles.is_empty()
-                && ports[*index]["port"] != ports[*index]["targetPort"]
-            {
+            let entry = indexes.first().map(|index| &ports[*index]);
+            let published = entry.and_then(|entry| Port::of(entry, "port"));
+            self.follow_pod(client, first, published.or(port.map(Port::tcp)));
+
+            if !self.obstacles.is_empty() && entry.is_some_and(|entry| entry["port"] != entry["targetPort"]) {
                 let cause = Cause::new(
                     "is headless, so clients connect to its pods directly, and port is not translated to targetPort",
                 );
@@ -411,19 +405,15 @@ impl Route {
 
     /// Follows a Service without a selector, such as that of the API server, to its first endpoint.
     fn follow_endpoint(&mut self, client: &PodSubject<'_>, service: &Value) {
-        let slices =
-            Request::list("discovery.k8s.io/v1/endpointslices", service.str_at("/metadata/namespace"));
-        let slices = slices.with(
-            "labelSelector",
-            &format!("kubernetes.io/service-name={}", service.str_at("/metadata/name")),
-        );
-        let slices = client.snapshot.evidence.get(slices).unwrap_or_default();
+        let selector = format!("kubernetes.io/service-name={}", service.str_at("/metadata/name"));
+        let request =
+            Request::list("discovery.k8s.io/v1/endpointslices", service.str_at("/metadata/namespace"))
+                .with("labelSelector", &selector);
+        let slices = client.snapshot.evidence.get(request).unwrap_or_default();
+
         if let Ok(ip) = slices.str_at("/items/0/endpoints/0/addresses/0").parse() {
-            self.follow_outside(
-                client,
-                ip,
-                Port::of(&slices["items"][0]["ports"][0], "port").map(|port| port.number),
-            );
+            let port = Port::of(&slices["items"][0]["ports"][0], "port");
+            self.follow_outside(client, ip, port.map(|port| port.number));
         }
     }
 
@@ -431,8 +421,7 @@ impl Route {
     pub fn follow_pod(&mut self, client: &PodSubject<'_>, pod: &PodSubject<'_>, port: Option<Port>) {
         self.is_target_known = true;
         let listening = sockets::listening(pod);
-        let port = port.or_else(|| Some(sockets::declared(pod).first()?.1.clone()));
-        let Some(port) = port.or_else(|| Some(listening.as_ref()?.first()?.1.clone())) else { return };
+        let Some(port) = port.or_else(|| default_port(pod, listening.as_deref())) else { return };
 
         if let Some((from, to)) = Peer::of(client).zip(Peer::of(pod)) {
             let blocks = policy_path::blocks(client.snapshot, &from, &to, &port);
@@ -456,6 +445,14 @@ impl Route {
             }
         }
     }
+}
+
+fn default_port(pod: &PodSubject<'_>, listening: Option<&[(IpAddr, Port)]>) -> Option<Port> {
+    if let Some((_, declared)) = sockets::declared(pod).first() {
+        return Some(declared.clone());
+    }
+    let (_, listened) = listening?.first()?;
+    Some(listened.clone())
 }
 
 /// The cause for a port that a Service lacks.
@@ -543,14 +540,13 @@ fn lacks_local_endpoint(client: &PodSubject<'_>, service: &Value) -> Option<Caus
     }
 
     let node = client.spec()["nodeName"].as_str()?;
-    let pods = Request::list("v1/pods", service.str_at("/metadata/namespace"));
-    let pods = client
-        .snapshot
-        .evidence
-        .get(pods.with("labelSelector", &similar::format_labels(&service["spec"]["selector"])))?;
+    let request = Request::list("v1/pods", service.str_at("/metadata/namespace"))
+        .with("labelSelector", &similar::format_labels(&service["spec"]["selector"]));
+    let pods = client.snapshot.evidence.get(request)?;
     if pods.array_field("items").iter().any(|pod| pod["spec"]["nodeName"] == node) {
         return None;
     }
+
     let cause =
         Cause::new(text!("has internalTrafficPolicy Local, and no pod on the client's node {}", node));
     Some(cause.fix("Set the policy to Cluster, or run a pod on every node."))

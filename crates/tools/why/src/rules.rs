@@ -23,10 +23,10 @@ pub fn explain(snapshot: &ClusterSnapshot, object: &Value) -> Explanation {
 
 /// Explains an object, with placeholders for what lies outside the snapshot.
 pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value) -> Explanation {
-    let mut explanation = with_dependents(snapshot, object, MAX_OWNER_DEPTH);
+    let mut explanation = diagnose_with_dependents(snapshot, object, MAX_OWNER_DEPTH);
     if explanation.has_problem() && object["metadata"]["deletionTimestamp"].is_null() {
         // These states would read as good news.
-        let (available, desired) = workloads::availability(object);
+        let workloads::Availability { available, desired } = workloads::availability(object);
         let is_good_news = match explanation.kind.as_str() {
             "Deployment" | "StatefulSet" | "DaemonSet" => available >= desired && desired > 0,
             "Service" => !explanation.state.starts_with("has 0 "),
@@ -43,6 +43,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value) -> Explanation {
             explanation.causes.extend(changes::before_failure(snapshot, object));
         }
     }
+
     pruning::prune(&mut explanation.causes);
     explanation
 }
@@ -51,7 +52,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value) -> Explanation {
 fn is_down(object: &Value) -> bool {
     match object.str_field("kind") {
         "Deployment" | "ReplicaSet" | "ReplicationController" | "StatefulSet" | "DaemonSet" => {
-            workloads::availability(object).0 == 0
+            workloads::availability(object).available == 0
         }
         "Pod" if object["spec"]["restartPolicy"] != "Always" => false,
         "Pod" | "Node" => workloads::condition(object, "Ready", "True").is_none(),
@@ -66,27 +67,14 @@ fn is_down(object: &Value) -> bool {
     }
 }
 
-fn with_dependents(snapshot: &ClusterSnapshot, object: &Value, depth: usize) -> Explanation {
-    let text = |pointer: &str| object.str_at(pointer).to_owned();
-    let dependents = || {
-        if depth == 0 || !snapshot.may_examine() {
-            return Vec::new();
-        }
-
-        let owned = snapshot.dependents(object.str_at("/metadata/uid"));
-        let owned = owned.take_while(|_| snapshot.may_examine());
-        let explained = owned.map(|owned| with_dependents(snapshot, &owned, depth - 1));
-        let troubled = explained.filter(|explanation| !explanation.causes.is_empty());
-        merge_causes(
-            troubled.map(|explanation| explanation.into_cause(&text("/metadata/namespace"))).collect(),
-        )
-    };
+fn diagnose_with_dependents(snapshot: &ClusterSnapshot, object: &Value, depth: usize) -> Explanation {
+    let dependents = || causes_of_dependents(snapshot, object, depth);
     let (state, mut causes) = match deletion::pending_cause(snapshot, object, &dependents) {
         Some(ending) => ("is being deleted".into(), vec![ending]),
-        None => {
-            by_kind(snapshot, object).unwrap_or_else(|| generic::diagnose(snapshot, object, dependents()))
-        }
+        None => diagnose_by_kind(snapshot, object)
+            .unwrap_or_else(|| generic::diagnose(snapshot, object, dependents())),
     };
+
     causes.extend(pvcs::failed_deletion(snapshot, object));
     causes.extend(network_policies::causes(snapshot, object).into_iter().map(Cause::note));
     Explanation {
@@ -97,10 +85,35 @@ fn with_dependents(snapshot: &ClusterSnapshot, object: &Value, depth: usize) -> 
     }
 }
 
-fn by_kind(snapshot: &ClusterSnapshot, object: &Value) -> Option<Diagnosis> {
-    let text = |field: &str| object[field].str_or_empty();
-    let group = text("apiVersion").rsplit_once('/').map_or("", |(group, _)| group);
-    match (group, text("kind")) {
+fn causes_of_dependents(snapshot: &ClusterSnapshot, owner: &Value, depth: usize) -> Vec<Cause> {
+    if depth == 0 || !snapshot.may_examine() {
+        return Vec::new();
+    }
+
+    let mut causes = Vec::new();
+    for owned in snapshot.dependents(owner.str_at("/metadata/uid")).take_while(|_| snapshot.may_examine()) {
+        let explanation = diagnose_with_dependents(snapshot, &owned, depth - 1);
+        if !explanation.causes.is_empty() {
+            causes.push(explanation.into_cause(owner.str_at("/metadata/namespace")));
+        }
+    }
+    merge_causes(causes)
+}
+
+fn diagnose_network_policy(snapshot: &ClusterSnapshot, policy: &Value) -> Diagnosis {
+    let mut causes = Vec::new();
+    if let Some(labels) = policy["spec"]["podSelector"].get("matchLabels")
+        && snapshot.pods_with(labels).is_empty()
+    {
+        causes.push(workloads::unmatched_selector(snapshot, labels));
+    }
+    (NO_PROBLEM.into(), causes)
+}
+
+/// `None` if the kind has no rules of its own, or the object does not decode.
+fn diagnose_by_kind(snapshot: &ClusterSnapshot, object: &Value) -> Option<Diagnosis> {
+    let group = object["apiVersion"].str_or_empty().rsplit_once('/').map_or("", |(group, _)| group);
+    match (group, object["kind"].str_or_empty()) {
         ("", "Pod") => snapshot::decode_as(object).map(|pod| pods::diagnose(snapshot, &pod)),
         ("", "PersistentVolumeClaim") => {
             snapshot::decode_as(object).map(|claim| pvcs::diagnose(snapshot, &claim))
@@ -117,15 +130,7 @@ fn by_kind(snapshot: &ClusterSnapshot, object: &Value) -> Option<Diagnosis> {
         (gateways::GROUP, kind) if kind.ends_with("Route") => {
             Some(gateways::diagnose_route(snapshot, object))
         }
-        ("networking.k8s.io", "NetworkPolicy") => {
-            let unmatched = object["spec"]["podSelector"]
-                .get("matchLabels")
-                .filter(|labels| snapshot.pods_with(labels).is_empty());
-            Some((
-                NO_PROBLEM.into(),
-                Vec::from_iter(unmatched.map(|labels| workloads::unmatched_selector(snapshot, labels))),
-            ))
-        }
+        ("networking.k8s.io", "NetworkPolicy") => Some(diagnose_network_policy(snapshot, object)),
         ("rbac.authorization.k8s.io", "RoleBinding" | "ClusterRoleBinding") => {
             Some(permissions::diagnose_binding(snapshot, object))
         }

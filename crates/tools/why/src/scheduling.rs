@@ -36,11 +36,13 @@ pub fn causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
         let created = &PodSubject::new(snapshot, pod).object["metadata"]["creationTimestamp"];
         return vec![if snapshot.seconds_since(created) > MAX_GATED_SECONDS { cause } else { cause.note() }];
     }
+
     let mut missing = resource_claims::missing(snapshot, pod);
     missing.extend(pod_volumes::blocking_pvcs(snapshot, pod));
     if !missing.is_empty() {
         return missing;
     }
+
     let message = status::condition(pod, "PodScheduled")
         .and_then(|condition| condition.message.as_deref())
         .map(Quoted::new);
@@ -51,6 +53,7 @@ pub fn causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
                 .fix("Check that this scheduler is running, or remove schedulerName."),
         ];
     }
+
     if !snapshot.has_listed("nodes") {
         return vec![not_bound(snapshot, pod, message)];
     }
@@ -58,24 +61,18 @@ pub fn causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
         let message = message.map_or("the cluster has no nodes".into(), Text::from);
         return vec![Cause::new(message).fix("Join a node to the cluster.")];
     }
+
     let nominated = pod.status.as_ref().and_then(|status| status.nominated_node_name.as_deref());
     if let Some(node) = nominated.filter(|node| !node.is_empty()) {
         return vec![Cause::new(text!("it is preempting lower-priority pods on node {}", node)).note()];
     }
-    let because = match rejections(snapshot, pod) {
-        Ok(because) => because,
-        Err(error) => {
-            return vec![Cause::new(text!(
-                "failed to evaluate the scheduler's filters: {}",
-                error.to_string()
-            ))];
-        }
+
+    let cause = match rejections(snapshot, pod) {
+        Ok(because) if because.is_empty() => not_bound(snapshot, pod, message),
+        Ok(because) => Cause::new(text!("0/{} nodes are available", snapshot.nodes.len())).because(because),
+        Err(error) => Cause::new(text!("failed to evaluate the scheduler's filters: {}", error.to_string())),
     };
-    if because.is_empty() {
-        return vec![not_bound(snapshot, pod, message)];
-    }
-    let nodes = snapshot.nodes.len();
-    vec![Cause::new(text!("0/{} nodes are available", nodes)).because(because)]
+    vec![cause]
 }
 
 /// The scheduler's own message, or else that it has not acted yet.
@@ -102,31 +99,31 @@ fn rejections(snapshot: &ClusterSnapshot, pod: &Pod) -> serde_json::Result<Vec<C
         // The scheduler's own message is more reliable.
         return Ok(Vec::new());
     }
+
     cache.begin_cycle(&pending);
     let refused = decide::rejected_nodes(&cache, &pending);
     if refused.len() < snapshot.nodes.len() {
         return Ok(Vec::new());
     }
+
     let mut groups: BTreeMap<String, (Vec<usize>, Reject)> = BTreeMap::new();
     for (slot, reject) in refused {
         let reason = grouping_key(&cache, slot, &pending, &reject);
         let (slots, _) = groups.entry(reason).or_insert_with(|| (Vec::new(), reject));
         slots.push(slot);
     }
-    let causes = groups.into_values().map(|(slots, reject)| {
-        let mut cause = explain_rejection(&cache, &slots, &pending, &reject);
+
+    let mut causes = Vec::new();
+    for (slots, reject) in groups.into_values() {
         let names: Vec<&str> = slots.iter().map(|slot| cache.node_name(*slot)).collect();
-        cause.because.extend(underlying_causes(
-            snapshot,
-            pod,
-            &names,
-            &reject,
-            &untolerated_taint(&cache, slots[0], &pending),
-        ));
-        cause.objects = slots.iter().map(|slot| text!("Node {}", cache.node_name(*slot))).collect();
-        cause
-    });
-    Ok(causes.collect())
+        let taint = untolerated_taint(&cache, slots[0], &pending);
+
+        let mut cause = explain_rejection(&cache, &slots, &pending, &reject);
+        cause.because.extend(underlying_causes(snapshot, pod, &names, &reject, &taint));
+        cause.objects = names.iter().map(|name| text!("Node {}", name)).collect();
+        causes.push(cause);
+    }
+    Ok(causes)
 }
 
 /// The objects behind the rejection of these nodes.
@@ -138,20 +135,12 @@ fn underlying_causes(
     taint: &str,
 ) -> Vec<Cause> {
     match reject {
-        Reject::Taint if taint.starts_with("node.kubernetes.io/") => {
-            let named = snapshot.nodes.iter().filter_map(|node| {
-                let name = node.metadata.name.as_deref().filter(|name| names.contains(name))?;
-                Some(nodes::problems(node).into_iter().map(move |cause| cause.about(text!("Node {}", name))))
-            });
-            merge_causes(named.flatten().collect())
-        }
+        Reject::Taint if taint.starts_with("node.kubernetes.io/") => problems_of_nodes(snapshot, names),
         Reject::Affinity | Reject::NotNamed => {
             let pod = PodSubject::new(snapshot, pod);
-            [
-                nodes::missing_labels(snapshot, &pod.spec()["nodeSelector"]),
-                required_terms(&pod, "nodeAffinity"),
-            ]
-            .concat()
+            let mut causes = nodes::missing_labels(snapshot, &pod.spec()["nodeSelector"]);
+            causes.extend(required_terms(&pod, "nodeAffinity"));
+            causes
         }
         Reject::Pods(PodConflict::Affinity) => required_terms(&PodSubject::new(snapshot, pod), "podAffinity"),
         Reject::Pods(PodConflict::AntiAffinity) => {
@@ -165,24 +154,39 @@ fn underlying_causes(
                 .collect()
         }
         Reject::Volumes(conflict) => pod_volumes::conflicts(snapshot, pod, conflict),
-        Reject::Ports => {
-            let wanted = host_ports(pod);
-            let pods_on_nodes = snapshot.pods.iter().chain(&snapshot.others);
-            let pods_on_nodes = pods_on_nodes
-                .filter(|other| names.contains(&status::node_name(*other)) && !status::is_terminal(*other));
-            let holders = pods_on_nodes.filter_map(|other| {
-                let (port, protocol) = host_ports(other).into_iter().find(|port| wanted.contains(port))?;
-                let key = ObjectKey::of(&**other);
-                Some(Cause::new(text!("uses host port {}/{}", port, protocol)).about(text!(
-                    "Pod {}/{}",
-                    key.namespace,
-                    key.name
-                )))
-            });
-            merge_causes(holders.collect())
-        }
+        Reject::Ports => host_port_holders(snapshot, pod, names),
         _ => Vec::new(),
     }
+}
+
+fn problems_of_nodes(snapshot: &ClusterSnapshot, names: &[&str]) -> Vec<Cause> {
+    let mut causes = Vec::new();
+    for node in &snapshot.nodes {
+        if let Some(name) = node.metadata.name.as_deref()
+            && names.contains(&name)
+        {
+            causes.extend(nodes::problems(node).into_iter().map(|cause| cause.about(text!("Node {}", name))));
+        }
+    }
+    merge_causes(causes)
+}
+
+/// The pods on these nodes that have one of the pod's host ports.
+fn host_port_holders(snapshot: &ClusterSnapshot, pod: &Pod, nodes: &[&str]) -> Vec<Cause> {
+    let wanted = host_ports(pod);
+    let mut holders = Vec::new();
+    for other in snapshot.pods.iter().chain(&snapshot.others) {
+        if !nodes.contains(&status::node_name(other)) || status::is_terminal(other) {
+            continue;
+        }
+
+        if let Some((port, protocol)) = host_ports(other).into_iter().find(|port| wanted.contains(port)) {
+            let key = ObjectKey::of(&**other);
+            let cause = Cause::new(text!("uses host port {}/{}", port, protocol));
+            holders.push(cause.about(text!("Pod {}/{}", key.namespace, key.name)));
+        }
+    }
+    merge_causes(holders)
 }
 
 fn host_ports(pod: &Pod) -> Vec<(i32, &str)> {
@@ -208,6 +212,7 @@ fn build_cache(snapshot: &ClusterSnapshot) -> serde_json::Result<SchedulerCache>
             .set_namespace(namespace.metadata.name.as_deref().unwrap_or_default(), Some(labels));
     }
     snapshot.dra.load(&mut cache.dra);
+
     let volumes = cache.volumes_mut();
     for claim in &snapshot.claims {
         volumes.set_claim(&ObjectKey::of(&**claim), Some(claim.clone()));
@@ -218,16 +223,12 @@ fn build_cache(snapshot: &ClusterSnapshot) -> serde_json::Result<SchedulerCache>
     for class in &snapshot.classes {
         volumes.set_class(class.metadata.name.as_deref().unwrap_or_default(), Some(class.clone()));
     }
+
     for pod in snapshot.pods.iter().chain(&snapshot.others) {
         if !status::node_name(pod).is_empty() && !status::is_terminal(pod) {
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-            cache.set_pod(
-                &ObjectKey::of(&**pod),
-                uid,
-                status::node_name(pod),
-                PodInfo::of(&PartialPod::try_from(&**pod)?),
-                false,
-            );
+            let info = PodInfo::of(&PartialPod::try_from(&**pod)?);
+            cache.set_pod(&ObjectKey::of(&**pod), uid, status::node_name(pod), info, false);
         }
     }
     Ok(cache)
@@ -235,16 +236,14 @@ fn build_cache(snapshot: &ClusterSnapshot) -> serde_json::Result<SchedulerCache>
 
 fn untolerated_taint(cache: &SchedulerCache, slot: usize, pending: &PendingPod) -> String {
     let hard = [taints::NO_SCHEDULE, taints::NO_EXECUTE];
-    let found = taints::untolerated(&pending.pod, cache.taints(slot), &hard);
-    found.map_or_else(String::new, |taint| {
-        let value = taint.value.as_deref().filter(|value| !value.is_empty());
-        format!(
-            "{}{}:{}",
-            taint.key,
-            value.map(|value| format!("={value}")).unwrap_or_default(),
-            taint.effect
-        )
-    })
+    let Some(taint) = taints::untolerated(&pending.pod, cache.taints(slot), &hard) else {
+        return String::new();
+    };
+
+    match taint.value.as_deref() {
+        None | Some("") => format!("{}:{}", taint.key, taint.effect),
+        Some(value) => format!("{}={value}:{}", taint.key, taint.effect),
+    }
 }
 
 /// The key by which nodes with the same reason are grouped.
@@ -271,10 +270,10 @@ fn explain_rejection(
         }
         Reject::Taint => taint_cause(&untolerated_taint(cache, slot, pending)),
         Reject::NotNamed | Reject::Affinity | Reject::Enforced => {
-            let wanted = pending.pod.spec.as_ref().and_then(|spec| spec.node_selector.as_ref());
-            let wanted: Vec<String> =
-                wanted.into_iter().flatten().map(|(key, value)| format!("{key}={value}")).collect();
-            let wanted = if wanted.is_empty() { "node affinity".into() } else { Text::join(&wanted, ", ") };
+            let selector = pending.pod.spec.as_ref().and_then(|spec| spec.node_selector.as_ref());
+            let labels: Vec<String> =
+                selector.into_iter().flatten().map(|(key, value)| format!("{key}={value}")).collect();
+            let wanted = if labels.is_empty() { "node affinity".into() } else { Text::join(&labels, ", ") };
             Cause::new(text!("does not match the pod's node selection: {}", wanted))
                 .fix("Label a node, or change the pod's nodeSelector or affinity.")
         }
@@ -315,7 +314,7 @@ fn explain_rejection(
     }
 }
 
-/// A reason that the scheduler has built has the names in it that the pod refers to.
+/// A formatted reason is quoted, since it has names that the pod's author chose.
 fn scheduler_reason(reason: Cow<'static, str>) -> Text {
     match reason {
         Cow::Borrowed(literal) => literal.into(),
@@ -365,6 +364,7 @@ fn insufficient_resources(cache: &SchedulerCache, slots: &[usize], pending: &Pen
     let most_free = |free: &dyn Fn(usize) -> i64| slots.iter().map(|slot| free(*slot)).max().unwrap_or(0);
     let milli = |amount: i64| text!("{}m", amount.max(0));
     let plain = |amount: i64| text!("{}", amount.max(0));
+
     let mut all = vec![
         ResourceFit {
             name: "cpu",
@@ -396,6 +396,7 @@ fn insufficient_resources(cache: &SchedulerCache, slots: &[usize], pending: &Pen
         let format: FormatAmount<'_> = if name.starts_with("hugepages-") { &format_bytes } else { &plain };
         all.push(ResourceFit { name, requested: *amount, free: most_free(&free), format });
     }
+
     let short = all.into_iter().filter(|fit| fit.requested > 0 && fit.requested > fit.free);
     short
         .map(|ResourceFit { name, requested, free, format }| {

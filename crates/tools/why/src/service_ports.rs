@@ -1,6 +1,7 @@
 //! From a Service's port to the port of a pod.
 
 use api_machinery::value_ext::ValueExt;
+use pod_rules::status;
 use serde_json::Value;
 
 use crate::advice::{Name, advice};
@@ -35,10 +36,8 @@ pub fn sample_pods<'a>(
         && snapshot.has_listed("pods")
     {
         let mut owners = Vec::new();
-        for pod in snapshot
-            .pods_with(labels)
-            .iter()
-            .filter(|pod| pod_rules::status::is_ready(*pod) && pod_rules::status::is_active(*pod))
+        for pod in
+            snapshot.pods_with(labels).iter().filter(|pod| status::is_ready(*pod) && status::is_active(*pod))
         {
             let owner = pod.metadata.owner_references.clone();
             if samples.len() < MAX_SAMPLES && (owner.is_none() || !owners.contains(&owner)) {
@@ -49,9 +48,8 @@ pub fn sample_pods<'a>(
         return Some(samples);
     }
 
-    let list = snapshot
-        .evidence
-        .get(Request::list("v1/pods", namespace).with("labelSelector", &similar::format_labels(labels)))?;
+    let request = Request::list("v1/pods", namespace).with("labelSelector", &similar::format_labels(labels));
+    let list = snapshot.evidence.get(request)?;
     let pods = list.array_field("items").iter().map(|pod| PodSubject { snapshot, object: pod.clone() });
     Some(pods.filter(PodSubject::is_ready).take(MAX_SAMPLES).collect())
 }
@@ -110,9 +108,11 @@ pub fn check(service: &Value, index: usize, pods: &[PodSubject<'_>]) -> Option<C
     let cause =
         Cause::new(text!("its port {} leads to targetPort {}, which refuses connections", own, target));
     let cause = Cause { is_guess, ..cause }.because(because);
+
     let listens_elsewhere = !closed.alternatives.is_empty();
     let published: Vec<Port> = ports.iter().take(MAX_PARTS).filter_map(|port| target_of(port, pod)).collect();
     closed.alternatives.retain(|other| !published.contains(other));
+
     let effect = if is_guess { Effect::MayFix } else { Effect::Fixes };
     let set = |field: &str, value: Value| {
         remedy::set_field(service, &format!("/spec/ports/{index}/{field}"), value)
@@ -148,17 +148,13 @@ fn unknown_name(service: &Value, index: usize, pod: &PodSubject<'_>) -> Cause {
     ));
 
     let cause = cause.fix("Set targetPort to the name or number of a container port.");
-    match declared.as_slice() {
-        [(_, only)]
-            if service.array_at("/spec/ports").len() == 1
-                && port["protocol"] == only.protocol
-                && sockets::check(pod, only).is_none() =>
-        {
-            cause.command(
-                Effect::Fixes,
-                remedy::set_field(service, "/spec/ports/0/targetPort", only.number.into()),
-            )
-        }
-        _ => cause,
+    if let [(_, only)] = declared.as_slice()
+        && service.array_at("/spec/ports").len() == 1
+        && port["protocol"] == only.protocol
+        && sockets::check(pod, only).is_none()
+    {
+        let patch = remedy::set_field(service, "/spec/ports/0/targetPort", only.number.into());
+        return cause.command(Effect::Fixes, patch);
     }
+    cause
 }

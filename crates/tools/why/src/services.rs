@@ -13,8 +13,9 @@ use crate::policy_path::{self, stable_labels};
 use crate::remedy::{self, Effect};
 use crate::service_ports::{self, has_selector, is_headless};
 use crate::similar::{self, format_labels};
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text};
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text, service_of_slice};
 use crate::sockets::Port;
+use crate::subject::PodSubject;
 use crate::workloads;
 
 pub fn diagnose(snapshot: &ClusterSnapshot, service: &Value) -> Diagnosis {
@@ -30,7 +31,8 @@ pub fn diagnose(snapshot: &ClusterSnapshot, service: &Value) -> Diagnosis {
 
 /// Whether the port at this index, or every port, leads to a server.
 pub fn diagnose_port(snapshot: &ClusterSnapshot, service: &Value, index: Option<usize>) -> Diagnosis {
-    let (namespace, name) = (service.str_at("/metadata/namespace"), service.str_at("/metadata/name"));
+    let namespace = service.str_at("/metadata/namespace");
+    let name = service.str_at("/metadata/name");
     if service["spec"]["type"] == "ExternalName" {
         return ("is an alias for an external name".into(), Vec::from_iter(wrong_alias(snapshot, service)));
     }
@@ -39,14 +41,7 @@ pub fn diagnose_port(snapshot: &ClusterSnapshot, service: &Value, index: Option<
         return ("is served by the DNS server of each node".into(), Vec::new());
     }
 
-    let slices = snapshot.slices.iter().filter(|slice| {
-        slice
-            .metadata
-            .labels
-            .as_ref()
-            .and_then(|labels| labels.get("kubernetes.io/service-name"))
-            .is_some_and(|of| of == name)
-    });
+    let slices = snapshot.slices.iter().filter(|slice| service_of_slice(slice) == Some(name));
     let slices: Vec<Value> = slices.filter_map(|slice| to_json_value(slice).ok()).collect();
     let endpoints = slices.iter().flat_map(|slice| slice.array_field("endpoints"));
     let mut ready = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] != false).count();
@@ -82,32 +77,57 @@ fn port_causes(snapshot: &ClusterSnapshot, service: &Value, only: Option<usize>)
         return Vec::new();
     }
 
-    let pods = service_ports::sample_pods(
-        snapshot,
-        service.str_at("/metadata/namespace"),
-        &service["spec"]["selector"],
-    )
-    .unwrap_or_default();
-    let ports = service
-        .array_at("/spec/ports")
-        .iter()
-        .enumerate()
-        .filter(|(index, _)| only.is_none_or(|only| only == *index));
-    let causes = ports.take(MAX_PARTS).take_while(|_| snapshot.has_time()).filter_map(|(index, port)| {
-        service_ports::check(service, index, &pods).or_else(|| {
-            let pod = pods.first()?;
-            let blocked = policy_path::blocks_everyone(
-                snapshot,
-                pod,
-                &Port::of(port, "port")?,
-                &service_ports::target_of(port, pod)?,
-            )?;
-            // One closed port among several may be intended.
-            Some(if service.array_at("/spec/ports").len() == 1 { blocked.required() } else { blocked })
-        })
+    let namespace = service.str_at("/metadata/namespace");
+    let pods =
+        service_ports::sample_pods(snapshot, namespace, &service["spec"]["selector"]).unwrap_or_default();
+    let ports = service.array_at("/spec/ports");
+    let indexes = (0..ports.len()).filter(|index| only.is_none_or(|only| only == *index));
+
+    let mut causes = Vec::new();
+    for index in indexes.take(MAX_PARTS).take_while(|_| snapshot.has_time()) {
+        let found = service_ports::check(service, index, &pods)
+            .or_else(|| blocked_port(snapshot, ports, index, pods.first()?));
+        if let Some(cause) = found {
+            // A port that is not served matters only to the clients of that port.
+            causes.push(if only.is_some() || cause.is_problem() { cause } else { cause.note() });
+        }
+    }
+    causes
+}
+
+/// A port of a Service that NetworkPolicies close to all clients.
+fn blocked_port(
+    snapshot: &ClusterSnapshot,
+    ports: &[Value],
+    index: usize,
+    pod: &PodSubject<'_>,
+) -> Option<Cause> {
+    let published = Port::of(&ports[index], "port")?;
+    let target = service_ports::target_of(&ports[index], pod)?;
+    let blocked = policy_path::blocks_everyone(snapshot, pod, &published, &target)?;
+
+    // One closed port among several may be intended.
+    Some(if ports.len() == 1 { blocked.required() } else { blocked })
+}
+
+/// A pod that a Service's selector may have been meant for.
+struct Candidate<'a> {
+    name: &'a str,
+    labels: Value,
+    /// 0 if nothing suggests that.
+    score: usize,
+}
+
+fn closest_pod<'a>(snapshot: &'a ClusterSnapshot, service: &Value) -> Option<Candidate<'a>> {
+    let candidates = snapshot.pods.iter().filter(|pod| status::is_active(*pod)).map(|pod| {
+        let name = pod.metadata.name.as_deref().unwrap_or_default();
+        let labels = stable_labels(&json!(pod.metadata.labels));
+        let is_named_after_service = name.starts_with(service.str_at("/metadata/name"));
+        let score =
+            similar::label_score(&labels, &service["spec"]["selector"]) + usize::from(is_named_after_service);
+        Candidate { name, labels, score }
     });
-    // A port that is not served matters only to the clients of that port.
-    causes.map(|cause| if only.is_some() || cause.is_problem() { cause } else { cause.note() }).collect()
+    candidates.max_by_key(|candidate| candidate.score)
 }
 
 fn no_pods(snapshot: &ClusterSnapshot, service: &Value) -> Cause {
@@ -126,15 +146,8 @@ fn no_pods(snapshot: &ClusterSnapshot, service: &Value) -> Cause {
     }
 
     let cause = Cause::new(what).fix("Make its selector match the labels of the pod template.");
-    let name = service.str_at("/metadata/name");
-    let candidates = snapshot.pods.iter().filter(|pod| status::is_active(*pod)).map(|pod| {
-        let labels = stable_labels(&json!(pod.metadata.labels));
-        let pod_name = pod.metadata.name.as_deref().unwrap_or_default();
-        (similar::label_score(&labels, selector) + usize::from(pod_name.starts_with(name)), pod_name, labels)
-    });
-    let closest = candidates.max_by_key(|(score, ..)| *score);
-
-    if closest.as_ref().is_none_or(|(score, ..)| *score == 0) {
+    let closest = closest_pod(snapshot, service);
+    if closest.as_ref().is_none_or(|candidate| candidate.score == 0) {
         let request =
             Request::list("v1/pods", "").metadata_only().with("labelSelector", &format_labels(selector));
         if let Some(list) = snapshot.evidence.get(request)
@@ -149,10 +162,10 @@ fn no_pods(snapshot: &ClusterSnapshot, service: &Value) -> Cause {
                 .fix("Create the Service in the namespace of its pods.");
         }
     }
-    let Some((score, pod, labels)) = closest else { return cause };
-    let cause = cause.because(vec![
-        Cause::new(text!("has the labels {}", format_labels(&labels))).about(text!("Pod {}", pod)),
-    ]);
+
+    let Some(Candidate { name, labels, score }) = closest else { return cause };
+    let pod = Cause::new(text!("has the labels {}", format_labels(&labels))).about(text!("Pod {}", name));
+    let cause = cause.because(vec![pod]);
     if score == 0 || labels == json!({}) {
         cause
     } else {
@@ -167,17 +180,8 @@ fn manual_endpoints(
     ready: usize,
 ) -> Option<Cause> {
     if ready == 0 {
-        let names = snapshot.slices.iter().filter_map(|slice| {
-            let owner =
-                slice.metadata.labels.as_ref().and_then(|labels| labels.get("kubernetes.io/service-name"));
-            let is_orphan = !snapshot.services.iter().any(|service| service.metadata.name.as_ref() == owner);
-            slice.metadata.name.as_deref().filter(|_| is_orphan)
-        });
-        let orphans = names.map(|name| {
-            Cause::new("names no existing Service in its label kubernetes.io/service-name")
-                .about(text!("EndpointSlice {}", name))
-        });
-        let cause = Cause::new("it has no selector and no ready endpoints").because(orphans.collect());
+        let cause =
+            Cause::new("it has no selector and no ready endpoints").because(orphaned_slices(snapshot));
         // Patroni and others keep such a Service only so that its Endpoints are not deleted.
         let is_placeholder = service.array_at("/spec/ports").is_empty() && is_headless(service);
         return Some(if is_placeholder {
@@ -185,6 +189,9 @@ fn manual_endpoints(
         } else {
             cause.fix("Give it a selector, or create an EndpointSlice for it.")
         });
+    }
+    if is_headless(service) {
+        return None;
     }
 
     let offered: Vec<&str> = slices
@@ -198,12 +205,26 @@ fn manual_endpoints(
         .take(MAX_PARTS)
         .map(|port| port.str_field("name"))
         .find(|name| !offered.contains(name))?;
+
     let cause = Cause::new(text!(
         "its port is named {}, but those of its endpoints are named {}",
         json!(wanted),
         json!(offered)
     ));
-    (!is_headless(service)).then(|| cause.fix("Give the ports the same name."))
+    Some(cause.fix("Give the ports the same name."))
+}
+
+fn orphaned_slices(snapshot: &ClusterSnapshot) -> Vec<Cause> {
+    let mut causes = Vec::new();
+    for slice in &snapshot.slices {
+        let owner = service_of_slice(slice);
+        let has_service = snapshot.services.iter().any(|service| service.metadata.name.as_deref() == owner);
+        if !has_service && let Some(name) = &slice.metadata.name {
+            let cause = Cause::new("names no existing Service in its label kubernetes.io/service-name");
+            causes.push(cause.about(text!("EndpointSlice {}", name)));
+        }
+    }
+    causes
 }
 
 fn wrong_alias(snapshot: &ClusterSnapshot, service: &Value) -> Option<Cause> {

@@ -33,6 +33,7 @@ fn distance(one: &str, other: &str) -> Option<usize> {
 
     let [one, other] = [one, other].map(|name| name.to_lowercase().replace(['_', '.', '/'], "-"));
     let (short, long) = if one.len() <= other.len() { (one, other) } else { (other, one) };
+
     let edits = strsim::osa_distance(&short.replace('-', ""), &long.replace('-', ""));
     let is_swap = edits == 1 && strsim::hamming(&short, &long) == Ok(2);
     let is_typo = is_swap || edits <= (long.len() / 4).min(2);

@@ -17,7 +17,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 use network_policy::pod::PolicyPod;
 use network_policy::policy::Policy;
-use pod_rules::status;
+use pod_rules::{status, volumes};
 use serde_json::Value;
 
 use crate::evidence::Evidence;
@@ -149,6 +149,14 @@ pub fn owned_by(metadata: &ObjectMeta, uid: &str) -> bool {
     metadata.owner_references.iter().flatten().any(|owner| owner.uid == uid)
 }
 
+pub fn uses_pvc(pod: &Pod, name: &str) -> bool {
+    volumes::pvcs_of(pod).iter().any(|used| used.claim == name)
+}
+
+pub fn service_of_slice(slice: &EndpointSlice) -> Option<&str> {
+    slice.metadata.labels.as_ref()?.get("kubernetes.io/service-name").map(String::as_str)
+}
+
 impl ClusterSnapshot {
     pub(crate) fn has_waiting_pods(&self) -> bool {
         self.pods.iter().any(|pod| status::node_name(pod).is_empty() && !status::is_terminal(pod))
@@ -166,12 +174,12 @@ impl ClusterSnapshot {
         !self.unseen.iter().any(|unseen| unseen.what == plural.into())
     }
 
-    /// Counts a related object or a part of one against the limits of this evaluation. A rule asks before each that it follows.
+    /// Counts a related object or a part of one against the limits of this evaluation. A rule calls this before it follows one.
     pub(crate) fn may_examine(&self) -> bool {
         self.evidence.allows(1)
     }
 
-    /// The same for a step that is cheap, but may be repeated very often.
+    /// Checks the same limits without counting, for a step that is cheap but may be repeated very often.
     pub(crate) fn has_time(&self) -> bool {
         self.evidence.allows(0)
     }
@@ -227,6 +235,7 @@ impl ClusterSnapshot {
             let namespace = workload["metadata"]["namespace"].str_or_empty().to_owned();
             snapshots.entry(namespace).or_default().workloads.push(workload);
         }
+
         for (namespace, snapshot) in &mut snapshots {
             let shared = self.cluster_scoped();
             snapshot.classes = shared.classes;
@@ -234,6 +243,7 @@ impl ClusterSnapshot {
             snapshot.evidence = shared.evidence;
             snapshot.now = shared.now;
             snapshot.unseen = shared.unseen;
+
             if snapshot.needs_volumes() {
                 snapshot.volumes.clone_from(&self.volumes);
             }
@@ -272,6 +282,7 @@ impl ClusterSnapshot {
             let owned = all.filter(move |object| owned_by(object.meta(), uid));
             owned.filter_map(|object| to_json_value(object).ok())
         }
+
         let workloads = self.workloads.iter().filter(move |workload| {
             workload["metadata"]["ownerReferences"].array_or_empty().iter().any(|owner| owner["uid"] == uid)
         });

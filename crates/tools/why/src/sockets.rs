@@ -65,6 +65,7 @@ pub fn listening(pod: &PodSubject<'_>) -> Option<Vec<(IpAddr, Port)>> {
     if list["kind"] != "ListeningSockets" {
         return None;
     }
+
     list.array_field("items")
         .iter()
         .map(|item| Some((item["address"].as_str()?.parse().ok()?, Port::of(item, "port")?)))
@@ -91,7 +92,7 @@ pub struct Closed {
 
 /// Returns `None` if the port is open, or nothing suggests otherwise.
 pub fn check(pod: &PodSubject<'_>, port: &Port) -> Option<Closed> {
-    // The kubelet does not report them.
+    // The kubelet does not report SCTP sockets.
     if port.protocol == "SCTP" {
         return None;
     }

@@ -54,6 +54,7 @@ impl Kind {
         if !api_machinery::names::is_dns1123_subdomain(name).is_empty() {
             return Vec::new();
         }
+
         let request = Request::list(self.resource, "")
             .metadata_only()
             .with("fieldSelector", &format!("metadata.name={name}"));
@@ -71,13 +72,17 @@ impl Kind {
 
         let mut elsewhere = self.namespaces_with(snapshot, name);
         elsewhere.retain(|other| other != namespace);
+        if elsewhere.is_empty() {
+            return None;
+        }
+
         let cause = text!(
             "a {} of that name is in namespace {}, but this one must be in {}",
             kind,
             similar::list(&elsewhere),
             namespace
         );
-        (!elsewhere.is_empty()).then(|| Cause::new(cause))
+        Some(Cause::new(cause))
     }
 }
 
@@ -141,12 +146,12 @@ pub fn of_volume(volume: &Value) -> Vec<Source<'_>> {
     let mut sources = Vec::new();
     for part in std::iter::once(volume).chain(volume.array_at("/projected/sources")) {
         for (kind, reference) in [(CONFIG_MAP, &part["configMap"]), (SECRET, &part["secret"])] {
+            let Some(source) = Source::new(kind, reference, None) else { continue };
             // Every pod mounts the cluster's CA, which the control plane keeps in place.
-            let Some(source) =
-                Source::new(kind, reference, None).filter(|source| source.name != "kube-root-ca.crt")
-            else {
+            if source.name == "kube-root-ca.crt" {
                 continue;
-            };
+            }
+
             match reference.array_field("items") {
                 [] => sources.push(source),
                 items => {
@@ -220,6 +225,7 @@ pub fn unresolved(snapshot: &ClusterSnapshot, namespace: &str, source: &Source<'
     if keys.contains(&source.key) {
         return None;
     }
+
     let cause = Cause::new(text!(
         "{} has no key {}; its keys are: {}",
         source.label(),
@@ -244,6 +250,7 @@ pub fn missing(snapshot: &ClusterSnapshot, namespace: &str, kind: Kind, name: &s
             because = vec![Cause::new(text!("{} is a {}, not a {}", name, other.name, kind.name))];
         }
     }
+
     Cause::new(text!("{} {} does not exist", kind.name, name))
         .because(because)
         .fix("Create it, or correct the reference to it.")

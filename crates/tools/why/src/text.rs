@@ -11,7 +11,7 @@ use serde_json::Value;
 const MAX_QUOTED_CHARACTERS: usize = 2000;
 /// A text takes no further values after so many bytes.
 const MAX_TEXT_BYTES: usize = 8 << 10;
-/// That of a namespace, a slash and a name.
+/// Enough for a namespace, a slash and a name.
 const MAX_WORD_BYTES: usize = 320;
 /// The most lines of one text on a terminal.
 const MAX_LINES: usize = 6;

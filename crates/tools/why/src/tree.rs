@@ -33,30 +33,29 @@ impl Display for Explanation {
     }
 }
 
+/// Replaces the causes of a pod or PVC that has been `seen` with a reference to them.
+fn shorten_repeated(causes: &mut [Cause], namespace: &str, seen: &mut BTreeSet<String>) {
+    for cause in causes.iter_mut().filter(|cause| cause.is_problem()) {
+        let is_shared = cause.weight == Weight::Summary
+            && cause.objects.first().is_some_and(|object| {
+                object.starts_with("Pod ") || object.starts_with("PersistentVolumeClaim ")
+            });
+        if is_shared && !seen.insert(format!("{namespace} {}", cause.to_value())) {
+            *cause =
+                Cause { objects: cause.objects.clone(), ..Cause::new(text!("{} (see above)", cause.what)) };
+        }
+        shorten_repeated(&mut cause.because, namespace, seen);
+    }
+}
+
 /// Prints several explanations. A pod or PVC that its workload has explained is not explained again for each Service and Ingress.
 pub fn print_list(explanations: Vec<Explanation>) -> String {
-    fn shorten(causes: &mut [Cause], namespace: &str, seen: &mut BTreeSet<String>) {
-        for cause in causes.iter_mut().filter(|cause| cause.is_problem()) {
-            let is_shared = cause.weight == Weight::Summary
-                && cause.objects.first().is_some_and(|object| {
-                    object.starts_with("Pod ") || object.starts_with("PersistentVolumeClaim ")
-                });
-            if is_shared && !seen.insert(format!("{namespace} {}", cause.to_value())) {
-                *cause = Cause {
-                    objects: cause.objects.clone(),
-                    ..Cause::new(text!("{} (see above)", cause.what))
-                };
-            }
-            shorten(&mut cause.because, namespace, seen);
-        }
-    }
-
     let mut seen = BTreeSet::new();
     let mut text = String::new();
     for mut explanation in explanations {
         // A workload is always explained in full, even if its client has been before it.
         let mut shortened = explanation.causes.clone();
-        shorten(&mut shortened, &explanation.namespace, &mut seen);
+        shorten_repeated(&mut shortened, &explanation.namespace, &mut seen);
         if explanation.api_version != "apps/v1" {
             explanation.causes = shortened;
         }
@@ -75,6 +74,7 @@ fn write_cause(cause: &Cause, depth: usize, out: &mut Formatter<'_>) -> Result {
         write!(out, "{}: ", format_object_list(&cause.objects).line())?;
     }
     writeln!(out, "{}", cause.statement().lines().join(&format!("\n{indent}  ")))?;
+
     for because in &cause.because {
         write_cause(because, depth + 1, out)?;
     }

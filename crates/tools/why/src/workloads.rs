@@ -5,7 +5,7 @@ use std::sync::Arc;
 use api_client::api::to_json_value;
 use api_machinery::shell::ShellCommand;
 use api_machinery::value_ext::ValueExt;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Event, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use pod_rules::{labels, status};
 use serde_json::{Value, json};
@@ -34,19 +34,27 @@ pub fn condition<'a>(object: &'a Value, kind: &str, status: &str) -> Option<&'a 
 }
 
 /// How many pods of a workload are available, and how many should be.
-pub fn availability(workload: &Value) -> (i64, i64) {
+pub struct Availability {
+    pub available: i64,
+    pub desired: i64,
+}
+
+pub fn availability(workload: &Value) -> Availability {
     if workload["kind"] == "DaemonSet" {
-        return (
-            number_at(workload, "/status/numberAvailable"),
-            number_at(workload, "/status/desiredNumberScheduled"),
-        );
+        return Availability {
+            available: number_at(workload, "/status/numberAvailable"),
+            desired: number_at(workload, "/status/desiredNumberScheduled"),
+        };
     }
-    (number_at(workload, "/status/availableReplicas"), workload["spec"]["replicas"].as_i64().unwrap_or(1))
+    Availability {
+        available: number_at(workload, "/status/availableReplicas"),
+        desired: workload["spec"]["replicas"].as_i64().unwrap_or(1),
+    }
 }
 
 /// Explains a Deployment, ReplicaSet, ReplicationController, StatefulSet or DaemonSet.
 pub fn diagnose(snapshot: &ClusterSnapshot, workload: &Value) -> Diagnosis {
-    let (available, desired) = availability(workload);
+    let Availability { available, desired } = availability(workload);
     let state = text!("has {} of {} pods available", available, desired);
     let is_observed =
         number_at(workload, "/status/observedGeneration") >= number_at(workload, "/metadata/generation");
@@ -66,9 +74,9 @@ pub fn diagnose(snapshot: &ClusterSnapshot, workload: &Value) -> Diagnosis {
     };
     let held = if is_updated { None } else { held_rollout(workload) };
 
-    let mut causes = if (available >= desired && (is_updated || held.is_some()))
-        || (held.is_some() && pods_of(snapshot, workload).is_empty() && workload["spec"]["paused"] == true)
-    {
+    let is_settled = available >= desired && (is_updated || held.is_some());
+    let is_paused = held.is_some() && workload["spec"]["paused"] == true;
+    let mut causes = if is_settled || (is_paused && pods_of(snapshot, workload).is_empty()) {
         pods::problems(snapshot, &pods_of(snapshot, workload))
     } else {
         unavailability_causes(snapshot, workload, desired)
@@ -78,12 +86,10 @@ pub fn diagnose(snapshot: &ClusterSnapshot, workload: &Value) -> Diagnosis {
     causes.extend(missing_service(snapshot, workload));
 
     if !is_observed && !causes.iter().any(Cause::is_problem) {
-        let behind = Cause::new("the controller manager has not observed its latest generation yet");
+        let behind = Cause::new("the controller manager has not observed its latest generation yet")
+            .fix("If this persists, check that the controller manager is running.");
         let is_overdue = available == 0 && !snapshot.is_new(workload);
-        causes = vec![
-            if is_overdue { behind } else { behind.note() }
-                .fix("If this persists, check that the controller manager is running."),
-        ];
+        causes = vec![if is_overdue { behind } else { behind.note() }];
     }
     (state, causes)
 }
@@ -107,65 +113,80 @@ fn held_rollout(workload: &Value) -> Option<Cause> {
     let partition = number_at(spec, "/updateStrategy/rollingUpdate/partition");
     if spec["paused"] == true {
         let cause = Cause::new("its rollout is paused, so its pods do not get its latest template");
-        let cause = if availability(workload).0 == 0 { cause } else { cause.note() };
+        let cause = if availability(workload).available == 0 { cause } else { cause.note() };
         Some(cause.fix("To resume it").command(Effect::Fixes, remedy::on("kubectl rollout resume", workload)))
     } else if spec["updateStrategy"]["type"] == "OnDelete" {
-        Some(
-            Cause::new(
-                "its updateStrategy is OnDelete, so a pod gets its latest template only when it is deleted",
-            )
-            .note(),
-        )
+        let what =
+            "its updateStrategy is OnDelete, so a pod gets its latest template only when it is deleted";
+        Some(Cause::new(what).note())
+    } else if partition > 0 {
+        let what = text!("its partition keeps the pods below ordinal {} on the old template", partition);
+        Some(Cause::new(what).note())
     } else {
-        (partition > 0).then(|| {
-            Cause::new(text!("its partition keeps the pods below ordinal {} on the old template", partition))
-                .note()
-        })
+        None
     }
 }
 
 /// A rollout that waits for something that only the rollout itself would bring about.
 fn stuck_rollout(snapshot: &ClusterSnapshot, workload: &Value) -> Option<Cause> {
     let pods = pods_of(snapshot, workload);
-    let label = |pod: &Pod, key: &str| pod.metadata.labels.as_ref()?.get(key).cloned();
+    match workload["status"]["updateRevision"].as_str() {
+        Some(revision) => stuck_stateful_set(snapshot, workload, &pods, revision),
+        None if workload["kind"] == "Deployment" => stuck_deployment(workload, &pods),
+        None => None,
+    }
+}
 
-    if let Some(revision) = workload["status"]["updateRevision"].as_str() {
-        let outdated = pods.iter().find(|pod| {
-            status::is_active(*pod)
-                && !status::is_ready(*pod)
-                && label(pod, "controller-revision-hash").is_some_and(|own| own != revision)
-        })?;
-        if !pods::diagnose(snapshot, outdated).1.iter().any(Cause::is_problem)
-            || held_rollout(workload).is_some()
-        {
-            return None;
-        }
-        let name = outdated.metadata.name.as_deref()?;
-        let delete = ShellCommand::new("kubectl delete pod")
-            .operand(name)
-            .in_namespace(workload.str_at("/metadata/namespace"));
-        let cause = Cause::new(text!(
-            "Pod {} still has an earlier template, and a StatefulSet does not replace a pod that is not ready",
-            name
-        ));
-        return Some(cause.pending_change().fix("Delete the pod.").command(Effect::MayFix, delete));
+fn label<'a>(pod: &'a Pod, key: &str) -> Option<&'a String> {
+    pod.metadata.labels.as_ref()?.get(key)
+}
+
+fn stuck_stateful_set(
+    snapshot: &ClusterSnapshot,
+    workload: &Value,
+    pods: &[Arc<Pod>],
+    revision: &str,
+) -> Option<Cause> {
+    let outdated = pods.iter().find(|pod| {
+        status::is_active(*pod)
+            && !status::is_ready(*pod)
+            && label(pod, "controller-revision-hash").is_some_and(|own| own != revision)
+    })?;
+    let (_, causes) = pods::diagnose(snapshot, outdated);
+    if !causes.iter().any(Cause::is_problem) || held_rollout(workload).is_some() {
+        return None;
     }
 
-    let is_excluded = |pod: &&Arc<Pod>| {
-        let message = status::condition(*pod, "PodScheduled")
-            .and_then(|condition| condition.message.as_deref())
-            .unwrap_or_default();
-        ["free ports", "anti-affinity", "ReadWriteOncePod"].iter().any(|reason| message.contains(reason))
-    };
-    let hash = |pod: &Pod| label(pod, "pod-template-hash");
-    let is_kept_out = pods.iter().find(is_excluded).is_some_and(|new| {
-        pods.iter().any(|old| status::is_active(old) && status::is_ready(old) && hash(old) != hash(new))
+    let name = outdated.metadata.name.as_deref()?;
+    let delete = ShellCommand::new("kubectl delete pod")
+        .operand(name)
+        .in_namespace(workload.str_at("/metadata/namespace"));
+    let cause = Cause::new(text!(
+        "Pod {} still has an earlier template, and a StatefulSet does not replace a pod that is not ready",
+        name
+    ));
+    Some(cause.pending_change().fix("Delete the pod.").command(Effect::MayFix, delete))
+}
+
+/// Whether the scheduler reports that other pods keep this one off the nodes.
+fn is_excluded_by_pods(pod: &Pod) -> bool {
+    let scheduled = status::condition(pod, "PodScheduled");
+    let message = scheduled.and_then(|condition| condition.message.as_deref()).unwrap_or_default();
+    ["free ports", "anti-affinity", "ReadWriteOncePod"].iter().any(|reason| message.contains(reason))
+}
+
+fn stuck_deployment(workload: &Value, pods: &[Arc<Pod>]) -> Option<Cause> {
+    let excluded = pods.iter().find(|pod| is_excluded_by_pods(pod));
+    let mut serving = pods.iter().filter(|pod| status::is_active(*pod) && status::is_ready(*pod));
+    let is_kept_out = excluded.is_some_and(|new| {
+        serving.any(|old| label(old, "pod-template-hash") != label(new, "pod-template-hash"))
     });
-    let (available, desired) = availability(workload);
+
+    let Availability { available, desired } = availability(workload);
     let lacks_quota = available >= desired
         && condition(workload, "ReplicaFailure", "True")
             .is_some_and(|message| message.contains("exceeded quota"));
-    if workload["kind"] != "Deployment" || !(is_kept_out || lacks_quota) {
+    if !is_kept_out && !lacks_quota {
         return None;
     }
 
@@ -192,6 +213,7 @@ fn missing_service(snapshot: &ClusterSnapshot, set: &Value) -> Option<Cause> {
                 && spec.selector.is_some()
                 && similar::has_labels(&set["spec"]["template"]["metadata"]["labels"], &json!(spec.selector))
         });
+
     let cause = Cause::new(text!(
         "its pods have no DNS names, because there is no Service for its serviceName {}",
         name
@@ -205,19 +227,28 @@ fn missing_service(snapshot: &ClusterSnapshot, set: &Value) -> Option<Cause> {
 fn pods_of(snapshot: &ClusterSnapshot, workload: &Value) -> Vec<Arc<Pod>> {
     let mut pods: Vec<_> =
         snapshot.owners(workload).iter().flat_map(|owner| snapshot.pods_of(owner)).collect();
-    let is_available = availability(workload).0 >= availability(workload).1;
-    if workload["kind"] != "Job" && is_available {
-        pods.retain(|pod| {
-            let is_evicted =
-                pod.status.as_ref().is_some_and(|status| status.reason.as_deref() == Some("Evicted"));
-            let ended = status::condition(pod, "Ready")
-                .map(|ready| json!(ready.last_transition_time))
-                .unwrap_or_default();
-            !status::is_terminal(pod)
-                || (is_evicted && snapshot.seconds_since(&ended) < RECENT_EVICTION_SECONDS)
-        });
+    let Availability { available, desired } = availability(workload);
+    if workload["kind"] != "Job" && available >= desired {
+        pods.retain(|pod| !status::is_terminal(pod) || was_evicted_recently(snapshot, pod));
     }
     pods
+}
+
+fn was_evicted_recently(snapshot: &ClusterSnapshot, pod: &Pod) -> bool {
+    let is_evicted = pod.status.as_ref().is_some_and(|status| status.reason.as_deref() == Some("Evicted"));
+    let ended =
+        status::condition(pod, "Ready").map(|ready| json!(ready.last_transition_time)).unwrap_or_default();
+    is_evicted && snapshot.seconds_since(&ended) < RECENT_EVICTION_SECONDS
+}
+
+/// The error of the workload's latest attempt to create a pod, if that has failed.
+fn failed_creation<'a>(snapshot: &'a ClusterSnapshot, workload: &Value) -> Option<&'a str> {
+    let is_creation = |event: &Event| event.reason.as_ref().is_some_and(|reason| reason.ends_with("Create"));
+    let owners = snapshot.owners(workload);
+    let attempts = owners.iter().filter_map(|owner| snapshot.latest_event(owner, is_creation));
+
+    let latest = attempts.min_by_key(|event| snapshot.event_age(event))?;
+    if latest.reason.as_deref() == Some("FailedCreate") { latest.message.as_deref() } else { None }
 }
 
 /// Why pods are missing, and the problems of the existing ones.
@@ -229,17 +260,7 @@ pub fn unavailability_causes(snapshot: &ClusterSnapshot, workload: &Value, desir
     // The event outlasts the failure; the condition does not, and also covers a rollout beside old pods.
     let mut message = condition(workload, "ReplicaFailure", "True");
     if message.is_none() && lacks_pods {
-        let is_creation = |event: &k8s_openapi::api::core::v1::Event| {
-            event.reason.as_ref().is_some_and(|reason| reason.ends_with("Create"))
-        };
-        let latest = snapshot
-            .owners(workload)
-            .iter()
-            .filter_map(|owner| snapshot.latest_event(owner, is_creation))
-            .min_by_key(|event| snapshot.event_age(event));
-        message = latest
-            .filter(|event| event.reason.as_deref() == Some("FailedCreate"))
-            .and_then(|event| event.message.as_deref());
+        message = failed_creation(snapshot, workload);
     }
 
     let mut causes = Vec::new();
@@ -279,15 +300,17 @@ pub fn pod_problems(snapshot: &ClusterSnapshot, pods: &[Arc<Pod>]) -> Vec<Cause>
     if !problems.is_empty() {
         return problems;
     }
-    let terminating = pods
-        .iter()
-        .filter(|pod| status::is_deleting(*pod))
-        .take_while(|_| snapshot.may_examine())
-        .filter_map(|pod| {
-            let cause = deletion::pending_cause(snapshot, &to_json_value(&**pod).ok()?, &Vec::new)?;
-            Some(Cause::summary("is being deleted", cause.because).about(pods::pod_label(pod)))
-        });
-    merge_causes(terminating.collect())
+
+    let terminating = pods.iter().filter(|pod| status::is_deleting(*pod));
+    let mut causes = Vec::new();
+    for pod in terminating.take_while(|_| snapshot.may_examine()) {
+        if let Ok(object) = to_json_value(&**pod)
+            && let Some(cause) = deletion::pending_cause(snapshot, &object, &Vec::new)
+        {
+            causes.push(Cause::summary("is being deleted", cause.because).about(pods::pod_label(pod)));
+        }
+    }
+    merge_causes(causes)
 }
 
 /// Why the workloads whose pods would have these labels have none.
@@ -298,11 +321,8 @@ pub fn without_pods(snapshot: &ClusterSnapshot, labels: &Value) -> Vec<Cause> {
         .filter(|workload| similar::has_labels(&workload["spec"]["template"]["metadata"]["labels"], labels));
     let causes = matching.take_while(|_| snapshot.may_examine()).map(|workload| {
         let (state, because) = diagnose(snapshot, workload);
-        Cause::summary(state, because).about(text!(
-            "{} {}",
-            workload.str_field("kind"),
-            workload.str_at("/metadata/name")
-        ))
+        let label = text!("{} {}", workload.str_field("kind"), workload.str_at("/metadata/name"));
+        Cause::summary(state, because).about(label)
     });
     causes.collect()
 }
@@ -310,10 +330,12 @@ pub fn without_pods(snapshot: &ClusterSnapshot, labels: &Value) -> Vec<Cause> {
 /// A budget has a problem if it has fewer healthy pods than it requires, or holds up a drain for good.
 pub fn diagnose_disruption_budget(snapshot: &ClusterSnapshot, budget: &PodDisruptionBudget) -> Diagnosis {
     let known = to_json_value(&budget.status).unwrap_or_default();
-    let [healthy, desired, expected, allowed] =
-        ["/currentHealthy", "/desiredHealthy", "/expectedPods", "/disruptionsAllowed"]
-            .map(|field| number_at(&known, field));
+    let healthy = number_at(&known, "/currentHealthy");
+    let desired = number_at(&known, "/desiredHealthy");
+    let expected = number_at(&known, "/expectedPods");
+    let allowed = number_at(&known, "/disruptionsAllowed");
     let state = text!("allows {} disruptions", allowed);
+
     let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     let pods: Vec<_> = snapshot
         .pods
@@ -341,8 +363,8 @@ pub fn diagnose_disruption_budget(snapshot: &ClusterSnapshot, budget: &PodDisrup
             nodes::is_cordoned(node)
                 && pods.iter().any(|pod| node.metadata.name.as_deref() == Some(status::node_name(pod)))
         });
+        let cause = cause.fix("Lower minAvailable, raise maxUnavailable, or add a replica.");
         if is_draining { cause } else { cause.note() }
-            .fix("Lower minAvailable, raise maxUnavailable, or add a replica.")
     } else {
         return (state, Vec::new());
     };

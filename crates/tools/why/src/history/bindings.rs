@@ -34,7 +34,6 @@ pub fn remove_keys(object: &mut Value, pointer: &str, keys: &[&str]) {
 /// Edits `object`, which recreates `version`. Returns warnings about what does not come back.
 pub async fn release(client: &Client, version: &Value, object: &mut Value) -> Result<Vec<String>> {
     let mut warnings = Vec::new();
-    let namespace = &version["metadata"]["namespace"];
     match (version["apiVersion"].str_or_empty(), version["kind"].str_or_empty()) {
         ("v1", "PersistentVolumeClaim") => {
             let volume = read_named(client, "persistentvolumes", None, &version["spec"]["volumeName"]).await;
@@ -57,17 +56,7 @@ pub async fn release(client: &Client, version: &Value, object: &mut Value) -> Re
             warnings.extend(release_volume(object, pvc.await?.as_ref()));
         }
         ("v1", "Secret") if version["type"] == "kubernetes.io/service-account-token" => {
-            let name = &version["metadata"]["annotations"]["kubernetes.io/service-account.name"];
-            // The token controller deletes a Secret whose account is missing or has another UID.
-            let account = read_named(client, "serviceaccounts", Some(namespace), name).await?;
-            ensure!(
-                account.is_some(),
-                text!("its ServiceAccount {} does not exist; recreate that first", name).line()
-            );
-            remove_keys(object, ANNOTATIONS, &["kubernetes.io/service-account.uid"]);
-            remove_keys(object, "/data", &["ca.crt", "namespace", "token"]);
-            let labels = ["kubernetes.io/legacy-token-invalid-since", "kubernetes.io/legacy-token-last-used"];
-            remove_keys(object, "/metadata/labels", &labels);
+            release_token_secret(client, version, object).await?;
             warnings.push("it gets a new token; copies of the old one may not work".to_owned());
         }
         ("v1", "Pod") => release_pod(version, object),
@@ -79,17 +68,30 @@ pub async fn release(client: &Client, version: &Value, object: &mut Value) -> Re
         }
         _ => {}
     }
+
     for owner in version["metadata"]["ownerReferences"].array_or_empty().iter().take(MAX_PARTS) {
-        warnings.push(
-            text!(
-                "it no longer has the owner {} {}",
-                owner["kind"].str_or_empty(),
-                owner["name"].str_or_empty()
-            )
-            .line(),
-        );
+        let kind = owner["kind"].str_or_empty();
+        let name = owner["name"].str_or_empty();
+        warnings.push(text!("it no longer has the owner {} {}", kind, name).line());
     }
     Ok(warnings)
+}
+
+/// The token controller deletes a Secret whose ServiceAccount is missing or has another UID; see upstream's `syncSecret`.
+async fn release_token_secret(client: &Client, version: &Value, secret: &mut Value) -> Result<()> {
+    let metadata = &version["metadata"];
+    let name = &metadata["annotations"]["kubernetes.io/service-account.name"];
+    let account = read_named(client, "serviceaccounts", Some(&metadata["namespace"]), name).await?;
+    ensure!(
+        account.is_some(),
+        text!("its ServiceAccount {} does not exist; recreate that first", name).line()
+    );
+
+    remove_keys(secret, ANNOTATIONS, &["kubernetes.io/service-account.uid"]);
+    remove_keys(secret, "/data", &["ca.crt", "namespace", "token"]);
+    let labels = ["kubernetes.io/legacy-token-invalid-since", "kubernetes.io/legacy-token-last-used"];
+    remove_keys(secret, "/metadata/labels", &labels);
+    Ok(())
 }
 
 /// Reads the core object that a reference names. An absent or invalid name refers to nothing.
@@ -99,13 +101,11 @@ async fn read_named(
     namespace: Option<&Value>,
     name: &Value,
 ) -> Result<Option<Value>, crate::requests::Error> {
-    if !namespace
-        .into_iter()
-        .chain([name])
-        .all(|part| names::is_dns1123_subdomain(part.str_or_empty()).is_empty())
-    {
+    let is_valid = |part: &Value| names::is_dns1123_subdomain(part.str_or_empty()).is_empty();
+    if !is_valid(name) || !namespace.is_none_or(is_valid) {
         return Ok(None);
     }
+
     let scope =
         namespace.map(|namespace| format!("namespaces/{}/", namespace.str_or_empty())).unwrap_or_default();
     read_optional(client, &format!("/api/v1/{scope}{plural}/{}", name.str_or_empty())).await
@@ -115,6 +115,7 @@ async fn read_named(
 fn release_pvc(pvc: &mut Value, volume: Option<&Value>) -> Option<String> {
     let was_bound_by_controller = pvc["metadata"]["annotations"].get(BOUND_BY_CONTROLLER).is_some();
     remove_keys(pvc, ANNOTATIONS, &PVC_BINDING_ANNOTATIONS);
+
     let name = pvc["spec"]["volumeName"].as_str()?.to_owned();
     if let Some(volume) = volume.filter(|volume| !super::timeline::is_deleting(volume)) {
         let reference = &volume["spec"]["claimRef"];
@@ -130,12 +131,14 @@ fn release_pvc(pvc: &mut Value, volume: Option<&Value>) -> Option<String> {
             return Some(format!("it stays Pending until its retained volume is made available: {release}"));
         }
     }
+
     if !was_bound_by_controller {
         return Some(
             text!("it stays Pending until the PersistentVolume {}, which it names, is available", name)
                 .line(),
         );
     }
+
     remove_keys(pvc, "/spec", &["volumeName"]);
     Some(text!("it gets a new volume, without the data of {}", name).line())
 }
@@ -147,11 +150,14 @@ fn release_volume(volume: &mut Value, pvc: Option<&Value>) -> Option<String> {
     if pvc.is_some_and(|pvc| pvc["metadata"]["uid"] == *uid) {
         return None;
     }
+
     remove_keys(volume, "/spec/claimRef", &["resourceVersion", "uid"]);
     remove_keys(volume, ANNOTATIONS, &[BOUND_BY_CONTROLLER]);
-    (volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete").then(|| {
-        "its reclaim policy is Delete, so its storage may be gone, and then pods cannot use it".to_owned()
-    })
+
+    if volume["spec"]["persistentVolumeReclaimPolicy"] != "Delete" {
+        return None;
+    }
+    Some("its reclaim policy is Delete, so its storage may be gone, and then pods cannot use it".to_owned())
 }
 
 /// A pod is scheduled again, unless its author chose the node.
@@ -174,6 +180,7 @@ pub fn release_taken_address(service: &mut Value, refusal: &str) -> Option<Strin
     if service["apiVersion"] != "v1" || service["kind"] != "Service" || !is_unavailable {
         return None;
     }
+
     let spec = service.get_mut("spec")?.as_object_mut()?;
     let (what, old) = if refusal.contains("spec.clusterIP") {
         spec.remove("clusterIPs");
@@ -181,7 +188,9 @@ pub fn release_taken_address(service: &mut Value, refusal: &str) -> Option<Strin
     } else if refusal.contains("HealthCheck NodePort") {
         ("health check node port", spec.remove("healthCheckNodePort")?)
     } else {
-        let index: usize = refusal.split_once("spec.ports[")?.1.split_once("].nodePort")?.0.parse().ok()?;
+        let (_, rest) = refusal.split_once("spec.ports[")?;
+        let (digits, _) = rest.split_once("].nodePort")?;
+        let index: usize = digits.parse().ok()?;
         ("node port", spec.get_mut("ports")?.get_mut(index)?.as_object_mut()?.remove("nodePort")?)
     };
     Some(text!("it gets a new {}, since {} is not available", Text::from(what), old).line())

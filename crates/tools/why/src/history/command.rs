@@ -7,7 +7,7 @@ use api_machinery::{names, terminal};
 use clap::{Args, ValueEnum};
 use serde_json::json;
 
-use super::target::Target;
+use super::target::{Target, Version};
 use super::timeline::{self, Row};
 use super::{contents, revert, text};
 use crate::diff;
@@ -69,6 +69,7 @@ pub async fn run(flags: HistoryCommand, data_dir: fn() -> Result<PathBuf>) -> Re
     if let Some(problem) = names::is_path_segment(&name).into_iter().next() {
         return Err(Error::Name(name, problem).into());
     }
+
     let Session { client, namespace, address, .. } =
         flags.kubeconfig.connect(flags.namespace.clone(), data_dir)?;
     let resource = match crate::reader::discover(&client, &kind).await {
@@ -77,6 +78,7 @@ pub async fn run(flags: HistoryCommand, data_dir: fn() -> Result<PathBuf>) -> Re
     };
     let client = metered(&client, if flags.contents { MAX_COMMAND_BYTES } else { MAX_HISTORY_BYTES });
     let target = Target { client, resource, namespace, name };
+
     let options = revert::Options { is_dry_run: flags.dry_run, show_secrets: flags.show_secrets };
     match (flags.revert, flags.revision) {
         (Some(Some(_)), _) if flags.contents => {
@@ -86,8 +88,8 @@ pub async fn run(flags: HistoryCommand, data_dir: fn() -> Result<PathBuf>) -> Re
         (None, _) if flags.contents => contents::list(&target).await,
         (Some(revision), _) => revert::run(&target, revision, options).await,
         (None, Some(revision)) => {
-            let (version, is_confidential) = target.version(revision).await?;
-            let shown = if is_confidential && !flags.show_secrets { diff::redact(&version) } else { version };
+            let Version { object, is_confidential } = target.version(revision).await?;
+            let shown = if is_confidential && !flags.show_secrets { diff::redact(&object) } else { object };
             crate::command::print(&(terminal::json(&shown) + "\n"))
         }
         (None, None) => crate::command::print(&list(&target, &flags).await?),
@@ -103,6 +105,7 @@ async fn list(target: &Target, flags: &HistoryCommand) -> Result<String> {
         "{} not found, and no change of it is recorded",
         target.label()
     );
+
     let (older, entries) = changes.entries.split_at(changes.entries.len().saturating_sub(limit));
     let rows = timeline::rows(entries, current.as_ref(), changes.is_confidential && !flags.show_secrets);
     if changes.is_shared {
@@ -111,22 +114,19 @@ async fn list(target: &Target, flags: &HistoryCommand) -> Result<String> {
     if changes.has_more || !older.is_empty() {
         eprintln!("Note: there are older changes; --limit=0 shows all.");
     }
+
     if let Output::Json = flags.output {
-        return Ok(
-            terminal::json(&json!({"items": rows.iter().map(Row::to_value).collect::<Vec<_>>()})) + "\n"
-        );
+        let items: Vec<_> = rows.iter().map(Row::to_value).collect();
+        return Ok(terminal::json(&json!({"items": items})) + "\n");
     }
     let Some(first) = entries.first() else {
         return Ok(format!("No change of {} is recorded.\n", target.label()));
     };
-    let start = first.before_revision.map(|revision| format!("{revision:<9} {:20}  earlier version\n", "-"));
-    let mut output = format!(
-        "{:9} {:20}  CHANGE OF {}\n{}",
-        "REVISION",
-        "TIME",
-        target.label(),
-        start.unwrap_or_default()
-    );
+
+    let mut output = format!("{:9} {:20}  CHANGE OF {}\n", "REVISION", "TIME", target.label());
+    if let Some(revision) = first.before_revision {
+        output += &format!("{revision:<9} {:20}  earlier version\n", "-");
+    }
     output.extend(rows.iter().map(text::format_row));
     if rows.iter().any(|row| row.fields.iter().any(|field| field.is_hidden)) {
         output.push_str("Values are hidden; --show-secrets shows them.\n");

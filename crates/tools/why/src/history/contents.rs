@@ -77,10 +77,12 @@ pub async fn restore(namespace: &Target, options: Options) -> Result<()> {
     let current = namespace.current(&namespace.path()).await?;
     revert::ensure_not_deleting(namespace, current.as_ref())?;
     let contents = Contents::read(namespace, &deletion).await?;
+
     if current.is_none() {
         revert::recreate(namespace, &deletion.namespace, options).await?;
         print(&format!("{} recreated{}.\n", namespace.label(), options.suffix()))?;
     }
+
     let mut failures = 0;
     for object in &contents.objects {
         let label = object.target.label();
@@ -101,6 +103,7 @@ pub async fn restore(namespace: &Target, options: Options) -> Result<()> {
             }
         }
     }
+
     contents.summarize()?;
     ensure!(
         failures == 0,
@@ -123,6 +126,7 @@ async fn restore_object(
             Err(error) => target.current(&path).await?.ok_or(error)?,
         },
     };
+
     // Every new namespace gets this account, but without the old one's pull secrets and annotations.
     if target.resource.kind == "ServiceAccount" && target.name == "default" && is_blank(&existing) {
         let written =
@@ -152,6 +156,7 @@ fn has_finished(object: &Value) -> bool {
                 && (condition["type"] == "Complete" || condition["type"] == "Failed")
         });
     }
+
     // A running pod also reaches a final phase when it is deleted, but only after it was marked.
     let is_pod = object["apiVersion"] == "v1" && object["kind"] == "Pod";
     is_pod
@@ -166,22 +171,27 @@ fn is_controlled(object: &Value) -> bool {
         || (object["kind"] == "ConfigMap" && object["metadata"]["name"] == "kube-root-ca.crt")
 }
 
+/// Whether the change marked its object for deletion.
+fn is_marking(entry: &Entry) -> bool {
+    entry.after.as_ref().is_some_and(timeline::is_deleting)
+        && !entry.before.as_ref().is_some_and(timeline::is_deleting)
+}
+
 async fn last_deletion(namespace: &Target) -> Result<Deletion> {
     let label = namespace.label();
     ensure!(namespace.is_namespace(), "--contents applies to a namespace, not to {label}");
-    let is_marking = |entry: &Entry| {
-        entry.after.as_ref().is_some_and(timeline::is_deleting)
-            && !entry.before.as_ref().is_some_and(timeline::is_deleting)
-    };
+
     let changes = namespace.changes(&|entries| entries.iter().any(is_marking)).await?;
     if changes.is_shared {
         eprintln!("Note: this cluster uses etcd, and each server records only the deletions that it served.");
     }
-    let (last, state) = (changes.entries.iter().rev())
-        .find_map(|entry| {
-            Some((entry, entry.state_at(entry.revision).filter(|state| timeline::is_deleting(state))?))
-        })
+
+    let mut newest_first =
+        changes.entries.iter().rev().filter_map(|entry| Some((entry, entry.state_at(entry.revision)?)));
+    let (last, state) = newest_first
+        .find(|(_, state)| timeline::is_deleting(state))
         .with_context(|| format!("no deletion of {label} is recorded"))?;
+
     let is_same = |entry: &&Entry| {
         entry.after.as_ref().is_some_and(|after| after["metadata"]["uid"] == state["metadata"]["uid"])
     };
@@ -216,6 +226,7 @@ impl Contents {
                 MAX_BYTES >> 20
             );
         }
+
         if contents.is_damaged {
             target::warn_of_damage();
         }
@@ -240,14 +251,18 @@ impl Contents {
         let path = resource.collection(&namespace.name);
         // Times of one format in UTC are ordered as text.
         let marked_at = deletion.namespace["metadata"]["deletionTimestamp"].as_str();
+
         let mut next = Some(deletion.end);
-        while let Some(below) = next.filter(|_| !self.is_full()) {
+        while let Some(below) = next
+            && !self.is_full()
+        {
             // An aggregated API has no history.
             let Some(page) = target::read_page(&namespace.client, &path, deletion.start, below).await? else {
                 break;
             };
             self.is_damaged |= !page.is_complete;
             next = page.next;
+
             for entry in page.entries.into_iter().filter(|entry| Some(entry.time.as_str()) >= marked_at) {
                 let state = entry.before.context("the server sent a deletion without the object")?;
                 let was_deleted_earlier = timeline::is_deleting(&state)

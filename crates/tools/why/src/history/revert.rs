@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use small_code::CollectBTree;
 
 use super::intent::{self, NoIntent};
-use super::target::{Target, quote_refusal, status_code};
+use super::target::{Target, Version, quote_refusal, status_code};
 use super::timeline::{self, Entry};
 use super::{bindings, text, undo};
 use crate::command::print;
@@ -65,10 +65,12 @@ impl Edit<'_> {
 pub async fn run(target: &Target, revision: Option<u64>, options: Options) -> Result<()> {
     let current = target.current(&target.path()).await?;
     let Some(revision) = revision else { return undo_last_change(target, current.as_ref(), options).await };
-    let (version, is_confidential) = target.version(revision).await?;
+
+    let Version { object: version, is_confidential } = target.version(revision).await?;
     if current.is_none() {
         return recreate_revision(target, &version, revision, options).await;
     }
+
     let label = target.label();
     let heading = format!("Reverting {label} to revision {revision}");
     let outcome = update(target, &Edit::Restore(&version), &heading, is_confidential, options).await?;
@@ -81,15 +83,16 @@ pub async fn run(target: &Target, revision: Option<u64>, options: Options) -> Re
 async fn undo_last_change(target: &Target, current: Option<&Value>, options: Options) -> Result<()> {
     let label = target.label();
     ensure_not_deleting(target, current)?;
+
     let changes = target.changes(&|entries| entries.iter().any(intent::ends_search)).await?;
-    let entry = intent::last_change(&changes.entries, current).map_err(|reason| match reason {
-        NoIntent::NotRecorded => anyhow::anyhow!("no change of {label} by a user is recorded"),
-        NoIntent::Gap => {
-            anyhow::anyhow!(
-                "the last change of {label} was not recorded by this server; give --revert a revision"
-            )
+    let entry = match intent::last_change(&changes.entries, current) {
+        Ok(entry) => entry,
+        Err(NoIntent::NotRecorded) => bail!("no change of {label} by a user is recorded"),
+        Err(NoIntent::Gap) => {
+            bail!("the last change of {label} was not recorded by this server; give --revert a revision")
         }
-    })?;
+    };
+
     let Entry { before: Some(before), before_revision: Some(before_revision), .. } = entry else {
         bail!(
             "the last change of {label}, apart from controllers', is its creation; give --revert a revision"
@@ -103,6 +106,7 @@ async fn undo_last_change(target: &Target, current: Option<&Value>, options: Opt
         user_fields(before) != user_fields(after),
         "revision {revision} of {label} changed only metadata that a revert keeps, such as finalizers or owners"
     );
+
     let heading = text!("Undoing revision {}, written at {} by {}", revision, entry.time, entry.user).line();
     let outcome =
         update(target, &Edit::Undo { before, after }, &heading, changes.is_confidential, options).await?;
@@ -128,12 +132,14 @@ async fn update(
     let (Edit::Restore(version) | Edit::Undo { before: version, .. }) = edit;
     let path = target.path_for(version);
     let failed = || format!("cannot revert {}", target.label());
+
     let mut announced = None;
     for _ in 0..MAX_ATTEMPTS {
         let current = target.current(&path).await?;
         let current =
             current.context("it is gone, or that API version is no longer served").with_context(failed)?;
         ensure_not_deleting(target, Some(&current))?;
+
         let wanted = edit.apply(&current).with_context(failed)?;
         // The object that is written lacks what the server maintains, which is no change.
         let comparable = object_to_write(&current, Some(&current));
@@ -149,6 +155,7 @@ async fn update(
             Some(announced) if *announced != fields => break,
             Some(_) => {}
         }
+
         match target.write(Method::PUT, &path, &wanted, options.is_dry_run).await {
             Err(error) if status_code(&error) == Some(409) => {}
             written => return written.map(|()| Outcome::Written).map_err(quote_refusal).with_context(failed),
@@ -190,6 +197,7 @@ pub async fn create_again(target: &Target, version: &Value, is_dry_run: bool) ->
     let failed = || format!("cannot recreate {}", target.label());
     let mut object = object_to_write(version, None);
     let mut warnings = bindings::release(&target.client, version, &mut object).await.with_context(failed)?;
+
     let path = target.path_for(version);
     let collection = path.rsplit_once('/').map_or("", |(collection, _)| collection);
     let mut attempts = 1;
@@ -213,21 +221,24 @@ pub fn user_fields(state: &Value) -> Value {
 /// An old version as it is written over `current`, or as it is created again. A new object has no owners: if they are
 /// gone, the garbage collector would delete it at once.
 pub fn object_to_write(version: &Value, current: Option<&Value>) -> Value {
-    let pick = |object: &Value, fields: &[&str]| -> Map<String, Value> {
-        fields
-            .iter()
-            .filter_map(|field| Some(((*field).to_owned(), object["metadata"].get(field)?.clone())))
-            .collect_btree()
-    };
     let mut object = version.as_object().cloned().unwrap_or_default();
-    let mut metadata = pick(version, &RESTORED_METADATA);
     object.remove("status");
+    let mut metadata = pick_metadata(version, &RESTORED_METADATA);
+
     if let Some(current) = current {
-        metadata.extend(pick(current, &KEPT_METADATA));
-        object.extend(current.get("status").map(|status| ("status".to_owned(), status.clone())));
+        metadata.extend(pick_metadata(current, &KEPT_METADATA));
+        if let Some(status) = current.get("status") {
+            object.insert("status".to_owned(), status.clone());
+        }
     }
+
     object.insert("metadata".to_owned(), metadata.into());
     Value::Object(object)
+}
+
+fn pick_metadata(object: &Value, fields: &[&str]) -> Map<String, Value> {
+    let metadata = &object["metadata"];
+    fields.iter().filter_map(|&field| Some((field.to_owned(), metadata.get(field)?.clone()))).collect_btree()
 }
 
 #[cfg(test)]

@@ -37,6 +37,13 @@ pub struct Changes {
     pub is_shared: bool,
 }
 
+/// An object at one revision.
+pub(super) struct Version {
+    pub object: Value,
+    /// Whether its values should be hidden.
+    pub is_confidential: bool,
+}
+
 /// One response of the server.
 pub struct Page {
     /// Newest first.
@@ -60,6 +67,7 @@ pub async fn read_page(client: &Client, path: &str, above: u64, below: u64) -> R
     let Some(mut page) = page.filter(|page| page["kind"] == "History" && page["metadata"].is_null()) else {
         return Ok(None);
     };
+
     let Value::Array(items) = page["items"].take() else { bail!("the server sent an invalid history") };
     let entries: Option<Vec<Entry>> = items.into_iter().map(Entry::parse).collect();
     let next = page["continue"].as_str().and_then(|token| token.parse::<u64>().ok());
@@ -119,6 +127,7 @@ impl Target {
         let path = self.path();
         let version = state["apiVersion"].str_or_empty();
         let number = version.rsplit('/').next().filter(|number| names::is_dns1123_label(number).is_empty());
+
         let mut segments: Vec<&str> = path.split('/').collect();
         let at = if path.starts_with("/apis/") { 3 } else { 2 };
         segments[at] = number.unwrap_or(segments[at]);
@@ -141,16 +150,19 @@ impl Target {
                     self.label()
                 )
             })?;
+
             changes.entries.extend(page.entries);
             changes.is_confidential = page.is_confidential;
             changes.is_shared = page.is_shared;
             changes.has_more = page.next.is_some();
             is_complete &= page.is_complete;
+
             match page.next {
                 Some(next) if !is_enough(&changes.entries) => below = next,
                 _ => break,
             }
         }
+
         if !is_complete {
             warn_of_damage();
         }
@@ -158,12 +170,13 @@ impl Target {
         Ok(changes)
     }
 
-    /// The object at a revision, and whether its values are confidential.
-    pub(super) async fn version(&self, revision: u64) -> Result<(Value, bool)> {
+    pub(super) async fn version(&self, revision: u64) -> Result<Version> {
         let find = |entries: &[Entry]| entries.iter().find_map(|entry| entry.state_at(revision)).cloned();
         let changes = self.changes(&|entries| find(entries).is_some()).await?;
-        let missing = || format!("the history of {} has no revision {revision}", self.label());
-        Ok((find(&changes.entries).with_context(missing)?, changes.is_confidential))
+
+        let object = find(&changes.entries)
+            .with_context(|| format!("the history of {} has no revision {revision}", self.label()))?;
+        Ok(Version { object, is_confidential: changes.is_confidential })
     }
 
     /// Creates or updates an object.

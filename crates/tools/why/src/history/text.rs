@@ -44,7 +44,8 @@ fn format_field(change: &FieldChange) -> Text {
     let path = &change.path;
     match (&change.before, &change.after) {
         (Some(before), Some(after)) => {
-            let (old, new) = (before.to_string(), after.to_string());
+            let old = before.to_string();
+            let new = after.to_string();
             let same = old.chars().zip(new.chars()).take_while(|(old, new)| old == new).count();
             text!("~ {}: {} -> {}", path, shown(before, same), shown(after, same))
         }

@@ -28,6 +28,7 @@ impl Entry {
         let mut state = |field: &str| item.get_mut(field).map(Value::take).filter(Value::is_object);
         let before = state("before");
         let after = state("after");
+
         let text = |field: &str| item[field].as_str().map(str::to_owned);
         Some(Entry {
             revision: item["revision"].as_u64()?,
@@ -44,8 +45,10 @@ impl Entry {
     pub fn state_at(&self, revision: u64) -> Option<&Value> {
         if revision == self.revision {
             self.after.as_ref().or(self.before.as_ref())
+        } else if self.before_revision == Some(revision) {
+            self.before.as_ref()
         } else {
-            self.before.as_ref().filter(|_| self.before_revision == Some(revision))
+            None
         }
     }
 }
@@ -93,42 +96,52 @@ pub fn transition(
         (None, Some(_)) => ("created", Vec::new()),
         (Some(_), None) => ("deleted", Vec::new()),
         (Some(before), Some(after)) => {
-            let action =
-                if is_deleting(after) && !is_deleting(before) { "marked for deletion" } else { "updated" };
-            (action, Some(diff::changes(before, after, hide)).filter(|fields| !fields.is_empty())?)
+            let fields = diff::changes(before, after, hide);
+            if fields.is_empty() {
+                return None;
+            }
+            let is_marked = is_deleting(after) && !is_deleting(before);
+            (if is_marked { "marked for deletion" } else { "updated" }, fields)
         }
     })
 }
 
 /// The rows for entries that are sorted by revision. `current` is the object as it was just before they were read.
 pub fn rows<'a>(entries: &'a [Entry], current: Option<&Value>, hide: bool) -> Vec<Row<'a>> {
-    let gap = |last: &Entry, next: Option<&Value>, revision: Option<u64>| {
-        let (action, fields) = transition(last.after.as_ref(), next, hide)?;
-        Some(Row { entry: None, revision, action, fields })
-    };
     let mut rows = Vec::new();
     let mut last = None;
     for entry in entries {
-        rows.extend(last.and_then(|last| gap(last, entry.before.as_ref(), entry.before_revision)));
+        if let Some(last) = last {
+            rows.extend(gap_after(last, entry.before.as_ref(), entry.before_revision, hide));
+        }
+
         let (action, fields) =
             transition(entry.before.as_ref(), entry.after.as_ref(), hide).unwrap_or(("updated", Vec::new()));
         rows.push(Row { entry: Some(entry), revision: Some(entry.revision), action, fields });
         last = Some(entry);
     }
-    rows.extend(
-        last.filter(|last| may_have_changed(last, current)).and_then(|last| gap(last, current, None)),
-    );
+
+    if let Some(last) = last
+        && may_have_changed(last, current)
+    {
+        rows.extend(gap_after(last, current, None, hide));
+    }
     rows
+}
+
+/// The unrecorded changes between the result of an entry and the `next` known state, if there are any.
+fn gap_after(last: &Entry, next: Option<&Value>, revision: Option<u64>, hide: bool) -> Option<Row<'static>> {
+    let (action, fields) = transition(last.after.as_ref(), next, hide)?;
+    Some(Row { entry: None, revision, action, fields })
 }
 
 /// Whether `current` may be newer than the result of an entry. Objects in different versions cannot be compared.
 fn may_have_changed(last: &Entry, current: Option<&Value>) -> bool {
-    current.is_none_or(|current| {
-        let revision =
-            current["metadata"]["resourceVersion"].as_str().and_then(|text| text.parse::<u64>().ok());
-        let comparable = last.after.as_ref().is_none_or(|after| after["apiVersion"] == current["apiVersion"]);
-        comparable && revision > Some(last.revision)
-    })
+    let Some(current) = current else { return true };
+
+    let revision = current["metadata"]["resourceVersion"].as_str().and_then(|text| text.parse::<u64>().ok());
+    let comparable = last.after.as_ref().is_none_or(|after| after["apiVersion"] == current["apiVersion"]);
+    comparable && revision > Some(last.revision)
 }
 
 #[cfg(test)]

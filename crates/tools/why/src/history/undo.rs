@@ -36,15 +36,16 @@ fn undo_value(path: &str, states: [Option<&Value>; 3]) -> Result<Option<Value>, 
     if after == current {
         return Ok(before.cloned());
     }
+
     // An empty map or list is stored as an absent one.
     if states.iter().flatten().all(|state| state.is_object()) {
         let fields = undo_fields(path, states)?;
-        return Ok((!fields.is_empty()).then_some(Value::Object(fields)));
+        return Ok(if fields.is_empty() { None } else { Some(Value::Object(fields)) });
     }
     if states.iter().flatten().all(|state| state.is_array()) {
         let lists = states.map(|state| state.and_then(Value::as_array).map_or(&[][..], Vec::as_slice));
         let items = undo_items(path, lists)?;
-        return Ok((!items.is_empty()).then_some(Value::Array(items)));
+        return Ok(if items.is_empty() { None } else { Some(Value::Array(items)) });
     }
     Err(Conflict { path: path.to_owned() })
 }
@@ -52,6 +53,7 @@ fn undo_value(path: &str, states: [Option<&Value>; 3]) -> Result<Option<Value>, 
 fn undo_fields(path: &str, states: [Option<&Value>; 3]) -> Result<Map<String, Value>, Conflict> {
     let maps = states.into_iter().flatten().filter_map(Value::as_object);
     let keys: BTreeSet<&String> = maps.flat_map(Map::keys).collect_btree();
+
     let mut fields = Map::new();
     for key in keys {
         let path = format!("{}.{key}", &path[..path.floor_char_boundary(diff::MAX_PATH_BYTES)]);
@@ -75,9 +77,12 @@ fn undo_items(path: &str, lists: [&[Value]; 3]) -> Result<Vec<Value>, Conflict> 
     }
 
     let positions = [&before, &after, &current].map(|names| diff::positions(names));
+    let [_, _, current_positions] = &positions;
     let mut order = Vec::new();
     let mut remaining = current.iter();
-    for (position, name) in before.iter().enumerate().filter(|(_, name)| !positions[2].contains_key(*name)) {
+    for (position, name) in
+        before.iter().enumerate().filter(|(_, name)| !current_positions.contains_key(*name))
+    {
         order.extend(remaining.by_ref().take(position.saturating_sub(order.len())));
         order.push(name);
     }
@@ -88,6 +93,7 @@ fn undo_items(path: &str, lists: [&[Value]; 3]) -> Result<Vec<Value>, Conflict> 
         let states = [0, 1, 2].map(|state| positions[state].get(name).map(|index| &lists[state][*index]));
         // The name may be confidential, so the path has the position.
         let path = format!("{}[{position}]", &path[..path.floor_char_boundary(diff::MAX_PATH_BYTES)]);
+
         let [before, after, current] = states;
         // Merging the fields of an item that one side removed would leave a part of it.
         if states.contains(&None) && before != after && before != current && after != current {

@@ -46,7 +46,7 @@ const ALIASES: [&str; 20] = [
 
 /// Flags of `skiff snapshot`.
 #[derive(Args, Clone, Debug)]
-#[command(mut_args = for_all_subcommands)]
+#[command(mut_args = share_with_subcommands)]
 pub struct SnapshotFlags {
     #[command(flatten)]
     config: ConfigFileFlags,
@@ -64,12 +64,12 @@ pub struct SnapshotFlags {
     command: SnapshotCommand,
 }
 
-fn for_all_subcommands(flag: Arg) -> Arg {
+fn share_with_subcommands(flag: Arg) -> Arg {
     let long = flag.get_long().unwrap_or_default().to_owned();
     let is_alias = |alias: &&str| {
         ["etcd-", "etcd-snapshot-"].iter().any(|prefix| long.strip_prefix(prefix) == Some(alias))
     };
-    // It matters only to a server, whose config.yaml may set it.
+    // `--stale-reads-without-quorum` matters only to a server, but is accepted because config.yaml may set it.
     let is_hidden = flag.is_hide_set() || long.contains("without-quorum");
     flag.global(true).hide(is_hidden).visible_aliases(ALIASES.into_iter().filter(is_alias))
 }
@@ -139,14 +139,15 @@ fn run_blocking(flags: SnapshotFlags) -> Result<()> {
     if s3.etcd_s3_bucket.is_some() && !s3.etcd_s3 && !matches!(flags.command, SnapshotCommand::Save { .. }) {
         tracing::warn!("--etcd-s3-bucket has no effect without --etcd-s3");
     }
+
     match flags.command {
         SnapshotCommand::Save { file, name } => save(&installation, file, &name),
         SnapshotCommand::List => list(&installation),
         SnapshotCommand::Verify { snapshot } => verify(&installation, &snapshot),
         SnapshotCommand::Restore { snapshot, force } => {
-            let restored =
-                restore::restore(&installation, &mut open_snapshot(&installation, &snapshot)?, force);
-            restored.with_context(|| format!("cannot restore {}", snapshot.display()))
+            let mut file = open_snapshot(&installation, &snapshot)?;
+            restore::restore(&installation, &mut file, force)
+                .with_context(|| format!("cannot restore {}", snapshot.display()))
         }
         SnapshotCommand::Delete { names } => names.iter().try_for_each(|name| delete(&installation, name)),
         SnapshotCommand::Prune { name } => {
@@ -159,16 +160,21 @@ fn run_blocking(flags: SnapshotFlags) -> Result<()> {
 
 fn save(installation: &Installation, file: Option<PathBuf>, name: &str) -> Result<()> {
     installation.check()?;
-    let path = file.map_or_else(|| Ok(installation.next_path(name)), std::path::absolute)?;
+    let path = match file {
+        Some(file) => std::path::absolute(file)?,
+        None => installation.next_path(name),
+    };
     if installation.uses_s3() {
         parse_name(&path.file_name().unwrap_or_default().to_string_lossy())
             .map_err(|error| anyhow!("a name in S3 {error}"))?;
     }
+
     let saved = installation.save_from_outside(&path)?;
     print_line(&format!("saved {} ({})", saved.path.display(), saved.summary));
     if let Some(location) = installation.upload(&saved)? {
         print_line(&format!("uploaded {location}"));
     }
+
     if !archive::read_header(File::open(&path)?)?.is_encrypted() {
         eprintln!(
             "the snapshot is not encrypted, and has the cluster's keys, which reveal its Secrets; see --passphrase-file"
@@ -187,12 +193,14 @@ fn open_snapshot(installation: &Installation, snapshot: &Path) -> Result<File> {
         ensure!(!local.is_directory(), "{} is a directory", local.display());
         return File::open(&local).with_context(|| format!("cannot read {}", local.display()));
     }
+
     let bucket =
         Bucket::new(&installation.storage.s3)?.context("a snapshot in S3 requires --s3 and its flags")?;
-    let name = parse_name(text.strip_prefix(&bucket.location("")).unwrap_or(&text)).ok();
-    let name = name.with_context(|| {
-        format!("{text} is not in {}; see --s3-bucket and --s3-folder", bucket.location(""))
-    })?;
+    let prefix = bucket.location("");
+    let Ok(name) = parse_name(text.strip_prefix(&prefix).unwrap_or(&text)) else {
+        bail!("{text} is not in {prefix}; see --s3-bucket and --s3-folder");
+    };
+
     let mut file = directory::scratch_file(&installation.directory())?;
     bucket.download(&name, &mut file)?;
     file.rewind()?;
@@ -207,6 +215,7 @@ fn verify(installation: &Installation, snapshot: &Path) -> Result<()> {
     let passphrase = installation.storage.passphrase()?;
     let verified = archive::verify(&mut open_snapshot(installation, snapshot)?, passphrase.as_deref());
     let (header, contents) = verified.with_context(|| snapshot.display().to_string())?;
+
     print_line(&format!(
         "{} is intact: format {FORMAT}, revision {}, taken {} on {} by {}, {}",
         snapshot.display(),
@@ -216,6 +225,7 @@ fn verify(installation: &Installation, snapshot: &Path) -> Result<()> {
         header.version,
         if header.is_encrypted() { "encrypted" } else { "not encrypted" },
     ));
+
     match contents {
         Some(contents) => {
             print_line(&format!("it has {} keys", contents.entries));
@@ -226,55 +236,84 @@ fn verify(installation: &Installation, snapshot: &Path) -> Result<()> {
     Ok(())
 }
 
+/// A line of `skiff snapshot list`.
+struct Row {
+    name: String,
+    created: String,
+    size: String,
+    encrypted: String,
+    location: String,
+}
+
 fn list(installation: &Installation) -> Result<()> {
-    let directory = installation.directory();
-    let unknown = || "<unknown>".to_owned();
+    let mut rows = local_rows(&installation.directory())?;
+    // The local snapshots are shown even if S3 fails.
+    let s3_outcome = add_s3_rows(installation, &mut rows);
+    rows.stable_sort_by(|one, other| one.created.cmp(&other.created));
+
+    let titles = Row {
+        name: "NAME".to_owned(),
+        created: "CREATED".to_owned(),
+        size: "SIZE".to_owned(),
+        encrypted: "ENCRYPTED".to_owned(),
+        location: "LOCATION".to_owned(),
+    };
+    rows.insert(0, titles);
+
+    let width = rows.iter().map(|row| row.name.len()).max().unwrap_or(0);
+    for Row { name, created, size, encrypted, location } in rows {
+        print_line(&format!("{name:width$}   {created:20}   {size:11}   {encrypted:9}   {location}"));
+    }
+    s3_outcome
+}
+
+fn local_rows(directory: &Path) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
-    for name in directory::list(&directory)? {
+    for name in directory::list(directory)? {
         let path = directory.join(&name);
         let file = File::open(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let size = file.metadata()?.len().to_string();
+
         match archive::read_header(file) {
-            Ok(header) => {
-                let is_encrypted = header.is_encrypted().to_string();
-                rows.push([
-                    name,
-                    format_unix_time(header.created),
-                    size,
-                    is_encrypted,
-                    path.display().to_string(),
-                ]);
-            }
+            Ok(header) => rows.push(Row {
+                name,
+                created: format_unix_time(header.created),
+                size,
+                encrypted: header.is_encrypted().to_string(),
+                location: path.display().to_string(),
+            }),
             Err(error) => tracing::warn!("skipping {}: {error:#}", path.display()),
         }
     }
-    // The local snapshots are shown even if S3 fails.
-    let remote = Bucket::new(&installation.storage.s3).and_then(|bucket| {
-        let Some(bucket) = bucket else { return Ok(()) };
-        for object in bucket.list()? {
-            let created = clock::parse(&object.modified).map_or_else(unknown, rfc3339);
-            let location = bucket.location(&object.name);
-            rows.push([object.name, created, object.size.to_string(), unknown(), location]);
-        }
-        Ok(())
-    });
-    rows.stable_sort_by(|one, other| one[1].cmp(&other[1]));
-    let width = rows.iter().map(|row| row[0].len()).fold("NAME".len(), usize::max);
-    let titles = ["NAME", "CREATED", "SIZE", "ENCRYPTED", "LOCATION"].map(str::to_owned);
-    for [name, created, size, is_encrypted, location] in std::iter::once(titles).chain(rows) {
-        print_line(&format!("{name:width$}   {created:20}   {size:11}   {is_encrypted:9}   {location}"));
+    Ok(rows)
+}
+
+fn add_s3_rows(installation: &Installation, rows: &mut Vec<Row>) -> Result<()> {
+    const UNKNOWN: &str = "<unknown>";
+    let Some(bucket) = Bucket::new(&installation.storage.s3)? else { return Ok(()) };
+
+    for object in bucket.list()? {
+        rows.push(Row {
+            created: clock::parse(&object.modified).map_or_else(|| UNKNOWN.to_owned(), rfc3339),
+            size: object.size.to_string(),
+            encrypted: UNKNOWN.to_owned(),
+            location: bucket.location(&object.name),
+            name: object.name,
+        });
     }
-    remote
+    Ok(())
 }
 
 fn delete(installation: &Installation, name: &str) -> Result<()> {
     let path = installation.directory().join(name);
     let bucket = Bucket::new(&installation.storage.s3)?;
+
     let is_local = path.is_regular_file();
     if is_local {
         offload::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
         print_line(&format!("deleted {}", path.display()));
     }
+
     match bucket {
         Some(bucket) if bucket.list()?.iter().any(|object| object.name == name) => {
             bucket.delete(name)?;

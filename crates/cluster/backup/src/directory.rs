@@ -43,7 +43,11 @@ impl Series {
 
     /// The names beyond the newest `retention`; none if that is 0. `latest` counts as the newest, whatever the clock said.
     pub(crate) fn expired(&self, mut names: Vec<String>, retention: usize, latest: &str) -> Vec<String> {
-        names.retain(|name| retention > 0 && self.time(name).is_some());
+        if retention == 0 {
+            return Vec::new();
+        }
+
+        names.retain(|name| self.time(name).is_some());
         names.stable_sort_by_key(|name| std::cmp::Reverse((name == latest, self.time(name))));
         names.split_off(retention.min(names.len()))
     }
@@ -53,17 +57,19 @@ fn partial_path(path: &Path) -> PathBuf {
     path.with_file_name(format!(".{}{PARTIAL}", path.file_name().unwrap_or_default().display()))
 }
 
+pub(crate) fn ensure_unused(path: &Path) -> Result<()> {
+    ensure!(path.lstat().is_err(), "{} exists already", path.display());
+    Ok(())
+}
+
 /// Creates a file with mode 0600 that has its name only once it is complete and durable. Returns its size.
 pub(crate) fn create(path: &Path, write: &mut dyn FnMut(&mut File) -> Result<()>) -> Result<u64> {
-    let ensure_unused = || {
-        ensure!(path.lstat().is_err(), "{} exists already", path.display());
-        Ok(())
-    };
-    ensure_unused()?;
+    ensure_unused(path)?;
     let directory = path.parent().context("the path has no file name")?;
     let partial = partial_path(path);
     create_directory(directory)?;
     remove_abandoned(directory)?;
+
     let failed = || format!("cannot write {}", path.display());
     let mut file =
         File::options().write(true).create_new(true).mode(0o600).open(&partial).with_context(failed)?;
@@ -71,25 +77,30 @@ pub(crate) fn create(path: &Path, write: &mut dyn FnMut(&mut File) -> Result<()>
     if let Err(error) = file.try_lock() {
         tracing::debug!(%error, "failed to lock a partial snapshot");
     }
-    let written = write(&mut file)
-        .and_then(|()| file.sync_all().with_context(failed))
-        .and_then(|()| ensure_unused())
-        .and_then(|()| fs::rename(&partial, path).with_context(failed));
+
+    let written = write(&mut file).and_then(|()| {
+        file.sync_all().with_context(failed)?;
+        ensure_unused(path)?;
+        fs::rename(&partial, path).with_context(failed)
+    });
     if written.is_err()
         && let Err(error) = fs::remove_file(&partial)
     {
         tracing::warn!(%error, "failed to remove {}", partial.display());
     }
     written?;
+
     sync_directory(directory)?;
     Ok(file.metadata().with_context(failed)?.len())
 }
 
 /// Removes the partial files of processes that were killed.
 fn remove_abandoned(directory: &Path) -> Result<()> {
-    for name in
-        list_file_names(directory)?.iter().filter(|name| name.starts_with('.') && name.ends_with(PARTIAL))
-    {
+    for name in list_file_names(directory)? {
+        if !name.starts_with('.') || !name.ends_with(PARTIAL) {
+            continue;
+        }
+
         let path = directory.join(name);
         if path.is_regular_file()
             && File::open(&path).is_ok_and(|file| file.try_lock().is_ok())
@@ -121,9 +132,17 @@ pub(crate) fn list(directory: &Path) -> Result<Vec<String>> {
 pub(crate) fn scratch_file(near: &Path) -> Result<File> {
     let directory = near.ancestors().find(|path| path.is_directory()).unwrap_or(Path::new("/"));
     let path = partial_path(&directory.join(format!("download-{}", std::process::id())));
-    let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path);
-    file.and_then(|file| fs::remove_file(&path).map(|()| file))
-        .with_context(|| format!("cannot create a temporary file in {}", directory.display()))
+
+    let failed = || format!("cannot create a temporary file in {}", directory.display());
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&path)
+        .with_context(failed)?;
+    fs::remove_file(&path).with_context(failed)?;
+    Ok(file)
 }
 
 #[cfg(test)]

@@ -110,7 +110,8 @@ pub(crate) enum BucketLookup {
 fn parse_schedule(text: &str) -> Result<Schedule> {
     let schedule = Schedule::parse(text).map_err(anyhow::Error::msg)?;
     let start = jiff::Timestamp::UNIX_EPOCH.to_zoned(jiff::tz::TimeZone::UTC);
-    if schedule.next(&start).is_some() { Ok(schedule) } else { bail!("this schedule never fires") }
+    ensure!(schedule.next(&start).is_some(), "this schedule never fires");
+    Ok(schedule)
 }
 
 /// Parses the name of a snapshot, or its first part.

@@ -34,15 +34,23 @@ pub(crate) fn check_name(name: &str, files: &KeyFiles) -> Result<()> {
         Some((directory, _)) => DIRECTORIES.contains(&directory) && name != EXCLUDED,
         None => SINGLE_FILES.contains(&name),
     };
-    let is_plain = |part: &str| !["", ".", ".."].contains(&part) && part.len() <= 250 && !part.contains('\0');
-    let is_below = |one: &str, other: &str| one.strip_prefix(other).is_some_and(|rest| rest.starts_with('/'));
+    let is_plain = name.split('/').all(is_plain_component) && name.split('/').count() <= MAX_DEPTH;
     let collides = files.keys().any(|other| other == name || is_below(name, other) || is_below(other, name));
+
     ensure!(
-        is_known && name.split('/').all(is_plain) && name.split('/').count() <= MAX_DEPTH && !collides,
+        is_known && is_plain && !collides,
         "the file name {:?} is not allowed",
         name.chars().take(200).collect::<String>()
     );
     Ok(())
+}
+
+fn is_plain_component(component: &str) -> bool {
+    !["", ".", ".."].contains(&component) && component.len() <= 250 && !component.contains('\0')
+}
+
+fn is_below(path: &str, directory: &str) -> bool {
+    path.strip_prefix(directory).is_some_and(|rest| rest.starts_with('/'))
 }
 
 /// Refuses files among which a required one is missing.
@@ -68,19 +76,15 @@ pub(crate) fn collect(server: &Path) -> Result<KeyFiles> {
 fn add_recursively(server: &Path, name: &str, files: &mut KeyFiles) -> Result<()> {
     let path = server.join(name);
     let added = if path.is_directory() && name.split('/').count() < MAX_DEPTH {
-        // Hidden entries are temporary files, or the likes of `.git`.
-        let entries =
-            list_file_names(&path).map(|all| all.into_iter().filter(|entry| !entry.starts_with('.')));
-        entries.and_then(|mut entries| {
-            entries.try_for_each(|entry| add_recursively(server, &format!("{name}/{entry}"), files))
-        })
+        add_directory(server, name, files)
     } else if path.is_regular_file() && name != EXCLUDED {
         add_file(&path, name, files)
     } else {
         Ok(())
     };
+
     match added {
-        // Also a file that was renamed since the listing.
+        // A file that is gone may have been renamed since the listing.
         Err(error) if name.starts_with(MANIFESTS) || !path.is_present() => {
             tracing::warn!("leaving out {}: {error:#}", path.display());
             Ok(())
@@ -89,10 +93,22 @@ fn add_recursively(server: &Path, name: &str, files: &mut KeyFiles) -> Result<()
     }
 }
 
+fn add_directory(server: &Path, name: &str, files: &mut KeyFiles) -> Result<()> {
+    for entry in list_file_names(&server.join(name))? {
+        // Hidden entries are temporary files, or directories such as `.git`.
+        if !entry.starts_with('.') {
+            add_recursively(server, &format!("{name}/{entry}"), files)?;
+        }
+    }
+    Ok(())
+}
+
 fn add_file(path: &Path, name: &str, files: &mut KeyFiles) -> Result<()> {
     check_name(name, files)?;
     ensure!(files.len() < MAX_FILES, "a snapshot holds at most {MAX_FILES} files");
-    let left = MAX_BYTES - files.values().map(|contents| contents.len() as u64).sum::<u64>();
-    files.insert(name.to_owned(), read_limited(path, left.min(MAX_FILE_BYTES))?);
+
+    let used_bytes: u64 = files.values().map(|contents| contents.len() as u64).sum();
+    let limit = (MAX_BYTES - used_bytes).min(MAX_FILE_BYTES);
+    files.insert(name.to_owned(), read_limited(path, limit)?);
     Ok(())
 }

@@ -34,9 +34,13 @@ pub fn parse(text: &str) -> Result<u64, InvalidQuota> {
 
 /// The quota of [`VARIABLE`], for a command that has no flag for it.
 pub fn from_environment() -> Result<Option<u64>> {
-    let text = std::env::var_os(VARIABLE).filter(|text| !text.is_empty());
-    text.map(|text| parse(&text.to_string_lossy()).map_err(|error| anyhow!("{VARIABLE}: {error}")))
-        .transpose()
+    let text = std::env::var_os(VARIABLE).unwrap_or_default();
+    if text.is_empty() {
+        return Ok(None);
+    }
+
+    let quota = parse(&text.to_string_lossy()).map_err(|error| anyhow!("{VARIABLE}: {error}"))?;
+    Ok(Some(quota))
 }
 
 /// Whether a stored object has a deletion timestamp.
@@ -45,24 +49,26 @@ fn is_terminating(value: &[u8]) -> bool {
     struct Object {
         metadata: Metadata,
     }
+
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
     struct Metadata {
         deletion_timestamp: Option<IgnoredAny>,
     }
+
     serde_json::from_slice::<Object>(value).is_ok_and(|object| object.metadata.deletion_timestamp.is_some())
 }
 
 /// A store whose limits can be enforced.
 pub enum LimitedStore {
-    /// It enforces them itself.
+    /// The embedded store, which enforces the limits itself.
     Embedded {
         /// The store that has the limits.
         embedded: Arc<EmbeddedStore>,
         /// The API server's view of it.
         api_store: Arc<dyn Store>,
     },
-    /// A wrapper does.
+    /// An etcd, behind a wrapper that enforces the quota.
     Shared(Arc<QuotaStore>),
 }
 
@@ -96,6 +102,7 @@ impl LimitedStore {
                 "--store-quota is more than half of the memory limit; the server may run out of memory"
             );
         }
+
         tracing::info!(quota_bytes, "enforcing the store's quota");
         let store = match self {
             LimitedStore::Embedded { embedded, .. } => embedded,
@@ -104,24 +111,22 @@ impl LimitedStore {
                 return Ok(());
             }
         };
+
         let directory = data_dir.map(|data_dir| data_dir.join(EMBEDDED_STORE));
         let available = Arc::new(move || {
             // Some file systems report no size.
             let disk = host::system::disk(directory.as_deref()?).ok().filter(|disk| disk.total > 0)?;
             Some(disk.available + disk.reserved)
         });
-        let history_bytes = memory / 8;
-        let reserve_bytes = RESERVE_BYTES;
-        Ok(store
-            .set_limits(Limits {
-                quota_bytes,
-                counting,
-                history_bytes,
-                reserve_bytes,
-                available,
-                is_terminating,
-            })
-            .await?)
+        let limits = Limits {
+            quota_bytes,
+            counting,
+            history_bytes: memory / 8,
+            reserve_bytes: RESERVE_BYTES,
+            available,
+            is_terminating,
+        };
+        Ok(store.set_limits(limits).await?)
     }
 }
 

@@ -54,12 +54,14 @@ fn repair(data_dir: &Path, dry_run: bool) -> Result<()> {
         data_dir.display()
     );
     checks::require_keys(data_dir, &[ENCRYPTION_KEYS], "the embedded store holds data")?;
+
     let disk = FileDisk::new(&directory)?;
     let encryption = datastore::load_encryption_keys(data_dir)?;
     let Some(repair) = Repair::inspect(&disk, &encryption).context("cannot repair the store")? else {
         print_line(&format!("the store in {} is not damaged; nothing was changed", directory.display()));
         return Ok(());
     };
+
     let report = describe_losses(&repair);
     for line in &report {
         print_line(line);
@@ -72,20 +74,10 @@ fn repair(data_dir: &Path, dry_run: bool) -> Result<()> {
         print_line("this was a dry run; nothing was changed");
         return Ok(());
     }
+
     let kept = dated_path(&directory, "damaged", &clock);
-    create_directory(&kept)?;
-    for name in &repair.files {
-        let from = directory.join(name);
-        let to = kept.join(name);
-        // A link needs no space, and no read of a damaged sector.
-        let linked = offload::fs::hard_link(&from, &to).or_else(|_| {
-            offload::fs::copy(&from, &to)?;
-            offload::fs::File::open(&to)?.sync_all()
-        });
-        linked.with_context(|| format!("cannot keep {} in {}", from.display(), kept.display()))?;
-    }
-    pki::write_private(&kept.join("REPORT"), (report.join("\n") + "\n").as_bytes())?;
-    sync_directory(&kept)?;
+    keep_damaged_files(&repair, &directory, &kept, &report)?;
+
     let revision = revision_after_recovery(repair.revision, &clock);
     repair
         .apply(&disk, &encryption, revision)
@@ -95,6 +87,28 @@ fn repair(data_dir: &Path, dry_run: bool) -> Result<()> {
         kept.display()
     ));
     Ok(())
+}
+
+fn keep_damaged_files(repair: &Repair, store_dir: &Path, kept: &Path, report: &[String]) -> Result<()> {
+    create_directory(kept)?;
+    for name in &repair.files {
+        let from = store_dir.join(name);
+        link_or_copy(&from, &kept.join(name))
+            .with_context(|| format!("cannot keep {} in {}", from.display(), kept.display()))?;
+    }
+
+    pki::write_private(&kept.join("REPORT"), (report.join("\n") + "\n").as_bytes())?;
+    sync_directory(kept)
+}
+
+/// Prefers a hard link, which needs no space and no read of a damaged sector.
+fn link_or_copy(from: &Path, to: &Path) -> std::io::Result<()> {
+    if offload::fs::hard_link(from, to).is_ok() {
+        return Ok(());
+    }
+
+    offload::fs::copy(from, to)?;
+    offload::fs::File::open(to)?.sync_all()
 }
 
 fn describe_losses(repair: &Repair) -> Vec<String> {
@@ -110,6 +124,7 @@ fn describe_losses(repair: &Repair) -> Vec<String> {
         }
         None => format!("lost: {key}"),
     }));
+
     if loss.has_unnamed {
         lines.push(
             "lost: records whose keys cannot be read; the objects that they wrote are missing or outdated"
@@ -118,6 +133,7 @@ fn describe_losses(repair: &Repair) -> Vec<String> {
     } else if loss.keys.is_empty() {
         lines.push("no object is known to be lost or outdated".to_owned());
     }
+
     lines.push(format!("kept: {} keys, up to revision {}", repair.kept_keys().count(), repair.revision));
     lines
 }

@@ -4,7 +4,7 @@
 //! marker keeps servers from starting, and the restore can be repeated. What it replaces is kept.
 
 use std::io::{ErrorKind, Seek as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -54,6 +54,7 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
         server_dir.join("replaced-TIME").display()
     );
     let etcd = require_empty_etcd(target, is_resumed)?;
+
     let store_dir = data_dir.join(EMBEDDED_STORE);
     let old_store = if store_dir.is_directory() { Some(FileDisk::new(store_dir)?) } else { None };
     // An older version's server holds only this lock.
@@ -97,15 +98,16 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
 
 /// Whether a restore would replace anything.
 fn is_occupied(data_dir: &Path, existing: &KeyFiles, restored: &KeyFiles) -> Result<bool> {
-    let is_replaced = |(name, contents): (&String, &Vec<u8>)| match restored.get(name) {
+    let replaces_files = existing.iter().any(|(name, contents)| match restored.get(name) {
         Some(new) => new != contents,
         None => !name.starts_with(MANIFESTS),
-    };
-    Ok(existing.iter().any(is_replaced)
-        || checks::has_embedded_store(data_dir)?
-        || [STORE_KIND_MARKER, "server/etcd/member.json", "server/etcd/data"]
-            .iter()
-            .any(|path| data_dir.join(path).is_present()))
+    });
+    if replaces_files || checks::has_embedded_store(data_dir)? {
+        return Ok(true);
+    }
+
+    let signs_of_store = [STORE_KIND_MARKER, "server/etcd/member.json", "server/etcd/data"];
+    Ok(signs_of_store.iter().any(|path| data_dir.join(path).is_present()))
 }
 
 /// The options of the etcd to restore into, if the flags name one. It is never overwritten: a server that still uses it would
@@ -114,9 +116,11 @@ fn require_empty_etcd(target: &Installation, is_resumed: bool) -> Result<Option<
     if target.datastore.datastore_endpoint.is_empty() {
         return Ok(None);
     }
+
     api_client::options::refuse_url_credentials(&target.datastore.datastore_endpoint)
         .context("--datastore-endpoint")?;
     let options = EtcdOptions { timeout: ETCD_TIMEOUT, ..target.datastore.etcd_options()? };
+
     let owner = block_on(EtcdStore::owner(&options))
         .context("cannot use the etcd of --datastore-endpoint; nothing was changed")?;
     ensure!(
@@ -138,10 +142,12 @@ fn replace_cluster_state(
     let server_dir = data_dir.join("server");
     block_on(managed_etcd::command::uninstall(data_dir, false))
         .context("cannot stop this server's etcd member")?;
+
     replace_key_files(&server_dir, replaced_dir, existing, &reader.files)?;
     for name in STATE_DIRECTORIES {
         move_contents(&server_dir.join(name), replaced_dir, name)?;
     }
+
     let encryption = datastore::load_encryption_keys(data_dir)?;
     let mut entries = std::iter::from_fn(|| reader.next_entry().map_err(as_store_error).transpose());
     let kind = if let Some(options) = etcd {
@@ -151,14 +157,11 @@ fn replace_cluster_state(
         block_on(store::offset::finish_restore(&store, &mut entries, revision))?;
         StoreKind::Etcd
     } else {
-        store::files::create(
-            &FileDisk::new(data_dir.join(EMBEDDED_STORE))?,
-            &encryption,
-            revision,
-            &mut entries,
-        )?;
+        let disk = FileDisk::new(data_dir.join(EMBEDDED_STORE))?;
+        store::files::create(&disk, &encryption, revision, &mut entries)?;
         StoreKind::Embedded
     };
+
     checks::record_store(data_dir, kind);
     ensure!(checks::recorded_store(data_dir)? == Some(kind), "cannot write {STORE_KIND_MARKER}");
     Ok(())
@@ -171,50 +174,53 @@ fn replace_key_files(
     existing: &KeyFiles,
     restored: &KeyFiles,
 ) -> Result<()> {
-    let write = |path: PathBuf, contents: &[u8]| {
-        create_directory(path.parent().unwrap_or(server_dir))?;
-        anyhow::Ok(pki::write_private(&path, contents)?)
-    };
     for (name, contents) in existing {
-        write(replaced_dir.join(name), contents)?;
+        write_key_file(replaced_dir, name, contents)?;
     }
+
     for name in existing.keys().filter(|name| !restored.contains_key(*name) && !name.starts_with(MANIFESTS)) {
         let path = server_dir.join(name);
         fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
         sync_directory(path.parent().unwrap_or(server_dir))?;
     }
-    for (name, contents) in restored.iter().filter(|(name, contents)| existing.get(*name) != Some(*contents))
-    {
-        write(server_dir.join(name), contents)?;
+
+    for (name, contents) in restored {
+        if existing.get(name) != Some(contents) {
+            write_key_file(server_dir, name, contents)?;
+        }
     }
     Ok(())
+}
+
+fn write_key_file(directory: &Path, name: &str, contents: &[u8]) -> Result<()> {
+    let path = directory.join(name);
+    create_directory(path.parent().unwrap_or(directory))?;
+    Ok(pki::write_private(&path, contents)?)
 }
 
 /// Moves the contents of a directory to `replaced_dir/name`. The directory stays, since it may be a mount point or a symlink; on
 /// another file system they move to a subdirectory of it.
 fn move_contents(directory: &Path, replaced_dir: &Path, name: &str) -> Result<()> {
     let mut target = replaced_dir.join(name);
-    // The user may keep snapshots there, as k3s does.
-    let is_state = |entry: &String| match name {
-        "db" => directory.join(entry).is_regular_file(),
-        _ => !entry.starts_with(REPLACED),
-    };
-    for entry in list_file_names(directory)?
-        .into_iter()
-        .filter(|entry| is_state(entry) && !STATELESS.contains(&entry.as_str()))
-    {
+    for entry in list_file_names(directory)? {
+        let path = directory.join(&entry);
+        // The user may keep snapshots in a subdirectory of `db`, as k3s does.
+        let is_state = if name == "db" { path.is_regular_file() } else { !entry.starts_with(REPLACED) };
+        if !is_state || STATELESS.contains(&entry.as_str()) {
+            continue;
+        }
+
         create_directory(&target)?;
-        let mut moved = fs::rename(directory.join(&entry), target.join(&entry));
+        let mut moved = fs::rename(&path, target.join(&entry));
         if moved.as_ref().is_err_and(|error| error.kind() == ErrorKind::CrossesDevices) {
             target = directory.join(replaced_dir.file_name().unwrap_or_default());
             create_directory(&target)?;
             print_line(&format!("the previous files of {} are in {}", directory.display(), target.display()));
-            moved = fs::rename(directory.join(&entry), target.join(&entry));
+            moved = fs::rename(&path, target.join(&entry));
         }
-        moved.with_context(|| {
-            format!("cannot move {} to {}", directory.join(&entry).display(), target.display())
-        })?;
+        moved.with_context(|| format!("cannot move {} to {}", path.display(), target.display()))?;
     }
+
     if target.is_present() {
         sync_directory(&target)?;
         sync_directory(directory)?;

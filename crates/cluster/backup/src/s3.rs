@@ -72,17 +72,14 @@ impl Bucket {
         if !flags.etcd_s3 {
             return Ok(None);
         }
+
         let bucket = flags.etcd_s3_bucket.as_deref().context("--etcd-s3 requires --etcd-s3-bucket")?;
         let bucket = parse_name(bucket).map_err(|error| anyhow!("--etcd-s3-bucket: {error}"))?;
         let region =
             parse_name(&flags.etcd_s3_region).map_err(|error| anyhow!("--etcd-s3-region: {error}"))?;
-        let key_prefix =
-            flags.etcd_s3_folder.as_deref().unwrap_or_default().split('/').filter(|part| !part.is_empty());
-        ensure!(
-            key_prefix.clone().all(|part| part != "." && part != ".."),
-            "--etcd-s3-folder: must not contain . or .."
-        );
+        let key_prefix = parse_key_prefix(flags.etcd_s3_folder.as_deref().unwrap_or_default())?;
         ensure!(!flags.etcd_s3_timeout.is_zero(), "--etcd-s3-timeout: must be positive");
+
         let (scheme, mut host) = parse_endpoint(flags)?;
         let domain = dns_suffix(&region);
         if host == AWS_ENDPOINT {
@@ -92,6 +89,7 @@ impl Bucket {
             BucketLookup::Auto => host.ends_with(&format!(".{domain}")) && !bucket.contains('.'),
             lookup => lookup == BucketLookup::Dns,
         };
+
         let tls = if scheme == "http" { None } else { Some(tls_config(flags)?.into()) };
         Ok(Some(Bucket {
             // A server often has HTTPS_PROXY only for image pulls, and its bucket on the local network.
@@ -103,7 +101,7 @@ impl Bucket {
             scheme,
             host: if is_in_host { format!("{bucket}.{host}") } else { host },
             root: if is_in_host { String::new() } else { format!("/{bucket}") },
-            key_prefix: key_prefix.map(|part| format!("{part}/")).collect(),
+            key_prefix,
             credentials: credential_source(flags, &region)?,
             timeout: flags.etcd_s3_timeout,
             bucket,
@@ -132,16 +130,17 @@ impl Bucket {
             let document = xml::parse(&text)?;
             let page = document.root_element();
             ensure!(page.has_tag_name("ListBucketResult"), "{} is not an S3 server", self.host);
+
             for entry in page.children().filter(|child| child.has_tag_name("Contents")) {
                 let name = xml::text(entry, &["Key"]).strip_prefix(&self.key_prefix).unwrap_or_default();
-                let size = xml::text(entry, &["Size"]).parse().unwrap_or(0);
-                let modified = xml::text(entry, &["LastModified"]);
-                objects.extend(parse_name(name).map(|name| Object {
+                let Ok(name) = parse_name(name) else { continue };
+                objects.push(Object {
                     name,
-                    size,
-                    modified: modified.to_owned(),
-                }));
+                    size: xml::text(entry, &["Size"]).parse().unwrap_or(0),
+                    modified: xml::text(entry, &["LastModified"]).to_owned(),
+                });
             }
+
             token = xml::text(page, &["NextContinuationToken"]).to_owned();
             if token.is_empty() {
                 return Ok(objects);
@@ -160,9 +159,11 @@ impl Bucket {
         if file.metadata()?.len() <= PART_BYTES as u64 {
             return self.send(Method::PUT, name, &[], "", read_part(&mut file)?).map(drop);
         }
+
         let text = body_text(&self.send(Method::POST, name, &[("uploads", "")], "", Bytes::new())?);
         let upload_id = xml::text(xml::parse(&text)?.root_element(), &["UploadId"]).to_owned();
         ensure!(!upload_id.is_empty(), "{} returned no upload ID", self.host);
+
         let uploaded = self.upload_parts(name, &upload_id, &mut file);
         if uploaded.is_err()
             && let Err(error) = self.send(Method::DELETE, name, &[("uploadId", &upload_id)], "", Bytes::new())
@@ -179,15 +180,20 @@ impl Bucket {
             if part.is_empty() {
                 break;
             }
+
             let query = [("partNumber", &*number.to_string()), ("uploadId", upload_id)];
             let response = self.send(Method::PUT, name, &query, "", part)?;
             let tag = header_text(&response, header::ETAG).replace('&', "&amp;").replace('<', "&lt;");
             parts += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{tag}</ETag></Part>");
         }
+
         let body = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
         let response = self.send(Method::POST, name, &[("uploadId", upload_id)], "", body.into())?;
         // This request can fail after its status was sent.
-        error_of(&response).map_or(Ok(()), |error| Err(anyhow!("{}: {error}", self.location(name))))
+        if let Some(error) = error_message(&response) {
+            bail!("{}: {error}", self.location(name));
+        }
+        Ok(())
     }
 
     /// Whether Skiff wrote the object, and not k3s, which uses the same names.
@@ -207,9 +213,8 @@ impl Bucket {
             let response =
                 self.send(Method::GET, name, &[], &format!("bytes={start}-{}", end - 1), Bytes::new())?;
             file.write_all(response.body()).context("cannot write the download")?;
-            let total =
-                header_text(&response, header::CONTENT_RANGE).rsplit('/').next().map(str::parse::<u64>);
-            if !matches!(total, Some(Ok(total)) if total > end) {
+
+            if total_size(&response).is_none_or(|total| total <= end) {
                 return Ok(());
             }
         }
@@ -228,11 +233,8 @@ impl Bucket {
         let key = if name.is_empty() { String::new() } else { format!("{}{name}", self.key_prefix) };
         let mut target = format!("{}/{}", self.root, utf8_percent_encode(&key, PATH));
         for (index, (name, value)) in query.iter().enumerate() {
-            target += &format!(
-                "{}{name}={}",
-                if index == 0 { '?' } else { '&' },
-                utf8_percent_encode(value, QUERY)
-            );
+            let separator = if index == 0 { '?' } else { '&' };
+            target += &format!("{separator}{name}={}", utf8_percent_encode(value, QUERY));
         }
 
         // A repeated POST can at worst leave an upload without parts behind.
@@ -243,10 +245,10 @@ impl Bucket {
                 Ok(response) if response.status().is_success() => return Ok(response),
                 Ok(response) => {
                     let status = response.status();
-                    let error = anyhow!(
-                        "{status}{}",
-                        error_of(&response).map(|text| format!(": {text}")).unwrap_or_default()
-                    );
+                    let error = match error_message(&response) {
+                        Some(message) => anyhow!("{status}: {message}"),
+                        None => anyhow!("{status}"),
+                    };
                     (error, Failure::of_response(status, response.headers()))
                 }
                 Err(error) => (error.into(), Some(Failure::Transient)),
@@ -278,7 +280,8 @@ impl Bucket {
         if !range.is_empty() {
             request = request.header(header::RANGE, range);
         }
-        // A bucket with Object Lock refuses uploads without a checksum. Of those it takes, other servers know only MD5.
+        // A bucket with Object Lock refuses uploads without a checksum. MD5 is the only one that both AWS and other
+        // S3 servers accept.
         if !body.is_empty() {
             request = request.header("content-md5", checksum::content_md5(body));
         }
@@ -287,7 +290,7 @@ impl Bucket {
         let scope = Scope { region: &self.region, service: "s3" };
         sign(&mut request, &credentials, &scope, Clock::system().now()).context("invalid S3 settings")?;
 
-        // It is not signed, since a proxy may drop a length of zero.
+        // The length is added after signing, since a proxy may drop a length of zero.
         if [Method::PUT, Method::POST].contains(method) {
             request.headers_mut().insert(header::CONTENT_LENGTH, body.len().into());
         }
@@ -302,6 +305,7 @@ fn tls_config(flags: &S3Flags) -> Result<rustls::ClientConfig> {
     let Some(path) = &flags.etcd_s3_endpoint_ca else {
         return http_client::tls_config(&[]).map_err(|error| anyhow!("{error}; pass --etcd-s3-endpoint-ca"));
     };
+
     let bundle = read_limited(path, MAX_CA_BUNDLE_BYTES).context("--etcd-s3-endpoint-ca")?;
     // An empty bundle would stand for the system's CAs.
     ensure!(!bundle.is_empty(), "--etcd-s3-endpoint-ca: {} is empty", path.display());
@@ -323,30 +327,41 @@ fn header_text(response: &Response<Bytes>, name: header::HeaderName) -> &str {
     response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
+/// The size of the whole object, from `Content-Range: bytes FIRST-LAST/SIZE`.
+fn total_size(response: &Response<Bytes>) -> Option<u64> {
+    header_text(response, header::CONTENT_RANGE).rsplit('/').next()?.parse().ok()
+}
+
 /// The code and message of an error document.
-fn error_of(response: &Response<Bytes>) -> Option<String> {
+fn error_message(response: &Response<Bytes>) -> Option<String> {
     let text = body_text(response);
     let document = xml::parse(text.trim_start()).ok()?;
     let error = document.descendants().find(|node| node.has_tag_name("Error"))?;
-    Some(
-        format!("{}: {}", xml::text(error, &["Code"]), xml::text(error, &["Message"]))
-            .chars()
-            .take(500)
-            .collect(),
-    )
+
+    let message = format!("{}: {}", xml::text(error, &["Code"]), xml::text(error, &["Message"]));
+    Some(message.chars().take(500).collect())
+}
+
+fn parse_key_prefix(folder: &str) -> Result<String> {
+    let mut prefix = String::new();
+    for part in folder.split('/').filter(|part| !part.is_empty()) {
+        ensure!(part != "." && part != "..", "--etcd-s3-folder: must not contain . or ..");
+        prefix.push_str(part);
+        prefix.push('/');
+    }
+    Ok(prefix)
 }
 
 /// The scheme, and the host with its port.
 fn parse_endpoint(flags: &S3Flags) -> Result<(&'static str, String)> {
-    let uri = flags
-        .etcd_s3_endpoint
-        .parse::<Uri>()
-        .ok()
-        .filter(|uri| ["", "/"].contains(&uri.path()) && uri.query().is_none());
-    let host = uri.as_ref().and_then(Uri::authority).filter(|host| !host.as_str().contains('@'));
-    let host =
-        host.context("--etcd-s3-endpoint: must be HOST[:PORT], or a URL without a path and credentials")?;
-    let scheme = match (uri.as_ref().and_then(Uri::scheme_str), flags.etcd_s3_insecure) {
+    const INVALID: &str = "--etcd-s3-endpoint: must be HOST[:PORT], or a URL without a path and credentials";
+
+    let uri: Uri = flags.etcd_s3_endpoint.parse().ok().context(INVALID)?;
+    let host = uri.authority().context(INVALID)?;
+    let has_path = !["", "/"].contains(&uri.path()) || uri.query().is_some();
+    ensure!(!has_path && !host.as_str().contains('@'), INVALID);
+
+    let scheme = match (uri.scheme_str(), flags.etcd_s3_insecure) {
         (None | Some("https"), false) => "https",
         (None, true) | (Some("http"), _) => "http",
         _ => bail!("--etcd-s3-endpoint: the scheme must be http, or https without --etcd-s3-insecure"),
@@ -364,6 +379,7 @@ fn credential_source(flags: &S3Flags, region: &str) -> Result<CredentialSource> 
         values = ["aws_access_key_id", "aws_secret_access_key", "aws_session_token"]
             .map(|name| default.remove(name));
     }
+
     match (values.map(|value| value.filter(|value| !value.is_empty())), &flags.etcd_s3_credentials_file) {
         ([Some(access_key), Some(secret_key), session_token], _) => {
             Ok(CredentialSource::Flags(Credentials { access_key, secret_key, session_token }))

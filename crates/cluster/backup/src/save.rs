@@ -2,11 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use api_machinery::clock::Clock;
 use data_dir::checks::{self, StoreKind};
 use datastore::DatastoreFlags;
-use offload::PathExt;
 
 use crate::archive::{Contents, Header, Writer};
 use crate::directory::{self, Series};
@@ -90,6 +89,7 @@ impl Installation {
             Some(kind) => kind == StoreKind::Embedded,
             None => self.datastore.datastore_endpoint.is_empty() && checks::has_embedded_store(data_dir)?,
         };
+
         let server: SourceOpener<'_> = ("from the running server", &|| Source::from_server(data_dir));
         let files: SourceOpener<'_> = ("from the store's files", &|| Source::from_files(data_dir));
         let etcd: SourceOpener<'_> = ("from etcd", &|| Source::from_etcd(data_dir, &self.datastore));
@@ -108,11 +108,12 @@ impl Installation {
     /// Writes a snapshot from the first source that works.
     pub(crate) fn save(&self, path: &Path, sources: &[SourceOpener<'_>]) -> Result<SavedSnapshot> {
         checks::refuse_interrupted_restore(&self.data_dir)?;
-        ensure!(path.lstat().is_err(), "{} exists already", path.display());
+        directory::ensure_unused(path)?;
         let files = key_files::collect(&self.data_dir.join("server"))?;
         key_files::require_complete(&files)
             .with_context(|| format!("{} is not the data directory of a server", self.data_dir.display()))?;
         let passphrase = self.storage.passphrase()?;
+
         let mut failures = Vec::new();
         for (origin, open) in sources {
             let mut revision = 0;
@@ -128,19 +129,24 @@ impl Installation {
                 contents = writer.finish()?;
                 Ok(())
             });
-            match written {
-                Err(error) if has_begun => failures.push(format!("{origin}: {error:#}")),
-                written => {
-                    let summary =
-                        format!("revision {revision}, {} keys, {} bytes", contents.entries, written?);
-                    for failure in &failures {
-                        tracing::warn!("took the snapshot {origin}, after failing {failure}");
-                    }
-                    contents.warn();
-                    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-                    return Ok(SavedSnapshot { path: path.to_owned(), name, summary });
+            let size = match written {
+                Ok(size) => size,
+                Err(error) if has_begun => {
+                    failures.push(format!("{origin}: {error:#}"));
+                    continue;
                 }
+                // The file cannot be created, so another source would not help.
+                Err(error) => return Err(error),
+            };
+
+            for failure in &failures {
+                tracing::warn!("took the snapshot {origin}, after failing {failure}");
             }
+            contents.warn();
+
+            let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            let summary = format!("revision {revision}, {} keys, {size} bytes", contents.entries);
+            return Ok(SavedSnapshot { path: path.to_owned(), name, summary });
         }
         bail!("cannot take a snapshot {}", failures.join("; nor "))
     }
@@ -177,13 +183,14 @@ impl Installation {
             if !directory::is_own_snapshot(&path)? {
                 continue;
             }
+
             offload::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
             removed(path.display().to_string());
         }
         Ok(())
     }
 
-    /// The same in S3.
+    /// Like [`Self::prune_directory`], for the objects in S3.
     pub(crate) fn prune_bucket(
         &self,
         name: &str,
@@ -194,10 +201,12 @@ impl Installation {
         let retention = self.storage.s3.etcd_s3_retention.unwrap_or(self.storage.etcd_snapshot_retention);
         let names =
             bucket.list()?.into_iter().filter(|object| object.size > 0).map(|object| object.name).collect();
+
         for name in Series::new(name, &self.node).expired(names, retention, latest) {
             if !bucket.is_own_snapshot(&name)? {
                 continue;
             }
+
             bucket.delete(&name)?;
             removed(bucket.location(&name));
         }

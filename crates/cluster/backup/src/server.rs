@@ -84,6 +84,7 @@ async fn save_from_store(
         let source: SourceOpener<'_> = ("from the store", &|| Source::from_store(&store));
         installation.save(&path, &[source, source])
     };
+
     let saved = tokio::task::spawn_blocking(saving).await??;
     tracing::info!(path = %saved.path.display(), contents = saved.summary, "saved a snapshot");
     Ok(saved)
@@ -117,10 +118,13 @@ impl Scheduler {
     /// Validates the settings of a server. Writes and sends nothing.
     pub fn new(installation: Installation, flags: &ScheduleFlags) -> Result<Scheduler> {
         data_dir::checks::refuse_interrupted_restore(&installation.data_dir)?;
-        let schedule = (!flags.etcd_disable_snapshots).then(|| flags.etcd_snapshot_schedule_cron.clone());
-        if schedule.is_some() {
+
+        let schedule = if flags.etcd_disable_snapshots {
+            None
+        } else {
             installation.check()?;
-        }
+            Some(flags.etcd_snapshot_schedule_cron.clone())
+        };
         Ok(Scheduler { installation, schedule, name: flags.etcd_snapshot_name.clone() })
     }
 
@@ -136,6 +140,7 @@ impl Scheduler {
 
     async fn follow_schedule(&self, store: OpenStore, context: &Context) {
         let Some(schedule) = &self.schedule else { return };
+
         let node = &self.installation.node;
         let events = Recorder::new(context, "skiff-snapshots", Some(node.clone()));
         let reporter =
@@ -143,6 +148,7 @@ impl Scheduler {
         let saving = reporter("save", problem::SNAPSHOT_FAILED);
         let uploading = reporter("upload", problem::SNAPSHOT_UPLOAD_FAILED);
         LAST_SUCCESS.with([]).set(self.newest_snapshot_time().map_or(0, Timestamp::as_second) as f64);
+
         let clock = Clock::system();
         // A snapshot that was due while the server was down is taken at once.
         let mut last_attempt =
@@ -150,28 +156,26 @@ impl Scheduler {
         let mut retry_at = None;
         loop {
             last_attempt = last_attempt.min(clock.now());
-            let Some(due) = schedule.next(&last_attempt.to_zoned(TimeZone::UTC)).map(|due| due.timestamp())
-            else {
-                return;
-            };
-            let remaining = Duration::try_from(clock.now().duration_until(due.min(retry_at.unwrap_or(due))));
-            if let Some(remaining) = remaining.ok().filter(|remaining| !remaining.is_zero()) {
+            let Some(scheduled) = schedule.next(&last_attempt.to_zoned(TimeZone::UTC)) else { return };
+            let due = scheduled.timestamp().min(retry_at.unwrap_or(Timestamp::MAX));
+            let remaining = Duration::try_from(clock.now().duration_until(due)).unwrap_or_default();
+            if !remaining.is_zero() {
                 tokio::time::sleep(remaining.min(CLOCK_INTERVAL)).await;
                 continue;
             }
+
             let saved = save_from_store(&self.installation, &self.name, &store).await;
             last_attempt = clock.now();
             retry_at = if saved.is_err() { last_attempt.checked_add(RETRY_DELAY).ok() } else { None };
+
             match saved {
                 Err(error) => saving.report(Err(error), "failed to take a scheduled snapshot"),
                 Ok(saved) => {
                     saving.problem.set(None);
                     LAST_SUCCESS.with([]).set(last_attempt.as_second() as f64);
                     // Not retried: each retry would push an older snapshot out of the directory.
-                    uploading.report(
-                        self.upload(saved).await,
-                        "failed to upload a snapshot or to remove old ones",
-                    );
+                    let uploaded = self.upload(saved).await;
+                    uploading.report(uploaded, "failed to upload a snapshot or to remove old ones");
                 }
             }
         }
@@ -185,22 +189,17 @@ impl Scheduler {
 
     /// When the data directory got its store.
     fn store_created(&self) -> Option<Timestamp> {
-        self.installation
-            .data_dir
-            .join(data_dir::layout::STORE_KIND_MARKER)
-            .stat()
-            .ok()?
-            .modified()
-            .ok()?
-            .try_into()
-            .ok()
+        let marker = self.installation.data_dir.join(data_dir::layout::STORE_KIND_MARKER);
+        let modified = marker.stat().ok()?.modified().ok()?;
+        modified.try_into().ok()
     }
 
     /// The time of the newest scheduled snapshot.
     fn newest_snapshot_time(&self) -> Option<Timestamp> {
         let series = Series::new(&self.name, &self.installation.node);
         let names = directory::list(&self.installation.directory()).ok()?;
-        Timestamp::from_second(names.iter().filter_map(|name| series.time(name)).max()?).ok()
+        let newest = names.iter().filter_map(|name| series.time(name)).max()?;
+        Timestamp::from_second(newest).ok()
     }
 }
 
@@ -228,6 +227,7 @@ impl DumpSource for StoreDump {
         let slot = self.slots.clone().try_acquire_owned().ok()?;
         let store = self.store.clone();
         let (sender, receiver) = mpsc::channel(4);
+
         // The thread ends with the receiver, which the response owns.
         tokio::task::spawn_blocking(move || {
             if let Err(error) = dump(&store, &mut ChannelWriter(sender)) {

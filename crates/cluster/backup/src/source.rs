@@ -86,8 +86,10 @@ impl Source {
     /// Reads the embedded store's files, whether or not a server runs.
     pub(crate) fn from_files(data_dir: &Path) -> Result<Source> {
         ensure!(checks::has_embedded_store(data_dir)?, "{} has no embedded store", data_dir.display());
+
         let disk = FileDisk::new(data_dir.join(EMBEDDED_STORE))?;
-        Ok(Source::Files(Box::new(StoreFiles::open(&disk, &datastore::load_encryption_keys(data_dir)?)?)))
+        let encryption = datastore::load_encryption_keys(data_dir)?;
+        Ok(Source::Files(Box::new(StoreFiles::open(&disk, &encryption)?)))
     }
 
     /// Connects to the etcd of the flags, or to this server's member.
@@ -99,10 +101,12 @@ impl Source {
             );
             return Source::from_one_member(data_dir, &flags);
         }
+
         ensure!(!flags.datastore_endpoint.is_empty(), "pass the server's --datastore-* flags");
         let ca =
             offload::fs::read_to_string(data_dir.join(CA)).with_context(|| format!("cannot read {CA}"))?;
-        Source::from_store(&OpenStore::new(&block_on(flags.open(Some(data_dir), &ca))?))
+        let datastore = block_on(flags.open(Some(data_dir), &ca))?;
+        Source::from_store(&OpenStore::new(&datastore))
     }
 
     /// Reads the files of this server's member, which may be stopped or waiting for a quorum.
@@ -131,6 +135,7 @@ impl Source {
             404 => bail!("it is an older version, or does not run as `skiff server`"),
             _ => bail!("it responded with {}", response.status()),
         }
+
         let mut body = BodyReader { body: response.into_body(), rest: Bytes::new(), _client: client };
         ensure!(body.fill()?, "it cannot read its store; see its log");
         Ok(Source::Server(Box::new(Reader::open(Box::new(body), None)?)))
@@ -156,7 +161,9 @@ impl Source {
             Source::Store { store, revision } => {
                 let mut scan = Scan::new(&*store, revision, ETCD_PAGE_KEYS);
                 while let Some(items) = block_on(scan.next_page())? {
-                    items.into_iter().try_for_each(|item| writer.write_entry(&item.key, &item.value))?;
+                    for item in items {
+                        writer.write_entry(&item.key, &item.value)?;
+                    }
                 }
             }
             Source::Files(files) => files.for_each(&mut |key, value| {

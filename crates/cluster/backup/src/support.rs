@@ -38,9 +38,8 @@ pub(crate) fn as_store_error(error: anyhow::Error) -> StoreError {
 /// The first revision after a restore or a repair. It must exceed every revision that a client has seen, including those
 /// after an earlier restore. The time in microseconds does, since no store commits that fast.
 pub fn revision_after_recovery(known: Revision, clock: &Clock) -> Revision {
-    Revision::try_from(clock.now().as_microsecond())
-        .unwrap_or(0)
-        .max(known + store::offset::MIN_REVISION_JUMP)
+    let now = Revision::try_from(clock.now().as_microsecond()).unwrap_or(0);
+    now.max(known + store::offset::MIN_REVISION_JUMP)
 }
 
 /// Reads a file of at most `limit` bytes.
@@ -59,6 +58,7 @@ pub(crate) fn list_file_names(directory: &Path) -> Result<Vec<String>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.with_context(|| format!("cannot read {}", directory.display()))?,
     };
+
     let mut names: Vec<String> =
         entries.iter().filter_map(|entry| entry.file_name().into_string().ok()).collect();
     names.stable_sort();
@@ -73,7 +73,11 @@ pub fn sync_directory(directory: &Path) -> Result<()> {
 
 /// Durably creates a directory and its parents, with mode 0700.
 pub(crate) fn create_directory(directory: &Path) -> Result<()> {
-    let Some(parent) = directory.parent().filter(|_| !directory.is_directory()) else { return Ok(()) };
+    let Some(parent) = directory.parent() else { return Ok(()) };
+    if directory.is_directory() {
+        return Ok(());
+    }
+
     create_directory(parent)?;
     let created = offload::fs::create_dir_all_with_mode(directory, 0o700);
     created.with_context(|| format!("cannot create {}", directory.display()))?;

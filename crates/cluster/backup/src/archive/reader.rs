@@ -19,6 +19,12 @@ fn damage_error(what: &str) -> anyhow::Error {
     anyhow!("the snapshot is damaged: {what}")
 }
 
+fn is_within_limits(header: &Header) -> bool {
+    header.iterations <= format::MAX_ITERATIONS
+        && header.revision <= MAX_REVISION
+        && header.files <= key_files::MAX_FILES
+}
+
 /// The input, and the checksum of what was read.
 struct Input<'a> {
     source: Box<dyn Read + 'a>,
@@ -41,18 +47,16 @@ impl<'a> Input<'a> {
             input.read_bytes(format::MAGIC.len())? == format::MAGIC,
             "this is not a Skiff snapshot, or it is damaged"
         );
+
         let number = input.read_u32()?;
         ensure!(
             number == format::FORMAT,
             "the snapshot has format {number}, and this version reads format {}; it is newer, or damaged",
             format::FORMAT
         );
+
         let json = input.read_length_prefixed(format::MAX_HEADER_BYTES)?;
-        let header = serde_json::from_slice::<Header>(&json).ok().filter(|header| {
-            header.iterations <= format::MAX_ITERATIONS
-                && header.revision <= MAX_REVISION
-                && header.files <= key_files::MAX_FILES
-        });
+        let header = serde_json::from_slice(&json).ok().filter(is_within_limits);
         let header = header.ok_or_else(|| damage_error("its header is invalid"))?;
         Ok(AfterHeader { input, header, json })
     }
@@ -85,11 +89,13 @@ impl<'a> Input<'a> {
         if !chunk.is_empty() {
             return Ok(Some(chunk));
         }
+
         let expected = self.checksum.clone().finish();
         ensure!(
             self.read_bytes(digest::SHA256_OUTPUT_LEN)? == expected.as_ref(),
             damage_error("its checksum does not match")
         );
+
         let more = self.source.read(&mut [0]).context("cannot read the snapshot")?;
         ensure!(more == 0, damage_error("bytes follow its end"));
         Ok(None)
@@ -112,8 +118,10 @@ pub(crate) fn read_header(source: impl Read) -> Result<Header> {
 pub fn verify(source: &mut dyn Read, passphrase: Option<&[u8]>) -> Result<(Header, Option<Contents>)> {
     let AfterHeader { mut input, header, json } = Input::open(Box::new(source))?;
     if header.is_encrypted() && passphrase.is_none() {
-        return input.finish().map(|()| (header, None));
+        input.finish()?;
+        return Ok((header, None));
     }
+
     let mut reader = Reader::after_header(input, header, &json, passphrase)?;
     while reader.next_entry()?.is_some() {}
     key_files::require_complete(&reader.files)?;
@@ -139,6 +147,7 @@ impl Records<'_> {
         if self.rest.is_empty() {
             self.rest = self.decode_next_chunk()?.into();
         }
+
         let tag = self.take(1)?[0];
         let name = String::from_utf8(self.take_length_prefixed()?.into())
             .map_err(|_| damage_error("a name is not UTF-8"))?;
@@ -155,12 +164,14 @@ impl Records<'_> {
             };
             chunk = opened;
         }
+
         // The decompressor allocates the size that the chunk claims, so that is checked first.
         let size = chunk.first_chunk().map_or(usize::MAX, |size| u32::from_le_bytes(*size) as usize);
         ensure!(
             size <= format::MAX_CHUNK_BYTES.min(chunk.len() * MAX_RATIO),
             damage_error("a length is out of range")
         );
+
         lz4_flex::block::decompress_size_prepended(&chunk)
             .map_err(|_| damage_error("a chunk does not decompress"))
     }
@@ -206,6 +217,7 @@ impl<'a> Reader<'a> {
             Some(passphrase) => Some(Cipher::for_chunks(json, header.iterations, passphrase)?),
             None => bail!("the snapshot is encrypted; pass --passphrase-file"),
         };
+
         let mut records = Records { input, cipher, rest: Bytes::new() };
         let mut files = KeyFiles::new();
         let mut bytes = 0;
@@ -217,6 +229,7 @@ impl<'a> Reader<'a> {
             ensure!(bytes <= key_files::MAX_BYTES, damage_error("its files are too large"));
             files.insert(name, contents.to_vec());
         }
+
         let value_cipher = Cipher::for_values(json, &files)?;
         Ok(Reader { header, files, contents: Contents::default(), records, value_cipher, has_ended: false })
     }
@@ -226,14 +239,14 @@ impl<'a> Reader<'a> {
         if self.has_ended {
             return Ok(None);
         }
+
         let Record { tag, name: key, value } = self.records.next()?;
         let value = match tag {
             format::ENTRY => value,
-            format::SEALED_ENTRY => self
-                .value_cipher
-                .open(value.into())
-                .ok_or_else(|| damage_error("a Secret does not decrypt"))?
-                .into(),
+            format::SEALED_ENTRY => {
+                let decrypted = self.value_cipher.open(value.into());
+                decrypted.ok_or_else(|| damage_error("a Secret does not decrypt"))?.into()
+            }
             format::END if self.records.rest.is_empty() && self.records.input.read_chunk()?.is_none() => {
                 self.has_ended = true;
                 return Ok(None);
@@ -244,6 +257,7 @@ impl<'a> Reader<'a> {
             store::scan::is_cluster_key(&key),
             damage_error("it has a key outside the cluster's prefixes")
         );
+
         self.contents.count(&value);
         Ok(Some((key.into(), value)))
     }

@@ -31,9 +31,10 @@ impl<'a> Writer<'a> {
         files: &KeyFiles,
         passphrase: Option<&[u8]>,
     ) -> Result<Writer<'a>> {
-        let iterations = passphrase.map_or(0, |_| format::ITERATIONS);
+        let iterations = if passphrase.is_some() { format::ITERATIONS } else { 0 };
         let json = serde_json::to_vec(&Header { files: files.len(), iterations, ..header.clone() })?;
         ensure!(json.len() <= format::MAX_HEADER_BYTES, "the node name is too long");
+
         let mut writer = Writer {
             out,
             checksum: digest::Context::new(&digest::SHA256),
@@ -44,6 +45,7 @@ impl<'a> Writer<'a> {
             records: Vec::new(),
             contents: Contents::default(),
         };
+
         writer.write(format::MAGIC)?;
         writer.write(&format::FORMAT.to_le_bytes())?;
         writer.write_length_prefixed(&json)?;
@@ -59,6 +61,7 @@ impl<'a> Writer<'a> {
         if !SECRET_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
             return self.write_record(format::ENTRY, key, value);
         }
+
         let sealed = self.value_cipher.seal(value.to_vec())?;
         self.write_record(format::SEALED_ENTRY, key, &sealed)
     }
@@ -67,6 +70,7 @@ impl<'a> Writer<'a> {
     pub(crate) fn finish(mut self) -> Result<Contents> {
         self.write_record(format::END, "", &[])?;
         self.write_length_prefixed(&[])?;
+
         let checksum = self.checksum.clone().finish();
         self.write(checksum.as_ref())?;
         self.out.flush().context("cannot write the snapshot")?;
@@ -82,11 +86,13 @@ impl<'a> Writer<'a> {
         if self.records.len() < CHUNK_BYTES && tag != format::END {
             return Ok(());
         }
+
         let mut chunk = lz4_flex::block::compress_prepend_size(&self.records);
         if let Some(cipher) = &mut self.chunk_cipher {
             chunk = cipher.seal(chunk)?;
         }
         ensure!(chunk.len().max(self.records.len()) <= format::MAX_CHUNK_BYTES, "{name:?} is too large");
+
         self.records.clear();
         self.write_length_prefixed(&chunk)
     }

@@ -21,6 +21,7 @@ pub fn check_writable(path: &Path, text: &str) -> Result<()> {
     if path.is_regular_file() && fs::read_to_string(path).is_ok_and(|found| found == text) {
         return Ok(());
     }
+
     let directory = path.ancestors().skip(1).find(|parent| parent.is_present()).unwrap_or(Path::new("."));
     let probe = directory.join(format!(".skiff-{}", std::process::id()));
     let probed = fs::File::create_new(&probe).and_then(|_| fs::remove_file(&probe));
@@ -30,15 +31,18 @@ pub fn check_writable(path: &Path, text: &str) -> Result<()> {
 /// Applies `--write-kubeconfig-mode`. When the flag is dropped the file becomes private again, once: a mode that the user
 /// has set is otherwise kept.
 pub fn set_mode(data_dir: &Path, path: &Path, mode: Option<u32>) -> Result<()> {
+    // The marker is a symlink to the file whose mode was set.
     let marker = data_dir.join("server/cred/kubeconfig-mode");
-    // The marker names the file whose mode was set.
     let earlier = fs::read_link(&marker).ok();
-    if let Some(earlier) = earlier.as_deref().filter(|earlier| mode.is_none() || *earlier != path) {
+    if let Some(earlier) = &earlier
+        && (mode.is_none() || earlier != path)
+    {
         if earlier.is_present() {
             chmod(earlier, 0o600)?;
         }
         fs::remove_file(&marker).with_context(|| format!("cannot remove {}", marker.display()))?;
     }
+
     let Some(mode) = mode else { return Ok(()) };
     if earlier.as_deref() != Some(path) {
         offload::fs::symlink(path, &marker).with_context(|| format!("cannot create {}", marker.display()))?;
@@ -61,6 +65,7 @@ pub fn refresh(path: &Path, current: &str) -> Result<bool> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
     };
+
     let Some(new) = with_credentials(&old, current) else { return Ok(false) };
     if new != old {
         replace_keeping_owner(path, &new).with_context(|| format!("cannot write {}", path.display()))?;
@@ -77,6 +82,7 @@ fn replace_keeping_owner(path: &Path, text: &str) -> std::io::Result<()> {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}
     }
+
     let mut file = fs::File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
     file.write_all(text.as_bytes())?;
     offload::in_place(|| std::os::unix::fs::fchown(&file, Some(metadata.uid()), Some(metadata.gid())))?;
@@ -86,30 +92,42 @@ fn replace_keeping_owner(path: &Path, text: &str) -> std::io::Result<()> {
 }
 
 fn with_credentials(text: &str, current: &str) -> Option<String> {
-    let parse =
-        |text: &str| api_machinery::decode::yaml(text.as_bytes(), None).ok().map(|decoded| decoded.value);
-    let old = parse(text)?;
-    let new = parse(current)?;
-    let field = |config: &Value, kind: &str, field: &str| {
-        let entries = config[format!("{kind}s")].as_array()?;
-        let entry = entries.iter().find(|entry| entry["name"] == new["current-context"])?;
-        entry[kind][field].as_str().filter(|data| !data.is_empty()).map(str::to_owned)
-    };
-    let ca = |config| field(config, "cluster", "certificate-authority-data");
-    let old_ca = ca(&old)?;
-    let new_ca = ca(&new)?;
+    let old = api_machinery::decode::yaml(text.as_bytes(), None).ok()?.value;
+    let new = api_machinery::decode::yaml(current.as_bytes(), None).ok()?.value;
+    let name = &new["current-context"];
+
+    let old_ca = entry_field(&old, "cluster", name, "certificate-authority-data")?;
+    let new_ca = entry_field(&new, "cluster", name, "certificate-authority-data")?;
     // The bundles of two consecutive stages of a rotation have a CA in common.
-    let certificates = |data: &str| {
-        pki::rotation::certificates(&String::from_utf8_lossy(&STANDARD.decode(data).unwrap_or_default()))
-    };
-    if old_ca != new_ca && !certificates(&old_ca).iter().any(|known| certificates(&new_ca).contains(known)) {
+    if old_ca != new_ca && !share_certificate(old_ca, new_ca) {
         return None;
     }
-    let mut text = text.replace(&old_ca, &new_ca);
-    for name in ["client-certificate-data", "client-key-data"] {
-        text = text.replace(&field(&old, "user", name)?, &field(&new, "user", name)?);
+
+    let mut text = text.replace(old_ca, new_ca);
+    for field in ["client-certificate-data", "client-key-data"] {
+        let old_data = entry_field(&old, "user", name, field)?;
+        let new_data = entry_field(&new, "user", name, field)?;
+        text = text.replace(old_data, new_data);
     }
     Some(text)
+}
+
+/// A non-empty field of a kubeconfig's `cluster` or `user` with this name.
+fn entry_field<'a>(config: &'a Value, kind: &str, name: &Value, field: &str) -> Option<&'a str> {
+    let entries = config[format!("{kind}s")].as_array()?;
+    let entry = entries.iter().find(|entry| entry["name"] == *name)?;
+    entry[kind][field].as_str().filter(|data| !data.is_empty())
+}
+
+/// Compares two PEM bundles in base64.
+fn share_certificate(old_bundle: &str, new_bundle: &str) -> bool {
+    let decode = |data: &str| {
+        let pem = STANDARD.decode(data).unwrap_or_default();
+        pki::rotation::certificates(&String::from_utf8_lossy(&pem))
+    };
+
+    let new_certificates = decode(new_bundle);
+    decode(old_bundle).iter().any(|certificate| new_certificates.contains(certificate))
 }
 
 #[cfg(test)]

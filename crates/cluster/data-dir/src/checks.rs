@@ -4,7 +4,6 @@
 //! first start leaves is accepted, and a later file without an earlier one means that something was lost.
 
 use std::io::ErrorKind;
-
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
@@ -35,6 +34,14 @@ pub(crate) fn exists(path: &Path) -> Result<bool> {
     path.try_is_present().with_context(|| format!("cannot read {}", path.display()))
 }
 
+fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>> {
+    match offload::fs::read(path) {
+        Ok(contents) => Ok(Some(contents)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),
+    }
+}
+
 /// Whether the embedded store has a WAL segment or a snapshot.
 pub fn has_embedded_store(data_dir: &Path) -> Result<bool> {
     let path = data_dir.join(EMBEDDED_STORE);
@@ -42,6 +49,7 @@ pub fn has_embedded_store(data_dir: &Path) -> Result<bool> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
         entries => entries.with_context(|| format!("cannot read {}", path.display()))?,
     };
+
     Ok(entries
         .iter()
         .any(|entry| entry.path().extension().is_some_and(|kind| kind == "log" || kind == "snap")))
@@ -55,6 +63,7 @@ pub fn require_keys(data_dir: &Path, keys: &[&str], evidence: &str) -> Result<()
             missing.push(path.display().to_string());
         }
     }
+
     if !missing.is_empty() {
         bail!(
             "missing or empty: {}, but {evidence}. New keys would lock out clients or leave Secrets unreadable. Restore \
@@ -84,8 +93,9 @@ pub fn require_issuers(data_dir: &Path) -> Result<()> {
             require_keys(data_dir, &[CA], &format!("it signed {}", issued.display()))?;
         }
     }
-    let [ca, client] =
-        ["ca", "client"].map(|name| data_dir.join(format!("server/tls/front-proxy-{name}.pem")));
+
+    let ca = data_dir.join("server/tls/front-proxy-ca.pem");
+    let client = data_dir.join("server/tls/front-proxy-client.pem");
     if exists(&client)? && !exists(&ca)? {
         bail!(
             "{} is missing. Restore it from a backup, or remove {} to have both created again and then restart aggregated \
@@ -101,16 +111,17 @@ pub fn require_issuers(data_dir: &Path) -> Result<()> {
 pub fn allow_new_store(data_dir: &Path, kind: StoreKind) -> Result<()> {
     let marker = data_dir.join(STORE_KIND_MARKER);
     let token = data_dir.join(NODE_TOKEN);
-    let recorded = match offload::fs::read(&marker) {
-        Err(error) if error.kind() == ErrorKind::NotFound => None,
-        read => Some(read.with_context(|| format!("cannot read {}", marker.display()))?),
-    };
+    let recorded = read_if_present(&marker)?;
+
     // Older versions wrote no marker. A token without this server's own certificate was copied from another server.
     let was_used =
         recorded.is_some() || (exists(&token)? && exists(&data_dir.join("server/tls/server.pem"))?);
+    if !was_used {
+        return Ok(());
+    }
+
     let used_etcd = recorded.as_deref() == Some(StoreKind::Etcd.marker().as_bytes());
     let problem = match kind {
-        _ if !was_used => return Ok(()),
         // A move from the embedded store to etcd, which leaves the old store in place.
         StoreKind::Etcd if !used_etcd && has_embedded_store(data_dir)? => return Ok(()),
         StoreKind::Etcd => {
@@ -147,11 +158,7 @@ pub fn refuse_superseded_store(data_dir: &Path) -> Result<()> {
 
 /// The kind of store that the directory was last used with, if that is recorded.
 pub fn recorded_store(data_dir: &Path) -> Result<Option<StoreKind>> {
-    let marker = data_dir.join(STORE_KIND_MARKER);
-    let recorded = match offload::fs::read(&marker) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        read => read.with_context(|| format!("cannot read {}", marker.display()))?,
-    };
+    let Some(recorded) = read_if_present(&data_dir.join(STORE_KIND_MARKER))? else { return Ok(None) };
     Ok([StoreKind::Embedded, StoreKind::Etcd].into_iter().find(|kind| recorded == kind.marker().as_bytes()))
 }
 

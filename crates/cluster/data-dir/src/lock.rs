@@ -37,6 +37,7 @@ impl RoleLock {
     /// Directories that somebody else created, as with `mkdir -p`, become private.
     pub fn create(&mut self) -> Result<()> {
         self.take()?;
+
         for name in ownership::MAIN_DIRECTORIES {
             let path = self.data_dir.join(name);
             // Some file systems have no modes, and a start must work on them.
@@ -44,19 +45,25 @@ impl RoleLock {
                 tracing::warn!(%error, "failed to remove other users' access to {}", path.display());
             }
         }
-        self.claim.take().map_or(Ok(()), |claim| claim.record(&self.data_dir))
+
+        match self.claim.take() {
+            Some(claim) => claim.record(&self.data_dir),
+            None => Ok(()),
+        }
     }
 
     fn take(&mut self) -> Result<()> {
         if self.held.is_some() {
             return Ok(());
         }
+
         let path = self.data_dir.join(self.role);
         // Pods in user namespaces must be able to search the parents.
         host::files::create_dir_if_missing(&self.data_dir, 0o700)
             .with_context(|| format!("cannot create {}", self.data_dir.display()))?;
         let opened = offload::fs::create_dir_all_with_mode(&path, 0o700).and_then(|()| File::open(&path));
         let directory = opened.with_context(|| format!("cannot open {}", path.display()))?;
+
         match directory.try_lock() {
             Ok(()) => self.held = Some(directory),
             Err(TryLockError::WouldBlock) => bail!(
@@ -96,12 +103,13 @@ fn has_shared_entry(directory: &Path) -> io::Result<bool> {
         if entry.file_name().as_encoded_bytes().starts_with(b"pvc-") {
             continue;
         }
-        let entry = match entry.path().lstat() {
+
+        let metadata = match entry.path().lstat() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             found => found?,
         };
-        let is_passage = entry.is_dir() && entry.mode() & 0o007 == 0o001;
-        if is_passage || entry.uid() != own.uid() || entry.gid() != own.gid() {
+        let is_search_only = metadata.is_dir() && metadata.mode() & 0o007 == 0o001;
+        if is_search_only || metadata.uid() != own.uid() || metadata.gid() != own.gid() {
             return Ok(true);
         }
     }

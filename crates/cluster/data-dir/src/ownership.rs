@@ -16,7 +16,7 @@ use crate::layout::{ENCRYPTION_KEYS, SERVICE_ACCOUNT_KEY, STORE_KIND_MARKER};
 pub const RECORD: &str = "skiff-data.json";
 const FORMAT: u32 = 1;
 
-/// The stock kubelet, as [`other_program`] names it.
+/// The upstream kubelet, as [`other_program`] names it.
 pub const KUBELET: &str = "a kubelet";
 
 /// Files that Skiff never creates, by the program that does.
@@ -87,11 +87,15 @@ const OWN_ENTRIES: [(&str, &str); 4] = [
 
 /// Another program that keeps its data in the directory, and a file that shows it.
 pub fn other_program(data_dir: &Path) -> Option<(&'static str, &'static str)> {
-    // In /var/lib/kubelet, Skiff has symlinks under the stock kubelet's names.
-    let is_present = |file: &&str| data_dir.join(file).lstat().is_ok_and(|found| !found.is_symlink());
-    OTHER_PROGRAMS
-        .iter()
-        .find_map(|(program, files)| Some((*program, files.iter().copied().find(is_present)?)))
+    for (program, files) in OTHER_PROGRAMS {
+        for file in files {
+            // In /var/lib/kubelet, Skiff has symlinks under the upstream kubelet's names.
+            if data_dir.join(file).lstat().is_ok_and(|found| !found.is_symlink()) {
+                return Some((program, file));
+            }
+        }
+    }
+    None
 }
 
 fn was_used(data_dir: &Path) -> bool {
@@ -114,6 +118,7 @@ pub fn refuse_foreign(data_dir: &Path) -> Result<()> {
         let replaced = REPLACED_FILES.into_iter().find(|file| data_dir.join(file).is_present());
         found = replaced.map(|file| ("another program", file));
     }
+
     if let Some((program, file)) = found {
         bail!(
             "{} holds the data of {program} ({file}); nothing was changed. Give Skiff a directory of its own, and check \
@@ -180,18 +185,23 @@ pub fn own_files(data_dir: &Path) -> Result<Vec<PathBuf>> {
             own.push(entry);
         }
     }
+
     own.retain(|path| !earlier_files.contains(&PathBuf::from(path.to_string_lossy().as_ref())));
     Ok(own)
 }
 
-/// The directories in `agent` that Skiff did not create. A pod could, where `/var/lib/kubelet` was mapped to it.
+/// The directories in `agent` that Skiff did not create. Pods can create some where `/var/lib/kubelet` was mapped to it.
 pub fn add_on_directories(data_dir: &Path) -> Result<Vec<PathBuf>> {
     let own = entries_with_own_names(data_dir)?;
-    let others = list(data_dir, Path::new("agent"))?.into_iter().filter(|entry| !own.contains(entry));
-    Ok(others
-        .map(|entry| data_dir.join(entry))
-        .filter(|path| is_directory(path) && !path.ends_with("lost+found"))
-        .collect())
+
+    let mut directories = Vec::new();
+    for entry in list(data_dir, Path::new("agent"))? {
+        let path = data_dir.join(&entry);
+        if !own.contains(&entry) && is_directory(&path) && !path.ends_with("lost+found") {
+            directories.push(path);
+        }
+    }
+    Ok(directories)
 }
 
 fn read_earlier_files(data_dir: &Path) -> Result<Vec<PathBuf>> {
@@ -208,18 +218,22 @@ fn entries_with_own_names(data_dir: &Path) -> Result<Vec<PathBuf>> {
     for (directory, patterns) in OWN_ENTRIES {
         for entry in list(data_dir, Path::new(directory))? {
             let name = entry.file_name().unwrap_or_default().to_string_lossy();
-            // An interrupted write leaves `.NAME.new`.
-            let name = name.strip_prefix('.').and_then(|name| name.strip_suffix(".new")).unwrap_or(&name);
-            let is_own = patterns.split(' ').any(|pattern| match pattern.strip_suffix('*') {
-                Some(prefix) => name.starts_with(prefix),
-                None => name == pattern,
-            });
-            if is_own {
+            if matches_any(&name, patterns) {
                 found.push(entry);
             }
         }
     }
     Ok(found)
+}
+
+fn matches_any(name: &str, patterns: &str) -> bool {
+    // An interrupted write leaves `.NAME.new`.
+    let name = name.strip_prefix('.').and_then(|name| name.strip_suffix(".new")).unwrap_or(name);
+
+    patterns.split(' ').any(|pattern| match pattern.strip_suffix('*') {
+        Some(prefix) => name.starts_with(prefix),
+        None => name == pattern,
+    })
 }
 
 fn is_directory(path: &Path) -> bool {
@@ -232,6 +246,7 @@ fn list(data_dir: &Path, directory: &Path) -> Result<Vec<PathBuf>> {
     if !is_directory(&path) {
         return Ok(Vec::new());
     }
+
     let entries = offload::fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let entries = entries.with_context(|| format!("cannot read {}", path.display()))?;
     Ok(entries.iter().map(|entry| directory.join(entry.file_name())).collect())

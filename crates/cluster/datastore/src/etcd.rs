@@ -26,12 +26,12 @@ impl DatastoreFlags {
     pub fn set_prefix(&mut self, prefix: Option<&str>) -> Result<()> {
         let Some(prefix) = prefix else { return Ok(()) };
         let flag = "--kube-apiserver-arg etcd-prefix";
-        let other = self.datastore_prefix.replace(prefix.to_owned());
-        ensure!(
-            normalize_prefix(other.as_deref().unwrap_or(prefix))?
-                == normalize_prefix(prefix).context(flag)?,
-            "{flag} and --datastore-prefix differ; use one of them"
-        );
+
+        let previous = self.datastore_prefix.replace(prefix.to_owned());
+        let expected = normalize_prefix(previous.as_deref().unwrap_or(prefix))?;
+        let normalized = normalize_prefix(prefix).context(flag)?;
+        ensure!(normalized == expected, "{flag} and --datastore-prefix differ; use one of them");
+
         self.validate_prefix(flag)
     }
 
@@ -42,6 +42,7 @@ impl DatastoreFlags {
             _ => ["--datastore-prefix", "--datastore-username", "--datastore-password-file"],
         };
         self.validate_prefix(prefix)?;
+
         let Some(user) = self.user() else { return Ok(()) };
         ensure!(self.is_external(), "{name} requires {}", self.endpoints_flag());
         ensure!(!user.name.is_empty(), "{name} is empty");
@@ -80,16 +81,15 @@ impl DatastoreFlags {
 
     pub(crate) fn options_with(&self, tls: Option<EtcdTls>) -> EtcdOptions {
         let defaults = EtcdOptions::new(self.datastore_endpoint.clone(), "");
+        let call_timeout =
+            if self.origin == Origin::Managed { MANAGED_CALL_TIMEOUT } else { defaults.call_timeout };
+
         EtcdOptions {
             tls,
             user: self.user(),
             prefix: self.prefix().to_owned(),
             timeout: ETCD_STARTUP_TIMEOUT,
-            call_timeout: if matches!(self.origin, Origin::Managed) {
-                MANAGED_CALL_TIMEOUT
-            } else {
-                defaults.call_timeout
-            },
+            call_timeout,
             ..defaults
         }
     }

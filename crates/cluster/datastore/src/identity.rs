@@ -19,7 +19,10 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
 fn ca_hashes(bundle: &[u8]) -> Vec<String> {
     let text = String::from_utf8_lossy(bundle);
     let mut all: Vec<Vec<u8>> = pki::rotation::certificates(&text).iter().map(|der| der.to_vec()).collect();
-    all.extend(pki::KeyFile::parse(&text).map(|file| file.retired).unwrap_or_default());
+    if let Ok(file) = pki::KeyFile::parse(&text) {
+        all.extend(file.retired);
+    }
+
     all.iter().map(|der| format!("{:x}", Sha256::digest(der))).collect()
 }
 
@@ -27,6 +30,7 @@ fn ca_hashes(bundle: &[u8]) -> Vec<String> {
 pub async fn open(options: EtcdOptions, bundle: &str) -> Result<EtcdStore, StoreError> {
     let own = ca_hashes(bundle.as_bytes());
     let owner = EtcdStore::owner(&options).await?.unwrap_or_else(|| options.identity.clone());
+
     let opened = EtcdStore::open(EtcdOptions { identity: owner.clone(), ..options.clone() }).await;
     let store = match opened {
         opened if own.contains(&owner) => opened?,
@@ -35,6 +39,7 @@ pub async fn open(options: EtcdOptions, bundle: &str) -> Result<EtcdStore, Store
         // Fails with the error for another cluster's etcd.
         _ => return EtcdStore::open(options).await,
     };
+
     let others: Vec<String> = own.into_iter().filter(|hash| *hash != owner).collect();
     if let Err(error) = record_aliases(&store, &others).await {
         tracing::warn!(%error, "failed to record the cluster's CAs in etcd; keep all of them until a start has done so");
@@ -68,6 +73,7 @@ pub async fn follow_ca_file(store: &dyn Store, path: &Path, bundle: &str) {
     if !path.is_regular_file() {
         return std::future::pending().await;
     }
+
     loop {
         tokio::time::sleep(FOLLOW_INTERVAL).await;
         // The listener reports a file that it cannot load.
@@ -75,6 +81,7 @@ pub async fn follow_ca_file(store: &dyn Store, path: &Path, bundle: &str) {
         if found.is_empty() || found == recorded {
             continue;
         }
+
         let outcome: Result<()> =
             record_aliases(store, &found).await.context("cannot record the new CAs in etcd");
         match &outcome {

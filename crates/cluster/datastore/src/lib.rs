@@ -52,7 +52,7 @@ pub struct DatastoreFlags {
     /// Prefix of all keys in etcd, so that several clusters can share one; /registry by default
     #[arg(long, env = "SKIFF_DATASTORE_PREFIX")]
     pub datastore_prefix: Option<String>,
-    /// Whether to take over an etcd that a stock API server left.
+    /// Whether to take over an etcd that an upstream API server left.
     #[arg(skip)]
     pub adopt: bool,
     /// Where these settings come from.
@@ -140,6 +140,7 @@ impl Datastore {
             }
             providers::require_no_encrypted_secrets(&*self.store()).await?;
         }
+
         let prefix = store::etcd_key(flags.prefix(), apiserver::storage_keys::REGISTRY)?;
         let decrypting = providers::wrap(self.store(), config.encryption.clone(), prefix, has_data_dir).await;
         if self.is_shared() && config.encryption.is_some() {
@@ -212,6 +213,7 @@ impl DatastoreFlags {
         let FlagNames { endpoints, cafile, certfile, .. } = self.origin.flag_names();
         refuse_url_credentials(&self.datastore_endpoint).context(endpoints)?;
         self.validate()?;
+
         let kind = if self.datastore_endpoint.is_empty() { StoreKind::Embedded } else { StoreKind::Etcd };
         if kind == StoreKind::Embedded
             && (self.datastore_cafile.is_some() || self.datastore_certfile.is_some())
@@ -219,8 +221,10 @@ impl DatastoreFlags {
             bail!("{cafile} and {certfile} require {endpoints}");
         }
         let checked = CheckedDatastore { flags: self, data_dir, kind, tls: self.tls()? };
+
         let Some(directory) = data_dir else { return Ok(checked) };
         checks::refuse_interrupted_restore(directory)?;
+
         let keys = [keys, &[ENCRYPTION_KEYS]].concat();
         let mut exists = checks::has_embedded_store(directory)?;
         if exists {
@@ -236,11 +240,13 @@ impl DatastoreFlags {
                 checks::require_keys(directory, &keys, &format!("this etcd belongs to cluster {owner:?}"))?;
             }
         }
+
         if !exists {
             checks::allow_new_store(directory, kind)?;
         } else if kind == StoreKind::Embedded {
             checks::refuse_superseded_store(directory)?;
         }
+
         if directory.join(ENCRYPTION_KEYS).is_present() {
             load_encryption_keys(directory)?;
         }
@@ -261,6 +267,7 @@ impl DatastoreFlags {
         let options = self.cluster_etcd_options(data_dir, &read_ca(data_dir)?)?;
         let etcd = EtcdStore::open(options).await?;
         let embedded = open_embedded_store(data_dir)?;
+
         let copied = store::offset::copy(&*embedded, &etcd).await;
         embedded.close().await.context("cannot close the store")?;
         Ok(copied?)
@@ -271,26 +278,26 @@ impl DatastoreFlags {
         if self.datastore_endpoint.is_empty() {
             let data_dir = data_dir.context("the embedded store requires --data-dir")?;
             return match open_embedded_store(data_dir) {
-                Err(error) => Err(with_advice(error, data_dir, endpoints)),
+                Err(error) => Err(explain_store_in_use(error, data_dir, endpoints)),
                 Ok(store) => Ok(Datastore::Embedded(store)),
             };
         }
+
         let (encryption, hint) = match data_dir {
             Some(data_dir) => {
                 if self.origin != Origin::Managed {
                     warn_of_unused_store(data_dir);
                 }
                 let directory = data_dir.join("server");
-                (
-                    load_encryption_keys(data_dir)?,
-                    format!("servers of one cluster share the files below {}", directory.display()),
-                )
+                let hint = format!("servers of one cluster share the files below {}", directory.display());
+                (load_encryption_keys(data_dir)?, hint)
             }
             None => {
                 let hint = "without --data-dir Secrets are not encrypted; --adopt-etcd adopts an upstream API server's data";
                 (Encryption::default(), hint.to_owned())
             }
         };
+
         let foreign = Foreign::new(Catalog::built_in());
         let options = EtcdOptions {
             adopt: self.adopt,
@@ -300,6 +307,7 @@ impl DatastoreFlags {
             identity: identity(ca)?,
             ..self.options_with(tls)
         };
+
         let store = identity::open(options, ca).await;
         let store = store.with_context(|| format!("cannot use the etcd of {endpoints} ({hint})"))?;
         Ok(Datastore::Etcd(store::offset::apply(Arc::new(store)).await?))
@@ -308,20 +316,20 @@ impl DatastoreFlags {
     /// The TLS settings for etcd, with a client certificate that is reloaded when its files change.
     pub fn tls(&self) -> Result<Option<EtcdTls>> {
         let FlagNames { cafile, certfile, keyfile, .. } = self.origin.flag_names();
-        let read = |flag: &str, path: &Path| {
-            offload::fs::read(path).with_context(|| format!("{flag}: cannot read {}", path.display()))
-        };
-        let Some(ca) = &self.datastore_cafile else {
+        let Some(ca_path) = &self.datastore_cafile else {
             if self.datastore_certfile.is_some() {
                 bail!("{certfile} needs {cafile}");
             }
             return Ok(None);
         };
-        let ca = read(cafile, ca)?;
+
+        let ca = offload::fs::read(ca_path)
+            .with_context(|| format!("{cafile}: cannot read {}", ca_path.display()))?;
         let tls = EtcdTls::from_pem(&ca, None).with_context(|| format!("{cafile}: invalid CA bundle"))?;
         let (Some(certificate), Some(key)) = (&self.datastore_certfile, &self.datastore_keyfile) else {
             return Ok(Some(tls));
         };
+
         let identity =
             Identity::from_files(certificate, key).with_context(|| format!("{certfile}, {keyfile}"))?;
         Ok(Some(tls.with_certificate_resolver(identity)))
@@ -351,11 +359,12 @@ pub fn identity(ca: &str) -> Result<String> {
     Ok(format!("{:x}", Sha256::digest(&certificate)))
 }
 
-fn with_advice(error: anyhow::Error, data_dir: &Path, endpoints: &str) -> anyhow::Error {
+fn explain_store_in_use(error: anyhow::Error, data_dir: &Path, endpoints: &str) -> anyhow::Error {
     let is_in_use = error.chain().any(|cause| matches!(cause.downcast_ref(), Some(StoreError::InUse(_))));
     if !is_in_use {
         return error;
     }
+
     error.context(format!(
         "another server runs on {}; stop it first, or give this one a --data-dir of its own, or let several servers share an \
          etcd with {endpoints}",
@@ -367,6 +376,7 @@ fn open_embedded_store(data_dir: &Path) -> Result<Arc<EmbeddedStore>> {
     let directory = data_dir.join(EMBEDDED_STORE);
     let encryption = load_encryption_keys(data_dir)?;
     let disk = FileDisk::new(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
+
     let options = Options { encryption, ..Options::default() };
     let store = EmbeddedStore::open(Arc::new(disk), options).context("cannot open the store")?;
     Ok(Arc::new(store))

@@ -17,7 +17,7 @@ const CHECKED_SECRETS: usize = 100;
 const KMS_PREFIX: &[u8] = b"k8s:enc:kms:";
 const API_SERVER_LEASES: &str = "/registry/leases/kube-system/apiserver-";
 const IDENTITY_LABEL: &[u8] = b"apiserver.kubernetes.io/identity";
-/// Skiff's API servers renew their Leases every five seconds, and stock ones every ten.
+/// Skiff's API servers renew their Leases every five seconds, and upstream's every ten (`IdentityLeaseRenewIntervalPeriod`).
 const LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_secs(12);
 const ADVICE: &str = "pass --encryption-provider-config (to `skiff server` as --kube-apiserver-arg=encryption-provider-config=FILE)";
 
@@ -33,14 +33,17 @@ pub async fn wrap(
     etcd_prefix: String,
     has_own_key: bool,
 ) -> Arc<dyn Store> {
-    let stored = file.iter().flat_map(|_| Catalog::built_in().stored().into_keys());
+    let mut resources = Vec::new();
+    if file.is_some() {
+        for name in Catalog::built_in().stored().into_keys() {
+            let prefix = prefix_of(&name.group, &name.plural);
+            resources.push((prefix, (name.group.to_string(), name.plural.to_string())));
+        }
+    }
+
     let foreign = LazyLock::new(|| Foreign::new(Catalog::built_in()));
     let layout = KeyLayout {
-        resources: stored
-            .map(|name| {
-                (prefix_of(&name.group, &name.plural), (name.group.to_string(), name.plural.to_string()))
-            })
-            .collect_btree(),
+        resources: resources.into_iter().collect_btree(),
         etcd_prefix,
         self_encrypted: if has_own_key { encrypted_prefixes() } else { Vec::new() },
         translate: Arc::new(move |key, value| foreign.read(key, value)),
@@ -65,7 +68,7 @@ pub fn require_no_encrypted_objects(store: &EmbeddedStore) -> Result<()> {
 }
 
 /// Refuses an etcd whose other servers have an EncryptionConfiguration. This one would fail to read their Secrets, and would store
-/// new ones past their providers.
+/// new ones without their encryption.
 pub async fn require_no_encrypted_secrets(store: &dyn Store) -> Result<()> {
     let secrets = store.list(SECRETS, ListOptions { at: None, limit: CHECKED_SECRETS, after: None }).await?;
     if let Some(secret) = secrets.items.iter().find(|secret| secret.value.starts_with(PROVIDER_PREFIX)) {
@@ -87,12 +90,14 @@ pub async fn require_the_keys_of_other_servers(raw: &dyn Store, decrypting: &dyn
         if !secret.value.starts_with(PROVIDER_PREFIX) || secret.value.starts_with(KMS_PREFIX) {
             continue;
         }
+
         let Some(decrypted) = decrypting.get(&secret.key).await? else { continue };
         if store::unreadable::reason(&decrypted.value).is_none() {
             return Ok(());
         }
         unreadable_key = Some(&secret.key);
     }
+
     if let Some(key) = unreadable_key
         && is_another_server_running(raw).await?
     {

@@ -12,7 +12,7 @@ use kube::Client;
 use serde_json::Value;
 
 pub(super) const JSON: &str = "application/json";
-/// A page of objects that each have etcd's default limit fits.
+/// Enough for a page of objects that each reach etcd's default size limit.
 const MAX_RESPONSE_BYTES: u64 = 512 << 20;
 
 /// A resource to list.
@@ -46,9 +46,12 @@ impl Source {
     /// A custom resource in its storage version, which needs no conversion webhook, or else in any that is served.
     pub fn of_crd(crd: &Value) -> Option<Source> {
         let conditions = crd.array_at("/status/conditions");
-        conditions
+        let is_established = conditions
             .iter()
-            .find(|condition| condition["type"] == "Established" && condition["status"] == "True")?;
+            .any(|condition| condition["type"] == "Established" && condition["status"] == "True");
+        if !is_established {
+            return None;
+        }
 
         let served = crd.array_at("/spec/versions").iter().filter(|version| version["served"] == true);
         let version = served.max_by_key(|version| version["storage"] == true)?;
@@ -115,6 +118,7 @@ pub(super) async fn built_in_sources(client: &Client) -> Result<Vec<Source>> {
                 is_namespaced: resource["namespaced"] == true,
                 storage: own.cloned().map_or(Storage::Unsupported, Storage::BuiltIn),
             };
+
             match sources.iter_mut().find(|known| known.resource() == source.resource()) {
                 Some(known) if own.is_some() => *known = source,
                 Some(_) => {}

@@ -34,7 +34,7 @@ pub struct ClusterCopy {
 pub struct Unread {
     /// As kubectl names it: `pods` or `deployments.apps`.
     pub resource: String,
-    /// Why not.
+    /// The error of reading it.
     pub reason: String,
 }
 
@@ -71,7 +71,7 @@ impl Objects {
         self.entries_in(resource, "")
     }
 
-    /// The same in one namespace, or in all if it is empty.
+    /// The keys and values of a resource in one namespace, or in all if `namespace` is empty.
     pub fn entries_in<'a>(
         &'a self,
         resource: &str,
@@ -87,14 +87,15 @@ impl Objects {
         self.list_in(resource, "")
     }
 
-    /// The same in one namespace, or in all if it is empty.
+    /// The objects of a resource in one namespace, or in all if `namespace` is empty.
     pub fn list_in<'a>(&'a self, resource: &str, namespace: &str) -> impl Iterator<Item = Value> + use<'a> {
         self.entries_in(resource, namespace).map(|(_, stored)| Self::decode(stored))
     }
 
     /// Adds or replaces an object.
     pub fn insert(&mut self, resource: &str, object: &Value) -> Result<()> {
-        self.insert_at(resource_key(resource, meta::namespace(object), meta::name(object)).into(), object)
+        let key = resource_key(resource, meta::namespace(object), meta::name(object));
+        self.insert_at(key.into(), object)
     }
 
     /// Adds or replaces the object with this key.

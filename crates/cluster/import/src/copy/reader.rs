@@ -1,4 +1,4 @@
-//! Lists all objects of a cluster through its API. The lists are not of one moment: the API has no way to request that.
+//! Lists all objects of a cluster through its API. The lists are not consistent with each other: the API cannot provide that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -60,14 +60,14 @@ pub async fn read(client: &Client, options: &ReadOptions<'_>) -> Result<ClusterC
 
     let (tables, built_in): (Vec<Source>, Vec<Source>) =
         built_in_sources(client).await?.into_iter().partition(|source| reader.reads_table(source));
-    let mut failed =
-        reader.list_all(built_in.into_iter().map(|source| (source, None)).collect(), &mut copy).await;
+    let listings = built_in.into_iter().map(|source| (source, None)).collect();
+    let mut failed = reader.list_all(listings, &mut copy).await;
 
     let crds = copy.objects.list("customresourcedefinitions.apiextensions.k8s.io");
     let custom = crds.filter_map(|crd| Some((Source::of_crd(&crd)?, None))).collect();
     failed.extend(reader.list_all(custom, &mut copy).await);
 
-    // The rows of a table name no namespace, so each is listed by itself.
+    // The rows of a table name no namespace, so each namespace is listed separately.
     let mut namespaces =
         Vec::from_iter(copy.objects.list("namespaces").map(|one| meta::name(&one).to_owned()));
     if namespaces.is_empty() {
@@ -77,6 +77,7 @@ pub async fn read(client: &Client, options: &ReadOptions<'_>) -> Result<ClusterC
     failed_tables.dedup_by_key(|source| source.resource());
     failed.extend(failed_tables);
 
+    // A user who may not list a resource in all namespaces may still list it in their own.
     let failed_again = reader.list_all(in_namespaces(&failed, options.own_namespaces), &mut copy).await;
     for source in failed.iter().filter(|source| source.is_namespaced) {
         let resource = source.resource();
@@ -189,7 +190,7 @@ impl Reader<'_> {
 
 fn encode_item(source: &Source, mut object: Value) -> Result<Bytes> {
     path::segment(meta::name(&object))?;
-    // The items of a built-in list have neither.
+    // The items of a built-in list have no apiVersion and no kind.
     object["apiVersion"] = source.api_version.as_str().into();
     object["kind"] = source.kind.as_str().into();
 

@@ -67,10 +67,15 @@ fn record_unreadable(unread: &mut Vec<Unread>, foreign: &Foreign, key: &str, rea
     }
 
     let built_in = foreign.resource_names().into_iter().find(|(prefix, _)| key.starts_with(prefix));
-    let (group, plural) = built_in.map(|(_, name)| name).unwrap_or_else(|| {
-        let mut segments = key[REGISTRY.len()..].split('/').map(str::to_owned);
-        (segments.next().unwrap_or_default(), segments.next().unwrap_or_default())
-    });
+    let (group, plural) = match built_in {
+        Some((_, name)) => name,
+        // The keys of a custom resource begin with its group and its plural.
+        None => {
+            let mut segments = key[REGISTRY.len()..].split('/').map(str::to_owned);
+            (segments.next().unwrap_or_default(), segments.next().unwrap_or_default())
+        }
+    };
+
     let resource = format!("{plural}.{group}").trim_end_matches('.').to_owned();
     unread.push(Unread { resource, reason });
 }

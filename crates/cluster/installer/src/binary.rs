@@ -20,6 +20,7 @@ pub fn parse_digest(text: &str) -> Result<String> {
 pub async fn read_digest(path: &Path) -> Result<String> {
     let failed = || format!("cannot read {}", path.display());
     let mut file = File::open(path).with_context(failed)?;
+
     let hashing = small_code::spawn_blocking(move || {
         let mut hash = Context::new(&SHA256);
         let mut buffer = vec![0; 64 << 10];
@@ -48,6 +49,7 @@ pub fn architecture(contents: &[u8]) -> Option<&'static str> {
     if !contents.starts_with(b"\x7fELF") {
         return None;
     }
+
     Some(match contents.get(MACHINE_FIELD)? {
         [3, 0] => "386",
         [40, 0] => "arm",

@@ -17,30 +17,27 @@ pub fn file(role: &str) -> PathBuf {
 /// The variables that the service gets. The token has a file of its own.
 pub fn service_variables(all: &BTreeMap<OsString, OsString>) -> Result<BTreeMap<String, String>> {
     let mut kept = BTreeMap::new();
-    for (name, value) in all.iter().filter(|(_, value)| !value.is_empty()) {
-        let is_name = |name: &&str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-        if let Some(name) =
-            name.to_str().filter(is_name).filter(|name| is_setting(name) && *name != "SKIFF_TOKEN")
-        {
-            let value = value.to_str().filter(|value| !value.contains(char::is_control));
-            let value = value.with_context(|| format!("{name} must be a single line of UTF-8 text"))?;
-            kept.insert(name.to_owned(), value.to_owned());
+    for (name, value) in all {
+        let Some(name) = name.to_str() else { continue };
+        let is_valid_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+        if value.is_empty() || !is_valid_name || !is_setting(name) || name == "SKIFF_TOKEN" {
+            continue;
         }
+
+        let line = value.to_str().filter(|text| !text.contains(char::is_control));
+        let line = line.with_context(|| format!("{name} must be a single line of UTF-8 text"))?;
+        kept.insert(name.to_owned(), line.to_owned());
     }
     Ok(kept)
 }
 
 /// Writes the file. Without variables an existing one is left alone, since `sudo` drops them by default.
 pub fn write(path: &Path, variables: &BTreeMap<String, String>) -> Result<()> {
-    let earlier = offload::fs::read_to_string(path).unwrap_or_default();
-    let names = earlier.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('='));
-    for (name, _) in names.filter(|(name, _)| !variables.contains_key(*name)) {
-        let fate = if variables.is_empty() { "stays in" } else { "is not set now, and is removed from" };
-        eprintln!("warning: {} {fate} {}", name.escape_debug(), path.display());
-    }
+    warn_of_unset_variables(path, variables);
     if variables.is_empty() {
         return Ok(());
     }
+
     let text: String =
         variables.iter().map(|(name, value)| format!("{name}={}\n", quote_value(value))).collect();
     host::files::write_atomic(path, text.as_bytes(), 0o600)
@@ -49,11 +46,26 @@ pub fn write(path: &Path, variables: &BTreeMap<String, String>) -> Result<()> {
     Ok(())
 }
 
+/// Warns about each variable of the existing file that is not in `variables`.
+fn warn_of_unset_variables(path: &Path, variables: &BTreeMap<String, String>) {
+    let effect = if variables.is_empty() { "stays in" } else { "is not set now, and is removed from" };
+    let existing = offload::fs::read_to_string(path).unwrap_or_default();
+
+    for line in existing.lines().filter(|line| !line.starts_with('#')) {
+        if let Some((name, _)) = line.split_once('=')
+            && !variables.contains_key(name)
+        {
+            eprintln!("warning: {} {effect} {}", name.escape_debug(), path.display());
+        }
+    }
+}
+
 /// Quotes a value so that systemd and a shell read it as it is.
 fn quote_value(value: &str) -> String {
     if value.chars().all(|letter| letter.is_ascii_alphanumeric() || "%+,-./:=@_".contains(letter)) {
         return value.to_owned();
     }
+
     let mut escaped = String::new();
     for letter in value.chars() {
         if "\"\\$`".contains(letter) {

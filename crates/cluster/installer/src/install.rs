@@ -13,6 +13,7 @@ use data_dir::layout::ADMIN_KUBECONFIG;
 use offload::PathExt;
 use settings::command_line::Origin;
 
+use crate::joining::StartOutcome;
 use crate::service::{
     BINARY, ParseService, Service, UNIT_DIRECTORY, install_binary, is_packaged, is_systemd_running,
     systemctl, unit_name,
@@ -39,6 +40,7 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     refuse_url_credentials(&flags.command)?;
     let mut origin = Origin { root: flags.root.clone(), ..Origin::of_this_process() };
     let Service { role, token, line, data_dir, installation, node, server } = parse(&flags.command, &origin)?;
+
     data_dir::ownership::refuse_foreign(&flags.root.join(data_dir.strip_prefix("/").unwrap_or(&data_dir)))?;
     secrets::refuse_s3_secrets(&line, installation.is_some_and(|installation| installation.uses_s3()))?;
     for warning in &line.warnings {
@@ -75,6 +77,7 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
         data_dir,
         uses_openrc: openrc::manages(&flags.root),
     };
+
     let path = service.write(&variables).map_err(explain_read_only)?;
     if packaged {
         println!("wrote {}", path.display())
@@ -86,8 +89,9 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
         println!("the service was not started; {}", service.start_hint());
         return Ok(());
     }
+
     match service.start(node.as_deref().zip(server.as_deref())).await {
-        Ok(true) if node.is_some() => {
+        Ok(StartOutcome::Started) if node.is_some() => {
             node_check::report(&service.data_dir, &service.program, &service.command).await
         }
         Ok(_) => Ok(()),
@@ -133,16 +137,13 @@ impl NewService<'_> {
 
         if self.uses_openrc {
             environment::write(&root.join(openrc::environment_file(role)), variables)?;
-            host::files::write_atomic(
-                &path,
-                openrc::render(role, program, command, data_dir).as_bytes(),
-                0o755,
-            )
-            .with_context(|| format!("cannot write {}", path.display()))?;
+            let script = openrc::render(role, program, command, data_dir);
+            host::files::write_atomic(&path, script.as_bytes(), 0o755)
+                .with_context(|| format!("cannot write {}", path.display()))?;
         } else {
             environment::write(&root.join(environment::file(role)), variables)?;
-            units::Units { root, role, binary: program, data_dir }
-                .write(&units::render(role, program, command))?;
+            let unit = units::render(role, program, command);
+            units::Units { root, role, binary: program, data_dir }.write(&unit)?;
         }
         Ok(path)
     }
@@ -156,8 +157,8 @@ impl NewService<'_> {
         }
     }
 
-    /// `join` is an agent's node name and server. Returns false if that agent still waits for its server.
-    async fn start(&self, join: Option<(&str, &str)>) -> Result<bool> {
+    /// `join` is an agent's node name and server.
+    async fn start(&self, join: Option<(&str, &str)>) -> Result<StartOutcome> {
         let name = self.name();
         if self.uses_openrc {
             host::process::run("rc-update", &["add", &name, "default"]).await?;
@@ -174,13 +175,13 @@ impl NewService<'_> {
         }
         println!("{name} is enabled and started");
 
+        if self.role == "server" {
+            wait_for_server(&self.data_dir, &self.log_name()).await;
+            return Ok(StartOutcome::Started);
+        }
         match join {
-            _ if self.role == "server" => {
-                wait_for_server(&self.data_dir, &self.log_name()).await;
-                Ok(true)
-            }
             Some((node, server)) => joining::wait(server, node, &self.data_dir, started).await,
-            None => Ok(false),
+            None => Ok(StartOutcome::WaitingForServer),
         }
     }
 

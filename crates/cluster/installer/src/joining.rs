@@ -21,9 +21,20 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const START_TIME: Duration = Duration::from_secs(5);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(90);
 
+pub(crate) enum StartOutcome {
+    /// A server runs, or an agent has joined.
+    Started,
+    WaitingForServer,
+}
+
 /// Fails if the agent exits, or does not join a server that is up. Machines may be installed in any order, so a server that is
-/// not up is no failure. Returns whether it has joined.
-pub(crate) async fn wait(server: &str, node: &str, data_dir: &Path, started: Timestamp) -> Result<bool> {
+/// not up is no failure.
+pub(crate) async fn wait(
+    server: &str,
+    node: &str,
+    data_dir: &Path,
+    started: Timestamp,
+) -> Result<StartOutcome> {
     let begun = Instant::now();
     let mut agent: Option<Identity> = None;
     loop {
@@ -31,11 +42,12 @@ pub(crate) async fn wait(server: &str, node: &str, data_dir: &Path, started: Tim
             let processes = host::process::all().context("cannot list processes")?;
             agent = processes.into_iter().find(|process| is_skiff(process, data_dir, "agent"));
         }
+
         let heartbeat = check_heartbeat(server, node, data_dir, started).await;
         ensure!(agent.is_none_or(|agent| agent.is_alive()), "node {node} has not joined: the agent exited");
         let Err(reason) = heartbeat else {
             println!("node {} has joined", escape(node));
-            return Ok(true);
+            return Ok(StartOutcome::Started);
         };
 
         if begun.elapsed() > START_TIME {
@@ -45,11 +57,12 @@ pub(crate) async fn wait(server: &str, node: &str, data_dir: &Path, started: Tim
                 systemctl(&["is-active", &unit_name("agent")]).await
             };
             is_active.with_context(|| format!("node {node} has not joined: the agent is not running"))?;
+
             if let Err(error) = check_server(server).await {
                 let message =
                     format!("node {node} has not joined yet, and will once {server} is up: {error:#}");
                 println!("{}", escape(&message));
-                return Ok(false);
+                return Ok(StartOutcome::WaitingForServer);
             }
         }
 
@@ -64,18 +77,19 @@ pub(crate) async fn wait(server: &str, node: &str, data_dir: &Path, started: Tim
 /// A Node and its certificate may be left from an earlier installation. A Lease that was renewed since the start is not.
 async fn check_heartbeat(server: &str, node: &str, data_dir: &Path, started: Timestamp) -> Result<()> {
     let client = join::agent::node_client(server, data_dir)?;
-    let get = async |path: String| -> Result<Value> {
-        let request = http::Request::get(path).body(Vec::new())?;
-        Ok(serde_json::from_str(&timeout(REQUEST_TIMEOUT, client.request_text(request)).await??)?)
-    };
-    get(api_client::path::object("v1", None, "nodes", node)?).await?;
+    get_json(&client, api_client::path::object("v1", None, "nodes", node)?).await?;
 
-    let lease =
-        get(api_client::path::object("coordination.k8s.io/v1", Some("kube-node-lease"), "leases", node)?)
-            .await?;
+    let path = api_client::path::object("coordination.k8s.io/v1", Some("kube-node-lease"), "leases", node)?;
+    let lease = get_json(&client, path).await?;
     let renewed: Timestamp = lease["spec"]["renewTime"].str_or_empty().parse()?;
     ensure!(renewed >= started, "it has not renewed its Lease");
     Ok(())
+}
+
+async fn get_json(client: &kube::Client, path: String) -> Result<Value> {
+    let request = http::Request::get(path).body(Vec::new())?;
+    let text = timeout(REQUEST_TIMEOUT, client.request_text(request)).await??;
+    Ok(serde_json::from_str(&text)?)
 }
 
 /// Sends no credentials and believes only that something responds, so the server need not be verified.

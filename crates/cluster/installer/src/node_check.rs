@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use host::process::{Command, LinuxRunner, Runner};
 use self_test::report::Report;
 use tokio::time::Instant;
@@ -42,10 +42,7 @@ pub async fn report(data_dir: &Path, program: &Path, arguments: &[String]) -> Re
     let checked = LinuxRunner.output(&Command::new(program).args(["check-config"]).args(arguments)).await?;
     if !checked.success() {
         print!("{}", String::from_utf8_lossy(&checked.stdout));
+        bail!("this machine fails `skiff check-config`; Skiff stays installed and keeps trying");
     }
-    ensure!(
-        checked.success(),
-        "this machine fails `skiff check-config`; Skiff stays installed and keeps trying"
-    );
     Ok(())
 }

@@ -40,7 +40,7 @@ async fn feed_watchdog() {
 
     let mut tasks = JoinSet::new();
     loop {
-        // By way of a task, so that it takes both the main thread and a worker.
+        // Sending from a task proves that both the main thread and a worker are responsive.
         tasks.spawn_boxed(async { send("WATCHDOG=1") });
         tasks.join_next().await;
         tokio::time::sleep(Duration::from_micros(microseconds) / 4).await;

@@ -10,7 +10,7 @@ use offload::PathExt;
 
 use crate::processes::{is_runtime_process, shares_namespace};
 
-/// Upstream's default for the kubelet, below the -997 of critical and Guaranteed pods.
+/// Upstream's `KubeletOOMScoreAdj`, below the -997 of critical and Guaranteed pods.
 pub(crate) const SCORE: i32 = -999;
 
 /// Lowers the score of this process, unless it was started with one, and of the daemons that an earlier version left running.
@@ -55,9 +55,9 @@ fn read_score(file: &str) -> io::Result<i32> {
 fn is_own_daemon(process: &Identity, data_dir: &Path) -> bool {
     // Any user and any container can choose its arguments. In /proc, root also owns the files of a process that may not be
     // dumped, but not its directory.
-    let is_roots =
+    let runs_as_root =
         offload::fs::metadata(format!("/proc/{}", process.pid)).is_ok_and(|found| found.uid() == 0);
-    if !is_roots || !shares_namespace(process, "mnt") {
+    if !runs_as_root || !shares_namespace(process, "mnt") {
         return false;
     }
 

@@ -25,22 +25,30 @@ pub fn is_skiff(process: &Identity, data_dir: &Path, role: &str) -> bool {
     if own_role.is_some_and(|own| own == role) && holds_role_lock(process, data_dir, role) {
         return true;
     }
+
     let [program, command, rest @ ..] = arguments.as_slice() else { return false };
     if Path::new(program).file_name().is_none_or(|name| name != "skiff") {
         return false;
     }
-    let process_dir = data_dir_of(rest)
-        .or_else(|| configured_data_dir(process, command, rest))
-        .unwrap_or_else(|| DATA_DIR.into());
+
     // The container runtime is stopped after its pods, and has no --data-dir to be recognized by.
     let in_role = if role.is_empty() {
         !matches!(command.as_str(), "uninstall" | "stop" | "runtime")
     } else {
         command == role
     };
-    let process_dir = Path::new(&format!("/proc/{}/cwd", process.pid)).join(process_dir);
-    let resolved = process_dir.real_path().ok().zip(data_dir.real_path().ok());
-    in_role && (process_dir == data_dir || resolved.is_some_and(|(process_dir, ours)| process_dir == ours))
+    if !in_role {
+        return false;
+    }
+
+    let configured = data_dir_of(rest)
+        .or_else(|| configured_data_dir(process, command, rest))
+        .unwrap_or_else(|| DATA_DIR.into());
+    let process_dir = Path::new(&format!("/proc/{}/cwd", process.pid)).join(configured);
+    match (process_dir.real_path(), data_dir.real_path()) {
+        (Ok(theirs), Ok(ours)) => theirs == ours,
+        _ => process_dir == data_dir,
+    }
 }
 
 /// Whether the process has locked the role's directory, or has the lock that a server passes to its agent at the start.
@@ -49,14 +57,19 @@ fn holds_role_lock(process: &Identity, data_dir: &Path, role: &str) -> bool {
     let locks = [file_id(&directory), file_id(&directory.join("agent.lock"))];
     let proc_dir = PathBuf::from(format!("/proc/{}", process.pid));
     // What cannot be read belongs to a process that has exited, or to another user.
-    let mut descriptors = offload::fs::read_dir(proc_dir.join("fdinfo")).into_iter().flatten().flatten();
-    descriptors.any(|descriptor| {
+    let Ok(descriptors) = offload::fs::read_dir(proc_dir.join("fdinfo")) else { return false };
+
+    for descriptor in descriptors.flatten() {
         let is_locked =
             offload::fs::read_to_string(descriptor.path()).is_ok_and(|info| info.contains("\nlock:"));
-        is_locked
-            && file_id(&proc_dir.join("fd").join(descriptor.file_name()))
-                .is_some_and(|id| locks.contains(&Some(id)))
-    })
+        if is_locked
+            && let Some(file) = file_id(&proc_dir.join("fd").join(descriptor.file_name()))
+            && locks.contains(&Some(file))
+        {
+            return true;
+        }
+    }
+    false
 }
 
 /// Whether it is a container's monitor, or containerd, a shim or runc of this data directory.
@@ -72,6 +85,7 @@ pub(crate) fn is_runtime_process(process: &Identity, data_dir: &Path) -> bool {
             || path == layout.config_file()
             || path.starts_with(layout.directory.join("state"))
     };
+
     let is_runtime =
         program_name(process).is_some_and(|name| name.starts_with("containerd") || name == "runc");
     is_runtime && process.arguments().iter().map(Path::new).any(is_own)
@@ -95,16 +109,28 @@ pub(crate) fn shares_namespace(process: &Identity, kind: &str) -> bool {
         == file_id(&Path::new("/proc/self/ns").join(kind))
 }
 
-fn file_id(path: &Path) -> Option<(u64, u64)> {
-    path.stat().ok().map(|file| (file.dev(), file.ino()))
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FileId {
+    device: u64,
+    inode: u64,
+}
+
+fn file_id(path: &Path) -> Option<FileId> {
+    let file = path.stat().ok()?;
+    Some(FileId { device: file.dev(), inode: file.ino() })
 }
 
 /// The data directory that a server or agent has from its environment or its configuration file.
 fn configured_data_dir(process: &Identity, command: &str, arguments: &[String]) -> Option<PathBuf> {
-    let origin = Origin::of_process(process.pid).ok().filter(|_| ["server", "agent"].contains(&command))?;
+    if !["server", "agent"].contains(&command) {
+        return None;
+    }
+
+    let origin = Origin::of_process(process.pid).ok()?;
     if let Some(directory) = origin.variable("SKIFF_DATA_DIR") {
         return Some(directory.into());
     }
+
     let file = path_flag_value(arguments, &["--config", "-c"])
         .or_else(|| origin.variable(config_file::VARIABLE).map(Into::into));
     let file = file.map(|file| origin.directory.join(file));
@@ -120,15 +146,18 @@ pub(crate) fn data_dir_of(arguments: &[String]) -> Option<PathBuf> {
 }
 
 fn path_flag_value(arguments: &[String], flags: &[&str]) -> Option<PathBuf> {
-    let separate =
-        arguments.windows(2).find(|pair| flags.contains(&pair[0].as_str())).map(|pair| pair[1].as_str());
-    let joined = || {
-        let after = |argument: &'_ String| {
-            flags.iter().find_map(|flag| argument.strip_prefix(*flag)?.strip_prefix('=').map(str::to_owned))
-        };
-        arguments.iter().find_map(after)
-    };
-    separate.map(str::to_owned).or_else(joined).map(PathBuf::from)
+    if let Some(pair) = arguments.windows(2).find(|pair| flags.contains(&pair[0].as_str())) {
+        return Some(PathBuf::from(&pair[1]));
+    }
+
+    for argument in arguments {
+        if let Some((flag, value)) = argument.split_once('=')
+            && flags.contains(&flag)
+        {
+            return Some(value.into());
+        }
+    }
+    None
 }
 
 /// Stops the agent that has `lock` as its standard input, unless it was started with this fingerprint. Its containers keep
@@ -136,11 +165,7 @@ fn path_flag_value(arguments: &[String], flags: &[&str]) -> Option<PathBuf> {
 pub async fn stop_outdated_agent(lock: &Path, fingerprint: &str) -> Result<()> {
     let Some(lock) = file_id(lock) else { return Ok(()) };
     terminate_all(|process| {
-        let is_current =
-            |origin: Origin| origin.variable(supervised::VARIABLE).is_some_and(|found| found == fingerprint);
-        let is_outdated = process.arguments().get(1).is_some_and(|command| command == "agent")
-            && file_id(Path::new(&format!("/proc/{}/fd/0", process.pid))) == Some(lock)
-            && !Origin::of_process(process.pid).is_ok_and(is_current);
+        let is_outdated = is_agent_with_lock(process, lock) && !has_fingerprint(process, fingerprint);
         if is_outdated {
             tracing::info!(
                 pid = process.pid,
@@ -152,6 +177,16 @@ pub async fn stop_outdated_agent(lock: &Path, fingerprint: &str) -> Result<()> {
     .await
 }
 
+fn is_agent_with_lock(process: &Identity, lock: FileId) -> bool {
+    process.arguments().get(1).is_some_and(|command| command == "agent")
+        && file_id(Path::new(&format!("/proc/{}/fd/0", process.pid))) == Some(lock)
+}
+
+fn has_fingerprint(process: &Identity, fingerprint: &str) -> bool {
+    let Ok(origin) = Origin::of_process(process.pid) else { return false };
+    origin.variable(supervised::VARIABLE).is_some_and(|found| found == fingerprint)
+}
+
 /// Sends SIGTERM to the matching processes, and SIGKILL to those that outlast the timeout.
 pub async fn terminate_all(matches: impl Fn(&Identity) -> bool) -> Result<()> {
     let own_pid = i32::try_from(std::process::id()).unwrap_or(0);
@@ -160,9 +195,11 @@ pub async fn terminate_all(matches: impl Fn(&Identity) -> bool) -> Result<()> {
         .into_iter()
         .filter(|process| process.pid != own_pid && matches(process))
         .collect();
+
     for process in &found {
         process.terminate().with_context(|| format!("cannot terminate process {}", process.pid))?;
     }
+
     for process in &found {
         if tokio::time::timeout(TERMINATION_TIMEOUT, process.exited()).await.is_err() {
             process.kill().with_context(|| format!("cannot kill process {}", process.pid))?;

@@ -20,8 +20,13 @@ pub fn token_file(role: &str) -> &'static str {
 /// Stores the token, which came from `command` or the environment, and returns the command that reads it from its file.
 pub fn move_token(root: &Path, role: &str, command: &[String], token: &str) -> Result<Vec<String>> {
     write_token(root, role, token)?;
+
     let words: Vec<&str> = command.iter().map(String::as_str).collect();
-    let range = find_token(&words).map_or(words.len()..words.len(), |(range, _)| range);
+    let range = match find_token(&words) {
+        Some((range, _)) => range,
+        None => words.len()..words.len(),
+    };
+
     let mut command = command.to_vec();
     command.splice(range, ["--token-file".to_owned(), format!("/{}", token_file(role))]);
     Ok(command)
@@ -60,9 +65,9 @@ fn find_token<'a>(words: &[&'a str]) -> Option<(std::ops::Range<usize>, &'a str)
 
 fn write_token(root: &Path, role: &str, token: &str) -> Result<()> {
     let path = root.join(token_file(role));
-    let written = offload::fs::create_dir_all(path.parent().unwrap_or(root))
-        .and_then(|()| host::files::write_atomic(&path, format!("{}\n", token.trim()).as_bytes(), 0o600));
-    written.with_context(|| format!("cannot write {}", path.display()))
+    let failed = || format!("cannot write {}", path.display());
+    offload::fs::create_dir_all(path.parent().unwrap_or(root)).with_context(failed)?;
+    host::files::write_atomic(&path, format!("{}\n", token.trim()).as_bytes(), 0o600).with_context(failed)
 }
 
 /// Moves the token out of a unit that an older version wrote. That version understands the result, so a rollback works.
@@ -72,13 +77,14 @@ pub async fn migrate_unit(root: &Path) -> Result<()> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
     };
-    // `skiff install` quotes every word. A line in another form is the administrator's own.
-    let line = unit.lines().find_map(|line| line.strip_prefix("ExecStart=\""));
-    let Some((line, _)) = line.and_then(|line| line.rsplit_once('"')) else { return Ok(()) };
+
+    let Some(line) = quoted_command_line(&unit) else { return Ok(()) };
     let words: Vec<&str> = line.split("\" \"").collect();
-    let Some((_, token)) = find_token(&words).filter(|(_, token)| !token.contains(['$', '%', '"'])) else {
+    let Some((_, token)) = find_token(&words) else { return Ok(()) };
+    if token.contains(['$', '%', '"']) {
         return Ok(());
-    };
+    }
+
     let command: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
     let command = move_token(root, "agent", &command, &token.replace("\\n", ""))?;
     host::files::write_atomic(&path, unit.replace(line, &command.join("\" \"")).as_bytes(), 0o644)
@@ -87,10 +93,19 @@ pub async fn migrate_unit(root: &Path) -> Result<()> {
         "moved the join token from {} to /{TOKEN_FILE}; local users could read it, so consider `skiff token delete`",
         path.display()
     );
+
     if root == Path::new("/") && is_systemd_running() {
         systemctl(&["daemon-reload"]).await?;
     }
     Ok(())
+}
+
+/// The unit's `ExecStart` between its first and last quotes. `skiff install` quotes every word, so a line in another form is
+/// the administrator's own.
+fn quoted_command_line(unit: &str) -> Option<&str> {
+    let rest = unit.lines().find_map(|line| line.strip_prefix("ExecStart=\""))?;
+    let (line, _) = rest.rsplit_once('"')?;
+    Some(line)
 }
 
 /// Migrates the unit if this is the installed binary, which an older `skiff upgrade` or the administrator may have replaced.

@@ -54,9 +54,14 @@ pub fn unit_name(role: &str) -> String {
     format!("skiff-{role}.service")
 }
 
+/// The path of a unit on this machine.
+pub(crate) fn installed_path(name: &str) -> PathBuf {
+    Path::new("/").join(UNIT_DIRECTORY).join(name)
+}
+
 /// Whether this machine has the unit of `role`.
 pub fn has_unit(role: &str) -> bool {
-    Path::new("/").join(UNIT_DIRECTORY).join(unit_name(role)).is_present()
+    installed_path(&unit_name(role)).is_present()
 }
 
 /// Whether this process was started by the path that `skiff install` writes into a unit.
@@ -72,7 +77,7 @@ pub fn is_packaged(binary: &Path) -> bool {
 
 /// Whether the unit of `role` runs the package's binary.
 pub fn runs_packaged_binary(role: &str) -> Result<bool> {
-    let path = Path::new("/").join(UNIT_DIRECTORY).join(unit_name(role));
+    let path = installed_path(&unit_name(role));
     let unit =
         offload::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
     Ok(unit.lines().any(|line| line.starts_with(&format!("ExecStart=\"{PACKAGED_BINARY}\""))))
@@ -83,6 +88,7 @@ pub fn install_binary(from: &Path, to: &Path) -> Result<()> {
     let directory = to.parent().context("the binary's path has no parent directory")?;
     offload::fs::create_dir_all(directory)
         .with_context(|| format!("cannot create {}", directory.display()))?;
+
     let bytes = offload::fs::read(from).with_context(|| format!("cannot read {}", from.display()))?;
     host::files::write_atomic(to, &bytes, 0o755).with_context(|| format!("cannot write {}", to.display()))
 }

@@ -66,6 +66,7 @@ async fn is_shutting_down() -> Result<bool> {
     if crate::openrc::is_running() {
         return Ok(std::env::var_os("RC_GOINGDOWN").is_some_and(|value| value == "YES"));
     }
+
     let state = LinuxRunner.output(&Command::new("systemctl").args(["is-system-running"])).await?;
     Ok(state.stdout.trim_ascii() == b"stopping")
 }
@@ -87,6 +88,7 @@ async fn stop_node(data_dir: &Path) -> Result<()> {
     if let Some(socket) = RuntimeChoice::read(data_dir)?.endpoint {
         return stop_pods(data_dir, &socket).await;
     }
+
     let Some(runtime) = ManagedRuntime::as_last_started(data_dir)? else { return Ok(()) };
     let daemon = runtime.daemon();
     let running = runtime.ensure_running().await?;
@@ -109,6 +111,7 @@ async fn stop_pods(data_dir: &Path, socket: &Path) -> Result<()> {
         tracing::warn!(%error, "failed to keep the kubelet from restarting containers; stopping it first");
         stop_server_and_agent(data_dir).await?;
     }
+
     let client = cri::Client::new(socket);
     let count = stop_containers(&client, data_dir, GRACE_LIMITS).await?;
     println!("stopped {count} pods");

@@ -5,13 +5,14 @@
 
 use std::ffi::OsStr;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use offload::PathExt;
 
 use crate::processes::{DATA_DIR, data_dir_of};
-use crate::service::{ROLES, UNIT_DIRECTORY, is_systemd_running, systemctl, unit_name};
+use crate::service::{ROLES, UNIT_DIRECTORY, installed_path, is_systemd_running, systemctl, unit_name};
 use crate::{environment, oom};
 
 const BLOCK_START: &str = "# Skiff rewrites this block. Override it with `systemctl edit`.";
@@ -21,7 +22,15 @@ const OLDER_TYPE: &str = "Type=exec";
 
 /// The service and its two companions.
 pub(crate) fn all_names(role: &str) -> [String; 3] {
-    [unit_name(role), format!("skiff-{role}-shutdown.service"), format!("skiff-{role}-retry.service")]
+    [unit_name(role), shutdown_unit_name(role), retry_unit_name(role)]
+}
+
+fn shutdown_unit_name(role: &str) -> String {
+    format!("skiff-{role}-shutdown.service")
+}
+
+fn retry_unit_name(role: &str) -> String {
+    format!("skiff-{role}-retry.service")
 }
 
 /// The service without its blocks. `KillMode=process` lets containers outlive Skiff, and `Delegate=yes` lets it manage their cgroups.
@@ -31,6 +40,7 @@ pub(crate) fn render(role: &str, binary: &Path, command: &[String]) -> String {
     let arguments = command.iter().map(quote_argument).collect::<Vec<_>>().join(" ");
     let variables = environment::file(role);
     let variables = variables.display();
+
     format!(
         "[Unit]\n\
          Description=Skiff: {what}\n\
@@ -76,15 +86,15 @@ impl Units<'_> {
     /// Updates an installed service, which may be running.
     async fn refresh(&self, service: &str) -> Result<()> {
         if self.write(service)? && is_systemd_running() {
-            let [_, shutdown, _] = all_names(self.role);
             systemctl(&["daemon-reload"]).await?;
-            systemctl(&["start", "--no-block", &shutdown]).await?;
+            systemctl(&["start", "--no-block", &shutdown_unit_name(self.role)]).await?;
         }
         Ok(())
     }
 
     fn with_blocks(&self, service: &str) -> String {
-        let [name, shutdown, _] = all_names(self.role);
+        let name = unit_name(self.role);
+        let shutdown = shutdown_unit_name(self.role);
         let mounts = self.render_mounts();
         let unit_section = format!(
             "[Unit]\n{BLOCK_START}\n\
@@ -94,8 +104,8 @@ impl Units<'_> {
              {mounts}{BLOCK_END}\n"
         );
 
-        // Going back may mean no more than replacing the binary, so the unit itself has to notice it. A reload does not change
-        // the watchdog of a start that has begun, but a report does. SIGKILL leaves no core file, which would hold Secrets.
+        // A downgrade may only replace the binary, so the unit itself has to detect it. `daemon-reload` does not change the
+        // watchdog of a start that has begun, but `systemd-notify` does. SIGKILL leaves no core file, which would hold Secrets.
         let binary = quote_argument(self.binary);
         let score = oom::SCORE;
         let service_section = format!(
@@ -114,19 +124,19 @@ impl Units<'_> {
              {binary} /{UNIT_DIRECTORY}/{name}\n\
              {BLOCK_END}\n"
         );
-        without_blocks(service).replacen("[Unit]\n", &unit_section, 1).replacen(
-            "[Service]\n",
-            &service_section,
-            1,
-        )
+
+        let text = without_blocks(service).replacen("[Unit]\n", &unit_section, 1);
+        text.replacen("[Service]\n", &service_section, 1)
     }
 
     /// A unit of its own, because pods also run while the service is stopped. Units stop in the reverse order of `After`.
     fn render_shutdown(&self) -> String {
-        let [name, _, retry] = all_names(self.role);
+        let name = unit_name(self.role);
+        let retry = retry_unit_name(self.role);
         let mounts = self.render_mounts();
         let binary = quote_argument(self.binary);
         let data_dir = quote_argument(self.data_dir);
+
         format!(
             "# Skiff rewrites this file. Override it with `systemctl edit`.\n\
              [Unit]\n\
@@ -169,8 +179,8 @@ impl Units<'_> {
         for path in paths {
             let quoted = quote_argument(&path).replace("$$", "$");
             let is_plain = !quoted.contains(|letter: char| letter.is_whitespace() || "\\'".contains(letter));
-            lines +=
-                &format!("RequiresMountsFor={}\n", if is_plain { quoted.trim_matches('"') } else { &quoted });
+            let value = if is_plain { quoted.trim_matches('"') } else { &quoted };
+            lines += &format!("RequiresMountsFor={value}\n");
         }
         lines
     }
@@ -206,15 +216,13 @@ fn write_if_changed(path: &Path, text: &str) -> Result<bool> {
     }
 
     // An administrator who has added a secret may have made the file private.
-    let existing = path.stat().ok().filter(|found| found.is_file());
-    let mode = existing.map_or(0o644, |found| std::os::unix::fs::MetadataExt::mode(&found) & 0o777);
+    let mode = match path.stat() {
+        Ok(existing) if existing.is_file() => existing.mode() & 0o777,
+        _ => 0o644,
+    };
     host::files::write_atomic(path, text.as_bytes(), mode)
         .with_context(|| format!("cannot write {}", path.display()))?;
     Ok(true)
-}
-
-fn installed_path(name: &str) -> PathBuf {
-    Path::new("/").join(UNIT_DIRECTORY).join(name)
 }
 
 /// The service's text, if `skiff install` wrote it, which quotes the program. Any other unit is the administrator's own.
@@ -224,7 +232,11 @@ fn read_installed(role: &str) -> Result<Option<String>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
     };
-    Ok((text.contains("\nExecStart=\"") && !path.is_link()).then_some(text))
+
+    if !text.contains("\nExecStart=\"") || path.is_link() {
+        return Ok(None);
+    }
+    Ok(Some(text))
 }
 
 /// Updates the units that run this binary, before they are restarted.

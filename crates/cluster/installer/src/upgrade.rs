@@ -64,6 +64,7 @@ impl UpgradeFlags {
             Some(file) => file.real_path().with_context(|| format!("--binary {}", file.display()))?,
             None => std::env::current_exe().context("cannot find the running executable")?,
         };
+
         ensure!(path.is_regular_file(), "{} is not a file", path.display());
         if let Some(digest) = &self.sha256 {
             check_digest(&path, digest).await?;
@@ -78,6 +79,7 @@ async fn check_container_runtime(binary: &Path, data_dir: &Path) -> Result<()> {
     if choice.runtime != Some(RuntimeKind::Builtin) || choice.endpoint.is_some() {
         return Ok(());
     }
+
     // A binary that fails in any other way is rolled back when it does not become ready.
     let help = host::process::run(&binary.to_string_lossy(), &["runtime", "--help"]).await;
     if matches!(help, Err(ProcessError::Failed { status: UNKNOWN_COMMAND, .. })) {
@@ -103,12 +105,10 @@ pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
         .context("Skiff is not installed; run `skiff install`")?;
     if flags.snapshot_only {
         let service = InstalledService::find(role, parse, Duration::from_secs(flags.timeout))?;
-        return service
-            .installation
-            .context("an agent has no store to take a snapshot of")?
-            .save_before_upgrade()
-            .await;
+        let installation = service.installation.context("an agent has no store to take a snapshot of")?;
+        return installation.save_before_upgrade().await;
     }
+
     if runs_packaged_binary(role)? {
         bail!(
             "{} runs a package; upgrade it with `apt-get install ./skiff_VERSION.deb` or `dnf install ./skiff-VERSION.rpm`",
@@ -155,7 +155,9 @@ async fn upgrade_and_clean_up(
     trial.roll_back()?;
     let outcome = Box::pin(upgrade_service(flags, role, trial, parse)).await;
 
-    if let Err(error) = remove_if_exists(&trial.staged).and(trial.finish().await) {
+    let removed = remove_if_exists(&trial.staged);
+    let finished = trial.finish().await;
+    if let Err(error) = removed.and(finished) {
         tracing::warn!(
             error = format!("{error:#}"),
             "failed to clean up; the service does so at its next start"
@@ -175,6 +177,7 @@ async fn upgrade_service(
     if installed.real_path().is_ok_and(|installed| installed == new) {
         bail!("{} is the installed binary; pass the new one with --binary", new.display());
     }
+
     let from = version_of(installed).await?;
     let to = version_of(&new).await?;
     skew::check_upgrade(&from, &to)?;
@@ -183,10 +186,14 @@ async fn upgrade_service(
         Build { version: &from, id: &host::build_id::of(installed)? },
         Build { version: &to, id: &host::build_id::of(&new)? },
     );
+
     let service = InstalledService::find(role, parse, Duration::from_secs(flags.timeout))?;
     service.check_version_skew(&to).await?;
     check_container_runtime(&new, &service.data_dir).await?;
-    if let Some(installation) = service.installation.clone().filter(|_| !flags.no_snapshot) {
+
+    if !flags.no_snapshot
+        && let Some(installation) = service.installation.clone()
+    {
         installation
             .save_before_upgrade()
             .await
@@ -232,6 +239,7 @@ pub(crate) async fn version_of(program: &Path) -> Result<String> {
         }
         other => anyhow::Error::new(other).context(format!("{name} cannot be run on this machine")),
     })?;
+
     let printed = String::from_utf8_lossy(&output.stdout);
     match printed.trim().strip_prefix("skiff ") {
         Some(version) if version.starts_with('v') => Ok(version.to_owned()),
@@ -244,7 +252,7 @@ trait Restart {
     /// Restarts everything from the file that is installed now, and waits until it is ready in this version.
     async fn restart(&self, version: &str) -> Result<()>;
 
-    /// The same for the binary that has run before.
+    /// Like [`Self::restart`], for the binary that ran before the upgrade.
     async fn restore(&self, version: &str) -> Result<()> {
         self.restart(version).await
     }
@@ -256,15 +264,29 @@ async fn replace_binary(service: &impl Restart, trial: &Trial, from: &str, to: &
         trial.begin()?;
         service.restart(to).await
     };
-    if let Err(error) = attempt.await {
-        trial.roll_back().with_context(|| format!("{error:#}"))?;
-        println!("rolling back: {}", api_machinery::terminal::escape(&format!("{error:#}")));
-        service.restore(from).await.with_context(|| {
-            format!("{error:#}; rolled back to {from}, which did not become ready either")
-        })?;
-        return Err(error.context(format!("upgrade to {to} failed; rolled back to {from}, which is ready")));
+    let Err(error) = attempt.await else { return trial.commit() };
+
+    trial.roll_back().with_context(|| format!("{error:#}"))?;
+    println!("rolling back: {}", api_machinery::terminal::escape(&format!("{error:#}")));
+    service
+        .restore(from)
+        .await
+        .with_context(|| format!("{error:#}; rolled back to {from}, which did not become ready either"))?;
+    Err(error.context(format!("upgrade to {to} failed; rolled back to {from}, which is ready")))
+}
+
+/// The PID and the command line of the process that runs `binary` in this role.
+fn find_process(binary: &Path, role: &str) -> Result<Option<(i32, Vec<String>)>> {
+    for process in host::process::all().context("cannot list processes")? {
+        let arguments = process.arguments();
+        if let [program, command, ..] = arguments.as_slice()
+            && Path::new(program) == binary
+            && command == role
+        {
+            return Ok(Some((process.pid, arguments)));
+        }
     }
-    trial.commit()
+    Ok(None)
 }
 
 /// The service that `skiff install` set up on this machine.
@@ -285,22 +307,18 @@ impl InstalledService {
     fn find(role: &'static str, parse: ParseService, ready_timeout: Duration) -> Result<InstalledService> {
         let binary =
             if runs_packaged_binary(role)? { PACKAGED_BINARY.into() } else { Path::new("/").join(BINARY) };
-        let running =
-            host::process::all().context("cannot list processes")?.into_iter().find_map(|process| {
-                let arguments = process.arguments();
-                let ours = arguments.first().is_some_and(|program| Path::new(program) == binary)
-                    && arguments.get(1).is_some_and(|word| word == role);
-                ours.then_some((process.pid, arguments))
-            });
         let unit = unit_name(role);
-        let (pid, running) = running.with_context(|| format!("{unit} is not running; start it first"))?;
+        let (pid, arguments) =
+            find_process(&binary, role)?.with_context(|| format!("{unit} is not running; start it first"))?;
+
         let origin =
             Origin::of_process(pid).with_context(|| format!("cannot read the environment of {unit}"))?;
-        let Service { node, data_dir, server, installation, .. } = parse(&running[1..], &origin)
+        let Service { node, data_dir, server, installation, .. } = parse(&arguments[1..], &origin)
             .with_context(|| format!("cannot parse the command line of {unit}"))?;
         if role == "agent" && server.is_none() {
             bail!("the agent was started without --server; upgrade the server that runs it");
         }
+
         Ok(InstalledService { role, node, data_dir, server_url: server, installation, ready_timeout })
     }
 
@@ -308,9 +326,9 @@ impl InstalledService {
         let failure = "cannot check the version skew with the API server";
         if self.role == "agent" {
             let server = self.get_json("/version").await.context(failure)?;
-            let server = server["gitVersion"].str_or_empty();
-            return skew::check_node_upgrade(new, server);
+            return skew::check_node_upgrade(new, server["gitVersion"].str_or_empty());
         }
+
         let nodes = self.get_json("/api/v1/nodes").await.context(failure)?;
         for node in nodes["items"].array_or_empty() {
             let version = node["status"]["nodeInfo"]["kubeletVersion"].str_or_empty();
@@ -331,6 +349,7 @@ impl InstalledService {
             Some(server) => join::agent::node_client(server, &self.data_dir)?,
             None => api_client::connect::from_kubeconfig(&self.data_dir.join(ADMIN_KUBECONFIG))?,
         };
+
         let request = http::Request::get(path).body(Vec::new()).context("invalid request")?;
         let response = tokio::time::timeout(REQUEST_TIMEOUT, client.request_text(request)).await;
         response
@@ -338,7 +357,7 @@ impl InstalledService {
             .context(path.to_owned())
     }
 
-    async fn server_ready(&self, version: &str) -> Result<()> {
+    async fn check_server_ready(&self, version: &str) -> Result<()> {
         let found = self.get_json("/version").await?;
         if found["gitVersion"] != version {
             bail!("the server has version {}", found["gitVersion"]);
@@ -353,14 +372,15 @@ impl InstalledService {
         Ok(self.get_json(&path).await?["spec"]["renewTime"].take())
     }
 
-    /// Whether the node is Ready at this version, and has renewed its Lease after `since`.
-    async fn node_ready(&self, node: &str, version: &str, since: &Value) -> Result<()> {
+    /// Fails unless the node is Ready at this version, and has renewed its Lease after `since`.
+    async fn check_node_ready(&self, node: &str, version: &str, since: &Value) -> Result<()> {
         let status =
             self.get_json(&api_client::path::object("v1", None, "nodes", node)?).await?["status"].take();
         let found = &status["nodeInfo"]["kubeletVersion"];
         if found != version {
             bail!("node {node} has version {found}");
         }
+
         let mut conditions = status["conditions"].array_or_empty().iter();
         if !conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True") {
             bail!("node {node} is not ready");
@@ -414,16 +434,17 @@ impl InstalledService {
 
         systemctl(&["restart", &unit_name(self.role)]).await?;
         if self.role == "server" {
-            self.poll_until(|| self.server_ready(version)).await?;
+            self.poll_until(|| self.check_server_ready(version)).await?;
             println!("the server is ready at version {version}");
         }
+
         let Some(node) = &self.node else { return Ok(()) };
         if self.role == "server" {
             // The server restarts the agent from the new binary.
             terminate_all(|process| is_skiff(process, &self.data_dir, "agent")).await?;
         }
         let since = self.poll_until(|| self.lease_renew_time(node)).await?;
-        self.poll_until(|| self.node_ready(node, version, &since)).await?;
+        self.poll_until(|| self.check_node_ready(node, version, &since)).await?;
         println!("node {node} is ready at version {version}");
         Ok(())
     }

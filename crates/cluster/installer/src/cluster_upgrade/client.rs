@@ -40,6 +40,7 @@ impl From<kube::Error> for CallError {
         let kube::Error::Api(status) = error else {
             return CallError::Unavailable(escape(&join::format_error_chain(&error)));
         };
+
         let message = escape(&status.message);
         match status.code {
             401 | 403 => CallError::Forbidden(message),
@@ -57,7 +58,10 @@ pub struct Client(pub kube::Client);
 impl Client {
     pub fn send(&self, request: Builder, body: &[u8]) -> Response<'_> {
         let request = request.body(body.to_vec());
-        Box::pin(async move { Ok(serde_json::from_str(&self.0.request_text(request?).await?)?) })
+        Box::pin(async move {
+            let text = self.0.request_text(request?).await?;
+            Ok(serde_json::from_str(&text)?)
+        })
     }
 
     pub fn get(&self, path: &str) -> Response<'_> {
@@ -82,7 +86,8 @@ impl Client {
 
     /// Reads a machine's status, without retries.
     pub async fn read_status(&self, machine: &Machine) -> Result<Status, CallError> {
-        Ok(serde_json::from_value(self.call(&machine.path(&Operation::Status), &[]).await?)?)
+        let response = self.call(&machine.path(&Operation::Status), &[]).await?;
+        Ok(serde_json::from_value(response)?)
     }
 }
 

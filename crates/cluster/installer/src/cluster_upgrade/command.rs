@@ -56,6 +56,7 @@ pub async fn run(flags: UpgradeFlags, cluster: ClusterUpgradeFlags, context: Con
         ClusterLock::acquire(context).await
     });
     let lock = shutdown.run_until_cancelled(locking).await.context("interrupted")??;
+
     let outcome = tokio::select! {
         outcome = Box::pin(upgrade.run(&lock)) => outcome,
         error = lock.renew_until_lost() => return Err(error),
@@ -78,6 +79,7 @@ struct Upgrade {
 impl Upgrade {
     async fn prepare(flags: UpgradeFlags, skipped: Vec<String>, client: Client) -> Result<Upgrade> {
         ensure!((1..=MAX_TIMEOUT).contains(&flags.timeout), "--timeout must be between 1 and {MAX_TIMEOUT}");
+
         let path = flags.find_binary().await?;
         let name = path.display();
         let size = path.stat().with_context(|| format!("cannot read {name}"))?.len();
@@ -140,18 +142,19 @@ impl Upgrade {
     async fn wait_for_earlier_command(&self, lock: &ClusterLock) -> Result<()> {
         let current = lock.read_current_machine().await?;
         let machines = self.list_machines().await?;
-        if let Some(machine) =
-            machines.iter().find(|machine| machine.is_pending() && machine.to_string() == current)
-        {
+        let restarting =
+            machines.iter().find(|machine| machine.is_pending() && machine.to_string() == current);
+        if let Some(machine) = restarting {
             println!("resuming: waiting for {machine}");
             if let Some(failure) = self.wait_for_outcome(machine).await?.failure {
                 println!("the last upgrade of {machine} failed: {}", escape(&failure));
             }
         }
+
         lock.set_current_machine(None).await
     }
 
-    /// `staged` is kept at the index of the machine that may have a copy of the binary which nothing uses.
+    /// `staged` tracks the index of the machine that may have an unused copy of the binary, for the caller to discard.
     async fn upgrade_machines(
         &self,
         machines: &mut [Machine],
@@ -181,7 +184,8 @@ impl Upgrade {
             let machine = &machines[index];
             let label = format!("[{}/{}] {machine}", position + 1, pending.len());
             println!("{label}: upgrading from {}", machine.version);
-            if staged.replace(index).is_none() {
+            if staged.is_none() {
+                *staged = Some(index);
                 self.send_binary(machine).await?;
             }
 
@@ -206,6 +210,7 @@ impl Upgrade {
                 .await
                 .with_context(failed)?;
             offset += piece.len() as u64;
+
             if reported.elapsed() >= PROGRESS_INTERVAL {
                 eprintln!("sent {}% of the binary to {machine}", offset * 100 / size);
                 reported = Instant::now();
@@ -225,8 +230,7 @@ impl Upgrade {
 
     async fn save_snapshot(&self, machines: &[Machine]) -> Result<()> {
         // Retention is by name, so resuming never removes the last snapshot of the old version.
-        let has_begun =
-            machines.iter().any(|machine| machine.is_server && machine.decision == Decision::UpToDate);
+        let has_begun = machines.iter().any(Machine::is_upgraded_server);
         let name = if has_begun { "mid-upgrade" } else { "pre-upgrade" };
 
         let request = http::Request::post(format!("{UPGRADE_PATH}snapshot/{name}")).extension(Streaming);
@@ -239,11 +243,9 @@ impl Upgrade {
         Ok(())
     }
 
-    /// A binary that fails some time after its start must not take one server after the other.
+    /// A binary that fails some time after its start must not bring down one server after the other.
     async fn check_upgraded_servers(&self, machines: &[Machine]) -> Result<()> {
-        for server in
-            machines.iter().filter(|machine| machine.is_server && machine.decision == Decision::UpToDate)
-        {
+        for server in machines.iter().filter(|machine| machine.is_upgraded_server()) {
             let response = self.client.perform(server, Operation::Status, &[]).await;
             response.with_context(|| format!("stopped because {server} no longer responds"))?;
         }
@@ -283,6 +285,7 @@ impl Upgrade {
                 Ok(_) => "it is checking its health".to_owned(),
                 Err(error) => error.to_string(),
             };
+
             ensure!(
                 started.elapsed() < limit,
                 "{machine} has not returned within {limit:?}: {reason}; --skip {} goes on without it",
@@ -298,7 +301,9 @@ impl Upgrade {
 }
 
 fn print_summary(machines: &[Machine]) {
-    let (mut up_to_date, mut skipped, mut remaining) = (0, 0, 0);
+    let mut up_to_date = 0;
+    let mut skipped = 0;
+    let mut remaining = 0;
     for machine in machines {
         match &machine.decision {
             Decision::UpToDate => up_to_date += 1,
@@ -309,5 +314,6 @@ fn print_summary(machines: &[Machine]) {
             }
         }
     }
+
     println!("{up_to_date} up to date, {skipped} skipped, {remaining} remaining");
 }

@@ -51,9 +51,7 @@ impl LocalMachine {
 
     pub(super) async fn handle(&self, path: &str, body: Bytes) -> Result<Value, ApiError> {
         let operation = Operation::parse(path).ok_or_else(|| ApiError::bad_request("invalid operation"))?;
-        self.perform(operation, body).await.map_err(|error| {
-            error.downcast().unwrap_or_else(|error| ApiError::bad_request(shorten(&format!("{error:#}"))))
-        })
+        self.perform(operation, body).await.map_err(into_api_error)
     }
 
     async fn perform(&self, operation: Operation, body: Bytes) -> Result<Value> {
@@ -100,9 +98,11 @@ impl LocalMachine {
         if let Some(obstacle) = self.find_obstacle()? {
             return Err(ApiError::bad_request(obstacle).into());
         }
-        Ok(trial
-            .try_lock()?
-            .ok_or_else(|| ApiError::service_unavailable("another upgrade is running on it"))?)
+
+        match trial.try_lock()? {
+            Some(lock) => Ok(lock),
+            None => Err(ApiError::service_unavailable("another upgrade is running on it").into()),
+        }
     }
 
     async fn read_status(&self, trial: &Trial) -> Result<Status> {
@@ -126,7 +126,7 @@ impl LocalMachine {
         }
         status.failure = match offload::fs::read_to_string(&trial.failure) {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
-            read => Some(shorten(&read.context("cannot read the outcome of the last upgrade")?)),
+            read => Some(truncate_message(&read.context("cannot read the outcome of the last upgrade")?)),
         };
         Ok(status)
     }
@@ -137,6 +137,7 @@ impl LocalMachine {
         if !trial.staged.is_present() {
             return Ok(());
         }
+
         trial.roll_back()?;
         remove_if_exists(&trial.log)?;
 
@@ -147,7 +148,14 @@ impl LocalMachine {
     }
 }
 
-fn shorten(message: &str) -> String {
+fn into_api_error(error: anyhow::Error) -> ApiError {
+    match error.downcast() {
+        Ok(api_error) => api_error,
+        Err(other) => ApiError::bad_request(truncate_message(&format!("{other:#}"))),
+    }
+}
+
+fn truncate_message(message: &str) -> String {
     message.chars().take(MAX_MESSAGE_CHARS).collect()
 }
 

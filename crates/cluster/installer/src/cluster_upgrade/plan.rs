@@ -53,6 +53,10 @@ impl Machine {
     pub fn is_pending(&self) -> bool {
         self.decision == Decision::Upgrade
     }
+
+    pub fn is_upgraded_server(&self) -> bool {
+        self.is_server && self.decision == Decision::UpToDate
+    }
 }
 
 impl fmt::Display for Machine {
@@ -66,6 +70,7 @@ pub fn decide(status: &Status, node: NodeState, target: &Target) -> Decision {
     if status.digest.as_ref() == Some(&target.digest) {
         return Decision::UpToDate;
     }
+
     if let Some(obstacle) = &status.obstacle {
         return Decision::Skip(obstacle.clone());
     }
@@ -77,6 +82,7 @@ pub fn decide(status: &Status, node: NodeState, target: &Target) -> Decision {
             status.architecture
         ));
     }
+
     // The health check would blame the new binary.
     if matches!(node, NodeState::NotReady | NodeState::Deleted) {
         return Decision::Skip("its node is not Ready".to_owned());
@@ -88,18 +94,11 @@ pub fn decide(status: &Status, node: NodeState, target: &Target) -> Decision {
 pub fn apply_version_skew(machines: &mut [Machine], to: &str) -> Result<()> {
     if machines.iter().any(|machine| machine.is_server && machine.is_pending()) {
         for machine in machines.iter().filter(|machine| !machine.version.is_empty()) {
-            check_beside_new_server(machine, to).with_context(|| machine.to_string())?;
+            check_skew_with_new_server(machine, to).with_context(|| machine.to_string())?;
         }
     }
 
-    // An agent may fail over to any server.
-    let mut staying = machines
-        .iter()
-        .filter(|machine| machine.is_server && !machine.is_pending() && !machine.version.is_empty());
-    let server_limit = staying.find_map(|server| {
-        let error = skew::check_node_upgrade(to, &server.version).err()?;
-        Some(format!("{server} is not upgraded, and {error}"))
-    });
+    let server_limit = describe_limiting_server(machines, to);
     for agent in machines.iter_mut().filter(|machine| !machine.is_server && machine.is_pending()) {
         if let Err(error) = skew::check_upgrade(&agent.version, to) {
             agent.decision = Decision::Skip(error.to_string());
@@ -110,7 +109,20 @@ pub fn apply_version_skew(machines: &mut [Machine], to: &str) -> Result<()> {
     Ok(())
 }
 
-fn check_beside_new_server(machine: &Machine, to: &str) -> Result<()> {
+/// Why a server that keeps its version rules out agents of version `to`. An agent may fail over to any server.
+fn describe_limiting_server(machines: &[Machine], to: &str) -> Option<String> {
+    for server in machines.iter().filter(|machine| machine.is_server) {
+        if server.is_pending() || server.version.is_empty() {
+            continue;
+        }
+        if let Err(error) = skew::check_node_upgrade(to, &server.version) {
+            return Some(format!("{server} is not upgraded, and {error}"));
+        }
+    }
+    None
+}
+
+fn check_skew_with_new_server(machine: &Machine, to: &str) -> Result<()> {
     let version = &machine.version;
     if machine.is_server && machine.is_pending() {
         skew::check_upgrade(version, to)?;

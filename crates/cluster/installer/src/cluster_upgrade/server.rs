@@ -75,17 +75,15 @@ impl UpgradeServer {
             let known = rotation::known_servers(&*self.datastore.store()).await;
             servers = known.map_err(|error| ApiError::service_unavailable(format!("{error:#}")))?;
         }
+
         servers.retain(|server| server.name != self.own.name);
         servers.push(self.own.clone());
         Ok(servers)
     }
 
     async fn save_snapshot(&self, name: &'static str) -> Result<Value, ApiError> {
-        let path = self
-            .installation
-            .save_on_request(&self.datastore, name)
-            .await
-            .map_err(|error| ApiError::internal(format!("{error:#}")))?;
+        let saved = self.installation.save_on_request(&self.datastore, name).await;
+        let path = saved.map_err(internal_error)?;
         Ok(json!({"server": self.own.name, "path": path.to_string_lossy()}))
     }
 
@@ -96,14 +94,14 @@ impl UpgradeServer {
 
         // A server has a record for each port that it has ever had.
         for server in self.list_servers().await?.iter().filter(|server| server.name == name) {
-            let client =
-                self.connect(server.address).map_err(|error| ApiError::internal(format!("{error:#}")))?;
+            let client = self.connect(server.address).map_err(internal_error)?;
             let response = match client.call(&format!("relayed/{name}/{operation}"), body).await {
                 Err(CallError::NotFound) if operation == Operation::Status => {
                     describe_older_server(&client).await
                 }
                 response => response,
             };
+
             match response {
                 Err(CallError::Unavailable(message)) => failure = ApiError::service_unavailable(message),
                 response => return response.map_err(|error| ApiError::bad_request(error.to_string())),
@@ -119,6 +117,10 @@ impl UpgradeServer {
         config.endpoint.tls_server_name = Some(API_SERVER_NAME.to_owned());
         Ok(Client(api_client::connect::from_parsed(&config)?))
     }
+}
+
+fn internal_error(error: anyhow::Error) -> ApiError {
+    ApiError::internal(format!("{error:#}"))
 }
 
 /// The version of a server that stays behind limits that of the other machines.

@@ -33,15 +33,23 @@ pub async fn list_machines(client: &Client, skipped: &[String]) -> Result<Vec<Ma
         if machines.iter().any(|machine| machine.name == name) {
             continue;
         }
+
         let has_node = server["has_node"] == true;
-        machines.push(match agents.iter().position(|agent| agent.name == name) {
-            Some(index) if has_node && !has_tunnel(client, &agents[index]).await => {
-                Machine { is_server: true, ..agents.remove(index) }
-            }
-            _ => {
-                let node = if has_node { NodeState::Deleted } else { NodeState::Disabled };
-                Machine { name, is_server: true, version: String::new(), node, decision: Decision::Upgrade }
-            }
+        if has_node
+            && let Some(index) = agents.iter().position(|agent| agent.name == name)
+            && !has_tunnel(client, &agents[index]).await
+        {
+            machines.push(Machine { is_server: true, ..agents.remove(index) });
+            continue;
+        }
+
+        let node = if has_node { NodeState::Deleted } else { NodeState::Disabled };
+        machines.push(Machine {
+            name,
+            is_server: true,
+            version: String::new(),
+            node,
+            decision: Decision::Upgrade,
         });
     }
     machines.append(&mut agents);
@@ -80,7 +88,9 @@ pub async fn inspect_machines(client: &Client, machines: &mut [Machine], target:
     let deadline = Instant::now() + RECONNECT_TIME;
     for batch in machines.chunks_mut(CONCURRENCY) {
         let inspections = batch.iter_mut().map(|machine| inspect_machine(client, machine, target, deadline));
-        futures::future::join_all(inspections).await.into_iter().collect::<Result<()>>()?;
+        for outcome in futures::future::join_all(inspections).await {
+            outcome?;
+        }
     }
 
     // Without this, the loss of the API server would look like machines that are offline.

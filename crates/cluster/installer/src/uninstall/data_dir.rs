@@ -35,6 +35,7 @@ impl DataDir {
         if !ownership::is_skiffs(&self.resolved) {
             return Ok(());
         }
+
         for parent in OWN_MOUNT_PARENTS {
             let parent = host::paths::resolve(&self.resolved.join(parent)).context(parent)?;
             for mount in mounts_under(&parent)?.iter().rev().filter(|mount| **mount != parent) {
@@ -60,6 +61,7 @@ impl DataDir {
                 remove_if_empty(directory)?;
             }
         }
+
         if directory.is_present() {
             println!("kept the directory {} and any files in it that are not Skiff's", directory.display());
         }
@@ -93,6 +95,7 @@ impl DataDir {
             // Through a symlink that stayed, the next installation would find half a cluster.
             if path.is_link() { remove_tree(&path)? } else { remove_if_empty(&path)? }
         }
+
         remove_tree(&directory.join(ownership::RECORD))
     }
 }
@@ -109,16 +112,11 @@ fn detach_mounts(directory: &Path) -> Result<()> {
 /// Removes a directory unless it has entries or is a mount point.
 pub fn remove_if_empty(directory: &Path) -> Result<()> {
     use std::io::ErrorKind::{DirectoryNotEmpty, NotADirectory, NotFound, ReadOnlyFilesystem, ResourceBusy};
-    match offload::fs::remove_dir(directory) {
-        Err(error)
-            if matches!(
-                error.kind(),
-                DirectoryNotEmpty | NotADirectory | NotFound | ReadOnlyFilesystem | ResourceBusy
-            ) =>
-        {
-            Ok(())
-        }
-        removed => removed.with_context(|| format!("cannot remove {}", directory.display())),
+
+    let Err(error) = offload::fs::remove_dir(directory) else { return Ok(()) };
+    match error.kind() {
+        DirectoryNotEmpty | NotADirectory | NotFound | ReadOnlyFilesystem | ResourceBusy => Ok(()),
+        _ => Err(error).with_context(|| format!("cannot remove {}", directory.display())),
     }
 }
 

@@ -72,6 +72,7 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
     if let Some(root) = &flags.root {
         return remove_installed_files(root);
     }
+
     let data_dir = std::path::absolute(&flags.installation.data_dir).context("--data-dir")?;
     let on_disk = data_dir::DataDir::resolve(&data_dir)?;
     stop_processes(&data_dir, &["disable", "--now"])
@@ -79,6 +80,7 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
         .context("cannot uninstall; nothing was deleted")?;
     managed_etcd::command::uninstall(&data_dir, !flags.keep_data).await?;
     remove_containers(&data_dir).await?;
+
     remove_shared_files(&data_dir)?;
     if !flags.keep_data {
         standard_paths::return_cni_files(&data_dir)
@@ -118,6 +120,7 @@ async fn stop_processes(data_dir: &Path, verb: &[&str]) -> Result<()> {
         terminate_all(|process| is_skiff(process, data_dir, role)).await?;
     }
     terminate_all(|process| dns::daemon::is_daemon(process, data_dir)).await?;
+
     // What still holds a lock could not be identified, such as a server in another PID namespace.
     if ::data_dir::ownership::refuse_foreign(data_dir).is_ok() {
         for role in ROLES {
@@ -140,21 +143,30 @@ async fn release_host(data_dir: &Path, on_disk: &data_dir::DataDir, flags: &Inst
         iptables::remove_chains().await?;
     }
 
-    // An agent may have its pod CIDRs from the server.
-    let adopted = ClusterSettings::read_copy(data_dir);
-    let adopted = adopted.as_ref().and_then(|settings| settings.get("cluster-cidr"));
-    let mut cidrs: Vec<&str> = flags.cluster_cidr.split(',').collect();
-    cidrs.extend(adopted.into_iter().flat_map(|list| list.split(',')));
-    cidrs.stable_sort();
-    cidrs.dedup();
-    remove_network(&cidrs.join(",")).await?;
-    match layout.socket.parent().filter(|directory| directory.starts_with("/run/skiff")) {
-        Some(directory) => data_dir::remove_tree(directory),
-        None => Ok(()),
+    remove_network(&pod_cidrs(data_dir, flags)).await?;
+    if let Some(directory) = layout.socket.parent()
+        && directory.starts_with("/run/skiff")
+    {
+        data_dir::remove_tree(directory)?;
     }
+    Ok(())
 }
 
-/// By name, since the directory may also be someone's data directory.
+/// The CIDRs of the flag, and those that an agent has adopted from its server.
+fn pod_cidrs(data_dir: &Path, flags: &InstallationFlags) -> Vec<String> {
+    let mut cidrs: Vec<String> = flags.cluster_cidr.split(',').map(str::to_owned).collect();
+    if let Some(settings) = ClusterSettings::read_copy(data_dir)
+        && let Some(adopted) = settings.get("cluster-cidr")
+    {
+        cidrs.extend(adopted.split(',').map(str::to_owned));
+    }
+
+    cidrs.stable_sort();
+    cidrs.dedup();
+    cidrs
+}
+
+/// Removes the files by name, since the directory may also be someone's data directory.
 fn remove_fetched_kubectl() -> Result<()> {
     for entry in offload::fs::read_dir(CACHE_DIR).into_iter().flatten().flatten() {
         let name = entry.file_name();
@@ -170,17 +182,7 @@ fn remove_installed_files(root: &Path) -> Result<()> {
         Trial::below(root, role).remove_files()?;
     }
 
-    let units = ROLES.into_iter().flat_map(units::all_names).map(|name| root.join(UNIT_DIRECTORY).join(name));
-    let binary = root.join(BINARY);
-    let secrets =
-        ROLES.iter().flat_map(|role| [root.join(token_file(role)), root.join(environment::file(role))]);
-    let kubeconfig = root.join(SHARED_KUBECONFIG.trim_start_matches('/'));
-    let scripts = ROLES.into_iter().filter(|role| openrc::has_script(root, role)).flat_map(openrc::files);
-    for path in units.chain(scripts.map(|file| root.join(file))).chain(secrets).chain([
-        kubeconfig,
-        binary.with_file_name(PREVIOUS_BINARY),
-        binary,
-    ]) {
+    for path in installed_files(root) {
         match offload::fs::remove_file(&path) {
             Ok(()) => println!("removed {}", path.display()),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
@@ -190,12 +192,38 @@ fn remove_installed_files(root: &Path) -> Result<()> {
     Ok(())
 }
 
+/// The files that `skiff install` may have written, in the order of their removal.
+fn installed_files(root: &Path) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for role in ROLES {
+        files.extend(units::all_names(role).map(|name| root.join(UNIT_DIRECTORY).join(name)));
+    }
+    for role in ROLES {
+        if openrc::has_script(root, role) {
+            files.extend(openrc::files(role).map(|file| root.join(file)));
+        }
+    }
+
+    for role in ROLES {
+        files.push(root.join(token_file(role)));
+        files.push(root.join(environment::file(role)));
+    }
+    files.push(root.join(SHARED_KUBECONFIG.trim_start_matches('/')));
+
+    let binary = root.join(BINARY);
+    files.push(binary.with_file_name(PREVIOUS_BINARY));
+    files.push(binary);
+    files
+}
+
 /// Removes what a node leaves in directories that it shares with other programs.
 fn remove_shared_files(data_dir: &Path) -> Result<()> {
     let drop_in = LogindPaths::default().config;
     if offload::fs::read_to_string(&drop_in).is_ok_and(|text| text.starts_with(host::logind::CONFIG_HEADER)) {
         data_dir::remove_tree(&drop_in)?;
-        drop_in.parent().map_or(Ok(()), data_dir::remove_if_empty)?;
+        if let Some(directory) = drop_in.parent() {
+            data_dir::remove_if_empty(directory)?;
+        }
     }
 
     // containerd's cache of CNI results, which is empty once all pods are gone.
@@ -226,6 +254,7 @@ fn remove_pod_logs(uid: &str) -> Result<()> {
             data_dir::remove_tree(&entry.path())?;
         }
     }
+
     log_links::remove_dead_links(&log_links::links_beside(directory))
         .context("cannot remove container log symlinks")
 }
@@ -235,6 +264,7 @@ async fn remove_containers(data_dir: &Path) -> Result<()> {
     let layout = Layout::under(data_dir);
     kubelet::network::uninstall(&layout.cni_config, Path::new(kubelet::network::STANDARD_CONFIG_DIR))
         .context("cannot remove the CNI configuration")?;
+
     let Some(runtime) = ManagedRuntime::as_last_started(data_dir)? else { return Ok(()) };
     let daemon = runtime.daemon();
     let running = runtime
@@ -265,6 +295,7 @@ async fn remove_containers(data_dir: &Path) -> Result<()> {
     if !pods.is_empty() {
         println!("removed {} pods", pods.len());
     }
+
     daemon.stop(running).await?;
     Ok(())
 }
@@ -288,11 +319,12 @@ fn is_own_link(name: &str) -> bool {
 }
 
 /// Removes links, IPVS virtual servers, nftables tables and the pod CIDR's unreachable route.
-async fn remove_network(cluster_cidr: &str) -> Result<()> {
+async fn remove_network(pod_cidrs: &[String]) -> Result<()> {
     host::ipvs::clear().await.context("cannot remove IPVS virtual servers")?;
+
     let own = links::all().await?.into_iter().filter(|link| is_own_link(&link.name));
     let mut changes: Vec<Change> = own.map(|link| Change::DeleteLink(link.name)).collect();
-    for cidr in cluster_cidr.split(',') {
+    for cidr in pod_cidrs {
         match cidr.trim().parse::<IpNet>() {
             Ok(IpNet::V6(_)) if !Path::new("/proc/sys/net/ipv6").is_present() => {}
             Ok(pods) => changes.push(Change::DeleteUnreachableRoute(pods.trunc())),
@@ -302,15 +334,17 @@ async fn remove_network(cluster_cidr: &str) -> Result<()> {
     links::apply(changes).await?;
 
     for TableName { family, name } in host::nft::list_tables().await.context("cannot list nftables tables")? {
-        if name.starts_with(PREFIX) {
-            // kube-proxy's sysctl would open loopback to the network without this table.
-            if name == "skiff-localnet" {
-                host::tunables::ensure_sysctl("net/ipv4/conf/all/route_localnet", 0)?;
-            }
-            host::nft::delete_table(&family, &name)
-                .await
-                .with_context(|| format!("cannot remove the table {name}"))?;
+        if !name.starts_with(PREFIX) {
+            continue;
         }
+
+        // kube-proxy's sysctl would open loopback to the network without this table.
+        if name == "skiff-localnet" {
+            host::tunables::ensure_sysctl("net/ipv4/conf/all/route_localnet", 0)?;
+        }
+        host::nft::delete_table(&family, &name)
+            .await
+            .with_context(|| format!("cannot remove the table {name}"))?;
     }
     Ok(())
 }

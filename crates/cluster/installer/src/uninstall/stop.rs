@@ -30,8 +30,10 @@ pub async fn run(flags: StopFlags) -> Result<()> {
         data_dir.display()
     );
     let on_disk = DataDir::resolve(&data_dir)?;
+
     stop_processes(&data_dir, &["stop"]).await?;
     managed_etcd::command::uninstall(&data_dir, false).await?;
+
     let Some(runtime) = ManagedRuntime::as_last_started(&data_dir)? else {
         // The mounts, cgroups and rules of another runtime's containers are still in use.
         println!("Skiff was stopped. It runs no container runtime here, so no containers were stopped");
@@ -51,28 +53,31 @@ async fn stop_pods(runtime: &ManagedRuntime, grace_period: u16) -> Result<usize>
         .await
         .with_context(|| format!("cannot start {} to stop its containers", daemon.name))?;
     let client = cri::Client::new(&daemon.socket);
+
     let containers =
         client.list_containers(ListContainersRequest::default()).await.context("cannot list containers")?;
     let stops = containers.containers.into_iter().map(|container| {
-        client
-            .stop_container(StopContainerRequest { container_id: container.id, timeout: grace_period.into() })
+        let request = StopContainerRequest { container_id: container.id, timeout: grace_period.into() };
+        client.stop_container(request)
     });
     futures::future::try_join_all(stops).await.context("cannot stop a container")?;
+
     let sandboxes = client
         .list_pod_sandbox(ListPodSandboxRequest::default())
         .await
         .context("cannot list pod sandboxes")?;
     for sandbox in &sandboxes.items {
-        match client.stop_pod_sandbox(StopPodSandboxRequest { pod_sandbox_id: sandbox.id.clone() }).await {
+        let request = StopPodSandboxRequest { pod_sandbox_id: sandbox.id.clone() };
+        match client.stop_pod_sandbox(request).await {
+            Ok(_) => {}
             // Such plugins often need the API server, which is gone.
             Err(error) if runtime.runs_other_cni_plugins() => {
                 tracing::warn!("{error}; the CNI plugin may leave state")
             }
-            stopped => {
-                stopped.context("cannot stop a pod sandbox")?;
-            }
+            Err(error) => return Err(error).context("cannot stop a pod sandbox"),
         }
     }
+
     daemon.stop(running).await?;
     Ok(sandboxes.items.len())
 }

@@ -58,21 +58,22 @@ pub struct JoinFlags {
 impl JoinFlags {
     /// A client with the join token, if there still is one. A node that has joined runs without it.
     fn bootstrap_client(&self, server: &str, authority: &str) -> Option<kube::Client> {
-        let connect = |token: AgentToken| {
-            let bearer = match token {
-                AgentToken::Bootstrap(token) => token.bearer(),
-                AgentToken::Server(token) => token.derive_key(authority).agent_token(),
-            };
-            api_client::connect::with_token(server, authority.as_bytes(), &bearer)
-        };
-        let client = self.token().and_then(|token| Ok(token.map(connect).transpose()?));
-        client.unwrap_or_else(|error| {
+        self.connect_with_token(server, authority).unwrap_or_else(|error| {
             tracing::info!(
                 error = format!("{error:#}"),
                 "no usable join token to replace an expired certificate"
             );
             None
         })
+    }
+
+    fn connect_with_token(&self, server: &str, authority: &str) -> Result<Option<kube::Client>> {
+        let bearer = match self.token()? {
+            Some(AgentToken::Bootstrap(token)) => token.bearer(),
+            Some(AgentToken::Server(token)) => token.derive_key(authority).agent_token(),
+            None => return Ok(None),
+        };
+        Ok(Some(api_client::connect::with_token(server, authority.as_bytes(), &bearer)?))
     }
 
     fn token(&self) -> Result<Option<AgentToken>> {
@@ -82,6 +83,7 @@ impl JoinFlags {
                 .with_context(|| format!("--token-file: {}", path.display()))?,
             (None, None) => return Ok(None),
         };
+
         let hash = self.ca_cert_hash.as_deref();
         Ok(Some(match ServerToken::parse(&text, hash).context("--token")? {
             Some(token) => AgentToken::Server(token),
@@ -103,11 +105,14 @@ impl AgentToken {
             AgentToken::Bootstrap(token) => return Ok(Some(token)),
             AgentToken::Server(token) => token,
         };
+
         let Some(session) = Session::open(server, &token, base).await? else { return Ok(None) };
-        let enabled =
-            base.shutdown.run_until_cancelled(session.call(AGENT_TOKEN, &serde_json::Value::Null)).await;
-        let full = JoinToken::with_ca_hash(&session.key.agent_token(), &session.authority);
-        enabled.transpose()?.map(|_| JoinToken::parse(&full, None)).transpose()
+        let enabling = session.call(AGENT_TOKEN, &serde_json::Value::Null);
+        let Some(enabled) = base.shutdown.run_until_cancelled(enabling).await else { return Ok(None) };
+        enabled?;
+
+        let pinned = JoinToken::with_ca_hash(&session.key.agent_token(), &session.authority);
+        JoinToken::parse(&pinned, None).map(Some)
     }
 }
 
@@ -153,12 +158,14 @@ pub async fn join(
     let directory = node.data_dir.join(PKI_DIR);
     let path = directory.join(CLIENT);
     let authority_path = directory.join(AUTHORITY);
+
     let Some((pair, authority)) = load_or_bootstrap_credentials(server, flags, node, base).await? else {
         return Ok(None);
     };
     let identity = pair.identity()?;
     let known_servers = KnownServers::load(&node.data_dir);
     let client = connect(server, authority.as_bytes(), &known_servers, identity.clone(), Component::Kubelet)?;
+
     let network_path = directory.join("network.pem");
     let Some(network_pair) = network_certificate(&client, &name, &network_path, base).await? else {
         return Ok(None);
@@ -172,6 +179,7 @@ pub async fn join(
         Component::KubeProxy,
     )?;
     let servers = known_servers.start(base.context(network.clone()));
+
     let serving_path = directory.join("kubelet-serving.pem");
     let serving = serving_identity(&serving_path)?;
     let context = base.context(client.clone());
@@ -184,13 +192,14 @@ pub async fn join(
         certificates: vec![path.clone(), network_path.clone(), serving_path.clone()],
         renewals: Arc::default(),
     };
-    let names = Purpose::Serving { names: vec![name.clone()], addresses: vec![node.address] };
+
+    let serving_purpose = Purpose::Serving { names: vec![name.clone()], addresses: vec![node.address] };
     let has_server_address = literal_address(server) == Some(node.address);
     let bootstrap = flags.bootstrap_client(server, &authority);
     for (purpose, path, identity) in [
         (Purpose::Client, path, identity.clone()),
         (Purpose::Network, network_path, network_identity),
-        (names, serving_path, serving.clone()),
+        (serving_purpose, serving_path, serving.clone()),
     ] {
         let rotator = CertificateRotator {
             node: name.clone(),
@@ -204,6 +213,7 @@ pub async fn join(
         context.tasks.spawn_boxed(rotator.rotate(context.clone()));
     }
     context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(follower.run()));
+
     let server = server.to_owned();
     Ok(Some(JoinedNode { server, identity, client, network, serving, authority, authority_path, servers }))
 }
@@ -218,6 +228,7 @@ async fn network_certificate(
     if let Some(pair) = CertificatePair::read(path)?.filter(|pair| is_valid(pair, base)) {
         return Ok(Some(pair));
     }
+
     let requesting = certificates::request(client, node, &Purpose::Network);
     let Some(pair) = base.shutdown.run_until_cancelled(requesting).await else { return Ok(None) };
     let pair = pair.context("cannot obtain kube-proxy's client certificate")?;
@@ -227,8 +238,10 @@ async fn network_certificate(
 
 /// The kubelet's serving certificate, which a node that has not registered yet lacks.
 fn serving_identity(path: &Path) -> Result<Arc<Identity>> {
-    let identity = CertificatePair::read(path)?.map(|pair| pair.identity()).transpose();
-    Ok(identity.context("cannot load the kubelet's serving certificate")?.unwrap_or_default())
+    match CertificatePair::read(path)? {
+        Some(pair) => pair.identity().context("cannot load the kubelet's serving certificate"),
+        None => Ok(Arc::default()),
+    }
 }
 
 /// The node's client certificate and the CA: the stored ones, or else new ones. `None` if shutdown comes first.
@@ -241,12 +254,14 @@ async fn load_or_bootstrap_credentials(
     let directory = node.data_dir.join(PKI_DIR);
     let path = directory.join(CLIENT);
     let authority_path = directory.join(AUTHORITY);
+
     let stored = CertificatePair::read(&path)?.zip(offload::fs::read_to_string(&authority_path).ok());
     let problem = match &stored {
         Some((pair, _)) => certificate_problem(pair, &node.name, base),
         None => Some(NOT_JOINED.to_owned()),
     };
     let Some(problem) = problem else { return Ok(stored) };
+
     // Without a token, the reason for needing one is the error.
     let token = flags.token()?.context(problem)?;
     let Some(token) = token.resolve(server, base).await? else { return Ok(None) };
@@ -255,6 +270,7 @@ async fn load_or_bootstrap_credentials(
     else {
         return Ok(None);
     };
+
     pki::write_if_changed(&authority_path, &authority)?;
     pair.write(&path)?;
     Ok(Some((pair, authority)))
@@ -288,6 +304,7 @@ pub fn node_client(server: &str, data_dir: &Path) -> Result<kube::Client> {
     let pair = CertificatePair::read(&path)?.with_context(|| format!("{} does not exist", path.display()))?;
     let authority =
         offload::fs::read(&authority).with_context(|| format!("cannot read {}", authority.display()))?;
+
     connect(server, &authority, &KnownServers::load(data_dir), pair.identity()?, Component::Kubelet)
 }
 
@@ -296,13 +313,10 @@ const NOT_JOINED: &str = "this node has not joined yet; pass --token";
 
 /// Why a stored certificate cannot be used, if it cannot.
 pub(crate) fn certificate_problem(pair: &CertificatePair, name: &str, base: &BaseContext) -> Option<String> {
-    let has_node_name = pem::parse(&pair.certificate).is_ok_and(|block| {
-        Subject::of_certificate(block.contents())
-            .is_some_and(|subject| subject.common_name == format!("system:node:{name}"))
-    });
-    if !has_node_name {
+    if common_name(pair) != Some(format!("system:node:{name}")) {
         return Some(format!("this node has not joined as {name:?} yet; pass --token"));
     }
+
     let Ok(Validity { not_before, not_after }) = pair.validity() else {
         return Some("this node's certificate is invalid; pass --token to join again".to_owned());
     };
@@ -310,6 +324,7 @@ pub(crate) fn certificate_problem(pair: &CertificatePair, name: &str, base: &Bas
     if not_before <= now && now < not_after {
         return None;
     }
+
     Some(format!(
         "this node's certificate is valid from {} to {}, but its clock says {}; set the clock \
          (is NTP running?), or pass --token to join again",
@@ -317,6 +332,11 @@ pub(crate) fn certificate_problem(pair: &CertificatePair, name: &str, base: &Bas
         api_machinery::clock::rfc3339(not_after),
         api_machinery::clock::rfc3339(now),
     ))
+}
+
+fn common_name(pair: &CertificatePair) -> Option<String> {
+    let block = pem::parse(&pair.certificate).ok()?;
+    Some(Subject::of_certificate(block.contents())?.common_name)
 }
 
 fn is_valid(pair: &CertificatePair, base: &BaseContext) -> bool {
@@ -355,6 +375,7 @@ async fn bootstrap(
     let Some(found) = found else { return Ok(None) };
     let client = api_client::connect::with_token(server, found.authority.as_bytes(), &token.bearer());
     let client = client.context("--server")?;
+
     let requesting = async {
         let nodes: Api<Node> = Api::all(client.clone());
         if has_joined_before {
@@ -369,9 +390,11 @@ async fn bootstrap(
                 ShellCommand::new("kubectl delete node").operand(name)
             );
         }
+
         check_skew(&client.apiserver_version().await?.git_version)?;
         certificates::request(&client, name, &Purpose::Client).await
     };
+
     let Some(result) = base.shutdown.run_until_cancelled(requesting).await else { return Ok(None) };
     let pair = result.map_err(|error| match error.downcast_ref::<kube::Error>() {
         Some(kube::Error::Api(status)) if status.code == 401 => {
@@ -380,6 +403,7 @@ async fn bootstrap(
         Some(other) => anyhow::anyhow!("cannot join {server}: {}", discovery::format_error_chain(other)),
         None => error,
     })?;
+
     tracing::info!(node = name, server, "joined");
     Ok(Some((pair, found.authority)))
 }

@@ -68,11 +68,12 @@ pub(crate) struct AuthorityFollower {
 }
 
 impl AuthorityFollower {
-    /// Every client of the node fails when the server has another CA. This is the one that names the remedy.
+    /// Every client of the node fails when the server has another CA. Only this one logs the remedy.
     fn report_untrusted_server(&self, error: &str) {
         if !UNTRUSTED_SERVER_ERRORS.iter().any(|cause| error.contains(cause)) {
             return;
         }
+
         let directory = self.path.parent().unwrap_or(&self.path).display();
         tracing::error!(
             error,
@@ -90,6 +91,7 @@ impl AuthorityFollower {
             if let Err(error) = self.follow(&mut confirmed).await {
                 tracing::warn!(error = format!("{error:#}"), "failed to follow the cluster's CA; retrying");
             }
+
             if self.is_renewing() {
                 self.renewals.notify_waiters();
                 backoff.wait().await;
@@ -112,18 +114,22 @@ impl AuthorityFollower {
 
     /// `confirmed` is the annotation that was last written.
     async fn follow(&mut self, confirmed: &mut String) -> Result<()> {
-        let response =
-            self.send(http::Request::post(format!("{JOIN_PATH}{AUTHORITIES}")), String::new()).await;
-        if let Err(error) = &response {
-            self.report_untrusted_server(&format!("{error:#}"));
-        }
-        // The kubelet reports a server that is down, and other API servers do not have this operation.
-        let Ok(response) = response else { return Ok(()) };
+        let request = http::Request::post(format!("{JOIN_PATH}{AUTHORITIES}"));
+        let response = match self.send(request, String::new()).await {
+            Ok(response) => response,
+            // The kubelet reports a server that is down, and other API servers do not have this operation.
+            Err(error) => {
+                self.report_untrusted_server(&format!("{error:#}"));
+                return Ok(());
+            }
+        };
+
         let bundle = response["bundle"].str_or_empty();
-        let authorities: Option<Vec<_>> =
+        let parsed: Option<Vec<_>> =
             certificates(bundle).iter().map(|der| CertificateInfo::of(der)).collect();
-        let authorities = authorities.unwrap_or_default();
+        let authorities = parsed.unwrap_or_default();
         ensure!(!authorities.is_empty(), "the server sent no valid CA");
+
         if bundle != self.bundle {
             pki::write_if_changed(&self.path, bundle)?;
             for identity in &self.identities {
@@ -132,28 +138,40 @@ impl AuthorityFollower {
             bundle.clone_into(&mut self.bundle);
             tracing::info!(authorities = authorities.len(), "the cluster's CAs have changed");
         }
-        if authorities.len() == 1 {
+
+        let inactive = &authorities[1..];
+        if inactive.is_empty() {
             return Ok(());
         }
+
         let mut is_complete = true;
         for path in &self.certificates {
-            let text = offload::fs::read_to_string(path).unwrap_or_default();
-            let issuer =
-                certificates(&text).first().and_then(|der| CertificateInfo::of(der)).map(|info| info.issuer);
-            if authorities[1..].iter().any(|old| Some(&old.subject) == issuer.as_ref()) {
+            if is_issued_by_any(path, inactive) {
                 request_renewal(path)?;
                 is_complete = false;
             }
         }
+
         let issuer = fingerprint(bundle);
         if is_complete && !self.is_renewing() && *confirmed != issuer {
-            let request =
-                http::Request::patch(format!("/api/v1/nodes/{}", api_client::path::escape(&self.node)));
-            let patch = json!({"metadata": {"annotations": {ISSUER_ANNOTATION: issuer}}}).to_string();
-            let request = request.header(CONTENT_TYPE, "application/merge-patch+json");
-            self.send(request, patch).await.context("cannot annotate the Node")?;
+            self.annotate_node(&issuer).await.context("cannot annotate the Node")?;
             *confirmed = issuer;
         }
         Ok(())
     }
+
+    async fn annotate_node(&self, issuer: &str) -> Result<Value> {
+        let path = format!("/api/v1/nodes/{}", api_client::path::escape(&self.node));
+        let request = http::Request::patch(path).header(CONTENT_TYPE, "application/merge-patch+json");
+        let patch = json!({"metadata": {"annotations": {ISSUER_ANNOTATION: issuer}}}).to_string();
+        self.send(request, patch).await
+    }
+}
+
+fn is_issued_by_any(path: &Path, authorities: &[CertificateInfo]) -> bool {
+    let text = offload::fs::read_to_string(path).unwrap_or_default();
+    let Some(certificate) = certificates(&text).first().and_then(|der| CertificateInfo::of(der)) else {
+        return false;
+    };
+    authorities.iter().any(|authority| authority.subject == certificate.issuer)
 }

@@ -73,16 +73,12 @@ impl CertificatePair {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
         };
+
         let blocks = pem::parse_many(&text).with_context(|| format!("{} is damaged", path.display()))?;
-        let part = |wanted: &dyn Fn(&str) -> bool| {
-            let found: Vec<pem::Pem> = blocks.iter().filter(|block| wanted(block.tag())).cloned().collect();
-            pem::encode_many_config(&found, pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF))
-        };
-        let pair = CertificatePair {
-            certificate: part(&|tag| tag == "CERTIFICATE"),
-            key: part(&|tag| tag.ends_with("PRIVATE KEY")),
-        };
-        Ok(Some(pair))
+        Ok(Some(CertificatePair {
+            certificate: encode_blocks(&blocks, |tag| tag == "CERTIFICATE"),
+            key: encode_blocks(&blocks, |tag| tag.ends_with("PRIVATE KEY")),
+        }))
     }
 
     /// Writes both into one file, atomically.
@@ -100,6 +96,7 @@ impl CertificatePair {
         let block = pem::parse(&self.certificate).context("invalid certificate")?;
         let (_, parsed) =
             x509_parser::parse_x509_certificate(block.contents()).context("invalid certificate")?;
+
         let validity = parsed.validity();
         Ok(Validity {
             not_before: pki::certificate_time(validity.not_before),
@@ -108,11 +105,43 @@ impl CertificatePair {
     }
 }
 
-/// When a certificate is renewed: `jitter`, between 0 and 1, chooses a moment between 70% and 90% of its life.
+fn encode_blocks(blocks: &[pem::Pem], is_wanted_tag: fn(&str) -> bool) -> String {
+    let wanted: Vec<pem::Pem> = blocks.iter().filter(|block| is_wanted_tag(block.tag())).cloned().collect();
+    pem::encode_many_config(&wanted, pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF))
+}
+
+/// The validity of a stored certificate; `None` if there is none.
+fn read_validity(path: &Path) -> Result<Option<Validity>> {
+    let Some(pair) = CertificatePair::read(path)? else { return Ok(None) };
+    pair.validity().map(Some)
+}
+
+/// The IP addresses among the alternative names of a stored certificate; `None` if those cannot be read.
+fn read_addresses(path: &Path) -> Option<Vec<IpAddr>> {
+    let pair = CertificatePair::read(path).ok()??;
+    let block = pem::parse(pair.certificate).ok()?;
+    let (_, parsed) = x509_parser::parse_x509_certificate(block.contents()).ok()?;
+    let extension = parsed.subject_alternative_name().ok()??;
+
+    let mut addresses = Vec::new();
+    for name in &extension.value.general_names {
+        let GeneralName::IPAddress(octets) = name else { continue };
+        if let Ok(ipv4) = <[u8; 4]>::try_from(*octets) {
+            addresses.push(ipv4.into());
+        } else if let Ok(ipv6) = <[u8; 16]>::try_from(*octets) {
+            addresses.push(ipv6.into());
+        }
+    }
+    Some(addresses)
+}
+
+/// When a certificate is renewed. `jitter`, between 0 and 1, chooses a moment between 70% and 90% of its lifetime, as
+/// client-go's `nextRotationDeadline` does to spread the renewals of many nodes.
 pub fn renewal_time(validity: Validity, jitter: f64) -> Timestamp {
     let Validity { not_before, not_after } = validity;
     let lifetime = not_after.duration_since(not_before).as_secs_f64();
     let seconds = lifetime * (0.7 + 0.2 * jitter.clamp(0.0, 1.0));
+
     let latest = not_after - MIN_RENEWAL_MARGIN.min(not_after.duration_since(not_before) / 2);
     latest.min(not_before + SignedDuration::from_secs(seconds as i64))
 }
@@ -120,6 +149,16 @@ pub fn renewal_time(validity: Validity, jitter: f64) -> Timestamp {
 /// Creates a CSR and waits for its certificate, without a timeout: approval may be manual.
 pub async fn request(client: &kube::Client, node: &str, purpose: &Purpose) -> Result<CertificatePair> {
     let key = KeyPair::generate().context("cannot generate a private key")?;
+    let csr = build_csr(&key, node, purpose)?;
+
+    let api: Api<CertificateSigningRequest> = Api::all(client.clone());
+    let created = api.create(&PostParams::default(), &csr).await?;
+    let certificate = wait_for_certificate(&api, created).await?;
+    Ok(CertificatePair { certificate, key: key.serialize_pem() })
+}
+
+/// The kubelet signers accept only this subject; see upstream's `ValidateKubeletClientCSR` and `ValidateKubeletServingCSR`.
+fn build_csr(key: &KeyPair, node: &str, purpose: &Purpose) -> Result<CertificateSigningRequest> {
     let mut params = CertificateParams::new(Vec::new()).context("cannot encode the CSR")?;
     params.distinguished_name = rcgen::DistinguishedName::new();
     let (group, name) = match purpose {
@@ -128,24 +167,22 @@ pub async fn request(client: &kube::Client, node: &str, purpose: &Purpose) -> Re
     };
     params.distinguished_name.push(DnType::OrganizationName, group);
     params.distinguished_name.push(DnType::CommonName, name);
+
     let (signer, usage) = match purpose {
         Purpose::Network => (API_CLIENT, "client auth"),
         Purpose::Client => (KUBELET_CLIENT, "client auth"),
         Purpose::Serving { names, addresses } => {
             for name in names {
-                params
-                    .subject_alt_names
-                    .push(SanType::DnsName(name.as_str().try_into().context("invalid DNS name")?));
+                let name = name.as_str().try_into().context("invalid DNS name")?;
+                params.subject_alt_names.push(SanType::DnsName(name));
             }
             params.subject_alt_names.extend(addresses.iter().copied().map(SanType::IpAddress));
             (KUBELET_SERVING, "server auth")
         }
     };
-    let pkcs10 = params
-        .serialize_request(&key)
-        .context("cannot encode the CSR")?
-        .pem()
-        .context("cannot encode the CSR")?;
+
+    let pkcs10 =
+        params.serialize_request(key).and_then(|request| request.pem()).context("cannot encode the CSR")?;
     let mut csr = CertificateSigningRequest {
         spec: CertificateSigningRequestSpec {
             request: ByteString(pkcs10.into_bytes()),
@@ -156,10 +193,7 @@ pub async fn request(client: &kube::Client, node: &str, purpose: &Purpose) -> Re
         ..CertificateSigningRequest::default()
     };
     csr.metadata.generate_name = Some("csr-".to_owned());
-    let api: Api<CertificateSigningRequest> = Api::all(client.clone());
-    let created = api.create(&PostParams::default(), &csr).await?;
-    let certificate = wait_for_certificate(&api, created).await?;
-    Ok(CertificatePair { certificate, key: key.serialize_pem() })
+    Ok(csr)
 }
 
 /// Watches a CSR until it is signed or refused.
@@ -169,10 +203,12 @@ async fn wait_for_certificate(
 ) -> Result<String> {
     let name = csr.metadata.name.clone().unwrap_or_default();
     tracing::debug!(request = name, "waiting for a certificate");
+
     loop {
         if let Some(certificate) = issued_certificate(&csr)? {
             return Ok(certificate);
         }
+
         let parameters = selector::watch_params(&selector::named(&name)).timeout(WATCH_SECONDS);
         let from = csr.metadata.resource_version.clone().unwrap_or_default();
         let mut events = std::pin::pin!(api.watch(&parameters, &from).await?);
@@ -187,6 +223,7 @@ async fn wait_for_certificate(
                 WatchEvent::Error(_) | WatchEvent::Bookmark(_) => break,
             }
         }
+
         tracing::info!(
             request = name,
             "still waiting for a certificate; see `kubectl describe csr`, and approve it with `kubectl certificate approve`"
@@ -196,19 +233,20 @@ async fn wait_for_certificate(
 }
 
 fn issued_certificate(request: &CertificateSigningRequest) -> Result<Option<String>> {
-    let status = request.status.as_ref();
-    let conditions = status.and_then(|status| status.conditions.as_ref());
-    for condition in conditions.into_iter().flatten() {
+    let Some(status) = &request.status else { return Ok(None) };
+    for condition in status.conditions.iter().flatten() {
         if matches!(condition.type_.as_str(), "Denied" | "Failed") {
             let why = condition.message.clone().or(condition.reason.clone()).unwrap_or_default();
             bail!("the CSR was not signed ({}): {why}", condition.type_);
         }
     }
-    let certificate = status.and_then(|status| status.certificate.as_ref());
-    let Some(certificate) = certificate.filter(|certificate| !certificate.0.is_empty()) else {
-        return Ok(None);
-    };
-    Ok(Some(String::from_utf8(certificate.0.clone()).context("the issued certificate is not PEM")?))
+
+    match &status.certificate {
+        Some(ByteString(pem)) if !pem.is_empty() => {
+            String::from_utf8(pem.clone()).map(Some).context("the issued certificate is not PEM")
+        }
+        _ => Ok(None),
+    }
 }
 
 pub struct CertificateRotator {
@@ -234,6 +272,7 @@ impl CertificateRotator {
         let clock = context.clock.clone();
         let expiry: Arc<dyn Collector> = Arc::new(ExpiryCollector { purpose, path, clock });
         KUBELET.add_collector(Arc::downgrade(&expiry));
+
         let shutdown = context.shutdown.clone();
         shutdown.run_until_cancelled(self.renew_when_due(&context)).await;
     }
@@ -247,6 +286,7 @@ impl CertificateRotator {
                 self.sleep(remaining.unsigned_abs()).await;
                 continue;
             }
+
             match self.renew(context).await {
                 Ok(()) if self.lacks_addresses() => backoff.wait().await,
                 Ok(()) => backoff.reset(),
@@ -287,9 +327,8 @@ impl CertificateRotator {
         if renewal_marker(&self.path).is_present() {
             return Timestamp::UNIX_EPOCH;
         }
-        let validity =
-            CertificatePair::read(&self.path).and_then(|pair| pair.map(|pair| pair.validity()).transpose());
-        match validity {
+
+        match read_validity(&self.path) {
             // The jitter is derived from the certificate, so it is the same at every check.
             Ok(Some(validity)) => renewal_time(validity, jitter_of(validity)),
             Ok(None) => context.clock.now(),
@@ -308,6 +347,7 @@ impl CertificateRotator {
             }
             _ => &context.client,
         };
+
         tokio::select! {
             pair = request(client, &self.node, &self.purpose) => self.install(&pair?),
             due = self.serve_by_name(context) => due,
@@ -317,44 +357,33 @@ impl CertificateRotator {
     /// Whether the serving certificate is the one of [`CertificateRotator::serve_by_name`], or for an earlier address.
     fn lacks_addresses(&self) -> bool {
         let Purpose::Serving { addresses: wanted, .. } = &self.purpose else { return false };
-        let lacks_one = || {
-            let block = pem::parse(CertificatePair::read(&self.path).ok()??.certificate).ok()?;
-            let (_, parsed) = x509_parser::parse_x509_certificate(block.contents()).ok()?;
-            let names = &parsed.subject_alternative_name().ok()??.value.general_names;
-            let has = |address: &IpAddr| {
-                let octets = match address {
-                    IpAddr::V4(address) => address.octets().to_vec(),
-                    IpAddr::V6(address) => address.octets().to_vec(),
-                };
-                let is_it = |name: &GeneralName<'_>| matches!(name, GeneralName::IPAddress(found) if **found == octets[..]);
-                names.iter().any(is_it)
-            };
-            Some(wanted.iter().any(|address| !address.is_loopback() && !has(address)))
-        };
-        lacks_one() == Some(true)
+        let Some(certified) = read_addresses(&self.path) else { return false };
+        wanted.iter().any(|address| !address.is_loopback() && !certified.contains(address))
     }
 
     fn has_expired(&self, context: &Context) -> bool {
-        let validity = CertificatePair::read(&self.path).ok().flatten().and_then(|pair| pair.validity().ok());
-        validity.is_some_and(|validity| validity.not_after < context.clock.now())
+        matches!(read_validity(&self.path), Ok(Some(validity)) if validity.not_after < context.clock.now())
     }
 
     /// While the request for its addresses awaits approval, the kubelet serves with a certificate for its name alone, which
     /// is all that the API server verifies. Returns when that one is due; never for a client certificate.
     async fn serve_by_name(&self, context: &Context) -> Result<()> {
         let Purpose::Serving { names, .. } = &self.purpose else { return std::future::pending().await };
+
         let nodes: Api<Node> = Api::all(context.client.clone());
-        let mut is_stuck = self.has_server_address;
-        while !is_stuck {
-            is_stuck = nodes.get_opt(&self.node).await?.is_some();
+        let mut needs_manual_approval = self.has_server_address;
+        while !needs_manual_approval {
+            needs_manual_approval = nodes.get_opt(&self.node).await?.is_some();
             tokio::time::sleep(AUTO_APPROVAL_TIMEOUT).await;
         }
+
         tracing::warn!(
             "the serving CSR is pending (see `kubectl describe csr`); requesting one without addresses"
         );
         let name_only = Purpose::Serving { names: names.clone(), addresses: Vec::new() };
         let pair = request(&context.client, &self.node, &name_only).await?;
         self.install(&pair)?;
+
         while let Ok(remaining) =
             Duration::try_from(self.renewal_deadline(context).duration_since(context.clock.now()))
         {
@@ -366,6 +395,7 @@ impl CertificateRotator {
     fn install(&self, pair: &CertificatePair) -> Result<()> {
         pair.write(&self.path)?;
         self.identity.replace(pair.certificate.as_bytes(), pair.key.as_bytes())?;
+
         let marker = renewal_marker(&self.path);
         if marker.is_present() {
             offload::fs::remove_file(&marker)
@@ -390,11 +420,14 @@ impl Collector for ExpiryCollector {
             Purpose::Serving { .. } => "kubelet_certificate_manager_server_ttl_seconds",
             Purpose::Network => return,
         };
-        let validity = CertificatePair::read(&self.path).ok().flatten().and_then(|pair| pair.validity().ok());
-        let remaining =
-            validity.map(|validity| (validity.not_after.as_second() - self.clock.now().as_second()) as f64);
+
+        let remaining = match read_validity(&self.path) {
+            Ok(Some(validity)) => (validity.not_after.as_second() - self.clock.now().as_second()) as f64,
+            _ => f64::INFINITY,
+        };
+
         let help = "[ALPHA] Seconds until the certificate expires, or +Inf if there is no valid one.";
-        page.family(name, Kind::Gauge, help).add(&[], remaining.unwrap_or(f64::INFINITY), None);
+        page.family(name, Kind::Gauge, help).add(&[], remaining, None);
     }
 }
 

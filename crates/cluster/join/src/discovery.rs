@@ -58,8 +58,8 @@ pub async fn discover(
     now: impl Fn() -> Timestamp,
     shutdown: &CancellationToken,
 ) -> Result<Option<DiscoveredCluster>> {
-    let found = cluster_info(server, now, shutdown).await?;
-    found.map(|(kubeconfig, info)| verify(server, token, &kubeconfig, &info)).transpose()
+    let Some((kubeconfig, info)) = cluster_info(server, now, shutdown).await? else { return Ok(None) };
+    verify_cluster_info(server, token, &kubeconfig, &info).map(Some)
 }
 
 /// The unverified kubeconfig and its ConfigMap. Retries until the server responds. `None` if shutdown comes first.
@@ -71,6 +71,7 @@ pub async fn cluster_info(
     let client = api_client::connect::unverified(server).context("--server")?;
     let mut backoff = RETRY;
     let mut reported = String::new();
+
     loop {
         let Some(attempt) = shutdown.run_until_cancelled(try_fetch_cluster_info(&client, server, &now)).await
         else {
@@ -85,6 +86,7 @@ pub async fn cluster_info(
                 }
             }
         }
+
         if shutdown.run_until_cancelled(backoff.wait()).await.is_none() {
             return Ok(None);
         }
@@ -108,14 +110,14 @@ async fn try_fetch_cluster_info(
         Ok(response) => response,
         Err(error) => return Ok(Attempt::NotYet(format_error_chain(&error))),
     };
-    let server_time = response
-        .headers()
-        .get(http::header::DATE)
-        .and_then(|date| date.to_str().ok())
-        .and_then(parse_http_date);
-    if let Some(server_time) = server_time {
+
+    if let Some(header) = response.headers().get(http::header::DATE)
+        && let Ok(date) = header.to_str()
+        && let Some(server_time) = parse_http_date(date)
+    {
         compare_clocks(server, now(), server_time)?;
     }
+
     let status = response.status();
     if status.is_server_error() || matches!(status.as_u16(), 404 | 429) {
         return Ok(Attempt::NotYet(format!("cluster-info: HTTP {status}")));
@@ -123,11 +125,13 @@ async fn try_fetch_cluster_info(
     if !status.is_success() {
         bail!("cannot read cluster-info from {server}: HTTP {status}");
     }
+
     let body = http_body_util::Limited::new(response.into_body(), MAX_CLUSTER_INFO_BYTES).collect().await;
     let body = match body {
         Ok(body) => body.to_bytes(),
         Err(error) => return Ok(Attempt::NotYet(error.to_string())),
     };
+
     let info: ConfigMap = serde_json::from_slice(&body).context("cluster-info is not a ConfigMap")?;
     let kubeconfig = info.data.as_ref().and_then(|data| data.get("kubeconfig")).cloned();
     Ok(match kubeconfig {
@@ -147,6 +151,7 @@ fn compare_clocks(server: &str, node_time: Timestamp, server_time: Timestamp) ->
     if skew.abs() <= MAX_CLOCK_SKEW {
         return Ok(());
     }
+
     let seconds = skew.abs().as_secs();
     let direction = if skew.is_negative() { "behind" } else { "ahead of" };
     bail!(
@@ -163,10 +168,10 @@ pub fn extract_ca(server: &str, pin: Option<&CaPin>, kubeconfig: &str) -> Result
     let parsed =
         decode::yaml(kubeconfig.as_bytes(), None).context("cannot parse the kubeconfig in cluster-info")?;
     let data = parsed.value["clusters"][0]["cluster"]["certificate-authority-data"].as_str();
+    let data = data.context("the kubeconfig in cluster-info has no cluster CA")?;
     let authority =
-        STANDARD.decode(data.context("the kubeconfig in cluster-info has no cluster CA")?.trim()).ok();
-    let authority = authority.and_then(|bytes| String::from_utf8(bytes).ok());
-    let authority = authority.context("the CA in cluster-info is not base64-encoded PEM")?;
+        decode_base64_text(data.trim()).context("the CA in cluster-info is not base64-encoded PEM")?;
+
     let Some(pin) = pin else { return Ok(authority) };
     match pin.find_pinned_ca(&authority) {
         Ok(authority) => Ok(authority),
@@ -177,8 +182,19 @@ pub fn extract_ca(server: &str, pin: Option<&CaPin>, kubeconfig: &str) -> Result
     }
 }
 
-fn verify(server: &str, token: &JoinToken, kubeconfig: &str, info: &ConfigMap) -> Result<DiscoveredCluster> {
+pub fn decode_base64_text(data: &str) -> Option<String> {
+    String::from_utf8(STANDARD.decode(data).ok()?).ok()
+}
+
+fn verify_cluster_info(
+    server: &str,
+    token: &JoinToken,
+    kubeconfig: &str,
+    info: &ConfigMap,
+) -> Result<DiscoveredCluster> {
     let authority = extract_ca(server, Some(&token.pin), kubeconfig)?;
+
+    // The bootstrap signer publishes a signature of the kubeconfig for each token (upstream's `ComputeDetachedSignature`).
     let key = format!("jws-kubeconfig-{}", token.id);
     let signed = info.data.as_ref().and_then(|data| data.get(&key));
     let state = match signed {
@@ -251,18 +267,23 @@ mod tests {
         };
         let hash = sha256(pem.as_bytes());
         let state = |id: &str, secret: &str| {
-            verify("s", &token(id, secret, &hash), &kubeconfig, &info).expect("the right one").token
+            verify_cluster_info("s", &token(id, secret, &hash), &kubeconfig, &info)
+                .expect("the right one")
+                .token
         };
         assert_eq!(state("abcdef", "right"), TokenState::Known);
         assert_eq!(state("abcdef", "wrong"), TokenState::OtherSecret);
         assert_eq!(state("uvwxyz", "right"), TokenState::Unknown);
-        let error = verify("s", &token("abcdef", "right", "00"), &kubeconfig, &info).err().expect("another");
+        let error = verify_cluster_info("s", &token("abcdef", "right", "00"), &kubeconfig, &info)
+            .err()
+            .expect("another");
         assert!(error.to_string().contains(&hash), "{error}");
         let bomb = (1..30).fold("a0: &a0 [x]\n".to_owned(), |text, at| {
             format!("{text}a{at}: &a{at} [{}]\n", vec![format!("*a{}", at - 1); 9].join(", "))
         });
         for text in [&*bomb, "{", "clusters: []", "clusters: 1"] {
-            let error = verify("s", &token("abcdef", "right", &hash), text, &info).err().expect(text);
+            let error =
+                verify_cluster_info("s", &token("abcdef", "right", &hash), text, &info).err().expect(text);
             assert!(error.to_string().contains("the kubeconfig in cluster-info"), "{error}");
         }
     }

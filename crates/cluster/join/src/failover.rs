@@ -41,14 +41,7 @@ impl KnownServers {
     /// Reads the servers of an earlier run. The file is only a cache, so damage to it is logged.
     pub(crate) fn load(data_dir: &Path) -> KnownServers {
         let path = data_dir.join(SERVERS_FILE);
-        let text = offload::fs::read_to_string(&path).unwrap_or_else(|error| {
-            if error.kind() != std::io::ErrorKind::NotFound {
-                tracing::warn!(%error, path = %path.display(), "ignoring the list of servers");
-            }
-            String::new()
-        });
-        let known = text.lines().take(MAX_SERVERS).map(str::parse).collect::<Result<_, _>>();
-        let known = known.unwrap_or_else(|error| {
+        let known = read_servers(&path).unwrap_or_else(|error| {
             tracing::warn!(%error, path = %path.display(), "ignoring the list of servers");
             Vec::new()
         });
@@ -56,7 +49,7 @@ impl KnownServers {
         let last_restore = Arc::new(LastRestore::load(data_dir));
         let servers = KnownServers { path, known, last_restore, failover: Arc::default() };
         servers.failover.set_check(servers.last_restore.clone());
-        servers.apply();
+        servers.update_failover();
         servers
     }
 
@@ -65,7 +58,7 @@ impl KnownServers {
         self.known.len() > 1
     }
 
-    fn apply(&self) {
+    fn update_failover(&self) {
         self.failover.set_servers(if self.has_alternatives() { self.known.clone() } else { Vec::new() });
     }
 
@@ -76,8 +69,10 @@ impl KnownServers {
         if known == self.known {
             return;
         }
+
         self.known = known;
-        self.apply();
+        self.update_failover();
+
         let text: String = self.known.iter().map(|server| format!("{server}\n")).collect();
         if let Err(error) = pki::write_if_changed(&self.path, &text) {
             tracing::warn!(%error, "failed to save the list of servers");
@@ -88,6 +83,7 @@ impl KnownServers {
     pub(crate) fn start(mut self, context: Context) -> watch::Receiver<Vec<SocketAddr>> {
         let (running, receiver) = watch::channel(Vec::new());
         let (has_alternatives, probing) = watch::channel(self.has_alternatives());
+
         let probes = probe_current_server(
             context.client.clone(),
             self.failover.clone(),
@@ -95,6 +91,7 @@ impl KnownServers {
             probing,
         );
         context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(probes));
+
         context.tasks.clone().spawn_boxed(async move {
             let slices: Informer<EndpointSlice> = Informer::start(
                 &context.tasks,
@@ -115,6 +112,14 @@ impl KnownServers {
     }
 }
 
+fn read_servers(path: &Path) -> Result<Vec<SocketAddr>> {
+    let text = match offload::fs::read_to_string(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        read => read?,
+    };
+    Ok(text.lines().take(MAX_SERVERS).map(str::parse).collect::<Result<_, _>>()?)
+}
+
 /// The kubelet's and kube-proxy's clients for the agent of a server. They outlast that server if there are others.
 pub fn local_clients(data_dir: &Path, base: &BaseContext) -> Result<(kube::Client, kube::Client)> {
     let files = AgentFiles::below(data_dir);
@@ -123,6 +128,7 @@ pub fn local_clients(data_dir: &Path, base: &BaseContext) -> Result<(kube::Clien
         |path: &Path, component| for_component(path, Some(component), Some(servers.failover.clone()));
     let kubelet = connect(&files.kubelet_kubeconfig, Component::Kubelet)?;
     let proxy = connect(&files.proxy_kubeconfig, Component::KubeProxy)?;
+
     servers.start(base.context(proxy.clone()));
     Ok((kubelet, proxy))
 }
@@ -140,8 +146,13 @@ async fn probe_current_server(
     while has_alternatives.wait_for(|has_alternatives| *has_alternatives).await.is_ok() {
         if !is_checked {
             let outcome = tokio::time::timeout(PROBE_TIMEOUT, last_restore.follow(&client)).await;
-            tracing::debug!(?outcome, "checked whether the cluster was restored");
             is_checked = matches!(outcome, Ok(Ok(())));
+            let outcome = match outcome {
+                Ok(Ok(())) => "ok".to_owned(),
+                Ok(Err(error)) => format!("{error:#}"),
+                Err(_) => "timed out".to_owned(),
+            };
+            tracing::debug!(outcome, "checked whether the cluster was restored");
         }
 
         tokio::time::sleep(PROBE_INTERVAL).await;
@@ -149,6 +160,7 @@ async fn probe_current_server(
         *request.uri_mut() = http::Uri::from_static("/readyz");
         let response = tokio::time::timeout(PROBE_TIMEOUT, client.send(request)).await;
         let is_ready = matches!(response, Ok(Ok(response)) if !response.status().is_server_error());
+
         failures = if is_ready { 0 } else { FAILURE_THRESHOLD.min(failures + 1) };
         // The next server gets one probe, since it may be the same one under another name.
         if failures >= FAILURE_THRESHOLD {
@@ -166,6 +178,7 @@ pub(crate) async fn on_each_change<K: api_client::api::Object>(
     let changed = Arc::new(Notify::new());
     let notify = changed.clone();
     informer.on_change(move |_| notify.notify_one());
+
     if context.shutdown.run_until_cancelled(informer.synced()).await.is_none() {
         return;
     }
@@ -189,6 +202,7 @@ pub(crate) fn endpoints(slice: &EndpointSlice) -> Vec<SocketAddr> {
     let ports = slice.ports.iter().flatten();
     let port = ports.filter_map(|port| port.port).find_map(|port| u16::try_from(port).ok());
     let Some(port) = port else { return Vec::new() };
+
     let texts = slice.endpoints.iter().flatten().flat_map(|endpoint| &endpoint.addresses);
     texts.filter_map(|address| Some(SocketAddr::new(address.parse().ok()?, port))).collect()
 }

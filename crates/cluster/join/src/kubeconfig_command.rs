@@ -107,18 +107,20 @@ async fn read_advertised_url(data_dir: &Path) -> Result<String> {
     let client = api_client::connect::from_kubeconfig(&data_dir.join(ADMIN_KUBECONFIG))?;
     let deadline = tokio::time::Instant::now() + SERVER_TIMEOUT;
     let mut backoff = transport::retry::Backoff::from_millis(50, 1000);
+
     loop {
         let response = tokio::time::timeout_at(deadline, read_cluster_info(&client)).await;
         match response.context("timed out waiting for cluster-info")? {
             Ok((url, _)) => return Ok(url),
             // A new server is ready a moment before its controllers publish the ConfigMap.
-            Err(error) if matches!(error.downcast_ref(), Some(kube::Error::Api(status)) if status.code == 404) =>
-            {
-                backoff.wait().await;
-            }
+            Err(error) if is_not_found(&error) => backoff.wait().await,
             Err(error) => return Err(error),
         }
     }
+}
+
+fn is_not_found(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(kube::Error::Api(status)) if status.code == 404)
 }
 
 /// The host of `https://HOST[:PORT]`, as a certificate would name it.
@@ -158,6 +160,7 @@ fn issue_certificate(flags: &KubeconfigFlags, authority: &ClusterAuthority) -> R
     if flags.group.iter().any(|group| group == "system:masters") {
         eprintln!("warning: system:masters has full access, which no change of role bindings takes away");
     }
+
     eprintln!("The certificate of {:?} expires at {}.", flags.user, rfc3339(issued.expires));
     Ok(issued.credential)
 }

@@ -19,7 +19,7 @@ use serde_json::Value;
 /// Below the data directory.
 const FILE: &str = "agent/last-restore.json";
 const FORMAT: u32 = 1;
-/// A list, because kube-proxy may not get. It is served from the cache, so it needs no quorum.
+/// A list, because kube-proxy lacks the `get` permission. It is served from the cache, so it needs no quorum.
 const SERVICE_PATH: &str =
     "/api/v1/namespaces/default/services?fieldSelector=metadata.name%3Dkubernetes&resourceVersion=0";
 /// A restore advances the revision by at least this much.
@@ -50,6 +50,7 @@ impl Position {
         if !path.try_is_present()? {
             return Ok(None);
         }
+
         let position: Position = serde_json::from_slice(&offload::fs::read(path)?)?;
         ensure!(position.format == FORMAT, "it has the unknown format {}", position.format);
         Ok(Some(position))
@@ -106,7 +107,8 @@ impl LastRestore {
                  its state, remove {} and restart this agent",
                 self.path.display()
             );
-            if !std::mem::replace(&mut state.has_warned, true) {
+            if !state.has_warned {
+                state.has_warned = true;
                 tracing::error!("{error}");
             }
             return Err(error);

@@ -40,22 +40,24 @@ impl ServerToken {
     pub fn parse(text: &str, hash: Option<&str>) -> Result<Option<ServerToken>> {
         let text = text.trim();
         let (pin, secret) = match text.strip_prefix(PREFIX).and_then(|rest| rest.split_once("::")) {
-            Some((own, rest)) => {
+            Some((ca_hash, rest)) => {
                 let Some(secret) = rest.strip_prefix(USER) else { return Ok(None) };
                 ensure!(
-                    is_hash(own),
+                    is_hash(ca_hash),
                     "a token that starts with K10 must be of the form K10HASH::server:SECRET"
                 );
-                (Some(CaPin::Pem(own.to_lowercase())), secret)
+                (Some(CaPin::Pem(ca_hash.to_lowercase())), secret)
             }
             None if split_bootstrap_token(text).is_ok() => return Ok(None),
             None => (None, text),
         };
+
         ensure!(!secret.is_empty(), "the token is empty");
         ensure!(
             secret.len() <= MAX_SECRET_BYTES && !secret.contains(char::is_control),
             "a token must be one line of at most {MAX_SECRET_BYTES} bytes"
         );
+
         Ok(Some(ServerToken { secret: secret.to_owned(), pin: public_key_pin(hash)?.or(pin) }))
     }
 
@@ -124,7 +126,8 @@ impl TokenKey {
 
     /// The bootstrap token, as `ID.SECRET`, of agents that have the server token. It does not reveal the key.
     pub fn agent_token(&self) -> String {
-        format!("{AGENT_TOKEN_ID}.{}", &sha256(hmac::sign(&self.0, b"agent token").as_ref())[..16])
+        let digest = sha256(hmac::sign(&self.0, b"agent token").as_ref());
+        format!("{AGENT_TOKEN_ID}.{}", &digest[..16])
     }
 }
 

@@ -52,12 +52,14 @@ impl Session {
         let found = discovery::cluster_info(server, || base.clock.now(), &base.shutdown).await?;
         let Some((kubeconfig, _)) = found else { return Ok(None) };
         let authority = discovery::extract_ca(server, token.pin.as_ref(), &kubeconfig)?;
+
         // Nodes have serving certificates of the same CA, but not for this name.
         let endpoint = Endpoint {
             tls_server_name: Some(API_SERVER_NAME.to_owned()),
             ..Endpoint::new(server, authority.as_bytes())
         };
         let client = api_client::connect::anonymous(&endpoint).context("--server")?;
+
         let key = token.derive_key(&authority);
         let entropy = base.entropy.clone();
         Ok(Some(Session { server: server.to_owned(), authority, key, client, entropy }))
@@ -69,6 +71,7 @@ impl Session {
         let mut backoff = RETRY;
         let mut logged = String::new();
         let server = self.server.as_str();
+
         loop {
             let nonce = random_hex(&self.entropy);
             let request =
@@ -83,6 +86,7 @@ impl Session {
                 }
                 Ok((status, response)) => return self.verify_response(&nonce, status, response),
             };
+
             ensure!(Instant::now() < deadline, "cannot join {server}: {why}");
             if why != logged {
                 tracing::info!(server, why, "cannot join yet; retrying");
@@ -97,6 +101,7 @@ impl Session {
             http::Request::post(format!("{JOIN_PATH}{operation}")).header("content-type", "application/json");
         let response = self.client.send(request.body(body.to_string().into_bytes().into())?).await;
         let response = response.map_err(|error| anyhow!(discovery::format_error_chain(&error)))?;
+
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
         let body = body.map_err(|error| anyhow!("cannot read the response: {error}"))?.to_bytes();
@@ -118,6 +123,7 @@ impl Session {
             }
             _ => bail!("cannot join {server}: {}", error_message(status, &response)),
         }
+
         ensure!(
             self.key.verify(Prover::Server, nonce, response["proof"].str_or_empty()),
             "{server} could not prove that it has the token; the connection may be intercepted"

@@ -5,7 +5,7 @@
 
 use anyhow::{Result, bail};
 
-/// Minor versions that a node may be behind its control plane, as upstream.
+/// Minor versions that a node may be behind its control plane, as in upstream's version skew policy for the kubelet.
 const MAX_MINORS_BEHIND: u32 = 3;
 /// Minor versions that a node may be ahead, for an upgrade that began with the nodes.
 const MAX_MINORS_AHEAD: u32 = 1;
@@ -26,22 +26,28 @@ pub fn check_node(node: &str, server: &str) -> Skew {
     let (Some(own), Some(theirs)) = (parse_release(node), parse_release(server)) else {
         return Skew::Warned(format!("cannot compare node version {node} with server version {server}"));
     };
+
     let versions = format!("this node has version {node} and its server has {server}");
-    let comparable_minors = (own.major == theirs.major).then_some((own.minor, theirs.minor));
-    match comparable_minors {
-        Some((own, theirs)) if own == theirs => Skew::None,
-        Some((own, theirs)) if own > theirs && own - theirs <= MAX_MINORS_AHEAD => Skew::Warned(format!(
-            "{versions}: upgrade the server, which should never be older than its nodes"
-        )),
-        Some((own, theirs)) if own < theirs && theirs - own <= MAX_MINORS_BEHIND => {
-            Skew::Warned(format!("{versions}: upgrade the node"))
+    let is_same_major = own.major == theirs.major;
+    let distance = own.minor.abs_diff(theirs.minor);
+
+    if own == theirs {
+        Skew::None
+    } else if is_same_major && own.minor > theirs.minor {
+        if distance <= MAX_MINORS_AHEAD {
+            return Skew::Warned(format!(
+                "{versions}: upgrade the server, which should never be older than its nodes"
+            ));
         }
-        Some((own, theirs)) if own > theirs => Skew::Refused(format!(
+        Skew::Refused(format!(
             "{versions}: a node may be at most {MAX_MINORS_AHEAD} minor version ahead; upgrade the server first"
-        )),
-        _ => Skew::Refused(format!(
+        ))
+    } else if is_same_major && distance <= MAX_MINORS_BEHIND {
+        Skew::Warned(format!("{versions}: upgrade the node"))
+    } else {
+        Skew::Refused(format!(
             "{versions}: a node may be at most {MAX_MINORS_BEHIND} minor versions behind; install a newer version on this node"
-        )),
+        ))
     }
 }
 
@@ -51,6 +57,7 @@ pub fn check_upgrade(from: &str, to: &str) -> Result<()> {
     let (Some(old), Some(new)) = (parse_release(from), parse_release(to)) else {
         bail!("cannot compare versions {from} and {to}");
     };
+
     if version_numbers(to) < version_numbers(from) {
         bail!("{to} is older than {from}, which is installed; downgrades are not supported");
     }
@@ -66,13 +73,13 @@ pub fn check_upgrade(from: &str, to: &str) -> Result<()> {
 
 /// Allows a node's upgrade if the skew is supported and the node does not become newer than its server.
 pub fn check_node_upgrade(to: &str, server: &str) -> Result<()> {
-    match check_node(to, server) {
-        Skew::Refused(message) => bail!(message),
-        _ if parse_release(to) > parse_release(server) => {
-            bail!("{to} is newer than the server's {server}: upgrade the server first")
-        }
-        _ => Ok(()),
+    if let Skew::Refused(message) = check_node(to, server) {
+        bail!(message);
     }
+    if parse_release(to) > parse_release(server) {
+        bail!("{to} is newer than the server's {server}: upgrade the server first");
+    }
+    Ok(())
 }
 
 /// All numbers of a version, for ordering.

@@ -34,11 +34,15 @@ pub struct Bootstrapped {
 fn render_kubeconfig(endpoint: &Endpoint, pair: &Path) -> String {
     let data = STANDARD.encode(&endpoint.authority);
     let pair = pair.display();
-    let optional = [("tls-server-name", &endpoint.tls_server_name), ("proxy-url", &endpoint.proxy_url)];
-    let line = |(field, value): (&str, &Option<String>)| {
-        Some(format!("    {field}: {}\n", serde_json::json!(value.as_ref()?)))
-    };
-    let optional: String = optional.into_iter().filter_map(line).collect();
+
+    let mut optional = String::new();
+    for (field, value) in [("tls-server-name", &endpoint.tls_server_name), ("proxy-url", &endpoint.proxy_url)]
+    {
+        if let Some(value) = value {
+            optional += &format!("    {field}: {}\n", serde_json::json!(value));
+        }
+    }
+
     format!(
         "apiVersion: v1\nkind: Config\nclusters:\n- name: default-cluster\n  cluster:\n    certificate-authority-data: {data}\n    \
          server: {}\n{optional}contexts:\n- name: default-context\n  context:\n    cluster: default-cluster\n    namespace: default\n    \
@@ -59,22 +63,26 @@ fn resume_endpoint(
     if !kubeconfig_path.is_present() {
         return Ok(None);
     }
+
     let config = Kubeconfig::read(kubeconfig_path).context("--kubeconfig")?;
     let is_usable = |pair: &CertificatePair| certificate_problem(pair, node, base).is_none();
     if CertificatePair::read(path)?.as_ref().is_some_and(is_usable) {
         return Ok(Some(config.endpoint));
     }
+
     let Ok((certificate, key)) = config.certificate() else { return Ok(None) };
     let text = |bytes| String::from_utf8(bytes).context("--kubeconfig: a certificate or key is not PEM");
     let pair = CertificatePair { certificate: text(certificate)?, key: text(key)? };
     if !is_usable(&pair) {
         return Ok(None);
     }
+
     pair.write(path)?;
     Ok(Some(config.endpoint))
 }
 
-/// Obtains a client certificate, or resumes with the stored one. `None` if shutdown comes first.
+/// Obtains a client certificate unless the stored one is still valid, like upstream's `LoadClientCert`. `None` if shutdown
+/// comes first.
 pub async fn bootstrap(
     bootstrap_kubeconfig: &Path,
     kubeconfig_path: &Path,
@@ -84,7 +92,7 @@ pub async fn bootstrap(
 ) -> Result<Option<Bootstrapped>> {
     let path = directory.join(CLIENT);
     let endpoint = match resume_endpoint(kubeconfig_path, &path, node, base)? {
-        Some(before) => before,
+        Some(stored) => stored,
         None => {
             let endpoint = Kubeconfig::read(bootstrap_kubeconfig).context("--bootstrap-kubeconfig")?.endpoint;
             let bootstrap_client = api_client::connect::from_kubeconfig(bootstrap_kubeconfig)
@@ -92,17 +100,20 @@ pub async fn bootstrap(
             let requesting = certificates::request(&bootstrap_client, node, &Purpose::Client);
             let Some(pair) = base.shutdown.run_until_cancelled(requesting).await else { return Ok(None) };
             let pair = pair.context("cannot obtain the kubelet's client certificate")?;
+
             pair.write(&path)?;
             pki::write_if_changed(kubeconfig_path, &render_kubeconfig(&endpoint, &path))?;
             tracing::info!(node, server = endpoint.server, "obtained the kubelet's client certificate");
             endpoint
         }
     };
+
     let client_identity =
         Identity::from_files(&path, &path).context("cannot load the kubelet's client certificate")?;
     let endpoint = Endpoint { component: Some(instrumentation::Component::Kubelet), ..endpoint };
     let client = api_client::connect::endpoint_with_identity(&endpoint, client_identity.clone())
         .context("--kubeconfig")?;
+
     let directory = directory.to_owned();
     let node = node.to_owned();
     Ok(Some(Bootstrapped { client, client_identity, directory, node }))
@@ -125,12 +136,9 @@ impl Bootstrapped {
             let replaced = identity.replace(pair.certificate.as_bytes(), pair.key.as_bytes());
             replaced.context("cannot load the kubelet's serving certificate")?;
         }
-        self.rotate(
-            Purpose::Serving { names: vec![self.node.clone()], addresses },
-            SERVING,
-            identity.clone(),
-            base,
-        );
+
+        let purpose = Purpose::Serving { names: vec![self.node.clone()], addresses };
+        self.rotate(purpose, SERVING, identity.clone(), base);
         Ok(identity)
     }
 

@@ -36,12 +36,16 @@ impl fmt::Debug for JoinToken {
     }
 }
 
-/// The two parts of `ID.SECRET`.
+/// The two parts of `ID.SECRET`, in the form of upstream's `BootstrapTokenPattern`.
 pub fn split_bootstrap_token(token: &str) -> Result<(&str, &str)> {
-    let plain = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase());
-    let parts = token.split_once('.');
-    let good = parts.filter(|(id, secret)| id.len() == 6 && secret.len() == 16 && plain(id) && plain(secret));
-    good.context("a token must be of the form abcdef.0123456789abcdef (lowercase letters and digits)")
+    match token.split_once('.') {
+        Some((id, secret)) if is_token_part(id, 6) && is_token_part(secret, 16) => Ok((id, secret)),
+        _ => bail!("a token must be of the form abcdef.0123456789abcdef (lowercase letters and digits)"),
+    }
+}
+
+fn is_token_part(text: &str, length: usize) -> bool {
+    text.len() == length && text.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase())
 }
 
 /// SHA-256 in hexadecimal.
@@ -66,8 +70,9 @@ impl JoinToken {
     /// Parses `--token` and `--ca-cert-hash`.
     pub fn parse(token: &str, hash: Option<&str>) -> Result<JoinToken> {
         let token = token.trim();
-        let hash = public_key_pin(hash)?;
-        let (pin, bootstrap_token) = match token.strip_prefix(PREFIX) {
+        let flag_pin = public_key_pin(hash)?;
+
+        let (token_pin, bootstrap_token) = match token.strip_prefix(PREFIX) {
             Some(rest) => {
                 let parts = rest.split_once("::").filter(|(hash, _)| is_hash(hash));
                 let (ca_hash, bootstrap_token) =
@@ -76,9 +81,9 @@ impl JoinToken {
             }
             None => (None, token),
         };
+
         let (id, secret) = split_bootstrap_token(bootstrap_token)?;
-        let pin = hash.or(pin);
-        let pin = pin.context(
+        let pin = flag_pin.or(token_pin).context(
             "a token of the form ID.SECRET requires --ca-cert-hash sha256:HEX to identify the cluster",
         )?;
         Ok(JoinToken { id: id.to_owned(), secret: secret.to_owned(), pin })
@@ -106,32 +111,39 @@ impl CaPin {
     /// The pinned CA in a PEM bundle.
     pub fn find_pinned_ca(&self, authority: &str) -> Result<String, PinMismatch> {
         match self {
-            CaPin::Pem(hash) => {
-                let found = sha256(authority.as_bytes());
-                if found == *hash {
-                    return Ok(authority.to_owned());
-                }
-                // During a rotation the bundle has two CAs, and a token pins one of them.
-                let mut singles =
-                    pki::rotation::certificates(authority).into_iter().map(|der| pki::certificate_pem(&der));
-                singles.find(|single| sha256(single.as_bytes()) == *hash).ok_or(PinMismatch { found })
-            }
-            CaPin::PublicKey(hash) => {
-                let mut found = Vec::new();
-                for block in pem::parse_many(authority).unwrap_or_default() {
-                    let ca_hash = public_key_hash(block.contents()).unwrap_or_default();
-                    if ca_hash == *hash {
-                        return Ok(pem::encode_config(
-                            &block,
-                            pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF),
-                        ));
-                    }
-                    found.push(format!("sha256:{ca_hash}"));
-                }
-                Err(PinMismatch { found: found.join(", ") })
-            }
+            CaPin::Pem(hash) => find_by_pem_hash(authority, hash),
+            CaPin::PublicKey(hash) => find_by_public_key_hash(authority, hash),
         }
     }
+}
+
+fn find_by_pem_hash(bundle: &str, hash: &str) -> Result<String, PinMismatch> {
+    let found = sha256(bundle.as_bytes());
+    if found == hash {
+        return Ok(bundle.to_owned());
+    }
+
+    // During a rotation the bundle has two CAs, and a token pins one of them.
+    for der in pki::rotation::certificates(bundle) {
+        let certificate = pki::certificate_pem(&der);
+        if sha256(certificate.as_bytes()) == hash {
+            return Ok(certificate);
+        }
+    }
+    Err(PinMismatch { found })
+}
+
+fn find_by_public_key_hash(bundle: &str, hash: &str) -> Result<String, PinMismatch> {
+    let mut found = Vec::new();
+    for block in pem::parse_many(bundle).unwrap_or_default() {
+        let ca_hash = public_key_hash(block.contents()).unwrap_or_default();
+        if ca_hash == hash {
+            let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+            return Ok(pem::encode_config(&block, config));
+        }
+        found.push(format!("sha256:{ca_hash}"));
+    }
+    Err(PinMismatch { found: found.join(", ") })
 }
 
 impl fmt::Display for CaPin {

@@ -11,8 +11,6 @@ use api_machinery::clock::{Clock, rfc3339};
 use api_machinery::duration::parse_setting;
 use api_machinery::entropy::Entropy;
 use api_machinery::shell;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use controllers::bootstrap_tokens::{NAMESPACE, TYPE};
 use data_dir::layout::{ADMIN_KUBECONFIG, CA, NODE_TOKEN};
@@ -22,6 +20,7 @@ use kube::api::{DeleteParams, PostParams};
 use offload::PathExt;
 use small_code::CollectBTree;
 
+use crate::discovery::decode_base64_text;
 use crate::server_token::TokenKey;
 use crate::token::{JoinToken, split_bootstrap_token};
 
@@ -71,24 +70,17 @@ pub async fn run(flags: TokenFlags) -> Result<()> {
     let path = flags.kubeconfig.clone().unwrap_or(default);
     let client = api_client::connect::from_kubeconfig(&path)?;
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
+
     match flags.command {
         TokenCommand::Create { ttl, token, description } => {
             let token = token.unwrap_or_else(|| generate_token(&Entropy::from_os()));
-            let expiration = (!ttl.is_zero()).then(|| Clock::system().now() + ttl);
+            let expiration = if ttl.is_zero() { None } else { Some(Clock::system().now() + ttl) };
             let secret = token_secret(&token, expiration, &description)?;
             secrets
                 .create(&PostParams::default(), &secret)
                 .await
                 .context("cannot create the token's Secret")?;
-            let (server, authority) = read_cluster_info(&client)
-                .await
-                .context("created the token, but cannot print its command")?;
-            // The brackets of an IPv6 address stay unquoted, for scripts that split this line into words.
-            let is_plain = shell::quote(&server.replace(['[', ']'], "")).starts_with("https://");
-            let server = if is_plain { server } else { shell::quote(&server) };
-            let authority =
-                signing_ca(&flags.data_dir).filter(|own| authority.contains(own)).unwrap_or(authority);
-            println!("skiff agent --server {server} --token {}", JoinToken::with_ca_hash(&token, &authority));
+            print_join_command(&client, &flags.data_dir, &token).await?;
         }
         TokenCommand::List => {
             let found = secrets.list(&selector::list_params(&selector::equal("type", TYPE))).await?;
@@ -109,16 +101,33 @@ pub async fn run(flags: TokenFlags) -> Result<()> {
     Ok(())
 }
 
-fn generate_token(entropy: &Entropy) -> String {
-    let letters = |count: usize| -> String {
-        (0..count)
-            .map(|_| {
-                let index = usize::try_from(entropy.below(ALPHABET.len() as u64)).unwrap_or(0);
-                char::from(ALPHABET[index])
-            })
-            .collect()
+async fn print_join_command(client: &kube::Client, data_dir: &Path, token: &str) -> Result<()> {
+    let (url, bundle) =
+        read_cluster_info(client).await.context("created the token, but cannot print its command")?;
+
+    // The brackets of an IPv6 address stay unquoted, for scripts that split this line into words.
+    let is_plain = shell::quote(&url.replace(['[', ']'], "")).starts_with("https://");
+    let server = if is_plain { url } else { shell::quote(&url) };
+    let authority = match signing_ca(data_dir) {
+        Some(active) if bundle.contains(&active) => active,
+        _ => bundle,
     };
-    format!("{}.{}", letters(6), letters(16))
+
+    println!("skiff agent --server {server} --token {}", JoinToken::with_ca_hash(token, &authority));
+    Ok(())
+}
+
+fn generate_token(entropy: &Entropy) -> String {
+    format!("{}.{}", random_text(entropy, 6), random_text(entropy, 16))
+}
+
+fn random_text(entropy: &Entropy, length: usize) -> String {
+    let mut text = String::new();
+    for _ in 0..length {
+        let index = usize::try_from(entropy.below(ALPHABET.len() as u64)).unwrap_or(0);
+        text.push(char::from(ALPHABET[index]));
+    }
+    text
 }
 
 /// The ID of a token given as its ID, as `ID.SECRET` or in the `K10` form.
@@ -146,44 +155,50 @@ fn token_secret(token: &str, expiration: Option<Timestamp>, description: &str) -
     if !description.is_empty() {
         data.insert("description".to_owned(), description.to_owned());
     }
+
     let mut object = Secret { type_: Some(TYPE.to_owned()), string_data: Some(data), ..Secret::default() };
     object.metadata.name = Some(format!("bootstrap-token-{id}"));
     Ok(object)
 }
 
 fn format_token_table(tokens: &[Secret]) -> String {
-    let mut lines = vec![["TOKEN", "EXPIRES", "USAGES", "DESCRIPTION"].map(str::to_owned)];
-    for token in tokens {
-        let entry = |key: &str| {
-            let bytes = token.data.as_ref().and_then(|data| data.get(key));
-            bytes
-                .map(|bytes| api_machinery::terminal::escape(&String::from_utf8_lossy(&bytes.0)))
-                .unwrap_or_default()
-        };
-        let or = |text: String, other: &str| if text.is_empty() { other.to_owned() } else { text };
-        let usages: Vec<&str> = ["authentication", "signing"]
-            .into_iter()
-            .filter(|usage| entry(&format!("usage-bootstrap-{usage}")) == "true")
-            .collect();
-        let expires = or(entry("expiration"), "<never>");
-        let description = or(entry("description"), "<none>");
-        lines.push([entry("token-id"), expires, or(usages.join(","), "<none>"), description]);
+    let mut rows = vec![["TOKEN", "EXPIRES", "USAGES", "DESCRIPTION"].map(str::to_owned)];
+    rows.extend(tokens.iter().map(token_row));
+
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let id_width = width(0);
+    let expires_width = width(1);
+    let usages_width = width(2);
+
+    let mut table = String::new();
+    for [id, expires, usages, description] in &rows {
+        table +=
+            &format!("{id:id_width$}   {expires:expires_width$}   {usages:usages_width$}   {description}\n");
     }
-    let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
-    let widths = [width(0), width(1), width(2)];
-    let text = |line: &[String; 4]| {
-        format!(
-            "{:a$}   {:b$}   {:c$}   {}\n",
-            line[0],
-            line[1],
-            line[2],
-            line[3],
-            a = widths[0],
-            b = widths[1],
-            c = widths[2]
-        )
-    };
-    lines.iter().map(text).collect()
+    table
+}
+
+fn token_row(token: &Secret) -> [String; 4] {
+    let mut usages = vec!["authentication", "signing"];
+    usages.retain(|usage| printable_value(token, &format!("usage-bootstrap-{usage}")) == "true");
+
+    [
+        printable_value(token, "token-id"),
+        or_placeholder(printable_value(token, "expiration"), "<never>"),
+        or_placeholder(usages.join(","), "<none>"),
+        or_placeholder(printable_value(token, "description"), "<none>"),
+    ]
+}
+
+fn printable_value(secret: &Secret, key: &str) -> String {
+    match secret.data.as_ref().and_then(|data| data.get(key)) {
+        Some(bytes) => api_machinery::terminal::escape(&String::from_utf8_lossy(&bytes.0)),
+        None => String::new(),
+    }
+}
+
+fn or_placeholder(text: String, placeholder: &str) -> String {
+    if text.is_empty() { placeholder.to_owned() } else { text }
 }
 
 /// The server's URL and the CA, from `cluster-info`.
@@ -191,13 +206,11 @@ pub(crate) async fn read_cluster_info(client: &kube::Client) -> Result<(String, 
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), "kube-public");
     let info = maps.get("cluster-info").await.context("cannot read cluster-info")?;
     let text = info.data.as_ref().and_then(|data| data.get("kubeconfig")).context("cluster-info is empty")?;
-    let value = |key: &str| {
-        text.lines().find_map(|line| line.trim().strip_prefix(key)).map(|value| value.trim().to_owned())
-    };
+
+    let value = |key: &str| text.lines().find_map(|line| line.trim().strip_prefix(key)).map(str::trim);
     let server = value("server:").context("cluster-info names no server")?;
-    let authority = value("certificate-authority-data:").and_then(|data| STANDARD.decode(data).ok());
-    let authority = authority.and_then(|bytes| String::from_utf8(bytes).ok());
-    Ok((server, authority.context("cluster-info holds no CA")?))
+    let authority = value("certificate-authority-data:").and_then(decode_base64_text);
+    Ok((server.to_owned(), authority.context("cluster-info holds no CA")?))
 }
 
 /// Creates a token that does not expire and writes `server/node-token`, unless that file exists. A deleted token is not
@@ -215,10 +228,12 @@ pub async fn create_node_token(
         }
         return Ok(());
     }
+
     let token = generate_token(entropy);
     let secret = token_secret(&token, None, "created at the server's first start")?;
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
     secrets.create(&PostParams::default(), &secret).await.context("cannot create the node token")?;
+
     let text = format!("{}\n", JoinToken::with_ca_hash(&token, authority));
     pki::write_private(&path, text.as_bytes()).context("cannot create the node token")
 }
@@ -232,10 +247,10 @@ fn signing_ca(data_dir: &Path) -> Option<String> {
 /// Makes `server/node-token` pin `authority`, if it pins one of the cluster's other CAs in `lineage`.
 pub fn repin_node_token(data_dir: &Path, authority: &str, lineage: &str) -> Result<()> {
     let path = data_dir.join(NODE_TOKEN);
-    let token = offload::fs::read_to_string(&path).ok().and_then(|text| JoinToken::parse(&text, None).ok());
-    if let Some(token) =
-        token.filter(|token| token.pin.find_pinned_ca(lineage).is_ok_and(|pinned| pinned != authority))
-    {
+    let Ok(text) = offload::fs::read_to_string(&path) else { return Ok(()) };
+    let Ok(token) = JoinToken::parse(&text, None) else { return Ok(()) };
+
+    if token.pin.find_pinned_ca(lineage).is_ok_and(|pinned| pinned != authority) {
         pki::write_if_changed(&path, &format!("{}\n", JoinToken::with_ca_hash(&token.bearer(), authority)))?;
     }
     Ok(())
@@ -246,6 +261,7 @@ pub fn repin_node_token(data_dir: &Path, authority: &str, lineage: &str) -> Resu
 pub async fn enable_agent_token(client: &kube::Client, key: &TokenKey) -> Result<()> {
     let mut wanted = token_secret(&key.agent_token(), None, "for agents that join with the server token")?;
     wanted.string_data.get_or_insert_default().remove("usage-bootstrap-signing");
+
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
     match secrets.create(&PostParams::default(), &wanted).await {
         Err(kube::Error::Api(status)) if status.code == 409 => {

@@ -32,11 +32,13 @@ pub fn start(
     if mode == EgressSelectorMode::Disabled {
         return Ok(());
     }
+
     let services = match mode {
         EgressSelectorMode::Cluster => Some(service_cidr.parse::<Range>().context("--service-cidr")?),
         _ => None,
     };
     let targets = Arc::new(Targets::new(vec![kubelet], services));
+
     let servers = watch::Sender::new(BTreeSet::from([joined.server.clone()]));
     let config = Config {
         node: node.to_owned(),
@@ -46,16 +48,14 @@ pub fn start(
         handler,
     };
     context.tasks.spawn_boxed(tunnel::maintain_tunnels(context.clone(), config, servers.subscribe()));
+
     let following = follow_servers(joined.server.clone(), joined.servers.clone(), servers);
     context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(following));
+
     if mode >= EgressSelectorMode::Pod {
-        context.tasks.spawn_boxed(follow_ranges(context.clone(), node.to_owned(), targets.clone()));
-        context.tasks.spawn_boxed(follow_host_network(
-            context.clone(),
-            node.to_owned(),
-            kubelet.ip(),
-            targets,
-        ));
+        context.tasks.spawn_boxed(follow_pod_cidrs(context.clone(), node.to_owned(), targets.clone()));
+        let following = follow_host_network(context.clone(), node.to_owned(), kubelet.ip(), targets);
+        context.tasks.spawn_boxed(following);
     }
     Ok(())
 }
@@ -70,6 +70,7 @@ async fn follow_servers(
         let mut found: BTreeSet<String> = running.borrow_and_update().iter().map(url).collect_btree();
         found.insert(first.clone());
         servers.send_replace(found);
+
         if running.changed().await.is_err() {
             return;
         }
@@ -81,7 +82,7 @@ fn url(server: &SocketAddr) -> String {
 }
 
 /// Allows the Node's pod CIDRs as targets.
-async fn follow_ranges(context: Context, node: String, targets: Arc<Targets>) {
+async fn follow_pod_cidrs(context: Context, node: String, targets: Arc<Targets>) {
     let nodes: Informer<Node> = Informer::start(
         &context.tasks,
         context.shutdown.clone(),
@@ -103,7 +104,8 @@ async fn follow_host_network(context: Context, node: String, address: IpAddr, ta
         Selection::from(selector::on_node(&node)),
     );
     on_each_change(&context, &pods, || {
-        targets.set_host_network(pods.list().iter().any(|pod| uses_host_network(pod)).then_some(address));
+        let is_needed = pods.list().iter().any(|pod| uses_host_network(pod));
+        targets.set_host_network(is_needed.then_some(address));
     })
     .await;
 }

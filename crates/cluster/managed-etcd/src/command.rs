@@ -15,14 +15,14 @@ use store::EtcdMember;
 
 use crate::files::{MemberFiles, MemberRecord};
 use crate::membership::{ChangeError, Membership};
-use crate::plan::{Phase, RemovalBlocker};
+use crate::plan::RemovalBlocker;
 use crate::program::Program;
 use crate::protocol::client_url;
 use crate::supervisor::Supervisor;
 use crate::tuning::Tuning;
 use crate::{member_copy, process};
 
-/// Several elections.
+/// Long enough for several elections.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 const RESET_TIMEOUT: Duration = Duration::from_mins(5);
 
@@ -59,16 +59,13 @@ fn connect(files: &MemberFiles, record: &MemberRecord) -> Result<Membership> {
 /// The settings that reach this data directory's member, if it has one.
 pub fn datastore(data_dir: &Path) -> Result<Option<DatastoreFlags>> {
     let files = MemberFiles::new(data_dir);
-    Ok(files
-        .read_record()?
-        .filter(|record| record.phase == Phase::Member)
-        .map(|record| files.datastore(record.address)))
+    Ok(files.read_voter_record()?.map(|record| files.datastore(record.address)))
 }
 
 /// Whether this data directory has a member, and that cannot reach a quorum.
 pub async fn lacks_quorum(data_dir: &Path) -> Result<bool> {
     let files = MemberFiles::new(data_dir);
-    let Some(record) = files.read_record()?.filter(|record| record.phase == Phase::Member) else {
+    let Some(record) = files.read_voter_record()? else {
         return Ok(false);
     };
     let admin = connect(&files, &record)?.admin;
@@ -78,60 +75,75 @@ pub async fn lacks_quorum(data_dir: &Path) -> Result<bool> {
 /// Runs the subcommand.
 pub async fn run(flags: EtcdFlags) -> Result<()> {
     let files = MemberFiles::new(&std::path::absolute(&flags.data_dir).context("--data-dir")?);
-    let record = files.read_record()?.filter(|record| record.phase == Phase::Member).with_context(|| {
+    let record = files.read_voter_record()?.with_context(|| {
         format!(
             "{} has no etcd member; run this on a server of a cluster with --cluster-init",
             flags.data_dir.display()
         )
     })?;
     let cluster = connect(&files, &record)?;
-    let members = async { cluster.admin.members().await.context(MEMBER_DOWN) };
+
     match flags.command {
-        EtcdCommand::List => match members.await {
-            Ok(members) => print!("{}", format_member_table(&cluster, members).await),
-            Err(error) => {
-                let Ok(members) = cluster.admin.without_quorum().known_members().await else {
-                    return Err(error);
-                };
-                print!("{}", format_member_table(&cluster, members).await);
-                bail!(
-                    "etcd has no quorum. Start the servers that are down; if they are lost for good, run `skiff snapshot save` \
-                     and then `skiff etcd reset`"
-                );
-            }
-        },
-        EtcdCommand::Reset => reset(files, record, cluster.clone()).await?,
-        EtcdCommand::Remove { member: name } => {
-            let members = members.await?;
-            let found =
-                members.iter().find(|member| format!("{:x}", member.id) == name || member.name == name);
-            let member = found.filter(|_| !name.is_empty());
-            let member =
-                member.with_context(|| format!("there is no member {name:?}; see `skiff etcd list`"))?;
-            cluster.remove_with_retries(member.id).await.with_context(|| format!("cannot remove {name}"))?;
-            println!("member {} removed", escape(&name));
-        }
+        EtcdCommand::List => list_members(&cluster).await,
+        EtcdCommand::Remove { member } => remove_member(&cluster, &member).await,
+        EtcdCommand::Reset => reset(files, record, cluster).await,
     }
+}
+
+async fn list_members(cluster: &Membership) -> Result<()> {
+    let error = match cluster.admin.members().await.context(MEMBER_DOWN) {
+        Ok(members) => {
+            print!("{}", format_member_table(cluster, members).await);
+            return Ok(());
+        }
+        Err(error) => error,
+    };
+
+    let Ok(members) = cluster.admin.without_quorum().known_members().await else {
+        return Err(error);
+    };
+    print!("{}", format_member_table(cluster, members).await);
+    bail!(
+        "etcd has no quorum. Start the servers that are down; if they are lost for good, run `skiff snapshot save` \
+         and then `skiff etcd reset`"
+    );
+}
+
+async fn remove_member(cluster: &Membership, name: &str) -> Result<()> {
+    let members = cluster.admin.members().await.context(MEMBER_DOWN)?;
+    let found = members.iter().find(|member| format!("{:x}", member.id) == name || member.name == name);
+    let member = match found {
+        // An empty name would match a member that has not started yet.
+        Some(member) if !name.is_empty() => member,
+        _ => bail!("there is no member {name:?}; see `skiff etcd list`"),
+    };
+
+    cluster.remove_with_retries(member.id).await.with_context(|| format!("cannot remove {name}"))?;
+    println!("member {} removed", escape(name));
     Ok(())
 }
 
 async fn reset(files: MemberFiles, record: MemberRecord, membership: Membership) -> Result<()> {
     let _stopped = RoleLock::acquire(&files.data_dir, "server").context("stop this server first")?;
     ensure!(files.has_data(), "this server's member has no data");
+
     let program = Program::of_member(&files, Tuning::for_maintenance()).await?;
     let name = process::configured_name(&files)?;
     files.issue_certificates(record.address, false, &BaseContext::new(&Default::default()))?;
     let mut supervisor = Supervisor { files, program, name, record, membership };
+
     // A reset beside a working majority would split the cluster.
     if let Ok(members) = tokio::time::timeout(QUORUM_TIMEOUT, supervisor.wait_until_ready()).await {
         members?;
         bail!("the cluster has a quorum; use `skiff etcd remove` for members that are lost");
     }
+
     pki::write_private(&supervisor.files.reset_marker(), b"")?;
     supervisor.record.force_new_cluster = true;
     let members = tokio::time::timeout(RESET_TIMEOUT, supervisor.wait_until_ready()).await;
     process::stop(&supervisor.files).await?;
     members.context("etcd did not start in time")??;
+
     println!("{} is now the only member. Start this server, then join new ones", escape(&supervisor.name));
     Ok(())
 }
@@ -142,10 +154,12 @@ async fn format_member_table(cluster: &Membership, mut members: Vec<EtcdMember>)
         members.iter().map(|member| async move { cluster.connect(member)?.without_quorum().status().await });
     let (healthy, statuses) =
         tokio::join!(cluster.healthy_member_ids(&members), futures::future::join_all(statuses));
+
     let width = members.iter().map(|member| member.name.len()).fold("<none>".len(), usize::max);
     let line = |[name, id, status, version, url]: [&str; 5]| {
         escape(&format!("{name:width$}   {id:16}   {status:9}   {version:7}   {url}")) + "\n"
     };
+
     let mut text = line(["NAME", "ID", "STATUS", "VERSION", "PEER URL"]);
     for (member, status) in members.iter().zip(&statuses) {
         let state = match status {
@@ -172,18 +186,20 @@ pub async fn uninstall(data_dir: &Path, leave: bool) -> Result<()> {
             escape(&format!("{error:#}"))
         );
     }
+
     member_copy::remove_copy(&files).await?;
     process::stop(&files).await
 }
 
 async fn leave_cluster(files: &MemberFiles) -> Result<()> {
-    let Some(record) = files.read_record()?.filter(|record| record.phase == Phase::Member) else {
+    let Some(record) = files.read_voter_record()? else {
         return Ok(());
     };
     if process::was_removed(files) {
         return Ok(());
     }
     ensure!(process::find_running(files)?.is_some(), "it is not running");
+
     let cluster = connect(files, &record)?;
     match cluster.remove_with_retries(cluster.admin.status().await?.id).await {
         Ok(()) => println!("removed this server's etcd member from its cluster"),

@@ -9,7 +9,7 @@ use store::EtcdAdmin;
 const LOCK_KEY: &str = "/skiff/defragmentation-lock";
 /// The lock is left to expire, so that a member has caught up before the next one pauses.
 const LOCK_DURATION: Duration = Duration::from_mins(5);
-/// Less is not worth a pause, far from the quota.
+/// Far from the quota, reclaiming less than this is not worth pausing the member.
 const MIN_FREE_BYTES: u64 = 100 << 20;
 
 fn is_due(file_bytes: u64, used_bytes: u64, quota_bytes: u64) -> bool {

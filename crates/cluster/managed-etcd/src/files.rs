@@ -89,9 +89,8 @@ impl MemberFiles {
 
     /// Whether etcd has a WAL. Without one it would start a new, empty cluster.
     pub fn has_data(&self) -> bool {
-        let entries =
-            offload::fs::read_dir(self.member_path("data/member/wal")).into_iter().flatten().flatten();
-        entries.map(|entry| entry.path()).any(|path| path.extension().is_some_and(|kind| kind == "wal"))
+        let Ok(entries) = offload::fs::read_dir(self.member_path("data/member/wal")) else { return false };
+        entries.flatten().any(|entry| entry.path().extension().is_some_and(|kind| kind == "wal"))
     }
 
     pub fn read_record(&self) -> Result<Option<MemberRecord>> {
@@ -104,6 +103,7 @@ impl MemberFiles {
             );
             return Ok(None);
         };
+
         let damaged = || format!("{} is damaged; restore it from a backup", path.display());
         let value: serde_json::Value = serde_json::from_str(&text).with_context(damaged)?;
         if value["format"].as_u64().is_some_and(|format| format > u64::from(FORMAT)) {
@@ -112,11 +112,14 @@ impl MemberFiles {
         serde_json::from_value(value).map(Some).with_context(damaged)
     }
 
+    /// The record, if the member has finished joining and was not removed.
+    pub fn read_voter_record(&self) -> Result<Option<MemberRecord>> {
+        Ok(self.read_record()?.filter(|record| record.phase == Phase::Member))
+    }
+
     pub fn save_record(&self, record: &MemberRecord) -> Result<()> {
-        Ok(pki::write_if_changed(
-            &self.member_path("member.json"),
-            &format!("{:#}\n", serde_json::to_value(record)?),
-        )?)
+        let text = format!("{:#}\n", serde_json::to_value(record)?);
+        Ok(pki::write_if_changed(&self.member_path("member.json"), &text)?)
     }
 
     /// Removes the data of a stopped member that never served or voted.
@@ -142,6 +145,7 @@ impl MemberFiles {
         if !may_create_ca {
             data_dir::checks::require_keys(&self.data_dir, &[ETCD_CA], "this server has an etcd member")?;
         }
+
         let pki = EtcdPki::load_or_create(&self.tls_path(""), &base.clock, &base.entropy)?;
         pki::write_if_changed(&self.tls_path("ca.crt"), pki.ca_certificate())?;
         pki.member("member", address)?;

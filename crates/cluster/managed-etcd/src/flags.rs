@@ -60,16 +60,18 @@ impl HaFlags {
         variable: impl Fn(&str) -> Option<OsString>,
     ) -> HaFlags {
         let mut flags = self.clone();
-        let is_from =
+        let comes_from_variable =
             |name: &str, value: Option<&OsStr>| value.is_some() && variable(name).as_deref() == value;
-        if is_from("SKIFF_URL", self.server.as_ref().map(OsStr::new))
+
+        if comes_from_variable("SKIFF_URL", self.server.as_ref().map(OsStr::new))
             && (has_store || self.server.as_deref() == Some(""))
         {
             tracing::warn!("ignoring SKIFF_URL: it is empty, or this server has a cluster already");
             flags.server = None;
         }
-        let is_inherited = is_from("SKIFF_TOKEN", self.token.as_ref().map(OsStr::new))
-            || is_from("SKIFF_TOKEN_FILE", self.token_file.as_ref().map(|path| path.as_os_str()));
+
+        let is_inherited = comes_from_variable("SKIFF_TOKEN", self.token.as_ref().map(OsStr::new))
+            || comes_from_variable("SKIFF_TOKEN_FILE", self.token_file.as_ref().map(|path| path.as_os_str()));
         if is_inherited
             && flags.server.is_none()
             && let Err(error) = self.server_token()
@@ -85,6 +87,7 @@ impl HaFlags {
     pub fn check(&self) -> Result<()> {
         let flags = HaFlags { token_file: None, ..self.clone() };
         let flags = flags.without_agent_variables(true, |name| std::env::var_os(name));
+
         refuse_url_credentials(&flags.server).context("--server")?;
         flags.tuning()?;
         flags.server_token().map(drop)
@@ -107,6 +110,7 @@ impl HaFlags {
             }
             (None, None) => return Ok(None),
         };
+
         let token = ServerToken::parse(&text, None).context(flag)?;
         token.map(Some).with_context(|| {
             format!(

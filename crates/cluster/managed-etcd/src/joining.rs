@@ -31,27 +31,33 @@ pub async fn fetch_cluster_settings(session: &Session, files: &MemberFiles) -> R
     let response = session.call(DESCRIBE, &Value::Null).await?;
     let ClusterDescription { version, settings } =
         serde_json::from_value(response).with_context(|| format!("invalid response from {server}"))?;
+
     let own = api_machinery::VERSION;
     ensure!(
         join::skew::check_upgrade(own, &version).is_ok() || join::skew::check_upgrade(&version, own).is_ok(),
         "this server has version {own} and {server} has {version}; servers may differ by one minor version"
     );
-    let without_whitespace = |text: &str| text.split_whitespace().collect::<String>();
+
     let path = files.data_dir.join(CA);
-    // During a rotation the server has two CAs.
-    let cluster_cas = pki::rotation::certificates(&session.authority);
-    let is_known = |found: &str| {
-        cluster_cas
-            .iter()
-            .any(|der| without_whitespace(found).contains(&without_whitespace(&pki::certificate_pem(der))))
-    };
-    if files::read_if_exists(&path)?.is_some_and(|found| !is_known(&found)) {
+    if let Some(own_ca) = files::read_if_exists(&path)?
+        && !contains_any_ca(&own_ca, &session.authority)
+    {
         bail!(
             "{} is the CA of another cluster than that of {server}; use an empty --data-dir",
             path.display()
         );
     }
     Ok(settings)
+}
+
+/// Whether a PEM text contains one of the bundle's CAs, of which there are two during a rotation.
+fn contains_any_ca(pem: &str, bundle: &str) -> bool {
+    let without_whitespace = |text: &str| text.split_whitespace().collect::<String>();
+    let pem = without_whitespace(pem);
+
+    pki::rotation::certificates(bundle)
+        .iter()
+        .any(|der| pem.contains(&without_whitespace(&pki::certificate_pem(der))))
 }
 
 /// Has this server added as a learner, and stores the cluster's keys.
@@ -69,19 +75,22 @@ pub async fn join_as_learner(
         // The server connects to both ports at every attempt.
         error = accept_until_error(&listeners) => return Err(error).context("cannot accept connections on etcd's ports"),
     };
-    // The error could quote a key.
+    // The parser's error is dropped, since it could quote a private key.
     let admission: Admission =
         serde_json::from_value(response).ok().context("invalid response to the join")?;
+
     let mut record = MemberRecord::new(Phase::Joining, local.address);
     files.save_record(&record)?;
     files.discard_data()?;
     process::start_new_log(files)?;
+
     for name in SHARED_FILES {
         match admission.files.get(name) {
             Some(text) => pki::write_if_changed(&files.data_dir.join(name), text)?,
             None => ensure!(name == NODE_TOKEN, "{} has lost its {name}", session.server),
         }
     }
+
     record.phase = Phase::Learner;
     record.id = admission.id;
     record.learned = learned.clone();
@@ -106,6 +115,13 @@ async fn accept_until_error(listeners: &[transport::reservation::Listener]) -> s
     error
 }
 
+#[derive(PartialEq, Eq)]
+pub enum Promotion {
+    Voting,
+    /// The cluster has removed the learner.
+    Dropped,
+}
+
 /// A learner of this server, which may have been promoted or removed since it was recorded.
 pub struct Learner<'a> {
     pub files: &'a MemberFiles,
@@ -116,29 +132,27 @@ pub struct Learner<'a> {
 }
 
 impl Learner<'_> {
-    /// Runs etcd until it votes. Returns false if the cluster has dropped the learner.
-    pub async fn promote(&self) -> Result<bool> {
+    /// Runs etcd until it votes, or the cluster drops it.
+    pub async fn promote(&self) -> Result<Promotion> {
         let running = process::ensure_running(self.files, self.program, self.name, self.record).await?;
         let local = EtcdAdmin::new(&client_url(self.record.address), &self.tls)?;
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         let mut backoff = RETRY;
         let mut logged = String::new();
+
         loop {
             let is_running = running.is_alive();
             let why = match self.find_through_voter().await {
-                Ok((_, None)) => return Ok(false),
+                Ok((_, None)) => return Ok(Promotion::Dropped),
                 _ if !is_running => return Err(process::exit_error(self.files)),
-                Ok((_, Some(own))) if !own.is_learner => return Ok(true),
-                // A member serves requests only after the cluster has accepted its name.
-                Ok((cluster, Some(own))) => match local.status().await {
-                    Ok(_) => match cluster.promote(own.id).await {
-                        Ok(()) => return Ok(true),
-                        Err(error) => error.to_string(),
-                    },
+                Ok((_, Some(own))) if !own.is_learner => return Ok(Promotion::Voting),
+                Ok((cluster, Some(own))) => match promote_if_serving(&local, &cluster, own.id).await {
+                    Ok(()) => return Ok(Promotion::Voting),
                     Err(error) => error.to_string(),
                 },
                 Err(error) => error.to_string(),
             };
+
             ensure!(Instant::now() < deadline, "etcd did not catch up within {CATCH_UP_TIMEOUT:?}: {why}");
             if why != logged {
                 tracing::info!(why, "waiting for etcd to catch up");
@@ -176,8 +190,15 @@ impl Learner<'_> {
     async fn leave(&self) -> Result<()> {
         let (cluster, _) = self.find_through_voter().await?;
         cluster.remove_with_retries(self.record.id).await?;
+
         process::stop(self.files).await?;
         self.files.save_record(&MemberRecord::new(Phase::Joining, self.record.address))?;
         self.files.discard_data()
     }
+}
+
+async fn promote_if_serving(local: &EtcdAdmin, cluster: &Membership, id: u64) -> Result<()> {
+    // A member serves requests only after the cluster has accepted its name.
+    local.status().await?;
+    Ok(cluster.promote(id).await?)
 }

@@ -59,19 +59,20 @@ impl Membership {
 
     /// A client of another member.
     pub fn connect(&self, member: &EtcdMember) -> Result<EtcdAdmin, StoreError> {
-        let url = member.client_urls.first();
-        EtcdAdmin::new(
-            url.ok_or_else(|| StoreError::Unavailable("it has not started".to_owned()))?,
-            &self.tls,
-        )
+        let Some(url) = member.client_urls.first() else {
+            return Err(StoreError::Unavailable("it has not started".to_owned()));
+        };
+        EtcdAdmin::new(url, &self.tls)
     }
 
     /// The IDs of the members that serve consistent reads.
     pub async fn healthy_member_ids(&self, members: &[EtcdMember]) -> BTreeSet<u64> {
-        let checks = members
-            .iter()
-            .filter(|member| !member.is_learner)
-            .map(|member| async move { self.connect(member).ok()?.check().await.ok().map(|()| member.id) });
+        let voters = members.iter().filter(|member| !member.is_learner);
+        let checks = voters.map(|member| async move {
+            let admin = self.connect(member).ok()?;
+            admin.check().await.ok()?;
+            Some(member.id)
+        });
         futures::future::join_all(checks).await.into_iter().flatten().collect_btree()
     }
 
@@ -96,6 +97,7 @@ impl Membership {
         if let Some(voter) = members.iter().filter(|member| !member.is_learner).find(conflicts) {
             return Err(ChangeError::Taken(escape(&voter.name)));
         }
+
         for learner in members.iter().filter(|member| member.is_learner) {
             if !learner.peer_urls.contains(&url) {
                 return Err(ChangeError::Retry("another server is joining".to_owned()));
@@ -103,6 +105,7 @@ impl Membership {
             // An earlier attempt of the same candidate.
             self.admin.remove(learner.id).await?;
         }
+
         self.admin.add_learner(&url).await.map_err(|error| match error.to_string() {
             why if why.contains("unhealthy cluster") => ChangeError::Retry(
                 "etcd adds a member only when all members have been up for 5 s; see `skiff etcd list`, and remove any \
@@ -153,15 +156,18 @@ impl Membership {
     ) -> Result<Option<EtcdAdmin>, ChangeError> {
         let members = self.admin.members().await?;
         let Some(target) = members.iter().find(|member| matches(member)) else { return Ok(None) };
+
         let others: Vec<EtcdMember> =
             members.iter().filter(|member| member.id != target.id).cloned().collect();
-        let remaining = plan::check_removal(&members, &self.healthy_member_ids(&others).await, target.id);
-        let remaining = remaining.map_err(ChangeError::Unsafe)?;
+        let healthy = self.healthy_member_ids(&others).await;
+        let remaining = plan::check_removal(&members, &healthy, target.id).map_err(ChangeError::Unsafe)?;
+
         let admin = self.connect(remaining)?;
         // Removing the leader would stall writes until the others have elected a new one.
         if admin.status().await?.leader == target.id {
             self.connect(target)?.move_leader(remaining.id).await?;
         }
+
         admin.remove(target.id).await?;
         tracing::info!(name = target.name, id = format!("{:x}", target.id), "removed an etcd member");
         Ok(Some(admin))

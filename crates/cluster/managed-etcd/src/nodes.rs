@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Informer, Selection};
-use api_client::selector::{self, FieldSelector};
+use api_client::selector;
 use api_client::{Api, Context};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
@@ -43,27 +43,28 @@ pub async fn run(context: &Context, membership: &Membership, local: &LocalServer
         membership,
         id: format!("{id:x}"),
     };
+
     let changed = Arc::new(Notify::new());
-    let watch_nodes = |labels: Option<String>, fields: Option<FieldSelector>| {
-        let api = Api::all(context.client.clone());
-        let selection = Selection { labels, fields };
-        let informer: Informer<Node> =
-            Informer::start(&context.tasks, context.shutdown.clone(), api, selection);
-        let changed = changed.clone();
-        informer.on_change(move |_| changed.notify_one());
-        informer
+    let servers =
+        watch_nodes(context, Selection { labels: Some(ROLE_LABEL.to_owned()), fields: None }, &changed);
+    let own_node = if local.has_node {
+        Some(watch_nodes(context, Selection::from(selector::named(&local.name)), &changed))
+    } else {
+        None
     };
-    let servers = watch_nodes(Some(ROLE_LABEL.to_owned()), None);
-    let own_node = local.has_node.then(|| watch_nodes(None, Some(selector::named(&local.name))));
+
     let mut backoff = RETRY;
     loop {
         let mut outcomes = Vec::new();
-        for node in own_node.iter().flat_map(Informer::list).collect::<Vec<_>>() {
-            outcomes.push(controller.mark_own_node(&node).await);
+        if let Some(informer) = &own_node {
+            for node in informer.list() {
+                outcomes.push(controller.mark_own_node(&node).await);
+            }
         }
         for node in servers.list() {
             outcomes.push(controller.finalize(&node).await);
         }
+
         let Some(error) = outcomes.into_iter().find_map(Result::err) else {
             changed.notified().await;
             continue;
@@ -71,6 +72,19 @@ pub async fn run(context: &Context, membership: &Membership, local: &LocalServer
         tracing::warn!(error = format!("{error:#}"), "failed to reconcile the Node of a server; retrying");
         backoff.wait().await;
     }
+}
+
+fn watch_nodes(context: &Context, selection: Selection, changed: &Arc<Notify>) -> Informer<Node> {
+    let api = Api::all(context.client.clone());
+    let informer: Informer<Node> = Informer::start(&context.tasks, context.shutdown.clone(), api, selection);
+
+    let changed = changed.clone();
+    informer.on_change(move |_| changed.notify_one());
+    informer
+}
+
+fn has_finalizer(node: &Node) -> bool {
+    node.finalizers().iter().any(|finalizer| finalizer == FINALIZER)
 }
 
 /// Removes the marks of members from all Nodes. A cluster that was restored into another store still has them, and nothing
@@ -86,7 +100,7 @@ pub async fn release_all(client: kube::Client) {
 
 async fn try_release_all(nodes: &Api<Node>) -> kube::Result<()> {
     for node in nodes.list(&ListParams::default().labels(ROLE_LABEL)).await?.items {
-        if !node.finalizers().iter().any(|finalizer| finalizer == FINALIZER) {
+        if !has_finalizer(&node) {
             continue;
         }
 
@@ -100,31 +114,32 @@ async fn try_release_all(nodes: &Api<Node>) -> kube::Result<()> {
 }
 
 impl Controller<'_> {
-    /// Marks this server's Node.
     async fn mark_own_node(&self, node: &Node) -> Result<()> {
-        let has_finalizer = node.finalizers().iter().any(|finalizer| finalizer == FINALIZER);
         let has_id = node.annotations().get(ID_ANNOTATION) == Some(&self.id);
-        if node.metadata.deletion_timestamp.is_some()
-            || (has_finalizer && has_id && node.labels().contains_key(ROLE_LABEL))
-        {
+        let is_marked = has_finalizer(node) && has_id && node.labels().contains_key(ROLE_LABEL);
+        if is_marked || node.metadata.deletion_timestamp.is_some() {
             return Ok(());
         }
+
         let mut finalizers = node.finalizers().to_vec();
-        if !has_finalizer {
+        if !has_finalizer(node) {
             finalizers.push(FINALIZER.to_owned());
         }
-        let metadata = json!({"finalizers": finalizers, "labels": {ROLE_LABEL: "true"}, "annotations": {ID_ANNOTATION: self.id}});
+        let metadata = json!({
+            "finalizers": finalizers,
+            "labels": {ROLE_LABEL: "true"},
+            "annotations": {ID_ANNOTATION: self.id},
+        });
         self.patch(node, metadata).await
     }
 
     /// Removes the member of a deleted Node, and then the finalizer.
     async fn finalize(&self, node: &Node) -> Result<()> {
-        let name = node.name_any();
-        let mut finalizers = node.finalizers().to_vec();
-        finalizers.retain(|finalizer| finalizer != FINALIZER);
-        if node.metadata.deletion_timestamp.is_none() || finalizers.len() == node.finalizers().len() {
+        if node.metadata.deletion_timestamp.is_none() || !has_finalizer(node) {
             return Ok(());
         }
+
+        let name = node.name_any();
         // A kubelet can annotate its Node, so the ID alone must not select the member.
         let id = node.annotations().get(ID_ANNOTATION).cloned().unwrap_or_default();
         let removal = if id == self.id {
@@ -137,6 +152,7 @@ impl Controller<'_> {
         } else {
             self.membership.remove(|member| member.name == name && format!("{:x}", member.id) == id).await
         };
+
         match removal {
             Ok(_) => {}
             Err(ChangeError::Retry(why)) => anyhow::bail!("cannot remove the etcd member {name} yet: {why}"),
@@ -151,6 +167,9 @@ impl Controller<'_> {
                 anyhow::ensure!(matches!(refused, ChangeError::Unsafe(RemovalBlocker::LastMember)), message);
             }
         }
+
+        let mut finalizers = node.finalizers().to_vec();
+        finalizers.retain(|finalizer| finalizer != FINALIZER);
         self.patch(node, json!({"finalizers": finalizers})).await
     }
 

@@ -50,12 +50,15 @@ pub fn decide_start(situation: StartInputs) -> Result<StartMode, &'static str> {
     let StartInputs { cluster_init, has_server_url, has_external_etcd, marker, .. } = situation;
     let used_etcd = marker == Some(StoreKind::Etcd);
     let phase = match situation.phase {
-        Some(Phase::Creating) => used_etcd.then_some(Phase::Member),
+        Some(Phase::Creating) if used_etcd => Some(Phase::Member),
+        Some(Phase::Creating) => None,
         phase => phase,
     };
+
     if has_external_etcd && (cluster_init || has_server_url) {
         return Err("--datastore-endpoint cannot be combined with --cluster-init or --server");
     }
+
     match phase {
         Some(_) if has_external_etcd => {
             Err("this server runs its own etcd member; remove --datastore-endpoint, or move server/etcd away")
@@ -111,6 +114,7 @@ pub fn check_removal<'a>(
     let remaining = members.iter().filter(|member| !member.is_learner && member.id != target);
     let (working, down): (Vec<&EtcdMember>, Vec<&EtcdMember>) =
         remaining.partition(|member| healthy.contains(&member.id));
+
     match working.first() {
         Some(first) if working.len() > down.len() => Ok(first),
         None if down.is_empty() => Err(RemovalBlocker::LastMember),

@@ -18,7 +18,7 @@ use transport::reservation::{self, Listener, Reserved};
 
 use crate::files::{self, MemberFiles, MemberRecord};
 use crate::memory;
-use crate::program::{ARM64, Program};
+use crate::program::{ARCHITECTURE_VARIABLE, Program, Version};
 use crate::protocol::{CLIENT_PORT, PEER_PORT, client_url, peer_url};
 use crate::tuning::{METRICS_PORT, Tuning};
 
@@ -48,12 +48,16 @@ pub async fn bind_ports(address: IpAddr) -> Result<Vec<Listener>> {
 
 /// Reserves the ports on which etcd listens, which also keeps hostPorts off them.
 pub fn reserve_ports(address: IpAddr, tuning: &Tuning) -> Result<Vec<Reserved<()>>> {
-    let reserve =
-        |port| reservation::reserve(SocketAddr::new(address, port)).context("cannot reserve etcd's ports");
-    [CLIENT_PORT, PEER_PORT]
+    let mut ports = vec![CLIENT_PORT, PEER_PORT];
+    if tuning.exposes_metrics {
+        ports.push(METRICS_PORT);
+    }
+
+    ports
         .into_iter()
-        .chain(tuning.exposes_metrics.then_some(METRICS_PORT))
-        .map(reserve)
+        .map(|port| {
+            reservation::reserve(SocketAddr::new(address, port)).context("cannot reserve etcd's ports")
+        })
         .collect()
 }
 
@@ -66,6 +70,7 @@ fn render_config(files: &MemberFiles, name: &str, record: &MemberRecord, program
     let clients = client_url(record.address);
     let peers = peer_url(record.address);
     let (snapshot_count, catch_up_entries) = memory::raft_entries(host::memory::limit());
+
     let mut config = json!({
         "name": name,
         "data-dir": files.member_path("data").display().to_string(),
@@ -86,7 +91,7 @@ fn render_config(files: &MemberFiles, name: &str, record: &MemberRecord, program
 
     // This setting has another name in each version. Those before 3.6 ignore the others, but 3.6 refuses its predecessor's.
     config["snapshot-catchup-entries"] = catch_up_entries.into();
-    if program.version < (3, 6) {
+    if program.version < Version::new(3, 6) {
         config["SnapshotCatchUpEntries"] = catch_up_entries.into();
         config["experimental-snapshot-catch-up-entries"] = catch_up_entries.into();
     }
@@ -97,19 +102,21 @@ fn render_config(files: &MemberFiles, name: &str, record: &MemberRecord, program
 /// The member's name at its last start.
 pub fn configured_name(files: &MemberFiles) -> Result<String> {
     let path = files.member_path(CONFIG);
-    let config: serde_json::Value =
-        serde_json::from_str(&files::read_if_exists(&path)?.unwrap_or_default()).unwrap_or_default();
-    config["name"]
-        .as_str()
-        .map(str::to_owned)
-        .with_context(|| format!("{} is missing or damaged", path.display()))
+    let text = files::read_if_exists(&path)?.unwrap_or_default();
+    let config: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+
+    let name =
+        config["name"].as_str().with_context(|| format!("{} is missing or damaged", path.display()))?;
+    Ok(name.to_owned())
 }
 
 /// The running etcd of this data directory.
 pub fn find_running(files: &MemberFiles) -> Result<Option<Identity>> {
     let inode = |path: &Path| path.stat().ok().map(|file| (file.dev(), file.ino()));
     let Some(own) = inode(&files.member_path(STDIN)) else { return Ok(None) };
-    Ok(host::process::all().context("cannot list processes")?.into_iter().find(|process| {
+
+    let processes = host::process::all().context("cannot list processes")?;
+    Ok(processes.into_iter().find(|process| {
         process.arguments().iter().any(|argument| argument == CONFIG_FLAG)
             && inode(Path::new(&format!("/proc/{}/fd/0", process.pid))) == Some(own)
     }))
@@ -134,21 +141,32 @@ pub async fn ensure_running(
         }
         stop(files).await?;
     }
-    // Only a test, so that a port conflict is reported with its remedy.
+
+    // The ports are bound only as a test, so that a conflict is reported with its remedy.
     drop(bind_ports(record.address).await?);
     reserve.release_if_needed();
+
     pki::write_if_changed(&path, &wanted)?;
+    spawn(files, program, &path)
+}
+
+fn spawn(files: &MemberFiles, program: &Program, config: &Path) -> Result<Identity> {
     pki::write_if_changed(&files.member_path(STDIN), "")?;
     let stdin = File::open(files.member_path(STDIN)).context("cannot open etcd's standard input")?;
-    let mut daemon =
-        Daemon::new(&program.path, files.member_path(LOG)).args([CONFIG_FLAG]).args([path]).stdin(stdin);
-    // A proxy for image pulls must not get the traffic between members.
-    daemon = daemon.env("NO_PROXY", "*").env("no_proxy", "*");
-    daemon = daemon.env("GOMEMLIMIT", memory::etcd_share(host::memory::limit()).to_string());
-    daemon = daemon.env("GOGC", memory::HEAP_GROWTH_PERCENT.to_string());
+
+    let mut daemon = Daemon::new(&program.path, files.member_path(LOG))
+        .args([CONFIG_FLAG])
+        .args([config])
+        .stdin(stdin)
+        // A proxy for image pulls must not get the traffic between members.
+        .env("NO_PROXY", "*")
+        .env("no_proxy", "*")
+        .env("GOMEMLIMIT", memory::etcd_share(host::memory::limit()).to_string())
+        .env("GOGC", memory::HEAP_GROWTH_PERCENT.to_string());
     if cfg!(target_arch = "aarch64") {
-        daemon = daemon.env(ARM64.0, ARM64.1);
+        daemon = daemon.env(ARCHITECTURE_VARIABLE, "arm64");
     }
+
     let started = daemon.spawn().map_err(|error| match error {
         // It did start, and has exited already.
         ProcessError::Io { source, .. } if source.kind() == std::io::ErrorKind::Other => exit_error(files),
@@ -162,6 +180,7 @@ pub async fn ensure_running(
 pub async fn stop(files: &MemberFiles) -> Result<()> {
     let Some(running) = find_running(files)? else { return Ok(()) };
     running.terminate().context("cannot stop etcd")?;
+
     if tokio::time::timeout(STOP_TIMEOUT, running.exited()).await.is_err() {
         running.kill().context("cannot kill etcd")?;
         running.exited().await.context("cannot wait for etcd")?;
@@ -187,6 +206,7 @@ pub fn exit_error(files: &MemberFiles) -> anyhow::Error {
     let log = log_tail(files).unwrap_or_else(|error| error.to_string());
     let last =
         log.lines().rfind(|line| line.starts_with('{')).or(log.lines().next_back()).unwrap_or_default();
+
     let entry: serde_json::Value = serde_json::from_str(last).unwrap_or_default();
     let parts: Vec<&str> = ["msg", "error"].iter().filter_map(|field| entry[*field].as_str()).collect();
     let message = if parts.is_empty() { last.to_owned() } else { parts.join(": ") };
@@ -217,8 +237,8 @@ mod tests {
             render_config(&MemberFiles::new("data".as_ref()), "server-1", &record, &program)
         };
 
-        assert!(config_of((3, 5)).contains("experimental-snapshot-catch-up-entries"));
-        assert!(config_of((3, 6)).contains("snapshot-catchup-entries"));
-        assert!(!config_of((3, 6)).contains("experimental-"));
+        assert!(config_of(Version::new(3, 5)).contains("experimental-snapshot-catch-up-entries"));
+        assert!(config_of(Version::new(3, 6)).contains("snapshot-catchup-entries"));
+        assert!(!config_of(Version::new(3, 6)).contains("experimental-"));
     }
 }

@@ -17,7 +17,7 @@ use offload::PathExt;
 
 use crate::files::{MemberFiles, MemberRecord};
 use crate::flags::HaFlags;
-use crate::joining::{self, Learner};
+use crate::joining::{self, Learner, Promotion};
 use crate::membership::Membership;
 use crate::plan::{self, Phase, StartInputs, StartMode};
 use crate::program::Program;
@@ -44,6 +44,12 @@ pub struct HighAvailability {
     learned: Settings,
     service: Option<Arc<JoinService>>,
     supervisor: Option<Supervisor>,
+}
+
+#[derive(PartialEq, Eq)]
+enum JoinOutcome {
+    Joined,
+    ShuttingDown,
 }
 
 /// Reads what decides how a server starts.
@@ -74,8 +80,10 @@ impl HighAvailability {
             .without_agent_variables(is_single || found.has_external_etcd, |name| std::env::var_os(name));
         refuse_url_credentials(&flags.server).context("--server")?;
         let token = flags.server_token()?;
+
         let start = plan::decide_start(StartInputs { has_server_url: flags.server.is_some(), ..found });
         let start = start.map_err(|why| anyhow!("cannot start on {}: {why}", data_dir.display()))?;
+
         let is_managed = start != StartMode::Unmanaged;
         ensure!(
             !is_managed || (datastore.datastore_cafile.is_none() && datastore.datastore_certfile.is_none()),
@@ -101,6 +109,7 @@ impl HighAvailability {
         let (start, flags) = Self::decide(flags, datastore, data_dir)?;
         let files = MemberFiles::new(data_dir);
         let token = flags.server_token()?;
+
         let is_managed = start != StartMode::Unmanaged;
         if !is_managed
             && (flags.etcd_expose_metrics || !flags.etcd_arg.is_empty() || flags.etcd_image.is_some())
@@ -109,6 +118,7 @@ impl HighAvailability {
                 "--etcd-arg, --etcd-image and --etcd-expose-metrics have no effect: this server runs no etcd member"
             );
         }
+
         let mut this = HighAvailability {
             program: Program {
                 tuning: if is_managed { flags.tuning()? } else { Default::default() },
@@ -125,6 +135,7 @@ impl HighAvailability {
             start,
             token,
         };
+
         if start == StartMode::Join {
             let shutdown = this.base.shutdown.clone();
             let Some(contacted) = shutdown.run_until_cancelled(this.contact_server()).await else {
@@ -143,6 +154,7 @@ impl HighAvailability {
             .token
             .as_ref()
             .context("--server requires --token, from DATA_DIR/server/token of a server")?;
+
         let Some(session) = Session::open(url, token, &self.base).await? else { return Ok(None) };
         let settings = joining::fetch_cluster_settings(&session, &self.files).await?;
         Ok(Some((session, settings)))
@@ -159,15 +171,15 @@ impl HighAvailability {
             let stale_reads_without_quorum = datastore.stale_reads_without_quorum;
             *datastore = DatastoreFlags { stale_reads_without_quorum, ..self.files.datastore(local.address) };
         }
-        let files = self.files.clone();
-        self.service
-            .insert(Arc::new(JoinService {
-                files,
-                local,
-                trust: Default::default(),
-                membership: OnceLock::new(),
-            }))
-            .clone()
+
+        let service = Arc::new(JoinService {
+            files: self.files.clone(),
+            local,
+            trust: Default::default(),
+            membership: OnceLock::new(),
+        });
+        self.service = Some(service.clone());
+        service
     }
 
     /// Creates, joins or adopts the member, and waits for a quorum. Returns false if shutdown comes first; the next start then
@@ -184,13 +196,14 @@ impl HighAvailability {
         }
 
         lock.create()?;
-        let program =
+        let obtaining =
             Program::obtain(&self.files, self.image.as_deref(), images, self.program.tuning.clone());
-        let Some(program) = self.base.shutdown.run_until_cancelled(program).await else { return Ok(false) };
+        let Some(program) = self.base.shutdown.run_until_cancelled(obtaining).await else { return Ok(false) };
         self.program = program?;
 
         let started = self.base.shutdown.run_until_cancelled(self.start_member(&service.local)).await;
         let Some(supervisor) = started.transpose()?.flatten() else { return Ok(false) };
+
         service.membership.get_or_init(|| supervisor.membership.clone());
         self.supervisor = Some(supervisor);
         Ok(true)
@@ -199,9 +212,14 @@ impl HighAvailability {
     async fn start_member(&self, local: &LocalServer) -> Result<Option<Supervisor>> {
         match self.start {
             StartMode::Create => self.create(local).await?,
-            StartMode::Join | StartMode::FinishJoin if !self.join(local).await? => return Ok(None),
-            _ => {}
+            StartMode::Join | StartMode::FinishJoin => {
+                if self.join(local).await? == JoinOutcome::ShuttingDown {
+                    return Ok(None);
+                }
+            }
+            StartMode::Resume | StartMode::Unmanaged => {}
         }
+
         let record = self.files.read_record()?.context("the member's record is gone")?;
         ensure!(
             self.files.has_data(),
@@ -211,9 +229,11 @@ impl HighAvailability {
             local.name,
             self.files.member_path("").display()
         );
+
         let mut supervisor =
             self.supervisor(local, MemberRecord { phase: Phase::Member, address: local.address, ..record })?;
         self.files.save_record(&supervisor.record)?;
+
         let members = tokio::select! {
             members = supervisor.wait_until_ready() => members?,
             never = supervisor.renew_certificates(&self.base) => match never {},
@@ -221,12 +241,14 @@ impl HighAvailability {
         supervisor.record.id = supervisor.membership.admin.status().await?.id;
         self.files.save_record(&supervisor.record)?;
         self.finish_reset(local).await?;
+
         if self.start == StartMode::Resume && self.url.is_some() && members.len() == 1 {
             tracing::warn!(
                 "--server has no effect: this server is the only member of a cluster of its own; to join another, use an \
                  empty --data-dir"
             );
         }
+
         let id = supervisor.record.id;
         let url = peer_url(local.address);
         if members.iter().any(|member| member.id == id && !member.peer_urls.contains(&url)) {
@@ -236,12 +258,14 @@ impl HighAvailability {
         Ok(Some(supervisor))
     }
 
-    /// The member may have been behind the lost ones, whose revisions the nodes have seen. The time in microseconds exceeds those.
+    /// Advances the revision after a reset. The member may have been behind the lost ones, whose revisions the nodes have
+    /// seen. The time in microseconds exceeds those.
     async fn finish_reset(&self, local: &LocalServer) -> Result<()> {
         let marker = self.files.reset_marker();
         if !marker.is_present() {
             return Ok(());
         }
+
         let now = self.base.clock.now().as_microsecond().try_into().unwrap_or(0);
         let skipped = self.files.datastore(local.address).skip_revisions(&self.files.data_dir, now).await;
         skipped.context("cannot advance the revision after `skiff etcd reset`")?;
@@ -251,6 +275,7 @@ impl HighAvailability {
     fn supervisor(&self, local: &LocalServer, record: MemberRecord) -> Result<Supervisor> {
         self.files.issue_certificates(local.address, record.phase == Phase::Creating, &self.base)?;
         let membership = Membership::new(&client_url(local.address), self.files.client_tls(local.address)?)?;
+
         let files = self.files.clone();
         let program = self.program.clone();
         let name = local.name.clone();
@@ -263,6 +288,7 @@ impl HighAvailability {
         let data_dir = &self.files.data_dir;
         DatastoreFlags::default().check(Some(data_dir), &[CA, SERVICE_ACCOUNT_KEY]).await?;
         process::stop(&self.files).await?;
+
         let mut record = MemberRecord::new(Phase::Creating, local.address);
         record.initial_cluster = format!("{}={}", local.name, peer_url(local.address));
         record.cluster_token = self.base.entropy.uuid();
@@ -270,9 +296,11 @@ impl HighAvailability {
         self.files.discard_data()?;
         process::start_new_log(&self.files)?;
         self.supervisor(local, record)?.wait_until_ready().await?;
+
         if !checks::has_embedded_store(data_dir)? {
             return Ok(());
         }
+
         tracing::info!("copying the embedded store to etcd");
         let keys = match self.files.datastore(local.address).import_embedded(data_dir).await {
             Ok(keys) => keys,
@@ -283,6 +311,7 @@ impl HighAvailability {
                 ));
             }
         };
+
         checks::record_store(data_dir, StoreKind::Etcd);
         ensure!(
             checks::recorded_store(data_dir)? == Some(StoreKind::Etcd),
@@ -295,37 +324,41 @@ impl HighAvailability {
         Ok(())
     }
 
-    /// Makes this server a voting member. Returns false if shutdown comes first.
-    async fn join(&self, local: &LocalServer) -> Result<bool> {
-        if let Some(record) = self.files.read_record()?.filter(|record| record.phase == Phase::Learner)
-            && self.promote(local, &record).await?
+    /// Makes this server a voting member.
+    async fn join(&self, local: &LocalServer) -> Result<JoinOutcome> {
+        if let Some(record) = self.files.read_record()?
+            && record.phase == Phase::Learner
+            && self.promote(local, &record).await? == Promotion::Voting
         {
-            return Ok(true);
+            return Ok(JoinOutcome::Joined);
         }
+
         // A resumed join has no session yet, and needs one only now that its learner was dropped.
         let contacted = if self.session.is_none() { self.contact_server().await? } else { None };
         let (session, cluster) = match (&self.session, &contacted) {
             (Some(session), _) => (session, &self.learned),
             (None, Some((session, cluster))) => (session, cluster),
-            (None, None) => return Ok(false),
+            (None, None) => return Ok(JoinOutcome::ShuttingDown),
         };
+
         settings::check(&local.settings, cluster)?;
         let record = joining::join_as_learner(session, &self.files, local, cluster).await?;
         ensure!(
-            self.promote(local, &record).await?,
+            self.promote(local, &record).await? == Promotion::Voting,
             "the cluster dropped this server before it had joined; try again"
         );
         tracing::info!(server = session.server, "joined as a server");
-        Ok(true)
+        Ok(JoinOutcome::Joined)
     }
 
-    /// Promotes the learner, or withdraws it. Returns false if the cluster has dropped it.
-    async fn promote(&self, local: &LocalServer, record: &MemberRecord) -> Result<bool> {
+    /// Promotes the learner, or withdraws it.
+    async fn promote(&self, local: &LocalServer, record: &MemberRecord) -> Result<Promotion> {
         self.files.issue_certificates(local.address, false, &self.base)?;
         let record = MemberRecord { address: local.address, ..record.clone() };
         let learner = self.learner(&local.name, &record)?;
+
         let outcome = learner.promote().await;
-        if !matches!(outcome, Ok(true)) {
+        if !matches!(outcome, Ok(Promotion::Voting)) {
             learner.withdraw().await;
         }
         outcome
@@ -353,17 +386,18 @@ impl HighAvailability {
         Ok(TokenAcceptor {
             service: self.service.clone().context("the server is not configured")?,
             token: self.token.clone(),
-            entropy: (self.start != StartMode::Unmanaged).then(|| self.base.entropy.clone()),
+            entropy: if self.start == StartMode::Unmanaged { None } else { Some(self.base.entropy.clone()) },
         })
     }
 
     /// Supervises the member until shutdown, which etcd survives. `client` has all permissions.
     pub async fn run(self, client: kube::Client) -> Result<()> {
-        let Some((supervisor, service)) = self.supervisor.as_ref().zip(self.service.as_ref()) else {
+        let (Some(supervisor), Some(service)) = (&self.supervisor, &self.service) else {
             self.base.shutdown.run_until_cancelled(nodes::release_all(client)).await;
             self.base.shutdown.cancelled().await;
             return Ok(());
         };
+
         let context = self.base.context(client);
         tokio::select! {
             () = context.shutdown.cancelled() => Ok(()),

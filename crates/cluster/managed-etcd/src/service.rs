@@ -73,6 +73,7 @@ impl JoinHandler for JoinService {
                 }
                 _ => {}
             }
+
             let (key, request) = self.authenticate(body)?;
             let body = match operation {
                 AGENT_TOKEN => {
@@ -93,6 +94,7 @@ impl JoinHandler for JoinService {
                 }
                 _ => return Err(ApiError::no_such_path()),
             };
+
             Ok(json!({"proof": key.prove(Prover::Server, &request.nonce), "body": body}))
         })
     }
@@ -105,15 +107,15 @@ impl JoinService {
 
     fn authenticate(&self, body: &[u8]) -> Result<(TokenKey, Request), ApiError> {
         let trust = self.trust();
-        let proven = serde_json::from_slice::<Request>(body).ok().and_then(|request| {
-            let key =
-                trust.keys.iter().find(|key| key.verify(Prover::Client, &request.nonce, &request.proof))?;
-            Some((key.clone(), request))
-        });
-        proven.ok_or_else(|| {
-            tracing::info!("rejected a request to join without the server token");
-            ApiError::unauthorized()
-        })
+        if let Ok(request) = serde_json::from_slice::<Request>(body)
+            && let Some(key) =
+                trust.keys.iter().find(|key| key.verify(Prover::Client, &request.nonce, &request.proof))
+        {
+            return Ok((key.clone(), request));
+        }
+
+        tracing::info!("rejected a request to join without the server token");
+        Err(ApiError::unauthorized())
     }
 
     fn membership(&self) -> Result<&Membership, ApiError> {
@@ -127,21 +129,11 @@ impl JoinService {
         let membership = self.membership()?;
         check_candidate(&candidate, &self.local).map_err(|error| conflict(error.to_string()))?;
         check_node_name(client, &candidate).await?;
-        for address in [PEER_PORT, CLIENT_PORT].map(|port| SocketAddr::new(candidate.address, port)) {
-            let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
-            connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())).map_err(|error| {
-                conflict(format!(
-                    "it cannot connect to this server at {address} ({error}); allow TCP ports {CLIENT_PORT} and \
-                     {PEER_PORT} between servers, and check --node-ip"
-                ))
-            })?;
+        for port in [PEER_PORT, CLIENT_PORT] {
+            check_reachable(SocketAddr::new(candidate.address, port)).await?;
         }
-        let mut files = BTreeMap::new();
-        for name in SHARED_FILES {
-            let text = files::read_if_exists(&self.files.data_dir.join(name))
-                .map_err(|error| conflict(format!("{error:#}")))?;
-            files.extend(text.map(|text| (name.to_owned(), text)));
-        }
+        let files = self.read_shared_files().map_err(|error| conflict(format!("{error:#}")))?;
+
         let members = membership.add_learner(&candidate).await.map_err(|error| match error {
             ChangeError::Retry(why) => ApiError::service_unavailable(why),
             refused => conflict(format!("this server cannot be added: {refused}")),
@@ -150,6 +142,30 @@ impl JoinService {
         build_admission(&candidate, &members, files)
             .ok_or_else(|| ApiError::internal("etcd does not list the new member"))
     }
+
+    fn read_shared_files(&self) -> Result<BTreeMap<String, String>> {
+        let mut contents = BTreeMap::new();
+        for name in SHARED_FILES {
+            if let Some(text) = files::read_if_exists(&self.files.data_dir.join(name))? {
+                contents.insert(name.to_owned(), text);
+            }
+        }
+        Ok(contents)
+    }
+}
+
+/// The message is worded for the joining server, which prints it.
+async fn check_reachable(address: SocketAddr) -> Result<(), ApiError> {
+    let error = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+        Ok(Ok(_)) => return Ok(()),
+        Ok(Err(error)) => error,
+        Err(_) => std::io::ErrorKind::TimedOut.into(),
+    };
+
+    Err(conflict(format!(
+        "it cannot connect to this server at {address} ({error}); allow TCP ports {CLIENT_PORT} and \
+         {PEER_PORT} between servers, and check --node-ip"
+    )))
 }
 
 fn conflict(message: String) -> ApiError {
@@ -176,6 +192,7 @@ async fn check_node_name(client: kube::Client, candidate: &Candidate) -> Result<
     let node = Api::<Node>::all(client).get_opt(&candidate.name).await;
     let node = node.map_err(|error| ApiError::service_unavailable(error.to_string()))?;
     let Some(status) = node.and_then(|node| node.status) else { return Ok(()) };
+
     let is_ready =
         status.conditions.iter().flatten().any(|found| found.type_ == "Ready" && found.status == "True");
     let is_same =
@@ -196,19 +213,19 @@ fn build_admission(
 ) -> Option<Admission> {
     let own = peer_url(candidate.address);
     let id = members.iter().find(|member| member.peer_urls.contains(&own))?.id;
-    let entries = members.iter().flat_map(|member| {
-        // etcd matches the other members by their URLs.
+
+    let mut peers = Vec::new();
+    let mut voters = Vec::new();
+    for member in members {
+        // etcd matches the other members by their URLs, so their names do not matter.
         let name = if member.id == id { candidate.name.clone() } else { format!("id_{:x}", member.id) };
-        member.peer_urls.iter().map(move |url| format!("{name}={url}"))
-    });
-    let voters =
-        members.iter().filter(|member| !member.is_learner).flat_map(|member| member.client_urls.clone());
-    Some(Admission {
-        id,
-        initial_cluster: entries.collect::<Vec<_>>().join(","),
-        voters: voters.collect(),
-        files,
-    })
+        peers.extend(member.peer_urls.iter().map(|url| format!("{name}={url}")));
+        if !member.is_learner {
+            voters.extend_from_slice(&member.client_urls);
+        }
+    }
+
+    Some(Admission { id, initial_cluster: peers.join(","), voters, files })
 }
 
 #[cfg(test)]

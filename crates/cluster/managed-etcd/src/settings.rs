@@ -10,16 +10,25 @@ pub type Settings = BTreeMap<String, String>;
 
 /// Refuses a joining server with other settings than the cluster's. A flag that only one version knows is not compared.
 pub fn check(own: &Settings, cluster: &Settings) -> Result<()> {
-    let show = |value: &str| if value.is_empty() { "not set".to_owned() } else { escape(value) };
-    let differences = own.iter().filter_map(|(name, value)| {
-        let theirs = cluster.get(name).filter(|theirs| *theirs != value)?;
-        Some(format!("--{name} is {} here and {} in the cluster", show(value), show(theirs)))
-    });
-    let differences: Vec<String> = differences.collect();
+    let mut differences = Vec::new();
+    for (name, value) in own {
+        if let Some(theirs) = cluster.get(name)
+            && theirs != value
+        {
+            let here = describe_value(value);
+            let there = describe_value(theirs);
+            differences.push(format!("--{name} is {here} here and {there} in the cluster"));
+        }
+    }
+
     if !differences.is_empty() {
         bail!("all servers need the same settings, but {}", differences.join("; "));
     }
     Ok(())
+}
+
+fn describe_value(value: &str) -> String {
+    if value.is_empty() { "not set".to_owned() } else { escape(value) }
 }
 
 #[cfg(test)]

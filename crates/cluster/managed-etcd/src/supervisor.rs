@@ -27,7 +27,7 @@ const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(15);
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// etcd allows one learner at a time. One that has been unreachable for this long is removed for the next.
 const LEARNER_DOWN_TIMEOUT: Duration = Duration::from_secs(15);
-/// So does one that its server has not promoted in time.
+/// A learner that its server has not promoted within this time is removed too.
 const LEARNER_TIMEOUT: Duration = CATCH_UP_TIMEOUT.saturating_add(Duration::from_mins(1));
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Defragmentation blocks the member, and frees space only after a compaction.
@@ -64,6 +64,7 @@ impl Supervisor {
         let running = self.start().await?;
         let mut backoff = READY_BACKOFF;
         let mut logged = Instant::now();
+
         loop {
             let error = tokio::select! {
                 members = self.membership.admin.members() => match members {
@@ -76,6 +77,7 @@ impl Supervisor {
                     return Err(process::exit_error(&self.files));
                 }
             };
+
             if logged.elapsed() > WAIT_LOG_INTERVAL {
                 tracing::warn!(%error, "waiting for etcd, which needs a majority of the servers; see docs/high-availability.md");
                 logged = Instant::now();
@@ -104,10 +106,12 @@ impl Supervisor {
                 }
                 Err(error) => error,
             };
+
             self.refuse_if_removed()?;
             if !self.files.has_data() {
                 bail!("etcd's data in {} is gone", self.files.member_path("data").display());
             }
+
             tracing::error!(error = format!("{error:#}"), "restarting etcd");
             backoff.wait().await;
         }
@@ -118,11 +122,8 @@ impl Supervisor {
         let mut warned_at_days = CA_WARNING_DAYS;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            match self
-                .files
-                .issue_certificates(self.record.address, false, base)
-                .map(|pki| pki.ca_days_left())
-            {
+            let issued = self.files.issue_certificates(self.record.address, false, base);
+            match issued.map(|pki| pki.ca_days_left()) {
                 Ok(Some(days)) if days < warned_at_days => {
                     tracing::warn!(
                         days,
@@ -144,11 +145,13 @@ impl Supervisor {
         let mut reclaim_at = Instant::now();
         let quota_bytes = self.program.tuning.quota_bytes();
         let directory = self.files.member_path("data");
+
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             if let Err(error) = process::rotate_log(&self.files, host::daemon_log::MAX_BYTES) {
                 tracing::warn!(error = format!("{error:#}"), "failed to rotate etcd's log");
             }
+
             if Instant::now() >= reclaim_at {
                 match self.membership.admin.reclaim_space(quota_bytes / 100 * RECLAIM_BELOW_PERCENT).await {
                     Ok(false) => {}
@@ -157,6 +160,7 @@ impl Supervisor {
                 }
                 reclaim_at = Instant::now() + RECLAIM_INTERVAL;
             }
+
             if let Err(error) =
                 defragmentation::run_if_due(&self.membership.admin, &directory, quota_bytes).await
             {
@@ -171,6 +175,7 @@ impl Supervisor {
     async fn remove_abandoned_learners(&self, learners: &mut Learners) -> Result<()> {
         let members = self.membership.admin.members().await?;
         learners.retain(|id, _| members.iter().any(|member| member.id == *id && member.is_learner));
+
         for learner in members.iter().filter(|member| member.is_learner) {
             let now = Instant::now();
             let LearnerTimes { first_seen, last_reached } =
@@ -178,8 +183,10 @@ impl Supervisor {
             if is_reachable(learner).await {
                 *last_reached = Instant::now();
             }
+
             if last_reached.elapsed() > LEARNER_DOWN_TIMEOUT || first_seen.elapsed() > LEARNER_TIMEOUT {
-                tracing::warn!(urls = ?learner.peer_urls, "removing the learner of a server that did not finish joining");
+                let urls = learner.peer_urls.join(",");
+                tracing::warn!(urls, "removing the learner of a server that did not finish joining");
                 self.membership.remove(|member| member.id == learner.id && member.is_learner).await?;
             }
         }

@@ -31,15 +31,20 @@ impl TokenAcceptor {
             if token.pin.as_ref().is_some_and(|pin| pin.find_pinned_ca(&pki.ca_lineage()).is_err()) {
                 bail!("{source} belongs to another cluster than {}", self.service.files.data_dir.display());
             }
-            pki::write_if_changed(
-                &self.service.files.token_path(),
-                &format!("{}\n", token.with_ca_hash(pki.signing_ca())),
-            )?;
+
+            let line = format!("{}\n", token.with_ca_hash(pki.signing_ca()));
+            pki::write_if_changed(&self.service.files.token_path(), &line)?;
+
             // A client uses the CA that its token pins, or else the whole bundle.
-            let single = certificates(&bundle).into_iter().map(|der| certificate_pem(&der));
-            keys.extend(single.filter(|single| *single != bundle).map(|single| token.derive_key(&single)));
+            for der in certificates(&bundle) {
+                let single = certificate_pem(&der);
+                if single != bundle {
+                    keys.push(token.derive_key(&single));
+                }
+            }
             keys.push(token.derive_key(&bundle));
         }
+
         *self.service.trust.write() = Arc::new(Trust { bundle, keys });
         Ok(())
     }

@@ -150,11 +150,11 @@ impl Tuning {
         config["election-timeout"] = json!(ELECTION_TIMEOUT);
         // The default of the flag, which etcd 3.4 lacks for its file.
         config["auto-compaction-mode"] = json!("periodic");
+
         if self.exposes_metrics {
-            let mut urls = Vec::from(
-                [Ipv4Addr::LOCALHOST.into(), address]
-                    .map(|host| format!("http://{}", SocketAddr::new(host, METRICS_PORT))),
-            );
+            let hosts = [Ipv4Addr::LOCALHOST.into(), address];
+            let mut urls =
+                Vec::from(hosts.map(|host| format!("http://{}", SocketAddr::new(host, METRICS_PORT))));
             urls.dedup();
             config["listen-metrics-urls"] = json!(urls.join(","));
         }

@@ -40,6 +40,7 @@ pub fn relay(
 ) -> impl Future<Output = anyhow::Result<()>> + use<> {
     let path = data_dir.join("agent/agent.log");
     let log = AgentLog::open(&path);
+
     async move {
         if let Some(Err(error)) = shutdown.run_until_cancelled(async { log?.follow().await }).await {
             tracing::warn!(%error, path = %path.display(), "failed to follow the agent's log; its errors appear only there");
@@ -51,8 +52,11 @@ pub fn relay(
 
 impl AgentLog {
     fn open(path: &Path) -> io::Result<Self> {
-        path.parent().map_or(Ok(()), offload::fs::create_dir_all)?;
+        if let Some(directory) = path.parent() {
+            offload::fs::create_dir_all(directory)?;
+        }
         let metadata = File::options().create(true).append(true).mode(0o600).open(path)?.metadata()?;
+
         let watch = Watch::of_log(path)?;
         Ok(Self {
             path: path.to_owned(),
@@ -77,31 +81,43 @@ impl AgentLog {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             file => file?,
         };
+
         let metadata = file.metadata()?;
         if metadata.ino() != self.inode {
             self.watch = Watch::of_log(&self.path)?;
         }
-        // It was replaced or truncated.
+        // The log was replaced or truncated.
         if metadata.ino() != self.inode || metadata.len() < self.offset {
             self.inode = metadata.ino();
             self.offset = 0;
         }
+
         let start = self.offset.max(metadata.len().saturating_sub(MAX_READ_BYTES));
         file.seek(SeekFrom::Start(start))?;
         let mut bytes = Vec::new();
         file.take(MAX_READ_BYTES).read_to_end(&mut bytes)?;
+
         // A line that is still being written is read next time.
-        bytes.truncate(bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1));
+        let complete_bytes = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
+        bytes.truncate(complete_bytes);
         let partial_lines = usize::from(start > self.offset);
         self.offset = start + bytes.len() as u64;
-        let text = String::from_utf8_lossy(&bytes);
-        let errors = text.lines().skip(partial_lines).filter_map(error_of);
-        let errors = errors.map(|message| message.chars().take(MAX_MESSAGE_CHARS).collect::<String>());
-        Ok(errors.filter(|message| self.is_due(message)).collect())
+
+        let mut errors = Vec::new();
+        for line in String::from_utf8_lossy(&bytes).lines().skip(partial_lines) {
+            let Some(error) = error_of(line) else { continue };
+            let message: String = error.chars().take(MAX_MESSAGE_CHARS).collect();
+            if self.record_if_due(&message) {
+                errors.push(message);
+            }
+        }
+        Ok(errors)
     }
 
-    fn is_due(&mut self, message: &str) -> bool {
+    /// Whether the message may be logged now. If so, it counts against the limits.
+    fn record_if_due(&mut self, message: &str) -> bool {
         self.recent.retain(|(at, _)| at.elapsed() < REPEAT_INTERVAL);
+
         let due = self.recent.len() < MAX_MESSAGES && self.recent.iter().all(|(_, known)| known != message);
         if due {
             self.recent.push_back((Instant::now(), message.to_owned()));
@@ -126,21 +142,33 @@ fn error_of_json(record: &Map<String, Value>) -> Option<String> {
         ("error", logger) if logger != "preflight" => format!("{logger}: {}", text("msg")),
         _ => return None,
     };
-    let is_field = |key: &str| !["ts", "caller", "logger", "level", "msg"].contains(&key);
-    message
-        .extend(record.iter().filter(|(key, _)| is_field(key)).map(|(key, value)| format!(" {key}={value}")));
+
+    for (key, value) in record {
+        if !["ts", "caller", "logger", "level", "msg"].contains(&key.as_str()) {
+            message += &format!(" {key}={value}");
+        }
+    }
     Some(message)
 }
 
 fn error_of_text(line: &str) -> Option<&str> {
-    let record = line.split_once(' ').filter(|(time, _)| time.ends_with('Z'));
-    match record.and_then(|(_, rest)| rest.trim_start().split_once(' ')) {
+    match split_level_and_message(line) {
         // The server has run the same checks.
         Some(("ERROR", message)) if message.starts_with("preflight:") => None,
         Some(("ERROR", message)) => Some(message.strip_prefix("skiff: ").unwrap_or(message)),
         Some(("WARN" | "INFO" | "DEBUG" | "TRACE", _)) => None,
-        _ => Some(line).filter(|line| !line.trim().is_empty()),
+        _ if line.trim().is_empty() => None,
+        _ => Some(line),
     }
+}
+
+/// Splits a record of the form `TIME LEVEL MESSAGE`.
+fn split_level_and_message(line: &str) -> Option<(&str, &str)> {
+    let (time, rest) = line.split_once(' ')?;
+    if !time.ends_with('Z') {
+        return None;
+    }
+    rest.trim_start().split_once(' ')
 }
 
 #[cfg(test)]

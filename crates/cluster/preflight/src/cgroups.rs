@@ -1,37 +1,45 @@
 //! The cgroup hierarchy and its controllers.
 
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use host::cgroup::Hierarchy;
 
 use crate::finding::{Finding, or_passed};
 
 pub fn check() -> Vec<Finding> {
-    let (version, available, roots): (_, Vec<String>, Vec<PathBuf>) = match Hierarchy::detect() {
-        Ok(Hierarchy::V1(mounts)) => (1, mounts.keys().cloned().collect(), mounts.into_values().collect()),
+    match Hierarchy::detect() {
+        Ok(Hierarchy::V1(mounts)) => {
+            let (controllers, roots): (Vec<String>, Vec<PathBuf>) = mounts.into_iter().unzip();
+            check_hierarchy(1, &controllers, &roots)
+        }
         Ok(Hierarchy::V2(root)) => match offload::fs::read_to_string(root.join("cgroup.controllers")) {
-            Ok(text) => (2, text.split_whitespace().map(str::to_owned).collect(), vec![root]),
-            Err(error) => return vec![Finding::unknown(format!("cannot read {}: {error}", root.display()))],
+            Ok(text) => {
+                let controllers: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
+                check_hierarchy(2, &controllers, &[root])
+            }
+            Err(error) => vec![Finding::unknown(format!("cannot read {}: {error}", root.display()))],
         },
         Err(error) => {
-            return vec![Finding::failure(
-                error.to_string(),
-                "Mount one: mount -t cgroup2 none /sys/fs/cgroup",
-            )];
+            vec![Finding::failure(error.to_string(), "Mount one: mount -t cgroup2 none /sys/fs/cgroup")]
         }
-    };
-    let mut findings = missing_controllers(&available);
-    let read_only = roots.iter().find(|root| {
-        host::access::check_writable(root).is_err_and(|error| error.kind() == ErrorKind::ReadOnlyFilesystem)
-    });
-    findings.extend(read_only.map(|root| {
-        Finding::failure(
+    }
+}
+
+fn check_hierarchy(version: u8, controllers: &[String], roots: &[PathBuf]) -> Vec<Finding> {
+    let mut findings = missing_controllers(controllers);
+    if let Some(root) = roots.iter().find(|root| is_read_only(root)) {
+        findings.push(Finding::failure(
             format!("{} is read-only, so no pod can start", root.display()),
             "Run the container as privileged, or remove ProtectControlGroups from the systemd unit.",
-        )
-    }));
+        ));
+    }
+
     or_passed(findings, format!("cgroup v{version} with the cpu, memory and pids controllers"))
+}
+
+fn is_read_only(root: &Path) -> bool {
+    host::access::check_writable(root).is_err_and(|error| error.kind() == ErrorKind::ReadOnlyFilesystem)
 }
 
 fn missing_controllers(available: &[String]) -> Vec<Finding> {
@@ -46,11 +54,15 @@ fn missing_controllers(available: &[String]) -> Vec<Finding> {
         ),
         ("pids", false, DELEGATE),
     ];
-    let missing = table.into_iter().filter(|(name, ..)| !available.iter().any(|known| known == name));
-    let finding = |(name, required, remedy)| {
-        Finding::problem(required, format!("the {name} cgroup controller is not available"), remedy)
-    };
-    missing.map(finding).collect()
+
+    let mut findings = Vec::new();
+    for (name, required, remedy) in table {
+        if !available.iter().any(|known| known == name) {
+            let message = format!("the {name} cgroup controller is not available");
+            findings.push(Finding::problem(required, message, remedy));
+        }
+    }
+    findings
 }
 
 #[cfg(test)]

@@ -29,8 +29,9 @@ impl CheckConfigFlags {
 }
 
 /// The findings by topic.
-async fn run(setup: &Setup) -> Vec<(&'static str, Vec<Finding>)> {
+async fn run_checks(setup: &Setup) -> Vec<(&'static str, Vec<Finding>)> {
     let (names, firewall) = tokio::join!(names::check(setup), firewall::check(setup));
+
     let mut topics = vec![("privileges", privileges::check(setup)), ("programs", programs::check(setup))];
     if let Some(node) = &setup.node {
         topics.extend([("kernel", kernel::check(setup, node)), ("cgroups", cgroups::check())]);
@@ -52,8 +53,9 @@ pub async fn check_config(setup: &Setup, settings: Result<()>) -> Result<()> {
         Ok(()) => Finding::passed(format!("the settings of skiff {role} are valid")),
         Err(error) => Finding::failure(format!("{error:#}"), "Correct the flag or the configuration file."),
     };
+
     let mut topics = vec![("settings", vec![settings])];
-    topics.extend(run(setup).await);
+    topics.extend(run_checks(setup).await);
     // A start leaves these to the node's self-test.
     if let Some(node) = &setup.node {
         let mut trials = packet_rules::try_packet_rules(node).await;
@@ -61,6 +63,23 @@ pub async fn check_config(setup: &Setup, settings: Result<()>) -> Result<()> {
         topics.push(("trials", trials));
     }
 
+    let count = |status| topics.iter().flat_map(|(_, all)| all).filter(|one| one.status == status).count();
+    let failures = count(Status::Failure);
+    let warnings = count(Status::Warning);
+    let mut report = format_findings(&topics);
+    if failures == 0 {
+        report += &format!("This machine can run skiff {role}. Warnings: {warnings}.\n");
+    }
+
+    // A reader such as `head` may leave early.
+    if let Err(error) = std::io::stdout().write_all(report.as_bytes()) {
+        ensure!(error.kind() == ErrorKind::BrokenPipe, "cannot write the report: {error}");
+    }
+    ensure!(failures == 0, "failed checks: {failures}, warnings: {warnings}");
+    Ok(())
+}
+
+fn format_findings(topics: &[(&str, Vec<Finding>)]) -> String {
     let mut report = String::new();
     for (topic, findings) in topics.iter().filter(|(_, findings)| !findings.is_empty()) {
         report += &format!("{topic}\n");
@@ -72,21 +91,12 @@ pub async fn check_config(setup: &Setup, settings: Result<()>) -> Result<()> {
                 Status::Failure => "FAILED",
             };
             report += &format!("  {mark:<8} {}\n", escape(&finding.message));
-            report.extend(finding.remedy.iter().map(|remedy| format!("  {:<8} -> {}\n", "", escape(remedy))));
+            if let Some(remedy) = &finding.remedy {
+                report += &format!("  {:<8} -> {}\n", "", escape(remedy));
+            }
         }
     }
-    let count = |status| topics.iter().flat_map(|(_, all)| all).filter(|one| one.status == status).count();
-    let failures = count(Status::Failure);
-    let warnings = count(Status::Warning);
-    if failures == 0 {
-        report += &format!("This machine can run skiff {role}. Warnings: {warnings}.\n");
-    }
-    // A reader such as `head` may leave early.
-    if let Err(error) = std::io::stdout().write_all(report.as_bytes()) {
-        ensure!(error.kind() == ErrorKind::BrokenPipe, "cannot write the report: {error}");
-    }
-    ensure!(failures == 0, "failed checks: {failures}, warnings: {warnings}");
-    Ok(())
+    report
 }
 
 /// Logs the warnings and failures. They do not stop the start: a control plane works without its node, and a node becomes
@@ -98,7 +108,8 @@ pub async fn at_start(setup: &Setup) -> Result<()> {
     if setup.api_server.is_none() && !host::access::administers_network() {
         bail!("{}", privileges::check_capabilities(setup));
     }
-    for (check, findings) in run(setup).await {
+
+    for (check, findings) in run_checks(setup).await {
         for finding in findings {
             match finding.status {
                 Status::Failure => tracing::error!(target: "preflight", check, "{finding}"),
@@ -117,6 +128,7 @@ pub fn container_problems(setup: &Setup) -> Vec<Finding> {
         [cgroups::check(), kernel::check(setup, node), privileges::check(setup), programs::check(setup)]
             .concat();
     findings.extend(kernel::try_overlay(setup, node));
+
     findings.retain(|finding| finding.remedy.is_some());
     findings
 }
@@ -139,10 +151,12 @@ pub fn check_local_cluster(etcd: bool, runtime: Runtime) -> Vec<Finding> {
         ..Node::default()
     };
     let mut findings = programs::check(&Setup { node: Some(node), ..Setup::default() });
+
     if etcd {
         findings.push(programs::check_program("etcd", "etcd-server", true, "the servers have no store"));
     }
-    let tools = ["unshare", "nsenter", "setsid"];
-    findings.extend(tools.map(|name| programs::check_program(name, "util-linux", true, "no node can start")));
+    for name in ["unshare", "nsenter", "setsid"] {
+        findings.push(programs::check_program(name, "util-linux", true, "no node can start"));
+    }
     findings
 }

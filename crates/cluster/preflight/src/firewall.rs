@@ -27,6 +27,15 @@ enum Manager {
 }
 
 impl Manager {
+    fn name(&self) -> String {
+        match self {
+            Manager::Ufw => "ufw".to_owned(),
+            Manager::Firewalld => "firewalld".to_owned(),
+            Manager::Iptables => "iptables".to_owned(),
+            Manager::Nftables(table) => format!("the nftables table {table}"),
+        }
+    }
+
     /// A table of the family `ip` or `ip6` sees only that family's packets.
     fn filters_family(&self, is_v4: bool) -> bool {
         let other_family = if is_v4 { "ip6 " } else { "ip " };
@@ -48,6 +57,7 @@ pub async fn check(setup: &Setup) -> Vec<Finding> {
     if !host::access::administers_network() {
         return vec![Finding::unknown("only root can read the firewall's rules")];
     }
+
     let (iptables, nftables) = tokio::join!(run_listing("iptables-save", &["-t", "filter"]), read_nftables());
     let mut firewalls = Vec::new();
     let mut findings = Vec::new();
@@ -57,6 +67,7 @@ pub async fn check(setup: &Setup) -> Vec<Finding> {
             Err(error) => findings.push(Finding::unknown(format!("cannot list rules: {error}"))),
         }
     }
+
     findings.extend(firewalls.iter().flat_map(|firewall| find_blocked_traffic(firewall, setup)));
     or_passed(findings, "no firewall is known to drop Skiff's traffic")
 }
@@ -68,14 +79,11 @@ async fn run_listing(program: &str, arguments: &[&str]) -> Result<String, Proces
 }
 
 fn parse_iptables(saved: &str) -> Firewall {
-    let drops = |chain: &str| {
-        let starts =
-            [format!(":{chain} DROP"), format!("-A {chain} -j DROP"), format!("-A {chain} -j REJECT")];
-        saved.lines().any(|line| starts.iter().any(|start| line.starts_with(start)))
-    };
+    const DROPS_INPUT: [&str; 3] = [":INPUT DROP", "-A INPUT -j DROP", "-A INPUT -j REJECT"];
+
     Firewall {
         manager: if saved.contains(":ufw-user-input") { Manager::Ufw } else { Manager::Iptables },
-        drops_input: drops("INPUT"),
+        drops_input: saved.lines().any(|line| DROPS_INPUT.iter().any(|start| line.starts_with(start))),
         // Skiff adds its own rules to iptables' FORWARD chain.
         drops_forwarded: false,
         rules: saved.lines().filter(|line| line.ends_with("-j ACCEPT")).collect::<Vec<_>>().join("\n"),
@@ -84,10 +92,10 @@ fn parse_iptables(saved: &str) -> Firewall {
 
 async fn read_nftables() -> Result<Vec<Firewall>, ProcessError> {
     let chains = run_listing("nft", &["--json", "list", "chains"]).await?;
+    let listing = serde_json::from_str(&chains).unwrap_or_default();
+
     let mut firewalls = Vec::new();
-    for (table, DefaultDrops { drops_input, drops_forwarded }) in
-        dropping_tables(&serde_json::from_str(&chains).unwrap_or_default())
-    {
+    for (table, DefaultDrops { drops_input, drops_forwarded }) in dropping_tables(&listing) {
         let (family, name) = table.split_once(' ').unwrap_or_default();
         let rules = run_listing("nft", &["list", "table", family, name]).await?;
         let manager = if name == "firewalld" { Manager::Firewalld } else { Manager::Nftables(table) };
@@ -107,69 +115,87 @@ struct DefaultDrops {
 fn dropping_tables(listing: &Value) -> Vec<(String, DefaultDrops)> {
     let mut tables = std::collections::BTreeMap::<String, DefaultDrops>::new();
     for chain in listing["nftables"].array_or_empty().iter().map(|entry| &entry["chain"]) {
-        let text = |field: &str| chain[field].str_or_empty();
-        let of_iptables = text("family") != "inet" && ["INPUT", "FORWARD"].contains(&text("name"));
-        // The name goes to nft's parser.
-        let is_plain =
-            text("table").chars().all(|letter| letter.is_ascii_alphanumeric() || "_-".contains(letter));
-        let is_ours = text("table").starts_with("skiff") || text("table").starts_with("cluster-");
-        // firewalld's chains accept by policy, and end with a rule that rejects.
-        let drops = text("policy") == "drop" || text("table") == "firewalld";
-        if drops && is_plain && !of_iptables && !is_ours && ["input", "forward"].contains(&text("hook")) {
-            let table = tables.entry(format!("{} {}", text("family"), text("table"))).or_default();
-            if text("hook") == "input" {
-                table.drops_input = true;
-            } else {
-                table.drops_forwarded = true;
-            }
+        if !is_dropping_chain(chain) {
+            continue;
+        }
+
+        let table = format!("{} {}", chain.str_field("family"), chain.str_field("table"));
+        match chain.str_field("hook") {
+            "input" => tables.entry(table).or_default().drops_input = true,
+            "forward" => tables.entry(table).or_default().drops_forwarded = true,
+            _ => {}
         }
     }
     tables.into_iter().collect()
 }
 
+/// Whether a chain drops by default, and belongs to neither iptables nor Skiff.
+fn is_dropping_chain(chain: &Value) -> bool {
+    let table = chain.str_field("table");
+    let is_of_iptables = chain["family"] != "inet" && ["INPUT", "FORWARD"].contains(&chain.str_field("name"));
+    let is_ours = table.starts_with("skiff") || table.starts_with("cluster-");
+    // The name is later passed to nft, which would parse other characters as syntax.
+    let has_plain_name = table.chars().all(|letter| letter.is_ascii_alphanumeric() || "_-".contains(letter));
+    if is_of_iptables || is_ours || !has_plain_name {
+        return false;
+    }
+
+    // firewalld's chains accept by policy, and end with a rule that rejects.
+    chain["policy"] == "drop" || table == "firewalld"
+}
+
 fn find_blocked_traffic(firewall: &Firewall, setup: &Setup) -> Vec<Finding> {
     let words: Vec<&str> = firewall.rules.split([' ', '\n', '\t', ',', '"']).collect();
-    let name = match &firewall.manager {
-        Manager::Ufw => "ufw".to_owned(),
-        Manager::Firewalld => "firewalld".to_owned(),
-        Manager::Iptables => "iptables".to_owned(),
-        Manager::Nftables(table) => format!("the nftables table {table}"),
-    };
+
     let mut findings = Vec::new();
-    let mut closed = setup.ports();
-    closed
-        .retain(|port| !port.address.ip().is_loopback() && !words.iter().any(|word| names_port(word, port)));
-    if firewall.drops_input && !closed.is_empty() {
-        let ports: Vec<String> =
-            closed.iter().map(|port| format!("{}/{}", port.address.port(), port.protocol)).collect();
-        let commands: Vec<String> =
-            closed.iter().map(|port| open_port_remedy(&firewall.manager, port)).collect();
-        findings.push(Finding::warning(
-            format!("{name} drops incoming traffic, and has no rule for {}", ports.join(", ")),
-            format!("If other machines join or use the cluster, admit them: {}", commands.join("; ")),
-        ));
-    }
-    let pods = setup.node.iter().flat_map(|node| &node.pod_cidrs);
-    let pods = pods.filter(|cidr| firewall.manager.filters_family(cidr.is_v4())).map(ToString::to_string);
-    let mut pods = pods.filter(|cidr| !words.contains(&cidr.as_str()) && !words.contains(&BRIDGE));
-    let drops = firewall.drops_input || firewall.drops_forwarded;
-    if let Some(cidr) = pods.next().filter(|_| drops)
-        && let Some(remedy) = admit_pods_remedy(&firewall.manager, &cidr)
-    {
-        let target = if firewall.drops_input { "DNS and the API server" } else { "other pods and networks" };
-        findings.push(Finding::warning(
-            format!("{name} {NO_RULE_FOR_PODS} ({cidr}), so they may not reach {target}"),
-            format!("Admit them: {remedy}"),
-        ));
-    }
+    findings.extend(find_closed_ports(firewall, &words, setup));
+    findings.extend(find_blocked_pods(firewall, &words, setup));
     findings
+}
+
+fn find_closed_ports(firewall: &Firewall, rule_words: &[&str], setup: &Setup) -> Option<Finding> {
+    let mut closed = setup.ports();
+    closed.retain(|port| {
+        !port.address.ip().is_loopback() && !rule_words.iter().any(|word| names_port(word, port))
+    });
+    if !firewall.drops_input || closed.is_empty() {
+        return None;
+    }
+
+    let name = firewall.manager.name();
+    let ports: Vec<String> =
+        closed.iter().map(|port| format!("{}/{}", port.address.port(), port.protocol)).collect();
+    let commands: Vec<String> = closed.iter().map(|port| open_port_remedy(&firewall.manager, port)).collect();
+    Some(Finding::warning(
+        format!("{name} drops incoming traffic, and has no rule for {}", ports.join(", ")),
+        format!("If other machines join or use the cluster, admit them: {}", commands.join("; ")),
+    ))
+}
+
+fn find_blocked_pods(firewall: &Firewall, rule_words: &[&str], setup: &Setup) -> Option<Finding> {
+    let node = setup.node.as_ref()?;
+    let drops = firewall.drops_input || firewall.drops_forwarded;
+    if !drops || rule_words.contains(&BRIDGE) {
+        return None;
+    }
+
+    let filtered = node.pod_cidrs.iter().filter(|cidr| firewall.manager.filters_family(cidr.is_v4()));
+    let cidr = filtered.map(ToString::to_string).find(|cidr| !rule_words.contains(&cidr.as_str()))?;
+    let remedy = admit_pods_remedy(&firewall.manager, &cidr)?;
+
+    let name = firewall.manager.name();
+    let target = if firewall.drops_input { "DNS and the API server" } else { "other pods and networks" };
+    Some(Finding::warning(
+        format!("{name} {NO_RULE_FOR_PODS} ({cidr}), so they may not reach {target}"),
+        format!("Admit them: {remedy}"),
+    ))
 }
 
 /// Whether a word is the port's number, or a range that contains it.
 fn names_port(word: &str, port: &Port) -> bool {
     let (first, last) = word.split_once([':', '-']).unwrap_or((word, word));
-    let range = first.parse::<u16>().ok().zip(last.parse::<u16>().ok());
-    range.is_some_and(|(first, last)| (first..=last).contains(&port.address.port()))
+    let (Ok(first), Ok(last)) = (first.parse::<u16>(), last.parse::<u16>()) else { return false };
+    (first..=last).contains(&port.address.port())
 }
 
 fn open_port_remedy(manager: &Manager, port: &Port) -> String {

@@ -8,7 +8,7 @@ use offload::PathExt;
 use crate::finding::{Finding, or_passed};
 use crate::setup::{Node, Runtime, Setup};
 
-/// The oldest kernel on which upstream supports kube-proxy's nftables mode.
+/// The oldest kernel on which upstream supports kube-proxy's nftables mode; see its `getNFTablesInterface`.
 const MIN_KERNEL_VERSION: (u32, u32) = (5, 13);
 /// The first kernel with `mount_setattr`.
 const MIN_BUILTIN_KERNEL_VERSION: (u32, u32) = (5, 12);
@@ -48,28 +48,14 @@ pub fn check(setup: &Setup, node: &Node) -> Vec<Finding> {
     let release = offload::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let release = release.trim();
     let mut findings = vec![check_version(release)];
-    let mut needed = CONTAINERS.to_vec();
-    needed.extend(SERVICES.into_iter().filter(|_| node.kube_proxy));
-    needed.extend(node.vxlan.then_some(VXLAN));
-    needed.extend(node.wireguard_port.map(|_| WIREGUARD));
-    needed.extend(matches!(node.runtime, Runtime::Builtin { .. }).then_some(HOST_PORTS));
-    match read_config(release) {
-        Some(config) => {
-            let index = offload::fs::read_to_string(format!("/lib/modules/{release}/modules.dep"))
-                .unwrap_or_default();
-            let has_module = |module: &str| {
-                Path::new("/sys/module").join(module).is_present() || index.contains(&format!("/{module}.ko"))
-            };
-            findings.extend(check_features(&needed, &config, has_module));
-        }
-        None => findings
-            .push(Finding::unknown("features: neither /proc/config.gz nor /boot/config-* is readable")),
-    }
+    findings.extend(check_build_options(release, node));
+
     if node.addresses.iter().any(|address| address.is_ipv6())
         || node.pod_cidrs.iter().any(|cidr| !cidr.is_v4())
     {
         findings.extend(check_ipv6());
     }
+
     if !matches!(node.runtime, Runtime::External(_)) {
         let file_system = host::mount::filesystem_of(nearest_directory(setup)).ok();
         findings.extend(file_system.as_deref().and_then(check_file_system));
@@ -79,6 +65,35 @@ pub fn check(setup: &Setup, node: &Node) -> Vec<Finding> {
         }
     }
     findings
+}
+
+fn check_build_options(release: &str, node: &Node) -> Vec<Finding> {
+    let Some(config) = read_config(release) else {
+        return vec![Finding::unknown("features: neither /proc/config.gz nor /boot/config-* is readable")];
+    };
+
+    let index =
+        offload::fs::read_to_string(format!("/lib/modules/{release}/modules.dep")).unwrap_or_default();
+    check_features(&needed_features(node), &config, |module| {
+        Path::new("/sys/module").join(module).is_present() || index.contains(&format!("/{module}.ko"))
+    })
+}
+
+fn needed_features(node: &Node) -> Vec<Feature> {
+    let mut needed = CONTAINERS.to_vec();
+    if node.kube_proxy {
+        needed.extend(SERVICES);
+    }
+    if node.vxlan {
+        needed.push(VXLAN);
+    }
+    if node.wireguard_port.is_some() {
+        needed.push(WIREGUARD);
+    }
+    if matches!(node.runtime, Runtime::Builtin { .. }) {
+        needed.push(HOST_PORTS);
+    }
+    needed
 }
 
 /// The data directory, or where it will be created.
@@ -110,11 +125,9 @@ pub fn try_overlay(setup: &Setup, node: &Node) -> Option<Finding> {
 fn check_builtin_runtime(release: &str, file_system: Option<&str>) -> Vec<Finding> {
     let mut findings = Vec::new();
     if parse_version(release).is_some_and(|version| version < MIN_BUILTIN_KERNEL_VERSION) {
+        let (major, minor) = MIN_BUILTIN_KERNEL_VERSION;
         findings.push(Finding::failure(
-            format!(
-                "the built-in runtime needs Linux {}.{}",
-                MIN_BUILTIN_KERNEL_VERSION.0, MIN_BUILTIN_KERNEL_VERSION.1
-            ),
+            format!("the built-in runtime needs Linux {major}.{minor}"),
             "Upgrade the kernel, or use --container-runtime containerd.",
         ));
     }
@@ -142,19 +155,18 @@ fn check_noexec(setup: &Setup) -> Option<Finding> {
 }
 
 fn parse_version(release: &str) -> Option<(u32, u32)> {
-    let mut numbers =
-        release.split(|letter: char| !letter.is_ascii_digit()).map(|number| number.parse().ok());
-    numbers.next().flatten().zip(numbers.next().flatten())
+    let mut numbers = release.split(|letter: char| !letter.is_ascii_digit());
+    let major = numbers.next()?.parse().ok()?;
+    let minor = numbers.next()?.parse().ok()?;
+    Some((major, minor))
 }
 
 fn check_version(release: &str) -> Finding {
+    let (major, minor) = MIN_KERNEL_VERSION;
     match parse_version(release) {
         Some(found) if found >= MIN_KERNEL_VERSION => Finding::passed(format!("Linux {release}")),
         Some(_) => Finding::warning(
-            format!(
-                "Linux {release} is older than {}.{}, and may reject the rules for Services",
-                MIN_KERNEL_VERSION.0, MIN_KERNEL_VERSION.1
-            ),
+            format!("Linux {release} is older than {major}.{minor}, and may reject the rules for Services"),
             "Upgrade the kernel.",
         ),
         None => Finding::unknown(format!("unrecognized kernel version {release:?}")),
@@ -162,24 +174,31 @@ fn check_version(release: &str) -> Finding {
 }
 
 fn read_config(release: &str) -> Option<String> {
-    let compressed = || {
-        let decoder = flate2::read::GzDecoder::new(offload::fs::File::open("/proc/config.gz")?);
-        std::io::read_to_string(decoder.take(MAX_CONFIG_BYTES))
-    };
+    if let Ok(file) = offload::fs::File::open("/proc/config.gz")
+        && let Ok(config) = std::io::read_to_string(flate2::read::GzDecoder::new(file).take(MAX_CONFIG_BYTES))
+    {
+        return Some(config);
+    }
+
     let files = [format!("/boot/config-{release}"), format!("/lib/modules/{release}/config")];
-    compressed().ok().or_else(|| files.iter().find_map(|file| offload::fs::read_to_string(file).ok()))
+    files.iter().find_map(|file| offload::fs::read_to_string(file).ok())
 }
 
 fn check_features(needed: &[Feature], config: &str, has_module: impl Fn(&str) -> bool) -> Vec<Finding> {
     let mut absent = Vec::new();
     let mut uninstalled = Vec::new();
     for (option, module) in needed {
-        let is = |value: &str| config.contains(&format!("\nCONFIG_{option}={value}\n"));
-        if is("y") || (!module.is_empty() && has_module(module)) {
+        let is_set_to = |value: &str| config.contains(&format!("\nCONFIG_{option}={value}\n"));
+        if is_set_to("y") || (!module.is_empty() && has_module(module)) {
             continue;
         }
-        if is("m") { uninstalled.push(*module) } else { absent.push(format!("CONFIG_{option}")) }
+        if is_set_to("m") {
+            uninstalled.push(*module);
+        } else {
+            absent.push(format!("CONFIG_{option}"));
+        }
     }
+
     let mut findings = Vec::new();
     if !absent.is_empty() {
         let message = format!("the kernel was built without {}", absent.join(", "));
@@ -196,27 +215,32 @@ fn check_features(needed: &[Feature], config: &str, has_module: impl Fn(&str) ->
              load them on the host.",
         ));
     }
+
     or_passed(findings, "namespaces, overlayfs, bridges and packet filtering")
 }
 
 fn check_ipv6() -> Option<Finding> {
     let disabled = offload::fs::read_to_string("/proc/sys/net/ipv6/conf/default/disable_ipv6");
-    (!disabled.is_ok_and(|value| value.trim() == "0")).then(|| {
-        Finding::failure(
-            "IPv6 is disabled, but the node or the cluster has IPv6 addresses",
-            "Set the sysctl net.ipv6.conf.default.disable_ipv6=0, and do not boot with ipv6.disable=1.",
-        )
-    })
+    if disabled.is_ok_and(|value| value.trim() == "0") {
+        return None;
+    }
+
+    Some(Finding::failure(
+        "IPv6 is disabled, but the node or the cluster has IPv6 addresses",
+        "Set the sysctl net.ipv6.conf.default.disable_ipv6=0, and do not boot with ipv6.disable=1.",
+    ))
 }
 
 fn check_file_system(kind: &str) -> Option<Finding> {
     let unsuitable = ["nfs", "cifs", "smb", "fuse", "vfat", "exfat", "ntfs", "9p", "virtiofs", "ecryptfs"];
-    unsuitable.iter().any(|name| kind.starts_with(name)).then(|| {
-        Finding::warning(
-            format!("the data directory is on {kind}, where overlayfs usually cannot hold containers"),
-            "Pass a --data-dir on ext4, XFS or Btrfs.",
-        )
-    })
+    if !unsuitable.iter().any(|name| kind.starts_with(name)) {
+        return None;
+    }
+
+    Some(Finding::warning(
+        format!("the data directory is on {kind}, where overlayfs usually cannot hold containers"),
+        "Pass a --data-dir on ext4, XFS or Btrfs.",
+    ))
 }
 
 #[cfg(test)]

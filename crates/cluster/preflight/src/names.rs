@@ -28,6 +28,7 @@ pub async fn check(setup: &Setup) -> Vec<Finding> {
 
 fn check_node_name(name: &str) -> Finding {
     const REMEDY: &str = "Pass --node-name, or change the hostname.";
+
     // The name is also the value of the label kubernetes.io/hostname.
     match is_dns1123_subdomain(name).into_iter().chain(is_valid_label_value(name)).next() {
         Some(problem) => Finding::failure(format!("the node name {name:?} is invalid: {problem}"), REMEDY),
@@ -64,12 +65,17 @@ async fn check_node_address(address: IpAddr) -> Finding {
 /// An invalid URL is reported where the flag is read.
 async fn check_server_name(url: &str) -> Option<Finding> {
     let url: http::Uri = url.parse().ok()?;
-    let name = url.host().filter(|host| host.trim_matches(['[', ']']).parse::<IpAddr>().is_err())?;
+    let name = url.host()?;
+    if name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
+        return None;
+    }
+
     let problem = match tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name, 0))).await {
         Ok(Ok(_)) => return Some(Finding::passed(format!("the server's name {name} resolves"))),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "timed out".to_owned(),
     };
+
     Some(Finding::warning(
         format!("--server: cannot resolve {name}: {problem}"),
         "Add it to DNS or /etc/hosts, or use the server's address.",

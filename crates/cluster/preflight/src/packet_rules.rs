@@ -16,7 +16,7 @@ struct Sample {
     rules: String,
 }
 
-fn services(family: &'static str) -> Sample {
+fn service_sample(family: &'static str) -> Sample {
     let address = if family == "ip" { "ipv4_addr" } else { "ipv6_addr" };
     let rules = format!(
         "map backends {{ type {address} . inet_proto . inet_service : {address} . inet_service; }}
@@ -29,6 +29,7 @@ fn services(family: &'static str) -> Sample {
            numgen random mod 2 vmap {{ 0 : accept, 1 : drop }}
          }}"
     );
+
     Sample {
         feature: "Services",
         family,
@@ -40,10 +41,11 @@ fn services(family: &'static str) -> Sample {
 fn samples(node: &Node) -> Vec<Sample> {
     let mut samples = Vec::new();
     if node.nftables_services {
-        samples.extend(
-            node.addresses.iter().map(|address| services(if address.is_ipv4() { "ip" } else { "ip6" })),
-        );
+        for address in &node.addresses {
+            samples.push(service_sample(if address.is_ipv4() { "ip" } else { "ip6" }));
+        }
     }
+
     if node.network_policy {
         let rules = "chain policies { ct state established accept; fib saddr type { local, anycast } accept; \
                      ip saddr { 192.0.2.1-192.0.2.9, 192.0.2.20 } drop; }";
@@ -54,6 +56,7 @@ fn samples(node: &Node) -> Vec<Sample> {
             rules: rules.to_owned(),
         });
     }
+
     if matches!(node.runtime, Runtime::Builtin { .. }) && node.cni_plugins.is_some() {
         let rules = "chain ports { fib daddr type local tcp dport 1 dnat ip to 192.0.2.1:1; masquerade; }";
         samples.push(Sample {
@@ -67,7 +70,7 @@ fn samples(node: &Node) -> Vec<Sample> {
 }
 
 /// Writes the samples, and deletes them in the same transaction. So the machine's rules never change.
-async fn write(samples: &[Sample]) -> Result<(), NftError> {
+async fn write_and_delete(samples: &[Sample]) -> Result<(), NftError> {
     let mut script = String::new();
     for (index, Sample { family, rules, .. }) in samples.iter().enumerate() {
         script += &format!(
@@ -87,7 +90,7 @@ pub async fn try_packet_rules(node: &Node) -> Vec<Finding> {
         return vec![Finding::unknown("only root can try packet rules")];
     }
 
-    match write(&samples).await {
+    match write_and_delete(&samples).await {
         Ok(()) => {
             let mut features: Vec<&str> = samples.iter().map(|sample| sample.feature).collect();
             features.dedup();
@@ -103,15 +106,13 @@ pub async fn try_packet_rules(node: &Node) -> Vec<Finding> {
 async fn find_refused(samples: &[Sample]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for sample in samples {
-        let Err(error) = write(std::slice::from_ref(sample)).await else { continue };
-        // The other lines repeat the rule.
-        let error = error.to_string();
+        let Err(error) = write_and_delete(std::slice::from_ref(sample)).await else { continue };
+        // nft's further lines only repeat the rule.
+        let message = error.to_string();
+        let reason = message.lines().next().unwrap_or_default();
+
         findings.push(Finding::failure(
-            format!(
-                "the rules for {} cannot be written: {}",
-                sample.feature,
-                error.lines().next().unwrap_or_default()
-            ),
+            format!("the rules for {} cannot be written: {reason}", sample.feature),
             format!(
                 "Load the kernel's modules (modprobe -a {}), and use nft 1.0.2 or later ({}).",
                 sample.modules,

@@ -36,24 +36,17 @@ fn check_port(port: &Port, data_dir: &Path) -> Finding {
     let Some(socket) = sockets.iter().find(|socket| conflicts(socket.address, port.address)) else {
         return Finding::passed(format!("{name} is free"));
     };
+
     let holder = find_socket_owner(socket.inode);
     let is_ours = match holder {
         Some(process) => uses_data_dir(process, data_dir),
-        // The socket of a VXLAN or WireGuard device belongs to the kernel.
-        None => {
-            let device = if port.user == "WireGuard" { WIREGUARD_DEVICE } else { VXLAN_DEVICE };
-            port.protocol == "udp"
-                && host::network::link_stats(None)
-                    .is_ok_and(|links| links.iter().any(|link| link.link == device))
-        }
+        None => is_held_by_own_device(port),
     };
     if is_ours {
         return Finding::passed(format!("{name} is held by the Skiff of this data directory"));
     }
-    let holder = holder.map_or("the kernel or another user's process".to_owned(), |process| {
-        let program = offload::fs::read_to_string(format!("/proc/{}/comm", process.pid)).unwrap_or_default();
-        format!("{} (PID {})", program.trim(), process.pid)
-    });
+
+    let holder = describe_holder(holder);
     let remedy = match port.user {
         "the API server" => "Stop it, or change --https-listen-port.",
         "VXLAN" => "Delete the VXLAN device of the other pod network: ip link show type vxlan",
@@ -61,6 +54,22 @@ fn check_port(port: &Port, data_dir: &Path) -> Finding {
         _ => "Stop it. It usually belongs to another Kubernetes on this machine.",
     };
     Finding::problem(port.required, format!("{name} is in use by {holder}"), remedy)
+}
+
+/// The socket of a VXLAN or WireGuard device belongs to the kernel, and so to no process.
+fn is_held_by_own_device(port: &Port) -> bool {
+    if port.protocol != "udp" {
+        return false;
+    }
+
+    let device = if port.user == "WireGuard" { WIREGUARD_DEVICE } else { VXLAN_DEVICE };
+    host::network::link_stats(None).is_ok_and(|links| links.iter().any(|link| link.link == device))
+}
+
+fn describe_holder(holder: Option<Identity>) -> String {
+    let Some(process) = holder else { return "the kernel or another user's process".to_owned() };
+    let program = offload::fs::read_to_string(format!("/proc/{}/comm", process.pid)).unwrap_or_default();
+    format!("{} (PID {})", program.trim(), process.pid)
 }
 
 fn conflicts(bound: SocketAddr, wanted: SocketAddr) -> bool {
@@ -79,6 +88,7 @@ fn read_bound_sockets(protocol: &str) -> io::Result<Vec<Socket>> {
             Err(error) if error.kind() == io::ErrorKind::NotFound && family == "6" => continue,
             table => table?,
         };
+
         for line in BufReader::new(table).lines().skip(1) {
             match parse_socket(&line?) {
                 Some(socket) => found.push(socket),
@@ -91,23 +101,30 @@ fn read_bound_sockets(protocol: &str) -> io::Result<Vec<Socket>> {
     Ok(found)
 }
 
-/// A line such as `0: 0100007F:192B 00000000:0000 0A ...`. Addresses are 32-bit words in the machine's byte order.
+/// A line such as `0: 0100007F:192B 00000000:0000 0A ...`.
 fn parse_socket(line: &str) -> Option<Socket> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     if ![LISTEN, UNCONNECTED].contains(fields.get(3)?) {
         return None;
     }
-    let (address, port) = fields[1].split_once(':')?;
-    let mut bytes = Vec::new();
-    for start in (0..address.len()).step_by(8) {
-        bytes.extend(u32::from_str_radix(address.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
-    }
-    let ip = match <[u8; 4]>::try_from(bytes.as_slice()) {
-        Ok(four) => IpAddr::from(four),
-        Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes.as_slice()).ok()?),
-    };
-    let address = SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?);
+
+    let (ip, port) = fields[1].split_once(':')?;
+    let address = SocketAddr::new(parse_hex_ip(ip)?, u16::from_str_radix(port, 16).ok()?);
     Some(Socket { address, inode: fields.get(9)?.parse().ok()? })
+}
+
+/// The kernel prints an address as 32-bit words in the machine's byte order.
+fn parse_hex_ip(text: &str) -> Option<IpAddr> {
+    let mut bytes = Vec::new();
+    for start in (0..text.len()).step_by(8) {
+        let word = u32::from_str_radix(text.get(start..start + 8)?, 16).ok()?;
+        bytes.extend(word.to_ne_bytes());
+    }
+
+    match <[u8; 4]>::try_from(bytes.as_slice()) {
+        Ok(ipv4) => Some(IpAddr::from(ipv4)),
+        Err(_) => <[u8; 16]>::try_from(bytes.as_slice()).ok().map(IpAddr::from),
+    }
 }
 
 /// What the descriptors of a process refer to; nothing if this user may not see them.

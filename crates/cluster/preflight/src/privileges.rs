@@ -14,7 +14,9 @@ pub fn check(setup: &Setup) -> Vec<Finding> {
         findings.push(check_capabilities(setup));
         findings.extend(check_sysctls());
     }
-    findings.extend(setup.api_server.and_then(|address| check_privileged_port(address.port())));
+    if let Some(address) = setup.api_server {
+        findings.extend(check_privileged_port(address.port()));
+    }
     findings.push(check_data_dir(&setup.data_dir));
     findings
 }
@@ -23,35 +25,41 @@ pub fn check_capabilities(setup: &Setup) -> Finding {
     if access::administers_network() && access::administers_system() {
         return Finding::passed("CAP_NET_ADMIN and CAP_SYS_ADMIN");
     }
-    let without =
+
+    let alternative =
         if setup.api_server.is_some() { ", or pass --disable-agent for a control plane alone" } else { "" };
     Finding::failure(
         "a node needs root (CAP_NET_ADMIN and CAP_SYS_ADMIN), to set up networks, mounts and containers",
-        format!("Run it with sudo or in a privileged container{without}."),
+        format!("Run it with sudo or in a privileged container{alternative}."),
     )
 }
 
 /// Container runtimes mount /proc/sys read-only, whatever the capabilities.
 fn check_sysctls() -> Option<Finding> {
     let error = access::check_writable(Path::new("/proc/sys")).err()?;
-    (error.kind() == std::io::ErrorKind::ReadOnlyFilesystem).then(|| {
-        Finding::failure(
-            "/proc/sys is read-only, so IP forwarding cannot be enabled",
-            "Run the container as privileged, or remove ProtectKernelTunables from the systemd unit.",
-        )
-    })
+    if error.kind() != std::io::ErrorKind::ReadOnlyFilesystem {
+        return None;
+    }
+
+    Some(Finding::failure(
+        "/proc/sys is read-only, so IP forwarding cannot be enabled",
+        "Run the container as privileged, or remove ProtectKernelTunables from the systemd unit.",
+    ))
 }
 
 fn check_privileged_port(port: u16) -> Option<Finding> {
     const CAP_NET_BIND_SERVICE: u32 = 10;
-    let first = offload::fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start").ok()?;
-    let privileged = port != 0 && port < first.trim().parse().ok()?;
-    (privileged && !host::system::has_capability(CAP_NET_BIND_SERVICE)).then(|| {
-        Finding::failure(
-            format!("only root may listen on port {port}"),
-            "Run it with sudo, or change --https-listen-port.",
-        )
-    })
+
+    let sysctl = offload::fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start").ok()?;
+    let first_unprivileged: u16 = sysctl.trim().parse().ok()?;
+    if port == 0 || port >= first_unprivileged || host::system::has_capability(CAP_NET_BIND_SERVICE) {
+        return None;
+    }
+
+    Some(Finding::failure(
+        format!("only root may listen on port {port}"),
+        "Run it with sudo, or change --https-listen-port.",
+    ))
 }
 
 fn check_data_dir(directory: &Path) -> Finding {
@@ -61,18 +69,15 @@ fn check_data_dir(directory: &Path) -> Finding {
     } else {
         Err(std::io::ErrorKind::NotADirectory.into())
     };
-    match outcome {
-        Ok(()) => Finding::passed(format!("the data directory {} is writable", directory.display())),
-        Err(error) => Finding::failure(
-            format!("cannot write to {}: {error}", existing.display()),
-            match error.kind() {
-                std::io::ErrorKind::PermissionDenied => {
-                    "Run it as root, or pass a --data-dir that this user owns."
-                }
-                _ => "Pass another --data-dir.",
-            },
-        ),
-    }
+    let Err(error) = outcome else {
+        return Finding::passed(format!("the data directory {} is writable", directory.display()));
+    };
+
+    let remedy = match error.kind() {
+        std::io::ErrorKind::PermissionDenied => "Run it as root, or pass a --data-dir that this user owns.",
+        _ => "Pass another --data-dir.",
+    };
+    Finding::failure(format!("cannot write to {}: {error}", existing.display()), remedy)
 }
 
 #[cfg(test)]

@@ -17,19 +17,16 @@ const CNI_PLUGINS: [&str; 4] = ["bridge", "host-local", "loopback", "portmap"];
 pub fn check(setup: &Setup) -> Vec<Finding> {
     let mut findings = Vec::new();
     if setup.etcd {
-        findings.push(match find_program("etcd") {
-            Some(path) => Finding::passed(path.display().to_string()),
-            None => {
-                Finding::unknown("etcd is not in PATH; a new member takes it from an image (--etcd-image)")
-            }
-        });
+        findings.push(check_etcd());
     }
+
     let Some(node) = &setup.node else { return findings };
     match &node.runtime {
         Runtime::Builtin { oci_programs } => findings.extend(check_builtin_runtime(oci_programs)),
         Runtime::Containerd => findings.extend(check_containerd(node)),
         Runtime::External(socket) => findings.push(check_external_runtime(socket)),
     }
+
     if !matches!(node.runtime, Runtime::Builtin { .. }) {
         findings.push(check_program("iptables", "iptables", false, "pods with a hostPort do not start"));
     }
@@ -39,17 +36,28 @@ pub fn check(setup: &Setup) -> Vec<Finding> {
         node.kube_proxy,
         "Services and NetworkPolicies do not work",
     ));
-    // Not a warning: most nodes mount no NFS, and a pod that does gets an event.
-    findings.push(Finding::passed(match find_program("mount.nfs") {
-        Some(path) => path.display().to_string(),
-        None => {
-            format!("mount.nfs is not in PATH; only nfs volumes need it ({})", install_command("nfs-common"))
-        }
-    }));
+    findings.push(check_nfs_helper());
     if !Path::new("/proc/sys/net/bridge").is_present() {
         findings.push(check_program("modprobe", "kmod", true, "the module br_netfilter cannot be loaded"));
     }
     findings
+}
+
+fn check_etcd() -> Finding {
+    match find_program("etcd") {
+        Some(path) => Finding::passed(path.display().to_string()),
+        None => Finding::unknown("etcd is not in PATH; a new member takes it from an image (--etcd-image)"),
+    }
+}
+
+/// Never a warning: most nodes mount no NFS, and a pod that does gets an event.
+fn check_nfs_helper() -> Finding {
+    if let Some(path) = find_program("mount.nfs") {
+        return Finding::passed(path.display().to_string());
+    }
+
+    let install = install_command("nfs-common");
+    Finding::passed(format!("mount.nfs is not in PATH; only nfs volumes need it ({install})"))
 }
 
 /// `package` is Debian's name.
@@ -66,31 +74,35 @@ pub fn check_program(name: &str, package: &str, required: bool, consequence: &st
 
 fn check_builtin_runtime(oci_programs: &[String]) -> Vec<Finding> {
     let mut findings = vec![Finding::passed("the built-in container runtime")];
-    findings.extend(oci_programs.iter().map(|program| match find_program(program) {
-        Some(path) => Finding::passed(path.display().to_string()),
-        None => Finding::failure(
-            format!("the OCI runtime {program} is not installed, so its pods cannot start"),
-            "Install it, or remove it from --oci-runtime and --runtime-handler.",
-        ),
-    }));
+    for program in oci_programs {
+        findings.push(match find_program(program) {
+            Some(path) => Finding::passed(path.display().to_string()),
+            None => Finding::failure(
+                format!("the OCI runtime {program} is not installed, so its pods cannot start"),
+                "Install it, or remove it from --oci-runtime and --runtime-handler.",
+            ),
+        });
+    }
     findings
 }
 
 fn check_containerd(node: &Node) -> Vec<Finding> {
     const SHIM: &str = "containerd-shim-runc-v2";
     const NO_PODS: &str = "no pod can start";
+
     // containerd also looks beside its own file.
     let containerd = find_program("containerd").and_then(|path| path.real_path().ok());
     let shim = containerd.map(|path| path.with_file_name(SHIM)).filter(|path| is_executable(path));
+
     let mut findings = vec![
         check_program("containerd", "containerd", true, NO_PODS),
         check_program(shim.as_deref().and_then(Path::to_str).unwrap_or(SHIM), "containerd", true, NO_PODS),
         check_program("ctr", "containerd", true, "the sandbox image and archives cannot be imported"),
         check_program("runc", "runc", true, "no pod can start with the default runtime"),
     ];
-    findings.extend(
-        node.cni_plugins.as_deref().map(|packaged| check_cni_plugins(&[packaged, Path::new("/opt/cni/bin")])),
-    );
+    if let Some(packaged) = &node.cni_plugins {
+        findings.push(check_cni_plugins(&[packaged, Path::new("/opt/cni/bin")]));
+    }
     findings
 }
 
@@ -121,6 +133,7 @@ fn check_external_runtime(socket: &Path) -> Finding {
         Ok(_) => return Finding::passed(format!("the runtime's socket {}", socket.display())),
         Err(error) => error.to_string(),
     };
+
     Finding::failure(
         format!("--container-runtime-endpoint: {}: {problem}", socket.display()),
         "Start that runtime, or omit the flag to have Skiff run one.",

@@ -22,17 +22,29 @@ struct Route {
     flags: u32,
 }
 
+impl Route {
+    /// Whether it leads to a specific network that is not Skiff's.
+    fn is_foreign(&self) -> bool {
+        let is_own = self.link.starts_with("skiff-") || self.link == host::network::DNS_LINK;
+        // A VPN replaces the default route with two of length 1.
+        let is_default = self.destination.prefix() <= 1;
+        !is_own && !is_default && self.flags & REJECT == 0
+    }
+}
+
 pub async fn check(node: &Node) -> Vec<Finding> {
     if node.pod_cidrs.is_empty() {
         return vec![Finding::unknown(
             "the CIDRs come from the server; to check them now, pass --cluster-cidr and --service-cidr",
         )];
     }
+
     let read = |path| host::files::read_lossy(path).unwrap_or_default();
     let v4 = read("/proc/net/route");
     let v6 = read("/proc/net/ipv6_route");
     let mut routes: Vec<Route> =
         v4.lines().filter_map(parse_ipv4_route).chain(v6.lines().filter_map(parse_ipv6_route)).collect();
+
     match host::links::overlay_state(VXLAN_DEVICE, node.route_protocol).await {
         Ok(own) => {
             let own: Vec<String> = own.routes.iter().map(|route| route.destination.to_string()).collect();
@@ -40,50 +52,50 @@ pub async fn check(node: &Node) -> Vec<Finding> {
         }
         Err(error) => return vec![Finding::unknown(error.to_string())],
     }
+
     let resolver = read("/etc/resolv.conf") + "\n" + &read("/run/systemd/resolve/resolv.conf");
     let servers = ResolvConf::parse(&resolver).name_servers.into_iter().map(|server| server.address);
     find_overlaps(node, &routes, &servers.collect::<Vec<_>>())
 }
 
 fn find_overlaps(node: &Node, routes: &[Route], name_servers: &[IpAddr]) -> Vec<Finding> {
-    // A VPN replaces the default route with two of length 1.
-    let foreign = |route: &&Route| {
-        let is_own = route.link.starts_with("skiff-") || route.link == host::network::DNS_LINK;
-        route.destination.prefix() > 1 && route.flags & REJECT == 0 && !is_own
-    };
-    let pods = node.pod_cidrs.iter().map(|cidr| ("--cluster-cidr", cidr));
     let mut findings = Vec::new();
-    for (flag, cidr) in pods.chain(node.service_cidrs.iter().map(|cidr| ("--service-cidr", cidr))) {
-        // Another pod network adds its own links and routes within the CIDRs.
-        let expected = |route: &Route| node.cni_plugins.is_none() && cidr.covers(&route.destination);
+    for (flag, cidrs) in [("--cluster-cidr", &node.pod_cidrs), ("--service-cidr", &node.service_cidrs)] {
         let remedy = format!("Choose another {flag} before the cluster's first start, or move that network.");
-        let overlapping = routes
-            .iter()
-            .filter(foreign)
-            .filter(|route| route.destination.overlaps(cidr) && !expected(route));
-        findings.extend(overlapping.take(MAX_REPORTED).map(|Route { destination, link, flags }| {
-            // A wider route through a gateway loses only the addresses in the CIDR, which may well be unused.
-            let certain = flags & GATEWAY == 0 || cidr.covers(destination);
-            Finding::problem(
-                certain,
-                format!("{flag} {cidr} overlaps with the route to {destination} on {link}"),
-                &remedy,
-            )
-        }));
-        let hidden = name_servers.iter().find(|server| cidr.contains(**server));
-        findings.extend(hidden.map(|server| {
-            Finding::warning(format!("{flag} {cidr} contains this machine's name server {server}"), &remedy)
-        }));
+        for cidr in cidrs {
+            let conflicting = routes.iter().filter(|route| is_conflict(route, cidr, node));
+            for Route { destination, link, flags } in conflicting.take(MAX_REPORTED) {
+                // A wider route through a gateway loses only the addresses in the CIDR, which may well be unused.
+                let is_certain = flags & GATEWAY == 0 || cidr.covers(destination);
+                let message = format!("{flag} {cidr} overlaps with the route to {destination} on {link}");
+                findings.push(Finding::problem(is_certain, message, &remedy));
+            }
+
+            if let Some(server) = name_servers.iter().find(|server| cidr.contains(**server)) {
+                let message = format!("{flag} {cidr} contains this machine's name server {server}");
+                findings.push(Finding::warning(message, &remedy));
+            }
+        }
     }
+
     let all: Vec<String> = node.pod_cidrs.iter().chain(&node.service_cidrs).map(Range::to_string).collect();
     or_passed(findings, format!("no route of this machine overlaps with {}", all.join(" or ")))
+}
+
+fn is_conflict(route: &Route, cidr: &Range, node: &Node) -> bool {
+    // Another pod network adds its own links and routes within the CIDRs.
+    let is_expected = node.cni_plugins.is_none() && cidr.covers(&route.destination);
+    route.is_foreign() && route.destination.overlaps(cidr) && !is_expected
 }
 
 /// `LINK DESTINATION GATEWAY FLAGS REFERENCES USE METRIC MASK ...`, with addresses in the machine's byte order.
 fn parse_ipv4_route(line: &str) -> Option<Route> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let number = |index: usize| u32::from_str_radix(fields.get(index)?, 16).ok();
-    let destination = format!("{}/{}", Ipv4Addr::from(number(1)?.to_ne_bytes()), number(7)?.count_ones());
+
+    let address = Ipv4Addr::from(number(1)?.to_ne_bytes());
+    let prefix = number(7)?.count_ones();
+    let destination = format!("{address}/{prefix}");
     Some(Route { destination: destination.parse().ok()?, link: fields[0].to_owned(), flags: number(3)? })
 }
 
@@ -91,6 +103,7 @@ fn parse_ipv4_route(line: &str) -> Option<Route> {
 fn parse_ipv6_route(line: &str) -> Option<Route> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let number = |index: usize| u128::from_str_radix(fields.get(index)?, 16).ok();
+
     let destination = format!("{}/{}", Ipv6Addr::from(number(0)?), number(1)?).parse().ok()?;
     Some(Route { destination, link: (*fields.get(9)?).to_owned(), flags: number(8)?.try_into().ok()? })
 }

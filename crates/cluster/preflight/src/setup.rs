@@ -45,7 +45,7 @@ pub struct Node {
     pub wireguard_port: Option<u16>,
     /// Whether kube-proxy runs.
     pub kube_proxy: bool,
-    /// Whether it does in nftables mode.
+    /// Whether kube-proxy runs in nftables mode.
     pub nftables_services: bool,
     /// Whether the node enforces NetworkPolicy.
     pub network_policy: bool,
@@ -81,6 +81,20 @@ pub struct Port {
     pub required: bool,
 }
 
+impl Port {
+    fn tcp(user: &'static str, address: IpAddr, number: u16) -> Port {
+        Port { user, protocol: "tcp", address: SocketAddr::new(address, number), required: true }
+    }
+
+    fn udp(user: &'static str, address: IpAddr, number: u16) -> Port {
+        Port { protocol: "udp", ..Port::tcp(user, address, number) }
+    }
+
+    fn optional(self) -> Port {
+        Port { required: false, ..self }
+    }
+}
+
 /// The VXLAN device of the pod network.
 pub(crate) const VXLAN_DEVICE: &str = "skiff-vxlan";
 /// Its WireGuard device.
@@ -88,32 +102,32 @@ pub(crate) const WIREGUARD_DEVICE: &str = "skiff-wg";
 
 impl Setup {
     pub(crate) fn ports(&self) -> Vec<Port> {
-        let port = |user, protocol, address: IpAddr, number| Port {
-            user,
-            protocol,
-            address: SocketAddr::new(address, number),
-            required: true,
-        };
         let any = IpAddr::from([0, 0, 0, 0]);
         let loopback = IpAddr::from([127, 0, 0, 1]);
+
         let mut ports = Vec::new();
-        ports.extend(
-            self.api_server.map(|address| port("the API server", "tcp", address.ip(), address.port())),
-        );
+        if let Some(address) = self.api_server {
+            ports.push(Port::tcp("the API server", address.ip(), address.port()));
+        }
         if self.etcd {
-            ports.extend(
-                [2379, 2380].map(|number| port("etcd", "tcp", self.etcd_address.unwrap_or(any), number)),
-            );
+            let address = self.etcd_address.unwrap_or(any);
+            ports.push(Port::tcp("etcd", address, 2379));
+            ports.push(Port::tcp("etcd", address, 2380));
         }
+
         let Some(node) = &self.node else { return ports };
-        ports.extend(node.addresses.first().map(|address| port("the kubelet", "tcp", *address, 10250)));
-        if node.vxlan {
-            ports.push(Port { required: false, ..port("VXLAN", "udp", any, 8472) });
+        if let Some(address) = node.addresses.first() {
+            ports.push(Port::tcp("the kubelet", *address, 10250));
         }
-        ports.extend(node.wireguard_port.map(|number| port("WireGuard", "udp", any, number)));
+        if node.vxlan {
+            ports.push(Port::udp("VXLAN", any, 8472).optional());
+        }
+        if let Some(number) = node.wireguard_port {
+            ports.push(Port::udp("WireGuard", any, number));
+        }
         if node.kube_proxy {
-            let status = |number| Port { required: false, ..port("kube-proxy", "tcp", loopback, number) };
-            ports.extend([10249, 10256].map(status));
+            ports.push(Port::tcp("kube-proxy", loopback, 10249).optional());
+            ports.push(Port::tcp("kube-proxy", loopback, 10256).optional());
         }
         ports
     }

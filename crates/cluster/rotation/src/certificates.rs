@@ -20,7 +20,7 @@ use controllers::certificates::Authority;
 use data_dir::admin_kubeconfig;
 use data_dir::layout::AgentFiles;
 use jiff::SignedDuration;
-use pki::{Client, Names, Pki, write_if_changed};
+use pki::{Client, Credential, Names, Pki, write_if_changed};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
@@ -112,6 +112,12 @@ fn set_group(path: &std::path::Path, group: u32) -> Result<()> {
         .with_context(|| format!("cannot set the group of {}", path.display()))
 }
 
+fn replace_identity(identity: &Identity, credential: &Credential, bridges: &str) -> Result<()> {
+    let chain = [credential.certificate_pem(), bridges].concat();
+    identity.replace(chain.as_bytes(), credential.key_pem().as_bytes())?;
+    Ok(())
+}
+
 fn authentication(pki: &Pki) -> AuthenticationUpdate {
     let client_ca = pki.ca_certificate().to_owned();
     let request_header = Some(RequestHeader::from_pki(pki));
@@ -130,11 +136,13 @@ impl ServerCertificates {
             admin_kubeconfig::check_writable(path, &pki.kubeconfig(Client::Admin, &settings.url))
                 .context("--write-kubeconfig")?;
         }
+
         let pods =
             api_client::connect::any_certificate().context("cannot configure TLS for proxying to pods")?;
         let kubelets =
             TlsKubelets::from_pki(&pki, pods).context("cannot configure TLS for connections to kubelets")?;
         let kubelet_client = Arc::new(Identity::default());
+
         let certificates = Self {
             serving: watch::Sender::new(Tls::from_pki(&pki).context("invalid API server certificate")?),
             kubelets: Arc::new(kubelets.with_certificate_resolver(kubelet_client.clone())),
@@ -169,9 +177,12 @@ impl ServerCertificates {
     /// Writes all certificates and kubeconfigs, once the start can no longer be refused.
     pub fn write_files(&mut self) -> Result<()> {
         self.write_data_dir()?;
+
         let Settings { data_dir, url, user_kubeconfig, kubeconfig_mode, .. } = &self.settings;
         if let Some(path) = user_kubeconfig {
-            if let Some(directory) = path.parent().filter(|_| kubeconfig_mode.is_some()) {
+            if kubeconfig_mode.is_some()
+                && let Some(directory) = path.parent()
+            {
                 host::files::create_dir_if_missing(directory, 0o755).context("--write-kubeconfig")?;
             }
             write_if_changed(path, &self.pki.kubeconfig(Client::Admin, url))?;
@@ -180,8 +191,9 @@ impl ServerCertificates {
                 "--write-kubeconfig-mode: only root can enter the data directory; add --write-kubeconfig"
             );
         }
+
         let path = user_kubeconfig.clone().unwrap_or_else(|| self.pki.kubeconfig_path(Client::Admin));
-        // Before the mode, which would otherwise open the file to its previous group.
+        // The group is set before the mode, which would otherwise open the file to its previous group.
         if let Some(group) = self.settings.kubeconfig_group {
             set_group(&path, group).context("--write-kubeconfig-group")?;
             if kubeconfig_mode.is_none() {
@@ -195,7 +207,10 @@ impl ServerCertificates {
 
     /// The server and the cluster that the agent was started for. A rotation does not change it.
     pub fn agent_connection(&self) -> String {
-        self.settings.agent_url.iter().map(|url| format!("{url} {}", self.pki.original_ca())).collect()
+        match &self.settings.agent_url {
+            Some(url) => format!("{url} {}", self.pki.original_ca()),
+            None => String::new(),
+        }
     }
 
     pub(crate) fn check_interval(&self) -> Duration {
@@ -208,11 +223,15 @@ impl ServerCertificates {
             return;
         }
         self.last_checked = Instant::now();
+
         let Settings { clock, entropy, .. } = &self.settings;
-        if let Some(days) = self.pki.ca_days_left(clock).filter(|days| *days < self.warned_at_days) {
+        if let Some(days) = self.pki.ca_days_left(clock)
+            && days < self.warned_at_days
+        {
             tracing::warn!(days, "a CA in server/tls is about to expire; run `skiff certificate rotate-ca`");
             self.warned_at_days = days;
         }
+
         let outcome = match self.pki.renew(clock, entropy) {
             Ok(false) if !self.unsaved => Ok(()),
             Ok(_) => self.distribute().map(|()| tracing::info!("renewed certificates")),
@@ -233,6 +252,7 @@ impl ServerCertificates {
             self.signer.send_replace(self.settings.signer(&pki)?);
         }
         self.authentication.send_replace(authentication(&pki));
+
         self.pki = pki;
         self.distribute()
     }
@@ -243,6 +263,7 @@ impl ServerCertificates {
         let previous = self.serving.borrow().clone();
         self.serving.send_replace(Tls::from_pki(&self.pki)?.replacing(&previous));
         self.update_clients()?;
+
         self.write_data_dir()?;
         if let Some(path) = &self.settings.user_kubeconfig
             && !admin_kubeconfig::refresh(path, &self.pki.kubeconfig(Client::Admin, &self.settings.url))?
@@ -255,14 +276,8 @@ impl ServerCertificates {
 
     fn update_clients(&self) -> Result<()> {
         let pki = &self.pki;
-        for (identity, credential, bridges) in [
-            (&self.kubelet_client, pki.kubelet_client(), pki.ca_bridges()),
-            (&self.front_proxy, pki.front_proxy_client(), pki.front_proxy_ca_bridges()),
-        ] {
-            let chain = [credential.certificate_pem(), bridges].concat();
-            identity.replace(chain.as_bytes(), credential.key_pem().as_bytes())?;
-        }
-        Ok(())
+        replace_identity(&self.kubelet_client, pki.kubelet_client(), pki.ca_bridges())?;
+        replace_identity(&self.front_proxy, pki.front_proxy_client(), pki.front_proxy_ca_bridges())
     }
 
     fn write_data_dir(&mut self) -> Result<()> {
@@ -270,18 +285,18 @@ impl ServerCertificates {
         let pki = &self.pki;
         let Settings { data_dir, url, agent_url, .. } = &self.settings;
         pki.write_kubeconfigs(url)?;
+
         if let Some(url) = agent_url {
             let files = AgentFiles::below(data_dir);
             let serving = pki.kubelet_serving();
+            let chain = [serving.certificate_pem(), pki.ca_bridges()].concat();
             write_if_changed(&files.kubelet_kubeconfig, &pki.kubeconfig(Client::Node, url))?;
             write_if_changed(&files.proxy_kubeconfig, &pki.kubeconfig(Client::KubeProxy, url))?;
-            write_if_changed(
-                &files.serving_certificate,
-                &[serving.certificate_pem(), pki.ca_bridges()].concat(),
-            )?;
+            write_if_changed(&files.serving_certificate, &chain)?;
             write_if_changed(&files.serving_key, &serving.key_pem())?;
             write_if_changed(&files.client_ca, pki.ca_certificate())?;
         }
+
         join::token_command::repin_node_token(data_dir, pki.signing_ca(), &pki.ca_lineage())
     }
 }
@@ -304,6 +319,7 @@ impl ControllerAuthority {
             config.api_servers.ca = shares_store.then(|| bundle.clone().into_bytes());
             config.root_ca = bundle;
             config.signer = Some(Reloading::fixed(signer));
+
             let stop = context.shutdown.child_token();
             let tasks = TaskTracker::new();
             let stage_context = Context { shutdown: stop.clone(), tasks: tasks.clone(), ..context.clone() };
@@ -314,6 +330,7 @@ impl ControllerAuthority {
                 tasks.close();
                 tasks.wait().await;
             });
+
             let _stops_on_drop = stop.clone().drop_guard();
             tokio::select! {
                 () = controllers::run(stage_context, config.clone()) => return,

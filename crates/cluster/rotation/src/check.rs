@@ -30,23 +30,28 @@ impl Row {
         ["OK", "EXPIRES SOON"].contains(&self.status)
     }
 
+    fn damaged(file: &str) -> Row {
+        Row { file: file.to_owned(), status: "DAMAGED", ..Row::default() }
+    }
+
     fn new(file: &str, der: &[u8], now: Timestamp) -> Row {
-        let file = file.to_owned();
-        let Some(info) = CertificateInfo::of(der) else {
-            return Row { file, status: "DAMAGED", ..Row::default() };
-        };
+        let Some(info) = CertificateInfo::of(der) else { return Row::damaged(file) };
+
         let left = info.not_after.duration_since(now);
-        let status = match left {
-            _ if now < info.not_before => "NOT YET VALID",
-            left if left.is_negative() => "EXPIRED",
-            left if left < info.not_after.duration_since(info.not_before) / WARNING_FRACTION => {
-                "EXPIRES SOON"
-            }
-            _ => "OK",
+        let lifetime = info.not_after.duration_since(info.not_before);
+        let status = if now < info.not_before {
+            "NOT YET VALID"
+        } else if left.is_negative() {
+            "EXPIRED"
+        } else if left < lifetime / WARNING_FRACTION {
+            "EXPIRES SOON"
+        } else {
+            "OK"
         };
+
         let expires = rfc3339(info.not_after);
         let days_left = left.as_hours() / 24;
-        Row { file, subject: info.subject, issuer: info.issuer, expires, days_left, status }
+        Row { file: file.to_owned(), subject: info.subject, issuer: info.issuer, expires, days_left, status }
     }
 }
 
@@ -54,29 +59,36 @@ impl Row {
 pub fn rows(data_dir: &Path, now: Timestamp) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for directory in DIRECTORIES {
-        let path = data_dir.join(directory);
-        let entries = match offload::fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
-            entries => entries.with_context(|| format!("cannot read {}", path.display()))?,
-        };
-        let mut names: Vec<String> =
-            entries.iter().map(|entry| entry.file_name().to_string_lossy().into()).collect();
-        names.retain(|name| name.ends_with(".pem") || name.ends_with(".crt"));
-        names.stable_sort();
-        for name in names {
-            let path = path.join(&name);
+        for name in list_certificate_files(&data_dir.join(directory))? {
             let file = format!("{directory}/{name}");
+            let path = data_dir.join(&file);
             let bytes =
                 offload::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
             let mut found = certificates(&String::from_utf8_lossy(&bytes));
             if !name.ends_with("ca.pem") && !name.ends_with("ca.crt") {
                 found.truncate(1);
             }
+
+            if found.is_empty() {
+                rows.push(Row::damaged(&file));
+            }
             rows.extend(found.iter().map(|der| Row::new(&file, der, now)));
-            rows.extend(found.is_empty().then(|| Row::new(&file, &[], now)));
         }
     }
     Ok(rows)
+}
+
+fn list_certificate_files(directory: &Path) -> Result<Vec<String>> {
+    let entries = match offload::fs::read_dir(directory).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.with_context(|| format!("cannot read {}", directory.display()))?,
+    };
+
+    let mut names: Vec<String> =
+        entries.iter().map(|entry| entry.file_name().to_string_lossy().into()).collect();
+    names.retain(|name| name.ends_with(".pem") || name.ends_with(".crt"));
+    names.stable_sort();
+    Ok(names)
 }
 
 pub fn table(rows: &[Row]) -> String {
@@ -85,13 +97,14 @@ pub fn table(rows: &[Row]) -> String {
         let cells: [&str; 6] = [file, subject, issuer, expires, &days_left.to_string(), status];
         lines.push(cells.map(escape));
     }
+
     let mut text = String::new();
-    for line in &lines {
-        for (column, cell) in line[..5].iter().enumerate() {
+    for [padded @ .., status] in &lines {
+        for (column, cell) in padded.iter().enumerate() {
             let width = lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
             text.push_str(&format!("{cell:width$}   "));
         }
-        text.extend([line[5].as_str(), "\n"]);
+        text.extend([status.as_str(), "\n"]);
     }
     text
 }

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::check;
 use crate::request::{self, Action, Blocker, Session};
-use crate::steps::{self, KeyKind, Step};
+use crate::steps::{self, KeyKind, Step, stage_name};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -169,6 +169,19 @@ fn format_blockers(blockers: &[Blocker]) -> String {
     blockers.iter().map(|blocker| format!("\n  - {}", escape(&blocker.message))).collect()
 }
 
+fn read_stage(data_dir: &Path, kind: KeyKind) -> Result<Stage> {
+    Ok(kind.main_file(&steps::read_key_files(data_dir)?).stage)
+}
+
+/// `None` if the server is stopped.
+async fn request_status(data_dir: &Path, kind: KeyKind) -> Result<Option<request::Response>> {
+    let session = Session::open(data_dir)?;
+    if !session.is_running() {
+        return Ok(None);
+    }
+    session.call(Action::Status(kind)).await.map(Some)
+}
+
 /// The state of a rotation.
 struct Status {
     kind: KeyKind,
@@ -180,30 +193,24 @@ struct Status {
 impl Status {
     /// The server is queried only during a rotation, or with `always`.
     async fn read(data_dir: &Path, kind: KeyKind, always: bool) -> Result<Status> {
-        let stage = kind.main_file(&steps::read_key_files(data_dir)?).stage;
+        let stage = read_stage(data_dir, kind)?;
+
         let mut response = None;
         if always || stage != Stage::Stable {
-            let requested = match Session::open(data_dir) {
-                Ok(session) if session.is_running() => session.call(Action::Status(kind)).await.map(Some),
-                other => other.map(|_| None),
-            };
-            response = requested.unwrap_or_else(|error| {
-                tracing::warn!("cannot get the server's status: {error:#}");
-                None
-            });
+            match request_status(data_dir, kind).await {
+                Ok(received) => response = received,
+                Err(error) => tracing::warn!("cannot get the server's status: {error:#}"),
+            }
         }
         Ok(Status { kind, stage, response })
     }
 
-    fn stage_name(&self) -> String {
-        format!("{:?}", self.stage).to_lowercase()
-    }
-
     fn json(&self) -> Value {
-        let messages =
-            |blockers: &[Blocker]| blockers.iter().map(|found| json!(found.message)).collect::<Value>();
-        let blockers = self.response.as_ref().map(|response| messages(&response.blockers));
-        json!({"key": self.kind.noun(), "stage": self.stage_name(), "blockers": blockers})
+        let blockers = match &self.response {
+            Some(response) => response.blockers.iter().map(|blocker| json!(blocker.message)).collect(),
+            None => Value::Null,
+        };
+        json!({"key": self.kind.noun(), "stage": stage_name(self.stage), "blockers": blockers})
     }
 
     fn text(&self) -> String {
@@ -212,11 +219,13 @@ impl Status {
         if self.stage == Stage::Stable {
             return format!("No rotation of the {} is in progress.", kind.noun());
         }
+
         let blockers =
             self.response.as_ref().map(|response| format_blockers(&response.blockers)).unwrap_or_default();
         let waits = if blockers.is_empty() { "" } else { ", which waits for:" };
+
         let noun = kind.noun();
-        let stage = self.stage_name();
+        let stage = stage_name(self.stage);
         let command = kind.command();
         format!("The rotation of the {noun} is {stage}. Next: `{command} --stage {next}`{waits}{blockers}")
     }
@@ -228,12 +237,14 @@ async fn check(data_dir: &Path, output: Output) -> Result<()> {
     if output == Output::Text {
         print!("{}", check::table(&rows));
     }
+
     let mut rotations = Vec::new();
-    for kind in
-        [KeyKind::Authority, KeyKind::ServiceAccount].into_iter().filter(|_| data_dir.join(CA).is_present())
-    {
-        rotations.push(Status::read(data_dir, kind, false).await?);
+    if data_dir.join(CA).is_present() {
+        for kind in [KeyKind::Authority, KeyKind::ServiceAccount] {
+            rotations.push(Status::read(data_dir, kind, false).await?);
+        }
     }
+
     if output == Output::Json {
         let rotations: Value = rotations.iter().map(Status::json).collect();
         println!("{}", terminal::json(&json!({"certificates": rows, "rotations": rotations})));
@@ -242,6 +253,7 @@ async fn check(data_dir: &Path, output: Output) -> Result<()> {
             println!("\n{}", status.text());
         }
     }
+
     let unusable = rows.iter().filter(|row| !row.is_usable()).count();
     ensure!(unusable == 0, "certificates that are expired, not valid yet or damaged: {unusable}");
     Ok(())
@@ -251,6 +263,7 @@ async fn encryption_status(data_dir: &Path, output: Output) -> Result<()> {
     let status = Status::read(data_dir, KeyKind::Encryption, true).await?;
     let keys = steps::encryption_keys(&steps::read_key_files(data_dir)?[ENCRYPTION_KEYS])?;
     let has_providers = status.response.as_ref().map(|response| response.has_providers);
+
     if output == Output::Json {
         let mut value = status.json();
         value["activeKey"] = keys[0].id.into();
@@ -259,6 +272,7 @@ async fn encryption_status(data_dir: &Path, output: Output) -> Result<()> {
         println!("{}", terminal::json(&value));
         return Ok(());
     }
+
     println!("Encryption Status: Enabled\n{}\n\nACTIVE   KEY TYPE      ID", status.text());
     for (position, key) in keys.iter().enumerate() {
         println!("{:9}AES-256-GCM   {}", if position == 0 { "*" } else { "" }, key.id);
@@ -280,6 +294,7 @@ async fn reissue(data_dir: &Path, services: &[String], timeout: Duration) -> Res
         let files = selected.flat_map(|service| service.agent).copied().collect();
         return reissue_on_agent(data_dir, files, timeout).await;
     }
+
     let session = Session::open(data_dir)?;
     let now = Clock::system().now();
     let entropy = Entropy::from_os();
@@ -293,6 +308,7 @@ async fn reissue(data_dir: &Path, services: &[String], timeout: Duration) -> Res
             count += 1;
         }
     }
+
     if session.is_running() {
         session.call(Action::Reload).await?;
     }
@@ -300,6 +316,7 @@ async fn reissue(data_dir: &Path, services: &[String], timeout: Duration) -> Res
         count > 0,
         "this server has no such certificate; it replaces missing and damaged ones when it starts"
     );
+
     let when = if session.is_running() { "now" } else { "from its next start" };
     println!(
         "The server uses them {when}. The old certificates stay valid until they expire or the CA is rotated."
@@ -308,20 +325,24 @@ async fn reissue(data_dir: &Path, services: &[String], timeout: Duration) -> Res
 }
 
 async fn reissue_on_agent(data_dir: &Path, names: Vec<&str>, timeout: Duration) -> Result<()> {
-    let paths = names.iter().map(|name| data_dir.join(join::agent::PKI_DIR).join(name));
-    let markers: Vec<PathBuf> = paths
-        .filter(|path| path.is_present())
-        .map(|path| join::authority::request_renewal(&path))
-        .collect::<Result<_>>()?;
+    let mut markers = Vec::new();
+    for name in names {
+        let path = data_dir.join(join::agent::PKI_DIR).join(name);
+        if path.is_present() {
+            markers.push(join::authority::request_renewal(&path)?);
+        }
+    }
     ensure!(
         !markers.is_empty(),
         "{} holds no such certificate; check --data-dir and --service",
         data_dir.display()
     );
+
     if request::try_lock(&data_dir.join("agent"))?.is_some() {
         println!("The agent requests new certificates when it starts.");
         return Ok(());
     }
+
     let began = Instant::now();
     while markers.iter().any(|marker| marker.is_present()) {
         ensure!(
@@ -334,21 +355,39 @@ async fn reissue_on_agent(data_dir: &Path, names: Vec<&str>, timeout: Duration) 
     Ok(())
 }
 
-/// Takes the given step, or by default all that are left. Only an encryption key is dropped by default.
+/// The steps that follow a stage. Only an old encryption key is dropped without an explicit `--stage finish`.
+fn default_steps(kind: KeyKind, stage: Stage) -> Vec<Step> {
+    let mut steps = match stage {
+        Stage::Stable => vec![Step::Prepare, Step::Switch],
+        Stage::Prepared => vec![Step::Switch],
+        Stage::Switched => Vec::new(),
+    };
+    if kind == KeyKind::Encryption {
+        steps.push(Step::Finish);
+    }
+    steps
+}
+
+/// Takes the given step, or else the [`default_steps`].
 async fn rotate(data_dir: &Path, kind: KeyKind, flags: StageFlags) -> Result<()> {
     // Fails unless this is a server's directory, before the session creates anything in it.
     steps::read_key_files(data_dir)?;
     let session = Session::open(data_dir)?;
-    let next = Step::after(kind.main_file(&steps::read_key_files(data_dir)?).stage);
-    let remaining = [Step::Prepare, Step::Switch, Step::Finish].into_iter().skip_while(|step| *step != next);
-    let remaining = remaining.filter(|step| *step != Step::Finish || kind == KeyKind::Encryption).collect();
-    for step in flags.stage.map_or(remaining, |step| vec![step]) {
+
+    let initial_stage = read_stage(data_dir, kind)?;
+    let planned = match flags.stage {
+        Some(step) => vec![step],
+        None => default_steps(kind, initial_stage),
+    };
+
+    for step in planned {
         let was_pending = step.is_pending(kind, &steps::read_key_files(data_dir)?)?;
         if session.is_running() {
-            take_online(&session, kind, step, flags.wait).await?;
+            take_step_online(&session, kind, step, flags.wait).await?;
         } else if was_pending {
-            take_offline(data_dir, kind, step, flags.wait.force)?;
+            take_step_offline(data_dir, kind, step, flags.wait.force)?;
         }
+
         let noun = kind.noun();
         match step {
             _ if !was_pending => println!("{}: nothing to do", step.name()),
@@ -358,11 +397,12 @@ async fn rotate(data_dir: &Path, kind: KeyKind, flags: StageFlags) -> Result<()>
             Step::Finish => println!("finish: the old {noun} is dropped"),
         }
     }
-    let stage = kind.main_file(&steps::read_key_files(data_dir)?).stage;
+
+    let stage = read_stage(data_dir, kind)?;
     if stage != Stage::Stable {
         println!("{}", Status { kind, stage, response: None }.text());
     }
-    if (kind, stage) == (KeyKind::Authority, Stage::Switched) {
+    if kind == KeyKind::Authority && stage == Stage::Switched {
         println!(
             "Before that, replace your copies of kubeconfigs and join tokens, and reissue users' certificates."
         );
@@ -370,16 +410,17 @@ async fn rotate(data_dir: &Path, kind: KeyKind, flags: StageFlags) -> Result<()>
     Ok(())
 }
 
-async fn take_online(session: &Session, kind: KeyKind, step: Step, flags: WaitFlags) -> Result<()> {
+async fn take_step_online(session: &Session, kind: KeyKind, step: Step, flags: WaitFlags) -> Result<()> {
     let began = Instant::now();
     let mut shown = String::new();
     loop {
         let blockers = session.call(Action::Advance { kind, step, force: flags.force }).await?.blockers;
-        let name = step.name();
-        let list = format_blockers(&blockers);
         if blockers.is_empty() {
             return Ok(());
         }
+
+        let name = step.name();
+        let list = format_blockers(&blockers);
         if flags.force {
             eprintln!("{name}: forced despite:{list}");
             return Ok(());
@@ -390,6 +431,7 @@ async fn take_online(session: &Session, kind: KeyKind, step: Step, flags: WaitFl
                 "the step {name:?} is not safe yet and was not taken; run the command again later, or with --force"
             );
         }
+
         if list != shown {
             eprintln!("{name}: waiting for:{list}");
             shown = list;
@@ -399,7 +441,7 @@ async fn take_online(session: &Session, kind: KeyKind, step: Step, flags: WaitFl
 }
 
 /// Changes the files of a stopped server, which cannot check whether that is safe.
-fn take_offline(data_dir: &Path, kind: KeyKind, step: Step, force: bool) -> Result<()> {
+fn take_step_offline(data_dir: &Path, kind: KeyKind, step: Step, force: bool) -> Result<()> {
     let is_shared = recorded_store(data_dir)? == Some(StoreKind::Etcd);
     ensure!(kind != KeyKind::Encryption, "the server is not running; start it to rotate the encryption key");
     ensure!(
@@ -408,13 +450,9 @@ fn take_offline(data_dir: &Path, kind: KeyKind, step: Step, force: bool) -> Resu
          start it, or use --force",
         step.name()
     );
-    let changed = steps::advance(
-        kind,
-        step,
-        &steps::read_key_files(data_dir)?,
-        Clock::system().now(),
-        &Entropy::from_os(),
-    )?;
+
+    let files = steps::read_key_files(data_dir)?;
+    let changed = steps::advance(kind, step, &files, Clock::system().now(), &Entropy::from_os())?;
     steps::write_key_files(data_dir, &changed).context("cannot save the step; run the command again")?;
     Ok(pki::write_public_ca(&data_dir.join(SERVER_TLS))?)
 }

@@ -62,6 +62,20 @@ fn file_key(name: &str) -> String {
     format!("{KEYS_PREFIX}shared/{name}")
 }
 
+/// Refuses encryption keys with which this server could not decrypt what it has written.
+fn require_active_key(own: &KeyFile, published: &KeyFile) -> Result<()> {
+    let active = steps::encryption_keys(own)?.swap_remove(0);
+    let keys = steps::encryption_keys(published)?;
+
+    ensure!(
+        keys.iter().any(|key| key.id == active.id && key.secret == active.secret),
+        "the cluster's encryption keys lack key {}, which this server encrypts with; give all servers the same \
+         {ENCRYPTION_KEYS}",
+        active.id
+    );
+    Ok(())
+}
+
 /// This server's view of the others.
 pub struct Peers {
     store: Arc<dyn Store>,
@@ -82,6 +96,7 @@ impl Peers {
         let mut newer_in_etcd = KeyFiles::new();
         let mut newer_here = KeyFiles::new();
         self.revisions.clear();
+
         for (name, file) in own {
             let mut published = KeyFile::default();
             if let Some(item) = listed.iter().find(|item| *item.key == file_key(name)) {
@@ -90,22 +105,16 @@ impl Peers {
                 })?;
                 self.revisions.insert(name, item.mod_revision);
             }
+
             if published.generation > file.generation {
                 newer_in_etcd.insert(name, published);
             } else if published.generation < file.generation {
                 newer_here.insert(name, file.clone());
             }
         }
+
         if let Some(new) = newer_in_etcd.get(ENCRYPTION_KEYS) {
-            let active_key = steps::encryption_keys(&own[ENCRYPTION_KEYS])?.swap_remove(0);
-            ensure!(
-                steps::encryption_keys(new)?
-                    .iter()
-                    .any(|key| (key.id, key.secret) == (active_key.id, active_key.secret)),
-                "the cluster's encryption keys lack key {}, which this server encrypts with; give all servers the same \
-                 {ENCRYPTION_KEYS}",
-                active_key.id
-            );
+            require_active_key(&own[ENCRYPTION_KEYS], new)?;
         }
         self.publish(&newer_here).await?;
         Ok(newer_in_etcd)
@@ -116,11 +125,13 @@ impl Peers {
         if files.is_empty() {
             return Ok(());
         }
+
         let mut txn = Txn::new();
         for (name, file) in files {
             let compare = self.revisions.get(name).copied().map_or(Compare::Absent, Compare::ModRevision);
             txn = txn.when(file_key(name), compare).put(file_key(name), file.to_text());
         }
+
         let Outcome::Committed { revision } = self.store.commit(txn).await? else {
             return Err(anyhow!("another server changed the keys at the same time; try again"));
         };

@@ -69,13 +69,22 @@ pub fn take(data_dir: &Path, clock: &Clock) -> Result<Option<Request>> {
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
     };
     offload::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+
     let request: Request =
         serde_json::from_str(&text).with_context(|| format!("{} is invalid", path.display()))?;
-    Ok(Some(request).filter(|request| clock.now().as_second() <= request.expires))
+    if clock.now().as_second() > request.expires {
+        return Ok(None);
+    }
+    Ok(Some(request))
 }
 
 pub fn respond(data_dir: &Path, response: &Response) -> Result<()> {
     Ok(pki::write_private(&data_dir.join(DIRECTORY).join(RESPONSE), &serde_json::to_vec(response)?)?)
+}
+
+fn read_response(directory: &Path) -> Option<Response> {
+    let bytes = offload::fs::read(directory.join(RESPONSE)).ok()?;
+    serde_json::from_slice(&bytes).ok()
 }
 
 /// Locks a directory; `None` if another process has done so.
@@ -103,6 +112,7 @@ impl Session {
         let directory = data_dir.join(DIRECTORY);
         host::files::create_dir_if_missing(&directory, 0o700)
             .with_context(|| format!("cannot create {}", directory.display()))?;
+
         let commands = try_lock(&directory)?.context("another command is rotating this server's keys")?;
         Ok(Session {
             data_dir: data_dir.to_owned(),
@@ -122,28 +132,31 @@ impl Session {
         let expires = clock.now().as_second() + PICKUP_SECONDS;
         let request = Request { id: Entropy::from_os().uuid(), expires, action };
         pki::write_private(&directory.join(REQUEST), &serde_json::to_vec(&request)?)?;
-        let mut taken = None;
+
+        let mut response_deadline = None;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let found = offload::fs::read(directory.join(RESPONSE)).ok();
-            let found = found.and_then(|bytes| serde_json::from_slice::<Response>(&bytes).ok());
-            match found.filter(|response| response.id == request.id) {
-                Some(Response { error: Some(error), .. }) => {
-                    bail!("{}", api_machinery::terminal::escape(&error))
+            if let Some(response) = read_response(&directory)
+                && response.id == request.id
+            {
+                if let Some(error) = &response.error {
+                    bail!("{}", api_machinery::terminal::escape(error));
                 }
-                Some(response) => return Ok(response),
-                None => {}
+                return Ok(response);
             }
+
             ensure!(
                 try_lock(&self.data_dir.join("server"))?.is_none(),
                 "the server has stopped; run this command again"
             );
+
+            // The server removes a request when it begins to work on it.
             let now = clock.now().as_second();
             if !directory.join(REQUEST).is_present() {
-                taken.get_or_insert(now);
+                response_deadline.get_or_insert(now + RESPONSE_SECONDS);
             }
             ensure!(
-                now <= taken.map_or(expires, |taken| taken + RESPONSE_SECONDS),
+                now <= response_deadline.unwrap_or(expires),
                 "the server does not respond; it may still be starting, or run an older version. See its log"
             );
         }

@@ -20,7 +20,7 @@ use crate::steps::{self, KeyFiles, KeyKind, Step};
 
 /// How often the server looks for a request, and for a step that another server has taken.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
-/// The same for [`ACTIVE_PERIOD`] after either was found, since the next step usually follows.
+/// The interval for [`ACTIVE_PERIOD`] after either was found, since the next step usually follows.
 const ACTIVE_INTERVAL: Duration = Duration::from_millis(100);
 const ACTIVE_PERIOD: Duration = Duration::from_secs(20);
 /// The server's agent uses its new certificates within this time. The old CA must not be dropped earlier.
@@ -65,6 +65,7 @@ pub async fn run(
         address: (config.advertise_address, config.port).into(),
         has_node: settings.agent_url.is_some(),
     };
+
     let data_dir = settings.data_dir.clone();
     let shutdown = dependencies.context.shutdown.clone();
     let rotator = Rotator {
@@ -76,8 +77,22 @@ pub async fn run(
         data_dir,
         own,
     };
+
     shutdown.run_until_cancelled(Box::pin(rotator.run())).await;
     Ok(())
+}
+
+fn is_store_down(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(StoreError::Unavailable(_) | StoreError::OutcomeUnknown(_)))
+}
+
+fn describe_files(files: &KeyFiles) -> String {
+    let mut descriptions = Vec::new();
+    for (name, file) in files {
+        let stage = steps::stage_name(file.stage);
+        descriptions.push(format!("{name} ({stage}, generation {})", file.generation));
+    }
+    descriptions.join(", ")
 }
 
 impl Rotator {
@@ -85,19 +100,19 @@ impl Rotator {
         let mut last_error = None;
         loop {
             self.certificates.renew_if_due();
-            let outcome = self.follow_peers().await.and(self.serve_request().await);
-            let error = outcome.err().filter(|error| {
+            let followed = self.follow_peers().await;
+            let served = self.serve_request().await;
+
+            let error = match followed.and(served) {
                 // The API server reports an etcd that is down.
-                !matches!(
-                    error.downcast_ref(),
-                    Some(StoreError::Unavailable(_) | StoreError::OutcomeUnknown(_))
-                )
-            });
-            let error = error.map(|error| format!("{error:#}"));
+                Err(error) if !is_store_down(&error) => Some(format!("{error:#}")),
+                _ => None,
+            };
             if error.is_some() && error != last_error {
                 tracing::error!(error, "failed to follow the rotation of keys; retrying");
             }
             last_error = error;
+
             let interval = if Instant::now() < self.active_until { ACTIVE_INTERVAL } else { IDLE_INTERVAL };
             tokio::time::sleep(interval.min(self.certificates.check_interval())).await;
         }
@@ -109,7 +124,7 @@ impl Rotator {
         if !newer.is_empty() {
             self.install(&newer).await?;
             self.active_until = Instant::now() + ACTIVE_PERIOD;
-            tracing::info!(files = ?newer, "applied another server's step of a rotation");
+            tracing::info!(files = describe_files(&newer), "applied another server's step of a rotation");
         }
         self.report().await
     }
@@ -143,7 +158,8 @@ impl Rotator {
     }
 
     async fn serve_request(&mut self) -> Result<()> {
-        // A poll meets every stall of the disk, and each would move the worker to a new thread and heap.
+        // A frequent poll runs into every stall of the disk. Blocking in place would move the async worker to a new thread
+        // and heap each time.
         let data_dir = self.data_dir.clone();
         let clock = self.dependencies.context.clock.clone();
         let request = small_code::spawn_blocking(move || request::take(&data_dir, &clock)).await??;
@@ -157,6 +173,7 @@ impl Rotator {
             Action::Advance { kind, step, force } => self.advance(kind, step, force).await,
         };
         self.active_until = Instant::now() + ACTIVE_PERIOD;
+
         let response = Response {
             id: request.id,
             error: outcome.as_ref().err().map(|error| format!("{error:#}")),
@@ -171,11 +188,17 @@ impl Rotator {
             Some(peers) => peers.list_servers().await?,
             None => Vec::new(),
         };
+
         let Context { client, clock, .. } = &self.dependencies.context;
-        let certificates = &self.certificates;
-        let files = &self.applied;
-        let own = &self.own;
-        Cluster { client, certificates, files, own, servers, now: clock.now() }.blockers(kind, step).await
+        let cluster = Cluster {
+            client,
+            certificates: &self.certificates,
+            files: &self.applied,
+            own: &self.own,
+            servers,
+            now: clock.now(),
+        };
+        cluster.blockers(kind, step).await
     }
 
     /// Takes a step if it is safe or forced, and returns the objections.
@@ -188,17 +211,21 @@ impl Rotator {
         if !step.is_pending(kind, &self.applied)? {
             return Ok(Vec::new());
         }
+
         let blockers = match self.blockers(kind, step).await {
             Err(error) if force => vec![Blocker { message: format!("{error:#}"), is_transient: false }],
             found => found?,
         };
-        if !blockers.is_empty() && !force {
-            return Ok(blockers);
+        if !blockers.is_empty() {
+            if !force {
+                return Ok(blockers);
+            }
+            if let Some(peers) = &self.peers {
+                peers.forget_lagging(kind, &self.applied).await?;
+            }
         }
-        if let Some(peers) = self.peers.as_ref().filter(|_| !blockers.is_empty()) {
-            peers.forget_lagging(kind, &self.applied).await?;
-        }
-        if (kind, step) == (KeyKind::Encryption, Step::Finish) {
+
+        if kind == KeyKind::Encryption && step == Step::Finish {
             let rewritten = self.dependencies.store.reencrypt().await;
             rewritten.context("cannot encrypt the stored data again, so the old key is kept")?;
             // That has given the published files new revisions.
@@ -207,13 +234,16 @@ impl Rotator {
                 return Ok(Vec::new());
             }
         }
+
         let Context { clock, entropy, .. } = &self.dependencies.context;
         let changed = steps::advance(kind, step, &self.applied, clock.now(), entropy)?;
         if let Some(peers) = &mut self.peers {
             peers.publish(&changed).await?;
         }
         self.install(&changed).await?;
+
         tracing::info!(key = kind.noun(), step = step.name(), force, "completed a step of a rotation");
-        self.report().await.map(|()| blockers)
+        self.report().await?;
+        Ok(blockers)
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail};
 use api_machinery::entropy::Entropy;
 use clap::ValueEnum;
 use data_dir::layout::{CA, ENCRYPTION_KEYS, SERVICE_ACCOUNT_KEY};
@@ -12,7 +12,6 @@ use offload::PathExt;
 use pki::rotation::{certificates, new_authority, new_signing_key, switch_authority};
 use pki::{KeyFile, Stage};
 use serde::{Deserialize, Serialize};
-use small_code::CollectBTree;
 use store::EncryptionKey;
 
 const FRONT_PROXY_CA: &str = "server/tls/front-proxy-ca.pem";
@@ -110,6 +109,14 @@ impl Step {
     }
 }
 
+pub fn stage_name(stage: Stage) -> &'static str {
+    match stage {
+        Stage::Stable => "stable",
+        Stage::Prepared => "prepared",
+        Stage::Switched => "switched",
+    }
+}
+
 /// The paths of all key files, in the order in which they are written.
 pub fn all_files() -> impl Iterator<Item = &'static str> {
     KeyKind::ALL.into_iter().flat_map(KeyKind::files).copied()
@@ -117,13 +124,15 @@ pub fn all_files() -> impl Iterator<Item = &'static str> {
 
 /// Reads all key files, which must exist.
 pub fn read_key_files(data_dir: &Path) -> Result<KeyFiles> {
-    let read = |name: &'static str| {
+    let mut files = KeyFiles::new();
+    for name in all_files() {
         let path = data_dir.join(name);
-        let missing =
-            || format!("{} does not exist; run this on a server, with its --data-dir", path.display());
-        Ok((name, KeyFile::read(&path)?.with_context(missing)?))
-    };
-    all_files().map(read).try_collect_btree()
+        let Some(file) = KeyFile::read(&path)? else {
+            bail!("{} does not exist; run this on a server, with its --data-dir", path.display());
+        };
+        files.insert(name, file);
+    }
+    Ok(files)
 }
 
 /// Writes each of the files atomically.
@@ -137,8 +146,11 @@ pub fn write_key_files(data_dir: &Path, files: &KeyFiles) -> Result<()> {
     {
         pki::write_private(&copy, read_key_files(data_dir)?[ENCRYPTION_KEYS].to_text().as_bytes())?;
     }
-    for (name, file) in all_files().filter_map(|name| Some((name, files.get(name)?))) {
-        pki::write_if_changed(&data_dir.join(name), &file.to_text())?;
+
+    for name in all_files() {
+        if let Some(file) = files.get(name) {
+            pki::write_if_changed(&data_dir.join(name), &file.to_text())?;
+        }
     }
     Ok(())
 }
@@ -171,6 +183,7 @@ pub fn advance(
                 file.retired.splice(..0, old.iter().map(|certificate| certificate.to_vec()));
             }
         }
+
         file.stage = after;
         file.generation += 1;
         file.since = now.as_second();
@@ -184,19 +197,23 @@ fn new_key(name: &str, file: &KeyFile, now: Timestamp, entropy: &Entropy) -> Res
         CA => new_authority("skiff-ca", now, entropy)?,
         FRONT_PROXY_CA => new_authority("skiff-front-proxy-ca", now, entropy)?,
         SERVICE_ACCOUNT_KEY => new_signing_key()?,
-        _ => {
-            let known = encryption_keys(file)?;
-            let random = store::system_random();
-            let mut id = [0; 4];
-            let mut secret = [0; 32];
-            random(&mut secret)?;
-            random(&mut id)?;
-            while known.iter().any(|key| key.id.to_le_bytes() == id) {
-                random(&mut id)?;
-            }
-            EncryptionKey { id: u32::from_le_bytes(id), secret }.to_line()
-        }
+        _ => new_encryption_key(&encryption_keys(file)?)?.to_line(),
     })
+}
+
+fn new_encryption_key(known: &[EncryptionKey]) -> Result<EncryptionKey> {
+    let random = store::system_random();
+    let mut secret = [0; 32];
+    random(&mut secret)?;
+
+    loop {
+        let mut bytes = [0; 4];
+        random(&mut bytes)?;
+        let id = u32::from_le_bytes(bytes);
+        if known.iter().all(|key| key.id != id) {
+            return Ok(EncryptionKey { id, secret });
+        }
+    }
 }
 
 #[cfg(test)]

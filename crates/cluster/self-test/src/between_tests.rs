@@ -35,20 +35,14 @@ fn write_failures(node: &TestedNode) -> Vec<Check> {
         ("Services", node.proxy.last_error()),
         ("NetworkPolicies", node.policy.as_ref().and_then(|policy| policy.last_error())),
     ];
+
     let mut checks = Vec::new();
     for (feature, error) in errors {
-        if let Some(error) = error {
-            let message = format!(
-                "the rules for {feature} are no longer updated: {}",
-                error.lines().next().unwrap_or_default()
-            );
-            checks.push(Check::failed(
-                PACKET_RULES_PROBLEM,
-                &message,
-                &[],
-                "The agent keeps trying, and its log has the whole error.",
-            ));
-        }
+        let Some(error) = error else { continue };
+        let reason = error.lines().next().unwrap_or_default();
+        let message = format!("the rules for {feature} are no longer updated: {reason}");
+        let remedy = "The agent keeps trying, and its log has the whole error.";
+        checks.push(Check::failed(PACKET_RULES_PROBLEM, &message, &[], remedy));
     }
     checks
 }

@@ -16,7 +16,7 @@ pub async fn publish(node: &TestedNode, report: &Report) -> kube::Result<()> {
     let name = &node.settings.name;
     let stored = api.get(name).await?.status.and_then(|status| status.conditions).unwrap_or_default();
 
-    let changes = plan(&stored, report, node.context.clock.now());
+    let changes = plan_changes(&stored, report, node.context.clock.now());
     if !changes.is_empty() {
         let patch = json!({"status": {"conditions": changes}});
         api.patch_status(name, &PatchParams::default(), &Patch::Strategic(patch)).await?;
@@ -25,7 +25,7 @@ pub async fn publish(node: &TestedNode, report: &Report) -> kube::Result<()> {
 }
 
 /// The entries of a strategic merge patch.
-fn plan(stored: &[NodeCondition], report: &Report, now: Timestamp) -> Vec<Value> {
+fn plan_changes(stored: &[NodeCondition], report: &Report, now: Timestamp) -> Vec<Value> {
     let mut changes = Vec::new();
     for kind in node_problems::ALL {
         let old = stored.iter().find(|condition| condition.type_ == kind);
@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn a_failure_stands_until_its_check_has_had_an_answer() {
         let changes = |stored: &[NodeCondition], outcome| {
-            plan(
+            plan_changes(
                 stored,
                 &Report::new(vec![Check::new(POD_NETWORK_PROBLEM, outcome, "no DNS")]),
                 Timestamp::UNIX_EPOCH,
@@ -71,7 +71,7 @@ mod tests {
         assert!(changes(&stored, Outcome::Postponed).is_empty());
 
         let no_runtime = Report::new(vec![Check::new(PODS_CANNOT_START, Outcome::Postponed, "no runtime")]);
-        assert!(plan(&stored, &no_runtime, Timestamp::UNIX_EPOCH).is_empty());
+        assert!(plan_changes(&stored, &no_runtime, Timestamp::UNIX_EPOCH).is_empty());
         assert_eq!(
             changes(&stored, Outcome::Passed),
             [json!({"type": POD_NETWORK_PROBLEM, "$patch": "delete"})]

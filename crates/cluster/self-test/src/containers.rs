@@ -31,7 +31,7 @@ enum Restrictions {
 pub async fn check(node: &TestedNode, pods: &PodSettings) -> Check {
     const RESTRICTED: &str = "a container with a memory limit and seccomp";
 
-    let error = match run(node, pods, Restrictions::LimitAndSeccomp).await {
+    let error = match run_container(node, pods, Restrictions::LimitAndSeccomp).await {
         Ok(()) => return Check::new(PODS_CANNOT_START, Outcome::Passed, &format!("{RESTRICTED} runs")),
         Err(error) if is_inconclusive(&error) => {
             return not_started(node, PODS_CANNOT_START, "a container", &error);
@@ -40,13 +40,13 @@ pub async fn check(node: &TestedNode, pods: &PodSettings) -> Check {
     };
 
     // A node that can run some pods must still get them.
-    match run(node, pods, Restrictions::Defaults).await {
+    match run_container(node, pods, Restrictions::Defaults).await {
         Ok(()) => not_started(node, CONTAINER_PROBLEM, RESTRICTED, &error),
         Err(error) => not_started(node, PODS_CANNOT_START, "a container", &error),
     }
 }
 
-async fn run(node: &TestedNode, pods: &PodSettings, restrictions: Restrictions) -> Result<()> {
+async fn run_container(node: &TestedNode, pods: &PodSettings, restrictions: Restrictions) -> Result<()> {
     let image = prepare_image(node).await?;
     let sandbox = sandboxes::start(node, pods, NamespaceMode::Node).await?;
     let config = ContainerConfig {
@@ -133,7 +133,8 @@ pub async fn pods_are_running(node: &TestedNode) -> bool {
     let Ok(listed) = node.runtime.list_containers(ListContainersRequest::default()).await else {
         return true;
     };
-    listed.containers.iter().any(|one| {
-        one.state() == ContainerState::ContainerRunning && !one.labels.contains_key(sandboxes::LABEL)
+    listed.containers.iter().any(|container| {
+        container.state() == ContainerState::ContainerRunning
+            && !container.labels.contains_key(sandboxes::LABEL)
     })
 }

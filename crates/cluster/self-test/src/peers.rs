@@ -49,18 +49,26 @@ pub async fn check(node: &TestedNode, sender: &Network, limit: Duration) -> Resu
         let remedy = "Start each with --node-ip or --flannel-iface for the network on which the nodes reach each other.";
         return Ok(vec![Check::failed(POD_NETWORK_PROBLEM, &message, &[], remedy)]);
     }
-    let Some(mtu) = node.pod_mtu.filter(|_| !peers.is_empty()) else { return Ok(Vec::new()) };
+
+    let Some(mtu) = node.pod_mtu else { return Ok(Vec::new()) };
+    if peers.is_empty() {
+        return Ok(Vec::new());
+    }
 
     let host = Arc::new(File::open("/proc/self/ns/net")?);
     let pings = Pings { node, sender, host: &host, mtu: mtu.try_into()?, limit };
     let results = join_all(peers.iter().take(MAX_PEERS).map(|peer| pings.try_peer(peer))).await;
+    Ok(vec![summarize(node, &peers, &results, mtu).await])
+}
+
+async fn summarize(node: &TestedNode, peers: &[Peer], results: &[Reach], mtu: u32) -> Check {
     let names_with = |wanted: Reach| {
-        let matching = peers.iter().zip(&results).filter(|(_, reach)| **reach == wanted);
+        let matching = peers.iter().zip(results).filter(|(_, reach)| **reach == wanted);
         matching.map(|(peer, _)| peer.name.as_str()).collect::<Vec<_>>().join(", ")
     };
 
     // If any peer is reached, the fault is the others', and their own tests report it.
-    let check = if results.contains(&Reach::FullSized) {
+    if results.contains(&Reach::FullSized) {
         let message = format!("packets of {mtu} bytes from a pod reach {}", names_with(Reach::FullSized));
         Check::new(POD_NETWORK_PROBLEM, Outcome::Passed, &message)
     } else if results.contains(&Reach::OnlySmall) {
@@ -77,20 +85,12 @@ pub async fn check(node: &TestedNode, sender: &Network, limit: Duration) -> Resu
         let port = node.settings.wireguard_port.unwrap_or(pod_network::plan::VXLAN_PORT);
         let remedy =
             format!("Allow UDP port {port} between the nodes, in their firewalls and in any security group.");
-        Check::failed(
-            POD_NETWORK_PROBLEM,
-            &message,
-            &preflight::firewall_problems(&node.setup, true).await,
-            &remedy,
-        )
+        let causes = preflight::firewall_problems(&node.setup, true).await;
+        Check::failed(POD_NETWORK_PROBLEM, &message, &causes, &remedy)
     } else {
-        Check::new(
-            POD_NETWORK_PROBLEM,
-            Outcome::Skipped,
-            &format!("packets to {}: no response to pings", names_with(Reach::Unknown)),
-        )
-    };
-    Ok(vec![check])
+        let message = format!("packets to {}: no response to pings", names_with(Reach::Unknown));
+        Check::new(POD_NETWORK_PROBLEM, Outcome::Skipped, &message)
+    }
 }
 
 async fn find_peers(node: &TestedNode) -> Result<Vec<Peer>> {
@@ -98,34 +98,31 @@ async fn find_peers(node: &TestedNode) -> Result<Vec<Peer>> {
     let nodes = api.list(&ListParams::default().limit(MAX_LISTED_NODES)).await?.items;
     let routes = host::links::overlay_state(DEVICE, PROTOCOL).await?.routes;
 
-    let peer_of = |other: &Node| {
-        let status = other.status.as_ref()?;
-        status
-            .conditions
-            .as_ref()?
-            .iter()
-            .find(|condition| condition.type_ == "Ready" && condition.status == "True")?;
-        let node_address = status
-            .addresses
-            .as_ref()?
-            .iter()
-            .find(|address| address.type_ == "InternalIP")?
-            .address
-            .parse()
-            .ok()?;
-        let cidr = host::network::parse_cidr(other.spec.as_ref()?.pod_cidr.as_ref()?)?;
+    let peers = nodes.iter().filter_map(|other| peer_of(other, node, &routes));
+    Ok(peers.filter(|peer| peer.name != node.settings.name).collect())
+}
 
-        // A tunnel's device has the first address of the CIDR, and the bridge the second.
-        let is_behind_tunnel = node.settings.wireguard_port.is_some()
-            || routes.iter().any(|route| route.destination == cidr && route.link == DEVICE);
-        let pod_address = if is_behind_tunnel {
-            cidr.network()
-        } else {
-            cidr.hosts().find(|address| *address != cidr.network())?
-        };
-        Some(Peer { name: other.metadata.name.clone()?, node_address, pod_address, is_behind_tunnel })
+/// `None` unless the Node is Ready, and has an internal address and a pod CIDR.
+fn peer_of(other: &Node, node: &TestedNode, routes: &[host::links::Route]) -> Option<Peer> {
+    let status = other.status.as_ref()?;
+    let conditions = status.conditions.as_ref()?;
+    if !conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True") {
+        return None;
+    }
+
+    let internal = status.addresses.as_ref()?.iter().find(|address| address.type_ == "InternalIP")?;
+    let node_address = internal.address.parse().ok()?;
+    let cidr = host::network::parse_cidr(other.spec.as_ref()?.pod_cidr.as_ref()?)?;
+
+    // A tunnel's device has the first address of the CIDR, and the bridge the second.
+    let is_behind_tunnel = node.settings.wireguard_port.is_some()
+        || routes.iter().any(|route| route.destination == cidr && route.link == DEVICE);
+    let pod_address = if is_behind_tunnel {
+        cidr.network()
+    } else {
+        cidr.hosts().find(|address| *address != cidr.network())?
     };
-    Ok(nodes.iter().filter_map(peer_of).filter(|peer| peer.name != node.settings.name).collect())
+    Some(Peer { name: other.metadata.name.clone()?, node_address, pod_address, is_behind_tunnel })
 }
 
 struct Pings<'a> {

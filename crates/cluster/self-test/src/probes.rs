@@ -46,19 +46,21 @@ impl Probe {
     pub async fn send(&self, node: &TestedNode, from: &Network, limit: Duration) -> io::Result<()> {
         let mut attempts = node.attempts(limit);
         loop {
-            let (probe, from) = (self.clone(), from.clone());
+            let probe = self.clone();
+            let from = from.clone();
             let attempt = small_code::spawn_blocking(move || {
                 in_namespace(&from, || probe.send_once(limit / MIN_ATTEMPTS))?
             });
             let Err(error) = attempt.await? else { return Ok(()) };
-            if !attempts.next().await {
-                // That is how a read reports its timeout.
-                return Err(if error.kind() == ErrorKind::WouldBlock {
-                    ErrorKind::TimedOut.into()
-                } else {
-                    error
-                });
+            if attempts.next().await {
+                continue;
             }
+
+            return match error.kind() {
+                // A socket's read reports its timeout in this way.
+                ErrorKind::WouldBlock => Err(ErrorKind::TimedOut.into()),
+                _ => Err(error),
+            };
         }
     }
 
@@ -69,7 +71,7 @@ impl Probe {
             Self::Deliver { network, address } => {
                 let receiver = in_namespace(network, || UdpSocket::bind((*address, 0)))??;
                 receiver.set_read_timeout(Some(timeout))?;
-                udp_to(receiver.local_addr()?)?.send(&[0])?;
+                connect_udp(receiver.local_addr()?)?.send(&[0])?;
                 receiver.recv(&mut [0]).map(drop)
             }
             Self::Ping { target, packet_bytes } => send_ping(*target, *packet_bytes, timeout),
@@ -77,7 +79,7 @@ impl Probe {
     }
 }
 
-fn udp_to(target: SocketAddr) -> io::Result<UdpSocket> {
+fn connect_udp(target: SocketAddr) -> io::Result<UdpSocket> {
     let any: IpAddr =
         if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
@@ -88,7 +90,7 @@ fn udp_to(target: SocketAddr) -> io::Result<UdpSocket> {
 fn resolve(server: IpAddr, name: &str, timeout: Duration) -> io::Result<()> {
     let mut query = Packet::new_query(1);
     query.questions.push(Question::new(Name::new_unchecked(name), TYPE::A.into(), CLASS::IN.into(), false));
-    let socket = udp_to((server, 53).into())?;
+    let socket = connect_udp((server, 53).into())?;
     socket.set_read_timeout(Some(timeout))?;
     socket.send(&query.build_bytes_vec().map_err(io::Error::other)?)?;
 

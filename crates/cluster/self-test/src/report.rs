@@ -18,7 +18,7 @@ pub(crate) enum Outcome {
     Passed,
     /// It does not apply to this node.
     Skipped,
-    /// It gave no answer this time, as when the API server is down. An earlier failure stands.
+    /// It had no result this time, as when the API server is down. An earlier failure stands.
     Postponed,
     Failed,
 }
@@ -82,7 +82,7 @@ impl Report {
         self.checks.iter().any(|check| check.outcome == Outcome::Failed)
     }
 
-    /// Whether every check that applies has had an answer.
+    /// Whether every check that applies has a result.
     pub fn is_complete(&self) -> bool {
         self.checks.iter().all(|check| check.outcome != Outcome::Postponed)
     }
@@ -97,13 +97,14 @@ impl Report {
 
     /// The message of a node condition, if it is true.
     pub(crate) fn problem(&self, condition: &str) -> Option<String> {
-        let failed = self
-            .checks
-            .iter()
-            .filter(|check| check.condition == condition && check.outcome == Outcome::Failed);
-        let messages: Vec<String> =
-            failed.map(|check| format!("{}\n{}", check.message, check.remedies.join("\n"))).collect();
-        (!messages.is_empty()).then(|| messages.join("\n"))
+        let mut messages = Vec::new();
+        for check in &self.checks {
+            if check.condition == condition && check.outcome == Outcome::Failed {
+                messages.push(format!("{}\n{}", check.message, check.remedies.join("\n")));
+            }
+        }
+
+        if messages.is_empty() { None } else { Some(messages.join("\n")) }
     }
 }
 

@@ -16,7 +16,7 @@ use crate::{between_tests, conditions, containers, sandboxes, traffic};
 
 /// The time between tests that pass.
 const INTERVAL: Duration = Duration::from_hours(1);
-/// The time between others.
+/// The time between tests that fail or are incomplete.
 const RETRY_BACKOFF: Backoff = Backoff::from_millis(5_000, 120_000);
 /// How often the components' own failures, and the report's file, are looked at.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -56,10 +56,11 @@ async fn keep_testing(node: &TestedNode) {
     let shutdown = &node.context.shutdown;
     let mut backoff = RETRY_BACKOFF;
     let mut previous = None;
+
     loop {
-        let mut report = test(node, FIRST_LIMIT).await;
+        let mut report = run_checks(node, FIRST_LIMIT).await;
         if report.has_failures() && shutdown.run_until_cancelled(sleep(CONFIRMATION_DELAY)).await.is_some() {
-            report = test(node, CONFIRMING_LIMIT).await;
+            report = run_checks(node, CONFIRMING_LIMIT).await;
         }
         if shutdown.is_cancelled() {
             return;
@@ -68,11 +69,11 @@ async fn keep_testing(node: &TestedNode) {
         update_verdict(node, &report).await;
         let mut is_saved = true;
         if previous.as_ref() != Some(&report) || !has_report_file(node) {
-            log(&report);
-            let saved = report.write(&node.setup.data_dir);
-            is_saved = saved
-                .inspect_err(|error| tracing::warn!(%error, "failed to save the self-test's report"))
-                .is_ok();
+            log_report(&report);
+            if let Err(error) = report.write(&node.setup.data_dir) {
+                tracing::warn!(%error, "failed to save the self-test's report");
+                is_saved = false;
+            }
         }
 
         let delay = if report.has_failures() || !report.is_complete() {
@@ -93,34 +94,38 @@ async fn keep_testing(node: &TestedNode) {
     }
 }
 
-async fn test(node: &TestedNode, limit: Duration) -> Report {
+async fn run_checks(node: &TestedNode, limit: Duration) -> Report {
     let skipped = |what: &str| Check::new(PODS_CANNOT_START, Outcome::Skipped, what);
     if !node.is_enabled {
         return Report::new(vec![skipped("anything, because of --disable-self-test")]);
     }
 
-    // Its sandbox image may need a registry, and its processes may not be visible here.
+    // An external runtime's sandbox image may need a registry, and its processes may not be visible here.
     let mut checks = if matches!(node.settings.runtime, Runtime::External(_)) {
         stop_delaying_ready(node);
         vec![skipped("containers and the pod network, since the runtime is not Skiff's")]
     } else {
         match wait_for_kubelet(node).await {
             Some(pods) => try_pods(node, &pods, limit).await,
-            None => vec![without_runtime(node)],
+            None => vec![explain_unready_runtime(node)],
         }
     };
+
     checks.extend(try_packet_rules(node).await);
     Report::new(checks)
 }
 
 async fn wait_for_kubelet(node: &TestedNode) -> Option<PodSettings> {
     let mut settings = node.kubelet.pod_settings.subscribe();
-    let known = timeout(RUNTIME_TIMEOUT, settings.wait_for(Option::is_some));
-    node.context.shutdown.run_until_cancelled(known).await?.ok()?.ok()?.clone()
+    let waiting = timeout(RUNTIME_TIMEOUT, settings.wait_for(Option::is_some));
+    match node.context.shutdown.run_until_cancelled(waiting).await {
+        Some(Ok(Ok(known))) => known.clone(),
+        _ => None,
+    }
 }
 
 /// Without a known cause, the runtime may only be slow to start, or to import archives.
-fn without_runtime(node: &TestedNode) -> Check {
+fn explain_unready_runtime(node: &TestedNode) -> Check {
     let causes = preflight::container_problems(&node.setup);
     if causes.iter().any(|cause| cause.status == Status::Failure) {
         return Check::failed(PODS_CANNOT_START, "the container runtime is not ready", &causes, "");
@@ -143,35 +148,34 @@ async fn try_pods(node: &TestedNode, pods: &PodSettings, limit: Duration) -> Vec
     };
     let cannot_start = container.condition == PODS_CANNOT_START && container.outcome == Outcome::Failed;
 
-    // Before the node is Ready, so that its status does not list the image.
-    let mut removed = containers::remove_image(node).await;
+    // The image is removed before the node is Ready, so that the node's status does not list it.
+    let image_removal = containers::remove_image(node).await;
     let mut checks = vec![container];
     if !cannot_start {
         stop_delaying_ready(node);
         checks.extend(traffic::check(node, pods, limit).await);
     }
 
-    removed = sandboxes::remove_all(node).await.and(removed);
-    if let Err(error) = removed {
+    let sandbox_removal = sandboxes::remove_all(node).await;
+    if let Err(error) = sandbox_removal.and(image_removal) {
         checks.push(Check::new(PODS_CANNOT_START, Outcome::Postponed, &format!("removing a pod: {error:#}")));
     }
     checks
 }
 
 async fn try_packet_rules(node: &TestedNode) -> Vec<Check> {
-    let findings = preflight::try_packet_rules(&node.settings).await;
-    let checks = findings.into_iter().map(|finding| {
+    let mut checks = Vec::new();
+    for finding in preflight::try_packet_rules(&node.settings).await {
         let outcome = match finding.status {
             Status::Passed => Outcome::Passed,
             Status::Unknown => Outcome::Skipped,
             Status::Warning | Status::Failure => Outcome::Failed,
         };
-        Check {
-            remedies: Vec::from_iter(finding.remedy),
-            ..Check::new(PACKET_RULES_PROBLEM, outcome, &finding.message)
-        }
-    });
-    checks.collect()
+        let mut check = Check::new(PACKET_RULES_PROBLEM, outcome, &finding.message);
+        check.remedies.extend(finding.remedy);
+        checks.push(check);
+    }
+    checks
 }
 
 /// Whether the runtime has come up after the last test, so that only the test keeps the node from being Ready.
@@ -206,7 +210,7 @@ fn has_report_file(node: &TestedNode) -> bool {
     Report::path(&node.setup.data_dir).is_present()
 }
 
-fn log(report: &Report) {
+fn log_report(report: &Report) {
     for check in report.checks.iter().filter(|check| check.outcome != Outcome::Failed) {
         tracing::info!(outcome = ?check.outcome, check = check.message, "self-test");
     }
@@ -222,6 +226,7 @@ async fn publish_until(node: &TestedNode, report: &Report, is_due: impl Fn() -> 
     let mut published = None;
     let mut has_warned = false;
     let mut earlier_failures = between_tests::failures(node);
+
     loop {
         // A single failed write is usually repeated with success.
         let failures = between_tests::failures(node);
@@ -252,6 +257,7 @@ async fn publish_until(node: &TestedNode, report: &Report, is_due: impl Fn() -> 
         if is_due() {
             return;
         }
+
         // The kubelet still starts the pods that the node has, and one may have succeeded.
         if *node.kubelet.verdict.borrow() != Verdict::MayBeReady {
             update_verdict(node, report).await;

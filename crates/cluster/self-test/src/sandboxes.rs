@@ -13,7 +13,7 @@ use crate::report::{Check, Outcome};
 
 pub const LABEL: &str = "skiff.dev/self-test";
 
-/// Those of a test and of its confirmation. If the runtime cannot remove them, further ones would use up the pods' addresses.
+/// Enough for a test and its confirmation. If the runtime cannot remove them, further ones would use up the pods' addresses.
 const MAX_SANDBOXES: usize = 8;
 const TOO_MANY_SANDBOXES: &str = "the pods of earlier tests are still there";
 
@@ -48,7 +48,7 @@ pub fn namespaces(network: NamespaceMode) -> Option<NamespaceOption> {
 pub async fn start(node: &TestedNode, pods: &PodSettings, network: NamespaceMode) -> Result<Sandbox> {
     ensure!(list_ids(node).await?.len() < MAX_SANDBOXES, TOO_MANY_SANDBOXES);
 
-    // The runtime may still be working on a request of an agent that was killed.
+    // The UID is random, since the runtime may still be working on a request of an agent that was killed.
     let uid = format!("self-test-{:x}", node.context.entropy.below(u64::MAX));
     let security =
         LinuxSandboxSecurityContext { namespace_options: namespaces(network), ..Default::default() };
@@ -88,7 +88,7 @@ pub async fn remove_all(node: &TestedNode) -> Result<()> {
 async fn list_ids(node: &TestedNode) -> Result<Vec<String>> {
     let filter = Some(PodSandboxFilter { label_selector: labels(), ..Default::default() });
     let listed = node.runtime.list_pod_sandbox(ListPodSandboxRequest { filter }).await?.items;
-    // A pod's own labels are its sandbox's too.
+    // A pod could have the label too, but its sandbox would have further ones.
     Ok(listed.into_iter().filter(|sandbox| sandbox.labels == labels()).map(|sandbox| sandbox.id).collect())
 }
 
@@ -100,11 +100,14 @@ async fn remove(node: &TestedNode, id: String) -> Result<()> {
 
 /// Whether an error says nothing about the machine: the runtime is restarting, slow or full.
 pub fn is_inconclusive(error: &anyhow::Error) -> bool {
+    if let Some(cri::Error::Unavailable(_) | cri::Error::Deadline(_) | cri::Error::NotFound(_)) =
+        error.downcast_ref()
+    {
+        return true;
+    }
+
     let text = format!("{error:#}").to_lowercase();
-    matches!(
-        error.downcast_ref(),
-        Some(cri::Error::Unavailable(_) | cri::Error::Deadline(_) | cri::Error::NotFound(_))
-    ) || SHORTAGES.iter().any(|shortage| text.contains(shortage))
+    SHORTAGES.iter().any(|shortage| text.contains(shortage))
 }
 
 /// The check for a `subject` that did not start.
@@ -119,12 +122,8 @@ pub fn not_started(node: &TestedNode, condition: &str, subject: &str, error: &an
 
     let causes = preflight::container_problems(&node.setup);
     let fallback = "Look for denials of AppArmor, SELinux or seccomp in the kernel's log: dmesg";
-    Check::failed(
-        condition,
-        &format!("{subject} does not start: {}", without_ids(&reason)),
-        &causes,
-        fallback,
-    )
+    let message = format!("{subject} does not start: {}", without_ids(&reason));
+    Check::failed(condition, &message, &causes, fallback)
 }
 
 /// Each attempt has other IDs, and a failure that reads the same is not written again.

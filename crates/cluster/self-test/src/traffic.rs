@@ -45,6 +45,7 @@ pub async fn check(node: &TestedNode, pods: &PodSettings, limit: Duration) -> Ve
     if pods.cni_config_dir.as_deref().is_none_or(kubelet::network::is_extended) {
         return vec![skipped("the pod network, which has CNI plugins other than Skiff's")];
     }
+
     match try_network(node, pods, limit).await {
         Ok(checks) => checks,
         Err(error) => {
@@ -67,12 +68,8 @@ async fn try_network(node: &TestedNode, pods: &PodSettings, limit: Duration) -> 
         match sandboxes::start(node, pods, NamespaceMode::Pod).await {
             Ok(sandbox) => started.extend(open_network(node, sandbox.id).await?),
             Err(error) => {
-                return Ok(vec![sandboxes::not_started(
-                    node,
-                    PODS_CANNOT_START,
-                    "a pod with an address",
-                    &error,
-                )]);
+                let check = sandboxes::not_started(node, PODS_CANNOT_START, "a pod with an address", &error);
+                return Ok(vec![check]);
             }
         }
     }
@@ -88,12 +85,15 @@ async fn try_network(node: &TestedNode, pods: &PodSettings, limit: Duration) -> 
             probe: Probe::Deliver { network: receiver.network.clone(), address },
         });
     }
-    let (local, remote) =
-        tokio::join!(reach(node, sender, &targets, limit), peers::check(node, &sender.network, limit));
+    let (local, remote) = tokio::join!(
+        probe_targets(node, sender, &targets, limit),
+        peers::check(node, &sender.network, limit)
+    );
 
-    // The silence may have had a cause that began during the test.
     let mut checks = remote?;
     checks.insert(0, local);
+
+    // A component that became unready during the test explains a failure, which is then postponed.
     if checks.iter().any(|check| check.outcome == Outcome::Failed) {
         cluster_targets(node).await?;
         ensure!(node.proxy.last_error().is_none(), "the rules for Services are not up to date");
@@ -127,8 +127,8 @@ async fn cluster_targets(node: &TestedNode) -> Result<Vec<Target>> {
 /// Pods use the Service. A firewall such as ufw may well keep them from the server's own address.
 async fn api_server_target(node: &TestedNode) -> Result<Target> {
     let client = &node.context.client;
-    let named = api_client::selector::named("kubernetes");
-    let named = kube::api::ListParams { field_selector: Some(named.to_string()), ..Default::default() };
+    let selector = api_client::selector::named("kubernetes");
+    let named = kube::api::ListParams { field_selector: Some(selector.to_string()), ..Default::default() };
 
     let slices = Api::<EndpointSlice>::namespaced(client.clone(), "default").list(&named).await?.items;
     let has_endpoint = slices.iter().any(|slice| slice.endpoints.iter().flatten().next().is_some());
@@ -145,10 +145,9 @@ async fn api_server_target(node: &TestedNode) -> Result<Target> {
 
 fn cluster_address_of(service: &Service) -> Option<SocketAddr> {
     let spec = service.spec.as_ref()?;
-    Some(SocketAddr::new(
-        spec.cluster_ip.as_ref()?.parse().ok()?,
-        spec.ports.as_ref()?.first()?.port.try_into().ok()?,
-    ))
+    let address = spec.cluster_ip.as_ref()?.parse().ok()?;
+    let port = spec.ports.as_ref()?.first()?.port;
+    Some(SocketAddr::new(address, port.try_into().ok()?))
 }
 
 /// `None` if the sandbox's packets do not end in its namespace, as with gVisor and Kata.
@@ -168,7 +167,10 @@ async fn open_network(node: &TestedNode, pod_sandbox_id: String) -> Result<Optio
     let network = File::open(format!("/proc/{}/ns/net", details["pid"].as_u64().unwrap_or_default()))?;
     let has_address =
         offload::in_place(|| host::links::in_namespace(&network, || host::links::can_bind(addresses[0])))?;
-    Ok(has_address.then(|| TestPod { network: Arc::new(network), addresses }))
+    if !has_address {
+        return Ok(None);
+    }
+    Ok(Some(TestPod { network: Arc::new(network), addresses }))
 }
 
 async fn open_policy_rules(node: &TestedNode, addresses: Vec<IpAddr>) -> Result<()> {
@@ -182,7 +184,7 @@ async fn open_policy_rules(node: &TestedNode, addresses: Vec<IpAddr>) -> Result<
     Ok(())
 }
 
-async fn reach(node: &TestedNode, sender: &TestPod, targets: &[Target], limit: Duration) -> Check {
+async fn probe_targets(node: &TestedNode, sender: &TestPod, targets: &[Target], limit: Duration) -> Check {
     let outcomes =
         join_all(targets.iter().map(|target| target.probe.send(node, &sender.network, limit))).await;
     let mut unreached = Vec::new();
@@ -191,22 +193,16 @@ async fn reach(node: &TestedNode, sender: &TestPod, targets: &[Target], limit: D
             unreached.push(format!("{} ({error})", target.name));
         }
     }
+
     if unreached.is_empty() {
         let names: Vec<&str> = targets.iter().map(|target| target.name.as_str()).collect();
-        return Check::new(
-            POD_NETWORK_PROBLEM,
-            Outcome::Passed,
-            &format!("a pod reaches {}", names.join(", ")),
-        );
+        let message = format!("a pod reaches {}", names.join(", "));
+        return Check::new(POD_NETWORK_PROBLEM, Outcome::Passed, &message);
     }
 
     let causes = preflight::firewall_problems(&node.setup, false).await;
     let fallback = "Look for a rule that drops packets from skiff-pods (nft list ruleset), and check the sysctl \
                     net.ipv4.ip_forward. If only the API server is out of reach, check its --advertise-address.";
-    Check::failed(
-        POD_NETWORK_PROBLEM,
-        &format!("a pod does not reach {}", unreached.join(", ")),
-        &causes,
-        fallback,
-    )
+    let message = format!("a pod does not reach {}", unreached.join(", "));
+    Check::failed(POD_NETWORK_PROBLEM, &message, &causes, fallback)
 }
